@@ -3,7 +3,8 @@
 All consumers in a group must subscribe to the same topics with the same expressions, because they
 share the queues and the broker filters according to the latest heartbeat. Otherwise, the group
 loses messages. Subscriptions differ briefly during any deployment that changes them, so a
-difference is reported only after it has lasted for `REPORT_DELAY_MS`.
+difference is reported only after it has lasted for `REPORT_DELAY_MS`. Different tags lose nothing
+if every consumer returns the others' messages (see `PopQueues.widened_tags`).
 
 This module does no I/O. Its only state is the `Subscriptions` of each `ConsumerGroup`.
 """
@@ -53,6 +54,8 @@ class Subscriptions:
     size: int = 0
     """The approximate memory used, in bytes."""
     _consumers: dict[str, TopicFilters] = field(factory=dict)
+    _skipping: set[str] = field(factory=set)
+    """The consumers that skip the messages with other consumers' tags."""
     _differ_since_ms: int | None = None
     _reported: bool = False
 
@@ -62,6 +65,11 @@ class Subscriptions:
         if topic_filters is None:
             self.leave(client_id)
             return
+        if data.returns_other_tags:
+            self._skipping.discard(client_id)
+        else:
+            self._reported &= bool(self._skipping)  # The first one makes different tags harmful.
+            self._skipping.add(client_id)
         old_filters = self._consumers.get(client_id)
         if old_filters == topic_filters:
             return
@@ -89,6 +97,7 @@ class Subscriptions:
 
     def leave(self, client_id: str) -> None:
         """Remove a consumer."""
+        self._skipping.discard(client_id)
         if self._consumers.pop(client_id, None) is None:
             return
         self._update_size()
@@ -124,7 +133,7 @@ class Subscriptions:
         return True
 
     def disagreements(self, group: str) -> tuple[Disagreement, ...]:
-        """Return the topics for which subscriptions currently differ, sorted by name."""
+        """Return the topics whose different subscriptions can lose messages, sorted by name."""
         if not self._has_differences():
             return ()
         topics = sorted(
@@ -140,7 +149,7 @@ class Subscriptions:
         clients: dict[str, list[str]] = {}
         for client_id, topic_filters in sorted(self._consumers.items()):
             clients.setdefault(topic_filters.get(topic, NOT_SUBSCRIBED), []).append(client_id)
-        if len(clients) < 2:
+        if len(clients) < 2 or not (self._skipping or NOT_SUBSCRIBED in clients):
             return None
         return Disagreement(
             group=group,

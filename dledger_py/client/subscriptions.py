@@ -212,6 +212,10 @@ def pop_consumer_data(
     return ConsumerData(
         group_name=group,
         consume_type=ConsumeType.CONSUME_POP,
+        returns_other_tags=all(
+            subscription.expression_type == TAG_EXPRESSION
+            for subscription in subscriptions.values()
+        ),
         subscription_data_set=tuple(
             subscription.data(version) for subscription in subscriptions.values()
         ),

@@ -66,6 +66,8 @@ class ConsumerData:
     consume_from_where: ConsumeFromWhere = ConsumeFromWhere.CONSUME_FROM_LAST_OFFSET
     subscription_data_set: tuple[SubscriptionData, ...] = ()
     unit_mode: bool = False
+    returns_other_tags: bool | None = None
+    """Extension: whether the consumer skips no message that has another consumer's tag."""
 
 
 @frozen(kw_only=True)

@@ -8,6 +8,7 @@ from structlog.testing import capture_logs
 from dledger_py.broker.clients import client_table
 from dledger_py.broker.clients.client_table import HEARTBEAT_TIMEOUT_MS
 from dledger_py.broker.clients.subscriptions import normalise_expression
+from dledger_py.client.subscriptions import Subscription, pop_consumer_data
 from dledger_py.ledger.errors import NotLeader
 from dledger_py.remoting.commands.clients import (
     CheckClientConfig,
@@ -367,6 +368,32 @@ def test_consumers_with_different_subscriptions_are_reported(harness) -> None:
     (line,) = logged(logs, "group.subscriptions_differ")
     assert {"A || B": ["c1"], "C": ["c2"]} == line["subscriptions"]
     assert ("shop", "orders") == (line["group"], line["topic"])
+
+
+def test_tags_may_differ_while_every_consumer_returns_the_others_tags(harness) -> None:
+    connections = {name: harness.connect() for name in ("c1", "c2", "old")}
+
+    def warnings(**tags: str) -> int:
+        with capture_logs() as logs:
+            for _ in range(5):
+                for name, tag in tags.items():
+                    subscription = Subscription(topic="orders", expression=tag, tags={tag})
+                    data = pop_consumer_data("shop", {"orders": subscription}, 1)
+                    if name == "old":
+                        data = ConsumerData(
+                            group_name="shop",
+                            consume_type=data.consume_type,
+                            subscription_data_set=data.subscription_data_set,
+                        )
+                    body = encode_heartbeat(
+                        HeartbeatData(client_id=name, consumer_data_set=(data,))
+                    )
+                    harness.ask(Heartbeat(), body, by=connections[name])
+                harness.ticks_ms += 30_000
+        return len(logged(logs, "group.subscriptions_differ"))
+
+    assert (0, {}) == (warnings(c1="A", c2="B"), differences(harness))
+    assert 1 == warnings(c1="A", c2="B", old="A")
 
 
 def test_a_topic_that_only_some_consumers_subscribe_to_is_reported(harness) -> None:
