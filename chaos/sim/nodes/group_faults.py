@@ -151,6 +151,7 @@ async def retirement(world: World, fault: Fault, member: Member, other: Member) 
         )
 
     await world.clients[0].keep_trying(create, names, random)
+    world.retiring_groups.add(group)
     if await administrator.seal(names):
         world.exercised.add(Feature.RETIREMENT)
         topics = (PROBE_TOPIC, *(topic.name for topic in administrator.topics))

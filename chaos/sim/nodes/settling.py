@@ -3,7 +3,7 @@
 - W9: The cluster makes progress once it is healed, although permanent faults remain.
 - W27: The log is trimmed while rules and topics keep changing.
 - W37: While one broker group is down, the keys of the other are sent and handled.
-- W38: A topic that a send has created exists in both broker groups.
+- W38: A topic that a send has created exists in both broker groups, unless one was retiring.
 """
 
 from __future__ import annotations
@@ -182,10 +182,14 @@ async def _reopen_groups(world: World) -> None:
 
 async def _check_automatic_topic(world: World) -> None:
     def is_in_both() -> bool:
-        return all(
-            leader and leader.broker and AUTOMATIC_TOPIC in leader.broker.context.state.topics
-            for leader in map(world.leader_of, (FIRST_GROUP, SECOND_GROUP))
-        )
+        """A retiring group gets no new topics, not even when it reopens, which would move keys."""
+        lacking = {
+            group
+            for group in (FIRST_GROUP, SECOND_GROUP)
+            if not ((leader := world.leader_of(group)) and leader.broker)
+            or AUTOMATIC_TOPIC not in leader.broker.context.state.topics
+        }
+        return len(lacking) < 2 and lacking <= world.retiring_groups
 
     await _within(world, DELIVERY_TIMEOUT_S, "automatic topic in both groups", is_in_both, "W38")
 

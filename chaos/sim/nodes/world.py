@@ -109,6 +109,8 @@ class World:
     """The members of the broker groups that have an outage."""
     closed_groups: list[str] = field(factory=list)
     """The broker groups that an operator has tried to close."""
+    retiring_groups: set[str] = field(factory=set, init=False)
+    """The broker groups whose retirement has been started at some time."""
     copies: list[Member] = field(factory=list)
     """The restored copies of the group, and the brokers that have started empty in its place."""
     shared_settings: dict[str, Any] = field(init=False)
