@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import pytest
 import trio
+from structlog.testing import capture_logs
 
 from dledger_py.ledger.peers.peer_frames import CHANNEL_FETCH, Hello, encode_hello
 from dledger_py.ledger.repair import fetch_server
@@ -141,8 +142,9 @@ async def test_number_of_concurrent_fetchers_is_limited(open_group):
             await first.describe()
             await second.describe()
             async with fetch_from(leader) as third:
-                with pytest.raises(FetchFailed, match="2 members are already fetching"):
+                with capture_logs() as logs, pytest.raises(FetchFailed, match="already fetching"):
                     await third.describe()
+            assert "peer.refused" not in [line["event"] for line in logs]
             await first.describe()
             assert 2 == fetch_server.FETCHERS_MAX
 

@@ -122,6 +122,10 @@ class PeerFrameError(Exception):
     """A peer violated the protocol or was rejected. Only the connection to that peer is closed."""
 
 
+class PeerPostponed(PeerFrameError):
+    """A peer was rejected only because this member is busy. The peer tries again later."""
+
+
 @frozen(kw_only=True)
 class Hello:
     """The first frame of a connection, which identifies the sender and the intended receiver."""

@@ -29,7 +29,13 @@ from dledger_py.actors import Inbox
 from dledger_py.ledger.peers.credentials import PeerCredentials
 from dledger_py.ledger.peers.duplicates import PeerConnection, PeerConnections, Process
 from dledger_py.ledger.peers.frame_stream import FrameStream
-from dledger_py.ledger.peers.peer_frames import FrameReader, Hello, PeerFrameError, decode_hello
+from dledger_py.ledger.peers.peer_frames import (
+    FrameReader,
+    Hello,
+    PeerFrameError,
+    PeerPostponed,
+    decode_hello,
+)
 from dledger_py.ledger.peers.peer_link import set_socket_options
 from dledger_py.ledger.repair.fetch_frames import (
     encode_refusal,
@@ -227,7 +233,10 @@ class PeerListener:
             if identified is not None:
                 await self._read(identified, remote)
         except PeerFrameError as error:
-            self._log_refusal(remote, str(error))
+            if isinstance(error, PeerPostponed):
+                log.debug("peer.postponed", remote=remote, reason=str(error))
+            else:
+                self._log_refusal(remote, str(error))
             if identified is not None:
                 _send_refusal(identified.sock, str(error))
         except TlsError as error:

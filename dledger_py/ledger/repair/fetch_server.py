@@ -25,7 +25,7 @@ from dledger_py.ledger.consensus.applier import Applier
 from dledger_py.ledger.consensus.driver import Driver
 from dledger_py.ledger.machine import AppliedPoint
 from dledger_py.ledger.peers.frame_stream import FrameStream
-from dledger_py.ledger.peers.peer_frames import Hello, PeerFrameError
+from dledger_py.ledger.peers.peer_frames import Hello, PeerFrameError, PeerPostponed
 from dledger_py.ledger.repair.fetch_frames import (
     CHUNK_MAX_BYTES,
     DescribeLog,
@@ -93,7 +93,7 @@ class FetchServer:
         **Raises** PeerFrameError if the connection must be closed, and OSError if it fails.
         """
         if self._fetchers >= FETCHERS_MAX:
-            raise PeerFrameError(
+            raise PeerPostponed(
                 f"too many concurrent fetches: {self._fetchers} members are already fetching"
             )
         self._fetchers += 1
