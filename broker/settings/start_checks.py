@@ -24,7 +24,7 @@ from dledger_py.broker.settings.membership import normalise_host
 from dledger_py.ledger.config import split_address
 from dledger_py.monitoring.endpoint import open_name_waiter
 from dledger_py.proxy.config import DEFAULT_PORT
-from dledger_py.runtime.addresses import is_ip, resolve_advertised_address
+from dledger_py.runtime.addresses import is_ip, join_address, resolve_advertised_address
 from dledger_py.runtime.certificates import is_host_mismatch
 from dledger_py.runtime.owner_lookup import lock_owner
 from dledger_py.runtime.port_checks import (
@@ -171,7 +171,7 @@ def _report_open_peer_port(config: BrokerConfig) -> None:
         if not is_loopback(port.host):
             log.warning(
                 "access.peer_port_unprotected",
-                listen=f"{port.host}:{port.port}",
+                listen=join_address(port.host, port.port),
                 reason="any process that can reach this port can impersonate a member and read "
                 "the log; set ledger.tls_certificate (docs/guide/operations/tls.md)",
             )

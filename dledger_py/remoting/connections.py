@@ -36,7 +36,7 @@ from dledger_py.remoting.router import Refused
 from dledger_py.remoting.stale_input import CLOSE_REASON, StaleInput
 from dledger_py.remoting.wire.codes import ResponseCode
 from dledger_py.remoting.wire.proxy_header import Endpoints
-from dledger_py.runtime.addresses import unmapped
+from dledger_py.runtime.addresses import join_address, unmapped
 from dledger_py.runtime.client_tls import ClientTls
 from dledger_py.runtime.descriptors import ConnectionShares, connection_budget
 from dledger_py.runtime.host import Host, Socket
@@ -228,7 +228,7 @@ class ConnectionTable(ABC):
             if self._rejected_count % 100 == 1:
                 log.warning(
                     "remoting.connection_refused",
-                    peer=f"{peer[0]}:{peer[1]}",
+                    peer=join_address(peer[0], peer[1]),
                     connections_max=self.limits.connections_max,
                     turned_away=self._rejected_count,
                 )

@@ -29,7 +29,7 @@ from dledger_py.remoting.wire.message import pack_host, unpack_host
 from dledger_py.remoting.wire.proxy_header import Endpoints
 from dledger_py.remoting.wire.schema import Request, encode
 from dledger_py.runtime import system
-from dledger_py.runtime.addresses import unmapped
+from dledger_py.runtime.addresses import join_address, unmapped
 from dledger_py.runtime.descriptors import ConnectionSlot
 from dledger_py.runtime.host import Socket
 
@@ -237,7 +237,7 @@ class InboundConnection:
     @property
     def peer(self) -> str:
         """The client's address, formatted for logging."""
-        return f"{self.remote[0]}:{self.remote[1]}"
+        return join_address(*self.remote)
 
     # --- methods for handlers
 

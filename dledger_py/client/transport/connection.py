@@ -684,7 +684,7 @@ async def open_connection(
     **Raises** Unreachable if the connection cannot be opened within *connect_timeout_s*, and
     TlsFailed if the TLS handshake fails.
     """
-    address = f"{host}:{port}"
+    address = f"[{host}]:{port}" if ":" in host else f"{host}:{port}"
     stream = await open_stream(dial, host, port, address, connect_timeout_s, tls)
     try:
         connection = Connection(stream, address, on_request, credentials)

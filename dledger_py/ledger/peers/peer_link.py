@@ -37,6 +37,7 @@ from dledger_py.ledger.repair.fetch_frames import (
     decode_refusal,
 )
 from dledger_py.runtime import system
+from dledger_py.runtime.addresses import join_address
 from dledger_py.runtime.host import Host, Socket
 from dledger_py.runtime.tls import READ_MIN_BYTES, TlsError
 
@@ -198,7 +199,8 @@ class PeerLink(SupervisedTask):
             if self._credentials is None:
                 return sock
             return await self._credentials.connect_tls(sock, self.peer, self._host)
-        raise OSError(f"could not connect to {host}:{port} within {self._connect_timeout_s:g} s")
+        address = join_address(host, port)
+        raise OSError(f"could not connect to {address} within {self._connect_timeout_s:g} s")
 
     async def _serve(self, sock: Socket) -> None:
         self._backlog.clear()
@@ -227,7 +229,7 @@ class PeerLink(SupervisedTask):
 
     def _log_refusal(self, reason: str) -> None:
         host, port = self._addresses[self._address]
-        address = f"{host}:{port}"
+        address = join_address(host, port)
         if reason == self.refusal:
             log.debug("peer.dial_refused", peer=self.peer, address=address, reason=reason)
             return
@@ -254,7 +256,7 @@ class PeerLink(SupervisedTask):
         log.warning(
             "peer.not_reached",
             peer=self.peer,
-            address=f"{host}:{port}",
+            address=join_address(host, port),
             reason=reason or str(error),
         )
 

@@ -344,6 +344,15 @@ def test_addresses_are_parsed_into_host_and_port(text: str, expected: tuple[str,
     assert parse_address(text) == expected
 
 
+async def test_an_error_puts_an_ipv6_address_in_brackets() -> None:
+    async def refuse(host: str, port: int) -> None:
+        raise ConnectionRefusedError
+
+    with pytest.raises(Unreachable, match=r"^\[::1\]:9876 "):
+        async with open_connection("::1", 9876, dial=refuse):
+            pass
+
+
 @pytest.mark.parametrize("text", ["", "mq", ":9876", "mq:", "mq:x", "mq:0", "mq:65536"])
 def test_an_invalid_address_is_rejected(text: str) -> None:
     with pytest.raises(ValueError, match="not in the form host:port"):
