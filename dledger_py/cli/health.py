@@ -215,6 +215,8 @@ def _summary(group: "GroupHealth") -> list[str]:
     parts = [f"led by {group.leader}" if group.leader else "no leader"]
     if not group.is_seen_from_outside:
         parts.append(f"{group.voters_ready} of {group.voters} voters")
+        if group.voters in (1, 2):
+            parts.append("survives no failure")
     if group.stable_address:
         parts.append(f"stable address {group.stable_address}")
     return parts

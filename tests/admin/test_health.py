@@ -281,3 +281,21 @@ def test_members_registered_at_either_name_server_are_included() -> None:
 
     assert {0: "h:0", 1: "h:1", 4: "h:4"} == both.broker_addr_table["broker-a"].broker_addrs
     assert {"c": ("broker-a",)} == both.cluster_addr_table
+
+
+@pytest.mark.parametrize("site", ["main", "west"])
+def test_groups_that_are_active_at_different_sites_are_noted(site: str) -> None:
+    members = [
+        member(number, group=group, raftSites=f"n0={at},n1={at},n2={at}")
+        for group, at in (("broker-a", "main"), ("broker-b", site))
+        for number in range(3)
+    ]
+    tables = (name_server(0, 1, 2, group=group).info for group in ("broker-a", "broker-b"))
+    groups = {name: data for info in tables for name, data in info.broker_addr_table.items()}
+    server = NameServerState(address="ns1", info=ClusterInfo(broker_addr_table=groups))
+    health = judged(*members, at=(server,))
+
+    assert health.has_healthy_voters_at("main")
+    assert [True] * (site == "west") == [
+        "different sites (main: broker-a; west: broker-b)" in note.text for note in health.findings
+    ]

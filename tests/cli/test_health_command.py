@@ -19,7 +19,7 @@ def test_a_cluster_with_all_members_running_is_healthy(dledger: Any, fake: FakeC
     assert [
         "healthy",
         f"  n3 of broker-a, a learner, is down: {DOWN}",
-        "broker-a: led by n0, 1 of 1 voters",
+        "broker-a: led by n0, 1 of 1 voters, survives no failure",
     ] == ended.out.splitlines()
 
 

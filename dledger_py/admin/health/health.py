@@ -178,6 +178,7 @@ def evaluate_health(
             )
     findings += [finding for group in groups for finding in group.findings]
     findings += _name_conflicts(responsive_servers)
+    findings += _differing_sites(groups)
     findings += differing_group_counts(members)
     findings += [_closed_note(group) for group in groups if group.closed]
     findings += _removed_notes(responsive_servers)
@@ -225,6 +226,21 @@ def _evaluate_group(
         ),
         rejects_user=bool(rejections),
     )
+
+
+def _differing_sites(groups: Sequence[GroupHealth]) -> list[Finding]:
+    sites = sorted({group.active_site for group in groups} - {""})
+    if len(sites) < 2:
+        return []
+    places = "; ".join(
+        f"{site}: {', '.join(group.broker_name for group in groups if group.active_site == site)}"
+        for site in sites
+    )
+    text = (
+        f"the broker groups are active at different sites ({places}), so losing any site stops "
+        "some of them; see dledger site status"
+    )
+    return [Finding(severity=Severity.NOTE, about="group", text=text)]
 
 
 def _with_stable_address(
