@@ -22,11 +22,13 @@ from dledger_py.broker.errors import (
     TopicNotFound,
     TopicPaused,
 )
+from dledger_py.broker.produce.late_messages import read_queue_for
 from dledger_py.broker.produce.placement import creation_of
 from dledger_py.broker.produce.resent_dead_letters import is_resent, pop_retry_topic_for
 from dledger_py.broker.state import names
 from dledger_py.broker.state.codec import encode_command
 from dledger_py.broker.state.commands.peers import PlaceTopic
+from dledger_py.broker.state.commands.resizes import RecordResize
 from dledger_py.broker.state.commands.topics_and_groups import EnsureGroups, EnsureTopics
 from dledger_py.broker.state.groups import GroupConfig
 from dledger_py.broker.state.replies import Reason
@@ -41,7 +43,7 @@ from dledger_py.remoting.router import Refused, RequestContext
 from dledger_py.remoting.wire import properties as props
 from dledger_py.remoting.wire.codes import VERSION_MAX_RECONSUME_TIMES
 
-Creation = EnsureTopics | PlaceTopic | EnsureGroups
+Creation = EnsureTopics | PlaceTopic | EnsureGroups | RecordResize
 
 
 @frozen
@@ -51,7 +53,7 @@ class SendTarget:
     topic: TopicConfig
     queue_id: int
     creations: tuple[Creation, ...] = ()
-    """The commands that create a missing topic or consumer group. They precede the message."""
+    """The commands that create a missing topic, queue or group. They precede the message."""
 
 
 @define(eq=False)
@@ -90,11 +92,11 @@ class TopicChecks:
         return topic in self._pending_topics
 
     def create(self, creation: Creation) -> None:
-        """Propose the creation of a topic or consumer group.
+        """Propose the creation of a topic, a read queue or a consumer group.
 
         If the creation fails, the messages that follow it in the log are rejected.
         """
-        topics = () if isinstance(creation, EnsureGroups) else creation.topics
+        topics = () if isinstance(creation, EnsureGroups | RecordResize) else creation.topics
         self._pending_topics.update((topic.name, topic) for topic in topics)
 
         def completed(_outcome: object) -> None:
@@ -169,6 +171,8 @@ class TopicChecks:
                 return SendTarget(topic, self._writable_queue(topic, request.queue_id), creations)
             if pop_topic.name not in broker.state.topics:
                 creations += (EnsureTopics(stamped_ms=broker.now_ms(), topics=(pop_topic,)),)
+            if command := read_queue_for(broker, broker.state.topics.by_name[original_topic]):
+                creations += (command,)
             return SendTarget(pop_topic, 0, creations)
         retries_max = max_retries(group, request.max_reconsume_times, context)
         in_order = broker.state.locks.consumes_in_order(group_name, broker.now_ms())

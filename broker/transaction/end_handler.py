@@ -26,7 +26,9 @@ from dledger_py.broker.errors import (
     TopicNotFound,
 )
 from dledger_py.broker.produce.half_records import immunity_ms, with_check_count
+from dledger_py.broker.produce.late_messages import read_queue_for
 from dledger_py.broker.record_copies import fit_properties
+from dledger_py.broker.state.codec import encode_command
 from dledger_py.broker.state.commands.transactions import Verdict
 from dledger_py.broker.state.put_messages import Message
 from dledger_py.broker.state.transactions import PendingHalfMessage
@@ -229,18 +231,20 @@ class EndTransactionHandler:
     ) -> Message:
         """Return the committed message, addressed to its topic or to a delay queue.
 
-        **Raises** `Refused` if the topic was deleted or has no writable queues.
+        **Raises** `Refused` if the topic was deleted or has no queues.
         """
         broker = self.broker
         name, queue_id, text = stored.topic, stored.queue_id, stored.properties
         topic = broker.state.topics.by_name.get(name)
         if topic is None or broker.state.deletions.deleted_after(name, position):
             raise TopicNotFound(name)
-        # The topic's queue count may have been reduced.
-        if queue_id >= topic.write_queues and queue_id >= topic.read_queues:
-            if not topic.write_queues:
-                raise NotPermitted(f"topic {name!r} has no writable queues")
-            queue_id %= topic.write_queues
+        if command := read_queue_for(broker, topic):
+            broker.proposer.submit(encode_command(command))
+            queue_id = 0
+        elif not topic.queues:
+            raise NotPermitted(f"topic {name!r} has no writable queues")
+        elif queue_id >= topic.queues:  # The topic's queue count has been reduced.
+            queue_id %= topic.write_queues or topic.read_queues
         sys_flag = stored.sys_flag & _KEPT_SYS_FLAGS | records.TRANSACTION_COMMIT
         if topic.filter_type == "MULTI_TAG":
             sys_flag |= records.MULTI_TAGS

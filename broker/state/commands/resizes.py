@@ -13,7 +13,10 @@ from dledger_py.ledger.machine import Applied
 
 @frozen(kw_only=True)
 class RecordResize:
-    """Record a step of a resize together with its queue counts, unless another step came first."""
+    """Record a step of a resize together with its queue counts, unless another step came first.
+
+    Repeating the latest step can only add read queues.
+    """
 
     stamped_ms: int
     row: ResizeRow
@@ -23,16 +26,18 @@ class RecordResize:
     def apply(self, tables: Tables, position: int) -> Applied:
         row, topic = self.row, tables.topics.get(self.row.topic)
         previous = tables.resizes.by_topic.get(row.topic)
-        if previous == row or not tables.feature_level.has(PEERS):
+        is_repeated = previous == row
+        adds_read_queues = topic is not None and self.read_queues > topic.read_queues
+        if (is_repeated and not adds_read_queues) or not tables.feature_level.has(PEERS):
             return Applied(Done(changed=False))
         if topic is None:
             detail = f"topic {row.topic!r} does not exist"
             return Applied(Declined(reason=Reason.UNKNOWN_TOPIC, detail=detail))
-        if previous and previous.version >= row.version:
+        if previous and not is_repeated and previous.version >= row.version:
             detail = f"another command has changed the resize of {row.topic!r}"
             return Applied(Declined(reason=Reason.OUTDATED, detail=detail))
         topic = evolve(topic, read_queues=self.read_queues)
-        if topic.listed_queues != self.listed_queues:
+        if not is_repeated and topic.listed_queues != self.listed_queues:
             topic = evolve(topic, write_queues=self.listed_queues, perm=topic.perm | PERM_WRITE)
         error = settings_error(topic)
         if max(len(row.before), len(row.after)) > LIST_LENGTH_MAX:

@@ -2,9 +2,13 @@
 
 import pytest
 
+from dledger_py.broker.state.codec import encode_command
+from dledger_py.broker.state.commands.resizes import RecordResize
 from dledger_py.broker.state.names import CHECKS_EXHAUSTED_TOPIC, HALF_TOPIC
+from dledger_py.broker.state.resizes import ResizeRow
 from dledger_py.broker.transaction.check_back import CheckTimes
 from dledger_py.ledger.errors import NotLeader
+from dledger_py.remoting.commands.resizes import Phase
 from dledger_py.remoting.commands.transactions import ResumeCheck
 from dledger_py.remoting.wire.message import Record, offset_message_id
 from dledger_py.remoting.wire.properties import decode as properties_of
@@ -51,6 +55,25 @@ async def test_a_resumed_half_message_is_checked_and_can_be_committed(checker) -
     (record,) = stored(harness)
     assert (b"pay", "U1") == (record.body, properties_of(record.properties)["UNIQ_KEY"])
     assert 1 == len(stored(harness, CHECKS_EXHAUSTED_TOPIC, 0)), "the copy is kept"
+
+
+@pytest.mark.parametrize("read_queues", [0, 1])
+async def test_a_resumed_transaction_is_readable_after_a_resize(checker, read_queues) -> None:
+    harness = checker.harness
+    kept = await expired(checker)
+    another = prepared(harness, b"another")
+    topic = properties_of(kept.properties)["REAL_TOPIC"]
+    row = ResizeRow(topic, 3, int(Phase.FINISHED), "a:4;b:4", "b:4")
+    step = RecordResize(stamped_ms=1, row=row, read_queues=read_queues, listed_queues=0)
+    harness.ledger.apply(encode_command(step))
+    resume(checker, kept.offset_message_id)
+    position, half = next(iter(harness.machine.transactions.newest_first()))
+    commit = verdict(another, tran_state_table_offset=half.queue_offset, commit_log_offset=position)
+
+    assert 0 == harness.ask(commit).code
+    assert [b"pay"] == [record.body for record in stored(harness, topic, 0)]
+    config = harness.machine.topics.get(topic)
+    assert (1, 0) == (config.read_queues, config.write_queues)
 
 
 async def test_only_expired_half_messages_can_be_resumed(checker) -> None:
