@@ -20,6 +20,7 @@ from dledger_py.remoting.commands.site_resends import (
     FingerprintPage,
     FingerprintQuery,
     Presence,
+    idempotency_digest,
     key_digest,
     message_digest,
 )
@@ -91,4 +92,5 @@ class FingerprintReader:
             presence = Presence.PENDING_HALF if is_pending else Presence.ENDED_HALF
         digest = message_digest(topic, properties, record.body)
         place = record.physical_offset, record.queue_offset
-        return Fingerprint(digest, key, presence, record.born_timestamp_ms, *place)
+        sent_under = idempotency_digest(topic, properties)
+        return Fingerprint(digest, key, presence, record.born_timestamp_ms, *place, sent_under)

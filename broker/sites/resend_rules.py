@@ -13,16 +13,20 @@ from dledger_py.broker.context import BrokerContext
 from dledger_py.broker.errors import IllegalMessage
 from dledger_py.broker.pop.lite_cleanup import expiration_ms
 from dledger_py.broker.produce import message_types
+from dledger_py.broker.produce.idempotent_sends import UNIQUE_ID_CHARS_MAX
 from dledger_py.broker.produce.routing import check_lite_message
 from dledger_py.broker.sites.sent_messages import is_recalled
 from dledger_py.broker.state import recalls
 from dledger_py.broker.state.change_times import BACKLOG_SKIP, subscription_name
+from dledger_py.broker.state.feature_level import IDEMPOTENCY
+from dledger_py.broker.state.idempotency_keys import hash_key
 from dledger_py.broker.state.log_losses import OFFSETS_PER_MS
 from dledger_py.broker.state.names import is_dead_letter_topic
 from dledger_py.broker.state.readers import readers_of
 from dledger_py.broker.state.retention_rules import can_have_rule
 from dledger_py.broker.state.topics import TopicConfig
 from dledger_py.remoting.commands.gaps import OFFSET_GAP_MIN
+from dledger_py.remoting.commands.send import IDEMPOTENCY_WINDOW_MS
 from dledger_py.remoting.commands.site_exports import ExportedMessage
 from dledger_py.remoting.commands.site_resends import Decision
 from dledger_py.remoting.wire import properties as props
@@ -52,6 +56,21 @@ class ResendRules:
             or (self._expiry(topic, message) if is_due else ""),
             queue_id=queue_id % (topic.write_queues or 1),
             replaces_value=is_due and message_types.is_compacted(topic),
+            needs_other_group=not (topic.write_queues or message_types.is_compacted(topic)),
+            records_key=self._records_key(message),
+        )
+
+    def _records_key(self, message: ExportedMessage) -> bool:
+        state, now_ms, properties = self.broker.state, self.broker.now_ms(), message.properties
+        key = properties.get(props.IDEMPOTENCY_KEY)
+        if key is None or message.transaction or not state.feature_level.has(IDEMPOTENCY):
+            return False
+        # If the old site stored the message despite knowing the key, it was only a property.
+        first = state.idempotency_keys.find(hash_key(message.topic, key), now_ms)
+        return (
+            (first is None or first.position >= self.fork_position)
+            and now_ms - message.born_timestamp < IDEMPOTENCY_WINDOW_MS
+            and len(properties.get(props.UNIQ_KEY, "")) <= UNIQUE_ID_CHARS_MAX
         )
 
     @property
@@ -61,11 +80,11 @@ class ResendRules:
 
     def _refusal(self, topic: TopicConfig, message: ExportedMessage) -> str:
         broker, properties = self.broker, message.properties
-        if broker.state.closure.is_closed:
+        if broker.state.closure.is_closed and topic.write_queues:
             return "the broker group is closed"
         if topic.name in broker.state.resizes.paused:
             return "the topic is being resized"
-        if not (topic.writable and topic.write_queues):
+        if not topic.writable:
             return "the topic is read-only"
         try:
             if props.LITE_TOPIC in properties:

@@ -13,8 +13,10 @@ from dledger_py.access.settings import AccessSettings
 from dledger_py.admin import Admin, groups
 from dledger_py.admin.sites import site_resend
 from dledger_py.admin.sites.export_files import lock_export
+from dledger_py.admin.sites.resend_plan import REPEATED
 from dledger_py.admin.sites.site_resend import Resender
 from dledger_py.broker.sites import fingerprints
+from dledger_py.client import connect
 from dledger_py.client.errors import ResponseError
 from dledger_py.integrations.kombu import formats
 from dledger_py.remoting.commands.recall_handles import RecallHandle
@@ -25,6 +27,7 @@ from dledger_py.remoting.commands.topics import DeleteTopic
 from dledger_py.remoting.commands.transactions import COMMIT, ROLLBACK
 from dledger_py.remoting.wire import properties as props
 from dledger_py.remoting.wire.codes import ResponseCode
+from tests.admin.broker_groups import Groups
 from tests.broker.peers.cluster import A, B, open_cluster
 from tests.broker.running_brokers import dial
 from tests.polling import wait_until
@@ -319,6 +322,52 @@ async def test_all_broker_groups_are_asked(tmp_path, run, file, monkeypatch):
             TOPIC: (0, {"broker group broker-b could not be checked": 1}),
             "only-a": (1, {}),
         }
+
+
+async def test_idempotency_keys_apply_before_and_after_a_resend(tmp_path, run, file):
+    def keyed(body, key, **fields):
+        return line(body, {props.IDEMPOTENCY_KEY: key}, **fields)
+
+    async with two_sites(tmp_path) as sites:
+        await sites.admin.update_topic("T", read_queues=1, write_queues=1)
+        async with connect(sites.admin.name_servers) as client:
+            await client.send("T", b"shared", idempotency_key="shared")
+        async with only_at(sites):
+            pass
+        now_ms = sites.context("n1").now_ms()
+        fields = {"topic": "T", "bornTimestamp": now_ms}
+        write(
+            file,
+            keyed(b"old", "early", topic="T", bornTimestamp=now_ms - 2 * HOUR_MS),
+            *(keyed(key.encode(), key, **fields) for key in ("early", "late")),
+            *(keyed(b"forwarded " + key.encode(), key, **fields) for key in ("late", "shared")),
+            END,
+        )
+        async with connect(sites.admin.name_servers) as client:
+            await client.send("T", b"repeat", idempotency_key="early")
+            result, _ = await run(sites, "resend", file)
+            await client.send("T", b"duplicate", idempotency_key="late")
+
+        bodies = [b"shared", b"repeat", b"old", b"late", b"forwarded late", b"forwarded shared"]
+        assert await sites.read("n1", topic="T") == bodies
+        assert outcomes(result) == {"T": (4, {REPEATED: 1})}
+
+
+async def test_the_messages_of_a_group_that_has_left_a_topic_go_to_another(tmp_path, run, file):
+    async with open_cluster(tmp_path) as cluster:
+        await cluster.create_topic(TOPIC)
+        await cluster.settle()
+        await Groups(cluster.admin).run(f"resizeTopic -t {TOPIC} --remove {B} --route-wait 0")
+        await cluster.admin.wipe_write_perm(B)
+        write(
+            file,
+            line(b"grouped", {props.SHARDING_KEY: "c"}, brokerName=B),
+            line(b"committed", HALF, brokerName=B, transaction="committed"),
+            END,
+        )
+
+        assert [(await run(cluster.address, "resend", file))[0]["sent"] for _ in range(2)] == [2, 0]
+        assert cluster.leader(A).state.queues.ends(TOPIC) == {0: 1, ord("c") % 4: 1}
 
 
 async def test_a_broker_that_cannot_check_gets_only_forced_messages(tmp_path, run, file):

@@ -13,17 +13,22 @@ from typing import Final, NamedTuple
 
 from attrs import define, field, frozen
 
+from dledger_py.remoting.commands.send import IDEMPOTENCY_WINDOW_MS
 from dledger_py.remoting.commands.site_exports import ExportedMessage
 from dledger_py.remoting.commands.site_resends import (
     Decision,
     Fingerprint,
     Presence,
+    idempotency_digest,
     key_digest,
     message_digest,
 )
 
 ALREADY_STORED: Final = "already stored"
 UNDECIDED: Final = "the transaction is undecided"
+REPEATED: Final = "the producer has repeated it with its idempotency key"
+
+_SAME_SEND: Final = f"idempotency_key = ? AND abs(born - ?) < {IDEMPOTENCY_WINDOW_MS}"
 
 _SCHEMA: Final = f"""
     PRAGMA journal_mode = OFF;
@@ -32,8 +37,10 @@ _SCHEMA: Final = f"""
         line INTEGER PRIMARY KEY, broker TEXT, topic TEXT, id TEXT, digest BLOB, key BLOB,
         born INTEGER, verdict TEXT, is_forced INTEGER, queue_id INTEGER, reason TEXT DEFAULT '',
         is_guarded INTEGER DEFAULT 0, is_replaced INTEGER DEFAULT 0, presence INTEGER DEFAULT 0,
-        half_position INTEGER, half_offset INTEGER
+        half_position INTEGER, half_offset INTEGER, idempotency_key BLOB,
+        records_key INTEGER DEFAULT 0, is_repeated INTEGER DEFAULT 0
     );
+    CREATE INDEX by_idempotency_key ON lines (idempotency_key) WHERE idempotency_key IS NOT NULL;
     CREATE INDEX by_digest ON lines (digest);
     CREATE INDEX by_key ON lines (key) WHERE is_guarded AND NOT is_replaced;
     CREATE INDEX by_topic ON lines (topic);
@@ -45,6 +52,7 @@ _SCHEMA: Final = f"""
         WHEN is_forced THEN ''
         WHEN reason != '' THEN reason
         WHEN presence = {Presence.ENDED_HALF} THEN 'the promoted site has ended the transaction'
+        WHEN is_repeated THEN '{REPEATED}'
         WHEN is_replaced THEN 'the key has a newer value'
         ELSE '' END AS skip_reason FROM lines;
 """
@@ -55,8 +63,11 @@ class Step(NamedTuple):
 
     skip_reason: str
     id: str
+    broker_name: str
     queue_id: int
     is_forced: bool
+    records_key: bool
+    """Whether the message is sent with its idempotency key."""
     is_guarded: bool
     """Whether the message may be stored only if its key is unchanged."""
     half_position: int | None
@@ -112,19 +123,31 @@ class ResendPlan:
         topic, properties = message.topic, message.properties
         digests = message_digest(topic, properties, message.body), key_digest(topic, properties)
         details = message.born_timestamp, message.transaction, is_forced, message.queue_id, reason
+        sent_under = idempotency_digest(topic, properties)
+        # If the old site stored two messages with one key, the second had it only as a property.
+        earlier = f"SELECT 1 FROM lines WHERE {_SAME_SEND} AND digest != ?"
+        values = sent_under, message.born_timestamp, digests[0]
+        if sent_under and self._database.execute(earlier, values).fetchone():
+            sent_under = None
         self._database.execute(
             "INSERT INTO lines (line, broker, topic, id, digest, key, born, verdict, is_forced, "
-            "queue_id, reason) VALUES (?, ?, ?, ?, ?, ?, ?, ?, ?, ?, ?)",
-            (line, message.broker_name, topic, id_, *digests, *details),
+            "queue_id, reason, idempotency_key) VALUES (?, ?, ?, ?, ?, ?, ?, ?, ?, ?, ?, ?)",
+            (line, message.broker_name, topic, id_, *digests, *details, sent_under),
         )
 
     def decide(self, line: int, decision: Decision) -> None:
         """Record a broker group's decision."""
         self._database.execute(
             "UPDATE lines SET queue_id = ?, is_guarded = ? AND verdict IS NOT 'undecided', "
-            "reason = CASE reason WHEN '' THEN ? ELSE reason END WHERE line = ?",
-            (decision.queue_id, decision.replaces_value, decision.skip_reason, line),
+            "records_key = ? AND idempotency_key IS NOT NULL WHERE line = ?",
+            (decision.queue_id, decision.replaces_value, decision.records_key, line),
         )
+        self.skip_line(line, decision.skip_reason)
+
+    def redirect(self, line: int, broker_name: str, queue_id: int) -> None:
+        """Send a message to another broker group."""
+        query = "UPDATE lines SET broker = ?, queue_id = ? WHERE line = ?"
+        self._database.execute(query, (broker_name, queue_id, line))
 
     def skip_line(self, line: int, reason: str) -> None:
         """Skip one message."""
@@ -147,6 +170,9 @@ class ResendPlan:
             (line,) = execute(query, (stored.message,)).fetchone()
             if line is not None:
                 self._record_presence(broker_name, stored)
+            elif stored.idempotency_key and stored.position >= fork_position:
+                repeat = f"UPDATE lines SET is_repeated = 1 WHERE {_SAME_SEND}"
+                execute(repeat, (stored.idempotency_key, stored.born_ms))
             if stored.key is None:
                 continue
             replace = (
@@ -187,8 +213,8 @@ class ResendPlan:
     def step(self, line: int) -> Step:
         """Return what to do with a line."""
         rows = self._database.execute(
-            "SELECT skip_reason, id, queue_id, is_forced, is_guarded AND NOT is_forced, "
-            "half_position, half_offset FROM outcomes WHERE line = ?",
+            "SELECT skip_reason, id, broker, queue_id, is_forced, records_key AND NOT is_repeated, "
+            "is_guarded AND NOT is_forced, half_position, half_offset FROM outcomes WHERE line = ?",
             (line,),
         )
         return Step(*rows.fetchone())

@@ -37,6 +37,7 @@ from dledger_py.admin.sites.export_files import (
 )
 from dledger_py.admin.sites.resend_plan import (
     ALREADY_STORED,
+    REPEATED,
     UNDECIDED,
     ResendPlan,
     SkippedMessage,
@@ -44,8 +45,15 @@ from dledger_py.admin.sites.resend_plan import (
     TopicSummary,
 )
 from dledger_py.client.errors import ClientError, MalformedAnswer, NoRoute, ResponseError
+from dledger_py.client.produce import queue_choice
 from dledger_py.client.transport.connection import Connection, HeaderT, Reply
-from dledger_py.client.transport.route_tables import DEFAULT_TOPIC, DEFAULT_TOPIC_QUEUES
+from dledger_py.client.transport.route_tables import (
+    DEFAULT_TOPIC,
+    DEFAULT_TOPIC_QUEUES,
+    TopicRoute,
+    parse_route,
+)
+from dledger_py.remoting.commands.json_bodies import encode_body
 from dledger_py.remoting.commands.routes import BrokerData
 from dledger_py.remoting.commands.send import SendMessage
 from dledger_py.remoting.commands.site_exports import ExportedMessage
@@ -60,7 +68,7 @@ from dledger_py.remoting.commands.site_resends import (
 )
 from dledger_py.remoting.commands.transactions import COMMIT, EndTransaction
 from dledger_py.remoting.wire import properties as props
-from dledger_py.remoting.wire.codes import ResponseCode
+from dledger_py.remoting.wire.codes import RequestCode, ResponseCode
 from dledger_py.remoting.wire.message import parse_offset_message_id
 from dledger_py.remoting.wire.schema import Request
 from dledger_py.runtime.progress import SILENT, ProgressReporter
@@ -96,6 +104,13 @@ class _Groups:
     routes: Mapping[str, BrokerData]
     stack: AsyncExitStack
     _connections: dict[str, Connection] = field(factory=dict, init=False)
+    _topic_routes: dict[str, TopicRoute] = field(factory=dict, init=False)
+
+    async def topic_route(self, topic: str) -> TopicRoute:
+        if topic not in self._topic_routes:
+            body = encode_body(await self.admin.topic_route(topic))
+            self._topic_routes[topic] = parse_route(topic, body)
+        return self._topic_routes[topic]
 
     async def connection(self, name: str) -> Connection:
         if name not in self.routes:
@@ -105,16 +120,18 @@ class _Groups:
             self._connections[name] = await self.stack.enter_async_context(opening)
         return self._connections[name]
 
-    async def call(self, name: str, request: Request[HeaderT], body: bytes = b"") -> Reply[HeaderT]:
+    async def call(
+        self, name: str, request: Request[HeaderT], body: bytes = b"", code: int | None = None
+    ) -> Reply[HeaderT]:
         connection = await self.connection(name)
         for _ in range(RETRIES_MAX):
             try:
-                return await connection.call(request, body, timeout_s=SEND_TIMEOUT_S)
+                return await connection.call(request, body, timeout_s=SEND_TIMEOUT_S, code=code)
             except ResponseError as error:
                 if error.code not in _TEMPORARY_CODES:
                     raise
             await anyio.sleep(RETRY_PAUSE_S)
-        return await connection.call(request, body, timeout_s=SEND_TIMEOUT_S)
+        return await connection.call(request, body, timeout_s=SEND_TIMEOUT_S, code=code)
 
     async def query(self, name: str, request: Request[None], body: object, kind: type[T]) -> T:
         reply = await self.call(name, request, msgspec.msgpack.encode(body))
@@ -248,10 +265,29 @@ class Resender:
                 self._fork_positions[name] = result.fork_position
                 for number, decision in zip(batch, result.decisions, strict=True):
                     self._plan.decide(number, decision)
+                    if decision.needs_other_group:
+                        await self._redirect(number, batch[number])
                 progress.advance(len(batch))
         for name, topic in self._queue_counts:
             if name in self.failures:
                 self._plan.skip_topic(topic, _unchecked(name), name)
+
+    async def _redirect(self, number: int, message: ExportedMessage) -> None:
+        """Choose the queue that the message's producer would choose now."""
+        route, properties = await self._groups.topic_route(message.topic), message.properties
+        queues = route.key_queues or route.write_queues
+        if not route.write_queues:
+            queue = None
+        elif key := properties.get(props.LITE_TOPIC) or properties.get(props.SHARDING_KEY):
+            queue = queue_choice.by_key(queues, key)
+        elif key := properties.get(props.IDEMPOTENCY_KEY):
+            queue = queue_choice.by_idempotency_key(queues, key)
+        else:
+            queue = route.write_queues[message.queue_id % len(route.write_queues)]
+        if queue is None or queue not in route.write_queues:
+            self._plan.skip_line(number, "no open broker group has a queue for it")
+        else:
+            self._plan.redirect(number, queue.broker, queue.queue_id)
 
     async def _compare_all(self, admin: Requester) -> None:
         """Compare the file with what each broker group of its topics has stored."""
@@ -289,7 +325,7 @@ class Resender:
 
     async def _send(self, number: int, message: ExportedMessage, step: Step) -> None:
         """Send a message. A transaction stays one, because its topic may accept nothing else."""
-        name, message = message.broker_name, _with_id(message, step.id)
+        name, message = step.broker_name, _with_id(message, step.id)
         position, offset = step.half_position, step.half_offset
         if position is None or offset is None:
             if step.is_guarded:
@@ -298,9 +334,13 @@ class Resender:
             request = SendMessage(
                 **_send_fields(message, step),
                 default_topic=DEFAULT_TOPIC if step.is_forced else "",
-                default_topic_queue_nums=self._queue_counts[name, message.topic],
+                default_topic_queue_nums=self._queue_counts[message.broker_name, message.topic],
             )
-            stored = (await self._groups.call(name, request, message.body)).header
+            code = RequestCode.SEND_ONCE if step.records_key else None
+            stored = (await self._groups.call(name, request, message.body, code)).header
+            if step.records_key and stored.transaction_id != step.id:
+                self.on_skipped(SkippedMessage(number, message.topic, step.id, REPEATED))
+                return
             position, offset = parse_offset_message_id(stored.msg_id)[2], stored.queue_offset
         if message.transaction == "committed":
             commit = EndTransaction(
@@ -353,7 +393,7 @@ def _send_fields(message: ExportedMessage, step: Step) -> dict[str, Any]:
         "born_timestamp": message.born_timestamp,
         "flag": message.flag,
         "properties": props.encode(message.properties),
-        "broker_name": message.broker_name,
+        "broker_name": step.broker_name,
     }
 
 

@@ -269,15 +269,16 @@ class Connection:
         *,
         timeout_s: float = CALL_TIMEOUT_S,
         accept: Collection[int] = (0,),
+        code: int | None = None,
     ) -> Reply[HeaderT]:
-        """Send *request* and return the response.
+        """Send *request*, optionally with another of its codes, and return the response.
 
         **Raises** ResponseError if the response code is not in *accept*, CallTimedOut or
         ConnectionLost if the outcome is unknown, and ClientClosed if the connection was already
         closed.
         """
         opaque = self.next_opaque()
-        data = encode_request(request.code, opaque, self._fields(request, body), body)
+        data = encode_request(code or request.code, opaque, self._fields(request, body, code), body)
         frame = await self.exchange(opaque, data, timeout_s)
         if frame.code not in accept:
             self.is_closing |= CLOSING in frame.fields
@@ -426,8 +427,10 @@ class Connection:
                 self._opaque = opaque
                 return opaque
 
-    def _fields(self, request: schema.Request[HeaderT], body: bytes) -> dict[str, str]:
-        fields = schema.encode(request)
+    def _fields(
+        self, request: schema.Request[HeaderT], body: bytes, code: int | None = None
+    ) -> dict[str, str]:
+        fields = schema.encode(request, code)
         return fields if self._credentials is None else self._credentials.signed(fields, body)
 
     def _send_request(self, opaque: int, data: bytes, handler: ResponseHandler) -> None:

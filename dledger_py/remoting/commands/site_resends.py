@@ -53,6 +53,10 @@ class Decision(Struct, frozen=True, kw_only=True, rename="camel"):
     queue_id: int
     replaces_value: bool = False
     """Whether the message would immediately replace the value of a key in a compacted topic."""
+    needs_other_group: bool = False
+    """Whether the broker group has left the topic's queue list."""
+    records_key: bool = False
+    """Whether the producer may still repeat the send with the message's idempotency key."""
 
 
 class CheckResult(Struct, kw_only=True, rename="camel"):
@@ -94,6 +98,8 @@ class Fingerprint(Struct, frozen=True, array_like=True):
     born_ms: int
     position: int
     queue_offset: int
+    idempotency_key: bytes | None = None
+    """The result of `idempotency_digest`."""
 
 
 class FingerprintPage(Struct, kw_only=True, rename="camel"):
@@ -115,6 +121,12 @@ def message_digest(topic: str, properties: Mapping[str, str], body: bytes) -> by
 def key_digest(topic: str, properties: Mapping[str, str]) -> bytes:
     """Identify a key of a compacted topic."""
     return _digest(topic, properties.get(props.KEYS))
+
+
+def idempotency_digest(topic: str, properties: Mapping[str, str]) -> bytes | None:
+    """Identify a message's idempotency key, if it has one."""
+    key = properties.get(props.IDEMPOTENCY_KEY)
+    return None if key is None or props.TRANSACTION_PREPARED in properties else _digest(topic, key)
 
 
 def _digest(*parts: object) -> bytes:
