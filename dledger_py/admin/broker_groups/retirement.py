@@ -304,5 +304,19 @@ async def remove(admin: Admin, name: str, *, force: bool) -> dict[str, str]:
         except ClientError as error:
             kept[address] = str(error)
 
-    await map_concurrently(group.members, discard)
+    # A process restarts its members of other groups too, and those groups must keep a majority.
+    for address in group.members:
+        await discard(address)
+        if address not in kept and len(group.members) > 1:
+            await _wait_restarted(admin, address)
     return kept
+
+
+async def _wait_restarted(admin: Admin, address: str) -> None:
+    """Wait until a process responds without data, but no longer than an election may take."""
+    with anyio.move_on_after(POLLS_MAX * POLL_S):
+        while True:
+            table = (await _runtimes(admin, [address])).get(address)
+            if table is not None and table.get("raftLastIndex", "0") == "0":
+                return
+            await anyio.sleep(POLL_S)
