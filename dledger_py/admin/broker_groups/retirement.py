@@ -219,8 +219,10 @@ async def inspect(group: Group) -> Holdings:
     )
     lags = (await backlog.read_backlog(own, topics, ())).remainders
     unread = [item for item in lags if not await _is_hidden_broadcast(own, item)]
+    dead_letter_topics = [topic for topic in topics if topic.startswith(DEAD_LETTER_PREFIX)]
     remainders = (
-        *filter(None, await map_concurrently(unread, lambda item: _without_resent(own, item))),
+        *(item for item in unread if item.group or item.topic not in dead_letter_topics),
+        *filter(None, await map_concurrently(dead_letter_topics, lambda t: _dead_letters(own, t))),
         *filter(None, delayed),
         *others,
         *await backlog.read_history(own, topics, ()),
@@ -255,14 +257,14 @@ async def _is_hidden_broadcast(own: BrokerGroup, item: Remainder) -> bool:
     return any(own.all_topics[item.topic].perm & ~perm & PERM_READ for perm in perms)
 
 
-async def _without_resent(own: BrokerGroup, item: Remainder) -> Remainder | None:
-    """Leave out the dead letters that have been resent or dropped, which stay in their topic."""
-    if item.group or not item.topic.startswith(DEAD_LETTER_PREFIX):
-        return item
-    request = GetMessageCounts(consumer_group=item.topic.removeprefix(DEAD_LETTER_PREFIX))
-    counts = await own.query(request, MessageCounts)
-    count = counts.total.dead if counts.is_complete else item.count
-    return evolve(item, count=count, detail="") if count else None
+async def _dead_letters(own: BrokerGroup, topic: str) -> Remainder | None:
+    """Count the dead letters that have not been resent or dropped, even if a group reads them."""
+    count = sum(queue.count_from(0) for queue in (await own.queues(topic)).values())
+    if count:
+        request = GetMessageCounts(consumer_group=topic.removeprefix(DEAD_LETTER_PREFIX))
+        counts = await own.query(request, MessageCounts)
+        count = counts.total.dead if counts.is_complete else count
+    return Remainder(kind="dead letters", topic=topic, count=count) if count else None
 
 
 async def _delayed(own: BrokerGroup, topic: str) -> Remainder | None:

@@ -230,6 +230,16 @@ async def test_everything_that_a_group_holds_is_listed_and_blocks_its_removal(tm
         assert not any(kind == "dead letters" for kind, *_ in rows(await retire(cluster)))
 
 
+async def test_dead_letters_block_a_removal_even_if_a_group_has_read_them(tmp_path):
+    async with open_cluster(tmp_path) as cluster:
+        for group in ("billing", "alerts"):
+            await groups.update(cluster.admin, group, {})
+        await send_to_b(cluster, "%RETRY%billing", reconsume_times=99)
+        await (await cluster.client()).commit_offset("alerts", "%DLQ%billing", 0, 1, broker=B)
+
+        assert [("dead letters", "%DLQ%billing", "")] == list(rows(await retire(cluster)))
+
+
 async def test_consumers_get_no_queues_of_drained_topics(tmp_path):
     """Java assigns adjacent queues, so empty ones would leave whole consumers without work."""
     async with open_cluster(tmp_path) as cluster:
