@@ -76,7 +76,8 @@ class ResizeHandler:
         status = ResizeStatus(
             resize=resize,
             read_queues=topic.read_queues,
-            listed_queues=topic.listed_queues,
+            listed_queues=state.closure.listed_queues(topic),
+            unread_queues=0 if groups or broadcasting else self._used_read_queues(topic),
             half_messages=half_messages,
             delayed=delayed.of(name).total() or (0 if delayed.is_complete else None),
             lags={group: self._lag(group, name, delayed) for group in groups},
@@ -97,6 +98,16 @@ class ResizeHandler:
                 "value would stay in its old queue; copy it to a new topic instead"
             )
         return topic
+
+    def _used_read_queues(self, topic: TopicConfig) -> int:
+        """Return the lowest number of read queues that covers the readable messages."""
+        used = (
+            queue_id + 1
+            for queue_id, end in self.broker.state.queues.ends(topic.name).items()
+            if queue_id < topic.read_queues
+            and self.broker.queues.min_offset(topic.name, queue_id) < end
+        )
+        return max(used, default=0)
 
     def _lag(self, group: str, topic: str, delayed: DelayedCounts) -> int:
         """Count from the committed offsets, which stay at messages in flight and ordered retries.

@@ -10,11 +10,13 @@ import trio
 from attrs import evolve
 
 from dledger_py.admin import GroupsMissing
-from dledger_py.admin.queues import ordered_resize
+from dledger_py.admin.broker_groups import retirement
+from dledger_py.admin.queues import ordered_resize, resizing
 from dledger_py.admin.queues.ordered_resize import Resizer, Survey, plan, prepare, survey
-from dledger_py.client import connect
+from dledger_py.client import Queue, connect
 from dledger_py.client.errors import Indefinite, Refused, ResponseError, SendRefused
 from dledger_py.remoting.commands.json_bodies import encode_body
+from dledger_py.remoting.commands.peers import Stage
 from dledger_py.remoting.commands.resizes import Phase, Resize, StepResize
 from tests.admin.broker_groups import open_groups
 from tests.broker.peers.cluster import A, B, open_cluster
@@ -453,3 +455,60 @@ async def test_what_cannot_be_resized_is_refused_before_the_pause(tmp_path):
                 await site.admin.ask(site.addresses["a"], STEP, encode_body(resize))
 
         assert Resize() == (await survey(site.admin, "T")).newest
+
+
+async def test_messages_stay_readable_until_a_topic_has_a_consumer_group(tmp_path):
+    async with open_groups(tmp_path) as site:
+        await site.create("T", "a", "b")
+        await site.wait_listed("T", "a:4;b:4")
+        for queue in (Queue("T", "a", 2), Queue("T", "b", 1)):
+            await site.client.send("T", queue.broker, queue=queue)
+
+        assert "a:1" == await (await resizer_for(site.admin, 1, remove=["b"])).run()
+        assert [3, 2] == [(await site.config(name, "T")).read_queue_nums for name in "ab"]
+        async with (
+            connect(site.admin.name_servers) as client,
+            client.consumer("first", "T", from_="first") as consumer,
+        ):
+            assert {b"a", b"b"} == {(await anext(consumer)).body for _ in range(2)}
+
+
+async def test_a_dead_letter_is_popped_after_its_group_has_left_the_list(tmp_path, monkeypatch):
+    monkeypatch.setattr("dledger_py.client.consume.assignment.REBALANCE_INTERVAL_S", 0.1)
+    monkeypatch.setattr("dledger_py.client.transport.routes.REFRESH_INTERVAL_S", 0.2)
+    async with open_groups(tmp_path) as site:
+        await site.create("T", "a")
+        async with site.client.pop_consumer("jobs", "T") as consumer:
+            await site.client.send("T", b"dead", queue=3)
+            (await anext(consumer)).reject()
+            await wait_drained(site.admin)
+        await (await resizer_for(site.admin, None, add=["b"], remove=["a"])).run()
+        (move,) = await resizing.preview_update(
+            site.admin, [site.addresses["b"]], "T", write_queues=6
+        )
+        assert () == move.unknown, "a preview does not sample unreadable queues"
+
+        await site.run("resendDeadLetters -g jobs --all")
+
+        config = await site.config("a", "T")
+        assert (1, 0) == (config.read_queue_nums, config.write_queue_nums)
+        async with site.client.pop_consumer("jobs", "T") as consumer:
+            assert b"dead" == (await anext(consumer)).body
+
+
+async def test_a_topic_can_be_resized_during_a_retirement(tmp_path):
+    async with open_cluster(tmp_path) as cluster:
+        await cluster.create_topic("T")
+        await (await retirement.find(cluster.admin, B)).set_stage(Stage.RETIRING)
+        await cluster.settle()
+
+        assert "broker-a:6" == await (await resizer_for(cluster.admin)).run()
+        assert 4 == cluster.leader(B).state.topics.get("T").read_queues
+
+
+async def test_a_resize_warns_before_it_merges_priorities(tmp_path):
+    async with open_groups(tmp_path) as site:
+        await site.create("T", "a", attributes="+message.type=PRIORITY")
+        for queues, is_merged in ((2, True), (5, False)):
+            result = await site.run(f"resizeTopic -t T -w {queues} --dry-run")
+            assert is_merged == ("priorities from 1 up will merge" in result.stderr)

@@ -27,6 +27,7 @@ from dledger_py.admin.requests.missing_groups import NOT_RUNNING, GroupsMissing,
 from dledger_py.admin.requests.requester import decode_response, map_concurrently, preferred_address
 from dledger_py.client.errors import AUTH_ERRORS, ClientError, Indefinite, Refused, ResponseError
 from dledger_py.client.transport.retry import is_transient
+from dledger_py.remoting.commands.attribute_names import MESSAGE_TYPE
 from dledger_py.remoting.commands.json_bodies import encode_body
 from dledger_py.remoting.commands.operations import GetTopicStats
 from dledger_py.remoting.commands.queue_lists import (
@@ -189,6 +190,16 @@ async def plan(
     return Resize(version=version, phase=Phase.DRAINING, before=before, after=_format(new))
 
 
+async def remaining_priorities(found: Survey, resize: Resize) -> int | None:
+    """Return the number of priority levels after a resize, or None unless it merges some."""
+    old, new = (min(parse_queue_list(text).values()) for text in (resize.before, resize.after))
+    if new >= old or not found.statuses:
+        return None
+    address = preferred_address(found.groups[min(found.statuses)])
+    config = await found.admin.topic_config(address, found.topic)
+    return new if config and config.attributes.get(MESSAGE_TYPE) == "PRIORITY" else None
+
+
 async def prepare(found: Survey, resize: Resize) -> None:
     """Create the topic without queues in the groups that are new to it. This moves no key."""
     for name in sorted(parse_queue_list(resize.after).keys() - {*found.statuses, *found.missing}):
@@ -311,7 +322,8 @@ class Resizer:
         count = new if resize.phase in (Phase.PUBLISHING, Phase.FINISHED) else old
         read = max(count, found.statuses[name].read_queues)
         if resize.phase in (Phase.FINISHED, Phase.RESTORED) and count < max(old, new):
-            read = count  # Consumers that are assigned only empty queues would be idle.
+            # Consumers that are assigned only empty queues would be idle.
+            read = max(count, found.statuses[name].unread_queues)
         request = StepResize(topic=self.topic, read_queue_nums=read, write_queue_nums=count)
         await self.admin.ask(preferred_address(found.groups[name]), request, encode_body(resize))
         self._published_at = None

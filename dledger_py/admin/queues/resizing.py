@@ -253,6 +253,7 @@ class _Survey:
         table = decode_response(TopicStats, reply.body, address).offset_table
         stored = [(queue.queue_id, row) for queue, row in table.items() if row.count_from(0)]
         self.has_messages |= bool(stored)
+        stored = [item for item in stored if item[0] < config.read_queue_nums]
         stored.sort(key=lambda item: -item[1].last_update_timestamp)
         for queue_id, offsets in stored[:SAMPLED_QUEUES]:
             queue = Queue(self.topic, name, queue_id)

@@ -26,7 +26,8 @@ LIMITS: Final = (
     "Order cannot be kept for a producer that reaches no name server during the pause, for readers "
     "whose progress is unknown (broadcasting consumers that are stopped or report no offsets, and "
     "programs that store their own), or in a later replay across the change. Queues that leave "
-    "the list keep their messages, but consumers cannot read them again."
+    "the list keep their messages, but consumers cannot read them again. If the topic has no "
+    "consumer group yet, its messages stay readable, but their order is not kept."
 )
 
 
@@ -111,6 +112,8 @@ def resize_topic(
             f"consumers have caught up, and then for {route_wait_s:g} s. At the moment, it would "
             f"wait for {'; '.join(waits) or 'no messages'}. {LIMITS}"
         )
+        if levels := trio.run(ordered_resize.remaining_priorities, found, resize):
+            hint(f"Each queue is a priority level, so priorities from {levels - 1} up will merge.")
         is_asked = not (force or dry_run or found.is_paused) and sys.stdin.isatty()
         if is_asked and sys.stderr.isatty() and not click.confirm("Pause the topic?", err=True):
             exits.fail("nothing was changed")

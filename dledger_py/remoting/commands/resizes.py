@@ -72,6 +72,8 @@ class ResizeStatus:
     resize: Resize = Resize()
     read_queues: int = 0
     listed_queues: int = 0
+    unread_queues: int = 0
+    """The number of read queues that must remain, because the topic has no consumer group yet."""
     half_messages: int = 0
     """An upper bound on the topic's open transactions."""
     delayed: int | None = 0
