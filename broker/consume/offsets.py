@@ -34,6 +34,7 @@ from dledger_py.remoting.commands.offsets import (
     TimestampReply,
     UpdateConsumerOffset,
 )
+from dledger_py.remoting.misread_rejections import UNKNOWN_OFFSET
 from dledger_py.remoting.router import DeferredResponse, RequestContext, Response, handles
 
 _OFFSET_TEMPLATE: Final = b'{"offset":"%d"}'
@@ -60,6 +61,8 @@ class OffsetHandler:
             raise GroupNotFound(request.consumer_group)
         known_queue(broker.state, request.topic, request.queue_id)
         check_has_queue_offsets(broker.state, request.consumer_group, request.topic)
+        if request.commit_offset == UNKNOWN_OFFSET:  # The client has cached a failed query.
+            return Response()
 
         key = (request.consumer_group, request.topic, request.queue_id)
         # Apache's consumers commit one-way, and their tools wait for the response.
@@ -215,7 +218,6 @@ class OffsetHandler:
 
         def on_barrier(error: object) -> None:
             if error is not None:
-                # The client can safely retry after any error.
                 deferred.refuse(NoLeader())
                 return
             try:

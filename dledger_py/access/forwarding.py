@@ -9,9 +9,9 @@ from collections.abc import Mapping
 from typing import Final
 
 from dledger_py.access.cluster_keys import ClusterKeys
+from dledger_py.remoting.wire.codes import FORWARDED_BY as FORWARDED_BY
 from dledger_py.remoting.wire.signatures import SIGNATURE
 
-FORWARDED_BY: Final = "__forwardedBy"  # The member that forwarded the request.
 BORN_HOST: Final = "__bornHost"  # The host:port of the original client.
 MEMBER_SIGNATURE: Final = "__memberSignature"
 

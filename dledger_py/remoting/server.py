@@ -48,6 +48,7 @@ from dledger_py.remoting.inbound import (
 )
 from dledger_py.remoting.listeners import AddressUnavailable
 from dledger_py.remoting.memory_budget import COUNTED_MIN_BYTES, MemoryBudget, Overloaded
+from dledger_py.remoting.misread_rejections import MISREAD_CODES, writer_for
 from dledger_py.remoting.rests import rest
 from dledger_py.remoting.router import Refused, Routes, refusal, respond
 from dledger_py.remoting.stale_input import StaleRequest
@@ -535,6 +536,7 @@ class Server(ConnectionTable):
         connection.serialization = frame.serialization
         if frame.code in self._bulk_codes:
             connection.uses_bulk = True
+        writer = writer_for(connection, frame) if frame.code in MISREAD_CODES else connection
         try:
             if frame.flag & 1:
                 connection.deliver_response(frame)
@@ -551,11 +553,11 @@ class Server(ConnectionTable):
             ):
                 self.reached.record("client_memory", connection.owner)
                 raise Overloaded(self.budget)
-            pending_response = self._routes.respond(connection, frame)
+            pending_response = self._routes.respond(writer, frame)
         except FailStop:
             raise
         except (Overloaded, StaleRequest) as error:
-            respond(connection, frame, refusal(error))
+            respond(writer, frame, refusal(error))
             return
         except Exception as error:
             log_failure(connection, frame, error)

@@ -279,6 +279,9 @@ class LanguageCode(IntEnum):
     NODE_JS = 13
 
 
+FORWARDED_BY = "__forwardedBy"
+"""The field that names the member that forwarded a request."""
+
 # The version that this project reports: the MQVersion ordinal of RocketMQ 5.3.3. Clients read it
 # from the heartbeat response to decide which features to enable. It must fit in the Go client's
 # int16.

@@ -74,6 +74,12 @@ def test_a_new_group_starts_at_the_first_message_or_at_the_end(
     assert found == offset(harness, query(zero=zero))
 
 
+def test_committing_the_result_of_a_failed_query_keeps_the_offset(harness) -> None:
+    harness.ask(commit(5))
+
+    assert (0, 5) == (harness.ask(commit(-2)).code, offset(harness, query()))
+
+
 def test_a_consumer_that_starts_with_its_topic_gets_the_first_messages(harness) -> None:
     """The consumer queries its group's offset and, if there is none, the end of the queue."""
     starts = offset(harness, query())

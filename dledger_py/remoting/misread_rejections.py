@@ -1,0 +1,86 @@
+"""Keeps a rejection from reaching a client that would then skip or lose messages.
+
+Some of Apache's clients misread an error response, whatever its code. Each of them instead receives
+something after which it tries again:
+
+- Java before 5.0 reads a rejected offset query as "no offset", and starts at the end of the queue
+  (`RemoteBrokerOffsetStore.readOffset`). It receives no response.
+- ali-ons and C++ do the same even after a timeout. They receive `UNKNOWN_OFFSET`, which Java would
+  keep in its cache.
+- Go reads any response to a send-back as success, and commits past the message (`sendMessageBack`).
+  It receives no response.
+
+Only the member to which the client is connected replaces a rejection. A member that has forwarded
+the request needs the real response.
+"""
+
+from typing import Any, Final, cast
+
+import structlog
+from attrs import define
+
+from dledger_py.remoting.router import Response, ResponseWriter, render_head
+from dledger_py.remoting.wire.codes import FORWARDED_BY, RequestCode, ResponseCode
+from dledger_py.remoting.wire.frame import Frame, Framer
+
+log = structlog.get_logger()
+
+MISREAD_CODES: Final = frozenset(
+    {RequestCode.QUERY_CONSUMER_OFFSET, RequestCode.CONSUMER_SEND_MSG_BACK}
+)
+UNKNOWN_OFFSET: Final = -2
+"""The clients' own value for a failed query. They leave the queue until their next rebalance."""
+
+_ALI_ONS_VERSION: Final = 121  # It claims to be this version of the Java client.
+_VERSION_5_0_0: Final = 413
+_IS_LOGGED: Final = "logged a withheld rejection"  # the key of a connection attribute
+
+
+def writer_for(connection: ResponseWriter, frame: Frame) -> ResponseWriter:
+    """Return where to write the response to a request that has one of the `MISREAD_CODES`."""
+    if FORWARDED_BY in frame.fields:
+        return connection
+    language = frame.language
+    substitute: Response[Any] | None = None
+    if frame.code == RequestCode.CONSUMER_SEND_MSG_BACK:
+        if language != "GO":
+            return connection
+    elif language == "CPP" or (language, frame.version) == ("JAVA", _ALI_ONS_VERSION):
+        substitute = Response(rendered=b'{"offset":"%d"}' % UNKNOWN_OFFSET)
+    elif language != "JAVA" or frame.version >= _VERSION_5_0_0:
+        return connection
+    return cast(ResponseWriter, _RejectionFilter(connection, frame.code, substitute))
+
+
+@define(eq=False)
+class _RejectionFilter:
+    """Stands in for the client's connection while one request is served."""
+
+    _connection: ResponseWriter
+    _request_code: int
+    _substitute: Response[Any] | None
+
+    def __getattr__(self, name: str) -> Any:
+        return getattr(self._connection, name)
+
+    def respond(self, request_size: int, head: bytes, body: bytes | memoryview) -> None:
+        for frame in Framer().feed(head + body):  # A one-way request has no response frame.
+            if frame.code not in (ResponseCode.SUCCESS, ResponseCode.QUERY_NOT_FOUND):
+                self._log_once(frame)
+                head = body = b""
+                if self._substitute is not None:
+                    head = render_head(self._substitute, frame.opaque, frame.serialization)
+        self._connection.respond(request_size, head, body)
+
+    def _log_once(self, rejection: Frame) -> None:
+        """Log the first reason on each connection, because the client cannot report it."""
+        connection = self._connection
+        if _IS_LOGGED not in connection.attributes:
+            connection.attributes[_IS_LOGGED] = True
+            log.info(
+                "remoting.rejection_withheld",
+                conn=connection.id,
+                host=connection.remote[0],
+                code=self._request_code,
+                reason=rejection.remark,
+            )
