@@ -78,7 +78,6 @@ from dledger_py.remoting.router import (
     handles,
 )
 from dledger_py.remoting.wire.codes import LanguageCode, ResponseCode
-from dledger_py.runtime.addresses import join_address
 
 log = structlog.get_logger()
 
@@ -356,7 +355,7 @@ class RouteQueryHandler:
             self.on_incomplete(context)
             route = evolve(route, incomplete=True)
         if route.order_topic_conf and context.language == LanguageCode.GO.name:
-            route = with_listed_queues(route, join_address(*context.connection.local))
+            route = with_listed_queues(route)
         if policy.order_message_enable and (
             order := self.entries.table.get(ORDER_TOPIC_CONFIG, request.topic)
         ):

@@ -1,11 +1,25 @@
 """Adapts routes for zones, for groups without a master and for Go. This module does no I/O."""
 
+from math import ceil
+from typing import Final
+
 from attrs import evolve
 
 from dledger_py.namesrv.records import MASTER_ID
 from dledger_py.remoting.commands.queue_lists import queue_counts
 from dledger_py.remoting.commands.routes import BrokerData, QueueData, TopicRoute
 from dledger_py.remoting.commands.topics import PERM_WRITE
+
+NO_ADDRESS: Final = "absent-broker-group"
+"""A placeholder's address. It has no port, so Go fails immediately without using the network.
+
+Any response, even an error, would make a consumer drop its queues (`findConsumerList`).
+"""
+
+ENTRIES_PER_PLACEHOLDER: Final = 50
+"""A Go consumer asks a random entry of the route for the consumer list, and skips the rebalance if
+that fails. The real groups are repeated to make this rare.
+"""
 
 
 def in_zone(route: TopicRoute, zone: str) -> TopicRoute:
@@ -40,25 +54,36 @@ def in_zone(route: TopicRoute, zone: str) -> TopicRoute:
     )
 
 
-def with_listed_queues(route: TopicRoute, own_address: str) -> TopicRoute:
+def with_listed_queues(route: TopicRoute) -> TopicRoute:
     """Make every group in the queue list appear writable, with a master.
 
     Apache's Go client never reads `orderTopicConf` (`TopicRouteData.decode`), and distributes keys
     over the groups that appear so. A closed group rejects the sends, and a follower forwards them.
-    An absent group gets `own_address`, because the name server rejects them too.
+
+    A placeholder holds the keys of an absent group. It has its own name, because the client shares
+    the addresses of a name among all topics.
     """
     brokers = {broker.broker_name: broker for broker in route.broker_datas}
     queues = {data.broker_name: data for data in route.queue_datas}
+    placeholders = []
     for name, count in queue_counts(route).items():
-        broker = brokers.get(name, BrokerData(broker_name=name))
-        (_, first), *others = sorted(broker.broker_addrs.items()) or [(MASTER_ID, own_address)]
-        brokers[name] = evolve(broker, broker_addrs={MASTER_ID: first, **dict(others)})
-        unread = QueueData(broker_name=name, read_queue_nums=0, write_queue_nums=count, perm=0)
-        data = queues.get(name, unread)
+        data = queues.get(name) or QueueData(
+            broker_name=name, read_queue_nums=0, write_queue_nums=count, perm=0
+        )
+        if name in brokers and brokers[name].broker_addrs:
+            (_, first), *others = sorted(brokers[name].broker_addrs.items())
+            brokers[name] = evolve(brokers[name], broker_addrs={MASTER_ID: first, **dict(others)})
+        else:
+            data = evolve(data, broker_name=f"{name}(absent)", perm=0)
+            placeholders.append(
+                BrokerData(broker_name=data.broker_name, broker_addrs={MASTER_ID: NO_ADDRESS})
+            )
         queues[name] = evolve(data, perm=data.perm | PERM_WRITE)
+    repetitions = ceil(ENTRIES_PER_PLACEHOLDER * len(placeholders) / max(1, len(brokers))) or 1
+    present = [brokers[name] for name in sorted(brokers)] * repetitions
     return evolve(
         route,
-        broker_datas=tuple(brokers[name] for name in sorted(brokers)),
+        broker_datas=(*present, *placeholders),
         queue_datas=tuple(queues[name] for name in sorted(queues)),
     )
 

@@ -34,7 +34,7 @@ def register(table, name, queues, *, versions=None, planned=(), perm=6, order=Tr
 
 
 def route(table, language="JAVA"):
-    connection = SimpleNamespace(attributes={}, local=("10.0.0.9", 9876))
+    connection = SimpleNamespace(attributes={})
     client = SimpleNamespace(
         language=language, frame=SimpleNamespace(fields={}), connection=connection
     )
@@ -67,8 +67,11 @@ def test_go_sees_every_listed_group_of_an_ordered_topic_as_writable(order):
         assert route(table) == seen
         return
     assert [(1, 2), (2, 6), (3, 6)] == [(q.write_queue_nums, q.perm) for q in seen.queue_datas]
-    masters = [broker.broker_addrs[0] for broker in seen.broker_datas]
-    assert ["10.0.0.9:9876", "closed:0", "leaderless:1"] == masters
+    masters = [(broker.broker_name, broker.broker_addrs[0]) for broker in seen.broker_datas]
+    placeholder = ("absent(absent)", "absent-broker-group")
+    assert {placeholder, ("closed", "closed:0"), ("leaderless", "leaderless:1")} == set(masters)
+    assert ["absent(absent)", "closed", "leaderless"] == [q.broker_name for q in seen.queue_datas]
+    assert masters.count(placeholder) / len(masters) < 0.05, "consumers ask a random entry"
 
 
 def test_an_entry_of_an_operator_does_not_move_the_keys_of_our_clients():
