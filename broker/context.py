@@ -32,6 +32,7 @@ from dledger_py.broker.consume.offset_commits import OffsetCommits
 from dledger_py.broker.consume.pull_pacing import PullPacer
 from dledger_py.broker.dialer import Dialer
 from dledger_py.broker.environment import Environment
+from dledger_py.broker.errors import NoLeader
 from dledger_py.broker.known_users import KnownUsers
 from dledger_py.broker.leadership.leadership import Leadership
 from dledger_py.broker.owners import owner_name
@@ -403,6 +404,15 @@ class BrokerContext:
         """Like `flush`, but do not let batched commands wait for others."""
         self.proposer.propose_batches_now()
         self.flush()
+
+    def no_leader_error(self) -> NoLeader:
+        """Return the error for a write that found no leader, with the cause if it is known."""
+        if self.disk.statistics().electable:
+            return NoLeader()
+        return NoLeader(
+            f"the broker group has no leader, and member {self.config.node} cannot lead because "
+            "its disk is nearly full"
+        )
 
     def redispatch(self, connection: ResponseWriter, frame: Frame) -> None:
         """Handle a request that was waiting for this member to become the leader."""

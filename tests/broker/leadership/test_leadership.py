@@ -68,6 +68,7 @@ class Gate:
             ledger=self,  # The ledger is only used for `alone`.
             redispatch=lambda connection, frame: self.redispatched.append(frame),
             limits=self.limits,
+            no_leader_error=NoLeader,
             owner_of=lambda context, topic: f"topic {topic}",
             flush=lambda: None,
             flush_now=lambda: None,

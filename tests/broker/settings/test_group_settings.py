@@ -187,6 +187,9 @@ async def test_the_disk_floor_can_be_changed_without_a_leader(tmp_path):
         member = await start(group)
         await change(member, diskFloorBytes=10**15, maxMessageSize=7777)
         await group.wait_until(lambda: not member.leads)
+        async with dial(member) as client:
+            with pytest.raises(ResponseError, match="disk is nearly full"):
+                await send(client, "orders")
         await change(member, diskFloorBytes="")
         await group.wait_leader()
 
