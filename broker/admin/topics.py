@@ -91,7 +91,7 @@ class TopicHandler:
             perm=request.perm,
             filter_type=request.topic_filter_type,
             sys_flag=request.topic_sys_flag,
-            order=request.order,
+            order=request.order or self._keeps_order(request, context),
             attribute_changes=self._parse_attributes(request.attributes),
         )
         if request.ledger_everywhere:
@@ -153,6 +153,13 @@ class TopicHandler:
             order=config.order,
             attribute_changes=self._parse_attributes(_format_attributes(config.attributes)),
         )
+
+    def _keeps_order(self, request: CreateTopic, context: RequestContext) -> bool:
+        """Recognise `mqadmin updateTopicPerm`, which sends `order=false` for every topic."""
+        topic = self.broker.state.topics.get(request.topic)
+        if topic is None or context.language == "PYTHON":
+            return False
+        return topic.order and topic.perm != request.perm
 
     @handles(DeleteTopic)
     def delete(

@@ -290,3 +290,17 @@ def test_current_and_former_consumer_groups_of_a_topic_are_listed(harness) -> No
         "nowMs": harness.now_ms,
         "inOrder": {"now": False},
     } == parse(harness.ask(QueryTopicGroups(topic="orders")).body)
+
+
+@pytest.mark.parametrize(
+    ("language", "perm", "is_ordered"),
+    [("JAVA", 4, True), ("JAVA", 6, False), ("PYTHON", 4, False)],
+)
+def test_mqadmin_changes_a_permission_without_clearing_the_order_flag(
+    harness, language, perm, is_ordered
+) -> None:
+    harness.ask(create("orders", order=True))
+    harness.ask(create("orders", perm=perm), language=language)
+
+    topic = harness.machine.topics.get("orders")
+    assert (is_ordered, perm) == (topic.order, topic.perm)
