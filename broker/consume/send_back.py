@@ -28,6 +28,7 @@ from dledger_py.broker.delay.lanes import timer_lane
 from dledger_py.broker.delay.requested_delays import custom_level_delay_ms
 from dledger_py.broker.errors import GroupNotFound, NotPermitted
 from dledger_py.broker.message_access import require_original_topics
+from dledger_py.broker.message_states.records import table_place
 from dledger_py.broker.original_topics import retried_topic
 from dledger_py.broker.produce.topic_checks import TopicChecks, max_retries, rejected_put_error
 from dledger_py.broker.record_copies import DELAY_PROPERTIES
@@ -183,7 +184,7 @@ class SendBackHandler:
             return
         if record.reconsume_times >= retries_max or request.delay_level < 0:
             topic, queue_id = self._dead_letter_topic(group), 0
-            marked_record = self._mark_if_popped(record, group)
+            marked_record = self._mark_if_popped(self._with_ordered_attempts(record, group), group)
             message = self._copy(marked_record, topic, queue_id, NO_DELAY, request)
         else:
             topic = self._retry_topic(group)
@@ -208,6 +209,16 @@ class SendBackHandler:
 
         self._repeated.start(request)
         broker.put_batch.add((message,), on_stored, finish)
+
+    def _with_ordered_attempts(self, record: Record, group: GroupConfig) -> Record:
+        """Add the earlier attempts of an ordered pop, which only the table of pops has counted."""
+        if (place := table_place(self.broker, group.name, record)) is None:
+            return record
+        group_queue, offset = place
+        queue = self.broker.state.pops.get(group_queue)
+        if queue is None or (held := queue.order.held.get(offset)) is None:
+            return record
+        return evolve(record, reconsume_times=record.reconsume_times + held.count)
 
     def _mark_if_popped(self, record: Record, group: GroupConfig) -> Record:
         """Set `FIRST_POP_TIME` on a dead letter if the consumer group uses pop mode.

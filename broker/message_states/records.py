@@ -44,7 +44,7 @@ def record_state(broker: BrokerContext, group: str, record: Record, unit: Units)
 
 async def last_error(broker: BrokerContext, group: str, record: Record) -> str:
     """Return the reason that a consumer gave when it last returned a message that is not dead."""
-    place = _table_place(broker, group, record)
+    place = table_place(broker, group, record)
     if place is not None and (queue := broker.state.pops.get(place[0])) is not None:
         has_failed, error = leases.last_outcome(queue, place[1])
         if has_failed or error:
@@ -71,7 +71,7 @@ def _record_state(broker: BrokerContext, group: str, record: Record, unit: Units
         return evolve(result, state=MessageState.FINISHED if is_handled else MessageState.DEAD)
     if is_broadcasting(broker, group):
         return result
-    if (place := _table_place(broker, group, record)) is None:
+    if (place := table_place(broker, group, record)) is None:
         return evolve(result, state=MessageState.FINISHED)
     group_queue, offset = place
     if record.topic == state.groups.options(group).lite_parent:
@@ -108,9 +108,7 @@ def _delayed_state(
     )
 
 
-def _table_place(
-    broker: BrokerContext, group: str, record: Record
-) -> tuple[GroupQueue, int] | None:
+def table_place(broker: BrokerContext, group: str, record: Record) -> tuple[GroupQueue, int] | None:
     """Return the queue and offset under which a group consumes a record.
 
     For a lite group, these refer to the lite topic, and the result is None if it has been deleted.

@@ -9,6 +9,7 @@ from dledger_py.remoting.commands.groups import CreateGroup, GroupConfig
 from dledger_py.remoting.commands.json_bodies import encode_body
 from dledger_py.remoting.commands.pop import Notification
 from dledger_py.remoting.commands.pull import MAY_SUSPEND, PullMessage
+from dledger_py.remoting.commands.send_back import SendBack
 from dledger_py.remoting.commands.topics import CreateTopic
 from tests.broker.pop.ordering_harness import OrderingHarness
 from tests.broker.pop.pop_harness import GROUP, INVISIBLE_MS, PopHarness, PopResult, pop
@@ -186,3 +187,15 @@ def test_a_trimmed_failure_is_not_counted_for_the_next_message(tmp_path, keyed, 
     harness.trim("orders", 1)
 
     assert [expected] == harness.pop(order=True, by_message_group=keyed).counts
+
+
+@pytest.mark.parametrize("order", [False, True])
+def test_a_dead_letter_counts_every_failed_attempt(harness, order) -> None:
+    harness.send(b"0")
+    for _ in range(2):
+        harness.change(harness.pop(order=order).handles[0], 0)
+        harness.advance(1)
+    (record,) = harness.pop(order=order).records
+    harness.ask(SendBack(offset=record.physical_offset, group=GROUP, delay_level=-1))
+
+    assert [3] == harness.pop(topic="%DLQ%shop").times
