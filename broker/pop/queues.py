@@ -188,11 +188,13 @@ class PopQueues:
         if retries and (suspects := [query for query in retries if query.has_suspects]):
             yield from suspects
             retries = [query for query in retries if not query.has_suspects]
-        if by_priority and retries and request.queue_id < 0:
+        is_postponing = isinstance(request, PopMessage) and request.is_postponing
+        ranks_retries = by_priority and not is_postponing
+        if ranks_retries and retries and request.queue_id < 0:
             yield from self._queries_by_priority(template, retries)
             return
         retries_first = (
-            bool(retries) and not by_priority and not random.randrange(RETRIES_FIRST_RATIO)
+            bool(retries) and not ranks_retries and not random.randrange(RETRIES_FIRST_RATIO)
         )
         if retries_first:
             yield from retries

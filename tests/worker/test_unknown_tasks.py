@@ -1,10 +1,12 @@
 """Tests that a worker leaves the tasks that it does not know for another worker."""
 
+from itertools import islice
 from threading import Event
 
 import pytest
 
 from dledger_py.client.pop import postponements
+from dledger_py.client.postponing import postpone
 from dledger_py.client.sync import Message, connect
 from dledger_py.worker import Worker
 from dledger_py.worker.outcomes import UnknownTask
@@ -87,3 +89,21 @@ def test_a_retry_with_a_tag_that_no_worker_handles_becomes_a_dead_letter(rocketm
         rocketmq.clock.advance(minutes=70)
         assert "tag 'b'" in rocketmq.assert_dead_letter("billing").dead_letter_reason
     assert [] == seen
+
+
+@pytest.mark.slow
+def test_unknown_tasks_of_a_higher_priority_do_not_starve_known_ones(rocketmq, monkeypatch):
+    monkeypatch.setattr(postponements, "DELAY_S_MIN", 0)  # They return as fast as they leave.
+    monkeypatch.setattr(postponements, "DELAY_S_MAX", 0)
+    monkeypatch.setattr(postponements, "SPACING_TOTAL_S_MAX", 0)
+    rocketmq.create_topic("Tasks", queues=2, type="PRIORITY")
+    with connect(rocketmq.address) as mq:
+        mq.send("Tasks", "known", priority=0)
+        for _ in range(20):
+            mq.send("Tasks", "unknown", priority=1)
+        with mq.pop_consumer("workers", "Tasks", concurrency=1) as messages:
+            for message in islice(messages, 100):
+                if message.text == "known":
+                    return
+                postpone(message, "no such task")
+    pytest.fail("the known task was not delivered")

@@ -50,7 +50,7 @@ from dledger_py.client.pop.extensions import Extender, consumer_closed
 from dledger_py.client.pop.handles import OrderKey, PoppedMessage, mark_other_tags, parse_messages
 from dledger_py.client.pop.order import PopOrder
 from dledger_py.client.pop.outcomes import OutcomeReporter
-from dledger_py.client.pop.postponements import return_other_tag
+from dledger_py.client.pop.postponements import POSTPONING_S, return_other_tag
 from dledger_py.client.pop.prefetch import CHECK_FRACTION, Prefetch, longest_transit_s
 from dledger_py.client.pop.receivers import Receivers
 from dledger_py.client.pop.routes import PopRoutes
@@ -206,6 +206,7 @@ class PopConsumer:
         self._lateness = LateFinishDetector(group, invisible_s)
         self._now = running_backend().clock()
         self._receivers = Receivers()
+        self._postponing_until = self._now()
         self._pending_pops: list[_PendingPop] = []
         self._needs_client_time: set[Queue] = set()
         self._changed = anyio.Event()
@@ -336,6 +337,8 @@ class PopConsumer:
         if (popped := self._end_delivery(message)) is not None:
             self._release_successors(popped)
             self._outcomes.release([popped], after_s, reason)
+            if reason:  # This consumer cannot handle the message.
+                self._postponing_until = self._now() + POSTPONING_S
 
     def reject(self, message: Received, reason: str | None = None) -> None:
         """Send *message* to the consumer group's dead-letter queue."""
@@ -563,6 +566,7 @@ class PopConsumer:
             hold_time=int(self._hold_s * 1000) or None,
             confirms_suspects=True,
             returns_other_tags=bool(subscription.tags) or None,
+            is_postponing=self._now() < self._postponing_until or None,
             **identity,
         )
 

@@ -25,11 +25,12 @@ DELAY_S_MAX: Final = 60.0
 """The delay is a fraction of the time waited, within these limits: about 100 deliveries in all."""
 
 SPACING_S: Final = 0.02
-"""The average time between the returns of a process's tasks. They precede new tasks, so a flood of
-them would otherwise keep the worker from reaching the tasks that it knows.
-"""
+"""The average time between the returns of a process's tasks. It limits the load of a flood."""
 
 SPACING_TOTAL_S_MAX: Final = 600.0
+
+POSTPONING_S: Final = 5.0
+"""How long after a postponement a consumer's pops set `PopMessage.is_postponing`."""
 
 _SINCE: Final = "unknown since %Y-%m-%d %H:%M:%S UTC"
 """The start of a postponed task's last error, which passes this time on to the next worker."""

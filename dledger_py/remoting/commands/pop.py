@@ -331,6 +331,11 @@ class PopMessage(Request[PopReply]):
     The pop's tag filter then includes the tags of all the group's consumers, so that it does not
     skip their messages. The response says whether that has added any tags.
     """
+    is_postponing: bool | None = None
+    """Whether the consumer has just returned a message that it cannot handle. This is an extension.
+
+    Such messages keep coming back, so the pop does not rank retries by their priority.
+    """
     sequence_id: int | None = None
     """A random id for a series of pops, each of which starts after the previous one has ended.
     This field and the next two are extensions, with which the broker recovers lost responses.

@@ -53,6 +53,19 @@ def test_a_retry_keeps_its_priority(harness, suspend):
     assert received == b"3" * 5 + b"R" + b"2" * 5 + b"1" * 5 + b"0" * 5
 
 
+def test_a_consumer_that_postpones_messages_still_receives_new_ones(harness):
+    send_priorities(harness, "3" * 32)
+    harness.pop(max_msg_nums=32)
+    harness.advance(INVISIBLE_MS)
+    harness.advance(INVISIBLE_MS)
+    send_priorities(harness, "01" * 100)
+    received = b"".join(
+        harness.pop(max_msg_nums=1, is_postponing=True).bodies[0] for _ in range(100)
+    )
+    assert set(received) == set(b"13")
+    assert received.index(b"1") < 20
+
+
 def test_a_group_can_take_retries_last(harness):
     assert harness.set_attributes({"+priority.retries": "last"}).code == 0
     send_priorities(harness, "3")
