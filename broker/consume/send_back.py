@@ -28,7 +28,6 @@ from dledger_py.broker.delay.lanes import timer_lane
 from dledger_py.broker.delay.requested_delays import custom_level_delay_ms
 from dledger_py.broker.errors import GroupNotFound, NotPermitted
 from dledger_py.broker.message_access import require_original_topics
-from dledger_py.broker.message_states.records import table_place
 from dledger_py.broker.original_topics import retried_topic
 from dledger_py.broker.produce.topic_checks import TopicChecks, max_retries, rejected_put_error
 from dledger_py.broker.record_copies import DELAY_PROPERTIES
@@ -40,6 +39,7 @@ from dledger_py.broker.state.replies import MessageReply, Reason
 from dledger_py.broker.state.timer_wheel import DelayQueue, queue_for_level, queue_for_time
 from dledger_py.broker.state.topics import TopicConfig, dead_letter_topic, retry_topic
 from dledger_py.broker.store.message_lookup import find_record
+from dledger_py.broker.table_places import table_place
 from dledger_py.remoting.commands.send_back import SendBack
 from dledger_py.remoting.retry_policies import retry_level, stored_policy
 from dledger_py.remoting.router import DeferredResponse, Refused, RequestContext, Response, handles

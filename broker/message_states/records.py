@@ -19,11 +19,11 @@ from dledger_py.broker.pop.key_scan import key_of
 from dledger_py.broker.pop.last_errors import read_error
 from dledger_py.broker.request_checks import destination_of
 from dledger_py.broker.state import names
-from dledger_py.broker.state.pops import GroupQueue, PopQueue
+from dledger_py.broker.state.pops import PopQueue
 from dledger_py.broker.state.timer_wheel import DELAY_TOPICS
 from dledger_py.broker.store.cold_reads import wait_for_read
 from dledger_py.broker.store.units import Units
-from dledger_py.remoting.commands.lite import lite_queue_name
+from dledger_py.broker.table_places import table_place
 from dledger_py.remoting.commands.message_states import MessageState, RecordState
 from dledger_py.remoting.commands.offset_ranges import contains
 from dledger_py.remoting.wire import properties as props
@@ -106,22 +106,6 @@ def _delayed_state(
         state=MessageState.RETRYING if is_retry else MessageState.SCHEDULED,
         next_delivery_ms=delivery_ms(properties, unit),
     )
-
-
-def table_place(broker: BrokerContext, group: str, record: Record) -> tuple[GroupQueue, int] | None:
-    """Return the queue and offset under which a group consumes a record.
-
-    For a lite group, these refer to the lite topic, and the result is None if it has been deleted.
-    """
-    if record.topic != broker.state.groups.options(group).lite_parent:
-        return (group, record.topic, record.queue_id), record.queue_offset
-    name = record.property(props.LITE_TOPIC) or ""
-    row = broker.state.lite_topics.get(record.topic, name)
-    index_offset = broker.queues.offset_of(names.LITE_INDEX, 0, record.physical_offset)
-    if row is None or index_offset is None or index_offset < row.queue_id:
-        return None
-    group_queue = (group, lite_queue_name(record.topic, name), row.queue_id)
-    return group_queue, broker.lite_index.offset_at(row, index_offset)
 
 
 def _unheld_state(
