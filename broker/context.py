@@ -24,6 +24,7 @@ from dledger_py.actors import FailStop
 from dledger_py.broker.archive.archive import MemberArchive
 from dledger_py.broker.clients.client_table import ClientTable
 from dledger_py.broker.clients.new_subscriptions import NewSubscriptions
+from dledger_py.broker.clients.recent_subscriptions import RecentSubscriptions
 from dledger_py.broker.clock.group_clock import GroupClock
 from dledger_py.broker.consume.filter_warnings import FilterWarnings
 from dledger_py.broker.consume.long_polls import LongPolls
@@ -207,7 +208,7 @@ class BrokerContext:
 
     def _make_client_tables(self) -> None:
         """Create the tables of the clients and their long polls."""
-        self.client_table = ClientTable(self.limits)
+        self.client_table = ClientTable(self.limits, RecentSubscriptions(self.limits, self.now_ms))
         self.connection_reporter = ConnectionReporter()
         self.filter_warnings = FilterWarnings()
         self.long_polls = LongPolls(on_hold=self._wake_ticker)

@@ -6,6 +6,7 @@ from dledger_py.broker.clients.client_table import ConsumerGroup
 from dledger_py.broker.context import BrokerContext
 from dledger_py.remoting.commands.clients import NotifyConsumersChanged
 from dledger_py.remoting.commands.heartbeats import MessageModel
+from dledger_py.remoting.commands.pop import ANY_QUEUE
 
 
 def notify_consumers(broker: BrokerContext, groups: Iterable[ConsumerGroup]) -> None:
@@ -14,6 +15,9 @@ def notify_consumers(broker: BrokerContext, groups: Iterable[ConsumerGroup]) -> 
     The other members notify the remaining consumers.
     """
     for group in groups:
+        for topic in group.subscriptions:
+            if group.consumer_subscriptions.differing_expressions(topic):
+                broker.held_pops.wake_unblocked(group.name, topic, ANY_QUEUE)  # To report new tags.
         settings = broker.state.groups.get(group.name)
         if group.message_model is MessageModel.BROADCASTING or (
             settings is not None and not settings.notify_consumer_ids_changed_enable

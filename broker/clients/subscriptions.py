@@ -4,7 +4,7 @@ All consumers in a group must subscribe to the same topics with the same express
 share the queues and the broker filters according to the latest heartbeat. Otherwise, the group
 loses messages. Subscriptions differ briefly during any deployment that changes them, so a
 difference is reported only after it has lasted for `REPORT_DELAY_MS`. Different tags lose nothing
-if every consumer returns the others' messages (see `PopQueues.widened_tags`).
+if every consumer returns the others' messages (see `PopQueues.group_tags`).
 
 This module does no I/O. Its only state is the `Subscriptions` of each `ConsumerGroup`.
 """
@@ -53,6 +53,8 @@ class Subscriptions:
 
     size: int = 0
     """The approximate memory used, in bytes."""
+    ended: list[TopicFilters] = field(factory=list)
+    """The subscriptions that consumers have stopped using. The client table empties this list."""
     _consumers: dict[str, TopicFilters] = field(factory=dict)
     _skipping: set[str] = field(factory=set)
     """The consumers that skip the messages with other consumers' tags."""
@@ -73,6 +75,8 @@ class Subscriptions:
         old_filters = self._consumers.get(client_id)
         if old_filters == topic_filters:
             return
+        if old_filters is not None:
+            self.ended.append(old_filters)
         # Consumers with equal subscriptions share one mapping, so the mappings can be compared by
         # identity.
         shared_filters = next(
@@ -98,8 +102,9 @@ class Subscriptions:
     def leave(self, client_id: str) -> None:
         """Remove a consumer."""
         self._skipping.discard(client_id)
-        if self._consumers.pop(client_id, None) is None:
+        if (old_filters := self._consumers.pop(client_id, None)) is None:
             return
+        self.ended.append(old_filters)
         self._update_size()
         if not self._has_differences():
             self._differ_since_ms = None
@@ -193,9 +198,10 @@ def normalise_expression(expression_type: str, expression: str) -> str:
     if expression_type not in ("", TAG_EXPRESSION):
         kind = "" if expression_type == SQL_EXPRESSION else f"{expression_type}: "
         return f"{kind}{expression}"
-    return " || ".join(sorted(_tags(expression))) or "*"
+    return " || ".join(sorted(tags_of(expression))) or "*"
 
 
-def _tags(expression: str) -> Iterable[str]:
+def tags_of(expression: str) -> Iterable[str]:
+    """Return the tags in a tag expression, or none if it matches all messages."""
     tags = {tag.strip() for tag in expression.split("||")} - {""}
     return () if "*" in tags else tags

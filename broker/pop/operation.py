@@ -108,8 +108,8 @@ class PopOperation:
     """The most deaths that the gate allowed a suspect to have when the search started."""
     _is_alone: bool = field(default=False, init=False)
     """Whether the pop has found a suspect that must be alone."""
-    _widened_tags: str | None = field(default=None, init=False)
-    """The result of `PopQueues.widened_tags` when the search started."""
+    _group_tags: frozenset[str] = field(default=frozenset(), init=False)
+    """The tags from `PopQueues.group_tags` when the search started."""
     _stamped_ms: int = field(default=0, init=False)
     _results: Sequence[PopResponse] = field(default=(), init=False)
     _pops: Sequence[PopHandle] = field(default=(), init=False)
@@ -137,12 +137,12 @@ class PopOperation:
             return True
         if (deaths_max := self.gate.deaths_max(request)) is None:
             return self._withhold(suspects.RECHECK_MS)
-        tags = self.queues.widened_tags(request)
-        has_new_filter = tags != self._widened_tags  # A consumer has joined or left the group.
+        tags = frozenset(self.queues.group_tags(request))
+        has_new_filter = tags != self._group_tags  # A tag has been added or has expired.
         if has_new_filter and not self._revalidate():
             return True
         if self.state is not PopState.PAUSED or deaths_max != self._deaths_max or has_new_filter:
-            self._deaths_max, self._widened_tags = deaths_max, tags
+            self._deaths_max, self._group_tags = deaths_max, tags
             self._allowance = self.broker.quotas.reads.allowance(
                 self.request.consumer_group, self._user, max(1, self.request.max_msg_nums)
             )
@@ -285,7 +285,8 @@ class PopOperation:
 
     def wait(self, blocked_until_ms: int | None = None) -> None:
         """Suspend the pop until a message arrives or an ordered queue is unblocked."""
-        if self.may_wait:
+        # The consumer must learn of a new tag promptly, because it informs the other broker groups.
+        if self.may_wait and not self.queues.has_new_tags(self.request):
             self._hold(blocked_until_ms)
         else:
             self._respond_empty("no message was found")
@@ -320,6 +321,8 @@ class PopOperation:
         broker = self.broker
         if not self._is_waiting() or self.request.order or self._consumer_has_left():
             return True  # An ordered pop must recompute how long its queue is blocked.
+        if self.queues.has_new_tags(self.request):
+            return True
         if not broker.leadership.leads:
             if not self.queues.available(self.request):
                 return False
@@ -499,7 +502,7 @@ class PopOperation:
             bodies,
             remaining_count,
             is_alone=self._is_alone,
-            has_other_tags=self._widened_tags is not None,
+            group_tags=self.queues.group_tags(request),
         )
         self._count_delivery(len(response.body))
         self.state = PopState.DONE
@@ -522,7 +525,8 @@ class PopOperation:
         self.state = PopState.DONE
         if not self.deferred.abandoned:
             self.broker.rates.pulls_missed.total += 1
-            self.deferred.respond(empty_response(self.request, code, remark))
+            tags = self.queues.group_tags(self.request)
+            self.deferred.respond(empty_response(self.request, code, remark, tags))
 
     def _respond_full(self, remark: str = "too many messages are in flight") -> None:
         self._respond_empty(remark, ResponseCode.POLLING_FULL)

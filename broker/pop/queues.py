@@ -9,8 +9,10 @@ from typing import Final
 import structlog
 from attrs import define, field
 
+from dledger_py.broker.clients.client_table import RECONNECT_GRACE_MS
 from dledger_py.broker.clients.group_creation import ensure_group, exists_or_can_be_created
-from dledger_py.broker.clients.subscriptions import normalise_expression
+from dledger_py.broker.clients.recent_subscriptions import IN_FORCE_MS
+from dledger_py.broker.clients.subscriptions import tags_of
 from dledger_py.broker.consume.long_polls import ANY_QUEUE
 from dledger_py.broker.consume.retry_filters import own_retries_filter
 from dledger_py.broker.consume_checks import (
@@ -35,14 +37,15 @@ from dledger_py.broker.state.feature_level import KEYED_POPS
 from dledger_py.broker.state.names import DERIVED_TOPIC_LENGTH_MAX
 from dledger_py.broker.state.pops import GroupQueue
 from dledger_py.broker.state.positions import needs_subscription
-from dledger_py.remoting.commands.heartbeats import TAG_EXPRESSION
 from dledger_py.remoting.commands.pop import (
     FROM_FIRST,
     Notification,
     Origin,
     PeekMessage,
     PopMessage,
+    parse_group_tags,
 )
+from dledger_py.remoting.wire.schema import Malformed
 
 log = structlog.get_logger()
 
@@ -102,23 +105,43 @@ class PopQueues:
         self.broker.filter_warnings.check(
             request.consumer_group, request.topic, request.exp_type, request.exp
         )
-        return filter_of(request.exp_type, self.widened_tags(request) or request.exp)
+        tags = self.group_tags(request)
+        expression = " || ".join((request.exp or "", *sorted(tags))) if tags else request.exp
+        return filter_of(request.exp_type, "*" if "*" in tags else expression)
 
-    def widened_tags(self, request: PopMessage) -> str | None:
-        """Return a pop's tags together with those of its group, or None if that adds nothing.
+    def group_tags(self, request: PopMessage) -> dict[str, int]:
+        """Return the tags that are added to a pop's filter, and until when each is in force.
 
-        The group has one offset per queue, so a pop skips messages for all of its consumers.
+        The group has one offset per queue, so a pop skips messages for all of its consumers. These
+        include the consumers that have left recently, and those that other brokers have seen.
+
+        **Raises** `InvalidParameter` if the tags in the request are malformed.
         """
         if not request.returns_other_tags or not is_by_tag(request.exp_type):
-            return None
-        group = self.broker.client_table.consumer_group(request.consumer_group)
-        others = group and group.consumer_subscriptions.differing_expressions(request.topic)
-        if not others:
-            return None
-        own = normalise_expression(TAG_EXPRESSION, request.exp or "")
-        # Another consumer's SQL92 expression becomes a tag that no message has.
-        union = normalise_expression(TAG_EXPRESSION, "||".join((own, *others)))
-        return None if union == own else union
+            return {}
+        if not (own_tags := tags_of(request.exp or "")):
+            return {}
+        try:
+            tags = parse_group_tags(request.group_tags)
+        except Malformed as error:
+            raise InvalidParameter(str(error)) from error
+        table, now_ms = self.broker.client_table, self.broker.now_ms()
+        if request.unanswered:  # However long the outage was, the others may be about to reconnect.
+            tags |= {tag: now_ms + RECONNECT_GRACE_MS for tag in tags if tags[tag] <= now_ms}
+        expressions = table.recent.of(request.consumer_group, request.topic)
+        if (group := table.consumer_group(request.consumer_group)) is not None:
+            connected = group.consumer_subscriptions.differing_expressions(request.topic)
+            expressions |= dict.fromkeys(connected, now_ms + IN_FORCE_MS)
+        for expression, until_ms in expressions.items():
+            # Another consumer's SQL92 expression becomes a tag that no message has.
+            for tag in tags_of(expression) or ("*",):
+                tags[tag] = max(until_ms, tags.get(tag, 0))
+        return {tag: until for tag, until in tags.items() if until > now_ms and tag not in own_tags}
+
+    def has_new_tags(self, request: PopMessage) -> bool:
+        """Check whether the group has a tag in force that the pop's consumer does not know."""
+        tags = self.group_tags(request)
+        return bool(tags) and not tags.keys() <= parse_group_tags(request.group_tags).keys()
 
     def _warn_if_fifo(self, group: str, topic: str) -> None:
         """Log a warning, once, if a consumer group makes unordered pops on a FIFO topic."""

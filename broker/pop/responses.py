@@ -12,7 +12,7 @@ Invariants:
 Source: docs/internals/protocol/transactions-delays-pop.md; PopMessageProcessor.java.
 """
 
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from typing import Final, NamedTuple
 
 from attrs import evolve
@@ -28,6 +28,7 @@ from dledger_py.remoting.commands.pop import (
     PopMessage,
     PoppedQueue,
     PopReply,
+    format_group_tags,
     message_offsets,
     order_counts,
     start_offsets,
@@ -57,7 +58,7 @@ def build_response(
     remaining_count: int,
     *,
     is_alone: bool,
-    has_other_tags: bool,
+    group_tags: Mapping[str, int],
 ) -> Response[PopReply]:
     """Build the response from the leased messages and their encoded records."""
     if results[0].part.is_suspect and request.order:
@@ -107,7 +108,7 @@ def build_response(
         msg_offset_info=message_offsets(queues),
         order_count_info=order_counts(queues) if request.order else None,
         suspect=(is_alone and request.confirms_suspects) or None,
-        has_other_tags=has_other_tags or None,
+        group_tags=format_group_tags(group_tags),
     )
     return Response(
         header,
@@ -143,9 +144,13 @@ def _lite_response(
     return Response(header, body=b"".join(records), remark="FOUND")
 
 
-def empty_response(request: PopMessage, code: ResponseCode, remark: str) -> Response[PopReply]:
+def empty_response(
+    request: PopMessage, code: ResponseCode, remark: str, group_tags: Mapping[str, int]
+) -> Response[PopReply]:
     """Build a response that contains no messages."""
-    header = PopReply(invisible_time=request.invisible_time)
+    header = PopReply(
+        invisible_time=request.invisible_time, group_tags=format_group_tags(group_tags)
+    )
     return Response(header, code=code, remark=remark)
 
 

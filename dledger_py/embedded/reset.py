@@ -48,6 +48,7 @@ async def reset(cluster: Cluster, *, keep_definitions: bool = True) -> None:
                 for member in cluster.group.members.values():
                     stack.enter_context(member.broker.context.long_polls.deferring_topics())
                     stack.enter_context(member.broker.context.held_pops.polls.deferring_topics())
+                    member.broker.context.client_table.recent.clear()
                 await _commit_together(context, list(_commands(context, keep_definitions)))
                 await cluster.group.wait_applied()
                 for scheduler in controls.schedulers:

@@ -79,14 +79,42 @@ def test_an_old_worker_leaves_a_new_tag_for_the_new_workers(
 
 
 @pytest.mark.slow
-def test_a_retry_with_a_tag_that_no_worker_handles_becomes_a_dead_letter(rocketmq, rocketmq_worker):
+@pytest.mark.parametrize("ordered", [False, True])
+@pytest.mark.parametrize("absent_minutes", [4, 7], ids=["restarted", "removed"])
+def test_a_tag_stays_in_force_for_five_minutes(
+    rocketmq, rocketmq_worker, caplog, ordered, absent_minutes
+):
+    rocketmq.create_topic("Orders", queues=1)
+    old_seen, new_seen = [], []
+    with rocketmq_worker(billing("a || b", new_seen, ordered=ordered)):
+        pass
+    with rocketmq_worker(billing("a", old_seen, ordered=ordered)) as old:
+        for tag in "ba":
+            old.client.send("Orders", tag, tag=tag, group="key" if ordered else None)
+        rocketmq.clock.advance(minutes=absent_minutes)
+        is_blocked = not old_seen
+    with rocketmq_worker(billing("a || b", new_seen, ordered=ordered)):
+        rocketmq.clock.advance(minutes=2)
+
+    is_restart = absent_minutes < 5
+    assert (ordered and is_restart) == is_blocked == (not old_seen)
+    assert is_restart == (("b", 1) in new_seen)
+    assert 1 == caplog.text.count("messages with the tag 'b'")
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("ordered", [False, True])
+def test_a_retry_with_a_tag_that_no_worker_handles_becomes_a_dead_letter(
+    rocketmq, rocketmq_worker, ordered
+):
     with connect(rocketmq.address) as mq:
         mq.send("Orders", "retried", tag="b")
         with mq.pop_consumer("billing", {"Orders": "a || b"}) as messages:
             next(messages).nack(retry_after=60)
     seen = []
-    with rocketmq_worker(billing("a", seen)):
-        rocketmq.clock.advance(minutes=70)
+    rocketmq.clock.advance(minutes=6)
+    with rocketmq_worker(billing("a", seen, ordered=ordered)):
+        rocketmq.clock.advance(minutes=0 if ordered else 70)
         assert "tag 'b'" in rocketmq.assert_dead_letter("billing").dead_letter_reason
     assert [] == seen
 

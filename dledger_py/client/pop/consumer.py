@@ -34,7 +34,6 @@ from typing import TYPE_CHECKING
 
 import anyio
 import anyio.lowlevel
-from attrs import frozen
 
 from dledger_py.client.consume.advice import LateFinishDetector, StallDetector
 from dledger_py.client.consume.assignment import Services
@@ -47,14 +46,15 @@ from dledger_py.client.messages import Message, Received, timeout_or_default
 from dledger_py.client.pop.acks import REPORT_TIMEOUT_S
 from dledger_py.client.pop.errors import POP_CODES, fatal_pop_error
 from dledger_py.client.pop.extensions import Extender, consumer_closed
-from dledger_py.client.pop.handles import OrderKey, PoppedMessage, mark_other_tags, parse_messages
+from dledger_py.client.pop.group_tags import GroupTags
+from dledger_py.client.pop.handles import OrderKey, PoppedMessage, parse_messages
 from dledger_py.client.pop.order import PopOrder
 from dledger_py.client.pop.outcomes import OutcomeReporter
 from dledger_py.client.pop.postponements import POSTPONING_S, return_other_tag
 from dledger_py.client.pop.prefetch import CHECK_FRACTION, Prefetch, longest_transit_s
 from dledger_py.client.pop.receivers import Receivers
 from dledger_py.client.pop.routes import PopRoutes
-from dledger_py.client.pop.sequence import PopSequence, SequenceFields
+from dledger_py.client.pop.sequence import PendingPop, PopSequence, SequenceFields
 from dledger_py.client.pop.sharing import Sharer
 from dledger_py.client.pop.suspects import CHECK_S, SuspectGuard
 from dledger_py.client.pull import LONG_POLL_MARGIN_S
@@ -108,15 +108,6 @@ RELEASE_DELAY_S = 1.0
 """The delay before redelivering a message whose handler was cancelled."""
 
 
-@frozen(eq=False)
-class _PendingPop:
-    """A pop in flight."""
-
-    queue: Queue
-    messages_max: int
-    started_at: float
-
-
 class PopConsumer:
     """An async iterator over popped messages, created by `Client.pop_consumer`.
 
@@ -145,6 +136,7 @@ class PopConsumer:
         self._probe: Probe | None = None
         self._services = services
         self._subscriptions = subscriptions
+        self._tags = {topic: GroupTags(group, item) for topic, item in subscriptions.items()}
         self._invisible_ms = int(invisible_s * 1000)
         self._hold_s = hold_s
         self._poll_s = POLL_TIMEOUT_S
@@ -207,7 +199,7 @@ class PopConsumer:
         self._now = running_backend().clock()
         self._receivers = Receivers()
         self._postponing_until = self._now()
-        self._pending_pops: list[_PendingPop] = []
+        self._pending_pops: list[PendingPop] = []
         self._needs_client_time: set[Queue] = set()
         self._changed = anyio.Event()
         self._loops = anyio.CancelScope()
@@ -281,7 +273,7 @@ class PopConsumer:
             return None
         self._in_progress[id(popped.message)] = popped
         if popped.has_other_tag:  # Returning it earlier would lose its place in the order.
-            return_other_tag(self, popped)
+            return_other_tag(self, popped, ordered=self._ordered)
             return None
         if self._metrics is not None:
             self._metrics.record_delivery(popped.message, self.group)
@@ -515,8 +507,10 @@ class PopConsumer:
         # A timestamp of 0 makes the broker use its own clock. Early RocketMQ 5 brokers interpret 0
         # as 1970 and respond immediately. In that case, the next pop carries this machine's time.
         born_ms = int(self._now_s() * 1000) if queue in self._needs_client_time else 0
+        tags = self._tags[subscription.topic]
+        sent_tags = tags.encoded()
         request = self._request(subscription, count, sequence.next_fields(), born_ms)
-        pop = _PendingPop(queue, count, anyio.current_time())
+        pop = PendingPop(queue, count, anyio.current_time())
         self._pending_pops.append(pop)
         try:
             reply = await self._services.requester.request_once(
@@ -526,12 +520,13 @@ class PopConsumer:
             self._pending_pops.remove(pop)
             if self._stopping:
                 self._notify()
+        tags.update(sent_tags, reply.header.group_tags)
         sequence.record_response()
         if reply.code == ResponseCode.SUCCESS:
             popped_messages = self._parse(queue, reply)
             hold_s = 0.0 if self._services.requester.is_apache(queue) else self._hold_s
             if subscription.tags and not self._services.requester.is_apache(queue):
-                mark_other_tags(popped_messages, subscription, reply.header, ordered=self._ordered)
+                tags.mark(popped_messages)
             transit_s = longest_transit_s(len(reply.body), anyio.current_time() - pop.started_at)
             for popped in popped_messages:
                 popped.hold_s, popped.transit_s = hold_s, transit_s
@@ -566,6 +561,7 @@ class PopConsumer:
             hold_time=int(self._hold_s * 1000) or None,
             confirms_suspects=True,
             returns_other_tags=bool(subscription.tags) or None,
+            group_tags=self._tags[subscription.topic].encoded(),
             is_postponing=self._now() < self._postponing_until or None,
             **identity,
         )

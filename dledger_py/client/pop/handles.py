@@ -11,7 +11,6 @@ from dledger_py.client.messages import Message, MessageSource, as_message
 from dledger_py.client.pop.acks import REPORT_TIMEOUT_S
 from dledger_py.client.pull import records
 from dledger_py.client.queues import Queue
-from dledger_py.client.subscriptions import Subscription
 from dledger_py.client.transport.connection import Reply
 from dledger_py.client.transport.queue_requests import QueueRequester
 from dledger_py.remoting.commands.lite import lite_queue_name, parse_lite_order_counts
@@ -68,6 +67,8 @@ class PoppedMessage:
     """How long the broker renews the lease by itself while this process is silent."""
     has_other_tag: bool = False
     """Whether the message is for a consumer of the group that subscribes to different tags."""
+    has_removed_tag: bool = False
+    """Whether that tag has expired, but the message is kept because it has failed before."""
 
     @property
     def expires_at(self) -> float:
@@ -156,20 +157,6 @@ def parse_messages(
         key = OrderKey(message.queue, handle.origin, message.group if keyed else None)
         popped_messages.append(_popped(message, handle, key, header, now))
     return popped_messages
-
-
-def mark_other_tags(
-    messages: list[PoppedMessage], subscription: Subscription, header: PopReply, *, ordered: bool
-) -> None:
-    """Mark the messages that *subscription* does not match, but that the group must not skip.
-
-    A retry has matched before, so it is kept even if no consumer subscribes to its tag at present.
-    An ordered message is not kept in that case, because it would block its successors forever.
-    """
-    for popped in messages:
-        is_retry = not ordered and popped.handle.origin is not Origin.TOPIC
-        if header.has_other_tags or is_retry:
-            popped.has_other_tag = not subscription.matches_tag(popped.message.tag)
 
 
 def parse_lite_messages(

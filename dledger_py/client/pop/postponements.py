@@ -50,10 +50,11 @@ class _Spacing:
 _spacing = _Spacing()
 
 
-def return_other_tag(consumer: "PopConsumer", popped: PoppedMessage) -> None:
+def return_other_tag(consumer: "PopConsumer", popped: PoppedMessage, *, ordered: bool) -> None:
     """Leave a message for a consumer that subscribes to its tag, or finally reject it."""
     reason = f"the consumer does not subscribe to the tag {popped.message.tag!r}"
-    if not postpone_popped(consumer, popped, reason):
+    blocks_in_vain = ordered and popped.has_removed_tag
+    if blocks_in_vain or not postpone_popped(consumer, popped, reason):
         consumer.reject(popped.message, reason)
 
 

@@ -2,6 +2,7 @@
 
 import logging
 from collections.abc import Callable, Mapping
+from contextlib import suppress
 
 import anyio
 from attrs import define, field
@@ -22,6 +23,9 @@ logger = logging.getLogger(__name__)
 
 ROUTE_CHECK_INTERVAL_S = 20.0
 """How often to check whether a topic has new brokers."""
+
+ABSENT_CHECK_INTERVAL_S = 2.0
+"""How often to look up a route that lists a broker group that has been down since the start."""
 
 
 @define(eq=False, kw_only=True)
@@ -51,13 +55,29 @@ class PopRoutes:
                     if queue not in self.queues:
                         self.queues.add(queue)
                         self.on_found(queue, subscription)
-            missing = self.subscriptions.keys() - {queue.topic for queue in self.queues}
-            await anyio.sleep(1.0 if missing else ROUTE_CHECK_INTERVAL_S)
+            missing = self.subscriptions.keys() - self._found_topics()
+            is_incomplete = any(map(self._lacks_broker_group, self.subscriptions))
+            interval_s = ABSENT_CHECK_INTERVAL_S if is_incomplete else ROUTE_CHECK_INTERVAL_S
+            await anyio.sleep(1.0 if missing else interval_s)
+
+    def _found_topics(self) -> set[str]:
+        return {queue.topic for queue in self.queues}
+
+    def _lacks_broker_group(self, topic: str) -> bool:
+        """Check whether the cached route lists a broker group that has not been found yet."""
+        route = self.services.routes.get_cached(topic)
+        return route is not None and any(
+            Queue(topic, name, 0) not in self.queues for name in route.unwritable_brokers
+        )
 
     async def _find(self, topic: str) -> list[Queue]:
         """Return one queue per broker group that hosts *topic*, for addressing pop requests."""
+        routes = self.services.routes
         try:
-            route = await self.services.routes.get(topic)
+            if self._lacks_broker_group(topic) and topic in self._found_topics():
+                with suppress(ClientError):  # The cached route remains valid.
+                    await routes.refresh(topic, routes.get_cached(topic))
+            route = await routes.get(topic)
         except ClientClosed:
             self.on_failure(ConsumerFailed("the client was closed before its consumer"))
             return []
@@ -71,7 +91,7 @@ class PopRoutes:
                 level, "consumer group %s is waiting for topic %r: %s", self.group, topic, error
             )
             return []
-        if any(queue.topic == topic for queue in self.queues):
+        if topic in self._found_topics():
             await self.services.membership.register_with(route.addresses)
         else:  # The client may be registered with the brokers, but not yet in this group.
             await self.services.membership.heartbeat(route.addresses)

@@ -3,6 +3,19 @@
 from collections.abc import Callable
 from typing import TypedDict
 
+from attrs import frozen
+
+from dledger_py.client.queues import Queue
+
+
+@frozen(eq=False)
+class PendingPop:
+    """A pop in flight."""
+
+    queue: Queue
+    messages_max: int
+    started_at: float
+
 
 class SequenceFields(TypedDict):
     """The fields of a pop that identify it."""

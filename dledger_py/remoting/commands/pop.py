@@ -18,6 +18,7 @@ from collections.abc import Iterable, Mapping, Sequence
 from enum import Enum, auto
 from typing import Final, Self
 
+import msgspec
 from attrs import define, frozen
 
 from dledger_py.remoting.wire.codes import RequestCode
@@ -282,7 +283,7 @@ class PopReply(Reply):
     msg_offset_info: str | None = None
     order_count_info: str | None = None
     suspect: bool | None = None  # Extension: see `PopMessage.confirms_suspects`.
-    has_other_tags: bool | None = None  # Extension: see `PopMessage.returns_other_tags`.
+    group_tags: str | None = None  # Extension: see `PopMessage.returns_other_tags`.
 
 
 @define(kw_only=True)  # A frozen class takes twice as long to decode.
@@ -328,9 +329,10 @@ class PopMessage(Request[PopReply]):
     returns_other_tags: bool | None = None
     """Whether the consumer releases messages that are for other consumers. This is an extension.
 
-    The pop's tag filter then includes the tags of all the group's consumers, so that it does not
-    skip their messages. The response says whether that has added any tags.
+    The pop's tag filter then includes all tags that are in force for the group, so that it does not
+    skip their messages. Every response names the added tags (see `format_group_tags`).
     """
+    group_tags: str | None = None  # Extension: the tags that earlier responses have named.
     is_postponing: bool | None = None
     """Whether the consumer has just returned a message that it cannot handle. This is an extension.
 
@@ -593,3 +595,16 @@ def _rows(text: str | None) -> list[tuple[str, str, str]]:
 def parse_deaths(text: str | None) -> int:
     """Parse the property `CONSUMER_DEATHS`, which a producer may have set to any text."""
     return int(text) if text and text.isascii() and text.isdigit() and len(text) <= 10 else 0
+
+
+def format_group_tags(until_ms: Mapping[str, int]) -> str | None:
+    """Encode until when each tag is in force, as a JSON object. The tag `*` stands for all."""
+    return msgspec.json.encode(until_ms).decode() if until_ms else None
+
+
+def parse_group_tags(text: str | None) -> dict[str, int]:
+    """Reverse `format_group_tags`. **Raises** `Malformed`."""
+    try:
+        return msgspec.json.decode(text, type=dict[str, int]) if text else {}
+    except (msgspec.DecodeError, UnicodeError) as error:
+        raise Malformed(f"groupTags is not a JSON object of times: {error}") from error

@@ -3,6 +3,7 @@
 import pytest
 import trio
 
+from dledger_py.broker.clients.recent_subscriptions import IN_FORCE_MS
 from dledger_py.remoting.commands.clients import Heartbeat
 from dledger_py.remoting.commands.heartbeats import (
     ConsumerData,
@@ -10,7 +11,13 @@ from dledger_py.remoting.commands.heartbeats import (
     encode_heartbeat,
     tag_subscription,
 )
-from dledger_py.remoting.commands.pop import ChangeInvisibleTime, Notification, Outcome
+from dledger_py.remoting.commands.pop import (
+    ChangeInvisibleTime,
+    Notification,
+    Outcome,
+    format_group_tags,
+    parse_group_tags,
+)
 from tests.broker.pop.pop_harness import GROUP, PopHarness, PopResult, pop, waiting
 from tests.broker.pop.pop_requests import popped, populate
 from tests.broker.running_brokers import brokers, dial
@@ -114,15 +121,56 @@ def test_first_deliveries_and_the_retries_of_other_consumers_do_not_wait(tmp_pat
     assert [b"1"] == PopResult(poll()).bodies
 
 
-@pytest.mark.parametrize("returns_other_tags", [True, None])
-def test_a_waiting_pop_can_include_the_tags_of_a_new_consumer(tmp_path, returns_other_tags) -> None:
+TAGGED = {"exp": "a", "returns_other_tags": True}
+
+
+@pytest.fixture
+def tagged(tmp_path) -> PopHarness:
+    """A harness whose group has only ever subscribed to the tag `a`."""
     harness = PopHarness(tmp_path).populate()
     harness.beat(GROUP, "orders", "a", version=2)
-    poll = waiting(harness, exp="a", returns_other_tags=returns_other_tags)
-    harness.beat(GROUP, "orders", "a || b", client_id="new", version=3)
-    for tag in "cba":
-        harness.send(tag.encode(), tag=tag)
+    harness.advance(IN_FORCE_MS)
+    harness.beat(GROUP, "orders", "a", version=2)
+    return harness
 
-    result = PopResult(poll())
-    assert [b"b" if returns_other_tags else b"a"] == result.bodies
-    assert returns_other_tags == result.reply.has_other_tags
+
+@pytest.mark.parametrize("order", [False, True])
+def test_a_waiting_pop_reports_the_tags_of_a_new_consumer(tagged, order) -> None:
+    poll, plain_poll = waiting(tagged, order=order, **TAGGED), waiting(tagged, exp="a")
+    tagged.beat(GROUP, "orders", "a || b", client_id="new", version=3)
+    named = poll().fields["groupTags"]
+    poll = waiting(tagged, order=order, group_tags=named, **TAGGED)
+    tagged.send(b"b", tag="b")
+
+    assert {"b"} == parse_group_tags(named).keys()
+    assert ([b"b"], None) == (PopResult(poll()).bodies, plain_poll())
+
+
+@pytest.mark.parametrize(
+    ("waited_ms", "unanswered", "bodies"),
+    [(0, None, [b"b", b"a"]), (IN_FORCE_MS, None, [b"a"]), (IN_FORCE_MS, 1, [b"b", b"a"])],
+    ids=["in force", "expired", "expired in an outage"],
+)
+def test_a_pop_brings_the_tags_that_another_broker_named(tagged, waited_ms, unanswered, bodies):
+    named = format_group_tags({"b": tagged.broker.context.now_ms() + IN_FORCE_MS})
+    tagged.advance(waited_ms)
+    for tag in "cba":
+        tagged.send(tag.encode(), tag=tag)
+    result = tagged.pop(group_tags=named, unanswered=unanswered, **TAGGED)
+
+    assert bodies == result.bodies
+    assert (b"b" in bodies) == bool(result.reply.group_tags)
+
+
+def test_malformed_group_tags_are_refused(tagged) -> None:
+    assert "groupTags" in tagged.ask(pop(group_tags="[1]", **TAGGED)).remark
+
+
+def test_a_tag_outlasts_the_connection_of_its_subscriber(tagged) -> None:
+    new = tagged.connect()
+    tagged.beat(GROUP, "orders", "a || b", client_id="new", version=3, by=new)
+    new.close()
+    for tag in "cba":
+        tagged.send(tag.encode(), tag=tag)
+
+    assert [b"b", b"a"] == tagged.pop(**TAGGED).bodies

@@ -1,5 +1,6 @@
 """Tests of pop consumers: receipt handles, acknowledgements and expired invisible times."""
 
+import json
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 
@@ -8,6 +9,9 @@ import pytest
 from attrs import define, field
 
 from dledger_py.client import Client, ConsumerFailed, Sql
+from dledger_py.client.pop import routes
+from dledger_py.client.pop.group_tags import GroupTags
+from dledger_py.client.subscriptions import Subscription
 from dledger_py.client.transport import retry
 from dledger_py.client.transport.retry import BackOff
 from dledger_py.remoting.commands.heartbeats import ConsumeType, decode_heartbeat
@@ -275,3 +279,32 @@ async def test_an_already_registered_client_announces_its_new_consumer() -> None
                 await anext(messages)
                 heartbeat = decode_heartbeat(broker.cluster.broker.requests_of(BEAT)[-1].body)
                 assert [group] == [consumer.group_name for consumer in heartbeat.consumer_data_set]
+
+
+def test_a_response_drops_only_the_group_tags_that_its_pop_carried() -> None:
+    tags = GroupTags("g", Subscription(topic="t", expression="a", tags=frozenset("a")))
+    tags.update(None, '{"b":5,"c":5}')
+    sent = tags.encoded()
+    tags.update(sent, '{"b":9,"c":5,"d":9}')
+    tags.update(sent, None)  # Another broker group has found that the times in `sent` have passed.
+
+    assert '{"b":9,"d":9}' == tags.encoded()
+
+
+async def test_a_broker_group_that_was_down_at_the_start_is_found_promptly(monkeypatch) -> None:
+    monkeypatch.setattr(routes, "ABSENT_CHECK_INTERVAL_S", 0.01)
+    async with harness() as (broker, mq):
+        names = broker.cluster.names
+        route = json.loads(names.routes["t"]) | {"queueList": "broker-a:1;broker-b:1"}
+        names.routes["t"] = json.dumps(route).encode()
+        async with mq.pop_consumer("g", "t") as messages:
+            for _ in range(6):
+                (await anext(messages)).ack()
+            broker.given = 0  # The fake broker serves both groups.
+            for field_name in ("brokerDatas", "queueDatas"):
+                route[field_name].append(route[field_name][0] | {"brokerName": "broker-b"})
+            names.routes["t"] = json.dumps(route).encode()
+            with anyio.fail_after(routes.ROUTE_CHECK_INTERVAL_S / 2):
+                while (message := await anext(messages)).queue.broker != "broker-b":
+                    message.ack()
+                    broker.given = 0
