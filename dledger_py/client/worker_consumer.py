@@ -5,7 +5,7 @@ its process lives. It therefore asks the broker to hold its leases while the pro
 """
 
 from collections.abc import AsyncIterator, Callable, Mapping, Sequence
-from contextlib import AbstractContextManager, asynccontextmanager
+from contextlib import AbstractContextManager, asynccontextmanager, suppress
 from typing import Final, Literal
 
 import anyio
@@ -13,6 +13,7 @@ from attrs import asdict, evolve, frozen
 
 from dledger_py.client import sync
 from dledger_py.client.client import Client
+from dledger_py.client.errors import ClientError
 from dledger_py.client.messages import Message, Received, checked_topic
 from dledger_py.client.pop.consumer import PopConsumer
 from dledger_py.client.pop.handles import PoppedMessage
@@ -26,6 +27,9 @@ from dledger_py.remoting.wire.properties import FIRST_POP_TIME, TIMER_DEQUEUE_MS
 
 HOLD_S_MAX: Final = 12 * 3600.0
 """The longest time for which brokers hold the leases of a silent consumer."""
+
+ROUTE_TIMEOUT_S: Final = 0.5
+"""How long silent name servers delay a tick. This is less than the shortest interval of a job."""
 
 SLOT_SHARE_INTERVAL_S: Final = 1.0
 """How long a message waits for its handler before it is offered to the group's other workers.
@@ -192,6 +196,13 @@ def broker_time_s(message: Message) -> float:
     assert isinstance(consumer, WorkerConsumer)
     popped = consumer._in_progress[id(message)]
     return popped.since_ms / 1000 + anyio.current_time() - popped.since
+
+
+async def refresh_route(client: Client, topic: str) -> None:
+    """Look up the route of *topic* again. The old one stays in use if no name server responds."""
+    routes = client._services.routes
+    with suppress(ClientError), anyio.move_on_after(ROUTE_TIMEOUT_S):
+        await routes.refresh(topic, routes.get_cached(topic), publish=True)
 
 
 def was_run_early(message: Received) -> bool:

@@ -23,7 +23,7 @@ from dledger_py.worker.options import (
     parse_tags,
 )
 from dledger_py.worker.outcomes import RETRY_DELAY_S_MAX
-from dledger_py.worker.periodic import Scheduler, topic_of
+from dledger_py.worker.periodic import Scheduler, timers_hook, topic_of
 from dledger_py.worker.periodic_schedules import parse_schedule
 from dledger_py.worker.running import RunningWorker, open_worker
 from dledger_py.worker.signatures import Function, UnresolvedAnnotation, is_async, name_of
@@ -55,6 +55,7 @@ class Worker:
         self.drain_timeout_s = checked_seconds("drain_timeout_s", drain_timeout_s)
         self._handlers: list[Handler] = []
         self._hooks: list[Hook] = []
+        self._schedulers: list[Scheduler] = []
         self._around: list[Function] = []
         self._create_context: Callable[[], Context] | None = None
         """Set for a Django project. It returns the context for one call of a handler."""
@@ -174,7 +175,7 @@ class Worker:
                 raise ValueError(f"the worker already has a periodic job named {name!r}")
             for handler in scheduler.handlers(function, _local_names(2), **options):
                 self._add(handler)
-            self.lifespan(scheduler.keep_timer)
+            self._schedulers.append(scheduler)
             return function
 
         return register
@@ -239,10 +240,11 @@ class Worker:
         registered: list[Handler | Hook] = [*self._handlers, *self._hooks]
         for item in registered:
             _ = item.signature  # Report the annotations that are still unresolved.
+        hooks = [*self._hooks, timers_hook(self._schedulers)]
         create_worker = partial(
             RunningWorker,
             [self._surrounded(handler) for handler in self._handlers],
-            [hook if hook.kind == "lifespan" else self._surrounded(hook) for hook in self._hooks],
+            [hook if hook.kind == "lifespan" else self._surrounded(hook) for hook in hooks],
             invisible_s=self.invisible_s,
             drain_timeout_s=self.drain_timeout_s,
             watchdog=self._watchdog,

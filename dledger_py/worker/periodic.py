@@ -2,14 +2,15 @@
 
 A job's topic has two kinds of messages. A *tick* calls the job's function. A *timer* is a delayed
 message that is due at the next tick. The worker that receives it enqueues that tick, and sends the
-next timer. A *request* is a timer without a delay that starts or repairs the chain. It says how far
-to look back for ticks that had no timer.
+next timer. A *request* is a timer without a delay that starts or repairs the chain.
 
 Invariants:
 
 * Only the brokers' clock decides which ticks are due.
 * A tick is sent only between its time and `CATCH_UP_S` later, with its time as the idempotency key.
   Any number of timers may therefore exist for it.
+* Keys are forgotten when the job moves to another broker group, so a repair sends no ticks, and a
+  tick is sent with a current route.
 * A timer is acknowledged only after its ticks and the next timer have been stored.
 
 See also: docs/decisions/periodic-jobs.md.
@@ -18,7 +19,7 @@ See also: docs/decisions/periodic-jobs.md.
 import logging
 import time
 from collections import deque
-from collections.abc import AsyncIterator, Mapping
+from collections.abc import AsyncIterator, Mapping, Sequence
 from datetime import datetime
 from typing import Any, Final
 
@@ -26,8 +27,9 @@ import anyio
 from attrs import define, evolve, field, frozen
 
 from dledger_py.client import Client, ClientError, Message, open_tasks
-from dledger_py.client.worker_consumer import broker_time_s, was_run_early
+from dledger_py.client.worker_consumer import broker_time_s, refresh_route, was_run_early
 from dledger_py.worker.handlers import Handler
+from dledger_py.worker.hooks import Hook
 from dledger_py.worker.options import checked_name
 from dledger_py.worker.periodic_schedules import Schedule
 from dledger_py.worker.signatures import Function
@@ -53,14 +55,8 @@ CATCH_UP_TICKS_MAX: Final = 60
 REPAIR_INTERVAL_S: Final = 20.0
 """How often workers ask to replace a timer that was purged, or ended by another schedule."""
 
-REPAIR_OVERLAP_S: Final = 25.0
-"""How far a request looks back beyond its worker's previous one, which the broker may have dropped
-in favour of another worker's, up to an interval earlier. The interval, the overlap and
-`SEND_DURATION_S_MAX` must add up to less than `CATCH_UP_TICKS_MAX` seconds.
-"""
-
-SEND_DURATION_S_MAX: Final = 10.0
-"""How long the client retries the send of a request, with its default timeout."""
+REQUEST_TIMEOUT_S: Final = 3.0
+"""This limits how long a broker group that is down delays a worker's start."""
 
 RETRY_PAUSE_S: Final = 2.0
 """The pause after a failed send."""
@@ -79,10 +75,12 @@ def topic_of(name: object) -> str:
 
 
 @frozen
-class TimerRequest:
-    """The body of a request. It has a duration, because its sender's clock may be wrong."""
+class StartRequest:
+    """Asks for the ticks since a worker started, in case the job is new. A repair has no body."""
 
-    look_back_s: float
+    client_id: str
+    uptime_s: float
+    """This is a duration, because the worker's clock may be wrong."""
 
 
 @define(eq=False)
@@ -126,62 +124,60 @@ class Scheduler:
             timeout_s=None,
         )
 
-    async def _handle_timer(self, timer: int | TimerRequest, message: Message, mq: Client) -> None:
+    async def _handle_timer(
+        self, timer: int | StartRequest | None, message: Message, mq: Client
+    ) -> None:
         """Enqueue the ticks that are due, and send the timer for the next one."""
         broker_s, started_at = broker_time_s(message), anyio.current_time()
-        if isinstance(timer, TimerRequest):
-            now_s, due_s = broker_s, self._first_requested_tick(timer, message, broker_s)
+        if not isinstance(timer, int):
+            since_s = broker_s if timer is None else self._start_time_s(timer, message, mq)
+            now_s, due_s = broker_s, self.schedule.tick_after(since_s)
         elif was_run_early(message):
             await self._run_by_hand(mq, message.message_id, int(broker_s), timer)
             return
         else:
             now_s, due_s = max(broker_s, timer), timer  # The estimated time lags a little.
         if due_s <= now_s and self.schedule.tick_after(due_s - 1) == due_s:
+            await refresh_route(mq, self.topic)
             for tick_s in self._ticks_to_enqueue(due_s, now_s):
                 await self._send_tick(mq, tick_s, key=f"{TICK}-{tick_s}")
         next_s = self.schedule.tick_after(now_s)
         delay_s = max(0.0, next_s - broker_s - (anyio.current_time() - started_at))
         await self._send_timer(mq, next_s, delay=delay_s, key=f"{TIMER}-{next_s}")
 
-    def _first_requested_tick(self, request: TimerRequest, message: Message, now_s: float) -> int:
-        since_s = message.stored_at.timestamp() - request.look_back_s
-        # A slow send makes that time too late. Allow for it as far as this worker has had the job.
-        started_s = now_s - (time.monotonic() - self._started_at)
-        return self.schedule.tick_after(min(since_s, max(started_s, since_s - SEND_DURATION_S_MAX)))
+    def _start_time_s(self, request: StartRequest, message: Message, mq: Client) -> float:
+        """Return the brokers' time at which the sender of *request* started."""
+        start_s = message.stored_at.timestamp() - request.uptime_s
+        if request.client_id != mq.client_id:
+            return start_s  # This is late by the duration of the send.
+        return min(start_s, broker_time_s(message) - (time.monotonic() - self._started_at))
 
     async def _run_by_hand(self, mq: Client, timer_id: str, now_s: int, due_s: int) -> None:
         """Enqueue one additional run, and replace the timer that an operator has delivered."""
         await self._send_tick(mq, now_s, key=f"{TICK}-{timer_id}")
         await self._send_timer(mq, due_s, delay=max(0, due_s - now_s), key=f"{TIMER}-{timer_id}")
 
-    async def keep_timer(self, mq: Client) -> AsyncIterator[None]:
+    async def keep_timer(self, mq: Client, has_tried: anyio.Event) -> None:
         """Ask for a timer when the worker starts, and again for as long as it runs."""
         self._started_at = started_at = time.monotonic()
-        has_started = await self._ask_for_timer(mq, started_at, key=None)
-        async with open_tasks() as tasks:
-            tasks.start_soon(self._repair_timer, mq, started_at, has_started)
-            yield
-
-    async def _repair_timer(self, mq: Client, started_at: float, has_started: bool) -> None:
-        while not has_started:
+        while not await self._ask_for_timer(
+            mq, StartRequest(mq.client_id, time.monotonic() - started_at), key=None
+        ):
+            has_tried.set()
             await anyio.sleep(RETRY_PAUSE_S)
-            has_started = await self._ask_for_timer(mq, started_at, key=None)
-        checked_at = time.monotonic()
+        has_tried.set()
         while True:
             await anyio.sleep(REPAIR_INTERVAL_S)
-            now, now_s = time.monotonic(), time.time()
-            since = max(started_at, checked_at - REPAIR_OVERLAP_S)
-            # A new worker looks back less far, so its request must not replace that of another.
-            key = f"repair-{now_s // REPAIR_INTERVAL_S:.0f}" if since > started_at else None
+            now_s = time.time()
             # The key of an earlier timer would expire, so a distant tick would collect many.
-            is_distant = self.schedule.tick_after(now_s - (now - since)) - now_s >= CATCH_UP_S
-            if is_distant or await self._ask_for_timer(mq, since, key=key):
-                checked_at = now
+            if self.schedule.tick_after(now_s) - now_s < CATCH_UP_S:
+                await self._ask_for_timer(mq, None, key=f"repair-{now_s // REPAIR_INTERVAL_S:.0f}")
 
-    async def _ask_for_timer(self, mq: Client, since: float, *, key: str | None) -> bool:
-        """Ask for the next timer, and for the ticks after the monotonic time *since*."""
+    async def _ask_for_timer(
+        self, mq: Client, request: StartRequest | None, *, key: str | None
+    ) -> bool:
         try:
-            await self._send_timer(mq, TimerRequest(time.monotonic() - since), delay=None, key=key)
+            await self._send_timer(mq, request, key=key, timeout_s=REQUEST_TIMEOUT_S)
         except ClientError as error:
             logger.warning("cannot schedule %s, and will keep trying: %s", self.topic, error)
             return False
@@ -192,10 +188,10 @@ class Scheduler:
         await mq.send(self.topic, json=tick, tag=TICK, group=TICK, idempotency_key=key)
 
     async def _send_timer(
-        self, mq: Client, timer: int | TimerRequest, *, delay: float | None, key: str | None
+        self, mq: Client, timer: int | StartRequest | None, *, key: str | None, **options: Any
     ) -> None:
         await mq.send(
-            self.topic, json=timer, tag=TIMER, group=TIMER, delay=delay, idempotency_key=key
+            self.topic, json=timer, tag=TIMER, group=TIMER, idempotency_key=key, **options
         )
 
     def _ticks_to_enqueue(self, due_s: int, now_s: float) -> deque[int]:
@@ -215,3 +211,18 @@ class Scheduler:
 
     def _as_datetime(self, tick_s: int) -> datetime:
         return datetime.fromtimestamp(tick_s, self.schedule.zone)
+
+
+def timers_hook(schedulers: Sequence[Scheduler]) -> Hook:
+    """Return the lifespan that keeps the timers of all of a worker's jobs."""
+
+    async def keep_timers(mq: Client) -> AsyncIterator[None]:
+        attempts = {scheduler: anyio.Event() for scheduler in schedulers}
+        async with open_tasks() as tasks:
+            for scheduler, has_tried in attempts.items():
+                tasks.start_soon(scheduler.keep_timer, mq, has_tried)
+            for has_tried in attempts.values():
+                await has_tried.wait()  # A test may advance the clock as soon as the worker runs.
+            yield
+
+    return Hook("lifespan", keep_timers, {})

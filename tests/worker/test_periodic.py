@@ -4,7 +4,6 @@ import threading
 import time
 from datetime import UTC, datetime, timedelta
 from itertools import pairwise
-from types import SimpleNamespace
 
 import anyio
 import pytest
@@ -110,9 +109,9 @@ def test_a_new_schedule_replaces_the_old_one_from_its_deployment(rocketmq, rocke
 def test_a_timer_that_went_to_an_old_worker_is_replaced(rocketmq, rocketmq_worker, monkeypatch):
     ticks, send = [], periodic.Scheduler._send_timer
 
-    async def lose_the_first_request(self, mq, due_s, *, delay, key):
+    async def lose_the_first_request(self, mq, timer, *, key, **options):
         if key is not None:
-            await send(self, mq, due_s, delay=delay, key=key)
+            await send(self, mq, timer, key=key, **options)
 
     monkeypatch.setattr(periodic.Scheduler, "_send_timer", lose_the_first_request)
     monkeypatch.setattr(periodic, "REPAIR_INTERVAL_S", 0.05)
@@ -128,13 +127,13 @@ def test_a_timer_that_went_to_an_old_worker_is_replaced(rocketmq, rocketmq_worke
 def test_a_new_job_catches_up_if_its_broker_group_was_down(rocketmq, rocketmq_worker, monkeypatch):
     ticks, failures, send = [], [], periodic.Scheduler._send_timer
 
-    async def fail_for_a_while(self, mq, due_s, *, delay, key):
+    async def fail_for_a_while(self, mq, timer, *, key, **options):
         if not failures or failures[-1] - failures[0] < 2.5:
             failures.append(time.monotonic())
             raise ClientError("the broker group is down")
         if key is None:
             await anyio.sleep(2)  # The client retries the send until the group is back.
-        await send(self, mq, due_s, delay=delay, key=key)
+        await send(self, mq, timer, key=key, **options)
 
     monkeypatch.setattr(periodic.Scheduler, "_send_timer", fail_for_a_while)
     monkeypatch.setattr(periodic, "RETRY_PAUSE_S", 0.1)
@@ -148,27 +147,68 @@ def test_a_new_job_catches_up_if_its_broker_group_was_down(rocketmq, rocketmq_wo
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("every_s", [600, 86400])
-def test_the_tick_of_a_cancelled_timer_runs_late(rocketmq, rocketmq_worker, monkeypatch, every_s):
-    async def cancel_timer():
-        admin = Admin(rocketmq.address)
-        (timer,) = (await jobs.list_jobs(admin, "periodic-report", "scheduled")).jobs
-        await job_actions.cancel(admin, "periodic-report", timer.id)
+def test_the_jobs_of_a_starting_worker_wait_for_their_broker_group_together(
+    rocketmq_worker, monkeypatch
+):
+    app, waiting, counts = Worker(), set(), []
 
-    def now_s():
-        return rocketmq.clock.now().timestamp()
+    async def time_out(self, *_arguments, **_options):
+        waiting.add(self.topic)
+        await anyio.sleep(0.1)
+        counts.append(len(waiting))
+        raise ClientError("the broker group is down")
+
+    monkeypatch.setattr(periodic.Scheduler, "_send_timer", time_out)
+    for name in "abc":
+        app.periodic(name, every="1h")(lambda: None)
+    with rocketmq_worker(app):
+        assert [3, 3, 3] == counts[:3]
+
+
+@pytest.mark.slow
+def test_a_repair_does_not_send_a_tick_again(rocketmq_worker, monkeypatch):
+    """A broker group to which the job has moved would not know the tick's key."""
+    ticks, sent, send = [], [], periodic.Scheduler._send_tick
+
+    async def record(self, mq, tick_s, *, key):
+        sent.append(tick_s)
+        await send(self, mq, tick_s, key=key)
+
+    monkeypatch.setattr(periodic.Scheduler, "_send_tick", record)
+    monkeypatch.setattr(periodic, "REPAIR_INTERVAL_S", 0.3)
+    with rocketmq_worker(job(ticks, every=1)):
+        block_until(lambda: len(ticks) >= 4)
+    assert sorted(set(sent)) == sent
+
+
+@pytest.mark.slow
+def test_a_tick_is_sent_with_a_current_route(rocketmq, rocketmq_worker):
+    ticks = []
+    set_clock(rocketmq, 1)
+    with rocketmq_worker(job(ticks, every="10m")) as worker:
+        rocketmq.clock.advance(minutes=10)
+        routes = worker.client._client._services.routes
+        old_route = routes.get_cached("periodic-report")
+        rocketmq.clock.advance(minutes=10)
+        assert old_route is not routes.get_cached("periodic-report")
+
+
+@pytest.mark.slow
+def test_a_cancelled_timer_is_replaced(rocketmq, rocketmq_worker, monkeypatch):
+    async def list_timers():
+        return (await jobs.list_jobs(Admin(rocketmq.address), "periodic-report", "scheduled")).jobs
 
     ticks = []
     monkeypatch.setattr(periodic, "REPAIR_INTERVAL_S", 0.1)
-    clock = SimpleNamespace(time=lambda: time.time() + offset_s, monotonic=time.monotonic)
-    monkeypatch.setattr(periodic, "time", clock)
-    rocketmq.clock.advance(seconds=(-3 - now_s()) % every_s)
-    offset_s, due_s = now_s() - time.time(), (now_s() // every_s + 1) * every_s
-    with rocketmq_worker(job(ticks, every=every_s)) as worker:
-        block_until(lambda: worker.statistics().handlers["periodic-report.timer"].succeeded)
-        trio.run(cancel_timer)
-        block_until(lambda: ticks)
-    assert [due_s] == [tick.timestamp() for tick in ticks]
+    set_clock(rocketmq, 1)
+    with rocketmq_worker(job(ticks, every="10m")):
+        block_until(lambda: trio.run(list_timers))
+        (timer,) = trio.run(list_timers)
+        trio.run(job_actions.cancel, Admin(rocketmq.address), "periodic-report", timer.id)
+        rocketmq.clock.advance(minutes=10)
+        block_until(lambda: trio.run(list_timers))
+        rocketmq.clock.advance(minutes=10)
+    assert [20] == minutes(ticks)[-1:]
 
 
 @pytest.mark.slow
