@@ -420,7 +420,7 @@ class QueueAssignment:
     async def _first_consumer_list(self, route: TopicRoute) -> tuple[str, tuple[str, ...]]:
         """Return the address and consumer list of the first responsive broker in *route*."""
         failure: ClientError = NoRoute(route.topic, "the route contains no brokers")
-        for address in route.addresses:
+        for address in sorted(route.addresses, key=self._services.membership.is_silent):
             try:
                 return address, await self._query_consumer_ids(address)
             except ClientClosed:

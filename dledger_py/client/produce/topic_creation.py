@@ -8,7 +8,9 @@ from attrs import evolve
 
 from dledger_py.client.consume.assignment import Services
 from dledger_py.client.errors import CallTimedOut, ClientError, NoRoute, ResponseError
+from dledger_py.client.queues import Queue
 from dledger_py.client.transport import retry
+from dledger_py.client.transport.route_tables import TopicRoute
 from dledger_py.remoting.commands.attribute_names import MESSAGE_TYPE, PRIORITY_LOWEST
 from dledger_py.remoting.commands.json_bodies import decode_body
 from dledger_py.remoting.commands.queue_lists import QUEUES_MAX
@@ -108,13 +110,12 @@ async def ensure_topic(
     failure: ClientError = CallTimedOut(
         f"topic {topic!r} was not changed within {services.timeout_s:g} s"
     )
+    changed: set[str] = set()
     with anyio.move_on_after(services.timeout_s):
         while True:
             try:
                 route = await services.routes.get(topic)
-                for group in await services.routes.broker_groups():
-                    if group.broker_name in route.groups:
-                        await _extend_on(services, group, topic, queues, attributes)
+                await _extend_in_groups(services, route, queues, attributes, changed)
                 await services.routes.refresh(topic, route)
                 return
             except ClientError as error:
@@ -125,16 +126,42 @@ async def ensure_topic(
     raise failure
 
 
+async def _extend_in_groups(
+    services: Services, route: TopicRoute, queues: int, attributes: str, changed: set[str]
+) -> None:
+    """Change the topic in the groups that need it, and add them to *changed*.
+
+    A group that does not respond is assumed to need no change if the route shows that it has the
+    queues, and the other groups needed none.
+    """
+    failures: dict[str, ClientError] = {}
+    for group in await services.routes.broker_groups():
+        try:
+            if group.broker_name in route.groups and await _extend_on(
+                services, group, route.topic, queues, attributes
+            ):
+                changed.add(group.broker_name)
+        except ClientError as error:
+            if not error.retryable:
+                raise
+            failures[group.broker_name] = error
+    for name, failure in failures.items():
+        has_queues = Queue(route.topic, name, queues - 1) in route.read_queues
+        if changed or not has_queues or failures.keys() == route.groups.keys():
+            raise failure
+
+
 async def _extend_on(
     services: Services, group: BrokerData, topic: str, queues: int, attributes: str
-) -> None:
+) -> bool:
+    """Change the topic in one group, or return False if it needs no change."""
     connection = await services.pool.get(group.broker_addrs[min(group.broker_addrs)])
     reply = await connection.call(GetTopic(topic=topic), timeout_s=retry.ATTEMPT_TIMEOUT_S)
     config = decode_body(TopicConfig, reply.body)
     has_queues = min(config.read_queue_nums, config.write_queue_nums) >= queues
     stored = {f"+{name}={value}" for name, value in config.attributes.items()}
     if has_queues and stored.issuperset(attributes.split(",")):
-        return
+        return False
     request = CreateTopic(
         topic=topic,
         read_queue_nums=max(queues, config.read_queue_nums),
@@ -156,6 +183,7 @@ async def _extend_on(
             group.broker_name,
             config.write_queue_nums,
         )
+    return True
 
 
 def _attributes(message_type: MessageType, lowest_priority: int) -> str:

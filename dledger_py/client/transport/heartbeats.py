@@ -102,6 +102,8 @@ class Heartbeats:
         self._targets_all_brokers = False
         self._cluster_brokers: tuple[str, ...] = ()
         self._registered: dict[str, Connection] = {}
+        self._silent: set[str] = set()
+        """The addresses that have not responded since a heartbeat timed out."""
         self._rejections: dict[str, str] = {}
         """Why each broker rejected the last heartbeat, keyed by address."""
         pool.on_opened(self._connection_opened)
@@ -233,13 +235,24 @@ class Heartbeats:
         """Send one heartbeat to each of *addresses*, or by default to all brokers.
 
         If *group* is given, the heartbeat omits any other groups that are already registered.
-        Failures are only logged.
+        Failures are only logged. A silent broker gets its heartbeat in the background, so that it
+        does not delay each consumer that the client opens.
         """
         # Keep the order of the routes, so that simulations are reproducible.
         targets = tuple(dict.fromkeys(self._brokers() if addresses is None else addresses))
+        if silent := self._silent.intersection(targets):
+            self._new_addresses |= silent
+            self._wake.set()
+        await self._heartbeat_all([address for address in targets if address not in silent], group)
+
+    def is_silent(self, address: str) -> bool:
+        """Check whether *address* has not responded since a heartbeat timed out."""
+        return address in self._silent
+
+    async def _heartbeat_all(self, addresses: Iterable[str], group: str | None = None) -> None:
         with anyio.move_on_after(HEARTBEAT_TIMEOUT_S):
             async with anyio.create_task_group() as tasks:
-                for address in targets:
+                for address in addresses:
                     tasks.start_soon(self._heartbeat, address, group)
 
     def raise_if_denied(self, group: str, addresses: Iterable[str]) -> None:
@@ -279,6 +292,7 @@ class Heartbeats:
     async def _heartbeat(self, address: str, group: str | None) -> None:
         for callback in self._on_heartbeat:
             callback(address)
+        started_at, has_responded = anyio.current_time(), False
         try:
             connection = await self._connection(address)
             if group in self._memberships and self._registered.get(address) is connection:
@@ -286,18 +300,23 @@ class Heartbeats:
             else:
                 groups = list(self._memberships.values())
             await connection.call(Heartbeat(), self._body(groups), timeout_s=HEARTBEAT_TIMEOUT_S)
-            self._registered[address] = connection
+            self._registered[address], has_responded = connection, True
             self._rejections.pop(address, None)
             for membership in groups:
                 membership.denials.pop(address, None)
         except ResponseError as error:
-            self._registered[address] = connection
+            self._registered[address], has_responded = connection, True
             if isinstance(error, AccessDenied) and self._memberships:
                 await self._heartbeat_each_group(connection)
             else:
                 self._handle_rejection(address, error)
         except (ClientError, ValueError) as error:
             logger.debug("the heartbeat to %s failed: %s", address, error)
+        finally:
+            if has_responded:
+                self._silent.discard(address)
+            elif anyio.current_time() - started_at >= HEARTBEAT_TIMEOUT_S / 2:
+                self._silent.add(address)
 
     def _handle_rejection(self, address: str, error: ResponseError) -> None:
         """Log a rejected heartbeat, and fail the consumer if its client id is already in use."""
@@ -366,9 +385,9 @@ class Heartbeats:
                     next_round = anyio.current_time() + HEARTBEAT_INTERVAL_S
                     if self._targets_all_brokers:
                         self._cluster_brokers = await self._all_brokers()
-                    await self.heartbeat()
+                    await self._heartbeat_all(self._brokers())
                 else:
-                    await self.heartbeat(
+                    await self._heartbeat_all(
                         address for address in self._brokers() if address in new_addresses
                     )
             except ClientClosed:

@@ -7,6 +7,7 @@ Invariants:
 * A process knows the bindings that it has declared, even if it cannot use the topic.
 * A process stores such a binding again if its record has been trimmed or lost, or has become old.
 * A failure to read or write the topic is reported, and the known bindings stay in use.
+* A broker group that does not respond does not prevent reading and writing in the other groups.
 * Each operation ends within the client's timeout, which includes waiting for other threads.
 
 When Celery retries a task, it publishes to the original exchange but declares only the default
@@ -124,6 +125,8 @@ class BindingTable:
         """The offsets in each broker group that have been read, and have not been trimmed."""
         self._fresh_until = -math.inf
         self._failure: ClientError | None = None
+        self._unread: dict[str, ClientError] = {}
+        """The broker groups whose last read has failed."""
         self._keeper: Thread | None = None
         self._keeper_lock = Lock()
         self._lock = RLock()
@@ -199,14 +202,18 @@ class BindingTable:
     def _refresh(self, adding: StoredBinding | None = None) -> None:
         try:
             try:
-                self._read()
+                # `bind` has just renewed the cache, and must not wait for the same group again.
+                self._read(skipping=dict(self._unread) if adding else {})
             finally:
                 if adding is not None:
                     self._declared[adding] = adding
             for binding in self._declared.values():
                 if self._needs_record(binding, is_new=binding is adding):
                     self._write(binding, is_bound=True)
-            self._failure = None
+            if self._unread:
+                self._report(next(iter(self._unread.values())))
+            else:
+                self._failure = None
         except ClientError as error:
             self._report(error)
         self._index()
@@ -254,18 +261,25 @@ class BindingTable:
             stored_at=datetime.now(UTC),
         )
 
-    def _read(self) -> None:
+    def _read(self, skipping: dict[str, ClientError]) -> None:
+        """Read the broker groups that respond. **Raises** ClientError if none does."""
+        self._unread = {}
         try:
             brokers = {queue.broker for queue in self._client.queues(self._topic)}
         except NoRoute:
             return  # The first record will create the topic.
-        for broker in sorted(brokers):
+        if brokers - skipping.keys():
+            self._unread = {name: error for name, error in skipping.items() if name in brokers}
+        for broker in sorted(brokers - self._unread.keys()):
             try:
                 self._read_broker(broker)
-            except ResponseError as error:
-                if error.code != _TOPIC_NOT_EXIST:
+            except ClientError as error:
+                if isinstance(error, ResponseError) and error.code == _TOPIC_NOT_EXIST:
+                    self._forget(broker)
+                    continue
+                self._unread[broker] = error
+                if self._unread.keys() == brokers:
                     raise
-                self._forget(broker)
 
     def _read_broker(self, broker: str) -> None:
         offset = self._offsets.get(broker, range(0)).stop

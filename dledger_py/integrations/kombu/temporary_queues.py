@@ -6,7 +6,9 @@ is bound to, and it reads them without joining a consumer group.
 Invariants:
 
 * A queue leaves nothing in the broker, even if its process is killed.
-* A queue receives every matching message that is stored after `bind` returns.
+* A queue receives every matching message that is stored after `bind` returns. In a broker group
+  that did not respond to `bind`, this depends on the process's clock.
+* A broker group that does not respond never stops a queue from reading the other groups.
 * Messages are written to queue 0 of a broker group, so that one long poll per group is enough.
 * A pull's result is used only if the position has not moved meanwhile, so concurrent readers never
   add a message twice.
@@ -29,6 +31,7 @@ from dledger_py.client import (
     PullStatus,
     UnsupportedCompression,
 )
+from dledger_py.client.deadlines import time_limit
 from dledger_py.client.declared_topics import current_queues
 from dledger_py.client.sync import Client
 from dledger_py.integrations.kombu import formats
@@ -51,6 +54,9 @@ PAUSE_S: Final = 0.05
 """How often to check for a new topic's route, or for space in a full buffer."""
 
 RETRY_PAUSE_S: Final = 0.5
+
+BIND_WAIT_S: Final = 1.0
+"""How long `bind` waits for a broker group if another one responds."""
 
 DECLARATION_TAG: Final = "topic created"
 """The tag of the empty message that creates a topic. No routing key maps to this tag."""
@@ -79,7 +85,8 @@ class _Position:
 
     binding: Binding
     broker: str
-    offset: int
+    offset: int | None
+    """None until the broker group has been asked for the first offset after `since`."""
     since: datetime
     """The messages that were stored before this time have been read, or are not wanted."""
     has_reader: bool = False
@@ -126,15 +133,15 @@ class TemporaryQueue:
         if binding in self._bound_at:
             return
         bound_at = datetime.now(UTC)
-        offsets = {
-            broker: self.client.max_offset(binding.topic, QUEUE_ID, broker=broker)
-            for broker in self._brokers_or_create(binding.topic)
-        }
+        brokers = self._brokers_or_create(binding.topic)
+        offsets = self._end_offsets(binding.topic, brokers)
         with self._lock:
             self._bound_at.setdefault(binding, bound_at)
-        for broker, offset in offsets.items():
+        for broker in brokers:
             self._add_position(
-                _Position(binding=binding, broker=broker, offset=offset, since=bound_at)
+                _Position(
+                    binding=binding, broker=broker, offset=offsets.get(broker), since=bound_at
+                )
             )
 
     def unbind(self, binding: Binding) -> None:
@@ -179,9 +186,15 @@ class TemporaryQueue:
         self.touch()
         for binding in list(self._bound_at):
             self._add_new_brokers(binding)
-        for position in list(self._positions.values()):
-            while not self._is_full() and self._pull(position, wait_s=0):
-                pass
+        positions, failures = list(self._positions.values()), 0
+        for position in positions:
+            try:
+                while not self._is_full() and self._pull(position, wait_s=0):
+                    pass
+            except ClientError as error:
+                failures += 1
+                if failures == len(positions) or isinstance(error, AccessDenied):
+                    raise
         return len(self._buffer)
 
     def purge(self) -> int:
@@ -213,14 +226,27 @@ class TemporaryQueue:
                     raise
             time.sleep(PAUSE_S)
 
+    def _end_offsets(self, topic: str, brokers: set[str]) -> dict[str, int]:
+        """Return the offsets of the groups that respond. **Raises** ClientError if none does."""
+        offsets, failures = {}, []
+        for wait_s in (BIND_WAIT_S, self.timeout_s):
+            for broker in brokers:
+                try:
+                    with time_limit(wait_s):
+                        offsets[broker] = self.client.max_offset(topic, QUEUE_ID, broker=broker)
+                except AccessDenied:
+                    raise
+                except ClientError as error:
+                    failures.append(error)
+            if offsets or not failures:
+                return offsets
+        raise failures[-1]
+
     def _add_new_brokers(self, binding: Binding) -> None:
         """Read from broker groups that have joined the route, but skip their old messages."""
         for broker in self._brokers(binding.topic):
             if (binding, broker) not in self._positions and (at := self._bound_at.get(binding)):
-                offset = self.client.search_offset(binding.topic, QUEUE_ID, at, broker=broker)
-                self._add_position(
-                    _Position(binding=binding, broker=broker, offset=offset, since=at)
-                )
+                self._add_position(_Position(binding=binding, broker=broker, offset=None, since=at))
 
     def _add_position(self, position: _Position) -> None:
         with self._lock:
@@ -269,6 +295,9 @@ class TemporaryQueue:
     def _pull(self, position: _Position, *, wait_s: float) -> bool:
         """Pull once into the buffer, and return whether the topic has more messages."""
         binding, offset = position.binding, position.offset
+        if offset is None:
+            self._seek(position, offset)
+            return True
         result = self.client.pull(
             binding.topic,
             QUEUE_ID,
@@ -310,11 +339,16 @@ class TemporaryQueue:
             # A member lags behind the leader. Going back would repeat old commands.
             time.sleep(PAUSE_S)
             return False
+        self._seek(position, offset)
+        return True
+
+    def _seek(self, position: _Position, offset: int | None) -> None:
+        """Move from *offset* to the first message after the position's time."""
+        topic, broker = position.binding.topic, position.broker
         first = self.client.search_offset(topic, QUEUE_ID, position.since, broker=broker)
         with self._lock:
             if position.offset == offset:
                 position.offset = first
-        return True
 
     def _notify(self) -> None:
         for arrived in list(self._listeners):
