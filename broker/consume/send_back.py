@@ -40,7 +40,7 @@ from dledger_py.broker.state.timer_wheel import DelayQueue, queue_for_level, que
 from dledger_py.broker.state.topics import TopicConfig, dead_letter_topic, retry_topic
 from dledger_py.broker.store.message_lookup import find_record
 from dledger_py.broker.table_places import table_place
-from dledger_py.remoting.commands.send_back import SendBack
+from dledger_py.remoting.commands.send_back import MESSAGE_NOT_FOUND, SendBack
 from dledger_py.remoting.retry_policies import retry_level, stored_policy
 from dledger_py.remoting.router import DeferredResponse, Refused, RequestContext, Response, handles
 from dledger_py.remoting.wire import properties as props
@@ -176,7 +176,7 @@ class SendBackHandler:
         """
         broker = self.broker
         if encoded_record is None:
-            raise Refused(f"look message by offset failed, {request.offset}")
+            raise Refused(f"{MESSAGE_NOT_FOUND}, {request.offset}")
         record = decode_record(encoded_record)
         broker.guard.require(context, on_consumed_topic(record.topic, group.name))
         require_original_topics(broker, context, record, SUB)

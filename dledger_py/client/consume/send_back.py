@@ -1,9 +1,9 @@
 """Returns a failed message to the brokers, for a retry or as a dead letter.
 
-A send-back request names the message by its position in the broker's log. That does not work on
-Apache's brokers in two cases: the messages of an inner batch share one position, and a broker whose
-write permission has been removed rejects the request. The client then sends a copy of the message
-to the group's retry topic, as the Java client does.
+A send-back request names the message by its position in the broker's log. That does not work if the
+broker has deleted the message. On Apache's brokers, it also fails for the messages of an inner
+batch, which share one position, and if the broker's write permission has been removed. The client
+then sends a copy of the message to the group's retry topic, as the Java client does.
 
 Source: DefaultMQPushConsumerImpl.sendMessageBack, SendMessageProcessor.handleRetryAndDLQ.
 """
@@ -45,6 +45,7 @@ _NOT_COPIED: Final = frozenset(
         property_text.TIMER_DELAY_MS,
         property_text.TIMER_DELIVER_MS,
         property_text.TIMER_OUT_MS,
+        property_text.LAST_ERROR,
     }
 )
 
@@ -83,11 +84,15 @@ async def send_back(
             await requester.request(message.queue, request, timeout_s)
             return
         except ResponseError as error:
-            is_read_only = error.code == ResponseCode.NO_PERMISSION
-            is_apache = requester.is_apache(message.queue)
-            if not is_apache or not is_read_only or isinstance(error, AccessDenied):
+            if not _needs_copy(error, is_apache=requester.is_apache(message.queue)):
                 raise
     await _send_copy(services, message, request, timeout_s)
+
+
+def _needs_copy(error: ResponseError, *, is_apache: bool) -> bool:
+    """Check whether a copy can succeed although the send-back request never will."""
+    is_read_only = error.code == ResponseCode.NO_PERMISSION and not isinstance(error, AccessDenied)
+    return retry.is_message_missing(error) or (is_apache and is_read_only)
 
 
 def new_request_id() -> int:
@@ -112,10 +117,15 @@ async def _send_copy(
         **{name: value for name, value in message.properties.items() if name not in _NOT_COPIED},
         property_text.RETRY_TOPIC: message.topic,
     }
+    reason = request.reason or ""
     if level < 0 or times > times_max:
+        properties[property_text.DEAD_LETTER_REASON] = property_text.clean_reason(reason)
         times_max = 0  # The broker moves a message that exceeds its limit to the dead letters.
     else:
         properties[property_text.DELAY] = str(level or retry_level(message.reconsume_times))
+        properties[property_text.LAST_ERROR] = property_text.clean_reason(
+            reason, property_text.LAST_ERROR_BYTES_MAX
+        )
         times_max = times + 1  # Releases differ in whether they allow the limit to be reached.
     copy = SendMessage(
         producer_group=PRODUCER_GROUP,

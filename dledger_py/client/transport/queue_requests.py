@@ -117,7 +117,7 @@ class QueueRequester:
                 # Release 5 rejects pulls on slaves by default, so try the master again.
                 if error.code == ResponseCode.SYSTEM_BUSY:
                     await self._avoid_member(queue.topic, group, address)
-            elif retry.member_failed(error.code):
+            elif retry.member_failed(error.code) and not retry.is_message_missing(error):
                 await self._handle_failure(queue.topic, group, address, error)
             raise
         except ClientError as error:
@@ -172,8 +172,10 @@ class QueueRequester:
                     )
                 except ResponseError as error:
                     is_late = deadline - anyio.current_time() < retry.THROTTLED_ATTEMPT_S
-                    if classify(error.code) is RetryDecision.GIVE_UP or (
-                        is_late and retry.is_over_quota(error)
+                    if (
+                        classify(error.code) is RetryDecision.GIVE_UP
+                        or retry.is_message_missing(error)
+                        or (is_late and retry.is_over_quota(error))
                     ):
                         raise
                     failure = error

@@ -23,6 +23,7 @@ from attrs import frozen
 
 from dledger_py.client.errors import ClientError, ConnectionLost, ResponseError, Unreachable
 from dledger_py.remoting.commands.quotas import QUOTA_WAIT_MS, is_throttled
+from dledger_py.remoting.commands.send_back import MESSAGE_NOT_FOUND
 
 FIRST_PAUSE_S = 0.02
 LONGEST_PAUSE_S = 0.2
@@ -85,6 +86,11 @@ STORED_CODES = tuple(
 def classify_send(code: int) -> RetryDecision:
     """Classify the response *code* of a send."""
     return _SEND_DECISIONS.get(code, RetryDecision.GIVE_UP)
+
+
+def is_message_missing(error: ResponseError) -> bool:
+    """Check whether a send-back names a deleted message. Its code looks like a temporary error."""
+    return MESSAGE_NOT_FOUND in (error.remark or "")
 
 
 _MEMBER_FAILED = frozenset({1, 14})

@@ -7,13 +7,14 @@ from attrs import define, field
 from dledger_py.client import Client, Message
 from dledger_py.client import consumer as consumer_module
 from dledger_py.remoting.retry_policies import delay_level
+from dledger_py.remoting.wire import properties as props
 from dledger_py.remoting.wire.frame import Frame, encode_response
 from tests.client.fake_broker import Cluster, connected
 from tests.client.fake_servers import Peer, on_both_loops
 
 pytestmark = pytest.mark.usefixtures("quick_retries")
 
-SEND_BACK = 36
+SEND_V1, SEND_BACK = 10, 36
 RETRIES = "%RETRY%g"
 
 
@@ -227,3 +228,26 @@ def test_a_negative_retry_delay_is_rejected(span: float) -> None:
                     (await anext(messages)).nack(retry_after=span)
 
     anyio.run(main)
+
+
+@pytest.mark.parametrize("is_rejected", [False, True])
+async def test_a_failed_message_that_the_broker_has_deleted_is_copied(is_rejected) -> None:
+    async with connected() as (cluster, mq):
+        returns, broker = Returns(cluster), cluster.broker
+        cluster.names.route(RETRIES, broker, queues=1)
+        broker.handlers[SEND_BACK] = lambda peer, frame: encode_response(
+            frame, 1, remark="look message by offset failed, 0"
+        )
+        broker.handlers[SEND_V1] = lambda peer, frame: broker._stored(frame, 0, 0, 1)
+        async with mq.consumer("g", "t", from_="first") as messages:
+            message = await anext(messages)
+            (message.reject if is_rejected else message.nack)(reason="no stock")
+
+        (copy,) = broker.requests_of(SEND_V1)
+        properties = props.decode(copy.fields["properties"])
+        assert (RETRIES, b"0") == (copy.fields["topic"], copy.body)
+        assert is_rejected == (copy.fields["maxReconsumeTimes"] == "0")
+        assert (
+            "no stock" == properties[props.DEAD_LETTER_REASON if is_rejected else props.LAST_ERROR]
+        )
+        assert 1 == returns.committed
