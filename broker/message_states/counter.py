@@ -193,13 +193,15 @@ class _GroupCount:
         now_ms, (_group, topic, queue_id) = self.broker.now_ms(), group_queue
         self._add_held(row, group_queue, queue, now_ms)
         later = self.broker.state.queues.gaps(topic, queue_id).count(queue.next_offset, end)
-        if queue.order.by_key or queue.order.deferred:
+        if queue.allows_keyed_pops and (queue.order.by_key or queue.order.deferred):
             unadmitted = self.count.counter.unadmitted
             rest = await unadmitted.count(group_queue, queue, now_ms, self.count.deadline)
             row.counts[MessageState.BLOCKED] += rest.blocked
             row.add_ready(rest.ready, (topic, queue_id, rest.first_ready or 0))
             self._is_complete &= rest.is_complete
-        elif leases.is_queue_blocked(queue.order, now_ms):
+        elif leases.is_queue_blocked(queue.order, now_ms) or (
+            queue.is_rewinding and queue.order.blocked_until_ms() > now_ms
+        ):
             row.counts[MessageState.BLOCKED] += later
         else:
             row.add_ready(later, (topic, queue_id, queue.next_offset))

@@ -290,7 +290,7 @@ class PopSelection:
 
     @staticmethod
     def _is_keyed(query: QueueQuery, queue: PopQueue | None) -> bool:
-        return query.keyed and (queue is None or queue.order.allows_keyed_pops)
+        return query.keyed and (queue is None or queue.allows_keyed_pops)
 
     def _next_offset(self, query: QueueQuery) -> int:
         return self._remaining(query)[0]

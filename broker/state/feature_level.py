@@ -129,6 +129,9 @@ MOVES: Final = 8
 MODE_CHANGES: Final = 8
 """A waiting retry does not block the pops of another kind (see `mode_changes`)."""
 
+KEPT_LEASES: Final = 8
+"""A running ordered message keeps its lease when its group is reset or deleted."""
+
 HIGHEST: Final = 8
 """The highest level that this build supports."""
 

@@ -44,7 +44,12 @@ from typing import Final
 from attrs import define, field
 
 from dledger_py.broker.indexed_dict import IndexedDict
-from dledger_py.broker.state.feature_level import EXACT_ATTEMPTS, MODE_CHANGES, FeatureLevel
+from dledger_py.broker.state.feature_level import (
+    EXACT_ATTEMPTS,
+    KEPT_LEASES,
+    MODE_CHANGES,
+    FeatureLevel,
+)
 from dledger_py.broker.state.handles import PopId
 from dledger_py.broker.state.lease_requests import (
     DeferringLeaseRequest,
@@ -108,8 +113,8 @@ class PopQueue:
     in_flight: int = 0
     """The number of unacknowledged messages, including those that wait for their key."""
     purged_end: int = 0
-    """The messages below this offset were purged while an ordered consumer had them. They block
-    their sequences until their leases end, and are never delivered again.
+    """The messages below this offset were with an ordered consumer when its group was purged or
+    reset. They block their sequences until their leases end, and are then dropped.
     """
     counted_keyed: int = field(default=0, eq=False)
     """This queue's share of `Pops.keyed_messages`."""
@@ -123,8 +128,20 @@ class PopQueue:
         return len(self.checkpoints) + self.order.is_active
 
     @property
+    def is_rewinding(self) -> bool:
+        """Whether a reset will repeat running messages. All pops wait until their leases end."""
+        return self.next_offset < self.purged_end
+
+    @property
+    def allows_keyed_pops(self) -> bool:
+        """Whether a keyed pop may treat each key separately."""
+        return self.order.allows_keyed_pops and not self.is_rewinding
+
+    @property
     def progress(self) -> int:
         """The first offset that is in flight and not purged, or `next_offset` if there is none."""
+        if self.is_rewinding:
+            return self.next_offset
         lowest = max(self.order.first_offset(self.next_offset), self.purged_end)
         heap = self._by_lowest
         while heap:
@@ -541,23 +558,35 @@ class Pops:
             self.keyed_messages.add(group_queue[0], -queue.counted_keyed)
             self._unindex_attempt(group_queue, queue)
 
-    def purge(self, group_queue: GroupQueue, end: int, stamped_ms: int) -> None:
-        """Like `drop`, but keep the leases of ordered messages.
+    def reset(
+        self,
+        group_queue: GroupQueue,
+        offset: int,
+        stamped_ms: int,
+        level: FeatureLevel,
+        *,
+        keeps_later: bool = False,
+    ) -> None:
+        """Like `drop`, but keep the leases of ordered messages. The next pop starts at `offset`.
 
-        `end` is the end of the queue. In a lite topic, messages from `end` on may be in flight.
+        With `keeps_later`, the messages from `offset` on stay in flight instead of being repeated.
         """
         queue = self._queues.get(group_queue)
         self.drop(group_queue)
-        if queue is None or not queue.order.held:
+        if queue is None or not queue.order.held or not level.has(KEPT_LEASES):
             return
         held = queue.order.held
-        next_offset = max(end, next(reversed(held)) + 1)
-        kept = PopQueue(next_offset, order=queue.order, in_flight=len(held), purged_end=end)
+        end = max(offset, next(reversed(held)) + 1)
+        kept = PopQueue(offset, order=queue.order, in_flight=len(held), purged_end=end)
+        if keeps_later and offset >= queue.purged_end:
+            kept.next_offset, kept.purged_end = end, offset
         kept.order.deferred.clear()
         for sequence in (kept.order, *kept.order.by_key.values()):
             sequence.attempt_id = ""  # A repeated pop must not receive the messages again.
         self.restore(group_queue, kept)
         self.drop_purged(group_queue[0], kept, stamped_ms)
+        if next(reversed(held), -1) < offset:  # No running message will be repeated.
+            kept.purged_end = offset
         self.complete(group_queue)
 
     def drop_purged(self, group: str, queue: PopQueue, stamped_ms: int) -> None:

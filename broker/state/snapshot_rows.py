@@ -295,7 +295,7 @@ def restore_deferred(tables: Tables, row: DeferredRow) -> None:
 
 def restore_purged(tables: Tables, row: PurgedRow) -> None:
     queue = tables.pops.get(row[:3])
-    if queue is None or not 0 < row[3] <= queue.next_offset:
+    if queue is None or row[3] <= 0:
         raise MalformedCommand(f"invalid purged messages for topic {row[1]!r}")
     queue.purged_end = row[3]
 

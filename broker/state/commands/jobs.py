@@ -49,12 +49,11 @@ class PurgeMessages:
             return Applied(Declined(reason=Reason.TABLE_FULL, detail=detail), [reached])
         effects: list[Effect] = []
         for reset in resets:
-            for queue_id, end in reset.queues:
-                tables.pops.purge((self.group, reset.topic, queue_id), end, self.stamped_ms)
             effects += reset.move_offsets(tables)
         for topic in self._pop_retry_topics(tables):  # Pop consumers need no pending reset.
             for queue_id, end in tables.queues.ends(topic).items():
-                tables.pops.purge((self.group, topic, queue_id), end, self.stamped_ms)
+                group_queue = self.group, topic, queue_id
+                tables.pops.reset(group_queue, end, self.stamped_ms, tables.feature_level)
                 tables.offsets.put(self.group, topic, queue_id, end)
             effects.append(OffsetsReset(self.group, topic))
         for key in keys:

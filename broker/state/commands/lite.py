@@ -14,7 +14,7 @@ from dledger_py.broker.state.effects import (
     LiteSubscriptionChanged,
     QueueFreed,
 )
-from dledger_py.broker.state.feature_level import JOB_ACTIONS, LITE_TOPICS
+from dledger_py.broker.state.feature_level import LITE_TOPICS
 from dledger_py.broker.state.lite_subscriptions import (
     CLIENT_SUBSCRIPTIONS_MAX,
     SUBSCRIPTIONS_MAX,
@@ -80,7 +80,9 @@ class ChangeLiteSubscription:
         effects = [self._store(tables, current.difference(self.names))]
         if tables.groups.options(self.group).resets_on_unsubscribe:
             for name in sorted(current.intersection(self.names)):
-                effects += reset_lite_offset(tables, self.group, self.parent, name, 0)
+                effects += reset_lite_offset(
+                    tables, self.group, self.parent, name, 0, self.stamped_ms
+                )
         return Applied(Done(changed=True), effects)
 
     def _add(self, tables: Tables, current: frozenset[str]) -> Applied:
@@ -153,7 +155,9 @@ class ChangeLiteSubscription:
             for client in clients:
                 evicted.setdefault(client, []).append(name)
             if tables.groups.options(self.group).resets_on_eviction:
-                effects += reset_lite_offset(tables, self.group, self.parent, name, 0)
+                effects += reset_lite_offset(
+                    tables, self.group, self.parent, name, 0, self.stamped_ms
+                )
         for client, lost_names in evicted.items():
             subscription = tables.lite_subscriptions.by_client[client]
             kept_names = subscription.names.difference(lost_names)
@@ -178,7 +182,7 @@ class ChangeLiteSubscription:
             target = None if current is None else current - self.offset_value
         if target is None:
             return []
-        return reset_lite_offset(tables, self.group, self.parent, name, target)
+        return reset_lite_offset(tables, self.group, self.parent, name, target, self.stamped_ms)
 
 
 @frozen(kw_only=True)
@@ -236,7 +240,7 @@ class CleanUpLiteTopics:
 class ResetLiteOffsets:
     """Move a consumer group's offsets in some lite topics. Those that do not exist are ignored.
 
-    From feature level 8, a skipped message keeps its lease, as in `PurgeMessages`.
+    From feature level 8, a running message keeps its lease (see `Pops.reset`).
     """
 
     stamped_ms: int
@@ -250,20 +254,20 @@ class ResetLiteOffsets:
             detail = f"consumer group {self.group!r} does not exist"
             return Applied(Declined(reason=Reason.UNKNOWN_GROUP, detail=detail))
         effects: list[Effect] = []
-        purged_ms = self.stamped_ms if tables.feature_level.has(JOB_ACTIONS) else None
         for name, offset in self.offsets:
-            effects += reset_lite_offset(tables, self.group, self.parent, name, offset, purged_ms)
+            effects += reset_lite_offset(
+                tables, self.group, self.parent, name, offset, self.stamped_ms
+            )
         return Applied(Done(changed=bool(effects)), effects)
 
 
 def reset_lite_offset(
-    tables: Tables, group: str, parent: str, name: str, offset: int, purged_ms: int | None = None
+    tables: Tables, group: str, parent: str, name: str, offset: int, stamped_ms: int
 ) -> list[Effect]:
-    """Move a group's offset in a lite topic, and invalidate the handles of its popped messages.
+    """Move a group's offset in a lite topic.
 
     The offset is clamped to the lite topic's range. Nothing happens if the lite topic does not
-    exist or the group is already at that offset. With `purged_ms`, a move forwards is a purge at
-    that time, which keeps the leases.
+    exist or the group is already at that offset.
     """
     row = tables.lite_topics.get(parent, name)
     if row is None:
@@ -272,12 +276,9 @@ def reset_lite_offset(
     offset = max(0, min(offset, row.next_offset))
     if (progress := tables.progress(key)) == offset:
         return []
-    if purged_ms is not None and offset > (progress or 0):
-        tables.pops.purge(key, offset, purged_ms)
-        offset = queue.progress if (queue := tables.pops.get(key)) else offset
-    else:
-        tables.pops.drop(key)
-    tables.put_progress(key, offset)
+    is_skip = offset > (progress or 0)
+    tables.pops.reset(key, offset, stamped_ms, tables.feature_level, keeps_later=is_skip)
+    tables.put_progress(key, queue.progress if (queue := tables.pops.get(key)) else offset)
     return [QueueFreed(*key)]
 
 

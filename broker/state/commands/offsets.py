@@ -152,8 +152,6 @@ class ResetOffsets:
     def apply(self, tables: Tables, position: int) -> Applied:
         if declined := self.check(tables):
             return declined
-        for queue_id, _offset in self.queues:
-            tables.pops.drop((self.group, self.topic, queue_id))
         return Applied(Done(changed=True), self.move_offsets(tables))
 
     def check(self, tables: Tables) -> Applied | None:
@@ -185,9 +183,12 @@ class ResetOffsets:
         return None
 
     def move_offsets(self, tables: Tables) -> list[Effect]:
-        """Carry out a reset that has passed `check`, except for the messages in flight."""
+        """Carry out a reset that has passed `check`."""
         group, topic = self.group, self.topic
         for queue_id, offset in self.queues:
+            tables.pops.reset(
+                (group, topic, queue_id), offset, self.stamped_ms, tables.feature_level
+            )
             tables.offsets.put(group, topic, queue_id, offset)
             tables.resets.put(group, topic, queue_id, (offset, self.stamped_ms))
         self._record_skip(tables)

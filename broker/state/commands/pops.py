@@ -559,6 +559,8 @@ def _lease(
         if queue.in_flight < in_flight:  # The request may be for the messages that were dropped.
             effects += _complete(tables, group_queue, before)
             return Reason.OUTDATED
+        if queue.is_rewinding:
+            return Reason.OUTDATED
     if hand_over(tables, pop.group, request, stamped_ms, ordered=pop.ordered):
         effects += _complete(tables, group_queue, before)
         return Reason.OUTDATED  # The pop must search again.

@@ -219,7 +219,10 @@ class DeleteGroup:
         dropped = tables.groups.drop(self.name, self.stamped_ms)
         tables.locks.drop_group(self.name)
         tables.resets.drop_group(self.name)
-        tables.pops.drop_group(self.name)
+        if self.clean_offsets:
+            tables.pops.drop_group(self.name)
+        for key in tables.pops.queues_of_group(self.name):  # A consumer may re-create the group.
+            tables.pops.reset(key, tables.progress(key) or 0, self.stamped_ms, tables.feature_level)
         tables.request_modes.drop_group(self.name)
         effects = end_subscriptions(tables, tables.lite_subscriptions.clients_of_group(self.name))
         if dropped:

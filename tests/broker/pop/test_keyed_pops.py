@@ -3,6 +3,9 @@
 import pytest
 
 from dledger_py.broker.pop import keyed_selection
+from dledger_py.broker.state.snapshot import SnapshotPoint, encode_snapshot, restore_snapshot
+from dledger_py.remoting.commands.groups import DeleteGroup
+from dledger_py.remoting.commands.resets import ResetOffsets
 from tests.broker.pop.ordering_harness import OrderingHarness
 from tests.broker.pop.pop_harness import GROUP, INVISIBLE_MS, PopResult, pop, waiting
 
@@ -175,3 +178,43 @@ def test_an_expired_handle_has_no_effect_after_the_next_pop(harness):
     assert harness.change(stale, 0).code != 0
     assert harness.change(current, 0, suspend=True).code == 0
     assert harness.pop_keyed().counts == [1]
+
+
+def reset_to(offset):
+    return ResetOffsets(group=GROUP, topic="orders", timestamp=0, queue_id=0, offset=offset)
+
+
+@pytest.mark.parametrize("ending", ["ack", "release", "expiry"])
+@pytest.mark.parametrize("is_keyed", [False, True])
+@pytest.mark.parametrize(
+    "requests, first",
+    [
+        ([reset_to(0)], "a1"),
+        ([reset_to(1)], "a2"),
+        ([reset_to(2)], "a3"),
+        ([reset_to(0), reset_to(2)], "a3"),
+        ([reset_to(2), reset_to(0)], "a1"),
+        ([DeleteGroup(group_name=GROUP)], "a2"),
+    ],
+)
+def test_a_running_message_blocks_its_key_after_a_reset(harness, requests, first, is_keyed, ending):
+    how = {"order": True, "by_message_group": is_keyed, "max_msg_nums": 1}
+    harness.send_keyed("a1 a2 a3")
+    harness.ack(harness.pop(**how).handles[0])
+    (running,) = harness.pop(attempt_id="x", **how).handles
+    assert {0} == {harness.ask(request).code for request in requests}
+    assert "" == words(harness.pop(attempt_id="x", **how))
+    point = SnapshotPoint(index=1, term=1, position=1)
+    restored, _point = restore_snapshot(encode_snapshot(harness.machine, point))
+    assert harness.machine.pops == restored.pops
+
+    if ending == "expiry":
+        harness.advance(INVISIBLE_MS)
+        result = harness.pop(**how)
+    else:
+        answer = waiting(harness, **how)
+        harness.ack(running) if ending == "ack" else harness.change(running, 0, suspend=True)
+        result = PopResult(answer())
+
+    assert (first, [0]) == (words(result), result.counts)
+    assert "" == words(harness.pop(**how))

@@ -4,7 +4,7 @@ import pytest
 
 from dledger_py.broker.pop import search
 from dledger_py.broker.pop.selected import RECHECK_MS
-from dledger_py.broker.state.commands.lite import CleanUpLiteTopics
+from dledger_py.broker.state.commands.lite import CleanUpLiteTopics, ResetLiteOffsets
 from dledger_py.broker.state.commands.topics_and_groups import DeleteGroup, DeleteTopic
 from dledger_py.broker.state.names import LITE_INDEX
 from dledger_py.broker.state.snapshot import SnapshotPoint, encode_snapshot, restore_snapshot
@@ -193,7 +193,22 @@ def test_a_recreated_group_keeps_its_offsets_unless_they_were_cleaned(harness, c
     harness.ack_lite(harness.pop_lite("x")[0])
     harness.apply(DeleteGroup(stamped_ms=1, name=LITE_GROUP, clean_offsets=clean))
     harness.with_lite().subscribe("x", "a")
+    if not clean:
+        assert harness.pop_lite("x") == [], "a2 is still running"
+        harness.advance(INVISIBLE_MS)
     assert harness.consume_lite("x") == expected
+
+
+def test_a_running_message_blocks_its_lite_topic_after_a_reset(harness):
+    harness.send_lite("a1 a2")
+    harness.subscribe("x", "a")
+    first, running = harness.pop_lite("x")
+    harness.ack_lite(first)
+    offsets = (("a", 0),)
+    harness.apply(ResetLiteOffsets(stamped_ms=1, group=LITE_GROUP, parent=PARENT, offsets=offsets))
+    assert harness.pop_lite("x") == []
+    harness.ack_lite(running)
+    assert harness.consume_lite("x") == [b"a1", b"a2"]
 
 
 async def test_idle_lite_topics_subscriptions_and_pops_expire(harness):

@@ -8,6 +8,7 @@ from attrs import define, field
 
 from dledger_py.broker.pop import keyed_selection
 from dledger_py.broker.state.names import LITE_INDEX
+from dledger_py.remoting.commands.resets import ResetOffsets
 from tests.broker.pop.ordering_harness import LITE_GROUP, PARENT, OrderingHarness
 from tests.broker.pop.pop_harness import GROUP
 from tests.broker.pop.pop_harness import pop as pop_request
@@ -23,6 +24,8 @@ class Model:
     sent: list[bytes] = field(factory=list)
     unacked: dict[int, list[bytes]] = field(factory=lambda: defaultdict(list))
     leases: dict[bytes, tuple[object, int]] = field(factory=dict)
+    returned: set[bytes] = field(factory=set)
+    """The leased messages that their consumers have returned."""
 
     def new_messages(self, rng, count):
         words = [f"{rng.choice('aaabbcd')}{len(self.sent) + number}" for number in range(count)]
@@ -44,6 +47,7 @@ class Model:
             assert received == self.unacked[key][: len(received)]
         for body, handle in zip(bodies, handles, strict=True):
             self.leases[body] = handle, now_ms + LEASE_MS
+            self.returned.discard(body)
 
     def remove(self, body):
         self.leases.pop(body, None)
@@ -51,7 +55,7 @@ class Model:
             self.unacked[body[0]].remove(body)
 
 
-def run_history(harness, rng, *, send, pop, ack, change, trim):
+def run_history(harness, rng, *, send, pop, ack, change, trim, reset=None):
     """Run random steps, and then check that every remaining message can be consumed."""
     model = Model()
     for _ in range(150):
@@ -66,6 +70,7 @@ def run_history(harness, rng, *, send, pop, ack, change, trim):
         elif step < 0.85 and body:
             handle, lease_ms = model.leases[body][0], rng.choice((0, 2 * LEASE_MS))
             assert change(handle, lease_ms, suspend=rng.random() < 0.5).code == 0
+            model.returned.add(body)
             model.leases[body] = handle, harness.now_ms + lease_ms
         elif step < 0.93:
             harness.advance(rng.choice((1, LEASE_MS)))
@@ -75,6 +80,8 @@ def run_history(harness, rng, *, send, pop, ack, change, trim):
             trim(count)
             for trimmed in model.sent[:count]:
                 model.remove(trimmed)
+        elif step < 0.98 and reset and model.sent:
+            reset(model)
         else:
             harness.restore_own_snapshot()
     harness.advance(2 * LEASE_MS)
@@ -108,9 +115,31 @@ def test_keyed_pops_deliver_every_message_group_in_order(tmp_path, monkeypatch, 
             assert not model.has_free_message(harness.now_ms)
         model.delivered(result.bodies, result.handles, harness.now_ms)
 
+    def reset(model):
+        """Move to any offset, and check that the keys of running messages wait for them."""
+        offset = rng.randint(*harness.queues.bounds("orders", 0))
+        request = ResetOffsets(group=GROUP, topic="orders", timestamp=0, queue_id=0, offset=offset)
+        assert harness.ask(request).code == 0
+        harness.restore_own_snapshot()
+        running = {
+            body: handle
+            for body, (handle, until_ms) in model.leases.items()
+            if until_ms > harness.now_ms and body not in model.returned
+        }
+        model.leases.clear()
+        model.unacked.clear()
+        for body in model.sent[offset:]:
+            model.unacked[body[0]].append(body)
+        result = harness.pop(order=True, by_message_group=True, invisible_time=LEASE_MS)
+        assert {body[0] for body in running}.isdisjoint(body[0] for body in result.bodies)
+        model.delivered(result.bodies, result.handles, harness.now_ms)
+        for handle in running.values():
+            harness.ack(handle)
+
     run_history(
         harness,
         rng,
+        reset=reset,
         send=harness.send_keyed,
         pop=pop,
         ack=harness.ack,
