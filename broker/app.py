@@ -14,6 +14,7 @@ log, and a command that this release does not understand. Tasks marked * work on
     ├─ leadership           forwards writes to the leader
     ├─ deliveries           * moves delayed messages to their topics
     ├─ redelivery           * moves popped messages whose invisible time has expired
+    ├─ stranded retries     * moves retries after a group has switched between push and pop
     ├─ future pops          * expires invisible times that were set by a wrong clock
     ├─ clock                expires long polls and clients, flushes offsets and samples rates
     ├─ standby chunks       fetches the chunks that a standby member's log waits for
@@ -79,6 +80,7 @@ from dledger_py.broker.clients.sharing import ClientSharing
 from dledger_py.broker.clock.channel import CLOCK_CHANNEL, serve_clock
 from dledger_py.broker.clock.monitor import ClockMonitor
 from dledger_py.broker.components import Components
+from dledger_py.broker.consume.stranded_retries import StrandedRetries
 from dledger_py.broker.context import BrokerContext, open_context
 from dledger_py.broker.effects import EffectPerformer
 from dledger_py.broker.environment import Environment
@@ -242,6 +244,7 @@ class Broker:
             Child("leadership", lambda: context.leadership),
             Child("deliveries", lambda: self.deliveries),
             Child("redelivery", lambda: self.redelivery),
+            Child("stranded retries", lambda: StrandedRetries(context)),
             Child("future pops", lambda: self.future_pops),
             Child("held leases", lambda: self.pop_owners),
             Child("clock", lambda: Ticker(context, self.heartbeats)),

@@ -46,7 +46,7 @@ def pop_retry_topic_for(
             f"topic {parent!r} instead, where every subscriber of its lite topic receives it"
         )
     was_popped = props.find(request.properties, props.FIRST_POP_TIME) is not None
-    if names.is_retry_topic(topic) or not _uses_pop(broker, group, topic, was_popped=was_popped):
+    if names.is_retry_topic(topic) or not uses_pop(broker, group, topic, was_popped=was_popped):
         return None
     if topic not in state.topics:
         raise InvalidParameter(
@@ -65,7 +65,7 @@ def pop_retry_topic_for(
     return state.topics.get(default_config.name) or default_config
 
 
-def _uses_pop(broker: BrokerContext, group: GroupConfig, topic: str, *, was_popped: bool) -> bool:
+def uses_pop(broker: BrokerContext, group: GroupConfig, topic: str, *, was_popped: bool) -> bool:
     """Check whether the consumer group consumes this topic in pop mode.
 
     The configured request mode is checked first, followed by the connected consumers. If no

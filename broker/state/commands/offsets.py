@@ -11,7 +11,8 @@ from dledger_py.broker.state.effects import (
     QueueFreed,
     SubscribersAdded,
 )
-from dledger_py.broker.state.feature_level import LIFECYCLES
+from dledger_py.broker.state.feature_level import LIFECYCLES, MODE_CHANGES
+from dledger_py.broker.state.pops import GroupQueue
 from dledger_py.broker.state.positions import (
     can_subscribe,
     needs_subscription,
@@ -105,7 +106,9 @@ class CommitOffsets:
     def apply(self, tables: Tables, position: int) -> Applied:
         effects: list[Effect] = []
         for group, topic, queue_id, offset in self.commits:
-            if _accepts_commit(tables, group, topic, queue_id, offset):
+            if _accepts_commit(tables, group, topic, queue_id, offset) and _drop_passed_pops(
+                tables, (group, topic, queue_id), offset, self.stamped_ms
+            ):
                 if tables.peers.by_name and needs_subscription(tables, group, topic):
                     effects.append(SubscribersAdded((topic,)))  # An offset counts as one.
                 previous = tables.offsets.get(group, topic, queue_id) or 0
@@ -133,8 +136,29 @@ def _accepts_commit(tables: Tables, group: str, topic: str, queue_id: int, offse
         reset = tables.resets.get(group, topic, queue_id)
         if reset is not None and not tables.resets.end(group, topic, queue_id, offset):
             return False  # The commit refers to messages that were consumed before the reset.
-    # While popped messages are in flight, the group's offset is derived from them.
-    return not tables.pops.rows.total or tables.pops.get((group, topic, queue_id)) is None
+    return True
+
+
+def _drop_passed_pops(
+    tables: Tables, group_queue: GroupQueue, offset: int, stamped_ms: int
+) -> bool:
+    """Return False if the group's offset is still derived from its popped messages.
+
+    Ordered messages stay in flight until the next pop. If the group has switched to push consumers,
+    they are dropped once a commit has passed them and no consumer has them.
+    """
+    if not tables.pops.rows.total or (queue := tables.pops.get(group_queue)) is None:
+        return True
+    if (
+        queue.checkpoints
+        or offset < queue.next_offset
+        or not tables.feature_level.has(MODE_CHANGES)
+    ):
+        return False
+    if any(not held.is_returned and held.until_ms > stamped_ms for held in queue.order.popped()):
+        return False
+    tables.pops.drop(group_queue)
+    return True
 
 
 @frozen(kw_only=True)

@@ -5,6 +5,7 @@ import pytest
 from dledger_py.broker.pop import keyed_selection
 from dledger_py.broker.state.snapshot import SnapshotPoint, encode_snapshot, restore_snapshot
 from dledger_py.remoting.commands.groups import DeleteGroup
+from dledger_py.remoting.commands.offsets import UpdateConsumerOffset
 from dledger_py.remoting.commands.resets import ResetOffsets
 from tests.broker.pop.ordering_harness import OrderingHarness
 from tests.broker.pop.pop_harness import GROUP, INVISIBLE_MS, PopResult, pop, waiting
@@ -218,3 +219,13 @@ def test_a_running_message_blocks_its_key_after_a_reset(harness, requests, first
 
     assert (first, [0]) == (words(result), result.counts)
     assert "" == words(harness.pop(**how))
+
+
+def test_a_push_consumer_can_commit_past_ordered_messages_that_no_consumer_has(harness):
+    harness.send_keyed("a1 a2")
+    harness.pop_keyed()
+    commit = UpdateConsumerOffset(consumer_group=GROUP, topic="orders", queue_id=0, commit_offset=2)
+    for expected in (0, 2):
+        harness.ask(commit)
+        assert expected == harness.machine.offsets.get(GROUP, "orders", 0)
+        harness.advance(INVISIBLE_MS)

@@ -1,0 +1,204 @@
+"""Moves a consumer group's due retries to the retry topic that its consumers read.
+
+Push consumers read `%RETRY%group`, and pops read `%RETRY%group+topic`. When a group switches from
+one kind of consumer to the other, the retries that were waiting arrive in a topic that no consumer
+reads.
+
+Invariants: The group's offset passes a retry only after its copy is stored, so a leader change can
+duplicate a retry but cannot lose it. A move does not count as an attempt.
+"""
+
+from collections.abc import Iterator, Sequence
+from contextlib import suppress
+from functools import partial
+from typing import Final
+
+import trio
+from attrs import define, evolve, field
+
+from dledger_py.actors import SupervisedTask
+from dledger_py.broker.clients.client_table import ConsumerGroup
+from dledger_py.broker.consume.retry_filters import own_retries_filter
+from dledger_py.broker.consume.retry_messages import retry_message
+from dledger_py.broker.context import BrokerContext
+from dledger_py.broker.errors import ArchiveUnavailable, MessagesTrimmed
+from dledger_py.broker.original_topics import with_retried_topic
+from dledger_py.broker.produce.resent_dead_letters import uses_pop
+from dledger_py.broker.state import names
+from dledger_py.broker.state.commands.offsets import CommitOffsets, EndResets
+from dledger_py.broker.state.commands.topics_and_groups import EnsureTopics
+from dledger_py.broker.state.feature_level import SEPARATE_RETRIES
+from dledger_py.broker.state.pops import GroupQueue
+from dledger_py.broker.state.positions import was_unsubscribed
+from dledger_py.broker.state.put_messages import Message
+from dledger_py.broker.state.replies import MessageReply, Reason
+from dledger_py.broker.state.topics import TopicConfig, pop_retry_topic
+from dledger_py.broker.store.cold_reads import wait_for_read
+from dledger_py.ledger.errors import LedgerError
+from dledger_py.remoting.commands.heartbeats import ConsumeType
+from dledger_py.remoting.router import Refused
+from dledger_py.remoting.wire import properties as props
+from dledger_py.remoting.wire.message import Record, decode_records
+
+CHECK_INTERVAL_S: Final = 2.0
+"""How often to look for stranded retries. They move if no consumer has taken one in this time."""
+
+MESSAGES_MAX: Final = 256
+BYTES_MAX: Final = 256 * 1024
+"""The limits on one log entry. A larger message has an entry to itself."""
+
+ENTRIES_MAX: Final = 16
+"""How many entries one queue may add per check, so that it does not hold up the other queues."""
+
+
+@define(eq=False)
+class StrandedRetries(SupervisedTask):
+    """Moves stranded retries while this member is the leader."""
+
+    broker: BrokerContext
+    _offsets: dict[GroupQueue, int] = field(factory=dict, init=False)
+    """The offset in each stranded queue at the previous check."""
+
+    async def work(self) -> None:
+        while True:
+            await trio.sleep(CHECK_INTERVAL_S)
+            await self.check()
+
+    async def check(self) -> None:
+        """Move the retries that have been stranded since the previous check."""
+        previous, self._offsets = self._offsets, {}
+        for group_queue in list(self._stranded_queues()):
+            if previous.get(group_queue) == self._offset(group_queue):
+                with suppress(LedgerError, Refused, ArchiveUnavailable, MessagesTrimmed):
+                    for _ in range(ENTRIES_MAX):
+                        if not await self._move(group_queue):
+                            break
+            self._offsets[group_queue] = self._offset(group_queue)
+
+    def _stranded_queues(self) -> Iterator[GroupQueue]:
+        broker = self.broker
+        if not broker.leadership.leads or not broker.state.feature_level.has(SEPARATE_RETRIES):
+            return
+        for group in broker.client_table.consumer_groups():
+            for topic in self._unread_topics(group):
+                for queue_id, end in broker.state.queues.ends(topic).items():
+                    if self._offset((group.name, topic, queue_id)) < end:
+                        yield group.name, topic, queue_id
+
+    def _unread_topics(self, group: ConsumerGroup) -> list[str]:
+        """Return the retry topics that belong to the kind of consumer that the group lacks."""
+        config = self.broker.state.groups.get(group.name)
+        if config is None or not group.clients or config.options.lite_parent:
+            return []
+        pull_retries = names.retry_topic_name(group.name)
+        topics = [
+            topic
+            for topic in group.subscriptions
+            if group.subscribes_to(topic) and not names.is_retry_topic(topic)
+        ]
+        pulled = [
+            topic for topic in topics if not uses_pop(self.broker, config, topic, was_popped=False)
+        ]
+        if not group.consumes(pull_retries):
+            return [pull_retries] if topics and not pulled else []
+        is_push = group.consume_type is ConsumeType.CONSUME_PASSIVELY
+        if is_push and pull_retries in group.subscriptions:
+            return [names.pop_retry_topic_name(group.name, topic) for topic in pulled]
+        return []
+
+    def _offset(self, group_queue: GroupQueue) -> int:
+        offset = self.broker.state.offsets.get(*group_queue) or 0
+        return max(offset, self.broker.queues.min_offset(*group_queue[1:]))
+
+    async def _move(self, group_queue: GroupQueue) -> bool:
+        """Move the first retries of a queue, and return whether the group's offset has advanced."""
+        broker, (group, topic, queue_id) = self.broker, group_queue
+        if (reset := broker.state.resets.get(*group_queue)) is not None:
+            queues = ((queue_id, reset[0]),)  # No consumer will come to end the reset.
+            await broker.proposer.commit(
+                EndResets(stamped_ms=broker.now_ms(), group=group, topic=topic, queues=queues)
+            )
+        offset = self._offset(group_queue)
+        units = broker.queues.range(topic, queue_id, offset, MESSAGES_MAX)
+        read = partial(
+            broker.reader.read,
+            units,
+            range(len(units.offsets)),
+            messages_max=MESSAGES_MAX,
+            bytes_max=BYTES_MAX,
+        )
+        fetched = await wait_for_read(read, broker.cold_reads, f"group {group}")
+        copies, end = await self._copies(group_queue, decode_records(fetched.body))
+        end = fetched.next_offset if end is None else end
+        if end <= offset or not self._may_advance(group_queue, offset):
+            return False
+        if copies and not await self._store(copies):
+            return False
+        if self._may_advance(group_queue, offset):
+            commits = ((*group_queue, end),)
+            await broker.proposer.commit(CommitOffsets(stamped_ms=broker.now_ms(), commits=commits))
+        return self._offset(group_queue) >= end
+
+    def _may_advance(self, group_queue: GroupQueue, offset: int) -> bool:
+        """Check that nothing else has moved the offset, and that a commit would be accepted."""
+        state, (group, topic, _queue_id) = self.broker.state, group_queue
+        return (
+            self.broker.leadership.leads
+            and group in state.groups
+            and self._offset(group_queue) == offset
+            and state.pops.get(group_queue) is None
+            and state.resets.get(*group_queue) is None
+            and not was_unsubscribed(state, group, topic)
+        )
+
+    async def _copies(
+        self, group_queue: GroupQueue, records: Sequence[Record]
+    ) -> tuple[list[Message], int | None]:
+        """Return the copies, and the offset of the first retry that has to stay, if any."""
+        broker, (group, topic, _queue_id) = self.broker, group_queue
+        copies, own_retries = list[Message](), own_retries_filter(broker.state, group, topic)
+        for stored in records:
+            record = with_retried_topic(stored, names.popped_topic(group, topic))
+            properties = props.decode(record.properties)
+            if own_retries is not None and not own_retries.matches(properties):
+                continue
+            target = await self._target(group, topic, properties.get(props.RETRY_TOPIC, ""))
+            if target is None or not target.writable or not target.write_queues:
+                return copies, record.queue_offset
+            properties[props.REAL_TOPIC], properties[props.REAL_QUEUE_ID] = target.name, "0"
+            if names.split_pop_retry_topic(target.name):
+                properties.setdefault(props.FIRST_POP_TIME, str(broker.now_ms()))
+            else:
+                properties.pop(props.FIRST_POP_TIME, None)
+            # The copy increments the count again.
+            record = evolve(record, reconsume_times=max(0, record.reconsume_times) - 1)
+            copies.append(retry_message(broker, record, (target.name, 0), properties, None))
+        return copies, None
+
+    async def _target(self, group: str, source: str, original: str) -> TopicConfig | None:
+        """Return the other retry topic for a message, or None if no consumer would read it."""
+        broker, state = self.broker, self.broker.state
+        if source != (pull_retries := names.retry_topic_name(group)):
+            return state.topics.get(pull_retries)
+        config = state.topics.get(original)
+        if config is None or not config.read_queues or names.is_retry_topic(original):
+            return None
+        target = pop_retry_topic(group, original, state.feature_level)
+        if target.name not in state.topics:
+            await broker.proposer.commit(EnsureTopics(stamped_ms=broker.now_ms(), topics=(target,)))
+        return state.topics.get(target.name)
+
+    async def _store(self, copies: Sequence[Message]) -> bool:
+        """Store the copies, and return whether that has certainly succeeded."""
+        replies: list[MessageReply] = []
+        finished = trio.Event()
+
+        def on_stored(stored: Sequence[MessageReply]) -> None:
+            replies.extend(stored)
+            finished.set()
+
+        self.broker.disk.admit()
+        self.broker.put_batch.add(copies, on_stored, lambda _error: finished.set())
+        self.broker.put_batch.propose()
+        await finished.wait()
+        return bool(replies) and not any(isinstance(reply, Reason) for reply in replies)
