@@ -275,6 +275,8 @@ class Producer:
             return None
         decision = retry.classify_send(frame.code)
         if decision is not RetryDecision.DONE:
+            if encoded.queue_id is None and retry.is_unknown_queue(frame.code, frame.remark):
+                decision = RetryDecision.TRY_AGAIN  # The queue was chosen from a stale route.
             if is_denial(frame.code, frame.remark):
                 attempts.broker_to_avoid = queue.broker
                 attempts.record_auth_error(encoded, connection.error_for(frame), len(route.groups))

@@ -93,6 +93,11 @@ def is_message_missing(error: ResponseError) -> bool:
     return MESSAGE_NOT_FOUND in (error.remark or "")
 
 
+def is_unknown_queue(code: int, remark: str | None) -> bool:
+    """Check whether a send was rejected for its queue id, by this broker or by Apache's."""
+    return code == 29 and (remark or "").startswith(("invalid queue id", "request queueId["))
+
+
 _MEMBER_FAILED = frozenset({1, 14})
 
 

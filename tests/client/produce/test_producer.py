@@ -251,6 +251,22 @@ async def test_rejections_until_the_deadline_raise_a_definite_retryable_error() 
 
 
 @on_both_loops
+async def test_a_send_to_a_queue_that_was_removed_refreshes_the_route() -> None:
+    async with connected() as (cluster, mq):
+        cluster.names.route("t", cluster.broker, queues=4)
+        await mq.send("t", b"body")
+        cluster.names.route("t", cluster.broker, queues=1)
+        store = cluster.broker.handlers[SEND]
+        cluster.broker.handlers[SEND] = lambda peer, frame: (
+            store(peer, frame)
+            if frame.fields["e"] == "0"
+            else encode_response(frame, 29, remark="invalid queue id 1 for topic 't'")
+        )
+
+        assert [0] * 4 == [(await mq.send("t", b"body")).queue_id for _ in range(4)]
+
+
+@on_both_loops
 async def test_an_unknown_topic_is_sent_to_a_broker_that_auto_creates_topics() -> None:
     async with connected() as (cluster, mq):
         cluster.names.route("TBW102", cluster.broker, queues=8, perm=7)
