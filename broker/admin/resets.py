@@ -177,7 +177,9 @@ class ResetHandler:
     ) -> Response[None] | DeferredResponse[Any]:
         """Copy one consumer group's offsets to another group, which cancels its pending resets.
 
-        Nothing is copied unless the user may update every topic that has offsets to copy.
+        Where the destination is consuming, the copy is a reset, because a commit would not move
+        its consumers. Nothing is copied unless the user may update every topic that has offsets to
+        copy.
 
         **Raises** GroupNotFound if the destination group does not exist.
         """
@@ -211,7 +213,10 @@ class ResetHandler:
                 )
                 for start in range(0, len(copies) or 1, OFFSETS_PER_ENTRY_MAX)
             ]
-            broker.proposer.propose_and_complete([*self._ended_resets(copies), *entries], deferred)
+            broker.proposer.propose_and_complete(
+                [*self._ended_resets(copies), *entries, *self._resets_of_consumers(copies)],
+                deferred,
+            )
 
         # Offsets that were committed before this request must be copied too.
         broker.offset_commits.propose(on_committed)
@@ -401,6 +406,26 @@ class ResetHandler:
                 for queue_id in subscriber.history_ends.keys() - source_offsets.keys():
                     first = broker.state.first_readable_offset(topic, queue_id)
                     yield destination, topic, queue_id, first
+
+    def _resets_of_consumers(
+        self, copies: Iterable[commands.Commit]
+    ) -> Iterable[commands.ResetOffsets]:
+        """Yield resets for the queues in which the destination has consumers or popped messages."""
+        broker, state = self.broker, self.broker.state
+        targets = defaultdict[tuple[str, str], dict[int, int]](dict)
+        for group, topic, queue_id, offset in copies:
+            online = broker.client_table.consumer_group(group)
+            is_consumed = online is not None and online.subscribes_to(topic)
+            if not is_consumed and state.pops.get((group, topic, queue_id)) is None:
+                continue
+            if (config := state.topics.get(topic)) is not None and queue_id < config.queues:
+                first = state.first_readable_offset(topic, queue_id)
+                targets[group, topic][queue_id] = max(offset, first)
+        for (group, topic), offsets in targets.items():
+            queues = tuple(sorted(offsets.items()))
+            yield commands.ResetOffsets(
+                stamped_ms=broker.now_ms(), group=group, topic=topic, queues=queues
+            )
 
     def _ended_resets(self, copies: Iterable[commands.Commit]) -> Iterable[commands.EndResets]:
         """Yield the commands without which pending resets would invalidate these commits."""

@@ -437,6 +437,27 @@ def test_a_clone_replaces_existing_offsets(harness) -> None:
     assert 4 == committed(harness)
 
 
+def test_a_clone_moves_a_running_push_consumer(harness) -> None:
+    harness.ask(commit(3, group="audit"))
+    harness.beat(GROUP, "orders")
+    harness.ask(commit(10))
+    harness.ask(CloneOffsets(src_group="audit", dest_group=GROUP))
+    harness.ask(commit(10))
+
+    assert (21, 3) == moved(harness, pull(10))
+
+
+def test_a_clone_moves_a_group_that_has_popped_messages(tmp_path) -> None:
+    harness = PopHarness(tmp_path).populate()
+    harness.send(b"0", b"1")
+    harness.ask(CreateGroup(), encode_body(GroupConfig(group_name="audit")))
+    harness.ask(commit(0, group="audit"))
+    harness.ack(harness.pop().handles[0])
+    harness.ask(CloneOffsets(src_group="audit", dest_group=GROUP))
+
+    assert [b"0", b"1"] == harness.pop().bodies
+
+
 def test_cloning_many_offsets_is_split_into_entries_that_fit_the_log(harness, monkeypatch) -> None:
     monkeypatch.setattr("dledger_py.broker.admin.resets.OFFSETS_PER_ENTRY_MAX", 1)
     for queue_id in (0, 1):
