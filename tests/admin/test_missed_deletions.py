@@ -96,6 +96,7 @@ async def test_deleting_a_topic_during_an_outage_asks_for_a_repetition(tmp_path)
         result = await site.run("deleteTopic -c DefaultCluster -t T", 3)
 
         assert "T may return with b; when that is available, repeat" in result.stderr
+        assert "Do not re-create the topic before then" in result.stderr
         assert "keys" not in result.stderr
         assert "success" not in result.stdout
 

@@ -412,7 +412,11 @@ def delete_topic(
     confirm_changes(moves=run_admin(name_servers, preview), ask=not (force or dry_run))
     addresses = run_admin(name_servers, delete)
     if (missing := " and ".join(sorted(missing_so_far()))) and not dry_run:
-        hint(f"{topic} may return with {missing}; when that is available, repeat the command")
+        hint(
+            f"{topic} may return with {missing}; when that is available, repeat the command. Do "
+            "not re-create the topic before then: its old messages would return, and repeating "
+            "the command would delete the new ones too"
+        )
     if as_json:
         print_json({"topic": topic, "brokers": list(addresses)})
     if not addresses:
