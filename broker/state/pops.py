@@ -44,12 +44,7 @@ from typing import Final
 from attrs import define, field
 
 from dledger_py.broker.indexed_dict import IndexedDict
-from dledger_py.broker.state.feature_level import (
-    EXACT_ATTEMPTS,
-    KEPT_LEASES,
-    MODE_CHANGES,
-    FeatureLevel,
-)
+from dledger_py.broker.state.feature_level import EXACT_ATTEMPTS, MODE_CHANGES, FeatureLevel
 from dledger_py.broker.state.handles import PopId
 from dledger_py.broker.state.lease_requests import (
     DeferringLeaseRequest,
@@ -557,37 +552,6 @@ class Pops:
             self.rows.add(group_queue[0], -queue.rows)
             self.keyed_messages.add(group_queue[0], -queue.counted_keyed)
             self._unindex_attempt(group_queue, queue)
-
-    def reset(
-        self,
-        group_queue: GroupQueue,
-        offset: int,
-        stamped_ms: int,
-        level: FeatureLevel,
-        *,
-        keeps_later: bool = False,
-    ) -> None:
-        """Like `drop`, but keep the leases of ordered messages. The next pop starts at `offset`.
-
-        With `keeps_later`, the messages from `offset` on stay in flight instead of being repeated.
-        """
-        queue = self._queues.get(group_queue)
-        self.drop(group_queue)
-        if queue is None or not queue.order.held or not level.has(KEPT_LEASES):
-            return
-        held = queue.order.held
-        end = max(offset, next(reversed(held)) + 1)
-        kept = PopQueue(offset, order=queue.order, in_flight=len(held), purged_end=end)
-        if keeps_later and offset >= queue.purged_end:
-            kept.next_offset, kept.purged_end = end, offset
-        kept.order.deferred.clear()
-        for sequence in (kept.order, *kept.order.by_key.values()):
-            sequence.attempt_id = ""  # A repeated pop must not receive the messages again.
-        self.restore(group_queue, kept)
-        self.drop_purged(group_queue[0], kept, stamped_ms)
-        if next(reversed(held), -1) < offset:  # No running message will be repeated.
-            kept.purged_end = offset
-        self.complete(group_queue)
 
     def drop_purged(self, group: str, queue: PopQueue, stamped_ms: int) -> None:
         """Remove the purged messages whose leases have ended. The caller must call `complete`."""

@@ -10,6 +10,7 @@ from dledger_py.broker.state.commands.offsets import ResetOffsets
 from dledger_py.broker.state.dead_letter_marks import QUEUE_RANGES_MAX
 from dledger_py.broker.state.effects import Effect, LimitReached, OffsetsReset
 from dledger_py.broker.state.feature_level import JOB_ACTIONS
+from dledger_py.broker.state.pop_resets import reset_pops
 from dledger_py.broker.state.purges import PURGES_MAX, PurgeKey
 from dledger_py.broker.state.replies import Declined, Done, Reason
 from dledger_py.broker.state.tables import Tables
@@ -53,7 +54,7 @@ class PurgeMessages:
         for topic in self._pop_retry_topics(tables):  # Pop consumers need no pending reset.
             for queue_id, end in tables.queues.ends(topic).items():
                 group_queue = self.group, topic, queue_id
-                tables.pops.reset(group_queue, end, self.stamped_ms, tables.feature_level)
+                reset_pops(tables, group_queue, end, self.stamped_ms)
                 tables.offsets.put(self.group, topic, queue_id, end)
             effects.append(OffsetsReset(self.group, topic))
         for key in keys:

@@ -22,6 +22,7 @@ from dledger_py.broker.state.lite_subscriptions import (
     Subscription,
 )
 from dledger_py.broker.state.lite_topics import split_row_key
+from dledger_py.broker.state.pop_resets import reset_pops
 from dledger_py.broker.state.pops import GroupQueue
 from dledger_py.broker.state.replies import Declined, Done, Reason
 from dledger_py.broker.state.tables import Tables
@@ -240,7 +241,7 @@ class CleanUpLiteTopics:
 class ResetLiteOffsets:
     """Move a consumer group's offsets in some lite topics. Those that do not exist are ignored.
 
-    From feature level 8, a running message keeps its lease (see `Pops.reset`).
+    From feature level 8, a running message keeps its lease (see `pop_resets`).
     """
 
     stamped_ms: int
@@ -277,7 +278,7 @@ def reset_lite_offset(
     if (progress := tables.progress(key)) == offset:
         return []
     is_skip = offset > (progress or 0)
-    tables.pops.reset(key, offset, stamped_ms, tables.feature_level, keeps_later=is_skip)
+    reset_pops(tables, key, offset, stamped_ms, keeps_later=is_skip)
     tables.put_progress(key, queue.progress if (queue := tables.pops.get(key)) else offset)
     return [QueueFreed(*key)]
 

@@ -12,6 +12,7 @@ from dledger_py.broker.state.effects import (
     SubscribersAdded,
 )
 from dledger_py.broker.state.feature_level import LIFECYCLES, MODE_CHANGES
+from dledger_py.broker.state.pop_resets import reset_pops
 from dledger_py.broker.state.pops import GroupQueue
 from dledger_py.broker.state.positions import (
     can_subscribe,
@@ -210,9 +211,7 @@ class ResetOffsets:
         """Carry out a reset that has passed `check`."""
         group, topic = self.group, self.topic
         for queue_id, offset in self.queues:
-            tables.pops.reset(
-                (group, topic, queue_id), offset, self.stamped_ms, tables.feature_level
-            )
+            reset_pops(tables, (group, topic, queue_id), offset, self.stamped_ms)
             tables.offsets.put(group, topic, queue_id, offset)
             tables.resets.put(group, topic, queue_id, (offset, self.stamped_ms))
         self._record_skip(tables)

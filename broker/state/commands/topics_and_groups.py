@@ -31,6 +31,7 @@ from dledger_py.broker.state.feature_level import (
     TOPIC_GUARDS,
 )
 from dledger_py.broker.state.groups import GroupConfig
+from dledger_py.broker.state.pop_resets import reset_pops
 from dledger_py.broker.state.positions import can_subscribe
 from dledger_py.broker.state.readers import subscribers_of
 from dledger_py.broker.state.replies import Declined, Done, Reason
@@ -222,7 +223,7 @@ class DeleteGroup:
         if self.clean_offsets:
             tables.pops.drop_group(self.name)
         for key in tables.pops.queues_of_group(self.name):  # A consumer may re-create the group.
-            tables.pops.reset(key, tables.progress(key) or 0, self.stamped_ms, tables.feature_level)
+            reset_pops(tables, key, tables.progress(key) or 0, self.stamped_ms)
         tables.request_modes.drop_group(self.name)
         effects = end_subscriptions(tables, tables.lite_subscriptions.clients_of_group(self.name))
         if dropped:
