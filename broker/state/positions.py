@@ -13,6 +13,7 @@ from dledger_py.broker.state import names
 from dledger_py.broker.state.change_times import SUBSCRIPTION, subscription_name
 from dledger_py.broker.state.feature_level import SUBSCRIPTIONS
 from dledger_py.broker.state.readers import subscribers_of
+from dledger_py.broker.state.subscribers import SubscriberRow
 from dledger_py.broker.state.tables import Tables
 from dledger_py.limits import has_room
 
@@ -58,6 +59,21 @@ def undecided_history_end(tables: Tables, group: str, topic: str, queue_id: int)
         return None
     has_offset = tables.offsets.get(group, topic, queue_id) is not None
     return None if has_offset else history_end(tables, group, topic, queue_id)
+
+
+def start_after_hidden_messages(tables: Tables, row: SubscriberRow) -> None:
+    """Start a new subscriber at the end of the queues that a resized topic no longer has.
+
+    Their keys have continued in other queues. If such a queue returned, its messages would arrive
+    after their successors. A subscription of unknown age may precede them, so it skips nothing.
+    Only feature level 8 has resizes.
+    """
+    topic = tables.topics.get(row.topic)
+    if topic is None or row.topic not in tables.resizes.by_topic or not row.since_ms:
+        return
+    for queue_id, end in sorted(tables.queues.ends(row.topic).items()):
+        if queue_id >= topic.queues and tables.offsets.get(row.group, row.topic, queue_id) is None:
+            tables.offsets.put(row.group, row.topic, queue_id, end)
 
 
 def position_before_gap(tables: Tables, group: str, topic: str, queue_id: int) -> int | None:

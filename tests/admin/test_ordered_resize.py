@@ -512,3 +512,47 @@ async def test_a_resize_warns_before_it_merges_priorities(tmp_path):
         for queues, is_merged in ((2, True), (5, False)):
             result = await site.run(f"resizeTopic -t T -w {queues} --dry-run")
             assert is_merged == ("priorities from 1 up will merge" in result.stderr)
+
+
+@pytest.mark.parametrize("kind", ["consumer", "pop_consumer"])
+@pytest.mark.parametrize("shrinking, growing", [("-w 1", "-w 4"), ("--remove b", "--add b")])
+async def test_queues_that_return_do_not_expose_old_messages(tmp_path, kind, shrinking, growing):
+    queue = Queue("T", "b", 3)
+
+    async def resize_and_receive(options, group, body, queue):
+        if options:
+            await site.run(f"resizeTopic -t T {options} --route-wait 0.01 --timeout 5")
+        async with (
+            connect(site.admin.name_servers) as client,
+            getattr(client, kind)(group, "T", from_="first", ordered=True) as consumer,
+        ):
+            await client.send("T", body, queue=queue)
+            message = await anext(consumer)
+            message.ack()
+        assert body == message.body
+
+    async with open_groups(tmp_path) as site:
+        await site.create("T", "a", "b")
+        await site.wait_listed("T", "a:4;b:4")
+        await resize_and_receive("", "old", b"v1", queue)
+        await site.run(f"resizeTopic -t T {shrinking} --route-wait 0.01")
+        await site.run("deleteSubGroup -c DefaultCluster -g old -r true")
+        await resize_and_receive("", "new", b"v2", Queue("T", "a", 0))
+        state = (await site.groups["b"].wait_leader()).broker.context.state
+        await wait_until(lambda: "new" in state.subscribed_groups("T"))
+
+        await resize_and_receive(growing, "new", b"v3", queue)
+
+
+async def test_keys_do_not_move_before_their_first_consumer_has_read_them(tmp_path):
+    async with open_groups(tmp_path) as site:
+        await site.create("T", "a")
+        await site.client.send("T", b"v1", group="key")
+
+        refused = await site.run("resizeTopic -t T -w 6 --route-wait 0.01", 1)
+        assert "has no consumer group, and" in str(refused.exception)
+        await site.run("resizeTopic -t T -w 4")
+
+        async with site.client.pop_consumer("first", "T", from_="first") as consumer:
+            (await anext(consumer)).ack()
+        await site.run("resizeTopic -t T -w 6 --route-wait 0.01")

@@ -17,6 +17,7 @@ from dledger_py.broker.state.pops import GroupQueue
 from dledger_py.broker.state.positions import (
     can_subscribe,
     needs_subscription,
+    start_after_hidden_messages,
     undecided_history_end,
     was_unsubscribed,
 )
@@ -47,6 +48,7 @@ class Subscribe:
         for row in self.rows:
             if row[:2] not in recorded and can_subscribe(tables, row.group, row.topic):
                 tables.subscribers.put(row)
+                start_after_hidden_messages(tables, row)
                 topics.add(row.topic)
         effects = [SubscribersAdded(tuple(sorted(topics)))] if topics else []
         return Applied(Done(changed=bool(topics)), effects)

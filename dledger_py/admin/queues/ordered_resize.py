@@ -21,7 +21,7 @@ import anyio
 from attrs import define, evolve, field, frozen
 
 from dledger_py.admin.admin import Admin
-from dledger_py.admin.queues import spreading
+from dledger_py.admin.queues import resizing, spreading
 from dledger_py.admin.requests.addresses import expand_names
 from dledger_py.admin.requests.missing_groups import NOT_RUNNING, GroupsMissing, unrouted_groups
 from dledger_py.admin.requests.requester import decode_response, map_concurrently, preferred_address
@@ -164,7 +164,8 @@ async def plan(
 ) -> Resize:
     """Return the first step of a resize, or the latest step of the same one if it is unfinished.
 
-    **Raises** Refused, or GroupsMissing, if the resize could only leave the topic paused.
+    **Raises** Refused, or GroupsMissing, if the resize could only leave the topic paused, or
+    would reorder the messages that wait for a first consumer group.
     """
     if found.missing and not found.is_paused:
         raise GroupsMissing(found.missing)
@@ -186,8 +187,21 @@ async def plan(
             raise Refused(f"broker group {name!r} is closed, so it cannot get more queues")
     if waits := await found.outdated_routes(before, is_strict=True):
         raise Refused(f"nothing was changed, because a resize would wait for {'; '.join(waits)}")
+    if new != old:
+        await _check_has_consumers(found)
     version = found.newest.version + 1
     return Resize(version=version, phase=Phase.DRAINING, before=before, after=_format(new))
+
+
+async def _check_has_consumers(found: Survey) -> None:
+    """Refuse to move keys whose messages no consumer group exists to drain."""
+    unread = [found.groups[name] for name, status in found.statuses.items() if status.unread_queues]
+    if reason := await resizing.reason_for_order(found.admin, found.topic, unread):
+        raise Refused(
+            f"nothing was changed, because {found.topic} has no consumer group, and its first one "
+            f"would receive the stored messages out of order; order matters because {reason}",
+            hint="start a consumer first, or use updateTopic if their order does not matter",
+        )
 
 
 async def remaining_priorities(found: Survey, resize: Resize) -> int | None:

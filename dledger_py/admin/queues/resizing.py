@@ -123,6 +123,13 @@ async def preview_removal(admin: Admin, cluster: str, topic: str) -> tuple[KeyMo
     return (move,) if move else ()
 
 
+async def reason_for_order(admin: Admin, topic: str, groups: Iterable[BrokerData]) -> str | None:
+    """Return why a topic is believed to have keys in these groups, or None if there is no sign."""
+    survey = _Survey(admin, topic)
+    await map_concurrently(list(groups), survey.visit)
+    return survey.result().reason
+
+
 async def shared_ordered_topics(admin: Admin, group: BrokerData) -> list[str]:
     """Return the topics that are declared ordered, and have keys in this and other groups."""
     configs = await read_topics(admin, preferred_address(group))

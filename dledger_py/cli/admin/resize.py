@@ -27,7 +27,7 @@ LIMITS: Final = (
     "whose progress is unknown (broadcasting consumers that are stopped or report no offsets, and "
     "programs that store their own), or in a later replay across the change. Queues that leave "
     "the list keep their messages, but consumers cannot read them again. If the topic has no "
-    "consumer group yet, its messages stay readable, but their order is not kept."
+    "consumer group yet, its messages stay readable."
 )
 
 
