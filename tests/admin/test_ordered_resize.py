@@ -556,3 +556,11 @@ async def test_keys_do_not_move_before_their_first_consumer_has_read_them(tmp_pa
         async with site.client.pop_consumer("first", "T", from_="first") as consumer:
             (await anext(consumer)).ack()
         await site.run("resizeTopic -t T -w 6 --route-wait 0.01")
+
+
+async def test_a_resize_warns_if_idempotency_keys_can_change_their_group(tmp_path):
+    async with open_groups(tmp_path) as site:
+        await site.create("T", "a")
+        for options, can_move in (("-w 6", False), ("--add b", True), ("--add b --remove a", True)):
+            result = await site.run(f"resizeTopic -t T {options} --dry-run")
+            assert can_move == ("idempotency key" in result.stderr)
