@@ -64,7 +64,7 @@ from dledger_py.cluster.layout import (
     reserve_grpc,
     reserve_metrics,
 )
-from dledger_py.cluster.leaders import addresses_by_group, groups_that_know
+from dledger_py.cluster.leaders import cluster_info, groups_that_know, remaining_groups
 from dledger_py.cluster.ports import PortReservations
 from dledger_py.cluster.processes import ProcessId, check_system
 from dledger_py.cluster.reopening import check_same_members, has_group_processes
@@ -260,12 +260,14 @@ class LocalCluster:
     async def leaders(self) -> Mapping[str, str | None]:
         """Return the leader of each broker group according to the name server.
 
-        The value is None if a group has no leader or its leader is not running.
+        The value is None if a group has no leader or its leader is not running. A group that has
+        been removed from the cluster is omitted, and the methods that wait for all groups skip it.
         """
         security = SecurityFiles.of(self._namesrv_settings())
-        routes = await addresses_by_group(self.namesrv_address, security)
-        members = self.members
-        leaders: dict[str, str | None] = dict.fromkeys(self.layout.broker_names)
+        info = await cluster_info(self.namesrv_address, security)
+        routes = {name: group.members for name, group in info.broker_addr_table.items()}
+        members, names = self.members, remaining_groups(self.layout.broker_names, info)
+        leaders: dict[str, str | None] = dict.fromkeys(names)
         for group in leaders:
             address = routes.get(group, {}).get(0)
             for node, node_address in self.layout.group_addresses(group).items():
@@ -275,7 +277,7 @@ class LocalCluster:
 
     async def leader(self, *, group: str | None = None) -> str | None:
         """Return the leader of *group*, or None. *group* defaults to the first broker group."""
-        return (await self.leaders())[self._group(group)]
+        return (await self.leaders()).get(self._group(group))
 
     async def wait_leaders(
         self, *, timeout_s: float = 30.0, other_than: str | None = None
@@ -286,7 +288,7 @@ class LocalCluster:
 
         **Raises** NoLeader if *timeout_s* expires first.
         """
-        return await self._wait_leaders(self.layout.broker_names, timeout_s, other_than)
+        return await self._wait_leaders(None, timeout_s, other_than)
 
     async def wait_leader(
         self, *, timeout_s: float = 30.0, other_than: str | None = None, group: str | None = None
@@ -325,7 +327,7 @@ class LocalCluster:
 
         Until then, a topic that a send creates may be placed on only some of the groups.
         """
-        names = set(self.layout.broker_names)
+        names = set(await self.leaders())
         with trio.move_on_after(timeout_s):
             while len(names) > 1 and names - await groups_that_know(self.admin(), names):  # noqa: ASYNC110
                 await trio.sleep(LEADER_POLL_S)
@@ -333,16 +335,13 @@ class LocalCluster:
         return False
 
     async def _wait_leaders(
-        self, groups: Collection[str], timeout_s: float, other_than: str | None
+        self, groups: Collection[str] | None, timeout_s: float, other_than: str | None
     ) -> Mapping[str, str]:
         with trio.move_on_after(timeout_s):
             while True:
-                leaders = {
-                    group: node
-                    for group, node in (await self.leaders()).items()
-                    if group in groups and node not in (None, other_than)
-                }
-                if len(leaders) == len(groups):
+                known = await self.leaders()
+                leaders = {group: known.get(group) for group in groups or known}
+                if {None, other_than}.isdisjoint(leaders.values()):
                     return {group: node for group, node in leaders.items() if node is not None}
                 await trio.sleep(LEADER_POLL_S)
         raise self._no_leader(timeout_s, other_than)

@@ -6,6 +6,7 @@ from dledger_py.admin import Admin
 from dledger_py.client.errors import AUTH_ERRORS, ClientError
 from dledger_py.cluster.errors import ClusterError
 from dledger_py.cluster.layout import Layout
+from dledger_py.cluster.leaders import remaining_groups
 from dledger_py.cluster.state import WEST
 
 POLL_INTERVAL_S = 0.1
@@ -22,7 +23,8 @@ async def add_standby_members(admin: Admin, layout: Layout, *, timeout_s: float)
     with trio.move_on_after(timeout_s):
         while True:
             try:
-                if all([await _join(admin, layout, name) for name in layout.broker_names]):
+                names = remaining_groups(layout.broker_names, await admin.cluster_routes())
+                if all([await _join(admin, layout, name) for name in names]):
                     return
                 reason = "its members have not received the log"
             except AUTH_ERRORS:

@@ -2,6 +2,7 @@
 
 import json
 import socket
+import sys
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 from pathlib import Path
@@ -94,6 +95,28 @@ async def test_each_group_has_its_own_leader(tmp_path: Path) -> None:
     assert after == {"broker-a": "n0", "broker-b": None, "broker-c": "n0"}
     assert (second, killed, found) == ("n1", "n1", "n1")
     assert (preferred, waited, have_reported) == (True, False, False)
+
+
+@pytest.mark.slow
+async def test_a_cluster_restarts_without_waiting_for_a_removed_group(tmp_path: Path) -> None:
+    async def run(*words: str) -> str:
+        command = [sys.executable, "-m", "dledger_py.cli", *words]
+        return (await trio.run_process(command, capture_stdout=True)).stdout.decode()
+
+    with trio.fail_after(120):
+        async with LocalCluster(tmp_path, nodes=1, groups=2).running() as running:
+            await running.wait_leaders()
+            assert await running.wait_peers()
+            retire = ("admin", "retireBrokerGroup", "-n", running.namesrv_address, "-b", "broker-b")
+            await run(*retire, "--route-wait", "0.01", "--force")
+            await run(*retire, "--remove")
+
+        async with LocalCluster(tmp_path, nodes=1, groups=3).running() as running:
+            assert await running.wait_leaders() == {"broker-a": "n0", "broker-c": "n0"}
+            assert await running.wait_preferred()
+            assert await running.wait_peers()
+            assert await running.leader(group="broker-b") is None
+            assert "broker-b" not in await run("cluster", "status", "--data", str(tmp_path))
 
 
 async def test_the_error_for_an_unknown_group_lists_the_known_groups(tmp_path: Path) -> None:

@@ -387,16 +387,19 @@ def _query_groups(attached: "AttachedCluster") -> Sequence["GroupStatus"]:
     import trio
 
     from dledger_py.client.errors import ClientError
+    from dledger_py.cluster.leaders import remaining_groups
     from dledger_py.cluster.state import MAIN
 
     members: Sequence[MemberState] = ()
+    names: Sequence[str] = attached.state.broker_names
     if attached.parent_alive:
         admin = attached.state.security.admin(attached.state.name_servers, 1.0)
         with suppress(ClientError):  # Without a response, no leader is known.
             members = trio.run(admin.cluster_list)
+            names = remaining_groups(names, trio.run(admin.cluster_routes))
     running_nodes = {server.name for server in attached.servers() if server.state == "running"}
     groups = []
-    for name in attached.state.broker_names:
+    for name in names:
         leader = None
         roles: dict[str, tuple[str, str]] = {}
         for member in members:

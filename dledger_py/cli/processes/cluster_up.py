@@ -96,17 +96,18 @@ class _Report:
     def _rows_at(self, site: str) -> list[tuple[str, ...]]:
         layout = self.cluster.layout
         members = layout.members_at(site)
+        addresses = [layout.group_addresses(group) for group in self.leaders]
         if len(self.leaders) > 1:
             padding = ("",) * (len(self.leaders) - 1)
             return [
                 ("name server", layout.namesrv_at(site), *padding),
-                *((member.node, *member.addresses) for member in members),
+                *((m.node, *(by_node[m.node] for by_node in addresses)) for m in members),
             ]
         rows = [("name server", layout.namesrv_at(site), "")]
         other_role = "follower" if site == layout.site_of(self.leader) else ""
         for member in members:
             role = "leader" if member.node == self.leader else other_role
-            rows.append((member.node, member.address, role))
+            rows.append((member.node, addresses[0][member.node], role))
         return [*rows]
 
     def other_addresses(self) -> str:
@@ -282,7 +283,7 @@ async def _watch_leaders(cluster: LocalCluster, leaders: Mapping[str, str | None
         await trio.sleep(LEADER_POLL_INTERVAL_S)
         current = await cluster.leaders()
         for group, leader in current.items():
-            if leader == previous[group]:
+            if leader == previous.get(group):
                 continue
             suffix = "" if len(current) == 1 else f" of {group}"
             if leader is None:
