@@ -5,10 +5,12 @@ uses pop mode, as gRPC consumers do, the broker stores the message in the group'
 instead.
 """
 
+from dledger_py.broker.clients.current_readers import current_topics
 from dledger_py.broker.context import BrokerContext
 from dledger_py.broker.errors import InvalidParameter
 from dledger_py.broker.state import names
 from dledger_py.broker.state.groups import GroupConfig
+from dledger_py.broker.state.positions import was_unsubscribed
 from dledger_py.broker.state.readers import topics_read_by
 from dledger_py.broker.state.request_modes import POP
 from dledger_py.broker.state.topics import TopicConfig, pop_retry_topic
@@ -36,7 +38,7 @@ def pop_retry_topic_for(
 
     The returned topic may not exist yet.
 
-    **Raises** `InvalidParameter` if the consumer group would not be able to pop the dead letter.
+    **Raises** `InvalidParameter` if the consumer group would not receive the dead letter.
     """
     state = broker.state
     topic = props.find(request.properties, props.RETRY_TOPIC) or ""
@@ -44,6 +46,14 @@ def pop_retry_topic_for(
         raise InvalidParameter(
             f"lite group {group.name!r} has no retry topic; send the dead letter to its parent "
             f"topic {parent!r} instead, where every subscriber of its lite topic receives it"
+        )
+    if was_unsubscribed(state, group.name, topic) and topic not in current_topics(
+        broker, group.name
+    ):
+        raise InvalidParameter(
+            f"group {group.name!r} cannot receive this dead letter: it has been unsubscribed from "
+            f"topic {topic!r:.130}; start one of its consumers for that topic, or send the "
+            "message to another topic"
         )
     was_popped = props.find(request.properties, props.FIRST_POP_TIME) is not None
     if names.is_retry_topic(topic) or not uses_pop(broker, group, topic, was_popped=was_popped):

@@ -6,6 +6,7 @@ import trio
 from dledger_py.admin.messages.dead_letters import resend_dead_letter
 from dledger_py.client import ClientError, connect
 from dledger_py.testing import AsyncRocketMQ
+from tests.admin.broker_groups import open_groups
 
 DEADLINE_S = 30
 
@@ -119,3 +120,24 @@ async def test_a_dead_letter_that_its_group_would_never_pop_is_not_resent(rocket
 
             with pytest.raises(ClientError, match="the group consumes dead letters"):
                 await resend_dead_letter(mq, letter, "audit", None)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("kind", ["consumer", "pop_consumer"])
+async def test_a_dead_letter_is_not_resent_to_a_group_that_was_unsubscribed(tmp_path, kind) -> None:
+    with trio.fail_after(DEADLINE_S):
+        async with open_groups(tmp_path) as site:
+            await site.create("T", "a")
+            async with connect(site.admin.name_servers) as mq:
+                await mq.send("T", b"bad")
+                async with getattr(mq, kind)("shop", "T", from_="first") as messages:
+                    (await anext(messages)).reject()
+            await site.run("unsubscribeGroup -g shop -t T")
+
+            refused = await site.run("resendDeadLetters -g shop --all", 1)
+            assert "has been unsubscribed" in str(refused.exception)
+
+            async with getattr(site.client, kind)("shop", "T", from_="first") as messages:
+                (await anext(messages)).ack()
+                assert "1 sent" in (await site.run("resendDeadLetters -g shop --all")).output
+                assert b"bad" == (await anext(messages)).body
