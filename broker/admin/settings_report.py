@@ -3,6 +3,7 @@
 from collections.abc import Iterator
 
 from dledger_py.broker.context import BrokerContext
+from dledger_py.broker.leadership.profile import profile_of
 from dledger_py.broker.settings.agreement import CAUTIOUS_SETTINGS
 from dledger_py.broker.settings.live import FILE_NAME, ROCKETMQ_NAMES
 from dledger_py.broker.state.feature_level import SETTINGS
@@ -28,7 +29,7 @@ def settings_report(broker: BrokerContext) -> dict[str, str]:
         "settingsProblems": " | ".join(problems),
         "settingsNotes": " | ".join(notes),
         "groupSettings": " ".join(map("=".join, broker.settings.of_group().items())),
-    }
+    } | profile_of(broker).to_runtime()
 
 
 def _unknown_limits(broker: BrokerContext) -> Iterator[str]:

@@ -14,9 +14,11 @@ from attrs import define, field
 
 from dledger_py.broker.context import BrokerContext
 from dledger_py.broker.leadership.preferred_leader import LAG_ENTRIES_MAX, PreferredLeader
+from dledger_py.broker.leadership.profile import profile_of
 from dledger_py.client.errors import ClientError
 from dledger_py.ledger.config import split_address
 from dledger_py.ledger.membership.updater import MembershipGuard
+from dledger_py.monitoring.succession import Profile
 from dledger_py.remoting.commands.json_bodies import MalformedBody, decode_body
 from dledger_py.remoting.commands.operations import GetBrokerRuntime
 from dledger_py.remoting.commands.statistics import KeyValueTable
@@ -95,6 +97,10 @@ class MoveGuard:
             return f"{learner} has the log, but has yet to apply {lag} entries"
         if runtime.get("diskRefusesSends") == "true":
             return f"the disk of {learner} is nearly full"
+        is_same_site = members.site_of(learner) == members.own_site
+        profile = Profile.of_runtime(runtime)
+        if objection := profile.objection(profile_of(broker), is_same_site=is_same_site):
+            return f"{learner} {objection}"
         if checks_stable_address and is_probed(broker) and runtime.get("isProbed") != "true":
             return f"the load balancer does not probe {learner}; add it to the load balancer"
         return None

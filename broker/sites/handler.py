@@ -10,7 +10,8 @@ from attrs import define, field
 from dledger_py.access.cluster_keys import SERVER_USER
 from dledger_py.broker.context import BrokerContext
 from dledger_py.broker.errors import NoLeader, NotPermitted, OutcomeUnknown
-from dledger_py.broker.sites.lag import LagMeter, shared_settings
+from dledger_py.broker.leadership.profile import profile_of
+from dledger_py.broker.sites.lag import LagMeter
 from dledger_py.broker.sites.promotion import promote
 from dledger_py.broker.sites.switch import switch
 from dledger_py.ledger import errors
@@ -106,6 +107,7 @@ class SiteHandler:
     def _status(self) -> SiteStatus:
         broker, ledger = self.broker, self.broker.ledger
         summary, fork = ledger.sites.log_summary(), ledger.members.fork
+        profile = profile_of(broker)
         return SiteStatus(
             broker_name=broker.config.broker_name,
             node=broker.config.node,
@@ -127,7 +129,8 @@ class SiteHandler:
                 )
                 for view in ledger.members.views()
             ),
-            settings=shared_settings(broker.config),
+            settings=profile.settings,
+            is_registered=profile.is_registered,
             lag=self.meter.lag(),
             fork=LogPlace(index=fork.index, term=fork.term) if fork else None,
             fork_commit_index=fork.commit if fork else 0,

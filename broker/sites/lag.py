@@ -7,7 +7,6 @@ Invariants: The lag in time is an upper bound that is at most `FRESH_S` old. It 
 there is no response, because the other site may still be accepting writes.
 """
 
-from operator import attrgetter
 from typing import Final
 
 import structlog
@@ -19,11 +18,11 @@ from dledger_py.broker.archive.open_chunks import file_name
 from dledger_py.broker.archive.standby_objects import StandbyObjects
 from dledger_py.broker.clock.saved_time import newest_timestamp
 from dledger_py.broker.context import BrokerContext
-from dledger_py.broker.settings.config import BrokerConfig
-from dledger_py.broker.settings.live import RUNTIME_SETTINGS
+from dledger_py.broker.leadership.profile import profile_of
 from dledger_py.broker.sites.peers import connect_to_member, request_status
 from dledger_py.client.errors import ClientError
 from dledger_py.client.transport.connection import Connection
+from dledger_py.monitoring.succession import Profile
 from dledger_py.remoting.commands.sites import GetSiteStatus, SiteStatus, StandbyLag
 
 log = structlog.get_logger()
@@ -33,16 +32,6 @@ FRESH_S: Final = 2 * POLL_INTERVAL_S
 
 CONTACT_TIMEOUT_S: Final = 3.0
 """How long a response counts as contact. This outlasts an election at the active site."""
-
-_SHARED_SETTINGS: Final = (
-    *(name for name in RUNTIME_SETTINGS.values() if name != "disk_floor_bytes"),
-    *("delay_levels", "flush", "access.mode"),
-)
-
-
-def shared_settings(config: BrokerConfig) -> dict[str, str]:
-    """Return the settings that are not in the log, and whose change clients would notice."""
-    return {name: str(attrgetter(name)(config)) for name in _SHARED_SETTINGS}
 
 
 @frozen(kw_only=True)
@@ -78,7 +67,7 @@ class LagMeter(SupervisedTask):
         in_contact = last is not None and now < last.at + CONTACT_TIMEOUT_S
         if last is not None and now < last.at + FRESH_S:
             now, own_messages = last.at, last.own_messages
-        health, theirs = broker.archive.health, last.leader.settings if last else {}
+        health, theirs = broker.archive.health, Profile(last.leader.settings if last else {})
         # Chunks stay unchecked for as long as the archive's folder cannot be listed.
         unchecked = filter(None, map(broker.state.archive.get, broker.archive.unchecked))
         unseen = (chunk.id for chunk in unchecked if file_name(chunk) not in broker.archive.held)
@@ -90,11 +79,7 @@ class LagMeter(SupervisedTask):
             ),
             in_contact=in_contact,
             copying=broker.ledger.parts.background_copy.is_running,
-            different_settings=tuple(
-                name
-                for name, value in shared_settings(broker.config).items()
-                if theirs.get(name, value) != value
-            ),
+            different_settings=profile_of(broker).differences(theirs),
         )
 
     async def work(self) -> None:

@@ -12,7 +12,9 @@ import trio
 
 from dledger_py.broker.archive.membership import ArchiveGuard
 from dledger_py.broker.context import BrokerContext
+from dledger_py.broker.leadership.profile import profile_of
 from dledger_py.broker.sites.peers import request_statuses
+from dledger_py.monitoring.succession import Profile
 from dledger_py.remoting.commands.sites import GetSiteStatus, SiteStatus
 from dledger_py.remoting.router import Refused
 
@@ -25,7 +27,7 @@ ARCHIVE_TIMEOUT_S: Final = 10.0
 """How long a switch waits for a chunk that is being stored."""
 
 CHUNKS_TIMEOUT_S: Final = 2.0
-"""How long a switch waits for the standby members to find the newest chunks."""
+"""How long a switch waits for the standby members to register and to find the newest chunks."""
 
 POLL_INTERVAL_S: Final = 0.05
 
@@ -60,13 +62,16 @@ async def _ready_members(broker: BrokerContext, voters: tuple[str, ...]) -> list
     index, deadline = broker.ledger.applied_index, trio.current_time() + CHUNKS_TIMEOUT_S
     statuses, objections = await request_statuses(broker, voters, GetSiteStatus())
     while trio.current_time() < deadline and any(
-        _archive_objection(broker, status, index) for status in statuses.values()
+        _settings_objection(broker, status) or _archive_objection(broker, status, index)
+        for status in statuses.values()
     ):
         await trio.sleep(POLL_INTERVAL_S)
         statuses, failures = await request_statuses(broker, statuses, GetSiteStatus())
         objections |= failures
     guard = ArchiveGuard(broker)
     for node, status in statuses.items():
+        if objection := _settings_objection(broker, status):
+            raise Refused(f"{node}, which could be elected, {objection}")
         if status.state != "standby":
             objections[node] = f"it is {status.state}"
         elif not status.electable:
@@ -79,6 +84,10 @@ async def _ready_members(broker: BrokerContext, voters: tuple[str, ...]) -> list
         reasons = "; ".join(f"{node}: {reason}" for node, reason in sorted(objections.items()))
         raise Refused(f"a majority of the standby members must be ready ({reasons})")
     return [node for node in voters if node not in objections]
+
+
+def _settings_objection(broker: BrokerContext, status: SiteStatus) -> str | None:
+    return Profile.of_status(status).objection(profile_of(broker), is_same_site=False)
 
 
 def _archive_objection(broker: BrokerContext, status: SiteStatus, index: int) -> str | None:

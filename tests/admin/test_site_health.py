@@ -51,3 +51,15 @@ def test_a_problem_of_the_standby_only_degrades_the_group(standby, text):
 def test_a_superseded_log_does_not_decide_who_the_voters_are():
     health = judged(OLD_LOG | {"siteState": "superseded"}, raftRole="candidate")
     assert 1 == health.groups[0].voters_ready
+
+
+def test_differing_access_modes_are_reported_without_blaming_either_member():
+    standby = lag(differentSettings=["access.mode"])
+    standby["memberSettings"] = '{"access.mode": "enforcing"}'
+    (finding,) = judged(standby, memberSettings='{"access.mode": "permissive"}').findings
+    assert "differ in access.mode (permissive on n0; enforcing on n1)" in finding.text
+
+
+def test_a_standby_with_the_stable_address_of_the_active_site_is_noted():
+    (finding,) = judged({"stableAddress": "main:1"}).findings
+    assert "has the active site's stable address" in finding.text

@@ -1,5 +1,6 @@
 """A planned switch moves a broker group between its sites without a loss."""
 
+import re
 from unittest.mock import Mock
 
 import pytest
@@ -8,6 +9,8 @@ import trio
 from dledger_py.admin import UnknownName
 from dledger_py.admin.messages import lookups
 from dledger_py.client.errors import Refused, ResponseError
+from dledger_py.client.transport.addresses import parse_address
+from tests.admin.test_stable_address import Balancer
 from tests.broker.running_brokers import send
 from tests.polling import wait_until
 from tests.sites.two_sites import TOPIC, two_sites
@@ -72,3 +75,49 @@ async def test_an_offset_message_id_from_the_other_site_finds_its_message(tmp_pa
 async def test_a_producers_id_is_recognised_without_a_request():
     admin = Mock(spec=[])  # Any request raises AttributeError.
     assert await lookups.locate_message(admin, "7F00000136805C134C3D680DCEDE2DDC") == (None, 0)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("settings", "reason"),
+    [
+        ({"stable_address": "127.0.0.1:{port}"}, "the stable address .* does not work"),
+        ({"namesrv": "127.0.0.1:{port}"}, "not registered with any name server"),
+        ({"cluster_name": "other"}, "cluster_name"),
+    ],
+)
+async def test_a_standby_that_could_not_serve_clients_is_not_ready(
+    tmp_path, monkeypatch, settings, reason
+):
+    monkeypatch.setattr("dledger_py.broker.sites.switch.CHUNKS_TIMEOUT_S", 0)
+    with trio.socket.socket() as unused:
+        await unused.bind(("127.0.0.1", 0))
+        ((name, value),) = settings.items()
+        value = value.format(port=unused.getsockname()[1])
+        async with two_sites(tmp_path) as sites:
+            await sites.stop("n1")
+            await sites.start("n1", **{name: (value,) if name == "namesrv" else value})
+            meter = sites.nodes["n1"].brokers[0].lag_meter
+            await wait_until(lambda: meter.lag() and meter.lag().in_contact)
+
+            with pytest.raises((Refused, ResponseError), match=reason):
+                await sites.admin.switch_site(await sites.status(), "west")
+            assert re.search(reason, (await sites.status()).warnings_about("west")[-1])
+            health = await sites.admin.health()
+            assert 0 == health.groups[0].standby.members_ready
+            assert any(re.search(reason, finding.text) for finding in health.findings)
+            assert health.has_healthy_voters_at("main")
+
+
+@pytest.mark.slow
+async def test_a_standby_with_a_working_stable_address_is_switched_to(tmp_path):
+    async with two_sites(tmp_path) as sites:
+        (listener,) = await trio.open_tcp_listeners(0, host="127.0.0.1")
+        target = parse_address(sites.context("n1").config.advertised)
+        balancer = Balancer(listener.socket.getsockname()[1], target)
+        await sites.group.nursery.start(trio.serve_listeners, balancer.relay, [listener])
+        await sites.stop("n1")
+        await sites.start("n1", stable_address=balancer.address)
+        await sites.wait_state("standby", "n1")
+        assert 1 == (await sites.admin.health()).groups[0].standby.members_ready
+        assert "n1" == (await sites.admin.switch_site(await sites.status(), "west")).node

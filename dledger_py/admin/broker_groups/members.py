@@ -153,6 +153,11 @@ class MemberAdmin(AccessAdmin):
             if leader_among(group) or all(member.failure for member in at_active_site(group))
             for address in stable_addresses.addresses_of(at_active_site(group), name_servers)
         ]
+        targets += [
+            (address, [member for member in group if member.site == standby.site])
+            for group in by_group(members).values()
+            for address, standby in stable_addresses.standby_addresses(group, name_servers).items()
+        ]
         return await map_concurrently(targets, lambda target: self._stable_address_state(*target))
 
     async def events(self, broker_name: str | None = None) -> tuple[Event, ...]:

@@ -15,7 +15,9 @@ from dledger_py.admin.health.settings_health import settings_findings
 from dledger_py.admin.health.site_health import StandbyHealth, evaluate_standby, site_problem
 from dledger_py.admin.health.stable_addresses import (
     evaluate_stable_address,
+    evaluate_standby_addresses,
     members_unreachable_error,
+    standby_addresses,
 )
 from dledger_py.admin.machines.layout import Group
 from dledger_py.admin.records import MemberState, NameServerState, StableAddressState
@@ -150,7 +152,7 @@ def evaluate_health(
     groups = [
         _with_stable_address(
             _evaluate_group(name, group, responsive_servers),
-            at_active_site(group),
+            group,
             responsive_servers,
             stable,
         )
@@ -217,7 +219,6 @@ def _evaluate_group(
         voters=len(voters),
         voters_ready=len(ready_voters),
         findings=findings,
-        standby=evaluate_standby(members),
         active_members=tuple(member.node for member in active),
         active_site=next((member.site for member in active if member.site), ""),
         closed=members[0].closed,
@@ -245,19 +246,26 @@ def _differing_sites(groups: Sequence[GroupHealth]) -> list[Finding]:
 
 def _with_stable_address(
     group: GroupHealth,
-    members: Sequence[MemberState],
+    all_members: Sequence[MemberState],
     name_servers: Sequence[NameServerState],
     stable: Sequence[StableAddressState],
 ) -> GroupHealth:
-    name = group.broker_name
-    states = [state for state in stable if state.broker_name == name]
+    name, members = group.broker_name, at_active_site(all_members)
+    tried = [state for state in stable if state.broker_name == name]
+    of_standby = standby_addresses(all_members, name_servers)
+    states = [state for state in tried if state.address not in of_standby]
     working_state = next((state for state in states if state.failure is None), None)
     if working_state is not None and all(member.failure for member in members):
         group = _evaluate_from_outside(group, members, working_state)
     advertised_addresses = (name_server.stable_addresses.get(name) for name_server in name_servers)
     return evolve(
         group,
-        findings=(*group.findings, *evaluate_stable_address(members, name_servers, states)),
+        findings=(
+            *group.findings,
+            *evaluate_stable_address(members, name_servers, states),
+            *evaluate_standby_addresses(all_members, name_servers, tried),
+        ),
+        standby=evaluate_standby(all_members, {state.address for state in tried if state.failure}),
         stable_address=next(filter(None, advertised_addresses), ""),
         reached_node="" if working_state is None else working_state.runtime.get("raftNode", ""),
     )

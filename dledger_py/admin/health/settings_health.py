@@ -1,11 +1,12 @@
 """Reports problems with the settings of broker groups, and differences. It does no I/O."""
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Collection, Mapping, Sequence
 from math import inf
 from typing import Final
 
 from dledger_py.admin.records import MemberState
 from dledger_py.monitoring.health import Finding, Severity
+from dledger_py.monitoring.succession import BUCKET_SETTINGS, FILE_SETTINGS, Profile
 
 _SEVERITIES: Final = {"settingsProblems": Severity.DEGRADED, "settingsNotes": Severity.NOTE}
 _RETENTION_LIMITS: Final = ("fileReservedTime", "retentionBytes")
@@ -16,8 +17,22 @@ Runtimes = Mapping[str, Mapping[str, str]]
 
 
 def settings_findings(members: Sequence[MemberState]) -> list[Finding]:
-    """Return what the members report, and the settings that a change of site would change."""
-    return [
+    """Return what the members report, and the settings that a new leader would change.
+
+    A difference is only a note, because a rollout must be able to continue.
+    """
+    name, differences = members[0].broker_name, _differences(members)
+    notes = [
+        Finding(
+            severity=Severity.NOTE,
+            about="settings",
+            text=f"the members of {name} differ in {setting} ({values}), and the leader's value "
+            "applies; give them the same configuration",
+            broker_name=name,
+        )
+        for setting, values in differences.items()
+    ]
+    return notes + [
         Finding(
             severity=severity,
             about="settings",
@@ -27,7 +42,7 @@ def settings_findings(members: Sequence[MemberState]) -> list[Finding]:
             address=member.address,
         )
         for member in members
-        for severity, text in _problems_of(member)
+        for severity, text in _problems_of(member, differences)
     ]
 
 
@@ -70,17 +85,32 @@ def _by_setting(runtimes: Runtimes) -> dict[str, dict[str, str]]:
     return settings
 
 
-def _problems_of(member: MemberState) -> list[tuple[Severity, str]]:
+def _differences(members: Sequence[MemberState]) -> dict[str, str]:
+    """Describe who has which value, for each setting of the files on which the members differ."""
+    nodes: dict[str, dict[str, list[str]]] = {}
+    for member in (member for member in members if member.membership):
+        for name, value in Profile.of_runtime(member.runtime).settings.items():
+            if name in FILE_SETTINGS or (name in BUCKET_SETTINGS and member.belongs_in_routes):
+                nodes.setdefault(name, {}).setdefault(value, []).append(member.node)
+    return {
+        name: "; ".join(f"{value or 'none'} on {', '.join(on)}" for value, on in by_value.items())
+        for name, by_value in nodes.items()
+        if len(by_value) > 1
+    }
+
+
+def _problems_of(member: MemberState, reported: Collection[str]) -> list[tuple[Severity, str]]:
     problems = [
         (severity, f": {text}")
         for key, severity in _SEVERITIES.items()
         for text in member.runtime.get(key, "").split(" | ")
         if text
     ]
-    if (lag := member.standby_lag) and lag.different_settings:
+    lag = member.standby_lag
+    if lag and (names := [name for name in lag.different_settings if name not in reported]):
         text = (
-            f", a standby member, differs from its leader in {', '.join(lag.different_settings)}; "
-            "use the same settings at both sites"
+            f", a standby member, differs from its leader in {', '.join(names)}; "
+            "check the settings at both sites"
         )
-        problems.append((Severity.NOTE, text))  # A rollout must be able to continue.
+        problems.append((Severity.NOTE, text))
     return problems

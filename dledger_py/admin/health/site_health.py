@@ -3,14 +3,16 @@
 Invariants: A problem at the standby site never makes a broker group unavailable.
 """
 
-from collections.abc import Sequence
+from collections.abc import Collection, Sequence
 from typing import Final
 
 from attrs import frozen
 
 from dledger_py.admin.records import MemberState
+from dledger_py.admin.requests.membership import leader_among
 from dledger_py.admin.sites.sites import describe_loss
 from dledger_py.monitoring.health import describe_outdated, describe_span
+from dledger_py.monitoring.succession import NOT_REGISTERED, Profile
 from dledger_py.remoting.commands.sites import StandbyLag
 from dledger_py.terms import epoch_of
 
@@ -27,7 +29,7 @@ class StandbyHealth:
     members: int
     """The number of standby members."""
     members_ready: int
-    """The number of standby members that respond and have a usable log."""
+    """The number of standby members that have a usable log and archive, and could serve clients."""
     lag: StandbyLag | None
     """What a promotion would lose, according to the longest of those logs, or None if unknown."""
 
@@ -35,22 +37,38 @@ class StandbyHealth:
     def summary(self) -> str:
         """A description of the ready members and the possible loss."""
         text = f"{self.members_ready} of {self.members} ready"
+        if self.lag and 2 * self.members_ready <= self.members:
+            text += ", which is not a majority"
         return f"{text}; a failover would lose {describe_loss(self.lag)}" if self.lag else text
 
 
-def evaluate_standby(members: Sequence[MemberState]) -> StandbyHealth | None:
+def evaluate_standby(
+    members: Sequence[MemberState], failed_addresses: Collection[str] = ()
+) -> StandbyHealth | None:
     """Return the state of one broker group's standby site, or None if it has none."""
     standbys = [member for member in members if member.membership == "standby"]
     if not standbys:
         return None
-    ready = [member for member in standbys if member.site_state in ("standby", "fenced")]
-    best = max(ready, key=lambda member: member.index("raftLastIndex") or 0, default=None)
+    leader = leader_among(members)
+    usable = [member for member in standbys if member.site_state in ("standby", "fenced")]
+    ready = [
+        member
+        for member in usable
+        if member.stable_address not in failed_addresses and _could_lead(member, leader)
+    ]
+    best = max(usable, key=lambda member: member.index("raftLastIndex") or 0, default=None)
     return StandbyHealth(
         site=standbys[0].site,
         members=len(standbys),
         members_ready=len(ready),
         lag=best.standby_lag if best else None,
     )
+
+
+def _could_lead(member: MemberState, leader: MemberState | None) -> bool:
+    lag, theirs = member.standby_lag, Profile.of_runtime(leader.runtime if leader else {})
+    objection = Profile.of_runtime(member.runtime).objection(theirs, is_same_site=False)
+    return not objection and not (lag and lag.missing_chunks)
 
 
 def site_problem(member: MemberState, leader: MemberState | None) -> str:
@@ -67,6 +85,8 @@ def site_problem(member: MemberState, leader: MemberState | None) -> str:
     lag = member.standby_lag
     if lag is None or not lag.in_contact:
         return "has no contact with a leader"
+    if Profile.of_runtime(member.runtime).is_registered is False:
+        return NOT_REGISTERED
     if lag.behind_ms > BEHIND_MS_MAX:
         copying = " and is copying the whole log" if lag.copying else ""
         return f"is {describe_span(lag.behind_ms)} behind its leader{copying}"

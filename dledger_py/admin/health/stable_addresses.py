@@ -8,12 +8,15 @@ therefore reported only as a note, provided that all advertised addresses are re
 from collections.abc import Iterable, Mapping, Sequence
 from typing import Final
 
+from attrs import evolve
+
 from dledger_py.admin.records import (
     MembersOutOfReach,
     MemberState,
     NameServerState,
     StableAddressState,
 )
+from dledger_py.admin.requests.membership import at_active_site
 from dledger_py.client.errors import ClientError, TlsFailed, Unreachable
 from dledger_py.monitoring.health import Finding, Severity
 
@@ -31,6 +34,48 @@ def addresses_of(
     advertised = _advertised_addresses(members[0].broker_name, name_servers).values()
     configured = (member.stable_address for member in members)
     return tuple(filter(None, dict.fromkeys((*advertised, *configured))))
+
+
+def standby_addresses(
+    members: Sequence[MemberState], name_servers: Sequence[NameServerState]
+) -> dict[str, MemberState]:
+    """Return the stable addresses that only a group's standby site has, each with a member."""
+    active = addresses_of(at_active_site(members), name_servers)
+    return {
+        member.stable_address: member
+        for member in members
+        if member.site_state == "standby" and member.stable_address not in ("", *active)
+    }
+
+
+def evaluate_standby_addresses(
+    members: Sequence[MemberState],
+    name_servers: Sequence[NameServerState],
+    states: Sequence[StableAddressState],
+) -> list[Finding]:
+    """Return the problems with the stable address that clients would use after a failover."""
+    own = standby_addresses(members, name_servers)
+    findings = [  # With a member's name, a finding does not count against the active site.
+        evolve(
+            finding := _failure_finding(state, {}),
+            text=f"at the standby site, {finding.text}",
+            node=own[state.address].node,
+        )
+        for state in states
+        if state.failure is not None and state.address in own
+    ]
+    return findings + [
+        Finding(
+            severity=Severity.NOTE,
+            about=FINDING_SUBJECT,
+            text=f"{member.node} of {member.broker_name}, a standby member, has the active site's "
+            f"stable address {member.stable_address}, which must survive the loss of that site",
+            broker_name=member.broker_name,
+            node=member.node,
+        )
+        for member in members
+        if member.site_state == "standby" and member.stable_address not in ("", *own)
+    ]
 
 
 def describe_wrong_broker(runtime: Mapping[str, str], members: Sequence[MemberState]) -> str | None:

@@ -11,6 +11,7 @@ from dledger_py.admin.machines.layout import Group, Layout, Machine
 from dledger_py.admin.machines.steps import Change, Move
 from dledger_py.admin.records import MemberState
 from dledger_py.admin.wording import listing
+from dledger_py.monitoring.succession import FILE_SETTINGS, SITE_SETTINGS, Profile
 from dledger_py.values.sizes import format_size
 
 SPACE_FACTOR: Final = 1.2
@@ -53,7 +54,7 @@ def _newcomer_obstacles(layout: Layout, change: Change, machine: Machine) -> Ite
             yield f"the process for {name} on {node} is not responding: {process.failure}"
         elif name in layout.groups:
             cluster_id = layout.groups[name].leader.runtime.get("raftClusterId")
-            if process.runtime.get("raftClusterId") != cluster_id:
+            if cluster_id not in (None, process.runtime.get("raftClusterId")):
                 yield f"{node} must have cluster_id = {cluster_id!r}, like the other machines"
     if machine.members:
         sites = {change.site, *(machines[old].site for old in change.leaving & machines.keys())}
@@ -70,6 +71,10 @@ def obstacles_to_moves(layout: Layout, moves: Sequence[Move]) -> Iterator[str]:
         if own := [move for move in moves if move.group == name]:
             yield from _voter_obstacles(layout, group, own)
             yield from _shared_hosts(layout, group, own)
+    for move, profile, leader in _profiles(layout, moves):
+        is_same_site = move.site == layout.groups[move.group].active_site
+        if objection := profile.objection(leader, is_same_site=is_same_site):
+            yield f"{move.node} {objection}"
     for machine in layout.machines:
         needed = SPACE_FACTOR * sum(
             max(0, move.size_bytes - (machine.processes[move.group].index("raftCopiedBytes") or 0))
@@ -81,6 +86,24 @@ def obstacles_to_moves(layout: Layout, moves: Sequence[Move]) -> Iterator[str]:
                 f"{machine.node} needs {format_size(round(needed))} of disk space, but has "
                 f"{format_size(machine.free_bytes)} above its floor"
             )
+
+
+def notes_on_settings(layout: Layout, moves: Sequence[Move]) -> Iterator[str]:
+    """Yield a note for each move to a machine that would lead with other settings."""
+    for move, profile, leader in _profiles(layout, moves):
+        if names := profile.differences(leader):
+            yield f"{move.node} differs from the leader in {listing(names)}; check its settings"
+
+
+def _profiles(layout: Layout, moves: Sequence[Move]) -> Iterator[tuple[Move, Profile, Profile]]:
+    """Yield each move with the profiles of its target and of its group's leader."""
+    for move in moves:
+        process = layout.by_node[move.node].processes[move.group]
+        leader = layout.groups[move.group].leader
+        # The other settings and the registration follow the copy of the log.
+        settings = Profile.of_runtime(process.runtime).settings
+        target = Profile({k: v for k, v in settings.items() if k in FILE_SETTINGS + SITE_SETTINGS})
+        yield move, target, Profile.of_runtime(leader.runtime)
 
 
 def _voter_obstacles(layout: Layout, group: Group, moves: Sequence[Move]) -> Iterator[str]:

@@ -14,7 +14,11 @@ from typing import Final
 from attrs import define, field
 
 from dledger_py.admin.machines.layout import Group, Layout, has_data
-from dledger_py.admin.machines.obstacles import obstacles_to_change, obstacles_to_moves
+from dledger_py.admin.machines.obstacles import (
+    notes_on_settings,
+    obstacles_to_change,
+    obstacles_to_moves,
+)
 from dledger_py.admin.machines.steps import Change, Discard, Drop, Lead, Move, Plan, Step
 from dledger_py.admin.wording import listing
 
@@ -92,7 +96,11 @@ class _Planner:
         return Plan(
             steps=tuple(steps),
             obstacles=tuple(dict.fromkeys((*self._obstacles, *obstacles_to_moves(layout, moves)))),
-            notes=(*self._notes, *_unchecked_machines(layout, self.change)),
+            notes=(
+                *self._notes,
+                *dict.fromkeys(notes_on_settings(layout, moves)),
+                *_unchecked_machines(layout, self.change),
+            ),
             leaving=self.change.leaving,
         )
 

@@ -7,6 +7,7 @@ from attrs import Factory, asdict, evolve, frozen
 
 from dledger_py.admin.records import UnknownName
 from dledger_py.client.errors import ClientError, Refused, Unreachable
+from dledger_py.monitoring.succession import Profile
 from dledger_py.remoting.commands.sites import SiteMember, SiteStatus
 from dledger_py.terms import epoch_of, is_promoted_in
 
@@ -27,6 +28,8 @@ class GroupSites:
     """The reason why an address returned no status of this group, by address."""
     routed_leaders: frozenset[str] = frozenset()
     """The addresses that any name server lists as the group's leader."""
+    address_failures: Mapping[str, str] = Factory(dict)
+    """The reason why the stable address of an inactive site does not lead to it, by site."""
 
     @classmethod
     def of(
@@ -136,6 +139,19 @@ class GroupSites:
         """The status of the standby member that lags least, or None if none responded."""
         standbys = (s for s in self.statuses.values() if s.state == "standby" and s.lag)
         return max(standbys, key=_recency, default=None)
+
+    def warnings_about(self, site: str) -> list[str]:
+        """Return the reasons why an inactive site would not serve clients as the leader does."""
+        leader, warnings = self.leader, []
+        theirs = Profile.of_status(leader) if leader else Profile(is_registered=True)
+        for node, status in sorted(self.statuses.items()):
+            if status.site != site or status.state != "standby":
+                continue
+            if objection := Profile.of_status(status).objection(theirs, is_same_site=False):
+                warnings.append(f"{node} {objection}")
+            elif status.lag and (names := status.lag.different_settings):
+                warnings.append(f"{node} differs from the active site in {', '.join(names)}")
+        return [*warnings, *filter(None, [self.address_failures.get(site)])]
 
     def address_of(self, node: str) -> str:
         """Return a member's client address."""

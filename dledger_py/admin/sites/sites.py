@@ -8,8 +8,9 @@ from contextlib import suppress
 from typing import Any, Final
 
 import anyio
-from attrs import frozen
+from attrs import evolve, frozen
 
+from dledger_py.admin.health.stable_addresses import describe_failure
 from dledger_py.admin.records import UnknownName
 from dledger_py.admin.requests.addresses import expand_names
 from dledger_py.admin.requests.requester import (
@@ -81,7 +82,8 @@ class SiteAdmin(Requester):
     async def switch_site(self, group: GroupSites, site: str) -> SiteStatus:
         """Move a broker group to *site* without a loss, and return the new leader's status.
 
-        Nothing changes if the site is already active. **Raises** ResponseError if it is not ready.
+        Nothing changes if the site is already active. **Raises** ResponseError if it is not ready,
+        and Refused if its stable address does not work.
         """
         if group.responding_at(site)[0].state != "active" and group.leader is None:
             raise Refused(
@@ -91,6 +93,8 @@ class SiteAdmin(Requester):
         if group.outdated:
             raise Refused(f"{group.describe_outdated()}; no switch is possible until then")
         if group.leader is not None and group.leader.site != site:
+            if failure := group.address_failures.get(site):
+                raise Refused(failure, hint="this machine must be able to reach that address")
             address = group.address_of(group.leader.node)
             await self.ask(address, SwitchSite(site=site), timeout_s=MOVE_TIMEOUT_S)
         return await self._wait_for_leader(group, site)
@@ -230,7 +234,29 @@ class SiteAdmin(Requester):
         listed = {member.address for status in statuses for member in status.members}
         results |= await self._statuses(sorted(listed - registered - {""}))
         routes = filter(None, (info.broker_addr_table.get(name) for info in registrations))
-        return GroupSites.of(name, results, {route.members.get(MASTER_ID, "") for route in routes})
+        group = GroupSites.of(name, results, {route.members.get(MASTER_ID, "") for route in routes})
+        return evolve(group, address_failures=await self._address_failures(group))
+
+    async def _address_failures(self, group: GroupSites) -> dict[str, str]:
+        """Try the stable addresses that clients would be given after a change of site."""
+        in_use = group.leader.settings.get("stable_address") if group.leader else None
+        sites = {
+            address: status.site
+            for status in group.statuses.values()
+            if status.state == "standby"
+            and (address := status.settings.get("stable_address", "")) not in ("", in_use)
+        }
+        failures = {}
+        for address, result in (await self._statuses(sorted(sites))).items():
+            site = sites[address]
+            if isinstance(result, ClientError):
+                reason = describe_failure(address, result)
+            elif (result.broker_name, result.site) != (group.broker_name, site):
+                reason = f"it leads to {result.node} of {result.broker_name} at {result.site}"
+            else:
+                continue
+            failures[site] = f"the stable address {address} of {site} does not work: {reason}"
+        return failures
 
     async def _statuses(self, addresses: Sequence[str]) -> dict[str, SiteStatus | ClientError]:
         results = await map_concurrently(

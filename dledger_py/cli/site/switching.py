@@ -123,7 +123,9 @@ def switch(name_servers: str, as_json: bool, broker_name: str | None, name: str)
 
     async def change(admin: "Admin", group: "GroupSites") -> _Outcome:
         leader = (await admin.switch_site(group, name)).node
-        return _Outcome(f"{name} is active, and {leader} is the leader", {"leader": leader})
+        text = f"{name} is active, and {leader} is the leader"
+        warnings = tuple(group.warnings_about(name))
+        return _Outcome(text, {"leader": leader, "warnings": warnings}, notes=warnings)
 
     _change_groups(name_servers, broker_name, change, as_json=as_json)
 
@@ -215,6 +217,8 @@ def _promotion_outcome(group: "GroupSites", chosen: "Promotion", *, dry_run: boo
         text = f"{chosen.site} {verb} promoted with the log of {chosen.node}, losing {loss}"
         document |= {"member": chosen.node} | (as_document(chosen.lag, LAG) if chosen.lag else {})
     notes = [f"{node} {verb} stopped at the other site" for node in chosen.stopped]
+    document["warnings"] = warnings = group.warnings_about(chosen.site)
+    notes += warnings
     if chosen.unreached and (is_needed or epoch_of(chosen.term)):
         notes += [f"{server} was not reached: {why}" for server, why in chosen.unreached.items()]
         notes.append(
@@ -287,6 +291,8 @@ def _explanations(group: "GroupSites") -> Iterator[str]:
     for member in group.members:
         if reason := group.failure_of(member.node):
             yield f"{member.node} is down: {reason}"
+    for name in sorted({member.site for member in group.members}):
+        yield from group.warnings_about(name)
     if not group.outdated:
         yield _summary(group)
 
@@ -306,7 +312,9 @@ def _summary(group: "GroupSites") -> str:
     if best is None or best.lag is None:
         has_standby = len({member.site for member in group.members}) > 1
         return "no standby member is ready" if has_standby else "there is no standby site"
+    nodes = {member.node for member in group.members if member.site == best.site}
+    ready = [s for s in group.responding_at(best.site) if s.state != "joining"]
     text = f"promoting {best.site} now would lose {describe_loss(best.lag)}"
-    if settings := best.lag.different_settings:
-        text += f"; these settings differ between the sites: {', '.join(settings)}"
+    if 2 * len(ready) <= len(nodes):
+        text += f", but it needs a majority, and {len(ready)} of {len(nodes)} members are ready"
     return text

@@ -158,7 +158,9 @@ class SiteStatus:
     members: tuple[SiteMember, ...] = ()
     """The members at both sites."""
     settings: Mapping[str, str] = Factory(dict)
-    """The settings that should be the same at both sites."""
+    """The settings that decide how the broker group behaves while this member leads."""
+    is_registered: bool | None = None
+    """Whether a name server has accepted the member, or None if that is unknown."""
     lag: StandbyLag | None = None
     """The member's lag, unless its site is active, or was when its log ended."""
     fork: LogPlace | None = None

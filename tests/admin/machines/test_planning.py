@@ -1,5 +1,6 @@
 """Tests the plans that add, replace and remove machines."""
 
+import json
 import random
 
 import pytest
@@ -244,3 +245,28 @@ def test_a_machine_cannot_become_a_voter_before_the_stable_address_leads_to_it(r
     assert model.plan(add="n3", remove="n2").obstacles[0].startswith(obstacle)
     model.reports["n3"] = balanced
     assert not model.plan(add="n3", remove="n2").obstacles
+
+
+@pytest.mark.parametrize(
+    ("name", "leaders", "own", "is_refused"),
+    [
+        ("access.mode", "enforcing", "permissive", True),
+        ("access.mode", "permissive", "disabled", True),
+        ("access.mode", "permissive", "enforcing", False),
+        ("cluster_name", "shop", "other", True),
+        ("archive.bucket", "shop", "", True),
+        ("archive.bucket", "shop", "other", True),
+        ("flush", "sync", "async", False),
+        ("namesrv", "a:1,b:1", "c:1", False),
+    ],
+)
+def test_a_machine_that_would_lead_with_other_settings_is_refused_or_noted(
+    name, leaders, own, is_refused
+):
+    reports = {
+        node: {"memberSettings": json.dumps({name: value})}
+        for node, value in {"n0": leaders, "n3": own}.items()
+    }
+    plan = Model.of(1, machines=4, reports=reports).plan(add="n3", remove="n2")
+    assert is_refused == bool(plan.obstacles)
+    assert name in (plan.obstacles or plan.notes)[0]

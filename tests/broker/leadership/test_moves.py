@@ -131,6 +131,8 @@ async def test_a_learner_that_could_not_serve_clients_is_not_swapped_in(tmp_path
         await wait_leader_reports(group, "raftMoveBlockedBy", "n3 has the log, but has yet to")
         overrides = {"diskRefusesSends": "true"}
         await wait_leader_reports(group, "raftMoveBlockedBy", "the disk of n3 is nearly full")
+        overrides = {"memberSettings": '{"cluster_name": "other"}'}
+        await wait_leader_reports(group, "raftMoveBlockedBy", "n3 has cluster_name = 'other'")
         overrides = {}
         table = await wait_leader_reports(group, "raftMoveBlockedBy", "does not probe n3")
         new.broker.monitor.serves_as_leader()
