@@ -231,6 +231,18 @@ class MemberArchive:
                 self.held.update(await self._broker.run_in_thread(self.folder.recover))
                 self._is_loaded = True
 
+    async def find_deleted_files(self) -> None:
+        """Count the recorded chunks whose file has disappeared as missing. **Raises** OSError."""
+        if not (expected := self.held.copy()):
+            return
+        absent = expected.difference(await self.run_on_disk(self.folder.names))
+        for name in absent & self.held:
+            chunk_id = parse_name(name)
+            chunk = self._broker.state.archive.get(ChunkId(*chunk_id)) if chunk_id else None
+            if chunk is not None and file_name(chunk) == name:
+                self.held.remove(name)
+                self.health.missing[chunk.id] = None
+
     def files_copied(self, names: Sequence[str]) -> None:
         """Start to use files that are now durable in the folder."""
         self.held.update(names)

@@ -35,6 +35,9 @@ log = structlog.get_logger()
 CHECK_INTERVAL_S: Final = 0.5
 """The interval at which readers' reports of damage are collected."""
 
+LIST_INTERVAL_S: Final = 30.0
+"""The interval at which the folder is listed, to notice deleted files that nobody reads."""
+
 RETRY_INTERVAL_MAX_S: Final = 10.0
 """The longest pause between attempts to fetch a file. The pause doubles after each failure."""
 
@@ -73,10 +76,14 @@ class Repair(SupervisedTask):
 
     async def _repair(self) -> None:
         archive, pause_s, retry_at = self.broker.archive, CHECK_INTERVAL_S, 0.0
+        listed_at = trio.current_time()
         while True:
             changed = archive.changed
             try:
                 await archive.load()
+                if trio.current_time() >= listed_at + LIST_INTERVAL_S:
+                    await archive.find_deleted_files()
+                    listed_at = trio.current_time()
                 if await self._find_missing():
                     pause_s, retry_at = CHECK_INTERVAL_S, 0.0
                 await self._list_missing()

@@ -1,8 +1,9 @@
 """Handles the requests that show, switch and promote the sites of a broker group."""
 
 from collections.abc import Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from itertools import pairwise
+from typing import Final
 
 import trio
 from attrs import define, field
@@ -31,6 +32,9 @@ from dledger_py.remoting.commands.sites import (
 from dledger_py.remoting.router import Refused, RequestContext, Response, handles
 from dledger_py.terms import epoch_of
 
+LISTING_TIMEOUT_S: Final = 0.5
+"""How long a status waits for the archive's folder. A slow response would count as a failure."""
+
 
 @define(eq=False)
 class SiteHandler:
@@ -41,8 +45,11 @@ class SiteHandler:
     _moving: trio.Lock = field(factory=trio.Lock, init=False)
 
     @handles(GetSiteStatus)
-    def status(self, request: GetSiteStatus, context: RequestContext) -> Response[None]:
+    async def status(self, request: GetSiteStatus, context: RequestContext) -> Response[None]:
         """Return this member's view of the sites."""
+        if self.broker.ledger.members.is_standby:  # A switch or a promotion may rely on the result.
+            with trio.move_on_after(LISTING_TIMEOUT_S), suppress(OSError):
+                await self.broker.archive.find_deleted_files()
         return self._status_response()
 
     @handles(SwitchSite)

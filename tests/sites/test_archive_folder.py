@@ -244,3 +244,24 @@ async def test_a_standby_fetches_chunks_under_a_leader_that_joined_during_its_ou
         await sites.start("n1", **sites.group.settings_of("n0", "n1"))
         await sites.wait_replicated()
         await wait_until(lambda: sites.context("n1").archive.held)
+
+
+async def test_a_promotion_reports_the_files_that_were_deleted_while_the_standby_ran(tmp_path):
+    async with two_sites(tmp_path) as sites:
+        chunk = await ActiveSite(sites).archive(b"deleted", local=True)
+        await sites.wait_replicated()
+        await wait_missing_chunks(sites, "n1", 0)
+        await sites.stop("n0")
+        (tmp_path / "n1/archive" / file_name(chunk)).unlink()
+        promotion = await sites.admin.promote_site(await sites.status(), "west")
+        assert 1 == promotion.lag.missing_chunks
+
+
+@pytest.mark.slow
+async def test_a_deleted_file_is_fetched_again_although_nobody_reads_it(tmp_path, monkeypatch):
+    monkeypatch.setattr("dledger_py.broker.archive.repair.LIST_INTERVAL_S", 0)
+    async with two_sites(tmp_path) as sites:
+        chunk = await ActiveSite(sites).archive(b"deleted", local=True)
+        await sites.wait_replicated()
+        (path := tmp_path / "n0/archive" / file_name(chunk)).unlink()
+        await wait_until(path.exists)
