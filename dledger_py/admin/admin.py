@@ -24,6 +24,7 @@ See also: several modules contain functions that take an `Admin`. They handle in
 """
 
 import logging
+from collections.abc import Sequence
 from functools import partial
 from typing import TypeVar
 
@@ -314,9 +315,10 @@ class Admin(MemberAdmin, QuotaAdmin, ChunkAdmin, SiteAdmin, SubscriptionAdmin):
             return decode_response(ConsumeStats, (await self.ask(address, request)).body, address)
 
         responses = await map_concurrently(addresses, query)
+        connections = await map_concurrently(addresses, lambda a: self._consumers(a, group))
+        idle_topics = _idle_topics(responses, connections)
         # A group that reads the topic nowhere is shown with the backlog that it would have.
         responses = tuple(stats for stats in responses if not stats.is_unread) or responses
-        connections = await map_concurrently(addresses, lambda a: self._consumers(a, group))
         queues = [item for stats in responses for item in stats.offset_table.items()]
         online = {client.client_id for result in connections for client in result.connection_set}
         if not queues and not online:
@@ -341,7 +343,7 @@ class Admin(MemberAdmin, QuotaAdmin, ChunkAdmin, SiteAdmin, SubscriptionAdmin):
             consume_tps=sum(stats.consume_tps for stats in responses),
             online=len(online),
             model=connections[0].message_model.name if online else "",
-            idle_topics=tuple(sorted({name for s in responses for name in s.idle_topics or ()})),
+            idle_topics=idle_topics,
         )
 
     # -- queries -----------------------------------------------------------------------------------
@@ -380,6 +382,24 @@ class Admin(MemberAdmin, QuotaAdmin, ChunkAdmin, SiteAdmin, SubscriptionAdmin):
 def new_topic_config(topic: str) -> TopicConfig:
     """Return the default settings of a topic that `Admin.update_topic` creates."""
     return TopicConfig(topic_name=topic, read_queue_nums=8, write_queue_nums=8)
+
+
+def _idle_topics(
+    responses: Sequence[ConsumeStats], connections: Sequence[ConsumerConnections]
+) -> tuple[str, ...]:
+    """Return the topics that are idle in a broker group, and that are consumed in no other.
+
+    A broker group with a new leader does not know a running consumer until its next heartbeat.
+    """
+    consumed = {
+        queue.topic
+        for stats, consumers in zip(responses, connections, strict=True)
+        if consumers.connection_set and not stats.is_unread
+        for queue in stats.offset_table
+        if queue.topic not in (stats.idle_topics or ())
+    }
+    idle = {topic for stats in responses for topic in stats.idle_topics or ()}
+    return tuple(sorted(idle - consumed))
 
 
 def _or_current(new_value: ValueT | None, current: ValueT) -> ValueT:

@@ -2,15 +2,18 @@
 
 import re
 from pathlib import Path
+from unittest.mock import Mock
 
 import pytest
 import trio
 
 from dledger_py.admin import Admin, QueueLag, QueueState, UnknownName
+from dledger_py.admin.admin import _idle_topics
 from dledger_py.admin.groups import delete as delete_group
 from dledger_py.admin.records import NOT_REGISTERED_ID, MemberState, raft_states
 from dledger_py.client.errors import CallTimedOut, NoRoute, ResponseError, Unreachable
 from dledger_py.remoting.commands.routes import ClusterInfo
+from dledger_py.remoting.commands.statistics import ConsumeStats, MessageQueue, QueueProgress
 from dledger_py.remoting.commands.topics import CreateTopic, DeleteTopic
 from dledger_py.remoting.router import Refused
 from tests.admin.fake_cluster import DOWN_1, DOWN_2, POP_TOPICS, TOPICS, fake_cluster
@@ -249,3 +252,16 @@ def test_lag_is_measured_against_the_leader_of_the_same_broker_group() -> None:
     )
 
     assert [0, 3, 0, None, None] == [state.lag for state in states]
+
+
+@pytest.mark.parametrize(("clients", "idle"), [([Mock()], ()), ([], ("Orders",))])
+async def test_a_topic_is_not_idle_if_one_broker_group_has_a_consumer_of_it(clients, idle) -> None:
+    queue = MessageQueue(topic="Orders", broker_name="a", queue_id=0)
+    table = {queue: QueueProgress(broker_offset=1, consumer_offset=0)}
+    responses = (
+        ConsumeStats(offset_table=table),
+        ConsumeStats(offset_table=table, idle_topics=("Orders",)),
+    )
+    connections = Mock(connection_set=clients), Mock(connection_set=[])
+
+    assert idle == _idle_topics(responses, connections)
