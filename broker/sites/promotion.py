@@ -33,6 +33,8 @@ async def promote(broker: BrokerContext, request: PromoteSite) -> SiteStatus:
     leader, or if a majority of this site does not take part.
     """
     members = broker.ledger.members
+    if members.is_newcomer:
+        raise Refused(f"{broker.config.node} has no copy of the log, so it cannot be promoted")
     site = members.own_site
     nodes = [
         node

@@ -81,8 +81,8 @@ def quorum_loss_reason(core: Raft, removed: str, added: Sequence[str] = ()) -> s
     remaining = [voter for voter in dict.fromkeys((*voters, *added)) if voter != removed]
     reachable = (core.node, *recently_active_members(core))
     unreachable = [voter for voter in remaining if voter not in reachable]
-    if 2 * len(unreachable) < len(remaining):
-        return None
+    if not remaining or 2 * len(unreachable) < len(remaining):
+        return None  # The core refuses to remove the last voter.
     return (
         f"removing {removed} would leave the group with no majority, because "
         f"{', '.join(unreachable)} cannot be reached"
