@@ -35,6 +35,8 @@ class DiscardHandler:
             return None
         if ledger.view.role == "leader":
             return "it is the leader"
+        if ledger.sites.is_rejoining:
+            return None  # An operator has given up its log, whose indexes the group does not share.
         if ledger.sites.state in ("fenced", "superseded"):
             return "a site was promoted, and 'dledger site export' may need its messages"
         if index > request.configuration_index:

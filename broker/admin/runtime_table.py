@@ -174,6 +174,7 @@ class RuntimeTable:
                 "raftAppliedIndex": str(statistics.applied_index),
                 "raftProposalsWaiting": str(statistics.proposals_waiting),
                 "siteState": broker.ledger.sites.state,
+                "isRejoining": str(broker.ledger.sites.is_rejoining).lower(),
                 **self._moves(),
             }
             if lag := self.lag_meter.lag():

@@ -64,9 +64,12 @@ class GroupWatch(SupervisedTask):
 
     @property
     def is_waiting(self) -> bool:
-        """Whether this process has been removed or not yet added, and no leader is adding it."""
+        """Whether this process has been removed or not yet added, and no leader is adding it.
+
+        A superseded member never waits, so that the `dledger site` commands can find its messages.
+        """
         ledger = self.broker.ledger
-        if ledger.view.leader is not None:
+        if ledger.view.leader is not None or ledger.sites.is_superseded:
             return False
         members = ledger.members
         is_absent = self.broker.config.node not in members.names

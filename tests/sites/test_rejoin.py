@@ -3,6 +3,11 @@
 import pytest
 import trio
 
+from dledger_py.admin.machines.execution import Execution
+from dledger_py.admin.machines.planning import plan
+from dledger_py.admin.machines.steps import Change
+from dledger_py.admin.machines.survey import identify, survey
+from dledger_py.admin.sites.site_export import export_site
 from dledger_py.broker.archive import channel, standby_chunks
 from dledger_py.broker.retention import retention
 from dledger_py.client.errors import ResponseError
@@ -10,9 +15,10 @@ from dledger_py.ledger.persistence import snapshotter
 from dledger_py.ledger.repair import background_copy, log_installer
 from dledger_py.ledger.repair.fetch_client import FetchFailed
 from dledger_py.ledger.repair.log_installer import LogInstaller
-from dledger_py.remoting.commands.operations import DiscardMember
+from dledger_py.remoting.commands.operations import ChangeMembers, DiscardMember
 from dledger_py.remoting.commands.sites import RejoinSite
 from dledger_py.remoting.commands.topics import CreateTopic
+from dledger_py.runtime.progress import SILENT
 from dledger_py.terms import first_term_of
 from tests.polling import wait_until
 from tests.sites.site_archives import SMALL_LOG, trim_log
@@ -179,3 +185,29 @@ async def test_the_old_log_is_kept_until_the_new_chunks_have_arrived(tmp_path, m
         await sites.stop("n1")
         await sites.promote("main")
         assert await sites.read("n0") == NEW
+
+
+async def test_a_superseded_member_that_was_removed_is_exported_and_then_reused(tmp_path):
+    async def planned():
+        process = await identify(sites.admin, sites.context("n0").config.advertised)
+        layout = await survey(sites.admin, None, [process])
+        return layout, plan(layout, Change(joining=frozenset({"n0"}), site="main"))
+
+    async with two_sites(tmp_path) as sites:
+        await supersede_main(sites)
+        async with sites.dial("n1") as connection:
+            await connection.call(ChangeMembers(change="remove", node="n0"))
+        await wait_until(lambda: sites.context("n0").watch.is_listed is False)
+        assert sites.context("n0").registrar.is_member()
+        group = await sites.status()
+        assert ("n0",) == group.non_members
+        (result,) = await export_site(sites.admin, [group], "main", tmp_path / "lost.jsonl")
+        assert 2 == result.messages
+        assert "site export" in (await planned())[1].obstacles[0]
+
+        await sites.admin.rejoin_site(group, "main")
+        layout, steps = await planned()
+        assert () == steps.obstacles
+        await Execution(sites.admin, layout, steps, SILENT, print, print).run()
+        await sites.wait_state("standby", "n0")
+        assert NEW == await sites.read("n0")

@@ -14,6 +14,11 @@ from dledger_py.admin.requests.membership import parse_pairs
 
 VOTING = ("voter", "joining", "leaving")
 
+UNEXPORTED = (
+    "it may have messages that a promotion lost; save them with `dledger site export`, and then "
+    "run `dledger site rejoin`"
+)
+
 
 @frozen(kw_only=True)
 class Machine:
@@ -134,8 +139,8 @@ class Group:
         Once all its peers have been replaced, nothing proves that a process was in this group. Its
         own belief is enough only if the operator has named its machine as leaving.
         """
-        if process.is_outdated:
-            return "it is from before a promotion, and may have messages for `dledger site export`"
+        if process.is_outdated and not is_rejoining(process):
+            return UNEXPORTED
         is_waiting = process.runtime.get("isWaiting") == "true"
         if is_leaving and is_waiting:
             return None
@@ -218,6 +223,11 @@ def machines_of(processes: Iterable[MemberState]) -> tuple[Machine, ...]:
 def has_data(process: MemberState) -> bool:
     """Check whether a process that responded has received any part of a log."""
     return bool(process.index("raftLastIndex") or process.index("raftCopiedBytes"))
+
+
+def is_rejoining(process: MemberState) -> bool:
+    """Check whether an operator has given up the log of a superseded process."""
+    return process.runtime.get("isRejoining") == "true"
 
 
 def _names(text: str) -> set[str]:

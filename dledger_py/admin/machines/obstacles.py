@@ -7,7 +7,7 @@ from collections import Counter
 from collections.abc import Iterator, Sequence
 from typing import Final
 
-from dledger_py.admin.machines.layout import Group, Layout, Machine
+from dledger_py.admin.machines.layout import UNEXPORTED, Group, Layout, Machine, is_rejoining
 from dledger_py.admin.machines.steps import Change, Move
 from dledger_py.admin.records import MemberState
 from dledger_py.admin.wording import listing
@@ -37,6 +37,10 @@ def obstacles_to_change(layout: Layout, change: Change) -> Iterator[str]:
         if count > 1:
             hosts = listing(machine.host for machine in layout.machines if machine.node == node)
             yield f"the node name {node} is used on {hosts}, but each machine needs its own name"
+    for node in sorted(change.leaving & machines.keys()):
+        processes = machines[node].processes.values()
+        if any(p.site_state == "superseded" and not is_rejoining(p) for p in processes):
+            yield f"{node} cannot leave yet, because {UNEXPORTED}"
     for node in sorted(change.joining):
         machine = machines.get(node) or Machine(node=node, host="", processes={})
         yield from dict.fromkeys(_newcomer_obstacles(layout, change, machine))

@@ -140,6 +140,22 @@ class GroupSites:
         standbys = (s for s in self.statuses.values() if s.state == "standby" and s.lag)
         return max(standbys, key=_recency, default=None)
 
+    @property
+    def non_members(self) -> tuple[str, ...]:
+        """The superseded processes that the leader does not list, and so never sends its log to."""
+        listed = {member.node for member in self.leader.members} if self.leader else self.statuses
+        superseded = (node for node, s in self.statuses.items() if s.state == "superseded")
+        return tuple(sorted(node for node in superseded if node not in listed))
+
+    def describe_non_member(self, node: str) -> str:
+        """Explain what to do with one of `non_members` once it has given up its log."""
+        address = self.address_of(node)
+        return (
+            f"{node} is not a member according to the promoted site, so it receives no copy; run "
+            f"'dledger machine replace OLD {address}' to use it in place of the member OLD, or "
+            f"'dledger machine remove {address}'"
+        )
+
     def warnings_about(self, site: str) -> list[str]:
         """Return the reasons why an inactive site would not serve clients as the leader does."""
         leader, warnings = self.leader, []

@@ -190,10 +190,17 @@ def rejoin(
     async def change(admin: "Admin", group: "GroupSites") -> _Outcome:
         nodes = await admin.rejoin_site(group, name)
         down = [m.node for m in group.members if m.site == name and m.node not in group.statuses]
+        others = [node for node in nodes if node in group.non_members]
+        nodes = tuple(node for node in nodes if node not in others)
         text = f"{', '.join(nodes)} will copy the log" if nodes else "no member waits to rejoin"
         if down:
             text += f"; {', '.join(down)} did not respond, and may need this command later"
-        return _Outcome(text, {"members": nodes, "notResponding": down})
+        document: dict[str, object] = {
+            "members": nodes,
+            "notResponding": down,
+            "notMembers": others,
+        }
+        return _Outcome(text, document, notes=tuple(map(group.describe_non_member, others)))
 
     _change_groups(name_servers, broker_name, change, as_json=as_json)
 
@@ -222,8 +229,9 @@ def _promotion_outcome(group: "GroupSites", chosen: "Promotion", *, dry_run: boo
     if chosen.unreached and (is_needed or epoch_of(chosen.term)):
         notes += [f"{server} was not reached: {why}" for server, why in chosen.unreached.items()]
         notes.append(
-            "if the other site is running, it may still acknowledge writes; stop it, or repeat "
-            "this command from a machine that reaches it"
+            "if the other site is running, it may still acknowledge writes; stop it, including any "
+            "machines that were added since the last contact, or repeat this command from a "
+            "machine that reaches it"
         )
     if chosen.still_active:
         text += f"; SPLIT BRAIN: {', '.join(chosen.still_active)} could not be stopped"
@@ -270,7 +278,8 @@ def _rows(group: "GroupSites") -> list[_Row]:
         state, lag = "down", None
         if (reported := group.statuses.get(member.node)) is not None:
             lag = reported.lag
-            is_copying = reported.rejoining or (lag is not None and lag.copying)
+            is_rejoining = reported.rejoining and member.node not in group.non_members
+            is_copying = is_rejoining or (lag is not None and lag.copying)
             state = "leader" if reported.leads else "copying" if is_copying else reported.state
         rows.append(
             _Row(
@@ -291,6 +300,8 @@ def _explanations(group: "GroupSites") -> Iterator[str]:
     for member in group.members:
         if reason := group.failure_of(member.node):
             yield f"{member.node} is down: {reason}"
+        elif member.node in group.non_members and group.statuses[member.node].rejoining:
+            yield group.describe_non_member(member.node)
     for name in sorted({member.site for member in group.members}):
         yield from group.warnings_about(name)
     if not group.outdated:
@@ -313,7 +324,8 @@ def _summary(group: "GroupSites") -> str:
         has_standby = len({member.site for member in group.members}) > 1
         return "no standby member is ready" if has_standby else "there is no standby site"
     nodes = {member.node for member in group.members if member.site == best.site}
-    ready = [s for s in group.responding_at(best.site) if s.state != "joining"]
+    nodes -= set(group.non_members)
+    ready = [n for n in nodes & group.statuses.keys() if group.statuses[n].state != "joining"]
     text = f"promoting {best.site} now would lose {describe_loss(best.lag)}"
     if 2 * len(ready) <= len(nodes):
         text += f", but it needs a majority, and {len(ready)} of {len(nodes)} members are ready"

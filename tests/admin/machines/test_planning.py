@@ -270,3 +270,10 @@ def test_a_machine_that_would_lead_with_other_settings_is_refused_or_noted(
     plan = Model.of(1, machines=4, reports=reports).plan(add="n3", remove="n2")
     assert is_refused == bool(plan.obstacles)
     assert name in (plan.obstacles or plan.notes)[0]
+
+
+def test_a_superseded_machine_is_replaced_only_after_its_messages_have_been_given_up():
+    model = Model.of(1, machines=4, reports={"n2": {"siteState": "superseded"}})
+    assert "dledger site export" in model.plan(add="n3", remove="n2").obstacles[0]
+    model.reports["n2"]["isRejoining"] = "true"
+    assert not model.plan(add="n3", remove="n2").obstacles
