@@ -154,6 +154,7 @@ class Broker:
         self.future_pops = FuturePops(context)
         self.standby_chunks = StandbyChunks(context)
         self.standby_objects = StandbyObjects(context)
+        self.shared_listeners = SharedListeners(context)
         self.lag_meter = LagMeter(context, self.standby_objects)
         self.monitor = BrokerMonitor(
             context, self.deliveries, self.redelivery, self.lag_meter, peer_credentials
@@ -272,7 +273,7 @@ class Broker:
             children.append(Child("client sharing", lambda: self.sharing))
             children.append(Child("lost pulls", lambda: context.lost_pulls))
         if listeners_of(context):
-            children.append(Child("shared listeners", lambda: SharedListeners(context)))
+            children.append(Child("shared listeners", lambda: self.shared_listeners))
         children.append(Child("monitor", lambda: self.monitor))
         if standalone:  # `node` coordinates the handover if there are several members.
             children.append(handover_child((context,)))
@@ -342,6 +343,7 @@ class Broker:
         self.context.watch.members_changed()
         self.settings_survey.members_changed()
         self.lag_meter.members_changed()
+        self.shared_listeners.members_changed()
         self.move_guard.members_changed()
         self.preferred_leader.group_changed()
         self.monitor.sites.check()

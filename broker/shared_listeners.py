@@ -14,7 +14,7 @@ from math import inf
 from typing import Final
 
 import trio
-from attrs import define
+from attrs import define, field
 
 from dledger_py.actors import SupervisedTask
 from dledger_py.broker.context import BrokerContext
@@ -51,6 +51,11 @@ class SharedListeners(SupervisedTask):
     """Accepts connections at the stable address while this member is the leader or a standby."""
 
     broker: BrokerContext
+    _until_change: trio.CancelScope = field(factory=trio.CancelScope, init=False)
+
+    def members_changed(self) -> None:
+        """Decide again, because a new member becomes a standby member without a change of role."""
+        self._until_change.cancel()
 
     async def work(self) -> None:
         broker, leaderless_since = self.broker, inf
@@ -61,6 +66,7 @@ class SharedListeners(SupervisedTask):
             accept_at = now if accepts else leaderless_since + LEADERLESS_TIMEOUT_S
             role_change = broker.leadership.next_role_change()
             async with trio.open_nursery() as nursery:
+                self._until_change = nursery.cancel_scope
                 for listener in listeners_of(broker):
                     nursery.start_soon(self._accept, listener, accept_at)
                 await role_change.wait()
