@@ -1,6 +1,7 @@
 """Neither site deletes an object that the other one needs, and missing objects are reported."""
 
 from contextlib import asynccontextmanager
+from functools import partial
 
 import pytest
 
@@ -86,7 +87,10 @@ async def test_both_sites_keep_their_objects_and_claims_until_the_rejoin(
 
         await rejoin_main(sites)
         await collect_until(active, lambda: len(world.chunks()) == len(world.claims()) == 1)
-        await sites.admin.switch_site(await sites.status(), "main")
+        await sites.stop("n0")  # A switch needs a member that has name servers.
+        await sites.start("n0")
+        switch = partial(sites.admin.switch_site, await sites.wait_state("standby", "n0"), "main")
+        await wait_until(switch, "n0 to catch up", retry_on=ResponseError)
         assert await active.read(for_west) == b"west"
 
 
