@@ -32,11 +32,9 @@ requests to repeat.
 
 import logging
 import math
-import socket
 import ssl
-import struct
 from collections.abc import AsyncIterator, Callable, Collection
-from contextlib import asynccontextmanager, suppress
+from contextlib import asynccontextmanager
 from functools import partial
 from typing import Generic, Protocol, TypeVar
 
@@ -64,7 +62,7 @@ from dledger_py.client.errors import (
 from dledger_py.client.transport import pending_call
 from dledger_py.client.transport.other_protocols import detect_protocol
 from dledger_py.client.transport.software import Software
-from dledger_py.client.transport.streams import open_stream
+from dledger_py.client.transport.streams import open_stream, reset_on_close
 from dledger_py.client.transport.tasks import open_tasks
 from dledger_py.client.transport.tls import (
     CA_HINT,
@@ -134,9 +132,6 @@ FLUSH_TIMEOUT_S = 1.0
 """How long a normal close waits for the remaining bytes to be sent."""
 
 _OPAQUE_MAX = 2**31 - 1
-
-_LINGER_ABORT = struct.pack("ii", 1, 0)
-"""The SO_LINGER value that makes `close` discard undelivered data and reset the connection."""
 
 _STREAM_ENDED = (anyio.EndOfStream, anyio.BrokenResourceError, anyio.ClosedResourceError)
 
@@ -532,10 +527,8 @@ class Connection:
 
         After a network partition, that data would otherwise arrive long after the caller gave up.
         """
-        raw_socket = self._stream.extra(SocketAttribute.raw_socket, None)
-        if raw_socket is not None and not self.closed:
-            with suppress(OSError):  # The socket is already broken, so nothing can arrive.
-                raw_socket.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, _LINGER_ABORT)
+        if not self.closed:
+            reset_on_close(self._stream)
         self.end(reason)
 
     def abort_if_unsent(self, reason: str) -> None:

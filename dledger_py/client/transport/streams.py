@@ -3,9 +3,11 @@
 import os
 import socket
 import ssl
+import struct
+from contextlib import suppress
 
 import anyio
-from anyio.abc import ByteStream
+from anyio.abc import ByteStream, SocketAttribute
 
 from dledger_py.client.environment import Dial
 from dledger_py.client.errors import Unreachable
@@ -47,3 +49,10 @@ def describe_os_error(error: BaseException) -> str:
     # The resolver and Windows have their own error numbers, which `os.strerror` does not know.
     has_own_number = isinstance(error, socket.gaierror) or getattr(error, "winerror", None)
     return (error.strerror if has_own_number else os.strerror(error.errno)) or str(error)
+
+
+def reset_on_close(stream: ByteStream) -> None:
+    """Make closing *stream* discard the undelivered data and reset the connection."""
+    if (raw_socket := stream.extra(SocketAttribute.raw_socket, None)) is not None:
+        with suppress(OSError):  # The socket is already broken, so nothing can arrive.
+            raw_socket.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, struct.pack("ii", 1, 0))
