@@ -159,7 +159,7 @@ async def client(broker: Broker, *, clock_error_s: float = 0):
             requester=broker,
             tasks=tasks,
             pool=SimpleNamespace(environment=DEFAULT_ENVIRONMENT, watch=None),
-            routes=SimpleNamespace(get=route),
+            routes=SimpleNamespace(get=route, get_cached=lambda topic: None),
             membership=AsyncMock(join=Mock()),
         )
 
