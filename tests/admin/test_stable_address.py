@@ -1,11 +1,11 @@
 """Tests of `Admin` and the console through a stable address that points to a real follower."""
 
-from contextlib import asynccontextmanager, closing, suppress
+from contextlib import asynccontextmanager, closing
 from functools import partial
 
 import pytest
 import trio
-from attrs import define, frozen
+from attrs import frozen
 
 from dledger_py.admin import Admin, MembersOutOfReach, Severity, groups
 from dledger_py.admin.broker_groups import settings
@@ -21,34 +21,11 @@ from dledger_py.namesrv.config import NamesrvConfig
 from dledger_py.remoting.commands.operations import ViewStatistic
 from dledger_py.remoting.commands.statistics import StatisticReply
 from dledger_py.remoting.wire.message import offset_message_id, pack_host, parse_offset_message_id
+from tests.admin.balancer import Balancer
 from tests.admin.fake_cluster import fake_cluster
 from tests.broker.running_brokers import brokers
 from tests.console.visitor import Visitor, open_console
 from tests.polling import PATIENCE_S, wait_next_poll
-
-
-@define
-class Balancer:
-    """Relays each new connection to `target`."""
-
-    port: int
-    target: tuple[str, int] = ("", 0)
-
-    @property
-    def address(self):
-        return f"127.0.0.1:{self.port}"
-
-    async def relay(self, client):
-        async def copy(source, sink):
-            with suppress(trio.BrokenResourceError):
-                async for data in source:
-                    await sink.send_all(data)
-            nursery.cancel_scope.cancel()
-
-        server = await trio.open_tcp_stream(*self.target)
-        async with server, trio.open_nursery() as nursery:
-            nursery.start_soon(copy, client, server)
-            nursery.start_soon(copy, server, client)
 
 
 @frozen

@@ -10,7 +10,7 @@ from dledger_py.admin import UnknownName
 from dledger_py.admin.messages import lookups
 from dledger_py.client.errors import Refused, ResponseError
 from dledger_py.client.transport.addresses import parse_address
-from tests.admin.test_stable_address import Balancer
+from tests.admin.balancer import Balancer
 from tests.broker.running_brokers import send
 from tests.polling import wait_until
 from tests.sites.two_sites import TOPIC, two_sites

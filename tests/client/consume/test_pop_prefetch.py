@@ -85,7 +85,7 @@ class Broker:
                     await trio.sleep(self.transit_s)
                 return reply
             await trio.sleep(0.25)
-        return SimpleNamespace(code=210)
+        return SimpleNamespace(code=210, header=PopReply())
 
     def _give(self, keys, pop):
         stamp = next(self._stamps)
