@@ -113,11 +113,12 @@ class Clients:
     def die(self) -> None:
         self._process.die()
 
-    def connected(self) -> AbstractAsyncContextManager[Client]:
-        """Connect a client from this machine."""
+    def connected(self, client_id: str = "") -> AbstractAsyncContextManager[Client]:
+        """Connect a client from this machine. By default, its id is the machine's name."""
+        TASKS.set(self._process.tasks)
         return connect(
             self.name_servers,
-            client_id=self.machine.name,
+            client_id=client_id or self.machine.name,
             access_key=self.credentials.access_key if self.credentials else None,
             secret_key=self.credentials.secret_key if self.credentials else None,
             environment=client_environment(self._process),
@@ -249,7 +250,6 @@ class Clients:
 
     async def read(self, topic: str, queue_id: int) -> list[Message]:
         """Read a queue from start to end. Raise Violation if a read makes no progress."""
-        TASKS.set(self._process.tasks)
         messages: list[Message] = []
         async with self.connected() as client:
             offset = await self._retry(client.min_offset, topic, queue_id)

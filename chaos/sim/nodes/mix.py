@@ -89,6 +89,8 @@ class Workload(StrEnum):
     SEQUENCES = "sequences"
     VERDICTS = "verdicts"
     ARCHIVE = "archive"
+    REDEPLOYMENTS = "redeployments"
+    """A consumer group with slow handlers. It needs a cluster that loses nothing."""
 
 
 STRICT_WORKLOADS = (Workload.ATTEMPTS, Workload.SEQUENCES, Workload.VERDICTS, Workload.ARCHIVE)
@@ -124,6 +126,7 @@ GREEDY_TENANT_FACTOR = 0.7  # Its runs are slower, so it is drawn less often tha
 STANDBY_FACTOR = 0.6  # The same applies to a second site.
 SITE_MOVE_PROBABILITY = 0.8
 SITUATION_PROBABILITY = 0.4
+REDEPLOYMENTS_PROBABILITY = 0.6
 
 
 @frozen
@@ -212,4 +215,6 @@ def draw_mix(random: Random) -> Mix:
         features.add(Feature.RESIZES)
     if not workloads and random.random() < density:  # Strict workloads expect no refusals.
         features.add(Feature.RETIREMENT)
+    if not features & _NOT_STRICT and random.random() < REDEPLOYMENTS_PROBABILITY:
+        workloads.append(Workload.REDEPLOYMENTS)
     return Mix.of(Workload.APPLICATIONS, *workloads, *features)

@@ -53,6 +53,7 @@ from chaos.sim.nodes.name_servers import MACHINES, PORT, NameServerNode
 from chaos.sim.nodes.network import Link, Network, NetworkConditions
 from chaos.sim.nodes.operator import Operator
 from chaos.sim.nodes.pop_clients import PopClient
+from chaos.sim.nodes.redeployed_group import RedeployedGroup
 from chaos.sim.nodes.scheduling import Agenda, random_source
 from chaos.sim.nodes.sequence_clients import SequenceClients
 from chaos.sim.nodes.server_logs import ServerLogs
@@ -101,6 +102,7 @@ class World:
     lease_clients: LeaseClients | None = None
     transaction_client: TransactionClient | None = None
     archive: ArchiveRun | None = None
+    redeployed_group: RedeployedGroup | None = None
     members: dict[str, Member] = field(factory=dict)
     balancers: list[LoadBalancer] = field(factory=list)
     second_group: Member | None = None
@@ -263,6 +265,14 @@ class World:
                 self.members, self.clients[1], self.seed, self.fail, self.bucket
             )
             self.archive.clients.keeps_unfinished = Feature.UNFINISHED in self.mix
+        if Workload.REDEPLOYMENTS in self.mix:
+            self.redeployed_group = RedeployedGroup(
+                machines=self.clients,
+                members=self._entry_points(self.members),
+                leader=self.leader,
+                random=random_source(self.seed, "redeployments"),
+                fail=self.fail,
+            )
         if Workload.APPLICATIONS in self.mix:
             self.bucket.upload_s = random_source(self.seed, "uploads").choice(UPLOADS_S)
             context = Context(
@@ -307,6 +317,7 @@ class World:
             *bad_jobs.observers(self.mix, self.exercised),
             *greedy_tenant.patches_of(self.mix, self.exercised),
             *(self.site_checks.observers() if self.standbys else ()),
+            *((self.redeployed_group.observer(),) if self.redeployed_group else ()),
         )
         with ExitStack() as stack:
             stack.enter_context(apply_patches(patches))
@@ -354,6 +365,8 @@ class World:
             self.nursery.start_soon(self.archive.clients.run)
         if self.applications is not None:
             self.nursery.start_soon(self.applications.run)
+        if self.redeployed_group is not None:
+            self.nursery.start_soon(self.redeployed_group.run)
         self.nursery.start_soon(self._inspect_periodically)
         self.nursery.start_soon(self.operator.run)
         if self.standbys:

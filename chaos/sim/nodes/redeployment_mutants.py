@@ -1,0 +1,58 @@
+"""Planted bugs in the purges, resets and redeployments of a consumer group."""
+
+from __future__ import annotations
+
+from attrs import evolve
+
+from chaos.sim.mutants.mutant import Patch
+from chaos.sim.nodes.mix import Mix, Workload
+from chaos.sim.nodes.mutants import Mutant
+from dledger_py.broker.consume.stranded_retries import StrandedRetries
+from dledger_py.broker.pop import handovers, selection
+from dledger_py.broker.state import pop_resets
+from dledger_py.broker.state.feature_level import HIGHEST
+from dledger_py.broker.state.snapshot_sections import SECTIONS, SectionKind
+
+NO_PURGED_POPS = evolve(SECTIONS[SectionKind.PURGED_POPS], capture=lambda _state: [])
+
+
+def _mutant(name: str, finding: str, first_seed: int, patch: Patch) -> Mutant:
+    return Mutant(
+        name=name,
+        finding=finding,
+        patches=(patch,),
+        first_seed=first_seed,
+        seeds=30,
+        mix=Mix.of(Workload.REDEPLOYMENTS),
+        seconds=8.0,
+        faults=(),
+    )
+
+
+MUTANTS = (
+    _mutant("a reset ends ordered leases", "W44", 0, (pop_resets, "KEPT_LEASES", HIGHEST + 1)),
+    _mutant(
+        "a resent dead letter runs beside its key",
+        "W44",
+        0,
+        (selection, "running_keys", lambda *_args: None),
+    ),
+    _mutant(
+        "a waiting retry blocks another kind of pop",
+        "W45",
+        0,
+        (handovers, "MODE_CHANGES", HIGHEST + 1),
+    ),
+    _mutant(
+        "retries stay in the retry topic of the other kind of consumer",
+        "W45",
+        0,
+        (StrandedRetries, "_stranded_queues", lambda _self: ()),
+    ),
+    _mutant(
+        "a snapshot omits which leases were purged",
+        "W46",
+        0,
+        (SECTIONS, SectionKind.PURGED_POPS, NO_PURGED_POPS),
+    ),
+)
