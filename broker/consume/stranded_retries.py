@@ -25,7 +25,7 @@ from dledger_py.broker.errors import ArchiveUnavailable, MessagesTrimmed
 from dledger_py.broker.original_topics import with_retried_topic
 from dledger_py.broker.produce.resent_dead_letters import uses_pop
 from dledger_py.broker.state import names
-from dledger_py.broker.state.commands.offsets import CommitOffsets, EndResets
+from dledger_py.broker.state.commands.offsets import CommitOffsets, EndResets, ResetOffsets
 from dledger_py.broker.state.commands.topics_and_groups import EnsureTopics
 from dledger_py.broker.state.feature_level import SEPARATE_RETRIES
 from dledger_py.broker.state.pops import GroupQueue
@@ -113,6 +113,11 @@ class StrandedRetries(SupervisedTask):
     async def _move(self, group_queue: GroupQueue) -> bool:
         """Move the first retries of a queue, and return whether the group's offset has advanced."""
         broker, (group, topic, queue_id) = self.broker, group_queue
+        if self._has_abandoned_pops(group_queue):
+            queues = ((queue_id, self._offset(group_queue)),)
+            await broker.proposer.commit(
+                ResetOffsets(stamped_ms=broker.now_ms(), group=group, topic=topic, queues=queues)
+            )
         if (reset := broker.state.resets.get(*group_queue)) is not None:
             queues = ((queue_id, reset[0]),)  # No consumer will come to end the reset.
             await broker.proposer.commit(
@@ -138,6 +143,15 @@ class StrandedRetries(SupervisedTask):
             commits = ((*group_queue, end),)
             await broker.proposer.commit(CommitOffsets(stamped_ms=broker.now_ms(), commits=commits))
         return self._offset(group_queue) >= end
+
+    def _has_abandoned_pops(self, group_queue: GroupQueue) -> bool:
+        """Check for ordered messages that no consumer has. Only a pop or a reset removes them."""
+        queue, now_ms = self.broker.state.pops.get(group_queue), self.broker.now_ms()
+        return (
+            queue is not None
+            and not queue.checkpoints
+            and all(held.is_returned or held.until_ms <= now_ms for held in queue.order.popped())
+        )
 
     def _may_advance(self, group_queue: GroupQueue, offset: int) -> bool:
         """Check that nothing else has moved the offset, and that a commit would be accepted."""

@@ -39,6 +39,27 @@ async def test_retries_reach_the_other_kind_of_consumer(tmp_path, monkeypatch, b
             assert 3 == state.queues.next_offset(topic, 0)
 
 
+async def test_a_retry_that_an_ordered_pop_has_returned_reaches_a_push_consumer(
+    tmp_path, monkeypatch
+):
+    monkeypatch.setattr(stranded_retries, "CHECK_INTERVAL_S", 0.05)
+    async with open_cluster(tmp_path, A) as cluster:
+        await cluster.create_topic("T", A, queues=1)
+        client, state = await cluster.client(), cluster.leader(A).state
+        await client.send("T", b"retry")
+        with trio.fail_after(PATIENCE_S):
+            async with client.pop_consumer("g", "T") as messages:
+                (await anext(messages)).nack(retry_after=1)
+            async with client.pop_consumer("g", "T", ordered=True) as messages:
+                (await anext(messages)).nack(retry_after=3600)
+            assert state.pops.get(("g", "%RETRY%g+T", 0)).order.held
+
+            async with client.consumer("g", "T") as messages:
+                assert b"retry" == (await anext(messages)).body
+        await wait_until(lambda: state.offsets.get("g", "%RETRY%g+T", 0) == 1)
+        assert 1 == state.queues.next_offset("%RETRY%g", 0)
+
+
 @pytest.mark.parametrize("ordered", [False, True])
 async def test_a_rejected_message_of_a_deleted_topic_becomes_a_dead_letter(tmp_path, ordered):
     async with open_cluster(tmp_path, A) as cluster:
