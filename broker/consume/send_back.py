@@ -26,7 +26,7 @@ from dledger_py.broker.consume.retry_messages import dead_letter_properties, ret
 from dledger_py.broker.context import BrokerContext
 from dledger_py.broker.delay.lanes import timer_lane
 from dledger_py.broker.delay.requested_delays import custom_level_delay_ms
-from dledger_py.broker.errors import GroupNotFound, NotPermitted
+from dledger_py.broker.errors import GroupNotFound, NoLeader, NotPermitted
 from dledger_py.broker.message_access import require_original_topics
 from dledger_py.broker.original_topics import retried_topic
 from dledger_py.broker.produce.topic_checks import TopicChecks, max_retries, rejected_put_error
@@ -171,12 +171,17 @@ class SendBackHandler:
     ) -> None:
         """Copy the message that was read, and respond once the copy is stored.
 
-        **Raises** `Refused` if the message does not exist, the user may not consume it, the
-        retry topic is not writable, or the copy is not exempt from a quota that is used up.
+        **Raises** `Refused` if the user may not consume the message, the retry topic is not
+        writable, or the copy is not exempt from a quota that is used up.
         """
         broker = self.broker
         if encoded_record is None:
-            raise Refused(f"{MESSAGE_NOT_FOUND}, {request.offset}")
+            # Consumers act on this rejection, and a deposed leader may merely lack the message.
+            missing = Refused(f"{MESSAGE_NOT_FOUND}, {request.offset}")
+            broker.ledger.read_barrier_nowait(
+                lambda error: deferred.refuse(missing if error is None else NoLeader())
+            )
+            return
         record = decode_record(encoded_record)
         broker.guard.require(context, on_consumed_topic(record.topic, group.name))
         require_original_topics(broker, context, record, SUB)

@@ -1,14 +1,17 @@
-"""Keeps a rejection from reaching a client that would then skip or lose messages.
+"""Keeps a rejection from reaching a client that would then skip, lose or delay messages.
 
 Some of Apache's clients misread an error response, whatever its code. Each of them instead receives
 something after which it tries again:
 
 - Java before 5.0 reads a rejected offset query as "no offset", and starts at the end of the queue
-  (`RemoteBrokerOffsetStore.readOffset`). It receives no response.
+  (`RemoteBrokerOffsetStore.readOffset`). It receives a successful response without an offset. That
+  raises an exception, as a timeout would, but does not delay its other queues by 5 s each.
 - ali-ons and C++ do the same even after a timeout. They receive `UNKNOWN_OFFSET`, which Java would
   keep in its cache.
 - Go reads any response to a send-back as success, and commits past the message (`sendMessageBack`).
-  It receives no response.
+  It receives no response, unless the message has been deleted and no attempt can succeed.
+- Go reads a rejected query for a group's consumers as an empty list, and releases its queues in
+  every broker group (`findConsumerList`). It receives no response.
 
 Only the member to which the client is connected replaces a rejection. A member that has forwarded
 the request needs the real response.
@@ -19,6 +22,7 @@ from typing import Any, Final, cast
 import structlog
 from attrs import define
 
+from dledger_py.remoting.commands.send_back import MESSAGE_NOT_FOUND
 from dledger_py.remoting.router import Response, ResponseWriter, render_head
 from dledger_py.remoting.wire.codes import FORWARDED_BY, RequestCode, ResponseCode
 from dledger_py.remoting.wire.frame import Frame, Framer
@@ -26,7 +30,11 @@ from dledger_py.remoting.wire.frame import Frame, Framer
 log = structlog.get_logger()
 
 MISREAD_CODES: Final = frozenset(
-    {RequestCode.QUERY_CONSUMER_OFFSET, RequestCode.CONSUMER_SEND_MSG_BACK}
+    {
+        RequestCode.QUERY_CONSUMER_OFFSET,
+        RequestCode.CONSUMER_SEND_MSG_BACK,
+        RequestCode.GET_CONSUMER_LIST_BY_GROUP,
+    }
 )
 UNKNOWN_OFFSET: Final = -2
 """The clients' own value for a failed query. They leave the queue until their next rebalance."""
@@ -42,14 +50,23 @@ def writer_for(connection: ResponseWriter, frame: Frame) -> ResponseWriter:
         return connection
     language = frame.language
     substitute: Response[Any] | None = None
-    if frame.code == RequestCode.CONSUMER_SEND_MSG_BACK:
+    if frame.code != RequestCode.QUERY_CONSUMER_OFFSET:
         if language != "GO":
             return connection
     elif language == "CPP" or (language, frame.version) == ("JAVA", _ALI_ONS_VERSION):
         substitute = Response(rendered=b'{"offset":"%d"}' % UNKNOWN_OFFSET)
-    elif language != "JAVA" or frame.version >= _VERSION_5_0_0:
+    elif language == "JAVA" and frame.version < _VERSION_5_0_0:
+        substitute = Response()
+    else:
         return connection
     return cast(ResponseWriter, _RejectionFilter(connection, frame.code, substitute))
+
+
+def _is_final(response: Frame) -> bool:
+    """Check whether a response reports a success, or that the offset or message does not exist."""
+    if response.code in (ResponseCode.SUCCESS, ResponseCode.QUERY_NOT_FOUND):
+        return True
+    return (response.remark or "").startswith(MESSAGE_NOT_FOUND)
 
 
 @define(eq=False)
@@ -65,7 +82,7 @@ class _RejectionFilter:
 
     def respond(self, request_size: int, head: bytes, body: bytes | memoryview) -> None:
         for frame in Framer().feed(head + body):  # A one-way request has no response frame.
-            if frame.code not in (ResponseCode.SUCCESS, ResponseCode.QUERY_NOT_FOUND):
+            if not _is_final(frame):
                 self._log_once(frame)
                 head = body = b""
                 if self._substitute is not None:

@@ -1,7 +1,8 @@
-"""Tests that no rejection reaches a client that would read it as "no offset" or as success."""
+"""Tests that no rejection reaches a client that would read it as an empty result or as success."""
 
 import pytest
 
+from dledger_py.remoting.commands.clients import GetConsumerIds
 from dledger_py.remoting.commands.offsets import GetMinOffset, QueryConsumerOffset
 from dledger_py.remoting.commands.send_back import SendBack
 from dledger_py.remoting.wire.frame import Frame, encode_frame
@@ -12,6 +13,7 @@ from tests.broker.running_brokers import GROUP, brokers, dial, send
 from tests.polling import wait_until
 
 QUERY = QueryConsumerOffset(consumer_group=GROUP, topic="orders", queue_id=0)
+LIST = GetConsumerIds(consumer_group=GROUP)
 JAVA_4, JAVA_5, GO, ALI_ONS, CPP = (
     ("JAVA", 409),
     ("JAVA", 413),
@@ -58,7 +60,7 @@ async def test_only_the_rejections_that_a_client_would_misread_are_replaced(tmp_
         missing = SendBack(offset=1, group="TOOLS_CONSUMER", delay_level=0)
         unknown = QueryConsumerOffset(consumer_group=GROUP, topic="unknown", queue_id=0)
         cases = [
-            (JAVA_4, QUERY, True, None),
+            (JAVA_4, QUERY, True, (0, None)),
             (ALI_ONS, QUERY, True, (0, "-2")),
             (CPP, QUERY, True, (0, "-2")),
             (JAVA_5, QUERY, True, (14, None)),
@@ -67,10 +69,15 @@ async def test_only_the_rejections_that_a_client_would_misread_are_replaced(tmp_
             (JAVA_4, unknown, False, (22, None)),
             (ALI_ONS, unknown, False, (22, None)),
             (GO, stored, True, None),
-            (GO, missing, False, None),
+            (GO, missing, True, None),
+            (GO, missing, False, (1, None)),
             (GO, stored, False, (0, None)),
             (JAVA_4, missing, False, (1, None)),
+            (GO, LIST, True, None),
+            (JAVA_4, LIST, True, (14, None)),
+            (ALI_ONS, LIST, True, (14, None)),
         ]
-        for software, request, frozen, expected in cases:
-            received = await outcome(member, software, request, frozen=frozen)
-            assert expected == received, (software, request, frozen)
+        assert cases == [
+            (software, request, frozen, await outcome(member, software, request, frozen=frozen))
+            for software, request, frozen, _expected in cases
+        ]

@@ -456,3 +456,10 @@ def test_a_repeated_request_stores_one_copy_and_another_failure_stores_a_second(
     for request_id in (2, None, None):
         send_back(harness, record, -1, request_id=request_id)
     assert 4 == harness.machine.queues.next_offset(DEAD, 0)
+
+
+def test_a_deposed_leader_does_not_report_that_a_message_is_missing(harness) -> None:
+    harness.put(SendBack(offset=10**12, delay_level=0, group="shop"))
+    harness.ledger.refuse(NotLeader(None))
+
+    assert 14 == harness.client.answers[-1].code
