@@ -84,7 +84,7 @@ from dledger_py.remoting.router import (
 )
 from dledger_py.remoting.wire import properties as props
 from dledger_py.remoting.wire.codes import LanguageCode, ResponseCode
-from dledger_py.remoting.wire.message import decode_records
+from dledger_py.remoting.wire.message import decode_records, with_store_host
 
 SCANNED_MAX: Final = 800  # Index entries per pull. This bounds the cost of filtering.
 NON_PYTHON_MESSAGES_MAX: Final = 32
@@ -123,6 +123,7 @@ class _Pull:
     wait. `offset` is the offset to read from. It starts as the requested offset, and advances past
     messages that are filtered out while the pull is suspended. `access_context` is the request's
     context if permissions must be checked for each message. `user` is charged for the messages.
+    `language` is the client's language.
     """
 
     request: PullMessage
@@ -132,6 +133,7 @@ class _Pull:
     offset: int
     access_context: RequestContext | None
     user: str
+    language: str
 
     @property
     def owner(self) -> str:
@@ -211,6 +213,7 @@ class PullHandler:
             request.queue_offset,
             context if is_checked else None,
             self.broker.quotas.user_of(context),
+            context.language,
         )
 
     def _rerun(self, held_pull: _Pull, offset: int, connection: Connection) -> None:
@@ -234,6 +237,7 @@ class PullHandler:
             offset,
             held_pull.access_context,
             held_pull.user,
+            held_pull.language,
         )
         reset = self._pending_reset(request) if broker.state.resets.count else None
         queue = (request.consumer_group, request.topic, request.queue_id)
@@ -465,11 +469,22 @@ class PullHandler:
         )
         pull.deferred.respond(
             Response(
-                body=memoryview(result.body),
+                body=memoryview(self._body(pull, result)),
                 remark="FOUND",
                 rendered=self._fields(request, result.next_offset),
             )
         )
+
+    def _body(self, pull: _Pull, result: FetchedRecords) -> bytes | bytearray:
+        """Return the records. For Go's ordered consumers, this member becomes their store host.
+
+        These consumers give up on a message by sending it back to its store host
+        (`checkReconsumeTimes`). Their queue would be blocked while that member is down.
+        """
+        broker, group = self.broker, pull.request.consumer_group
+        if pull.language == "GO" and broker.state.locks.consumes_in_order(group, broker.now_ms()):
+            return with_store_host(result.body, broker.store_host)
+        return result.body
 
     def _filter_by_permission(
         self, pull: _Pull, context: RequestContext, result: FetchedRecords

@@ -183,6 +183,20 @@ def patch_offsets(
     _OFFSETS.pack_into(buffer, position + QUEUE_OFFSET_AT, queue_offset, physical_offset)
 
 
+def with_store_host(records: bytes | bytearray, store_host: bytes) -> bytes:
+    """Return a copy of consecutive records with another store host, encoded with `pack_host`."""
+    copies = []
+    for record in map(bytearray, split_records(bytes(records))):
+        (sys_flag,) = _INT.unpack_from(record, SYS_FLAG_AT)
+        start = BORN_HOST_AT + (20 if sys_flag & BORN_HOST_IPV6 else 8) + _LONG.size
+        record[start : start + (20 if sys_flag & STORE_HOST_IPV6 else 8)] = store_host
+        family = STORE_HOST_IPV6 if len(store_host) == 20 else 0
+        _INT.pack_into(record, SYS_FLAG_AT, sys_flag & ~STORE_HOST_IPV6 | family)
+        _INT.pack_into(record, 0, len(record))
+        copies.append(record)
+    return b"".join(copies)
+
+
 def record_size(buffer: bytes | bytearray | memoryview, position: int = 0) -> int:
     """Return the size of the record that starts at `position`.
 

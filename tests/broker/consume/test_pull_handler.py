@@ -6,6 +6,7 @@ from dledger_py.ledger.errors import NotLeader
 from dledger_py.remoting.commands.groups import CreateGroup, GroupConfig
 from dledger_py.remoting.commands.heartbeats import MessageModel
 from dledger_py.remoting.commands.json_bodies import encode_body
+from dledger_py.remoting.commands.locks import LockQueues, QueueLockBody
 from dledger_py.remoting.commands.offsets import QueryConsumerOffset
 from dledger_py.remoting.commands.pull import (
     CARRIES_SUBSCRIPTION,
@@ -14,10 +15,11 @@ from dledger_py.remoting.commands.pull import (
     PullMessage,
 )
 from dledger_py.remoting.commands.send import SendMessage
+from dledger_py.remoting.commands.statistics import MessageQueue
 from dledger_py.remoting.commands.topics import CreateTopic, DeleteTopic
-from dledger_py.remoting.wire.message import decode_records
+from dledger_py.remoting.wire.message import decode_records, pack_host
 from tests.broker.consume.pull_requests import GROUP, offset_fields, pull
-from tests.broker.harness import BrokerHarness, header
+from tests.broker.harness import BROKER, BrokerHarness, header
 
 
 @pytest.fixture
@@ -389,3 +391,24 @@ def test_a_pull_does_not_commit_an_offset_implicitly(harness) -> None:
     request = QueryConsumerOffset(consumer_group=GROUP, topic="orders", queue_id=0)
 
     assert {"offset": "0"} == harness.ask(request).fields  # This is the default for a new queue.
+
+
+@pytest.mark.parametrize("address", ["10.0.0.2", "fd00::2"])
+@pytest.mark.parametrize("language, ordered", [("GO", True), ("GO", False), ("JAVA", True)])
+def test_an_ordered_go_consumer_sees_the_serving_member_as_the_store_host(
+    harness, address, language, ordered
+) -> None:
+    send(harness, "a", "b")
+    stored = decode_records(harness.ask(pull(0)).body)
+    if ordered:
+        queue = MessageQueue(topic="orders", broker_name=BROKER, queue_id=0)
+        lock = QueueLockBody(client_id="c1", consumer_group=GROUP, mq_set=(queue,))
+        harness.ask(LockQueues(), encode_body(lock))
+    harness.context.store_host = serving = pack_host(address, 10911)
+
+    records = decode_records(harness.ask(pull(0), language=language).body)
+
+    host = serving if (language, ordered) == ("GO", True) else stored[0].store_host
+    assert [(host, r.physical_offset, r.body, r.properties) for r in stored] == [
+        (r.store_host, r.physical_offset, r.body, r.properties) for r in records
+    ]
