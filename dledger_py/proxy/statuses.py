@@ -18,7 +18,9 @@ _CODES: Final[dict[int, pb.Code]] = {
     ResponseCode.FLOW_CONTROL: pb.TOO_MANY_REQUESTS,
     ResponseCode.POLLING_FULL: pb.TOO_MANY_REQUESTS,
     # The proxy retries this code itself, unless a limit or a pause would reject the retry too.
-    ResponseCode.SERVICE_NOT_AVAILABLE: pb.TOO_MANY_REQUESTS,
+    # Every producer tries another broker group after FORBIDDEN. Python's gives up after
+    # TOO_MANY_REQUESTS, and push consumers repeat a receive call after only 20 ms.
+    ResponseCode.SERVICE_NOT_AVAILABLE: pb.FORBIDDEN,
     ResponseCode.NO_PERMISSION: pb.FORBIDDEN,
     ResponseCode.MESSAGE_ILLEGAL: pb.BAD_REQUEST,
     ResponseCode.INVALID_PARAMETER: pb.BAD_REQUEST,

@@ -34,8 +34,8 @@ def test_only_a_system_error_is_reported_as_an_internal_error():
 @pytest.mark.parametrize(
     "error, status",
     [
-        (errors.TooManyHalfMessages, pb.TOO_MANY_REQUESTS),
-        (errors.TopicPaused, pb.TOO_MANY_REQUESTS),
+        (errors.TooManyHalfMessages, pb.FORBIDDEN),
+        (errors.TopicPaused, pb.FORBIDDEN),
         (errors.NoLeader, pb.PROXY_TIMEOUT),
         (errors.NotPermitted, pb.FORBIDDEN),
         (errors.IllegalMessage, pb.BAD_REQUEST),

@@ -68,7 +68,7 @@ async def test_nacks_that_are_marked_as_retries_wait_outside_the_table(cluster, 
 async def test_open_transactions(cluster, a, protocol):
     code = await fill_while_b_works(cluster, lambda _number: a.begin_transaction("a-orders"))
 
-    assert {"remoting": "SERVICE_NOT_AVAILABLE", "grpc": "TOO_MANY_REQUESTS"}[protocol] == code
+    assert {"remoting": "SERVICE_NOT_AVAILABLE", "grpc": "FORBIDDEN"}[protocol] == code
     await cluster.check_reported("half_messages", "topic a-orders")
 
 

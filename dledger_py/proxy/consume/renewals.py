@@ -30,6 +30,7 @@ from dledger_py.proxy.owners import CURRENT_OWNER
 from dledger_py.proxy.proto import definition_pb2 as pb
 from dledger_py.proxy.statuses import ProxyError
 from dledger_py.remoting.commands.pop import Outcome
+from dledger_py.remoting.wire.codes import ResponseCode
 
 INVISIBLE_MS: Final = 60_000
 RENEW_AFTER_S: Final = 35.0  # This leaves time for an election.
@@ -219,7 +220,8 @@ class Renewals:
                 )
                 lease.renew_at = trio.current_time() + RENEW_AFTER_S
             except ProxyError as error:
-                if error.code not in (pb.PROXY_TIMEOUT, pb.TOO_MANY_REQUESTS):
+                is_full = error.broker_code == ResponseCode.SERVICE_NOT_AVAILABLE
+                if not is_full and error.code not in (pb.PROXY_TIMEOUT, pb.TOO_MANY_REQUESTS):
                     self.end(consumer.caller, receipt)
 
 
