@@ -130,7 +130,10 @@ class Producer:
         self._refreshed_at: dict[str, float] = {}
         self._features = FeatureAdapter()
         self._avoid_until: dict[str, float] = {}
-        """Until when to prefer other broker groups, keyed by the address of a failed master."""
+        """Until when to prefer other broker groups, keyed by the address of a failed leader.
+
+        A group without a leader is keyed by its name. Either way, an election ends the avoidance.
+        """
 
     async def send(self, encoded: EncodedSend, timeout_s: float) -> tuple[Frame, Queue]:
         """Retry until the message is stored or permanently rejected, or the timeout expires."""
@@ -364,8 +367,11 @@ class Producer:
 
     def _avoid_group(self, group: BrokerGroup, attempts: Attempts) -> None:
         attempts.broker_to_avoid = group.name
-        if group.leader is not None:
-            self._avoid_until[group.leader] = self._now() + AVOID_DURATION_S
+        self._avoid_until[group.leader or group.name] = self._now() + AVOID_DURATION_S
+
+    def _has_failed_recently(self, group: BrokerGroup) -> bool:
+        until = self._avoid_until.get(group.leader or group.name)
+        return until is not None and self._now() < until
 
     def _handle_missing_feature(
         self,
@@ -439,7 +445,11 @@ class Producer:
             return queue
         # A chosen queue stays in one broker group until that fails. Apache's may lack a feature.
         is_pinned = encoded.queue_id is not None and not self._pool.has_met_apache
-        if len(queues) == 1 or (is_pinned and broker_to_avoid is None):
+        if is_pinned and broker_to_avoid is None:
+            for queue in queues:
+                if not self._has_failed_recently(route.groups[queue.broker]):
+                    return queue
+        if len(queues) == 1:
             return queues[0]
         round_robin = self._round_robins.get(encoded.topic)
         if round_robin is None:
@@ -468,7 +478,7 @@ class Producer:
             return _Obstacle.LACKS_FEATURE
         if group.leader is None:
             obstacle = _Obstacle.NO_MASTER
-        elif group.leader in self._avoid_until and self._now() < self._avoid_until[group.leader]:
+        elif self._has_failed_recently(group):
             obstacle = _Obstacle.FAILED_RECENTLY
         else:
             return _Obstacle.NONE

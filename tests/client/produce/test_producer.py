@@ -1,5 +1,6 @@
 """Tests of sending: message contents, retries and errors."""
 
+import json
 import math
 from datetime import timedelta
 from typing import Any
@@ -18,6 +19,7 @@ from dledger_py.client import (
     Unreachable,
     connect,
 )
+from dledger_py.client.transport.member_choice import AVOID_DURATION_S
 from dledger_py.remoting.wire.frame import Frame, encode_response
 from dledger_py.remoting.wire.properties import decode
 from tests.client.fake_broker import (
@@ -27,6 +29,7 @@ from tests.client.fake_broker import (
     FakeNameServer,
     Store,
     connected,
+    route_body,
     running_cluster,
 )
 from tests.client.fake_servers import Peer, on_both_loops, running
@@ -333,6 +336,26 @@ async def test_the_client_reconnects_after_receiving_garbage() -> None:
             await mq.send("t", b"body", timeout_s=1)
         broker.handlers[SEND] = broker.store_one
         assert (await mq.send("t", b"body")).queue_offset == 0
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("member_id", ["0", "1"], ids=["leader", "leaderless"])
+async def test_sends_to_a_chosen_queue_avoid_a_silent_broker_group_for_a_while(member_id) -> None:
+    names, first, second = FakeNameServer(), FakeBroker(), FakeBroker()
+    async with running(names, first, second):
+        a = json.loads(route_body({member_id: first.address}, 1))
+        b = json.loads(route_body({"0": second.address}, 1).replace(b"broker-a", b"broker-b"))
+        names.routes["t"] = json.dumps({key: a[key] + b[key] for key in a}).encode()
+        async with connect(names.address) as mq:
+            assert (await mq.send("t", b"x", queue=0)).broker == "broker-a"
+            first.handlers[SEND] = lambda peer, frame: None
+            brokers = {(await mq.send("t", b"x", queue=0)).broker for _ in range(3)}
+            assert (brokers, len(first.requests_of(SEND))) == ({"broker-b"}, 2)
+
+            first.handlers[SEND] = first.store_one
+            avoid_until = mq._producer._avoid_until
+            avoid_until |= {key: at - AVOID_DURATION_S for key, at in avoid_until.items()}
+            assert (await mq.send("t", b"x", queue=0)).broker == "broker-a"
 
 
 @on_both_loops
