@@ -9,7 +9,7 @@ from datetime import UTC, datetime, timedelta
 from pathlib import Path
 
 from celery import Celery
-from celery.exceptions import Reject
+from celery.exceptions import Reject, WorkerShutdown
 from celery.schedules import crontab
 from kombu import Exchange, Queue
 from kombu.common import Broadcast
@@ -95,6 +95,11 @@ def parent_death_signal():
 @app.task(name="refuse")
 def refuse():
     raise Reject(requeue=False)
+
+
+@app.task(name="leave")
+def leave(how):
+    raise {"exit": SystemExit, "interrupt": KeyboardInterrupt, "shutdown": WorkerShutdown}[how](1)
 
 
 @app.task(name="record")

@@ -12,6 +12,7 @@ import sys
 import time
 from contextlib import contextmanager
 from datetime import UTC, datetime, timedelta
+from importlib.util import find_spec
 from pathlib import Path
 from urllib.parse import quote
 
@@ -19,7 +20,7 @@ import anyio
 import pytest
 import trustme
 from attrs import evolve
-from celery.exceptions import NotRegistered
+from celery.exceptions import NotRegistered, WorkerLostError
 from kombu import Connection, Exchange, Queue
 from kombu.common import Broadcast
 from kombu.exceptions import ChannelError, OperationalError
@@ -439,6 +440,21 @@ def test_a_worker_receives_only_what_it_can_start_and_its_pool_can_grow(url, tmp
         assert 1 == lines(tmp_path / "busy.log").count("received")
         app.control.pool_grow(5, destination=["busy@test"])
         block_until(lambda: 6 == len(lines(runs)))
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("pool", "endings"), [("threads", "exit interrupt shutdown"), ("gevent", "exit interrupt")]
+)
+def test_a_task_that_exits_fails_and_frees_its_slot(address, tmp_path, pool, endings):
+    if pool == "gevent" and find_spec("gevent") is None:
+        pytest.skip("gevent is not installed")
+    url, words = f"dledger://{address}/{pool}", f"-P {pool} -c 1 -Q celery --without-mingle"
+    with create_app(url) as app, worker(url, tmp_path / "exits.log", words):
+        for how in endings.split():
+            with pytest.raises(WorkerLostError):
+                app.send_task("leave", (how,)).get(WAIT_S)
+        assert 3 == app.send_task("add", (1, 2)).get(WAIT_S)
 
 
 @pytest.mark.slow

@@ -8,6 +8,9 @@ ignores running tasks that were acknowledged early. No signal reports a completi
 process, so the pool's callbacks are wrapped. A due task must skip Celery's timer, which raises the
 prefetch count and would give one worker all the tasks that become due together.
 
+Only the prefork pool calls a task's error callback. In the others, a task that raises SystemExit
+would keep its slot and its message for ever, so the wrappers call it for them.
+
 Celery does not declare a `Broadcast` queue when it sends, so the message alone does not distinguish
 a broadcast from a task that cannot be routed.
 
@@ -22,7 +25,12 @@ from functools import partial
 from typing import Any, Final
 from weakref import WeakKeyDictionary, WeakSet, proxy
 
-_COMPLETION_CALLBACKS: Final = ("callback", "error_callback")
+_DISCARDED_ERRORS: Final[dict[str, type[BaseException]]] = {
+    "celery.concurrency.thread": BaseException,
+    "celery.concurrency.gevent": Exception,
+    "celery.concurrency.eventlet": Exception,
+}
+"""The errors of a job for which each pool may call no callback. Greenlets need the other ones."""
 
 
 class PoolSlots:
@@ -33,6 +41,9 @@ class PoolSlots:
         self._reserved = sys.modules["celery.worker.state"].reserved_requests
         self._requests: WeakSet[Any] = WeakSet()
         self._wake: Callable[[], None] = lambda: None
+        self._error_type = sys.modules["billiard.einfo"].ExceptionInfo
+        modules = (base.__module__ for base in type(consumer.pool).__mro__)
+        self._discarded = next(filter(None, map(_DISCARDED_ERRORS.get, modules)), None)
         self._apply = consumer.pool.on_apply
         consumer.pool.on_apply = self._apply_and_watch
 
@@ -52,11 +63,26 @@ class PoolSlots:
             reserved = sum(request in self._reserved for request in self._requests)
         return bool(reserved < slots)
 
-    def _apply_and_watch(self, *arguments: Any, **options: Any) -> Any:
-        for name in _COMPLETION_CALLBACKS:
-            if options.get(name) is not None:
-                options[name] = partial(self._call_and_wake, options[name])
-        return self._apply(*arguments, **options)
+    def _apply_and_watch(self, job: Any, *arguments: Any, **options: Any) -> Any:
+        on_result, on_error = options.get("callback"), options.get("error_callback")
+        if on_result is not None and on_error is not None:
+            options["callback"] = partial(self._report, on_result, on_error)
+            options["error_callback"] = partial(self._call_and_wake, on_error)
+            if self._discarded is not None:
+                job = partial(self._run, self._discarded, job)
+        return self._apply(job, *arguments, **options)
+
+    def _run(
+        self, discarded: type[BaseException], job: Any, /, *arguments: Any, **options: Any
+    ) -> Any:
+        try:
+            return job(*arguments, **options)
+        except discarded:
+            return self._error_type()
+
+    def _report(self, on_result: Any, on_error: Any, outcome: Any, **options: Any) -> Any:
+        callback = on_error if isinstance(outcome, self._error_type) else on_result
+        return self._call_and_wake(callback, outcome, **options)
 
     def _call_and_wake(self, callback: Callable[..., Any], *arguments: Any, **options: Any) -> Any:
         try:
