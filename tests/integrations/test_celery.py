@@ -15,11 +15,13 @@ from datetime import UTC, datetime, timedelta
 from importlib.util import find_spec
 from pathlib import Path
 from urllib.parse import quote
+from uuid import uuid4
 
 import anyio
 import pytest
 import trustme
 from attrs import evolve
+from celery.app.task import Context
 from celery.exceptions import NotRegistered, WorkerLostError
 from kombu import Connection, Exchange, Queue
 from kombu.common import Broadcast
@@ -407,6 +409,15 @@ def test_a_binding_is_stored_again_only_when_its_record_is_trimmed(address, monk
         assert 2 == len(stored(mq, "trimmed-bindings"))
 
 
+@pytest.mark.parametrize("serializer", ["json", "pickle"])
+def test_an_rpc_result_does_not_wait_for_the_bindings(url, monkeypatch, serializer):
+    monkeypatch.delattr(bindings.BindingTable, "default_binding")
+    with create_app(url) as app:
+        app.conf.result_serializer = serializer
+        request = Context(reply_to=str(uuid4()), correlation_id="id")
+        app.backend.store_result("id", 3, "SUCCESS", request=request)
+
+
 def test_an_eta_without_a_time_zone_is_in_utc():
     due = datetime.now(UTC) + timedelta(minutes=1)
     payload = {"headers": {"eta": due.replace(tzinfo=None).isoformat()}}
@@ -455,6 +466,39 @@ def test_a_task_that_exits_fails_and_frees_its_slot(address, tmp_path, pool, end
             with pytest.raises(WorkerLostError):
                 app.send_task("leave", (how,)).get(WAIT_S)
         assert 3 == app.send_task("add", (1, 2)).get(WAIT_S)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("kind", ["durable", "auto_delete", "exclusive"])
+@pytest.mark.parametrize("form", ["{}", "{.hex}", "reply.{}"])
+def test_the_default_exchange_reaches_a_queue_whatever_its_name(address, kind, form):
+    url, name = f"dledger://{address}/names", form.format(uuid4())
+    with Connection(url) as owner, Connection(f"{url}?timeout_s=11") as other:
+        other.Producer().publish("fills the cache", routing_key=str(uuid4()))
+        queue = Queue(name, **{kind: True})(owner)
+        queue.declare()
+        other.Producer().publish("hello", routing_key=name)
+        assert "hello" == block_until(lambda: queue.get(no_ack=True), timeout_s=WAIT_S).payload
+
+
+@pytest.mark.slow
+def test_a_work_queue_can_take_the_name_of_an_abandoned_exclusive_queue(address):
+    old, new, other = (Connection(f"dledger://{address}/reused?timeout_s={s}") for s in (9, 10, 11))
+    with old, new, other:
+        Queue("inbox", exclusive=True)(old).declare()
+        with new.SimpleQueue(Queue("inbox")) as queue:
+            other.Producer().publish("hello", routing_key="inbox")
+            assert "hello" == queue.get(timeout=WAIT_S).payload
+
+
+@pytest.mark.slow
+def test_a_task_waits_in_an_undeclared_queue_that_is_named_with_a_uuid(url):
+    queue, received = Queue(str(uuid4()), no_declare=True), []
+    with create_app(url) as app:
+        task_id = app.send_task("now", queue=queue, ignore_result=True).id
+    with Connection(url) as connection, connection.Consumer(queue, on_message=received.append):
+        connection.drain_events(timeout=WAIT_S)
+    assert [task_id] == [message.headers["id"] for message in received]
 
 
 @pytest.mark.slow

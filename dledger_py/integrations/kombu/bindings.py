@@ -15,6 +15,9 @@ queue, so a publisher needs the bindings of other processes. A topic needs no br
 further permission. With one topic for all exchanges, a worker polls once, and an operator has only
 one topic to create.
 
+The default exchange has a binding only for a queue whose name is misleading: a work queue that is
+named with a UUID, or an exclusive queue that is not. Most queues therefore need no record.
+
 A binding is stored only if it has no recent record, so the topic stays small however many processes
 start.
 """
@@ -64,6 +67,9 @@ CHECK_INTERVAL_S: Final = 10.0
 
 RECORD_AGE_MAX: Final = timedelta(hours=24)
 """A third of the default retention time. A shorter time would give new processes more to read."""
+
+KNOWN_NAMES_MAX: Final = 4096
+"""How many names `default_binding` remembers. A forgotten name costs one more read of the topic."""
 
 WILDCARDS: Final = {"*": r"\.[^.]*", "#": r"(?:\.[^.]*)*"}
 
@@ -124,6 +130,7 @@ class BindingTable:
         self._offsets: dict[str, range] = {}
         """The offsets in each broker group that have been read, and have not been trimmed."""
         self._fresh_until = -math.inf
+        self._known_names: set[str] = set()
         self._failure: ClientError | None = None
         self._unread: dict[str, ClientError] = {}
         """The broker groups whose last read has failed."""
@@ -142,12 +149,7 @@ class BindingTable:
     def cached(self, exchange: str) -> list[StoredBinding]:
         """Return an exchange's bindings, which may be `CACHE_S` old."""
         if time.monotonic() >= self._fresh_until:
-            try:
-                with one_timeout(self._client, CACHE_TIMEOUT_FRACTION), self._locked():
-                    if time.monotonic() >= self._fresh_until:
-                        self._refresh()
-            except CallTimedOut as error:
-                self._report(error)
+            self._renew_cache()
         return self._by_exchange.get(exchange, [])
 
     def current(self, exchange: str) -> list[StoredBinding]:
@@ -156,13 +158,36 @@ class BindingTable:
             self._refresh()
         return self._by_exchange.get(exchange, [])
 
+    def default_binding(self, name: str) -> StoredBinding | None:
+        """Return a queue's binding to the default exchange. A new name bypasses the cache."""
+        if name not in self._known_names:
+            if len(self._known_names) >= KNOWN_NAMES_MAX:
+                self._known_names.clear()
+            self._renew_cache(even_if_fresh=True)
+            self._known_names.add(name)
+        return next((binding for binding in self.cached("") if binding.key == name), None)
+
+    def _renew_cache(self, *, even_if_fresh: bool = False) -> None:
+        try:
+            with one_timeout(self._client, CACHE_TIMEOUT_FRACTION), self._locked():
+                if time.monotonic() >= self._fresh_until:
+                    self._refresh()
+                elif even_if_fresh:
+                    # Failed broker groups are neither waited for, nor tried any later than planned.
+                    retry_at = self._fresh_until if self._unread else math.inf
+                    self._refresh(skips_unread=True)
+                    self._fresh_until = min(self._fresh_until, retry_at)
+        except CallTimedOut as error:
+            self._report(error)
+
     def bind(self, binding: StoredBinding) -> None:
         """Add a binding, and store it unless the topic already has it."""
         with self._locked():
             self.cached(binding.exchange)
             if binding in self._declared and asdict(self._declared[binding]) == asdict(binding):
                 return
-            self._refresh(adding=binding)
+            # The cache has just been renewed, so do not wait for the same broker group again.
+            self._refresh(adding=binding, skips_unread=True)
 
     def unbind(self, is_selected: Callable[[StoredBinding], bool]) -> None:
         """Remove bindings. **Raises** ClientError if other processes may continue to use one."""
@@ -199,11 +224,10 @@ class BindingTable:
             finally:
                 self._lock.release()
 
-    def _refresh(self, adding: StoredBinding | None = None) -> None:
+    def _refresh(self, adding: StoredBinding | None = None, *, skips_unread: bool = False) -> None:
         try:
             try:
-                # `bind` has just renewed the cache, and must not wait for the same group again.
-                self._read(skipping=dict(self._unread) if adding else {})
+                self._read(skipping=dict(self._unread) if skips_unread else {})
             finally:
                 if adding is not None:
                     self._declared[adding] = adding

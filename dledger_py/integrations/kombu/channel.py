@@ -3,9 +3,13 @@
 A publisher stores a message in each work queue that has a matching binding. If temporary queues may
 want the message, it also stores it in the exchange's topic, where they find it.
 
+The default exchange has no bindings to match. A UUID names a temporary queue, and any other name a
+work queue, unless the queue's declaration has stored a binding that says otherwise.
+
 Invariant: A task is stored in a work queue, is broadcast through a fanout exchange, or is refused.
 """
 
+import logging
 import os
 from collections.abc import Callable, Mapping
 from threading import Event
@@ -18,7 +22,7 @@ from kombu.transport import virtual
 from kombu.transport.base import to_rabbitmq_queue_arguments
 from kombu.utils.uuid import uuid
 
-from dledger_py.client import NoRoute
+from dledger_py.client import ClientError, NoRoute
 from dledger_py.client.deadlines import one_timeout
 from dledger_py.client.declared_topics import current_queues
 from dledger_py.client.sync import Message
@@ -30,6 +34,8 @@ from dledger_py.integrations.kombu.process_state import ProcessState, process_st
 from dledger_py.integrations.kombu.settings import Settings
 from dledger_py.integrations.kombu.temporary_queues import Binding, TemporaryQueue
 from dledger_py.integrations.kombu.work_queues import WorkConsumer
+
+logger = logging.getLogger(__name__)
 
 PRIORITY_MAX: Final = 255
 """The highest priority, as in AMQP."""
@@ -59,6 +65,12 @@ class _Subscription:
 def _is_internal(exchange: str) -> bool:
     """Check whether an exchange serves Celery's control or event queues, which are temporary."""
     return exchange.endswith(".pidbox") or exchange == "celeryev"
+
+
+def _default_binding(name: str) -> StoredBinding:
+    """Return the binding which says that a queue is not of the kind that its name suggests."""
+    queue = name if formats.is_generated_name(name) else None
+    return StoredBinding(exchange="", exchange_type="direct", key=name, queue=queue)
 
 
 class Channel(virtual.Channel):
@@ -102,18 +114,23 @@ class Channel(virtual.Channel):
         arguments = options.get("arguments") or {}
         auto_delete, expires_ms = bool(options.get("auto_delete")), arguments.get("x-expires")
         is_generated = formats.is_generated_name(name)
-        if (
-            options.get("exclusive")
-            or (auto_delete and is_generated)
-            or name.endswith(".pidbox")
-            or name.startswith("celeryev.")
-        ):
+        is_internal = name.endswith(".pidbox") or name.startswith("celeryev.")
+        if options.get("exclusive") or (auto_delete and is_generated) or is_internal:
             temporary = self._process.declare(name, expires_ms and expires_ms / 1000)
             if is_generated:
                 temporary.bind(self._binding("", name))
+            elif not is_internal:
+                self._bind_to_default_exchange(temporary, name)
         else:
             self._declare_work_queue(name, auto_delete, arguments.get("x-max-priority"))
         return queue_declare_ok_t(name, 0, 0)
+
+    def _bind_to_default_exchange(self, temporary: TemporaryQueue, name: str) -> None:
+        try:
+            temporary.bind(self._binding("", name))
+        except ClientError as error:  # A queue that uses only other exchanges needs no such topic.
+            logger.warning("other processes cannot send to queue %r by its name: %s", name, error)
+        self._process.bindings.bind(_default_binding(name))
 
     def _declare_work_queue(self, queue: str, auto_delete: bool, max_priority: int | None) -> None:
         is_valid = isinstance(max_priority, int) and 0 <= max_priority <= PRIORITY_MAX
@@ -122,9 +139,17 @@ class Channel(virtual.Channel):
                 f"the maximum priority of queue {queue!r} must be an integer from 0 to"
                 f" {PRIORITY_MAX}, got {max_priority!r}"
             )
+        if formats.is_generated_name(queue):
+            self._process.bindings.bind(_default_binding(queue))
+        elif queue not in self._declarations:  # An exclusive queue may have had this name.
+            self._unbind_from_default_exchange(queue)
         self._declarations[queue] = Declaration(auto_delete=auto_delete, max_priority=max_priority)
         if not auto_delete:  # An auto-delete queue may still become temporary, and needs no topic.
             self._prepare_topic(queue)
+
+    def _unbind_from_default_exchange(self, name: str) -> None:
+        if (stored := self._process.bindings.default_binding(name)) is not None:
+            self._process.bindings.unbind(lambda binding: binding == stored)
 
     def _max_priority(self, queue: str) -> int | None:
         declaration = self._declarations.get(queue)
@@ -195,6 +220,8 @@ class Channel(virtual.Channel):
             return
         if self._process.temporary_queue(queue) is not None:
             self._process.delete(queue)
+            if not formats.is_generated_name(queue):
+                self._unbind_from_default_exchange(queue)
         elif not if_unused:  # Other processes may be using the queue.
             self._process.bindings.unbind(lambda binding: binding.queue == queue)
             for exchange, key, arguments in list(self.state.queue_bindings(queue)):
@@ -249,20 +276,37 @@ class Channel(virtual.Channel):
         exchange, routing_key, is_task = exchange or "", routing_key or "", formats.is_task(message)
         if not is_task:  # A worker must receive an expired task, in order to report it as revoked.
             formats.start_expiry(message)
-        self._inplace_augment_message(message, exchange, routing_key)
         with one_timeout(self._process.client):
-            for queue, max_priority in self._route(exchange, routing_key, is_task).items():
+            if exchange:
+                targets = self._route(exchange, routing_key, is_task)
+            elif self._is_sent_to_exchange_topic(routing_key, message, is_task):
+                targets = {None: None}
+            else:
+                targets = {routing_key: self._max_priority(routing_key)}
+            self._inplace_augment_message(message, exchange, routing_key)  # It encodes the body.
+            for queue, max_priority in targets.items():
                 if queue is None:
                     topic = formats.exchange_topic(self._settings.namespace, exchange)
                     temporary_queues.publish(self._process.client, topic, routing_key, message)
                 else:
                     self._store(queue, message, max_priority)
 
+    def _is_sent_to_exchange_topic(self, name: str, message: Payload, is_task: bool) -> bool:
+        """Check whether the default exchange must pass a message on to a temporary queue."""
+        if name in self._declarations:
+            return False
+        is_generated = formats.is_generated_name(name)
+        if self._process.temporary_queue(name) is not None:
+            return is_generated
+        if is_task:
+            return False
+        if is_generated and formats.is_result(message):
+            return True  # A worker's results never wait for the bindings.
+        binding = self._process.bindings.default_binding(name)
+        return is_generated if binding is None else binding.queue is None
+
     def _route(self, exchange: str, key: str, is_task: bool) -> dict[str | None, int | None]:
         """Return the target queues and their maximum priorities. None is the exchange's topic."""
-        if not exchange:
-            is_reply = formats.is_generated_name(key) and key not in self._declarations
-            return {None: None} if is_reply else {key: self._max_priority(key)}
         if _is_internal(exchange):
             return dict.fromkeys([None, *self._lookup(exchange, key)])
         table = self._process.bindings
@@ -311,8 +355,10 @@ class Channel(virtual.Channel):
         self.connection.recover_from_fork()
         self.basic_cancel(consumer_tag)
         is_known = queue in self._declarations or self._process.temporary_queue(queue)
-        if formats.is_generated_name(queue) and not is_known:  # `rpc://` does not declare it here.
-            self.queue_declare(queue, auto_delete=True)
+        if formats.is_generated_name(queue) and not is_known:
+            # `rpc://` does not declare its queue here, and does not acknowledge its results.
+            is_reply = no_ack and self._process.bindings.default_binding(queue) is None
+            self.queue_declare(queue, auto_delete=is_reply)
         temporary = self._process.temporary_queue(queue)
         if temporary is not None:
             temporary.listen(self._arrived)

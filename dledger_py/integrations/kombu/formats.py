@@ -89,6 +89,15 @@ def is_task(message: Payload) -> bool:
     return "taskset" in body if isinstance(body, str) else b"taskset" in body
 
 
+def is_result(message: Payload) -> bool:
+    """Check whether a message, before its Base64 encoding, is a result of Celery's `rpc://`."""
+    if "correlation_id" not in message["properties"]:
+        return False
+    body = message["body"]  # Every serialiser leaves these keys legible.
+    keys = ("task_id", "traceback", "children")
+    return all((key if isinstance(body, str) else key.encode()) in body for key in keys)
+
+
 def due_time(payload: Payload) -> datetime | None:
     """Return a task's `eta` if it is in the future. As in Celery, the default time zone is UTC."""
     try:

@@ -5,7 +5,7 @@ is bound to, and it reads them without joining a consumer group.
 
 Invariants:
 
-* A queue leaves nothing in the broker, even if its process is killed.
+* A queue leaves no topic or consumer group in the broker, even if its process is killed.
 * A queue receives every matching message that is stored after `bind` returns. In a broker group
   that did not respond to `bind`, this depends on the process's clock.
 * A broker group that does not respond never stops a queue from reading the other groups.
