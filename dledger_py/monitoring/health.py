@@ -88,6 +88,8 @@ class MemberReport:
     """Whether the member's log is empty."""
     has_lost_data: bool = False
     """Whether the member runs without the data directory that the leader's log names."""
+    is_of_other_group: bool = False
+    """Whether the member's log is that of another group, which does not have the routes."""
     site_problem: str = ""
     """What is wrong with a standby member, or with a member whose log lacks a promotion."""
 
@@ -159,6 +161,11 @@ def _check_member(
     is_standby = member.membership == "standby"
     if member.failure is not None:
         text = f"is down: {member.failure}"
+    elif member.is_of_other_group:
+        text = (
+            f"is running at {member.address}, but belongs to another broker group with this name, "
+            "as after a restore or a rescue; either group may have messages that the other lacks"
+        )
     elif member.has_lost_data:
         text = (
             f"is running at {member.address}, but has lost its data; see 'dledger admin "
@@ -180,8 +187,9 @@ def _check_member(
         return None
     kind = {"learner": ", a learner,", "standby": ", a standby member,"}.get(member.membership, "")
     subject = f"{member.node or member.address} of {member.broker_name}"
+    is_degraded = is_voter or is_standby or member.is_of_other_group
     return Finding(
-        severity=Severity.DEGRADED if is_voter or is_standby else Severity.NOTE,
+        severity=Severity.DEGRADED if is_degraded else Severity.NOTE,
         about="member",
         text=f"{subject}{kind} {text}",
         broker_name=member.broker_name,

@@ -3,6 +3,7 @@
 from typing import Any
 
 import pytest
+from attrs import evolve
 
 from dledger_py.admin.health.health import Health, Severity, evaluate_health
 from dledger_py.admin.records import NOT_REGISTERED_ID, MemberState, NameServerState
@@ -299,3 +300,44 @@ def test_groups_that_are_active_at_different_sites_are_noted(site: str) -> None:
     assert [True] * (site == "west") == [
         "different sites (main: broker-a; west: broker-b)" in note.text for note in health.findings
     ]
+
+
+def serving(**figures: str) -> MemberState:
+    """Return n3, which has the routes, and whose log has n0 to n2 as standby members."""
+    own = {
+        "raftRole": "leader",
+        "raftLeader": "n3",
+        "raftMembership": "n0:standby,n1:standby,n2:standby,n3:voter",
+        "raftDirectoryId": "a3",
+        "raftDirectoryIds": "n0=a0,n1=a1,n2=a2,n3=a3",
+        "raftFingerprint": "a0,a1,a2,a3",
+    }
+    return evolve(member(3, **own | figures), broker_id=0)
+
+
+def restored(fingerprint: str = "b0,b1,b2") -> list[MemberState]:
+    members = (
+        member(n, raftTerm="9", raftDirectoryId=f"b{n}", raftFingerprint=fingerprint)
+        for n in range(3)
+    )
+    return [evolve(state, broker_id=NOT_REGISTERED_ID) for state in members]
+
+
+@pytest.mark.parametrize("fingerprint", ["b0,b1,b2", ""])
+@pytest.mark.parametrize(("role", "leader"), [("leader", "n3"), ("candidate", "")])
+def test_the_group_with_the_routes_is_judged_and_not_a_restored_one(fingerprint, role, leader):
+    health = judged(serving(raftRole=role), *restored(fingerprint))
+
+    assert [(leader, 1)] == [(group.leader, group.voters) for group in health.groups]
+    assert not any("can be stopped" in finding.text for finding in health.findings)
+    others = [f.node for f in health.findings if "another broker group" in f.text]
+    assert (["n0", "n1", "n2"] if fingerprint else []) == others
+
+
+def test_the_leader_of_another_group_with_the_name_is_not_called_removed():
+    routed = [evolve(state, broker_id=number) for number, state in enumerate(restored())]
+
+    (finding,) = judged(*routed, evolve(serving(), broker_id=NOT_REGISTERED_ID)).findings
+
+    assert ("n3", Severity.DEGRADED) == (finding.node, finding.severity)
+    assert "belongs to another broker group" in finding.text

@@ -21,7 +21,13 @@ from dledger_py.admin.health.stable_addresses import (
 )
 from dledger_py.admin.machines.layout import Group
 from dledger_py.admin.records import MemberState, NameServerState, StableAddressState
-from dledger_py.admin.requests.membership import at_active_site, by_group, leader_among
+from dledger_py.admin.requests.membership import (
+    at_active_site,
+    by_group,
+    fingerprint_of,
+    leader_among,
+    of_routed_group,
+)
 from dledger_py.admin.requests.missing_groups import NO_USERS, awaits_users
 from dledger_py.monitoring.health import (
     LAG_ENTRIES_MAX,
@@ -197,7 +203,8 @@ def _evaluate_group(
     name: str, members: Sequence[MemberState], name_servers: Sequence[NameServerState]
 ) -> GroupHealth:
     leader = leader_among(members) or _master_among(members)
-    reports = [_member_report(member, leader) for member in members]
+    own = of_routed_group(members)
+    reports = [_member_report(member, leader, own) for member in members]
     routes = {server.address: _route(server, name) for server in name_servers}
     voters = voting_members(reports)
     ready_voters = [voter for voter in voters if voter.is_active and voter.lag <= LAG_ENTRIES_MAX]
@@ -301,7 +308,15 @@ def _evaluate_from_outside(
     )
 
 
-def _member_report(member: MemberState, leader: MemberState | None) -> MemberReport:
+def _member_report(
+    member: MemberState, leader: MemberState | None, own: Sequence[MemberState]
+) -> MemberReport:
+    # A new member's log may still name only former directories, but the group knows its directory.
+    is_of_other_group = (
+        member not in own
+        and bool(fingerprint_of(member))
+        and not any(member.runtime.get("raftDirectoryId") in fingerprint_of(m) for m in own)
+    )
     wrong_clock = member.runtime.get("clockIsWrong") == "true"
     is_filling = member.runtime.get("archiveTableIsFilling") == "true"
     lag = member.standby_lag  # It also counts the objects that the site's bucket lacks.
@@ -312,7 +327,8 @@ def _member_report(member: MemberState, leader: MemberState | None) -> MemberRep
         membership=member.membership,
         leads=member is leader,
         failure=member.failure,
-        is_active=_is_connected(member, leader),
+        is_active=_is_connected(member, leader) and not is_of_other_group,
+        is_of_other_group=is_of_other_group,
         lag=_lag(member, leader),
         disk_low=member.runtime.get("diskRefusesSends") == "true",
         disk_free_bytes=member.index("diskFreeBytes") or 0,
@@ -325,7 +341,7 @@ def _member_report(member: MemberState, leader: MemberState | None) -> MemberRep
         or member.runtime.get("archiveTrimmingDelay", ""),
         archive_table_percent=int(member.runtime["archiveTableUsedPercent"]) if is_filling else 0,
         room_warning=member.runtime.get("archiveRoomWarning", ""),
-        belongs_in_routes=member.belongs_in_routes,
+        belongs_in_routes=member.belongs_in_routes and not is_of_other_group,
         is_new=member.index("raftLastIndex") == 0,
         has_lost_data=leader is not None and Group(leader).has_lost_data(member),
         site_problem=site_problem(member, leader),

@@ -77,8 +77,29 @@ def leader_among(members: Iterable[MemberState]) -> MemberState | None:
 
     If several members claim to be the leader, return the one with the highest term.
     """
-    leaders = [member for member in members if member.failure is None and member.role == "leader"]
+    own = of_routed_group(tuple(members))
+    leaders = [member for member in own if member.failure is None and member.role == "leader"]
     return max(leaders, key=lambda member: member.term or 0, default=None)
+
+
+def of_routed_group(members: Sequence[MemberState]) -> list[MemberState]:
+    """Omit the processes whose log shares no data directory with the group that has the routes.
+
+    After a restore or a rescue, two groups can run under one name, and their terms are unrelated.
+    """
+    routed = [m for m in members if m.broker_id != NOT_REGISTERED_ID and fingerprint_of(m)]
+    masters = [member for member in routed if member.broker_id == 0]
+    known = {number for member in masters or routed for number in fingerprint_of(member)}
+    return [
+        member
+        for member in members
+        if not known or "raftFingerprint" not in member.runtime or known & fingerprint_of(member)
+    ]
+
+
+def fingerprint_of(member: MemberState) -> set[str]:
+    """Return the numbers that identify a member's group, or none if it does not know them."""
+    return set(member.runtime.get("raftFingerprint", "").split(",")) - {""}
 
 
 def members_in_log(members: Sequence[MemberState]) -> tuple[ListedMember, ...]:
@@ -87,7 +108,7 @@ def members_in_log(members: Sequence[MemberState]) -> tuple[ListedMember, ...]:
     The leader's log is used if there is a leader. Otherwise, the member with the highest term and
     the most entries is consulted. The result is empty if no member reports the membership.
     """
-    reporters = [member for member in members if member.runtime.get("raftMembership")]
+    reporters = [m for m in of_routed_group(members) if m.runtime.get("raftMembership")]
     if not reporters:
         return ()
     source = leader_among(reporters) or max(reporters, key=_progress)
