@@ -106,6 +106,11 @@ def restore(
     return end
 
 
+def new_term(manifest: Manifest) -> int:
+    """Return the term of the entries that a restore appends. It exceeds all terms of the backup."""
+    return max(manifest.term, manifest.end.term) + 1
+
+
 def check_unused(files: FileSystem, directory: str) -> None:
     """Raise NotEmpty if the directory contains anything but what belongs to other groups."""
     check_empty(files, directory, nested_groups(files, directory))
@@ -137,7 +142,7 @@ def _copy_log(
                         f"corrupt backup {backup}: the log ends at {end}, but the manifest says "
                         f"{manifest.end}"
                     )
-                term = max(manifest.term, end.term) + 1  # This exceeds every term in the backup.
+                term = new_term(manifest)
                 for kind, payload in new_entries:
                     end = _append(new_file, segment.start, end, term, kind, payload)
                 _write_watermark(new_file, watermark.seq + 2, end)

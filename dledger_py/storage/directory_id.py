@@ -13,6 +13,9 @@ or acknowledgements. The broker group detects this because the directory id has 
 created before the hard state, and is replaced only when an operator rescues a member to form a new
 group (`ledger.repair.group_recovery`).
 
+The id of a restored directory has bit 62 set, and bits 36 to 61 identify the log that it started
+with. Every release sends the id to its peers, so this needs no further file or protocol field.
+
 Data directories from old versions have no id. Such a directory is assigned an id when it is opened.
 Flag 1 is set in this case, because the directory may already contain votes.
 
@@ -22,6 +25,8 @@ See also: `ledger.membership.members` stores directory ids and handles mismatche
 from __future__ import annotations
 
 import struct
+from collections.abc import Callable
+from hashlib import blake2b
 from typing import Final
 
 from attrs import frozen
@@ -33,6 +38,8 @@ from dledger_py.storage.formats import ADVICE_UPGRADE, SECTOR_BYTES, Corrupt
 DIRECTORY_ID_NAME: Final = "birth"
 _NEW_NAME: Final = "birth.new"
 DIRECTORY_ID_BITS: Final = 62  # The chance of a collision is less than 1e-18.
+_RESTORED: Final = 1 << DIRECTORY_ID_BITS
+_RESTORED_RANDOM_BITS: Final = 36  # These only have to distinguish the restores of one log.
 _MAGIC: Final = b"DLEDGBTH"
 _VERSION: Final = 1
 _FLAG_OLDER: Final = 1
@@ -47,6 +54,18 @@ class DirectoryId:
 
     number: int
     predates_id: bool
+
+
+def restored_directory_id(log_description: bytes, random_bits: Callable[[int], int]) -> int:
+    """Return a new id for a directory that starts with the described log."""
+    digest = int.from_bytes(blake2b(log_description, digest_size=8).digest(), "big")
+    origin = (digest << _RESTORED_RANDOM_BITS) % _RESTORED
+    return _RESTORED | origin | random_bits(_RESTORED_RANDOM_BITS)
+
+
+def restore_of(number: int) -> int:
+    """Return the part of an id that identifies the restored log, or 0 if the id has none."""
+    return number >> _RESTORED_RANDOM_BITS if number > _RESTORED else 0
 
 
 def create_directory_id(files: FileSystem, directory: str, directory_id: DirectoryId) -> None:

@@ -278,6 +278,46 @@ async def test_restored_group_has_the_committed_entries(open_group, tmp_path):
         await wait_directory_ids_recorded(group, *ALL)  # This happens in every new group.
 
 
+@pytest.mark.parametrize(("backup", "members"), [("late", ALL), ("early", (*ALL, "n3"))])
+async def test_a_member_from_another_restore_is_rejected_until_it_is_corrected(
+    open_group, tmp_path, backup, members
+):
+    def restore_as(name, backup, members=ALL):
+        shutil.rmtree(tmp_path / name)
+        names = {"member": name, "members": members, "cluster": None, "group": None}
+        paths = str(tmp_path / backup), str(tmp_path / name)
+        restore_member(FILES, *paths, random_bits=lambda bits: int(name[1:]), **names)
+
+    async with open_group(3) as group:
+        await group.start()
+        leader = await group.wait_leader()
+        written = leader.ledger.parts.writer._hard_state
+        for name in ("early", "late"):
+            await commit_all(leader, commands(5))
+            last = leader.ledger.statistics().raft.last_index
+            await wait_until(lambda last=last: written.load().commit >= last)
+            paths = str(tmp_path / leader.name), str(tmp_path / name)
+            back_up(FILES, *paths, taken="now", members_of=members_of)
+        for name in ALL:
+            await group.stop(name)
+        restore_as("n0", backup, members)
+        restore_as("n1", "early")
+        restore_as("n2", "early")
+        await group.start()
+
+        for sender, receiver in (("n0", "n1"), ("n1", "n0")):
+            hello = members_in(group.members[sender]).hello_to(receiver, 1, NOTHING)
+            assert "different backups" in members_in(group.members[receiver]).rejection(hello)
+        from_earlier_release = evolve(hello, directory_id=2**62 - 1)
+        assert None is members_in(group.members["n0"]).rejection(from_earlier_release)
+        assert 6 == await (await group.wait_leader(but="n0")).ledger.commit(b"and on")
+        await group.stop("n0")
+        restore_as("n0", "early")
+        await group.start("n0")
+        await group.wait_applied(6)
+        assert [*commands(5), b"and on"] == group.members["n0"].machine.commands
+
+
 def test_old_group_rejects_a_restored_member(tmp_path):
     files, directory_id = disk_with_a_log()
     back_up(files, "data", "backup", taken="now", members_of=members_of)
@@ -299,7 +339,7 @@ def test_old_group_rejects_a_restored_member(tmp_path):
         founded.identity.group,
         founded.end.term,
     )
-    assert (4712, False) == (found.directory_id.number, found.directory_id.predates_id)
+    assert (4711, False) == (found.directory_id.number % 2**36, found.directory_id.predates_id)
     assert Configuration(voters=("n1", "n2")) == decode(found.configurations[-1][1])
     assert directory_id != found.directory_id.number
 

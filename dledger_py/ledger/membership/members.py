@@ -63,6 +63,7 @@ from dledger_py.raft.membership import encode as encode_configuration
 from dledger_py.raft.types import NodeId
 from dledger_py.runtime.host import Socket
 from dledger_py.storage import DirectoryId
+from dledger_py.storage.directory_id import restore_of
 from dledger_py.terms import MAIN_SITE
 
 log = structlog.get_logger()
@@ -422,6 +423,12 @@ class Members:
                     "rescue"
                 )
             return f"{hello.sender!r} {EXPECTS_OTHER_DIRECTORY} for {config.node!r}"
+        ours, theirs = restore_of(self.own.directory_id), restore_of(hello.directory_id)
+        if ours and theirs and ours != theirs:
+            return (
+                f"{hello.sender!r} and {config.node!r} were restored from different backups, or "
+                "with different members; restore all members from the same backup"
+            )
         return None
 
     @property

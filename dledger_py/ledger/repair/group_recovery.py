@@ -12,6 +12,9 @@ Invariants:
   which do not match the ids that members of the old group send when they connect (see
   `ledger.membership.members`). The only exception is an old group that has not yet recorded its
   directory ids, which normally happens within seconds of bootstrapping.
+- *Members that were restored with different logs reject each other's connections.* Their logs have
+  different committed entries, possibly with the same index and term, which Raft cannot repair. The
+  directory id identifies the restored log, unless release 0.9 or earlier created the directory.
 - *Only one member may be rescued.* If two members with different logs were rescued, they would
   append conflicting entries. The other members are added afterwards with empty data directories,
   and they receive the log from the rescued member.
@@ -30,8 +33,8 @@ from attrs import evolve, field, frozen
 
 from dledger_py.backup.backup import read_manifest
 from dledger_py.backup.inspection import NoLog, inspect
-from dledger_py.backup.manifest import BackupFile
-from dledger_py.backup.restore import restore
+from dledger_py.backup.manifest import BackupFile, Manifest
+from dledger_py.backup.restore import new_term, restore
 from dledger_py.ledger.machine import LOSS_COMMAND
 from dledger_py.ledger.membership.member_info import Details
 from dledger_py.ledger.membership.member_info import decode as decode_details
@@ -42,7 +45,11 @@ from dledger_py.raft.promotion import LogSummary, choose_log
 from dledger_py.raft.types import Entry, Kind, NodeId
 from dledger_py.runtime.progress import SILENT, ProgressReporter
 from dledger_py.storage import Corrupt, DirectoryId, FileSystem, Identity, recover
-from dledger_py.storage.directory_id import DIRECTORY_ID_BITS, replace_directory_id
+from dledger_py.storage.directory_id import (
+    DIRECTORY_ID_BITS,
+    replace_directory_id,
+    restored_directory_id,
+)
 from dledger_py.storage.formats import End
 from dledger_py.storage.incoming import abandon_incoming
 from dledger_py.storage.log_replacement import check_not_switching
@@ -130,7 +137,7 @@ def restore_member(
         raise InvalidMembers(f"empty name in the member list ({', '.join(members)})")
     if member not in members:
         raise InvalidMembers(f"{member!r} is not in the member list ({', '.join(members)})")
-    directory_id = 1 + random_bits(DIRECTORY_ID_BITS)
+    directory_id = restored_directory_id(_describe_log(manifest, payload), random_bits)
     end = restore(
         files,
         backup,
@@ -143,6 +150,12 @@ def restore_member(
         (LOSS_COMMAND,),
     )
     return RecoveredMember(identity=identity, voters=configuration.voters, end=end)
+
+
+def _describe_log(manifest: Manifest, configuration: bytes) -> bytes:
+    """Identify a restored log. The checksum of an entry depends on all earlier entries."""
+    end = manifest.end
+    return f"{end.index} {end.position} {end.crc} {new_term(manifest)} ".encode() + configuration
 
 
 def log_extent(files: FileSystem, directory: str, progress: ProgressReporter = SILENT) -> LogExtent:
