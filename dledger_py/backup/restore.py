@@ -6,10 +6,14 @@ the same arguments therefore have identical logs, and all members of the new gro
 same point. The segment headers are rewritten, because they name the directory's owner. The
 directory gets a new id, so members of the old group treat the restored member as an unknown peer.
 
-Invariant: *the term and vote are written last.* The header of the first segment is written before
-anything else, and recovery rejects a log that has no hard state. A partly restored directory is
-therefore never opened, and can be deleted. Until the hard state is written, each file only has to
-be durable before the next one is started.
+Invariants:
+- *The term and vote are written last.* The header of the first segment is written before any other
+  data, and recovery rejects a log that has no hard state. A partly restored directory is therefore
+  never opened. Until the hard state is written, each file only has to be durable before the next
+  one is started.
+- *A restore deletes only what an interrupted restore has left.* The file `restoring` is created
+  first, and is renamed to become the hard state, so a member that later loses its hard state does
+  not have that file.
 
 See also: `backup` describes backups, and `ledger.repair.group_recovery` chooses the members of the
 new group.
@@ -18,15 +22,16 @@ new group.
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
-from contextlib import ExitStack
+from contextlib import ExitStack, suppress
+from typing import Final
 
-from dledger_py.archive.folder import ArchiveFolder
+from dledger_py.archive.folder import ARCHIVE_NAME, ArchiveFolder
 from dledger_py.backup.archive_backup import restore_archive
 from dledger_py.backup.backup import check_backup, check_empty
 from dledger_py.backup.manifest import BackupFile, BadBackup, Manifest
 from dledger_py.runtime.progress import SILENT, ProgressReporter
 from dledger_py.storage.appender import create_segment, mark_successor
-from dledger_py.storage.directory_id import DirectoryId, create_directory_id
+from dledger_py.storage.directory_id import DIRECTORY_ID_NAME, DirectoryId, create_directory_id
 from dledger_py.storage.files import File, FileSystem
 from dledger_py.storage.formats import (
     HEADER_BLOCK_BYTES,
@@ -39,9 +44,10 @@ from dledger_py.storage.formats import (
     encode_entry,
     encode_successor,
     encode_watermark,
+    segment_start,
     watermark_offset,
 )
-from dledger_py.storage.hard_state import create_hard_state
+from dledger_py.storage.hard_state import HARD_STATE_NAME, write_hard_state
 from dledger_py.storage.log_replacement import SNAPSHOTS_NAME
 from dledger_py.storage.nested_groups import nested_groups
 from dledger_py.storage.recovery import LOCK_NAME
@@ -55,9 +61,13 @@ from dledger_py.storage.scan import (
 )
 from dledger_py.storage.snapshots import open_snapshots
 from dledger_py.storage.start_configuration import (
+    configuration_index,
     read_start_configuration,
     write_start_configuration,
 )
+
+RESTORING_NAME: Final = "restoring"
+_FOLDERS: Final = (SNAPSHOTS_NAME, ARCHIVE_NAME)
 
 
 def restore(
@@ -73,7 +83,7 @@ def restore(
 ) -> End:
     """Create the data directory of a new member from a backup, and return the end of its log.
 
-    The `commands` are appended after the configuration.
+    The `commands` are appended after the configuration. An interrupted restore is replaced.
 
     **Blocks** while it reads the backup twice. **Durability**: the directory is on disk on return.
     **Raises** BadBackup if the backup is damaged, NotEmpty if the target directory is not empty,
@@ -87,6 +97,7 @@ def restore(
     files.make_directory(directory)
     with ExitStack() as cleanup:
         cleanup.callback(files.lock(f"{directory}/{LOCK_NAME}").release)
+        _begin(files, directory)
         entries = [(KIND_CONFIG, configuration), *((KIND_COMMAND, command) for command in commands)]
         end = _copy_log(files, backup, manifest, directory, identity, entries, progress)
         if manifest.start.index:
@@ -102,7 +113,11 @@ def restore(
         archive = ArchiveFolder.of(files, directory)
         restore_archive(ArchiveFolder.of(files, backup), manifest, archive, progress)
         create_directory_id(files, directory, DirectoryId(directory_id, predates_id=False))
-        create_hard_state(files, directory, identity, HardState(end.term, None, end.index))
+        mark = f"{directory}/{RESTORING_NAME}"
+        state = HardState(end.term, None, end.index)
+        write_hard_state(files.open(mark, write=True), identity, state)
+        files.rename(mark, f"{directory}/{HARD_STATE_NAME}")
+        files.fsync_directory(directory)
     return end
 
 
@@ -112,8 +127,37 @@ def new_term(manifest: Manifest) -> int:
 
 
 def check_unused(files: FileSystem, directory: str) -> None:
-    """Raise NotEmpty if the directory contains anything but what belongs to other groups."""
-    check_empty(files, directory, nested_groups(files, directory))
+    """Raise NotEmpty unless all files belong to other groups or to an interrupted restore."""
+    ignored = [LOCK_NAME, *nested_groups(files, directory)]
+    with suppress(FileNotFoundError, NotADirectoryError):
+        if RESTORING_NAME in (names := files.list(directory)):
+            ignored += [RESTORING_NAME, *_FOLDERS, *filter(_is_restored_file, names)]
+    check_empty(files, directory, ignored)
+
+
+def _is_restored_file(name: str) -> bool:
+    return (
+        name == DIRECTORY_ID_NAME
+        or segment_start(name) is not None
+        or configuration_index(name) is not None
+    )
+
+
+def _begin(files: FileSystem, directory: str) -> None:
+    """Mark the locked directory as being restored, or delete what an earlier attempt wrote."""
+    check_unused(files, directory)
+    names = files.list(directory)
+    if RESTORING_NAME not in names:
+        files.create(f"{directory}/{RESTORING_NAME}").close()
+    for folder in (f"{directory}/{name}" for name in _FOLDERS):
+        with suppress(FileNotFoundError):
+            for name in files.list(folder):
+                files.remove(f"{folder}/{name}")
+            files.fsync_directory(folder)
+    # The first segment is deleted last, because it keeps a member from starting with the rest.
+    for name in reversed([name for name in names if _is_restored_file(name)]):
+        files.remove(f"{directory}/{name}")
+    files.fsync_directory(directory)
 
 
 def _copy_log(

@@ -88,14 +88,17 @@ def create_hard_state(
 
     The default state is term 0 with no vote. Pass another state if the directory already has a log.
     """
-    path = f"{directory}/{HARD_STATE_NAME}"
-    file = files.create(path)
+    write_hard_state(files.create(f"{directory}/{HARD_STATE_NAME}"), identity, state)
+    files.fsync_directory(directory)
+
+
+def write_hard_state(file: File, identity: Identity, state: HardState) -> None:
+    """Durably write `state` to both slots of a new file, and close the file."""
     for seq in (0, 1):
         record = HardRecord(identity=identity, seq=seq, state=state)
         file.pwrite(encode_hard_slot(record), hard_slot_offset(seq))
     file.fsync()
     file.close()
-    files.fsync_directory(directory)
 
 
 def require_hard_state(files: FileSystem, directory: str) -> HardRecord:

@@ -8,7 +8,8 @@ import pytest
 from dledger_py.archive.chunk_format import chunk_name
 from dledger_py.broker.waiting.removal_record import record_removal
 from dledger_py.ledger.repair.group_recovery import log_extent
-from dledger_py.storage import Identity, RealFiles
+from dledger_py.storage import Identity, RealFiles, recover
+from dledger_py.storage.directory_id import create_directory_id
 from dledger_py.storage.formats import HEADER_BLOCK_BYTES
 from tests.cli.data_directories import flip, made
 
@@ -82,6 +83,45 @@ def test_a_restore_creates_each_group_where_the_settings_expect_it(dledger, mach
         (x.identity.group, x.identity.member) for x in logs
     ]
     assert {("n0", "n1", "n2")} == {log.members for log in logs}
+
+
+@pytest.mark.parametrize("group", ["new", "broker-b"])
+def test_an_interrupted_restore_can_be_repeated(dledger, machine, tmp_path, monkeypatch, group):
+    def interrupt(_files, directory, _directory_id):
+        if directory.endswith(group):
+            raise SystemExit(9)
+        create_directory_id(_files, directory, _directory_id)
+
+    root, new = str(tmp_path / "backup"), tmp_path / "new"
+    dledger("machine", "backup", machine("old", "n0", GROUPS), root)
+    restore = ("machine", "restore", machine("new", "n2"), root)
+    with monkeypatch.context() as patch:
+        patch.setattr("dledger_py.backup.restore.create_directory_id", interrupt)
+        assert 9 == dledger(*restore).code
+
+    assert 0 == dledger(*restore).code
+    assert {7} == {log_extent(RealFiles(), f"{new}/{n}").last_index for n in ("", *GROUPS[1:])}
+
+
+@pytest.mark.parametrize("change", ["has run", "lost its hard state", "other member", "other log"])
+def test_a_repeated_restore_refuses_any_other_data(dledger, machine, tmp_path, change):
+    root, new = str(tmp_path / "backup"), tmp_path / "new"
+    dledger("machine", "backup", machine("old", "n0", GROUPS), root)
+    dledger("machine", "restore", machine("new", "n2"), root)
+    config = machine("new", "n1" if change == "other member" else "n2")
+    if change == "has run":
+        member = recover(RealFiles(), str(new), log_extent(RealFiles(), str(new)).identity)
+        member.hard_state_file.save(member.hard_state.term + 1, None, member.hard_state.commit)
+        member.close()
+    elif change == "lost its hard state":
+        (new / "hard-state").unlink()
+    elif change == "other log":
+        settings = tmp_path / "new.toml"
+        settings.write_text(settings.read_text().replace("n1 =", "n7 ="))
+
+    ended = dledger("machine", "restore", config, root)
+
+    assert (1, True) == (ended.code, "is not empty" in ended.err)
 
 
 def test_a_damaged_group_fails_the_verification_and_the_restore(dledger, machine, tmp_path):

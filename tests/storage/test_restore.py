@@ -119,7 +119,7 @@ def test_restore_into_a_directory_in_use_is_rejected() -> None:
 
 
 @pytest.mark.slow
-def test_an_interrupted_restore_is_never_opened() -> None:
+def test_an_interrupted_restore_is_never_opened_and_can_be_repeated() -> None:
     """Whenever the power fails, the directory is either rejected, still empty, or complete."""
     whole, _manifest, entries = backed_up(snapshot=8)
     seen = {"refused": 0, "nothing": 0, "whole": 0}
@@ -135,7 +135,11 @@ def test_an_interrupted_restore_is_never_opened() -> None:
             else:
                 done = True
             files.crash()
+            again = files.copy("again")
             how = check_restored(files, entries)
+            if how != "whole":
+                restore(again, TO, FOLDER, NEW, PAYLOAD, 77)
+                assert "whole" == check_restored(again, entries)
             seen[how] += 1
             if done:
                 assert "whole" == how

@@ -29,6 +29,7 @@ if TYPE_CHECKING:
     from dledger_py.backup.backup import BackupResult
     from dledger_py.backup.manifest import BackupFile, Manifest
     from dledger_py.cli.log.backup_archive import BackupArchive
+    from dledger_py.ledger.repair.group_recovery import RecoveredMember
     from dledger_py.ledger.repair.log_source import LogSource
     from dledger_py.storage import Identity
 
@@ -283,6 +284,8 @@ class Restore:
     old_members: tuple[str, ...]
     accept_data_loss: bool
     as_json: bool
+    finished: "RecoveredMember | None"
+    """The member, if an earlier run of the command has already restored it."""
 
     @classmethod
     def prepare(
@@ -293,6 +296,7 @@ class Restore:
         *,
         accept_data_loss: bool,
         as_json: bool,
+        finished: "RecoveredMember | None" = None,
     ) -> Self:
         """Check the restore without changing anything."""
         from dledger_py.backup.backup import read_manifest
@@ -303,7 +307,8 @@ class Restore:
 
         source = without_trailing_slash(source)
         with reported_errors(source), progress_reporter(as_json=as_json) as progress:
-            check_unused(RealFiles(), without_trailing_slash(directory))
+            if finished is None:
+                check_unused(RealFiles(), without_trailing_slash(directory))
             archive = check_archive(source, config, progress)
             print_warning(archive.warning)
             _check_complete(archive.problems, accept_data_loss, "Nothing was restored")
@@ -316,6 +321,7 @@ class Restore:
             archive=archive,
             origin=origin,
             old_members=manifest.members,
+            finished=finished,
             accept_data_loss=accept_data_loss,
             as_json=as_json,
         )
@@ -330,7 +336,7 @@ class Restore:
         directory, original = self.directory, self.archive.identity
         with reported_errors(self.source), progress_reporter(as_json=self.as_json) as progress:
             self.archive.copy_to(cluster or original.cluster, group or original.group, progress)
-            result = restore_member(
+            result = self.finished or restore_member(
                 RealFiles(),
                 self.source,
                 without_trailing_slash(directory),

@@ -22,6 +22,7 @@ from dledger_py.cli.terminal.output import hint, print_json, say
 
 if TYPE_CHECKING:
     from dledger_py.broker.settings.config import BrokerConfig
+    from dledger_py.ledger.repair.group_recovery import RecoveredMember
 
 _backup_directory: Final = click.argument(
     "root", metavar="BACKUP", type=click.Path(file_okay=False, path_type=Path)
@@ -149,20 +150,42 @@ def restore(
             bucket_config,
             accept_data_loss=accept_data_loss,
             as_json=as_json,
+            finished=_find_restored(root, group),
         )
         for group in _groups(machine, names)
     ]
     documents = []
     try:
         for group, job in zip(_groups(machine, names), prepared, strict=True):
-            members = list(group.ledger.peers or [group.node])
+            members = _members(group)
             documents.append(job.run(group.node, members, group.cluster_id, group.broker_name))
     finally:
         if len(documents) < len(prepared):
-            begun = ", ".join(job.directory for job in prepared[: len(documents) + 1])
-            hint(f"the restore is incomplete; remove what it wrote to {begun}, and try again")
+            hint("the restore is incomplete; repeat it before you start the broker")
     if as_json:
         print_json({"groups": documents})
+
+
+def _find_restored(root: Path, group: "BrokerConfig") -> "RecoveredMember | None":
+    """Return the group's member if an earlier run of the same command has restored it."""
+    from dledger_py.ledger.repair.group_recovery import find_restored_member
+    from dledger_py.storage.files import RealFiles
+
+    source = str(root / group.broker_name)
+    with backups.reported_errors(str(group.data_dir)):
+        return find_restored_member(
+            RealFiles(),
+            source,
+            str(group.data_dir),
+            member=group.node,
+            members=_members(group),
+            cluster=group.cluster_id,
+            group=group.broker_name,
+        )
+
+
+def _members(group: "BrokerConfig") -> list[str]:
+    return list(group.ledger.peers or [group.node])
 
 
 COMMANDS: Final = (backup, verify, restore)

@@ -47,10 +47,13 @@ from dledger_py.runtime.progress import SILENT, ProgressReporter
 from dledger_py.storage import Corrupt, DirectoryId, FileSystem, Identity, recover
 from dledger_py.storage.directory_id import (
     DIRECTORY_ID_BITS,
+    read_directory_id,
     replace_directory_id,
+    restore_of,
     restored_directory_id,
 )
-from dledger_py.storage.formats import End
+from dledger_py.storage.formats import End, HardState, encode_entry
+from dledger_py.storage.hard_state import read_hard_state
 from dledger_py.storage.incoming import abandon_incoming
 from dledger_py.storage.log_replacement import check_not_switching
 from dledger_py.storage.refusal import remove_refusal_file
@@ -122,21 +125,8 @@ def restore_member(
     also raises the same errors as `backup.restore.restore`.
     """
     manifest = read_manifest(files, backup)
-    original_identity = manifest.identity
-    try:
-        identity = Identity(
-            cluster=cluster or original_identity.cluster,
-            group=group or original_identity.group,
-            member=member,
-        )
-        configuration = Configuration(voters=tuple(NodeId(name) for name in sorted(members)))
-        payload = encode(configuration)
-    except ValueError as error:
-        raise InvalidMembers(str(error)) from error
-    if not all(members):
-        raise InvalidMembers(f"empty name in the member list ({', '.join(members)})")
-    if member not in members:
-        raise InvalidMembers(f"{member!r} is not in the member list ({', '.join(members)})")
+    identity, configuration = _new_group(manifest, member, members, cluster, group)
+    payload = encode(configuration)
     directory_id = restored_directory_id(_describe_log(manifest, payload), random_bits)
     end = restore(
         files,
@@ -150,6 +140,64 @@ def restore_member(
         (LOSS_COMMAND,),
     )
     return RecoveredMember(identity=identity, voters=configuration.voters, end=end)
+
+
+def find_restored_member(
+    files: FileSystem,
+    backup: str,
+    directory: str,
+    *,
+    member: str,
+    members: Sequence[str],
+    cluster: str | None,
+    group: str | None,
+) -> RecoveredMember | None:
+    """Return the member if `restore_member` has created it with these arguments, and it is unused.
+
+    A member enters a later term before it votes or accepts an entry.
+
+    **Raises** InvalidMembers, and the same errors as `read_manifest`.
+    """
+    manifest = read_manifest(files, backup)
+    identity, configuration = _new_group(manifest, member, members, cluster, group)
+    payload, term = encode(configuration), new_term(manifest)
+    *_, end = encode_entry(manifest.end, term, Kind.CONFIG, payload)
+    *_, end = encode_entry(end, term, Kind.COMMAND, LOSS_COMMAND)
+    try:
+        record = read_hard_state(files, directory)
+        directory_id = read_directory_id(files, directory).number
+    except (OSError, Corrupt):
+        return None
+    expected_id = restored_directory_id(_describe_log(manifest, payload), lambda bits: 1)
+    if (
+        restore_of(directory_id) != restore_of(expected_id)
+        or record.identity != identity
+        or record.state != HardState(term, None, end.index)
+        or inspect(files, directory).first_damage is not None
+    ):
+        return None
+    return RecoveredMember(identity=identity, voters=configuration.voters, end=end)
+
+
+def _new_group(
+    manifest: Manifest, member: str, members: Sequence[str], cluster: str | None, group: str | None
+) -> tuple[Identity, Configuration]:
+    original_identity = manifest.identity
+    try:
+        identity = Identity(
+            cluster=cluster or original_identity.cluster,
+            group=group or original_identity.group,
+            member=member,
+        )
+        configuration = Configuration(voters=tuple(NodeId(name) for name in sorted(members)))
+        encode(configuration)  # This checks the names.
+    except ValueError as error:
+        raise InvalidMembers(str(error)) from error
+    if not all(members):
+        raise InvalidMembers(f"empty name in the member list ({', '.join(members)})")
+    if member not in members:
+        raise InvalidMembers(f"{member!r} is not in the member list ({', '.join(members)})")
+    return identity, configuration
 
 
 def _describe_log(manifest: Manifest, configuration: bytes) -> bytes:
