@@ -26,7 +26,7 @@ def restore(directory):
         files, str(directory), backup, taken="", members_of=members_of, keep_waiting=lambda: False
     )
     directory.rename(f"{directory}.old")
-    names = {"member": "n1", "members": ["n1"], "cluster": None, "group": None}
+    names = {"member": directory.name, "members": [directory.name], "cluster": None, "group": None}
     restore_member(files, backup, str(directory), random_bits=randbits, **names)
 
 
@@ -57,3 +57,24 @@ async def test_a_standby_member_becomes_a_new_group(tmp_path, monkeypatch, recov
             "west" if recover is rescue else "main"
         )
         await wait_until(lambda: sites.routed("west") == {0: "n1"})
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("recover", [rescue, restore])
+async def test_health_judges_the_serving_site_and_not_a_new_group_at_the_other(tmp_path, recover):
+    async with two_sites(tmp_path) as sites:
+        await sites.send(b"old")
+        await sites.wait_replicated()
+        await sites.admin.switch_site(await sites.status(), "west")
+        await wait_until(lambda: sites.routed("main") == sites.routed("west") == {0: "n1"})
+        await sites.stop("n0")
+        recover(tmp_path / "n0")
+        await sites.start("n0")
+        await wait_until(lambda: sites.context("n0").ledger.view.ready)
+
+        health = await sites.admin.health()
+
+        texts = " ".join(finding.text for finding in health.findings)
+        assert ("n1", True) == (health.groups[0].leader, health.serves), texts
+        assert "belongs to another broker group with this name" in texts
+        assert "can be stopped" not in texts
