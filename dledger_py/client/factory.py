@@ -8,14 +8,16 @@ from dledger_py.client.bodies import checked_text
 from dledger_py.client.client import PRODUCER_GROUP, Client
 from dledger_py.client.credentials import FilePath, find_credentials
 from dledger_py.client.environment import DEFAULT_ENVIRONMENT, ClientEnvironment
+from dledger_py.client.errors import NoNameServer
 from dledger_py.client.logs import escaping_logger
 from dledger_py.client.messages import not_a_string, timeout_or_default
+from dledger_py.client.shared_routes import SharedRoutes
 from dledger_py.client.subscriptions import checked_group
 from dledger_py.client.telemetry.metrics import Metrics, open_metrics
 from dledger_py.client.transactions import Check
 from dledger_py.client.transport import retry
 from dledger_py.client.transport.connection import Connection
-from dledger_py.client.transport.name_servers import find_name_server
+from dledger_py.client.transport.name_servers import RESPONSE_TIMEOUT_S, find_name_server
 from dledger_py.client.transport.pool import Pool
 from dledger_py.client.transport.routes import RouteCache, parse_name_servers
 from dledger_py.client.transport.tasks import open_tasks
@@ -93,16 +95,16 @@ async def connect(
 
     async with AsyncExitStack() as stack, open_tasks() as tasks:
         pool = Pool(tasks, on_request, environment, credentials=credentials, tls=context)
-        name_server = await find_name_server(pool, addresses, timeout_s, startup_wait_s)
+        local_host = await _reach_cluster(pool, addresses, timeout_s, startup_wait_s)
         routes = RouteCache(pool, addresses)
-        client_id = client_id or _new_client_id(name_server.local_host, environment)
+        client_id = client_id or _new_client_id(local_host, environment)
         client_metrics = stack.enter_context(open_metrics(metrics, client_id, environment.now_s))
         client = Client(
             tasks,
             pool,
             routes,
             client_id=client_id,
-            address=name_server.local_host,
+            address=local_host,
             producer_group=producer_group,
             check=check,
             trace=trace,
@@ -118,6 +120,24 @@ async def connect(
         finally:
             await client._close_trace()
             await pool.close()
+
+
+async def _reach_cluster(
+    pool: Pool, addresses: Sequence[str], timeout_s: float, startup_wait_s: float | None
+) -> str:
+    """Find a name server, unless shared routes can stand in for it, and return the local host."""
+    shared = SharedRoutes(addresses)
+    if (local_host := shared.local_host()) is not None:
+        timeout_s, startup_wait_s = min(timeout_s / 4, RESPONSE_TIMEOUT_S), 0
+    try:
+        name_server = await find_name_server(pool, addresses, timeout_s, startup_wait_s)
+    except NoNameServer as error:
+        if local_host is None:
+            raise
+        logger.warning("using the routes of the worker's other processes: %s", error)
+        return local_host
+    shared.record_local_host(name_server.local_host)
+    return name_server.local_host
 
 
 @lru_cache(maxsize=1)  # A worker connects repeatedly until a name server responds.

@@ -4,13 +4,15 @@ import socket
 import subprocess
 import sys
 import threading
+from contextlib import closing
 from pathlib import Path
 
 import pytest
 
-from dledger_py.client import ClientClosed, NoNameServer
+from dledger_py.client import ClientClosed, NoNameServer, SendRefused, shared_routes
 from dledger_py.client.shared import SharedClient
-from tests.client.fake_broker import SEND
+from dledger_py.client.transport import routes
+from tests.client.fake_broker import ROUTE, SEND
 from tests.client.threaded_servers import Servers
 
 ROOT = Path(__file__).resolve().parents[2]
@@ -84,3 +86,24 @@ def test_a_stopped_consumer_finishes_its_current_message(servers: Servers) -> No
     mq.close()
     assert handled == [b"0"]
     assert servers.cluster.store.committed["g", "t", 0] == 1
+
+
+@pytest.mark.slow
+def test_a_forked_process_uses_recent_shared_routes_while_the_name_server_is_silent(
+    servers: Servers, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(shared_routes, "_memory", None)
+    monkeypatch.setattr(routes, "LOOKUP_TIMEOUT_S", 0.3)
+    shared_routes.share_with_forks()
+    with closing(SharedClient(servers.address)) as parent:
+        parent.send("t", b"parent")
+    servers.cluster.names.handlers[ROUTE] = lambda _peer, _frame: None
+    monkeypatch.setattr(shared_routes, "_parent_pid", 0)  # This process now counts as a child.
+
+    with closing(SharedClient(servers.address, timeout_s=2)) as child:
+        child.send("t", b"child")
+
+    monkeypatch.setattr(routes, "SHARED_AGE_MAX_S", -1)
+    with closing(SharedClient(servers.address, timeout_s=1)) as child, pytest.raises(SendRefused):
+        child.send("t", b"stale")
+    assert len(servers.cluster.broker.requests_of(SEND)) == 2

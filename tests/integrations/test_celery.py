@@ -10,7 +10,7 @@ import socket
 import subprocess
 import sys
 import time
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from datetime import UTC, datetime, timedelta
 from importlib.util import find_spec
 from pathlib import Path
@@ -20,7 +20,9 @@ from uuid import uuid4
 import anyio
 import pytest
 import trustme
+from anyio.from_thread import start_blocking_portal
 from attrs import evolve
+from celery import chain
 from celery.app.task import Context
 from celery.exceptions import NotRegistered, WorkerLostError
 from kombu import Connection, Exchange, Queue
@@ -30,6 +32,7 @@ from kombu.exceptions import ChannelError, OperationalError
 from dledger_py.access.cluster_keys import ClusterKeys
 from dledger_py.admin import Admin, groups, job_actions, jobs
 from dledger_py.client.sync import connect
+from dledger_py.cluster.ports import PortReservations
 from dledger_py.embedded import Options, ThreadedCluster
 from dledger_py.integrations.kombu import bindings, formats
 from dledger_py.integrations.kombu.process_state import _states
@@ -586,6 +589,45 @@ print(os.waitstatus_to_exitcode(os.wait()[1]), add.delay(4, 4).get(20))
 def test_a_forked_child_reads_rpc_results_after_its_parent_has(app, url):
     program = (sys.executable, "-c", FORKING_CLIENT)
     assert b"7 8\n" == subprocess.check_output(program, **process_options(url))
+
+
+async def relay(port, target, *, task_status):
+    async def copy(source, destination, scope):
+        with suppress(anyio.BrokenResourceError):
+            async for data in source:
+                await destination.send(data)
+        scope.cancel()
+
+    async def serve(client):
+        host, target_port = target.split(":")
+        server = await anyio.connect_tcp(host, int(target_port))
+        async with client, server, anyio.create_task_group() as tasks:
+            tasks.start_soon(copy, client, server, tasks.cancel_scope)
+            tasks.start_soon(copy, server, client, tasks.cancel_scope)
+
+    async with await anyio.create_tcp_listener(local_host="127.0.0.1", local_port=port) as listener:
+        task_status.started()
+        await listener.serve(serve)
+
+
+@pytest.mark.slow
+def test_new_pool_processes_continue_a_chain_without_a_name_server(address, tmp_path):
+    ports = PortReservations()
+    port = ports.reserve_any()
+    words = "--concurrency 1 --max-tasks-per-child 2 --without-mingle --without-gossip"
+    with start_blocking_portal() as portal, create_app(f"dledger://{address}/outage") as app:
+        name_server, _ = portal.start_task(relay, port, address)
+        runs = tmp_path / "runs"
+        steps = [app.signature("record", (str(runs), step), immutable=True) for step in "abcd"]
+        app.send_task("add", (1, 1), queue="celery", ignore_result=True)  # It creates the topic.
+        with worker(f"dledger://127.0.0.1:{port}/outage", tmp_path / "outage.log", words):
+            block_until(lambda: "succeeded" in lines(tmp_path / "outage.log"))
+            name_server.cancel()
+            steps[1].set(queue="ranked", priority=3)
+            chain(*(step.set(ignore_result=True) for step in steps), app=app).delay()
+            block_until(lambda: len(lines(runs)) == 4 or "raised" in lines(tmp_path / "outage.log"))
+        assert ["a", "b", "c", "d"] == lines(runs)
+    ports.close()
 
 
 def test_an_expired_message_is_discarded(url):

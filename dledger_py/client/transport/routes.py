@@ -8,24 +8,30 @@ Invariants:
   that used it has failed. Concurrent callers share one lookup.
 * Only producers may use the template topic's route for a topic that does not exist yet.
 
-See also: `name_server_queries` chooses the name servers.
+See also: `name_server_queries` chooses the name servers, and `shared_routes` stands in for them in
+a forked process.
 """
 
 import logging
 from collections import Counter
 from collections.abc import Awaitable, Callable, Iterable, Sequence
 from contextlib import suppress
+from math import inf
 
 import anyio
 
 from dledger_py.client.errors import (
     AUTH_ERRORS,
+    CallTimedOut,
     ClientClosed,
     ClientError,
+    ConnectionLost,
     InvalidAddress,
     NoRoute,
     ResponseError,
+    Unreachable,
 )
+from dledger_py.client.shared_routes import SharedRoutes
 from dledger_py.client.transport.addresses import parse_address
 from dledger_py.client.transport.connection import Reply
 from dledger_py.client.transport.name_server_queries import NameServerQueries
@@ -42,6 +48,9 @@ logger = logging.getLogger(__name__)
 
 REFRESH_INTERVAL_S = 30.0
 """How often cached routes are refreshed. All RocketMQ clients use this interval."""
+
+SHARED_AGE_MAX_S = 3 * REFRESH_INTERVAL_S
+"""A shared route that was older when an outage started is not used, as nobody was refreshing it."""
 
 COMPARISONS_PER_REFRESH = 10
 """How often the name servers are compared in each interval while requests fail."""
@@ -96,6 +105,7 @@ class RouteCache:
         # The client has just connected to one name server, because those before it have failed.
         self._name_servers = sorted(name_servers, key=lambda at: pool.get_if_open(at) is None)
         self._queries = NameServerQueries()
+        self._shared = SharedRoutes(name_servers)
         self._routes: dict[str, TopicRoute] = {}
         self._route_counts: Counter[str] = Counter()
         """The number of cached routes that contain each broker address."""
@@ -243,11 +253,20 @@ class RouteCache:
         while True:
             try:
                 servers = self._name_servers
-                return (await self._queries.query(servers, request, send, compare=compare)).body
+                body = (await self._queries.query(servers, request, send, compare=compare)).body
             except ResponseError as error:
                 is_loading = error.code == ResponseCode.SERVICE_NOT_AVAILABLE
                 if not is_loading or anyio.current_time() >= deadline:
                     raise
+            except (Unreachable, CallTimedOut, ConnectionLost) as error:
+                age_max_s = SHARED_AGE_MAX_S if isinstance(request, GetRoute) else inf
+                shared_body = self._shared.response(request, age_max_s)
+                if shared_body is None or isinstance(error, AUTH_ERRORS):
+                    raise
+                return shared_body
+            else:
+                self._shared.record(request, body)
+                return body
             await anyio.sleep(FIRST_PAUSE_S)
 
     async def _compare_name_servers(self) -> None:

@@ -15,6 +15,7 @@ from kombu.transport import virtual
 
 from dledger_py import __version__
 from dledger_py.client import ClientError, InvalidAddress, InvalidSetting
+from dledger_py.client.shared_routes import share_with_forks
 from dledger_py.integrations.kombu import SCHEME
 from dledger_py.integrations.kombu.celery_state import watch_pools
 from dledger_py.integrations.kombu.channel import Channel, Declaration
@@ -76,6 +77,8 @@ class Transport(virtual.Transport):
         for module, step in _STARTUP_STEPS.items():
             if (step_class := getattr(sys.modules.get(module), step, None)) is not None:
                 step_class.compatible_transports = {*step_class.compatible_transports, SCHEME}
+        if "celery.worker.worker" in sys.modules:  # It creates a transport before its pool.
+            share_with_forks()
         protect_replacement_processes()
         watch_pools()
         postpone_unknown_tasks()
