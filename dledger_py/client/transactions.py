@@ -25,6 +25,7 @@ from contextlib import asynccontextmanager
 from enum import Enum
 
 import anyio
+import anyio.lowlevel
 from attrs import define, evolve, field, frozen
 
 from dledger_py.client.errors import ClientError, CommitUncertain, ResponseError, SendUncertain
@@ -73,7 +74,12 @@ For older transactions, the `check` function determines the outcome.
 """
 
 CHECKS_MAX = 64
-"""The maximum number of concurrent checks. Brokers repeat unanswered checks after 30 s."""
+"""The maximum number of concurrent checks. Further checks wait in the order of their arrival."""
+
+WAITING_BYTES_MAX = 64 * 1024 * 1024
+"""The memory limit for waiting checks. A broker counts a check even if the client drops it."""
+
+WAITING_CHECK_BYTES = 2_000  # The memory that a waiting check uses, excluding the message's body.
 
 RESPONSE_TIMEOUT_S = 3.0
 
@@ -145,6 +151,19 @@ class _HalfMessage:
     end: EndTransaction
 
 
+@frozen
+class _ReceivedCheck:
+    """A broker's check, and the connection on which to respond."""
+
+    connection: Connection
+    request: CheckTransactionState
+    message: Message
+
+    @property
+    def size_bytes(self) -> int:
+        return WAITING_CHECK_BYTES + len(self.message.body)
+
+
 class TransactionProducer:
     """Runs a client's transactions and responds to transaction checks from brokers."""
 
@@ -169,6 +188,10 @@ class TransactionProducer:
         self._ended: OrderedDict[str, TransactionState] = OrderedDict()
         self._unconfirmed: list[_HalfMessage] = []
         self._ids_being_checked: set[str] = set()
+        self._waiting: OrderedDict[str, _ReceivedCheck] = OrderedDict()
+        """The checks that have not started, by unique id, oldest first."""
+        self._waiting_bytes = 0
+        self._responders = 0
         self._warned = False
 
     def properties(self) -> dict[str, str]:
@@ -341,9 +364,6 @@ class TransactionProducer:
 
     def handle_check(self, connection: Connection, frame: Frame) -> None:
         """Handle a broker's request for the outcome of a transaction."""
-        if len(self._ids_being_checked) >= CHECKS_MAX:
-            logger.warning("ignoring a transaction check, because too many are in progress")
-            return
         try:
             request = schema.decode(CheckTransactionState, frame.fields)
             record = decode_record(frame.body)
@@ -358,15 +378,39 @@ class TransactionProducer:
         group = message.properties.get(property_text.PRODUCER_GROUP)
         if group != self._group or unique_id in self._ids_being_checked:
             return
-        self._ids_being_checked.add(unique_id)
-        self._tasks.start_soon(
-            self._respond, connection, request, message, name=f"check transaction {unique_id}"
-        )
+        check = _ReceivedCheck(connection, request, message)
+        if (earlier_check := self._waiting.get(unique_id)) is not None:
+            self._waiting_bytes -= earlier_check.size_bytes
+        elif self._waiting_bytes >= WAITING_BYTES_MAX:
+            logger.warning(
+                "ignoring the check of transaction %s, because %d checks are waiting for the "
+                "check= function",
+                unique_id,
+                len(self._waiting),
+            )
+            return
+        # A repeated check keeps the earlier one's place, but may come from a new leader.
+        self._waiting[unique_id] = check
+        self._waiting_bytes += check.size_bytes
+        if self._responders < CHECKS_MAX:
+            self._responders += 1
+            self._tasks.start_soon(self._respond_to_waiting, name="check transactions")
+
+    async def _respond_to_waiting(self) -> None:
+        try:
+            while self._waiting:
+                _unique_id, check = self._waiting.popitem(last=False)
+                self._waiting_bytes -= check.size_bytes
+                await self._respond(check.connection, check.request, check.message)
+                await anyio.lowlevel.checkpoint()  # The check function may never have blocked.
+        finally:
+            self._responders -= 1
 
     async def _respond(
         self, connection: Connection, request: CheckTransactionState, message: Message
     ) -> None:
         unique_id = message.message_id
+        self._ids_being_checked.add(unique_id)
         try:
             state = await self._state(message)
             if state is TransactionState.UNKNOWN:

@@ -336,3 +336,40 @@ async def test_the_oldest_verdicts_are_forgotten() -> None:
 
         assert len(mq._transactions._ended) == 2
         assert not mq._transactions._open
+
+
+@pytest.mark.parametrize(("room", "expected"), [(10, 6), (3, 5)])
+def test_checks_beyond_the_concurrency_limit_wait_within_a_memory_limit(
+    monkeypatch, room, expected
+) -> None:
+    """The broker counts every check, so a transaction whose checks are dropped expires."""
+    size_bytes = transactions_module.WAITING_CHECK_BYTES + len(b"pay")
+    monkeypatch.setattr(transactions_module, "CHECKS_MAX", 2)
+    monkeypatch.setattr(transactions_module, "WAITING_BYTES_MAX", room * size_bytes)
+
+    async def main() -> None:
+        started, may_finish = [], anyio.Event()
+
+        async def check(message: Message) -> TransactionState:
+            started.append(message.message_id)
+            await may_finish.wait()
+            return TransactionState.COMMIT
+
+        async with harness(producer_group="payers", check=check) as (broker, mq):
+            server, store = broker.cluster.broker, broker.cluster.store
+            await server.wait_for(lambda: bool(server.requests_of(BEAT)))
+            for number in range(6):
+                store.append("t", 0, b"pay", f"PGROUP\x01payers\x02UNIQ_KEY\x01u{number}\x02")
+                broker.halves[number] = store.queues["t", 0][-1]
+            for _ in range(2):  # A repeated check does not wait twice.
+                for position in broker.halves:
+                    await broker.ask(position)
+                    await mq._membership.heartbeat()  # This returns after the check has arrived.
+            assert started == ["u0", "u1"]
+
+            may_finish.set()
+            with anyio.fail_after(5):
+                await server.wait_for(lambda: len(broker.ended) == expected)
+            assert started == [f"u{number}" for number in range(expected)]
+
+    anyio.run(main)
