@@ -86,6 +86,8 @@ class ConnectedClient:
     """The client's own host and port, if the connection belongs to a proxy."""
     is_remote: bool = False
     """Whether the client is connected to another member rather than to this one."""
+    ignores_checks: bool = False
+    """Whether a producer has declared that it cannot respond to transaction checks."""
     since_ms: int = field(init=False)
     """The time of the first heartbeat on this connection."""
     conflict_reported: bool = field(default=False, init=False)
@@ -456,12 +458,14 @@ class ClientTable:
             existing_client = clients.get(client.client_id)
             if existing_client is not None and existing_client.connection is client.connection:
                 existing_client.heartbeat_ms = now_ms
+                existing_client.ignores_checks = bool(producer.ignores_checks)
                 continue
             if existing_client is not None:
                 self._clients.add(existing_client.owner, -1)
             elif error := self._new_client_error(client.owner):
                 return error
             self._clients.add(client.owner)
+            client.ignores_checks = bool(producer.ignores_checks)
             clients[client.client_id] = client
             self._producers[producer.group_name] = clients
             self._producer_names[client.connection.id, producer.group_name] = None

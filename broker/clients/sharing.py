@@ -124,9 +124,8 @@ class ClientSharing(SupervisedTask):
                 client, ClientIdentity(client.client_id, consumer.group_name, True), consumer
             )
         for producer in heartbeat.producer_data_set:
-            self._share(
-                client, ClientIdentity(client.client_id, producer.group_name, False, user), None
-            )
+            identity = ClientIdentity(client.client_id, producer.group_name, False, user)
+            self._share(client, identity, None, producer.ignores_checks)
         self._wake_polls()
 
     def when_recorded(self, consumers: Sequence[ConsumerData], respond: Callable[[], None]) -> None:
@@ -164,7 +163,11 @@ class ClientSharing(SupervisedTask):
         self._wake_polls()
 
     def _share(
-        self, client: ConnectedClient, identity: ClientIdentity, consumer: ConsumerData | None
+        self,
+        client: ConnectedClient,
+        identity: ClientIdentity,
+        consumer: ConsumerData | None,
+        ignores_checks: bool | None = None,
     ) -> None:
         connection = client.connection
         name = self._connection_name(connection)
@@ -181,6 +184,7 @@ class ClientSharing(SupervisedTask):
             version=client.version,
             users=self.broker.guard.signers_of(connection),
             consumer=consumer,
+            ignores_checks=ignores_checks,
         )
         if self._table.record_heartbeat(shared_client, client.heartbeat_ms):
             self._local_connections[name].identities.add(identity)
@@ -415,7 +419,9 @@ def _heartbeat(shared_client: SharedClient) -> HeartbeatData:
         return HeartbeatData(
             client_id=shared_client.client_id, consumer_data_set=(shared_client.consumer,)
         )
-    producer = ProducerData(group_name=shared_client.group)
+    producer = ProducerData(
+        group_name=shared_client.group, ignores_checks=shared_client.ignores_checks
+    )
     return HeartbeatData(client_id=shared_client.client_id, producer_data_set=(producer,))
 
 

@@ -3,8 +3,9 @@
 On the leader, the task scans once per second for half messages that are due. A half message is
 first checked when it is older than both `timeout_ms` and any immunity time that its producer
 requested (CHECK_IMMUNITY_TIME_IN_SECONDS). After that, it is checked at increasing intervals.
-Checks are sent round-robin to the producer group's connected clients. If no client is connected,
-the check is postponed and does not count towards the limit.
+Each half message's checks rotate among the producer group's connected clients, except for those
+that ignore checks. If there is no such client, the check is postponed and does not count towards
+the limit.
 
 A half message expires if it has been checked too many times or is too old. It is then copied to the
 topic for expired half messages and is no longer pending. A half message is rolled back if its topic
@@ -153,7 +154,6 @@ class CheckBack(SupervisedTask):
     _failed_reads: Counter[ChunkId] = field(factory=Counter, init=False)
     """The number of failed reads of each chunk in the current scan."""
     _scan_lock: trio.Lock = field(factory=trio.Lock, init=False)
-    _checks_sent: int = field(default=0, init=False)
 
     @property
     def times(self) -> CheckTimes:
@@ -325,7 +325,7 @@ class CheckBack(SupervisedTask):
                 self._drop_metadata(position)
                 continue
             self._due.add(position, self._due_ms(half, metadata.immunity_ms))
-            client = self._next_client(self._producers(metadata))
+            client = _next_client(half, self._producers(metadata))
             # Another leader may have made the last check while this scan was reading.
             if client is not None and half.checks <= broker.config.transaction_check_max:
                 broker.rates.transaction_checks.total += 1
@@ -341,7 +341,7 @@ class CheckBack(SupervisedTask):
         return has_check_left and metadata is not None and bool(self._producers(metadata))
 
     def _producers(self, metadata: _HalfMetadata) -> tuple[ConnectedClient, ...]:
-        """Return the producer group's connected clients that have permission to publish.
+        """Return the producer group's connected clients that accept checks and may publish.
 
         Permissions matter because any client can claim to be in a producer group, and a check
         request contains the message.
@@ -351,13 +351,9 @@ class CheckBack(SupervisedTask):
             client
             for client in clients
             if not client.connection.closed
+            and not client.ignores_checks
             and self.broker.guard.may_publish(client.connection, metadata.topic)
         )
-
-    def _next_client(self, clients: tuple[ConnectedClient, ...]) -> ConnectedClient | None:
-        """Pick the next client in rotation, in case the previous one is not responding."""
-        self._checks_sent += 1
-        return clients[self._checks_sent % len(clients)] if clients else None
 
     def _check(
         self, position: int, half: PendingHalfMessage, record: Record
@@ -428,6 +424,19 @@ class CheckBack(SupervisedTask):
 
         message = expired_message(record, half, now_ms, broker.store_host)
         broker.half_messages.end(position, Verdict.EXPIRED, message, done, topic, len(record.body))
+
+
+def _next_client(
+    half: PendingHalfMessage, clients: tuple[ConnectedClient, ...]
+) -> ConnectedClient | None:
+    """Pick the half message's next client, in case the previous one did not know the outcome.
+
+    The order of the ids is the same on every member, so a new leader continues the rotation.
+    """
+    if not clients:
+        return None
+    by_id = sorted(clients, key=lambda client: client.client_id)
+    return by_id[(half.queue_offset + half.checks) % len(by_id)]
 
 
 async def _yield_between_steps(count: int) -> None:

@@ -141,7 +141,7 @@ class Client:
             tasks, self._producer, requester, self._membership, producer_group, check, self._tracer
         )
         if check is not None:
-            self._membership.heartbeat_everywhere()
+            self._membership.accept_checks()
 
     async def _heartbeat(self) -> None:
         """Send heartbeats to the brokers until the client is closed."""

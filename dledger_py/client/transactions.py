@@ -213,7 +213,7 @@ class TransactionProducer:
                 "transaction, the transaction will be neither committed nor rolled back",
                 self._group,
             )
-        self._membership.heartbeat_everywhere()
+        self._membership.accept_checks()
         encoded = evolve(encoded, sys_flag=encoded.sys_flag | TRANSACTION_PREPARED)
         unique_id = encoded.unique_id
         self._open.add(unique_id)

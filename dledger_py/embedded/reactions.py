@@ -105,7 +105,7 @@ class Reactions:
         broker = self.broker
         for position, half in broker.state.transactions.newest_first():
             group = read_half(broker.indexed_reader, position, half).property(props.PRODUCER_GROUP)
-            if not broker.client_table.producers(group or ""):
+            if all(client.ignores_checks for client in broker.client_table.producers(group or "")):
                 yield Reaction(f"a producer of group {group} to connect", position)
             elif self.watch.checks[position] < half.checks:
                 yield Reaction(f"group {group} to answer check {half.checks}", position)

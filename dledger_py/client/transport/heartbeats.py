@@ -11,7 +11,8 @@ Invariants:
   `NEW_CONSUMER_WINDOW_S` also fails, so that only the older consumer continues.
 * A transactional producer sends heartbeats to every broker in the cluster. This is necessary
   because a new leader can send transaction checks only to registered producers. It also lets a
-  restarted producer receive checks before it has sent any messages.
+  restarted producer receive checks before it has sent any messages. Any other client declares that
+  it ignores checks, because brokers count each check towards a transaction's limit.
 """
 
 import logging
@@ -20,7 +21,7 @@ from collections.abc import Callable, Iterable, Mapping
 from typing import Protocol
 
 import anyio
-from attrs import Factory, frozen
+from attrs import Factory, evolve, frozen
 
 from dledger_py.client.errors import (
     AccessDenied,
@@ -92,7 +93,7 @@ class Heartbeats:
         self.client_id = client_id
         self._pool = pool
         self._routes = routes
-        self._producers = (ProducerData(group_name=producer_group),)
+        self._producer = ProducerData(group_name=producer_group, ignores_checks=True)
         self._memberships: dict[str, _Membership] = {}
         self._new_addresses: set[str] = set()
         self._pending_dials: Counter[str] = Counter()
@@ -100,6 +101,8 @@ class Heartbeats:
         self._on_heartbeat: list[Callable[[str], None]] = []
         self._wake = anyio.Event()
         self._targets_all_brokers = False
+        self._is_round_due = False
+        """Whether every broker needs a heartbeat before the interval has passed."""
         self._cluster_brokers: tuple[str, ...] = ()
         self._registered: dict[str, Connection] = {}
         self._silent: set[str] = set()
@@ -124,7 +127,14 @@ class Heartbeats:
     def heartbeat_everywhere(self) -> None:
         """Start sending heartbeats to every broker in the cluster immediately."""
         if not self._targets_all_brokers:
-            self._targets_all_brokers = True
+            self._targets_all_brokers = self._is_round_due = True
+            self._wake.set()
+
+    def accept_checks(self) -> None:
+        """Notify every broker in the cluster that this client responds to transaction checks."""
+        if self._producer.ignores_checks:
+            self._producer = evolve(self._producer, ignores_checks=None)
+            self._targets_all_brokers = self._is_round_due = True
             self._wake.set()
 
     async def register_with(self, addresses: Iterable[str]) -> None:
@@ -265,7 +275,7 @@ class Heartbeats:
     def _body(self, groups: Iterable[_Membership]) -> bytes:
         data = HeartbeatData(
             client_id=self.client_id,
-            producer_data_set=self._producers,
+            producer_data_set=(self._producer,),
             consumer_data_set=tuple(membership.data for membership in groups),
         )
         return encode_heartbeat(data)
@@ -370,18 +380,14 @@ class Heartbeats:
     async def run(self) -> None:
         """Send heartbeats periodically until the client closes."""
         next_round = anyio.current_time() + HEARTBEAT_INTERVAL_S
-        sent_everywhere = False
         while True:
             with anyio.move_on_after(max(0.0, next_round - anyio.current_time())):
                 await self._wake.wait()
             self._wake = anyio.Event()
             new_addresses, self._new_addresses = self._new_addresses, set()
             try:
-                if (
-                    anyio.current_time() >= next_round
-                    or sent_everywhere != self._targets_all_brokers
-                ):
-                    sent_everywhere = self._targets_all_brokers
+                if anyio.current_time() >= next_round or self._is_round_due:
+                    self._is_round_due = False
                     next_round = anyio.current_time() + HEARTBEAT_INTERVAL_S
                     if self._targets_all_brokers:
                         self._cluster_brokers = await self._all_brokers()

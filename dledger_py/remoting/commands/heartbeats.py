@@ -72,7 +72,11 @@ class ConsumerData:
 
 @frozen(kw_only=True)
 class ProducerData:
+    """A client's membership in one producer group."""
+
     group_name: str
+    ignores_checks: bool | None = None
+    """Extension: whether the client cannot know the outcome of any transaction."""
 
 
 @frozen(kw_only=True)

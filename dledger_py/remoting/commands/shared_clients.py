@@ -43,6 +43,8 @@ class SharedClient:
     users: tuple[str, ...] = ()
     """The users that have signed requests on the connection."""
     consumer: ConsumerData | None = None
+    ignores_checks: bool | None = None
+    """See `ProducerData`."""
     age_ms: int = 0
     """The time since the client's last heartbeat, or since it unregistered."""
     left_ms: int = 0

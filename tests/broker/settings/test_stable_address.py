@@ -274,6 +274,23 @@ async def test_the_leader_reaches_the_clients_of_a_follower(tmp_path) -> None:
     assert b"running" == info.body
 
 
+@pytest.mark.slow
+async def test_the_leader_knows_whether_a_followers_producer_ignores_checks(tmp_path) -> None:
+    async with stable_group(tmp_path) as group:
+        leader, (follower, _) = await group.wait_leader(), await group.wait_followers()
+        table = leader.broker.context.client_table
+        async with dial(follower) as client:
+            for ignores_checks in (True, False):
+                producer = ProducerData(group_name="pg", ignores_checks=ignores_checks)
+                data = HeartbeatData(client_id="c1", producer_data_set=(producer,))
+                await client.call(Heartbeat(), encode_heartbeat(data))
+                await group.wait_until(
+                    lambda expected=ignores_checks: (
+                        [expected] == [known.ignores_checks for known in table.producers("pg")]
+                    )
+                )
+
+
 async def test_a_consumer_pulls_again_after_a_load_balancer_cut_its_connection(tmp_path) -> None:
     async with stable_group(tmp_path, 1) as group:
         member = await group.wait_leader()

@@ -14,6 +14,8 @@ from dledger_py.broker.state.names import CHECKS_EXHAUSTED_TOPIC, HALF_TOPIC
 from dledger_py.broker.state.transactions import PendingHalfMessage
 from dledger_py.broker.transaction import check_back
 from dledger_py.ledger.errors import NotLeader
+from dledger_py.remoting.commands.clients import Heartbeat
+from dledger_py.remoting.commands.heartbeats import HeartbeatData, ProducerData, encode_heartbeat
 from dledger_py.remoting.commands.topics import DeleteTopic
 from dledger_py.remoting.commands.transactions import COMMIT, ROLLBACK, CheckTransactionState
 from dledger_py.remoting.wire.message import decode_record
@@ -150,6 +152,32 @@ async def test_checks_rotate_between_connections_and_skip_closed_ones(checker) -
         await checker.after(seconds)
 
     assert [2, 2, 0] == [len(connection.told) for connection in (first, other, gone)]
+
+
+@pytest.mark.parametrize("halves", [1, 2, 4, 6])
+async def test_the_checks_of_each_half_message_visit_every_client(checker, halves) -> None:
+    positions = [position_of(prepared(checker.harness, UNIQ_KEY=f"U{n}")) for n in range(halves)]
+    connections = [checker.producer(f"p{number}") for number in range(4)]
+    for _ in connections:
+        await checker.after(30)
+
+    for connection in connections:
+        assert positions == sorted(check.commit_log_offset for check in connection.told)
+
+
+async def test_a_client_that_ignores_checks_uses_up_none(checker) -> None:
+    prepared(checker.harness)
+    sender = checker.producer("sender", ignores_checks=True)
+    assert 0 == await checker.after(30)
+    responder = checker.producer("responder")
+    for _ in range(2):
+        await checker.after(30)
+    assert (0, 2) == (len(sender.told), len(responder.told))
+
+    responder.close()
+    data = HeartbeatData(client_id="sender", producer_data_set=(ProducerData(group_name=GROUP),))
+    checker.harness.ask(Heartbeat(), encode_heartbeat(data), by=sender)
+    assert 1 == await checker.after(30), "the sender has started a transaction"
 
 
 async def test_the_check_immunity_time_is_honoured(checker) -> None:

@@ -50,11 +50,11 @@ class CheckBackHarness:
         self.harness.ledger.complete()
         return self.harness.rates.transaction_checks.total - before
 
-    def producer(self, client_id: str = "p1", group: str = GROUP) -> Connection:
+    def producer(self, client_id: str = "p1", group: str = GROUP, **fields: Any) -> Connection:
         """Connect another producer and send its heartbeat."""
         connection = self.harness.connect()
         data = HeartbeatData(
-            client_id=client_id, producer_data_set=(ProducerData(group_name=group),)
+            client_id=client_id, producer_data_set=(ProducerData(group_name=group, **fields),)
         )
         self.harness.ask(Heartbeat(), encode_heartbeat(data), by=connection)
         return connection

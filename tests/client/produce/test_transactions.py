@@ -373,3 +373,23 @@ def test_checks_beyond_the_concurrency_limit_wait_within_a_memory_limit(
             assert started == [f"u{number}" for number in range(expected)]
 
     anyio.run(main)
+
+
+@on_both_loops
+async def test_a_client_without_a_check_function_accepts_checks_from_its_first_transaction() -> (
+    None
+):
+    async with harness(producer_group="payers") as (broker, mq):
+        server = broker.cluster.broker
+
+        def ignores_checks() -> bool | None:
+            (producer,) = decode_heartbeat(server.requests_of(BEAT)[-1].body).producer_data_set
+            return producer.ignores_checks
+
+        mq._membership.heartbeat_everywhere()  # A request that awaits a reply does this.
+        await server.wait_for(lambda: bool(server.requests_of(BEAT)))
+        assert ignores_checks()
+
+        async with mq.transaction("t", b"pay"):
+            with anyio.fail_after(5):
+                await server.wait_for(lambda: not ignores_checks())
