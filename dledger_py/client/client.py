@@ -574,8 +574,8 @@ class Client:
                 ordered=ordered,
                 broadcast=broadcast,
                 prefetch_bytes_max=checked_limit(prefetch_bytes_max),
+                opened_at_s=self._now_s(),
             ),
-            version=int(self._now_s() * 1000),
             metrics=self._metrics,
         )
         return async_context(context, "mq.consumer(...) as messages")

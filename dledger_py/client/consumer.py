@@ -476,7 +476,6 @@ async def open_consumer(
     subscriptions: Mapping[str, Subscription],
     options: ConsumeOptions,
     *,
-    version: int,
     metrics: ClientMetrics | None = None,
 ) -> AsyncIterator[Consumer]:
     """Run a consumer in *group* for the duration of the block."""
@@ -486,6 +485,7 @@ async def open_consumer(
         all_subscriptions[retries.topic] = retries
     async with open_tasks() as tasks:
         consumer = Consumer(services, tasks, group, all_subscriptions, options, metrics)
+        version = int(options.opened_at_s * 1000)
         data = consumer_data(group, all_subscriptions, options, version)
         on_id_conflict = None if options.broadcast else consumer.fail
         services.membership.join(

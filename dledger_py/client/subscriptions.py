@@ -109,6 +109,9 @@ class ConsumeOptions:
 
     prefetch_bytes_max: int = PREFETCH_BYTES_MAX
 
+    opened_at_s: float = 0
+    """The Unix time at which the consumer was opened."""
+
 
 def checked_group(group: str) -> str:
     """Return *group*, or raise ValueError or TypeError if it is not a valid group name."""

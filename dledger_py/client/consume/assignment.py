@@ -15,7 +15,8 @@ Invariants:
 * Before the final commit, any unfinished messages that precede an acknowledged one are sent back to
   the broker. The offset can then advance, so acknowledged messages are not redelivered.
 * Before leaving the group, a consumer releases all its queues in the same way.
-* In broadcast mode, every consumer reads every queue and keeps its positions in memory.
+* In broadcast mode, every consumer reads every queue and keeps its positions in memory. In a queue
+  that appears after the first rebalance, "last" means the time at which the consumer was opened.
 
 See also: `queue_reader` reads one queue, and `transport.heartbeats` sends the heartbeats.
 """
@@ -23,9 +24,10 @@ See also: `queue_reader` reads one queue, and `transport.heartbeats` sends the h
 import logging
 from collections.abc import Iterable, Mapping, Sequence
 from contextlib import suppress
+from datetime import UTC, datetime
 
 import anyio
-from attrs import frozen
+from attrs import evolve, frozen
 
 from dledger_py.client.consume.advice import FilterMonitor, LoopLag
 from dledger_py.client.consume.handover import DRAIN_TIMEOUT_S, Handover
@@ -73,6 +75,9 @@ REBALANCE_RETRY_S = 1.0
 
 COMMIT_INTERVAL_S = 5.0
 """How often offsets are committed. All RocketMQ clients use this interval."""
+
+CLOCK_MARGIN_S = 60.0
+"""How far the client's clock may be ahead of a broker's without missing a new queue's messages."""
 
 MEMBERS_TIMEOUT_S = 3.0
 FILTER_CHECK_TIMEOUT_S = 3.0
@@ -232,6 +237,7 @@ class QueueAssignment:
             while True:
                 self._rebalance_needed = anyio.Event()
                 is_balanced = await self._rebalance()
+                self._options = _for_later_queues(self._options)
                 with anyio.move_on_after(
                     REBALANCE_INTERVAL_S if is_balanced else REBALANCE_RETRY_S
                 ):
@@ -502,3 +508,15 @@ class QueueAssignment:
         The rebalance sends a heartbeat to any broker that does not list the client.
         """
         self.rebalance_soon()
+
+
+def _for_later_queues(options: ConsumeOptions) -> ConsumeOptions:
+    """Return the options for the queues that appear while the consumer is running.
+
+    Brokers do not record where a broadcasting consumer starts, and the end of such a queue may
+    follow messages that were sent to the running consumer. The queue is not read from its first
+    message, because it may be an old one whose broker group was unavailable.
+    """
+    if not options.broadcast or options.from_ != "last":
+        return options
+    return evolve(options, from_=datetime.fromtimestamp(options.opened_at_s - CLOCK_MARGIN_S, UTC))

@@ -6,7 +6,15 @@ import pytest
 
 from dledger_py.client import connect
 from dledger_py.remoting.commands.heartbeats import MessageModel, decode_heartbeat
-from tests.client.fake_broker import BEAT, COMMIT, MEMBERS, QUERY_OFFSET, connected, running_cluster
+from tests.client.fake_broker import (
+    BEAT,
+    COMMIT,
+    MEMBERS,
+    QUERY_OFFSET,
+    ROUTE,
+    connected,
+    running_cluster,
+)
 from tests.client.fake_servers import on_both_loops
 
 pytestmark = pytest.mark.usefixtures("quick_retries")
@@ -86,6 +94,40 @@ async def test_reading_resumes_when_a_queue_reappears() -> None:
             messages.rebalance_soon()
 
             assert (await anext(messages)).queue_offset == 2
+
+
+@pytest.mark.parametrize("queues_at_start", [0, 1])
+@pytest.mark.parametrize(("opened_after_s", "first_offset"), [(0, 0), (1, 0), (60.0025, 2)])
+def test_a_queue_that_appears_later_is_read_from_the_time_when_the_consumer_opened(
+    queues_at_start, opened_after_s, first_offset
+) -> None:
+    """The client's clock may be fast, but an old queue that was unavailable is not replayed."""
+
+    async def main() -> None:
+        async with connected(queues=1) as (cluster, mq):
+            mq._now_s = lambda: 1_700_000_000 + opened_after_s  # Offset n is stored n ms after 0.
+            if not queues_at_start:
+                del cluster.names.routes["t"]
+            routes = mq._services.routes
+            async with mq.consumer("g", "t", broadcast=True) as messages:
+                while len(messages.queues) != queues_at_start:
+                    await anyio.lowlevel.checkpoint()
+                while not queues_at_start and len(cluster.names.requests_of(ROUTE)) < 3:
+                    messages.rebalance_soon()
+                    await anyio.lowlevel.checkpoint()
+                for number in range(4):
+                    cluster.store.append("t", 1, b"%d" % number)
+                cluster.names.route("t", cluster.broker, queues=2)
+                if queues_at_start:
+                    await routes.refresh("t", routes.get_cached("t"))
+                messages.rebalance_soon()
+
+                with anyio.fail_after(2):
+                    message = await anext(messages)
+                message.ack()
+                assert message.queue_offset == first_offset
+
+    anyio.run(main)
 
 
 def test_broadcasting_cannot_be_ordered() -> None:
