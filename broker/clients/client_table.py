@@ -8,7 +8,9 @@ minutes.
 
 A consumer group's subscriptions come from the most recent heartbeat, whichever consumer sent it.
 Consumers with different subscriptions therefore overwrite each other's subscriptions, and the group
-misses messages. The `subscriptions` module detects such differences.
+misses messages. The `subscriptions` module detects such differences. The exception is a
+broadcasting consumer among clustering consumers, which changes neither their subscriptions nor
+their shares of the queues.
 
 Two clients can have the same id, for example in containers with the same address and process id.
 Both are then assigned the same queues, and their messages are consumed twice. A client that has
@@ -133,6 +135,8 @@ class HeartbeatChanges:
     id_conflicts: tuple[ClientIdConflict, ...] = ()
     disagreements: tuple[Disagreement, ...] = ()
     """The persistent subscription conflicts that have not been reported yet."""
+    mixed: tuple["ConsumerGroup", ...] = ()
+    """The groups that have just come to have both broadcasting and clustering consumers."""
     limit_error: str = ""
     """The reason why part of the heartbeat was not recorded, or an empty string."""
 
@@ -147,6 +151,8 @@ class ConsumerGroup:
     consume_from_where: ConsumeFromWhere = ConsumeFromWhere.CONSUME_FROM_LAST_OFFSET
     clients: dict[str, ConnectedClient] = field(factory=dict)
     """The consumers by client id. If an id has several connections, the latest heartbeat wins."""
+    broadcasting_ids: set[str] = field(factory=set)
+    """The ids in `clients` whose latest heartbeat was that of a broadcasting consumer."""
     subscriptions: dict[str, SubscriptionData] = field(factory=dict)
     consumer_subscriptions: Subscriptions = field(factory=Subscriptions)
     """The subscriptions of each individual consumer."""
@@ -169,6 +175,15 @@ class ConsumerGroup:
     def size(self) -> int:
         """The approximate memory used by the subscriptions, in bytes."""
         return self._bytes + self.consumer_subscriptions.size
+
+    @property
+    def is_mixed(self) -> bool:
+        """Whether the group has both broadcasting and clustering consumers."""
+        return 0 < len(self.broadcasting_ids) < len(self.clients)
+
+    def sharing_ids(self) -> list[str]:
+        """Return the sorted ids among which clustering consumers divide the queues."""
+        return sorted(self.clients.keys() - self.broadcasting_ids or self.clients)
 
     def consumes(self, topic: str) -> bool:
         """Check whether any consumer that shares the group's offsets lists a topic."""
@@ -289,6 +304,7 @@ class ConsumerGroup:
         others = self._others.pop(client_id, None)
         if not others:
             self.consumer_subscriptions.leave(client_id)
+            self.broadcasting_ids.discard(client_id)
             return True
         self.clients[client_id] = others.pop()
         if others:
@@ -296,18 +312,24 @@ class ConsumerGroup:
         return False
 
     def apply_heartbeat(self, client_id: str, data: ConsumerData, now_ms: int) -> bool:
-        """Update the group from a heartbeat, and return True if its topics or filters changed."""
+        """Update the group from a heartbeat, and return True if its consumers must rebalance."""
+        self.consumer_subscriptions.record(client_id, data, now_ms)
+        is_broadcasting = data.message_model is MessageModel.BROADCASTING
+        model_changed = is_broadcasting != (client_id in self.broadcasting_ids)
+        if model_changed:
+            self.broadcasting_ids ^= {client_id}
+        if is_broadcasting and self.is_mixed:
+            return model_changed
         self.consume_type = data.consume_type
         self.message_model = data.message_model
         self.consume_from_where = data.consume_from_where
-        self.consumer_subscriptions.record(client_id, data, now_ms)
         old_subscriptions = self.subscriptions
         self.subscriptions = {
             item.topic: self._choose_subscription(old_subscriptions.get(item.topic), item)
             for item in data.subscription_data_set
         }
         self._bytes = size_of(self.subscriptions.values())
-        return _filters(self.subscriptions) != _filters(old_subscriptions)
+        return model_changed or _filters(self.subscriptions) != _filters(old_subscriptions)
 
     def _choose_subscription(
         self, old: SubscriptionData | None, new: SubscriptionData
@@ -378,6 +400,7 @@ class ClientTable:
         changed_groups: list[ConsumerGroup] = []
         id_conflicts: list[ClientIdConflict] = []
         disagreements: list[Disagreement] = []
+        mixed_groups: list[ConsumerGroup] = []
         limit_error = ""
         for data in heartbeat.consumer_data_set:
             group = self._consumers.get(data.group_name) or ConsumerGroup(data.group_name)
@@ -390,6 +413,7 @@ class ClientTable:
             self._consumers[data.group_name] = group
             self._forget_disconnected(data.group_name)
             self._consumer_names[client.connection.id, data.group_name] = None
+            was_mixed = group.is_mixed
             consumer = existing_client or client
             consumer.heartbeat_ms = now_ms
             if group.make_current(consumer):
@@ -397,6 +421,8 @@ class ClientTable:
             self._bytes.add(group.owner, -group.size)
             if group.apply_heartbeat(client.client_id, data, now_ms) or existing_client is None:
                 changed_groups.append(group)
+            if group.is_mixed and not was_mixed:
+                mixed_groups.append(group)
             group.owner = client.owner
             self._remember_ended(group)
             self._bytes.add(group.owner, group.size)
@@ -409,6 +435,7 @@ class ClientTable:
             changed=tuple(changed_groups),
             id_conflicts=tuple(id_conflicts),
             disagreements=tuple(disagreements),
+            mixed=tuple(mixed_groups),
             limit_error=limit_error,
         )
 

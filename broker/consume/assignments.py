@@ -114,12 +114,12 @@ class AssignmentHandler:
         if query.message_model is MessageModel.BROADCASTING:
             return queues
         group = self.broker.client_table.consumer_group(query.consumer_group)
-        if group is None or query.client_id not in group.clients:
+        consumers = group.sharing_ids() if group is not None else []
+        if query.client_id not in consumers:
             return None
         strategy = _STRATEGIES.get(query.strategy_name)
         if strategy is None:
             return None
-        consumers = sorted(group.clients)
         if mode.mode == POP:
             return assign_pop_queues(
                 queues, consumers, query.client_id, mode.pop_share_queues, strategy

@@ -258,9 +258,7 @@ class HeartbeatHandler:
         group = self.broker.client_table.consumer_group(request.consumer_group)
         if group is None:
             raise Refused(f"no consumer for this group, {request.consumer_group}")
-        return Response(
-            body=encode_body(ConsumerIds(consumer_id_list=tuple(sorted(group.clients))))
-        )
+        return Response(body=encode_body(ConsumerIds(consumer_id_list=tuple(group.sharing_ids()))))
 
     # --- called by other components ---------------------------------------------------------------
 
@@ -350,6 +348,14 @@ def _log_problems(changes: HeartbeatChanges) -> None:
                 addresses=[conflict.client.address, conflict.other.address],
                 advice="both clients receive every message; give each client a unique id",
             )
+    for group in changes.mixed:
+        log.warning(
+            "group.message_models_differ",
+            group=group.name,
+            broadcasting=sorted(group.broadcasting_ids)[:LOGGED_IDS_MAX],
+            advice="the group also has clustering consumers; give the broadcasting consumers a "
+            "group of their own",
+        )
     for disagreement in changes.disagreements:
         log.warning(
             "group.subscriptions_differ",

@@ -495,3 +495,46 @@ def test_the_total_size_of_subscriptions_is_limited(harness, monkeypatch) -> Non
     assert 1 < len(kept) < 9
     again = harness.beat("g0", "orders", client_id="c", by=harness.connect())
     assert 0 == again.code, "a known group is still accepted"
+
+
+def join(harness: BrokerHarness, client_id: str, model: MessageModel, connection=None):
+    topics = ["orders"] if model is MessageModel.BROADCASTING else ["orders", "%RETRY%shop"]
+    consumer = ConsumerData(
+        group_name="shop",
+        message_model=model,
+        subscription_data_set=tuple(SubscriptionData(topic=topic) for topic in topics),
+    )
+    connection = connection or harness.connect()
+    data = HeartbeatData(client_id=client_id, consumer_data_set=(consumer,))
+    harness.ask(Heartbeat(), encode_heartbeat(data), by=connection)
+    return connection
+
+
+@pytest.mark.parametrize("order", [("a", "b"), ("b", "a")])
+def test_a_broadcasting_consumer_takes_no_queues_from_clustering_consumers(harness, order) -> None:
+    models = {"a": MessageModel.BROADCASTING, "b": MessageModel.CLUSTERING}
+    with capture_logs() as logs:
+        connections = {name: join(harness, name, models[name]) for name in order}
+        for name in order:
+            join(harness, name, models[name], connections[name])
+    group = harness.table.consumer_group("shop")
+
+    assert ["b"] == ids(harness)
+    assert group.consumes("orders")
+    assert "%RETRY%shop" in group.subscriptions
+    warnings = [entry for entry in logs if entry["event"] == "group.message_models_differ"]
+    assert [["a"]] == [entry["broadcasting"] for entry in warnings]
+
+    connections["b"].told.clear()
+    join(harness, "a", MessageModel.CLUSTERING, connections["a"])
+    assert (["a", "b"], 1) == (ids(harness), len(connections["b"].told))
+
+
+def test_a_group_broadcasts_once_its_clustering_consumers_have_left(harness) -> None:
+    clustering = join(harness, "a", MessageModel.CLUSTERING)
+    broadcasting = join(harness, "b", MessageModel.BROADCASTING)
+    clustering.close()
+    join(harness, "b", MessageModel.BROADCASTING, broadcasting)
+
+    assert ["b"] == ids(harness)
+    assert MessageModel.BROADCASTING is harness.table.consumer_group("shop").message_model
