@@ -74,43 +74,12 @@ class MoveGuard:
         return await self.archive.removal_objection(member)
 
     async def _serving_objection(self, learner: str) -> str | None:
-        """Return the reason why the learner could not serve clients as the leader, or None."""
         broker, members = self.broker, self.broker.ledger.members
-        address = broker.client_address_of(learner)
-        if address is None:
-            return f"the client address of {learner} is not known yet"
-        host, port = split_address(address, owner=learner)
-        checks_stable_address = members.moves.get(learner) in members.voters and bool(
-            broker.config.stable_address
+        replaces_voter = members.moves.get(learner) in members.voters
+        address = broker.config.stable_address if replaces_voter else ""
+        return await serving_objection(
+            broker, learner, address, must_be_probed=bool(address) and is_probed(broker)
         )
-        applied_index = broker.ledger.applied_index
-        try:
-            runtime = await self._runtime(host, port, name=host)
-            if checks_stable_address and broker.tls is not None:
-                name, _ = split_address(broker.config.stable_address, owner="stable_address")
-                await self._runtime(host, port, name=name)
-        except (ClientError, MalformedBody, trio.TooSlowError) as error:
-            return f"{learner} does not serve clients at {address}: {str(error) or 'no response'}"
-        if runtime.get("raftNode") != learner:
-            return f"another broker is at {address}, the client address of {learner}"
-        if (lag := applied_index - int(runtime.get("raftAppliedIndex", 0))) > LAG_ENTRIES_MAX:
-            return f"{learner} has the log, but has yet to apply {lag} entries"
-        if runtime.get("diskRefusesSends") == "true":
-            return f"the disk of {learner} is nearly full"
-        is_same_site = members.site_of(learner) == members.own_site
-        profile = Profile.of_runtime(runtime)
-        if objection := profile.objection(profile_of(broker), is_same_site=is_same_site):
-            return f"{learner} {objection}"
-        if checks_stable_address and is_probed(broker) and runtime.get("isProbed") != "true":
-            return f"the load balancer does not probe {learner}; add it to the load balancer"
-        return None
-
-    async def _runtime(self, host: str, port: int, *, name: str) -> dict[str, str]:
-        """Return a member's runtime table. Its certificate must be valid for `name`."""
-        with trio.fail_after(QUERY_TIMEOUT_S):
-            async with self.broker.dialer.open_as_server(name, port, ip=host) as connection:
-                reply = await connection.call(GetBrokerRuntime())
-        return dict(decode_body(KeyValueTable, reply.body).table)
 
     def _forwarding_objection(self, learner: str) -> str | None:
         """Return the reason why clients still need the member that is replaced, or None."""
@@ -130,6 +99,48 @@ class MoveGuard:
             f"{old} was the leader, and forwards its clients' requests for {ceil(remaining_s)} "
             "more seconds"
         )
+
+
+async def serving_objection(
+    broker: BrokerContext, learner: str, stable_address: str, *, must_be_probed: bool = False
+) -> str | None:
+    """Return the reason why a learner could not serve clients as the leader, or None.
+
+    Its certificate must be valid for `stable_address`, unless that is empty.
+    """
+    members, address = broker.ledger.members, broker.client_address_of(learner)
+    if address is None:
+        return f"the client address of {learner} is not known yet"
+    host, port = split_address(address, owner=learner)
+    applied_index = broker.ledger.applied_index
+    try:
+        runtime = await _runtime(broker, host, port, name=host)
+        if stable_address and broker.tls is not None:
+            name, _ = split_address(stable_address, owner="stable_address")
+            await _runtime(broker, host, port, name=name)
+    except (ClientError, MalformedBody, trio.TooSlowError) as error:
+        return f"{learner} does not serve clients at {address}: {str(error) or 'no response'}"
+    if runtime.get("raftNode") != learner:
+        return f"another broker is at {address}, the client address of {learner}"
+    if (lag := applied_index - int(runtime.get("raftAppliedIndex", 0))) > LAG_ENTRIES_MAX:
+        return f"{learner} has the log, but has yet to apply {lag} entries"
+    if runtime.get("diskRefusesSends") == "true":
+        return f"the disk of {learner} is nearly full"
+    is_same_site = members.site_of(learner) == members.own_site
+    profile = Profile.of_runtime(runtime)
+    if objection := profile.objection(profile_of(broker), is_same_site=is_same_site):
+        return f"{learner} {objection}"
+    if must_be_probed and runtime.get("isProbed") != "true":
+        return f"the load balancer does not probe {learner}; add it to the load balancer"
+    return None
+
+
+async def _runtime(broker: BrokerContext, host: str, port: int, *, name: str) -> dict[str, str]:
+    """Return a member's runtime table. Its certificate must be valid for `name`."""
+    with trio.fail_after(QUERY_TIMEOUT_S):
+        async with broker.dialer.open_as_server(name, port, ip=host) as connection:
+            reply = await connection.call(GetBrokerRuntime())
+    return dict(decode_body(KeyValueTable, reply.body).table)
 
 
 def is_probed(broker: BrokerContext) -> bool:

@@ -5,16 +5,20 @@ new writes, exchanges the voters in one joint configuration, and steps down. The
 forwarded to the new leader, as are those of clients that still have the old route.
 """
 
+from contextlib import closing
 from typing import Final
 
 import structlog
 import trio
 
 from dledger_py.broker.archive.membership import ArchiveGuard
+from dledger_py.broker.clock.channel import PeerClock
 from dledger_py.broker.context import BrokerContext
+from dledger_py.broker.leadership.move_guard import serving_objection
 from dledger_py.broker.leadership.profile import profile_of
 from dledger_py.broker.sites.peers import request_statuses
-from dledger_py.monitoring.succession import Profile
+from dledger_py.monitoring.health import describe_skew
+from dledger_py.monitoring.succession import DISK_LOW, Profile
 from dledger_py.remoting.commands.sites import GetSiteStatus, SiteStatus
 from dledger_py.remoting.router import Refused
 
@@ -68,22 +72,46 @@ async def _ready_members(broker: BrokerContext, voters: tuple[str, ...]) -> list
         await trio.sleep(POLL_INTERVAL_S)
         statuses, failures = await request_statuses(broker, statuses, GetSiteStatus())
         objections |= failures
-    guard = ArchiveGuard(broker)
     for node, status in statuses.items():
-        if objection := _settings_objection(broker, status):
+        # Unlike a leader with a wrong clock, one that merely rejects sends does not hand over.
+        disk_objection = DISK_LOW if status.refuses_sends and status.electable else None
+        if objection := _settings_objection(broker, status) or disk_objection:
             raise Refused(f"{node}, which could be elected, {objection}")
-        if status.state != "standby":
-            objections[node] = f"it is {status.state}"
-        elif not status.electable:
-            objections[node] = "its disk is nearly full"
-        elif objection := (
-            await guard.new_voter_objection(node) or _archive_objection(broker, status, index)
-        ):
-            objections[node] = objection
+
+    async def check(status: SiteStatus) -> None:
+        if objection := await _member_objection(broker, status, index):
+            objections[status.node] = objection
+
+    async with trio.open_nursery() as nursery:
+        for status in statuses.values():
+            nursery.start_soon(check, status)
     if 2 * len(objections) >= len(voters):
         reasons = "; ".join(f"{node}: {reason}" for node, reason in sorted(objections.items()))
         raise Refused(f"a majority of the standby members must be ready ({reasons})")
     return [node for node in voters if node not in objections]
+
+
+async def _member_objection(broker: BrokerContext, status: SiteStatus, index: int) -> str | None:
+    """Return the reason why a standby member does not count towards the majority, or None."""
+    if status.state != "standby":
+        return f"it is {status.state}"
+    return (
+        await serving_objection(broker, status.node, status.settings.get("stable_address", ""))
+        or await _clock_objection(broker, status.node)
+        or await ArchiveGuard(broker).new_voter_objection(status.node)
+        or _archive_objection(broker, status, index)
+    )
+
+
+async def _clock_objection(broker: BrokerContext, node: str) -> str | None:
+    """Read a member's clock. One that has started with a wrong clock may not know of it yet."""
+    with closing(PeerClock(node, broker.ledger, broker.clock)) as peer:
+        reading = await peer.read()
+    if reading is None:
+        return None if peer.unsupported else "its clock could not be read"
+    if broker.clock.is_wrong(reading):
+        return f"the clock of {node} {describe_skew(broker.clock.skew_ms(reading))}"
+    return None
 
 
 def _settings_objection(broker: BrokerContext, status: SiteStatus) -> str | None:

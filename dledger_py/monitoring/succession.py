@@ -22,6 +22,8 @@ SITE_SETTINGS: Final = (*BUCKET_SETTINGS, "namesrv", "stable_address")
 
 NOT_REGISTERED: Final = "is not registered with any name server; check its namesrv and cluster key"
 
+DISK_LOW: Final = "has a nearly full disk, and would reject sends; free some space"
+
 _ACCESS_MODES: Final = {"disabled": 0, "permissive": 1, "enforcing": 2}
 
 

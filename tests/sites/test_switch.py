@@ -1,6 +1,7 @@
 """A planned switch moves a broker group between its sites without a loss."""
 
 import re
+import shutil
 from unittest.mock import Mock
 
 import pytest
@@ -8,9 +9,11 @@ import trio
 
 from dledger_py.admin import UnknownName
 from dledger_py.admin.messages import lookups
+from dledger_py.broker.environment import Environment
 from dledger_py.client.errors import Refused, ResponseError
 from dledger_py.client.transport.addresses import parse_address
 from tests.admin.balancer import Balancer
+from tests.broker.clock.test_wrong_clocks import FOUR_DAYS_MS, SkewedHost
 from tests.broker.running_brokers import send
 from tests.polling import wait_until
 from tests.sites.two_sites import TOPIC, two_sites
@@ -121,3 +124,39 @@ async def test_a_standby_with_a_working_stable_address_is_switched_to(tmp_path):
         await sites.wait_state("standby", "n1")
         assert 1 == (await sites.admin.health()).groups[0].standby.members_ready
         assert "n1" == (await sites.admin.switch_site(await sites.status(), "west")).node
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("west", [1, 3])
+async def test_a_switch_is_refused_if_a_member_below_its_disk_floor_could_be_elected(
+    tmp_path, west
+):
+    async with two_sites(tmp_path, 1, west) as sites:
+        await sites.stop("n1")
+        await sites.start("n1", disk_floor_bytes=shutil.disk_usage(tmp_path).free * 3 // 2)
+        await wait_until(lambda: sites.context("n1").disk.low_on_space)
+        group = await sites.wait_state("standby", "n1")
+        with pytest.raises(ResponseError, match=r"n1.* disk"):
+            await sites.admin.switch_site(group, "west")
+        assert "n1 has a nearly full disk" in group.warnings_about("west")[0]
+        assert west - 1 == (await sites.admin.health()).groups[0].standby.members_ready
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("error_ms", [FOUR_DAYS_MS, -FOUR_DAYS_MS])
+@pytest.mark.parametrize("from_start", [False, True])
+async def test_a_switch_is_refused_until_the_clocks_are_correct(tmp_path, error_ms, from_start):
+    async with two_sites(tmp_path, set_up=False) as sites:
+        host = SkewedHost()
+        host.error_ms = error_ms * from_start  # The member then believes its own clock.
+        sites.group.environments = {"n1": Environment(host=host)}
+        await sites.set_up()
+        host.error_ms = error_ms
+        group = await sites.status()
+        with pytest.raises(ResponseError, match=r"clock of n1 is .* the group time"):
+            await sites.admin.switch_site(group, "west")
+        if not from_start:
+            assert "clock of n1" in group.warnings_about("west")[0]
+            assert 0 == (await sites.admin.health()).groups[0].standby.members_ready
+            host.error_ms = 0
+            assert "n1" == (await sites.admin.switch_site(group, "west")).node

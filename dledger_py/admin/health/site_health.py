@@ -68,7 +68,8 @@ def evaluate_standby(
 def _could_lead(member: MemberState, leader: MemberState | None) -> bool:
     lag, theirs = member.standby_lag, Profile.of_runtime(leader.runtime if leader else {})
     objection = Profile.of_runtime(member.runtime).objection(theirs, is_same_site=False)
-    return not objection and not (lag and lag.missing_chunks)
+    has_fault = "true" in map(member.runtime.get, ("diskRefusesSends", "clockIsWrong"))
+    return not (objection or has_fault or (lag and lag.missing_chunks))
 
 
 def site_problem(member: MemberState, leader: MemberState | None) -> str:

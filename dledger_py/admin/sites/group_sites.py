@@ -7,7 +7,8 @@ from attrs import Factory, asdict, evolve, frozen
 
 from dledger_py.admin.records import UnknownName
 from dledger_py.client.errors import ClientError, Refused, Unreachable
-from dledger_py.monitoring.succession import Profile
+from dledger_py.monitoring.health import describe_skew
+from dledger_py.monitoring.succession import DISK_LOW, Profile
 from dledger_py.remoting.commands.sites import SiteMember, SiteStatus
 from dledger_py.terms import epoch_of, is_promoted_in
 
@@ -163,6 +164,10 @@ class GroupSites:
         for node, status in sorted(self.statuses.items()):
             if status.site != site or status.state != "standby":
                 continue
+            if status.refuses_sends:
+                warnings.append(f"{node} {DISK_LOW}")
+            if status.clock_skew_ms:
+                warnings.append(f"the clock of {node} {describe_skew(status.clock_skew_ms)}")
             if objection := Profile.of_status(status).objection(theirs, is_same_site=False):
                 warnings.append(f"{node} {objection}")
             elif status.lag and (names := status.lag.different_settings):

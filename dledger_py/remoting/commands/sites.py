@@ -145,6 +145,10 @@ class SiteStatus:
     """Whether the member is the leader and accepts writes."""
     electable: bool = True
     """Whether the member has enough disk space to be the leader."""
+    refuses_sends: bool = False
+    """Whether the member's disk is below its floor, so that it would reject sends as the leader."""
+    clock_skew_ms: int = 0
+    """How far the member's wall clock is ahead of the group time, or 0 if the skew is tolerable."""
     term: int
     """The member's Raft term."""
     commit_index: int
