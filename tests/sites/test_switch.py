@@ -160,3 +160,17 @@ async def test_a_switch_is_refused_until_the_clocks_are_correct(tmp_path, error_
             assert 0 == (await sites.admin.health()).groups[0].standby.members_ready
             host.error_ms = 0
             assert "n1" == (await sites.admin.switch_site(group, "west")).node
+
+
+@pytest.mark.slow
+async def test_a_load_balancer_is_not_blamed_while_the_standby_has_no_leader(tmp_path):
+    with trio.socket.socket() as no_backend:
+        await no_backend.bind(("127.0.0.1", 0))
+        async with two_sites(tmp_path) as sites:
+            await sites.stop("n0", "n1")
+            await sites.start("n1", stable_address=f"127.0.0.1:{no_backend.getsockname()[1]}")
+            (warning,) = (await sites.wait_state("standby", "n1")).warnings_about("west")
+            assert "cannot be checked" in warning
+            health = await sites.admin.health()
+            assert 1 == health.groups[0].standby.members_ready
+            assert not any("load balancer" in finding.text for finding in health.findings)

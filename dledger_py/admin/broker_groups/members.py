@@ -143,7 +143,7 @@ class MemberAdmin(AccessAdmin):
 
         A broker group is skipped if its members respond but none of them is the leader. In that
         case, a load balancer has no member to route to, and waiting for a timeout would only delay
-        the report.
+        the report. The same applies to a standby site that has no contact with a leader.
 
         **Raises** AccessDenied if the credentials are rejected.
         """
@@ -156,6 +156,8 @@ class MemberAdmin(AccessAdmin):
         targets += [
             (address, [member for member in group if member.site == standby.site])
             for group in by_group(members).values()
+            if leader_among(group)
+            and any((lag := member.standby_lag) and lag.in_contact for member in group)
             for address, standby in stable_addresses.standby_addresses(group, name_servers).items()
         ]
         return await map_concurrently(targets, lambda target: self._stable_address_state(*target))

@@ -250,6 +250,14 @@ class SiteAdmin(Requester):
         for address, result in (await self._statuses(sorted(sites))).items():
             site = sites[address]
             if isinstance(result, ClientError):
+                lags = (status.lag for status in group.statuses.values() if status.site == site)
+                if group.leader is None or not any(lag and lag.in_contact for lag in lags):
+                    # Members without a leader are not ready, so a load balancer may skip them all.
+                    failures[site] = (
+                        f"the stable address {address} of {site} cannot be checked while its "
+                        "members have no leader; run 'dledger health' once they have one"
+                    )
+                    continue
                 reason = describe_failure(address, result)
             elif (result.broker_name, result.site) != (group.broker_name, site):
                 reason = f"it leads to {result.node} of {result.broker_name} at {result.site}"
