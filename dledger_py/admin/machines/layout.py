@@ -141,16 +141,23 @@ class Group:
         """
         if process.is_outdated and not is_rejoining(process):
             return UNEXPORTED
-        is_waiting = process.runtime.get("isWaiting") == "true"
-        if is_leaving and is_waiting:
+        is_unused = process.runtime.get("isWaiting") == "true" or is_rejoining(process)
+        if is_leaving and is_unused:
             return None
         own_view = Group(process)
         counts_itself_as_member = process.role == "leader" or (
             process.runtime.get("raftDirectoryId") in own_view.directory_ids.values()
         )
         if counts_itself_as_member and self._fingerprint.isdisjoint(own_view._fingerprint):
-            advice = f"; if not, run `dledger machine remove {process.address}`" * is_waiting
-            return f"it may be from another broker group with the name {self.name}{advice}"
+            advice = (
+                f"run `dledger machine remove {process.address}`"
+                if is_unused
+                else "stop it and empty its data directory"
+            )
+            return (
+                f"it may be from another broker group with the name {self.name}; if the data is "
+                f"not needed, {advice}"
+            )
         return None
 
     @property

@@ -184,7 +184,9 @@ class _Planner:
                 if reason is None:
                     yield Discard(name, node)
                 else:
-                    (self._obstacles if (name, node) in targets else self._notes).append(
+                    is_only_task = node in self.change.leaving and not machine.members
+                    is_obstacle = is_only_task or (name, node) in targets
+                    (self._obstacles if is_obstacle else self._notes).append(
                         f"{node} keeps its data of {name}, because {reason}"
                     )
 

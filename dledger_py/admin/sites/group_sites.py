@@ -31,6 +31,8 @@ class GroupSites:
     """The addresses that any name server lists as the group's leader."""
     address_failures: Mapping[str, str] = Factory(dict)
     """The reason why the stable address of an inactive site does not lead to it, by site."""
+    leftovers: Mapping[str, SiteStatus] = Factory(dict)
+    """The superseded members of an earlier group with this name, as after a restore, by address."""
 
     @classmethod
     def of(
@@ -42,8 +44,11 @@ class GroupSites:
         """Combine the responses from all known addresses, at which another group may be running."""
         failures = {at: error for at, error in results.items() if isinstance(error, ClientError)}
         responses = {at: status for at, status in results.items() if isinstance(status, SiteStatus)}
+        named = {at: status for at, status in responses.items() if status.broker_name == name}
+        # A group that was founded by mistake has no messages, and must not hide a superseded site.
+        is_served = any(s.leads and s.messages and at in routed_leaders for at, s in named.items())
         reference = max(
-            (status for status in responses.values() if status.broker_name == name),
+            (status for status in named.values() if not is_served or status.state != "superseded"),
             key=lambda status: (len({member.site for member in status.members}), _recency(status)),
             default=None,
         )
@@ -76,6 +81,12 @@ class GroupSites:
             statuses={node: status for node, status in statuses.items() if node in members},
             failures=failures,
             routed_leaders=frozenset(filter(None, routed_leaders)),
+            leftovers={
+                address: status
+                for address, status in named.items()
+                if status.state == "superseded"
+                and address in failures.keys() - {member.address for member in members.values()}
+            },
         )
 
     @property
@@ -156,6 +167,22 @@ class GroupSites:
             f"'dledger machine replace OLD {address}' to use it in place of the member OLD, or "
             f"'dledger machine remove {address}'"
         )
+
+    def describe_leftover(self, address: str) -> str:
+        """Explain how to reuse the machine of one of `leftovers`."""
+        status = self.leftovers[address]
+        text = f"{status.node} has a superseded log of an earlier broker group with this name"
+        removal = f"'dledger machine remove {address}'"
+        if status.rejoining:
+            return f"{text}, which {removal} deletes"
+        return (
+            f"{text}; it cannot be exported, but 'dledger log backup' can save it. To delete it, "
+            f"run 'dledger site rejoin {status.site} --accept-data-loss' and then {removal}"
+        )
+
+    def leftovers_at(self, site: str) -> list[str]:
+        """Return the addresses of those `leftovers` that were at a site."""
+        return sorted(address for address, status in self.leftovers.items() if status.site == site)
 
     def warnings_about(self, site: str) -> list[str]:
         """Return the reasons why an inactive site would not serve clients as the leader does."""

@@ -117,6 +117,8 @@ def _plan(group: GroupSites, site: str) -> tuple[GroupExport, ExportMessages | N
     """Choose the member to read, and build the request for its first page."""
     name = group.broker_name
     result = GroupExport(broker_name=name)
+    if leftovers := group.leftovers_at(site):
+        raise Refused(f"{name}: {group.describe_leftover(leftovers[0])}")
     if len({member.site for member in group.members}) == 1:
         return result, None
     try:

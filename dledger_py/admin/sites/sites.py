@@ -144,13 +144,16 @@ class SiteAdmin(Requester):
     async def rejoin_site(self, group: GroupSites, site: str) -> tuple[str, ...]:
         """Make the superseded members at *site* copy the promoted site's log, and return them.
 
-        This **deletes** the messages that only they have. **Raises** Refused if there is no leader.
+        This **deletes** the messages that only they have. The site's `leftovers` give up their logs
+        too, but receive no copy and are not returned. **Raises** Refused if there is no leader.
         """
-        nodes = sorted(s.node for s in group.responding_at(site) if s.state == "superseded")
+        leftovers = group.leftovers_at(site)
+        statuses = group.statuses.values() if leftovers else group.responding_at(site)
+        nodes = sorted(s.node for s in statuses if (s.site, s.state) == (site, "superseded"))
         epoch = epoch_of(group.highest_term)
         if nodes and (group.leader is None or epoch_of(group.leader.term) < epoch):
             raise Refused("the promoted site has no leader from which to copy the log")
-        await map_concurrently(nodes, lambda node: self._rejoin(group.address_of(node)))
+        await map_concurrently([*map(group.address_of, nodes), *leftovers], self._rejoin)
         return tuple(nodes)
 
     async def _rejoin(self, address: str) -> None:

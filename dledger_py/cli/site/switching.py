@@ -195,12 +195,16 @@ def rejoin(
         text = f"{', '.join(nodes)} will copy the log" if nodes else "no member waits to rejoin"
         if down:
             text += f"; {', '.join(down)} did not respond, and may need this command later"
+        notes = list(map(group.describe_non_member, others))
+        for address in group.leftovers_at(name):
+            others.append(node := group.leftovers[address].node)
+            notes.append(f"{node} gave up its log; run 'dledger machine remove {address}'")
         document: dict[str, object] = {
             "members": nodes,
             "notResponding": down,
             "notMembers": others,
         }
-        return _Outcome(text, document, notes=tuple(map(group.describe_non_member, others)))
+        return _Outcome(text, document, notes=tuple(notes))
 
     _change_groups(name_servers, broker_name, change, as_json=as_json)
 
@@ -302,6 +306,7 @@ def _explanations(group: "GroupSites") -> Iterator[str]:
             yield f"{member.node} is down: {reason}"
         elif member.node in group.non_members and group.statuses[member.node].rejoining:
             yield group.describe_non_member(member.node)
+    yield from map(group.describe_leftover, sorted(group.leftovers))
     for name in sorted({member.site for member in group.members}):
         yield from group.warnings_about(name)
     if not group.outdated:

@@ -209,6 +209,12 @@ def test_a_machine_whose_peers_have_all_left_is_emptied_only_on_request():
     assert model.change(remove="n3") == ["g00: delete the old data on n3"]
 
 
+def test_a_removal_that_would_do_nothing_but_keep_data_is_refused():
+    report = {"raftDirectoryIds": "n3=a3", "raftFingerprint": "old"}
+    model = Model.of(1, machines=4, leftovers={("g00", "n3")}, reports={"n3": report})
+    assert "empty its data directory" in model.plan(remove="n3").obstacles[0]
+
+
 def test_a_machine_of_another_cluster_is_refused():
     reports = {"n0": {"raftClusterId": "shop"}, "n3": {"raftClusterId": "other"}}
     assert Model.of(1, machines=4, reports=reports).plan("n3", "n2").obstacles == (
