@@ -157,7 +157,7 @@ class PortReservations:
 
 def _port_error(host: str, port: int, purpose: str, error: OSError) -> PortTaken:
     if error.errno == errno.EADDRINUSE:
-        holder = port_owner(port) or "another process that is not visible to this user"
+        holder = port_owner(host, port) or "another process that is not visible to this user"
         return PortTaken(
             f"port {port} for {purpose} is in use by {holder}",
             hint=f"stop that process, or {OTHER_PORTS_HINT}",

@@ -6,21 +6,28 @@ not visible at all.
 """
 
 import os
+import struct
 from collections.abc import Iterator
 from contextlib import suppress
+from ipaddress import IPv4Address, IPv6Address, ip_address
 from pathlib import Path
 from typing import Final
+
+from dledger_py.runtime.addresses import resolve_local_address
 
 COMMAND_SHOWN_MAX: Final = 120  # Long enough to include the name of a configuration file.
 LISTENING: Final = "0A"  # TCP_LISTEN in /proc/net/tcp
 
 
-def port_owner(port: int) -> str | None:
-    """Describe the process that listens on a port, or return None if it is not visible.
+def port_owner(host: str, port: int) -> str | None:
+    """Describe the process whose listener overlaps an address, or return None if none is visible.
 
-    The description has the form "pid 123 (python -m broker)".
+    The description has the form "pid 123 (python -m broker)". **Blocks** on the resolver.
     """
-    inode = _listening_inode(port)
+    try:
+        inode = _listening_inode(ip_address(resolve_local_address(host).ip), port)
+    except OSError:
+        return None
     if inode is None:
         return None
     for directory in Path("/proc").glob("[0-9]*"):
@@ -61,7 +68,7 @@ def _open_files(process: Path) -> Iterator[str]:
         return
 
 
-def _listening_inode(port: int) -> str | None:
+def _listening_inode(ip: IPv4Address | IPv6Address, port: int) -> str | None:
     for table in ("/proc/net/tcp", "/proc/net/tcp6"):
         try:
             lines = Path(table).read_text().splitlines()[1:]
@@ -70,6 +77,23 @@ def _listening_inode(port: int) -> str | None:
         for line in lines:
             words = line.split()
             local, state, inode = words[1], words[3], words[9]
-            if state == LISTENING and int(local.rpartition(":")[2], 16) == port:
-                return inode
+            hex_ip, _, hex_port = local.partition(":")
+            if state == LISTENING and int(hex_port, 16) == port:
+                other = _parse_ip(hex_ip)
+                if _covers(ip, other) or _covers(other, ip):
+                    return inode
     return None
+
+
+def _parse_ip(text: str) -> IPv4Address | IPv6Address:
+    """Parse an address that /proc shows as 32-bit words in the machine's byte order."""
+    words = struct.iter_unpack(">I", bytes.fromhex(text))
+    ip = ip_address(b"".join(struct.pack("=I", word) for (word,) in words))
+    return (ip.ipv4_mapped or ip) if isinstance(ip, IPv6Address) else ip
+
+
+def _covers(listener: IPv4Address | IPv6Address, ip: IPv4Address | IPv6Address) -> bool:
+    """Check whether a listener accepts connections to `ip`. One on `::` also accepts IPv4."""
+    return listener.packed == ip.packed or (
+        listener.is_unspecified and listener.version >= ip.version
+    )

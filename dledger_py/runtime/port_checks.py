@@ -178,7 +178,8 @@ def bind_and_listen(listener: Socket, family: int, address: object, backlog: int
 def _listen_error(listen_address: ListenAddress, error: OSError) -> CannotListen:
     match error.errno:
         case errno.EADDRINUSE:
-            holder = port_owner(listen_address.port) or "an unidentified process"
+            holder = port_owner(listen_address.host, listen_address.port)
+            holder = holder or "an unidentified process"
             advice = "stop that process, or choose another port"
             return CannotListen(listen_address, f"the port is in use by {holder}; {advice}")
         case errno.EADDRNOTAVAIL:

@@ -89,7 +89,22 @@ def test_a_port_in_use_is_explained(reservations: PortReservations) -> None:
 
 
 def test_a_free_port_has_no_holder(reservations: PortReservations) -> None:
-    assert port_owner(reservations.reserve_any()) is None
+    assert port_owner(reservations.host, reservations.reserve_any()) is None
+
+
+@pytest.mark.parametrize(
+    ("host", "is_holder"),
+    [
+        ("127.0.0.1", True),
+        ("localhost", True),
+        ("0.0.0.0", True),
+        ("::", True),
+        ("127.0.0.2", False),
+    ],
+)
+def test_only_a_listener_on_an_overlapping_address_holds_a_port(host: str, is_holder: bool) -> None:
+    with listener() as other:
+        assert is_holder == bool(port_owner(host, other.getsockname()[1]))
 
 
 def test_reserving_several_ports_is_all_or_nothing(reservations: PortReservations) -> None:
