@@ -505,6 +505,18 @@ def test_a_task_waits_in_an_undeclared_queue_that_is_named_with_a_uuid(url):
 
 
 @pytest.mark.slow
+def test_a_busy_prefork_worker_exits_cleanly_after_sigquit(address, tmp_path, lock):
+    url, log, runs = f"dledger://{address}/cold", tmp_path / "cold.log", tmp_path / "runs"
+    with create_app(url) as app, worker(url, log, "-c 1 -Q celery --without-mingle") as process:
+        app.send_task("hold", (str(runs),), ignore_result=True)
+        block_until(lambda: lines(runs))
+        process.send_signal(signal.SIGQUIT)
+        process.wait(WAIT_S)
+        assert "Unrecoverable error" not in log.read_text()
+        assert 0 == process.returncode
+
+
+@pytest.mark.slow
 @pytest.mark.parametrize("name", ["订" * 13, "q" * 127, "q" * 300], ids=len)
 def test_a_queue_may_have_a_long_name(url, name):
     with Connection(url) as connection, connection.SimpleQueue(name) as queue:

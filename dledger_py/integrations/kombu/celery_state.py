@@ -57,7 +57,10 @@ class PoolSlots:
         """Check whether a task would start now. Those that wait for an `eta` occupy no slot."""
         # An autoscaler grows the pool only when more tasks are reserved than there are processes.
         autoscaler = getattr(self._consumer.controller, "autoscaler", None)
-        slots = autoscaler.max_concurrency if autoscaler else self._consumer.pool.num_processes
+        # A cold shutdown stops the pool in a signal handler, which can run between any two lines.
+        # A stopped prefork pool raises AttributeError for its size.
+        pool = self._consumer.pool
+        slots = autoscaler.max_concurrency if autoscaler else getattr(pool, "num_processes", 0)
         reserved = len(self._reserved)
         if reserved >= slots and len(_workers) > 1:  # The workers of one process share the set.
             reserved = sum(request in self._reserved for request in self._requests)
