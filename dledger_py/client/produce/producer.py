@@ -77,6 +77,13 @@ PROVISIONAL_REFRESH_INTERVAL_S = 1.0
 A route is provisional if it was copied from the template topic or has no leader.
 """
 
+SLOW_FAILURE_SHARE = 0.5
+"""The share of its timeout that a failed attempt must use before later sends avoid its group.
+
+A silent group uses all of it, and a group without a majority most of it. An ordinary leader change
+causes only quick failures, which cost too little to justify an uneven load.
+"""
+
 _NO_IDEMPOTENCY = "idempotency keys require the brokers of dledger-py 0.10.0 or later"
 
 _render = msgspec.json.encode
@@ -89,7 +96,7 @@ _FIELDS = (
 
 
 class _Obstacle(IntEnum):
-    """A reason to prefer another broker group to one of Apache's, from weakest to strongest."""
+    """A reason to prefer another broker group, from weakest to strongest."""
 
     NONE = 0
     FAILED_RECENTLY = 1
@@ -151,6 +158,8 @@ class Producer:
                 result = await self._attempt(encoded, route, attempts, budget_s, deadline)
                 if result is not None:
                     return result
+                if remaining_s - (deadline - self._now()) > budget_s * SLOW_FAILURE_SHARE:
+                    self._handle_slow_failure(route, attempts)
             self._check_resend(encoded, attempts)
             elapsed_s = self._now() - deadline + timeout_s
             self._check_unknown_topic_timeout(encoded, attempts, elapsed_s)
@@ -209,7 +218,7 @@ class Producer:
                 raise
             attempts.record(str(error), uncertain=False)
             return False
-        if self._pool.has_met_apache:
+        if self._avoid_until or self._pool.has_met_apache:
             queue = self._avoid_obstacles(encoded, route, attempts, queue)
         group = route.groups[queue.broker]
         address = self._members.address(group)
@@ -246,7 +255,7 @@ class Producer:
         except NoRoute as error:
             attempts.record(str(error), uncertain=False)
             return None
-        if self._pool.has_met_apache:
+        if self._avoid_until or self._pool.has_met_apache:
             queue = self._avoid_obstacles(encoded, route, attempts, queue)
         group = route.groups[queue.broker]
         address = self._members.address(group)
@@ -355,8 +364,10 @@ class Producer:
         address: str,
         error: ClientError,
     ) -> None:
-        self._avoid_group(group, attempts)
-        if not masters.is_apache(self._pool, group):
+        if masters.is_apache(self._pool, group):
+            self._avoid_group(group, attempts)
+        else:
+            attempts.broker_to_avoid = group.name
             self._members.failed(group, address)
         if isinstance(error, TlsFailed):
             attempts.record_auth_error(encoded, error, len(route.addresses))
@@ -364,6 +375,11 @@ class Producer:
         attempts.record(str(error), uncertain=isinstance(error, Indefinite))
         if isinstance(error, Indefinite):
             attempts.uncertain_groups += (group,)
+
+    def _handle_slow_failure(self, route: TopicRoute, attempts: Attempts) -> None:
+        name = attempts.broker_to_avoid
+        if name is not None and name in route.groups and not attempts.throttled:
+            self._avoid_group(route.groups[name], attempts)
 
     def _avoid_group(self, group: BrokerGroup, attempts: Attempts) -> None:
         attempts.broker_to_avoid = group.name
@@ -462,7 +478,9 @@ class Producer:
         self, encoded: EncodedSend, route: TopicRoute, attempts: Attempts, queue: Queue
     ) -> Queue:
         """Return *queue*, or the next queue in a broker group that is more likely to succeed."""
-        if encoded.key is not None:
+        now = self._now()
+        self._avoid_until = {key: until for key, until in self._avoid_until.items() if now < until}
+        if encoded.key is not None or len(route.groups) == 1:
             return queue
         least = self._obstacle(route.groups[queue.broker], attempts)
         for _ in route.write_queues:
@@ -476,13 +494,12 @@ class Producer:
     def _obstacle(self, group: BrokerGroup, attempts: Attempts) -> _Obstacle:
         if group.name in attempts.unsuitable_brokers:
             return _Obstacle.LACKS_FEATURE
-        if group.leader is None:
-            obstacle = _Obstacle.NO_MASTER
-        elif self._has_failed_recently(group):
-            obstacle = _Obstacle.FAILED_RECENTLY
-        else:
-            return _Obstacle.NONE
-        return obstacle if masters.is_apache(self._pool, group) else _Obstacle.NONE
+        if masters.is_apache(self._pool, group):
+            if group.leader is None:
+                return _Obstacle.NO_MASTER
+        elif attempts.failures:
+            return _Obstacle.NONE  # The group may have recovered, and be the only one that works.
+        return _Obstacle.FAILED_RECENTLY if self._has_failed_recently(group) else _Obstacle.NONE
 
     def _head(self, encoded: EncodedSend, queue: Queue, opaque: int, flag: int = 0) -> bytes:
         """Return the encoded frame without its body."""

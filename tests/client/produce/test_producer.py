@@ -338,24 +338,89 @@ async def test_the_client_reconnects_after_receiving_garbage() -> None:
         assert (await mq.send("t", b"body")).queue_offset == 0
 
 
+def two_groups(members: dict[str, str], other: FakeBroker) -> bytes:
+    """Return a route with one queue on *members* (broker-a) and one on *other* (broker-b)."""
+    a = json.loads(route_body(members, 1))
+    b = json.loads(route_body({"0": other.address}, 1).replace(b"broker-a", b"broker-b"))
+    return json.dumps({key: a[key] + b[key] for key in a}).encode()
+
+
+async def brokers_of_sends(mq, queue: int | None = None) -> set[str]:
+    return {(await mq.send("t", b"x", queue=queue)).broker for _ in range(4)}
+
+
 @pytest.mark.slow
+@pytest.mark.parametrize("queue", [None, 0], ids=["any queue", "chosen queue"])
 @pytest.mark.parametrize("member_id", ["0", "1"], ids=["leader", "leaderless"])
-async def test_sends_to_a_chosen_queue_avoid_a_silent_broker_group_for_a_while(member_id) -> None:
+async def test_sends_avoid_a_silent_broker_group_for_a_while(member_id, queue) -> None:
     names, first, second = FakeNameServer(), FakeBroker(), FakeBroker()
     async with running(names, first, second):
-        a = json.loads(route_body({member_id: first.address}, 1))
-        b = json.loads(route_body({"0": second.address}, 1).replace(b"broker-a", b"broker-b"))
-        names.routes["t"] = json.dumps({key: a[key] + b[key] for key in a}).encode()
+        names.routes["t"] = two_groups({member_id: first.address}, second)
         async with connect(names.address) as mq:
-            assert (await mq.send("t", b"x", queue=0)).broker == "broker-a"
+            assert "broker-a" in await brokers_of_sends(mq, queue)
+            before = len(first.requests_of(SEND))
             first.handlers[SEND] = lambda peer, frame: None
-            brokers = {(await mq.send("t", b"x", queue=0)).broker for _ in range(3)}
-            assert (brokers, len(first.requests_of(SEND))) == ({"broker-b"}, 2)
+            assert await brokers_of_sends(mq, queue) == {"broker-b"}
+            assert len(first.requests_of(SEND)) == before + 1
 
             first.handlers[SEND] = first.store_one
             avoid_until = mq._producer._avoid_until
             avoid_until |= {key: at - AVOID_DURATION_S for key, at in avoid_until.items()}
-            assert (await mq.send("t", b"x", queue=0)).broker == "broker-a"
+            assert "broker-a" in await brokers_of_sends(mq, queue)
+            assert not mq._producer._avoid_until
+
+
+@pytest.mark.slow
+async def test_sends_return_to_a_silent_broker_group_when_it_has_a_new_leader() -> None:
+    names, old, new, other = FakeNameServer(), FakeBroker(), FakeBroker(), FakeBroker()
+    async with running(names, old, new, other):
+        names.routes["t"] = two_groups({"0": old.address, "1": new.address}, other)
+        async with connect(names.address) as mq:
+            await brokers_of_sends(mq)
+            old.handlers[SEND] = lambda peer, frame: None
+            names.routes["t"] = two_groups({"0": new.address, "1": old.address}, other)
+            assert await brokers_of_sends(mq) == {"broker-a", "broker-b"}
+
+
+async def test_sends_do_not_avoid_a_broker_group_after_a_quick_failure() -> None:
+    names, old, new, other = FakeNameServer(), FakeBroker(), FakeBroker(), FakeBroker()
+    async with running(names, old, new, other):
+        names.routes["t"] = two_groups({"0": old.address, "1": new.address}, other)
+        async with connect(names.address) as mq:
+            await brokers_of_sends(mq)
+            old.handlers[SEND] = lambda peer, frame: b"\xff" * 16  # This breaks the connection.
+            assert await brokers_of_sends(mq) == {"broker-a", "broker-b"}
+
+
+async def test_sends_avoid_a_broker_group_that_waits_for_a_leader_in_vain() -> None:
+    names, first, second = FakeNameServer(), FakeBroker(), FakeBroker()
+    async with running(names, first, second):
+        names.routes["t"] = two_groups({"1": first.address}, second)
+        async with connect(names.address) as mq:
+            await brokers_of_sends(mq)
+            before, now = len(first.requests_of(SEND)), mq._producer._now
+
+            def reject_late(peer: Peer, frame: Frame) -> bytes:
+                mq._producer._now = lambda: now() + 1.5
+                return encode_response(frame, 14)
+
+            first.handlers[SEND] = reject_late
+            assert await brokers_of_sends(mq) == {"broker-b"}
+            assert len(first.requests_of(SEND)) == before + 1
+
+
+@pytest.mark.slow
+async def test_a_retry_may_go_to_a_broker_group_that_was_silent() -> None:
+    names, first, second = FakeNameServer(), FakeBroker(), FakeBroker()
+    async with running(names, first, second):
+        names.routes["t"] = two_groups({"0": first.address}, second)
+        async with connect(names.address) as mq:
+            await brokers_of_sends(mq)
+            first.handlers[SEND] = lambda peer, frame: None
+            await brokers_of_sends(mq)
+            first.handlers[SEND] = first.store_one
+            second.handlers[SEND] = lambda peer, frame: encode_response(frame, 14)
+            assert (await mq.send("t", b"x", timeout_s=3)).broker == "broker-a"
 
 
 @on_both_loops
