@@ -12,25 +12,19 @@ Invariants:
 * Apache's brokers do not deduplicate, and their slaves do not forward. A send to such a broker
   group goes to its master, and is never repeated just because the master is slow.
 
-Requests are rendered from a per-queue template, because building and encoding a header object for
-every message costs three times as much.
-
 See also: `retry` classifies response codes, `queue_choice` selects the queue, and `member_choice`
 selects the broker.
 """
 
 import random
-from collections import defaultdict
 from collections.abc import Awaitable, Callable, Iterator
 from contextlib import contextmanager
 from enum import IntEnum
 from typing import Protocol
 
 import anyio
-import msgspec
 from attrs import evolve
 
-from dledger_py.client.credentials import Credentials
 from dledger_py.client.errors import (
     AUTH_ERRORS,
     CallTimedOut,
@@ -53,7 +47,7 @@ from dledger_py.client.produce.apache_features import (
 )
 from dledger_py.client.produce.attempts import Attempts
 from dledger_py.client.produce.encoded_send import EncodedSend
-from dledger_py.client.produce.signed_sends import SendSigner
+from dledger_py.client.produce.send_heads import SendHeads
 from dledger_py.client.queues import Queue
 from dledger_py.client.transport import masters, pending_call, retry
 from dledger_py.client.transport.connection import Connection
@@ -61,15 +55,13 @@ from dledger_py.client.transport.member_choice import AVOID_DURATION_S, MemberCh
 from dledger_py.client.transport.pool import Pool
 from dledger_py.client.transport.retry import RetryDecision
 from dledger_py.client.transport.route_tables import (
-    DEFAULT_TOPIC,
-    DEFAULT_TOPIC_QUEUES,
     BrokerGroup,
     TopicRoute,
 )
 from dledger_py.client.transport.routes import RouteCache
 from dledger_py.remoting.commands.quotas import is_throttled
 from dledger_py.remoting.wire.codes import RequestCode, ResponseCode
-from dledger_py.remoting.wire.frame import ONE_WAY, Frame, request_renderer
+from dledger_py.remoting.wire.frame import ONE_WAY, Frame
 
 PROVISIONAL_REFRESH_INTERVAL_S = 1.0
 """How often to refresh a provisional route.
@@ -85,14 +77,6 @@ causes only quick failures, which cost too little to justify an uneven load.
 """
 
 _NO_IDEMPOTENCY = "idempotency keys require the brokers of dledger-py 0.10.0 or later"
-
-_render = msgspec.json.encode
-
-# The compact header of request codes 310, 320 and 59190 (a = producer group, b = topic, and so on).
-_FIELDS = (
-    b'{"a":%b,"b":%b,"c":"%b","d":"%d","e":"%d","f":"%d","g":"%%d","h":"0","i":%%b,'
-    b'"j":"0","k":"false","m":"%b","n":%b}'
-)
 
 
 class _Obstacle(IntEnum):
@@ -124,16 +108,11 @@ class Producer:
         now_s: Callable[[], float],
     ) -> None:
         self._pool = pool
-        self._credentials = pool.credentials
         self._routes = routes
         self._members = members
-        self._group = group
-        self._now_s = now_s
+        self._head = SendHeads(group, pool.credentials, routes, now_s).render
         _, self._now = pending_call.for_running_loop()
         self._round_robins: dict[str, queue_choice.RoundRobin] = {}
-        self._renderers: defaultdict[tuple[int, ...], dict[Queue, Callable[..., bytes]]] = (
-            defaultdict(dict)
-        )
         self._refreshed_at: dict[str, float] = {}
         self._features = FeatureAdapter()
         self._avoid_until: dict[str, float] = {}
@@ -500,41 +479,6 @@ class Producer:
         elif attempts.failures:
             return _Obstacle.NONE  # The group may have recovered, and be the only one that works.
         return _Obstacle.FAILED_RECENTLY if self._has_failed_recently(group) else _Obstacle.NONE
-
-    def _head(self, encoded: EncodedSend, queue: Queue, opaque: int, flag: int = 0) -> bytes:
-        """Return the encoded frame without its body."""
-        if self._credentials is not None:
-            return self._signed_head(self._credentials, encoded, queue, opaque, flag)
-        has_creator = queue.topic in self._routes.creators
-        renderers = self._renderers[encoded.code, flag, encoded.sys_flag, has_creator]
-        render = renderers.get(queue)
-        if render is None:
-            render = renderers[queue] = request_renderer(
-                encoded.code, flag, self._template(queue, encoded)
-            )
-        return render(len(encoded.body), int(self._now_s() * 1000), encoded.properties, opaque)
-
-    def _signed_head(
-        self, credentials: Credentials, encoded: EncodedSend, queue: Queue, opaque: int, flag: int
-    ) -> bytes:
-        has_creator = queue.topic in self._routes.creators
-        renderers = self._renderers[encoded.code, flag, encoded.sys_flag, has_creator]
-        render = renderers.get(queue)
-        if render is None:
-            template = self._template(queue, encoded)
-            render = renderers[queue] = SendSigner(credentials, encoded.code, flag, template).head
-        return render(encoded.body, int(self._now_s() * 1000), encoded.properties, opaque)
-
-    def _template(self, queue: Queue, encoded: EncodedSend) -> bytes:
-        """Return the header template for a queue. It omits the born timestamp and properties."""
-        names = [
-            _render(name).replace(b"%", b"%%") for name in (self._group, queue.topic, queue.broker)
-        ]
-        batch = b"true" if encoded.code == RequestCode.SEND_BATCH_MESSAGE else b"false"
-        template_topic = "" if queue.topic in self._routes.creators else DEFAULT_TOPIC
-        template = (template_topic.encode(), DEFAULT_TOPIC_QUEUES)
-        queue_and_flag = (queue.queue_id, encoded.sys_flag)
-        return _FIELDS % (*names[:2], *template, *queue_and_flag, batch, names[2])
 
     # --- between attempts ------------------------------------------------------------------------
 

@@ -1,0 +1,81 @@
+"""Encodes the part of a send request that precedes its body.
+
+Requests are rendered from a per-queue template, because building and encoding a header object for
+every message costs three times as much.
+"""
+
+from collections import defaultdict
+from collections.abc import Callable
+
+import msgspec
+
+from dledger_py.client.credentials import Credentials
+from dledger_py.client.produce.encoded_send import EncodedSend
+from dledger_py.client.produce.signed_sends import SendSigner
+from dledger_py.client.queues import Queue
+from dledger_py.client.transport.route_tables import DEFAULT_TOPIC, DEFAULT_TOPIC_QUEUES
+from dledger_py.client.transport.routes import RouteCache
+from dledger_py.remoting.wire.codes import RequestCode
+from dledger_py.remoting.wire.frame import request_renderer
+
+_render = msgspec.json.encode
+
+# The compact header of request codes 310, 320 and 59190 (a = producer group, b = topic, and so on).
+_FIELDS = (
+    b'{"a":%b,"b":%b,"c":"%b","d":"%d","e":"%d","f":"%d","g":"%%d","h":"0","i":%%b,'
+    b'"j":"0","k":"false","m":"%b","n":%b}'
+)
+
+
+class SendHeads:
+    """Renders the heads of one producer's requests, and caches a template for each queue."""
+
+    def __init__(
+        self,
+        group: str,
+        credentials: Credentials | None,
+        routes: RouteCache,
+        now_s: Callable[[], float],
+    ) -> None:
+        self._group = group
+        self._credentials = credentials
+        self._routes = routes
+        self._now_s = now_s
+        self._renderers: defaultdict[tuple[int, ...], dict[Queue, Callable[..., bytes]]] = (
+            defaultdict(dict)
+        )
+
+    def render(self, encoded: EncodedSend, queue: Queue, opaque: int, flag: int = 0) -> bytes:
+        """Return the encoded frame without its body."""
+        if self._credentials is not None:
+            return self._signed_head(self._credentials, encoded, queue, opaque, flag)
+        has_creator = queue.topic in self._routes.creators
+        renderers = self._renderers[encoded.code, flag, encoded.sys_flag, has_creator]
+        render = renderers.get(queue)
+        if render is None:
+            render = renderers[queue] = request_renderer(
+                encoded.code, flag, self._template(queue, encoded)
+            )
+        return render(len(encoded.body), int(self._now_s() * 1000), encoded.properties, opaque)
+
+    def _signed_head(
+        self, credentials: Credentials, encoded: EncodedSend, queue: Queue, opaque: int, flag: int
+    ) -> bytes:
+        has_creator = queue.topic in self._routes.creators
+        renderers = self._renderers[encoded.code, flag, encoded.sys_flag, has_creator]
+        render = renderers.get(queue)
+        if render is None:
+            template = self._template(queue, encoded)
+            render = renderers[queue] = SendSigner(credentials, encoded.code, flag, template).head
+        return render(encoded.body, int(self._now_s() * 1000), encoded.properties, opaque)
+
+    def _template(self, queue: Queue, encoded: EncodedSend) -> bytes:
+        """Return the header template for a queue. It omits the born timestamp and properties."""
+        names = [
+            _render(name).replace(b"%", b"%%") for name in (self._group, queue.topic, queue.broker)
+        ]
+        batch = b"true" if encoded.code == RequestCode.SEND_BATCH_MESSAGE else b"false"
+        template_topic = "" if queue.topic in self._routes.creators else DEFAULT_TOPIC
+        template = (template_topic.encode(), DEFAULT_TOPIC_QUEUES)
+        queue_and_flag = (queue.queue_id, encoded.sys_flag)
+        return _FIELDS % (*names[:2], *template, *queue_and_flag, batch, names[2])
