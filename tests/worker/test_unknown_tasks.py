@@ -6,6 +6,7 @@ from threading import Event
 import pytest
 
 from dledger_py.client.pop import postponements
+from dledger_py.client.pop.consumer import PopConsumer
 from dledger_py.client.postponing import postpone
 from dledger_py.client.sync import Message, connect
 from dledger_py.worker import Worker
@@ -135,3 +136,23 @@ def test_unknown_tasks_of_a_higher_priority_do_not_starve_known_ones(rocketmq, m
                     return
                 postpone(message, "no such task")
     pytest.fail("the known task was not delivered")
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("order", [{}, {"ordered": True, "order_by": "message_group"}], ids=str)
+def test_the_backlog_of_an_absent_tag_is_returned_in_batches(rocketmq, monkeypatch, order):
+    monkeypatch.setattr(postponements._Spacing, "next_s", lambda _self: 600)
+    request, pops = PopConsumer._request, []
+    rocketmq.create_topic("Orders", queues=1)
+    with connect(rocketmq.address) as mq:
+        with mq.pop_consumer("billing", {"Orders": "b"}, **order):
+            pass
+        for number, tag in enumerate("b" * 100 + "a"):
+            mq.send("Orders", tag, tag=tag, group=str(number))
+        monkeypatch.setattr(PopConsumer, "_request", lambda *how: pops.append(1) or request(*how))
+        with mq.pop_consumer("billing", {"Orders": "a"}, concurrency=1, **order) as messages:
+            message = messages.receive(PATIENCE_S)
+            message.ack()
+
+    assert "a" == message.text
+    assert len(pops) < 20

@@ -272,9 +272,6 @@ class PopConsumer:
         if popped is None:
             return None
         self._in_progress[id(popped.message)] = popped
-        if popped.has_other_tag:  # Returning it earlier would lose its place in the order.
-            return_other_tag(self, popped, ordered=self._ordered)
-            return None
         if self._metrics is not None:
             self._metrics.record_delivery(popped.message, self.group)
         return popped.message
@@ -403,8 +400,15 @@ class PopConsumer:
         """In ordered mode, make the message after *popped* ready for delivery."""
         if self._ordered:
             self._prefetch.done(popped)
-            self._sharer.watch()
-            self._notify()
+            self._dispatch_ready()
+
+    def _dispatch_ready(self) -> None:
+        """Return the ready messages with other consumers' tags, and announce the rest."""
+        for popped in self._prefetch.remove_other_tags():
+            self._in_progress[id(popped.message)] = popped
+            return_other_tag(self, popped, ordered=self._ordered)
+        self._sharer.watch()
+        self._notify()
 
     def _release_successors(self, popped: PoppedMessage) -> None:
         """In ordered mode, release the successors of *popped* so that they cannot overtake it."""
@@ -509,6 +513,7 @@ class PopConsumer:
         born_ms = int(self._now_s() * 1000) if queue in self._needs_client_time else 0
         tags = self._tags[subscription.topic]
         sent_tags = tags.encoded()
+        count = min(POP_BATCH_SIZE, count + tags.extra_count(queue))
         request = self._request(subscription, count, sequence.next_fields(), born_ms)
         pop = PendingPop(queue, count, anyio.current_time())
         self._pending_pops.append(pop)
@@ -526,7 +531,7 @@ class PopConsumer:
             popped_messages = self._parse(queue, reply)
             hold_s = 0.0 if self._services.requester.is_apache(queue) else self._hold_s
             if subscription.tags and not self._services.requester.is_apache(queue):
-                tags.mark(popped_messages)
+                tags.mark(queue, popped_messages)
             transit_s = longest_transit_s(len(reply.body), anyio.current_time() - pop.started_at)
             for popped in popped_messages:
                 popped.hold_s, popped.transit_s = hold_s, transit_s
@@ -580,8 +585,7 @@ class PopConsumer:
             if self._metrics is not None:
                 self._metrics.record_received((popped.message for popped in messages), self.group)
             self._prefetch.add(key, messages)
-        self._sharer.watch()
-        self._notify()
+        self._dispatch_ready()
 
     def _abort(self, error: ConsumerFailed) -> None:
         self._failure = self._failure or error

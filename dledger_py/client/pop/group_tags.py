@@ -6,13 +6,14 @@ this way before it skips a message. The brokers decide when a tag expires.
 See also: docs/decisions/worker-consumers.md.
 """
 
-from collections.abc import Iterable
+from collections.abc import Sequence
 
 from attrs import define, field
 
 from dledger_py.client.errors import MalformedAnswer
 from dledger_py.client.logs import escaping_logger
 from dledger_py.client.pop.handles import PoppedMessage
+from dledger_py.client.queues import Queue
 from dledger_py.client.subscriptions import Subscription
 from dledger_py.remoting.commands.pop import IN_ORDER, Origin, format_group_tags, parse_group_tags
 from dledger_py.remoting.wire.properties import RESEND_KEYS
@@ -29,6 +30,7 @@ class GroupTags:
     _subscription: Subscription
     _until_ms: dict[str, int] = field(factory=dict, init=False)
     _logged: set[str] = field(factory=set, init=False)
+    _returned_counts: dict[Queue, int] = field(factory=dict, init=False)
 
     def encoded(self) -> str | None:
         """Return the value of `PopMessage.group_tags`."""
@@ -47,7 +49,14 @@ class GroupTags:
         for tag, until_ms in named.items():
             self._until_ms[tag] = max(until_ms, self._until_ms.get(tag, 0))
 
-    def mark(self, messages: Iterable[PoppedMessage]) -> None:
+    def extra_count(self, queue: Queue) -> int:
+        """Return how many messages to add to the next pop, to get through other tags' backlog.
+
+        This is as many as the previous pop had to return, or twice as many if it returned all.
+        """
+        return self._returned_counts.pop(queue, 0)
+
+    def mark(self, queue: Queue, messages: Sequence[PoppedMessage]) -> None:
         """Mark the messages that the subscription does not match, but that must not be skipped."""
         for popped in messages:
             message = popped.message
@@ -63,6 +72,12 @@ class GroupTags:
                 or popped.handle.revive_qid == IN_ORDER  # It hides the count of an unordered pop.
             ):
                 popped.has_other_tag = popped.has_removed_tag = True
+        returned = {  # Popping more successors of an ordered message would not help.
+            popped.order_key if popped.handle.revive_qid == IN_ORDER else popped
+            for popped in messages
+            if popped.has_other_tag
+        }
+        self._returned_counts[queue] = len(returned) * (2 if len(returned) == len(messages) else 1)
 
     def _log_once(self, tag: str) -> None:
         if tag not in self._logged:

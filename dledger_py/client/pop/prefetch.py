@@ -244,6 +244,17 @@ class Prefetch:
         if self._delivered_by_key.get(popped.order_key) is popped:
             del self._delivered_by_key[popped.order_key]
 
+    def remove_other_tags(self) -> list[PoppedMessage]:
+        """Remove and return the ready messages that are for other consumers.
+
+        An ordered message stays until it is ready, because it would lose its place in the order.
+        """
+        removed = [popped for popped in self._ready if popped.has_other_tag]
+        for popped in removed:
+            self._ready.remove(popped)
+            del self._waiting[popped]
+        return removed
+
     def remove_all(self) -> tuple[list[PoppedMessage], list[PoppedMessage]]:
         """Remove all messages, and return the ready ones and the queued ones separately."""
         ready = list(self._ready)
