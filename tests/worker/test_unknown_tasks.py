@@ -1,6 +1,7 @@
 """Tests that a worker leaves the tasks that it does not know for another worker."""
 
 from itertools import islice
+from queue import SimpleQueue
 from threading import Event
 
 import pytest
@@ -156,3 +157,19 @@ def test_the_backlog_of_an_absent_tag_is_returned_in_batches(rocketmq, monkeypat
 
     assert "a" == message.text
     assert len(pops) < 20
+
+
+@pytest.mark.slow
+def test_only_the_first_return_of_an_ordered_message_is_brief(rocketmq, monkeypatch):
+    monkeypatch.setattr(postponements._Spacing, "next_s", lambda _self: 0)
+    release, delays_s = PopConsumer.release, SimpleQueue()
+    monkeypatch.setattr(PopConsumer, "release", lambda *how: delays_s.put(how[2]) or release(*how))
+    with connect(rocketmq.address) as mq:
+        mq.create_topic("Orders", queues=1)
+        with mq.pop_consumer("billing", {"Orders": "b"}, ordered=True):
+            pass
+        mq.send("Orders", "b", tag="b")
+        with mq.pop_consumer("billing", {"Orders": "a"}, ordered=True):
+            assert delays_s.get(timeout=PATIENCE_S) < 0.5
+            rocketmq.clock.advance(seconds=1)
+            assert delays_s.get(timeout=PATIENCE_S) >= 0.5

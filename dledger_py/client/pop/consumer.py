@@ -27,6 +27,7 @@ See docs/guide/features/pop.md for the broker's guarantees.
 
 import logging
 import random
+from collections import deque
 from collections.abc import AsyncIterator, Callable, Mapping, Sequence
 from contextlib import asynccontextmanager
 from functools import partial
@@ -50,7 +51,7 @@ from dledger_py.client.pop.group_tags import GroupTags
 from dledger_py.client.pop.handles import OrderKey, PoppedMessage, parse_messages
 from dledger_py.client.pop.order import PopOrder
 from dledger_py.client.pop.outcomes import OutcomeReporter
-from dledger_py.client.pop.postponements import POSTPONING_S, return_other_tag
+from dledger_py.client.pop.postponements import HANDOVERS_MAX, POSTPONING_S, return_other_tag
 from dledger_py.client.pop.prefetch import CHECK_FRACTION, Prefetch, longest_transit_s
 from dledger_py.client.pop.receivers import Receivers
 from dledger_py.client.pop.routes import PopRoutes
@@ -158,8 +159,7 @@ class PopConsumer:
         self._extender = Extender(
             requester=services.requester, tasks=tasks, group=group, on_extended=self._notify
         )
-        self._ordered = ordered
-        self._keyed = keyed
+        self._ordered, self._keyed = ordered, keyed
         self._prefetch = Prefetch(
             requester=services.requester,
             tasks=tasks,
@@ -199,6 +199,7 @@ class PopConsumer:
         self._now = running_backend().clock()
         self._receivers = Receivers()
         self._postponing_until = self._now()
+        self._handed_over: deque[str] = deque(maxlen=HANDOVERS_MAX)
         self._pending_pops: list[PendingPop] = []
         self._needs_client_time: set[Queue] = set()
         self._changed = anyio.Event()
@@ -406,7 +407,7 @@ class PopConsumer:
         """Return the ready messages with other consumers' tags, and announce the rest."""
         for popped in self._prefetch.remove_other_tags():
             self._in_progress[id(popped.message)] = popped
-            return_other_tag(self, popped, ordered=self._ordered)
+            return_other_tag(self, popped, self._handed_over, ordered=self._ordered)
         self._sharer.watch()
         self._notify()
 

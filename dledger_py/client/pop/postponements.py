@@ -5,6 +5,7 @@ See also: docs/decisions/worker-consumers.md.
 
 import random
 import time
+from collections import deque
 from contextlib import suppress
 from datetime import UTC, datetime
 from typing import TYPE_CHECKING, Final
@@ -23,6 +24,14 @@ DELAY_FRACTION: Final = 0.1
 DELAY_S_MIN: Final = 1.0
 DELAY_S_MAX: Final = 60.0
 """The delay is a fraction of the time waited, within these limits: about 100 deliveries in all."""
+
+HANDOVER_DELAY_S: Final = 0.3
+"""The first delay of an ordered message with another consumer's tag, which blocks its successors.
+
+After a delay of less than 0.2 s, the broker would not let the other consumers go first.
+"""
+
+HANDOVERS_MAX: Final = 100  # If more messages keep returning, their spacing limits the load.
 
 SPACING_S: Final = 0.02
 """The average time between the returns of a process's tasks. It limits the load of a flood."""
@@ -50,25 +59,37 @@ class _Spacing:
 _spacing = _Spacing()
 
 
-def return_other_tag(consumer: "PopConsumer", popped: PoppedMessage, *, ordered: bool) -> None:
-    """Leave a message for a consumer that subscribes to its tag, or finally reject it."""
+def return_other_tag(
+    consumer: "PopConsumer", popped: PoppedMessage, handed_over: deque[str], *, ordered: bool
+) -> None:
+    """Leave a message for a consumer that subscribes to its tag, or finally reject it.
+
+    *handed_over* has the ids of the ordered messages that the consumer has returned most recently.
+    """
     reason = f"the consumer does not subscribe to the tag {popped.message.tag!r}"
     blocks_in_vain = ordered and popped.has_removed_tag
-    if blocks_in_vain or not postpone_popped(consumer, popped, reason):
+    delay_s = None
+    if ordered and popped.message.message_id not in handed_over:
+        handed_over.append(popped.message.message_id)
+        delay_s = HANDOVER_DELAY_S
+    if blocks_in_vain or not postpone_popped(consumer, popped, reason, delay_s):
         consumer.reject(popped.message, reason)
 
 
-def postpone_popped(consumer: "PopConsumer", popped: PoppedMessage, reason: str) -> bool:
+def postpone_popped(
+    consumer: "PopConsumer", popped: PoppedMessage, reason: str, delay_s: float | None = None
+) -> bool:
     """Release a delivered message with a delay, or return False if it has waited long enough."""
     since = _unknown_since(popped.message)
     waited_s = 0.0 if since is None else (popped.message.stored_at - since).total_seconds()
     if waited_s >= WAIT_S_MAX:
         return False
-    delay_s = min(max(DELAY_S_MIN, waited_s * DELAY_FRACTION), DELAY_S_MAX)
-    # If all tasks returned together, an idle old worker would receive most of them again.
-    delay_s = delay_s * random.uniform(0.5, 1.5) + _spacing.next_s()
+    if delay_s is None:
+        delay_s = min(max(DELAY_S_MIN, waited_s * DELAY_FRACTION), DELAY_S_MAX)
+        # If all tasks returned together, an idle old worker would receive most of them again.
+        delay_s *= random.uniform(0.5, 1.5)
     reason = f"{since or as_datetime(popped.since_ms):{_SINCE}}: {reason}"
-    consumer.release(popped.message, delay_s, reason)
+    consumer.release(popped.message, delay_s + _spacing.next_s(), reason)
     return True
 
 
