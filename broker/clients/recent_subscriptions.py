@@ -40,15 +40,21 @@ class RecentSubscriptions:
         """Record that a consumer has stopped using these subscriptions."""
         until_ms = self._now_ms() + IN_FORCE_MS
         for topic, expression in topic_filters.items():
-            size = 2 * TOPIC_BYTES + len(group) + len(topic) + len(expression)
-            if old := self._entries.get((group, topic), {}).get(expression):
-                self._entries[group, topic][expression] = old._replace(until_ms=until_ms)
-            elif self._bytes.has_room(BYTES_MAX, owner, size):
-                entries = self._entries.setdefault((group, topic), {})
-                entries[expression] = _Entry(until_ms, owner, size)
-                self._bytes.add(owner, size)
-            else:
-                self._limits.record("retained_subscription_bytes", owner)
+            self.keep(group, topic, expression, until_ms, owner)
+
+    def keep(self, group: str, topic: str, expression: str, until_ms: int, owner: str) -> None:
+        """Keep an expression until at least this time, but for at most `IN_FORCE_MS` from now."""
+        until_ms = min(until_ms, self._now_ms() + IN_FORCE_MS)
+        size = 2 * TOPIC_BYTES + len(group) + len(topic) + len(expression)
+        if old := self._entries.get((group, topic), {}).get(expression):
+            until_ms = max(until_ms, old.until_ms)
+            self._entries[group, topic][expression] = old._replace(until_ms=until_ms)
+        elif self._bytes.has_room(BYTES_MAX, owner, size):
+            entries = self._entries.setdefault((group, topic), {})
+            entries[expression] = _Entry(until_ms, owner, size)
+            self._bytes.add(owner, size)
+        else:
+            self._limits.record("retained_subscription_bytes", owner)
 
     def of(self, group: str, topic: str) -> dict[str, int]:
         """Return until when each expression is in force. That time may have passed."""

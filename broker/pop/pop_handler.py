@@ -99,6 +99,8 @@ class PopHandler:
             may_wait=wait_ms > 0 and not is_forwarded,
             departures=broker.held_pops.departures,
         )
+        if request.group_tags:
+            queues.keep_tags(request, broker.owner_of(context))
         if is_leader:
             if lost := self._sequences.begin(request):
                 self.owners.release_undelivered(lost)

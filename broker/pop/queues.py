@@ -138,6 +138,12 @@ class PopQueues:
                 tags[tag] = max(until_ms, tags.get(tag, 0))
         return {tag: until for tag, until in tags.items() if until > now_ms and tag not in own_tags}
 
+    def keep_tags(self, request: PopMessage, owner: str) -> None:
+        """Keep the tags in force that a valid pop carries, for the pops of new consumers."""
+        recent = self.broker.client_table.recent
+        for tag, until_ms in self.group_tags(request).items():
+            recent.keep(request.consumer_group, request.topic, tag, until_ms, owner)
+
     def has_new_tags(self, request: PopMessage) -> bool:
         """Check whether the group has a tag in force that the pop's consumer does not know."""
         tags = self.group_tags(request)

@@ -174,3 +174,13 @@ def test_a_tag_outlasts_the_connection_of_its_subscriber(tagged) -> None:
         tagged.send(tag.encode(), tag=tag)
 
     assert [b"b", b"a"] == tagged.pop(**TAGGED).bodies
+
+
+@pytest.mark.parametrize(("waited_ms", "bodies"), [(0, [b"b", b"a"]), (IN_FORCE_MS, [b"a"])])
+def test_a_carried_tag_applies_to_a_new_consumer_for_a_limited_time(tagged, waited_ms, bodies):
+    tagged.pop(group_tags=format_group_tags({"b": 2**62}), **TAGGED)
+    tagged.advance(waited_ms)
+    for tag in "cba":
+        tagged.send(tag.encode(), tag=tag)
+
+    assert bodies == tagged.pop(**TAGGED).bodies
