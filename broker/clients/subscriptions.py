@@ -14,7 +14,7 @@ from typing import Final
 
 from attrs import define, field, frozen
 
-from dledger_py.broker.state.names import is_retry_topic
+from dledger_py.broker.state.names import is_retry_topic, retry_topic_name
 from dledger_py.remoting.commands.heartbeats import (
     SQL_EXPRESSION,
     TAG_EXPRESSION,
@@ -58,6 +58,10 @@ class Subscriptions:
     _consumers: dict[str, TopicFilters] = field(factory=dict)
     _skipping: set[str] = field(factory=set)
     """The consumers that skip the messages with other consumers' tags."""
+    _popping: set[str] = field(factory=set)
+    """The pop consumers."""
+    _reading_retries: set[str] = field(factory=set)
+    """The consumers that list the group's retry topic, as push consumers do."""
     _differ_since_ms: int | None = None
     _reported: bool = False
 
@@ -67,6 +71,7 @@ class Subscriptions:
         if topic_filters is None:
             self.leave(client_id)
             return
+        self._record_kind(client_id, data)
         if data.returns_other_tags:
             self._skipping.discard(client_id)
         else:
@@ -92,6 +97,15 @@ class Subscriptions:
         elif self._differ_since_ms is None:
             self._differ_since_ms = now_ms
 
+    def _record_kind(self, client_id: str, data: ConsumerData) -> None:
+        self._popping.discard(client_id)
+        self._reading_retries.discard(client_id)
+        if data.consume_type is ConsumeType.CONSUME_POP:
+            self._popping.add(client_id)
+        retries = retry_topic_name(data.group_name)
+        if any(item.topic == retries for item in data.subscription_data_set):
+            self._reading_retries.add(client_id)
+
     def growth(self, data: ConsumerData) -> int:
         """Return the most that `record` would add to `size`."""
         topic_filters = topic_filters_of(data)
@@ -101,7 +115,8 @@ class Subscriptions:
 
     def leave(self, client_id: str) -> None:
         """Remove a consumer."""
-        self._skipping.discard(client_id)
+        for consumers in (self._skipping, self._popping, self._reading_retries):
+            consumers.discard(client_id)
         if (old_filters := self._consumers.pop(client_id, None)) is None:
             return
         self.ended.append(old_filters)
@@ -125,6 +140,22 @@ class Subscriptions:
     def includes(self, topic: str) -> bool:
         """Check whether any consumer subscribes to `topic`."""
         return any(topic in topic_filters for topic_filters in self._consumers.values())
+
+    @property
+    def reads_retries(self) -> bool:
+        """Whether any consumer lists the group's retry topic."""
+        return bool(self._reading_retries)
+
+    def popped_topics(self) -> set[str]:
+        """Return the topics of the pop consumers."""
+        return self._topics_of(self._popping)
+
+    def pushed_topics(self) -> set[str]:
+        """Return the topics of the push consumers that read the group's retry topic."""
+        return self._topics_of(self._reading_retries - self._popping)
+
+    def _topics_of(self, client_ids: Iterable[str]) -> set[str]:
+        return {topic for client_id in client_ids for topic in self._consumers[client_id]}
 
     def should_report(self, now_ms: int) -> bool:
         """Check whether a difference has lasted long enough to be reported.

@@ -35,7 +35,7 @@ from dledger_py.broker.state.replies import MessageReply, Reason
 from dledger_py.broker.state.topics import TopicConfig, pop_retry_topic
 from dledger_py.broker.store.cold_reads import wait_for_read
 from dledger_py.ledger.errors import LedgerError
-from dledger_py.remoting.commands.heartbeats import ConsumeType
+from dledger_py.remoting.commands.heartbeats import MessageModel
 from dledger_py.remoting.router import Refused
 from dledger_py.remoting.wire import properties as props
 from dledger_py.remoting.wire.message import Record, decode_records
@@ -90,21 +90,15 @@ class StrandedRetries(SupervisedTask):
         config = self.broker.state.groups.get(group.name)
         if config is None or not group.clients or config.options.lite_parent:
             return []
-        pull_retries = names.retry_topic_name(group.name)
-        topics = [
-            topic
-            for topic in group.subscriptions
-            if group.subscribes_to(topic) and not names.is_retry_topic(topic)
-        ]
-        pulled = [
-            topic for topic in topics if not uses_pop(self.broker, config, topic, was_popped=False)
-        ]
-        if not group.consumes(pull_retries):
-            return [pull_retries] if topics and not pulled else []
-        is_push = group.consume_type is ConsumeType.CONSUME_PASSIVELY
-        if is_push and pull_retries in group.subscriptions:
+        if group.message_model is not MessageModel.CLUSTERING or names.is_system_group(group.name):
+            return []
+        pops = partial(uses_pop, self.broker, config, was_popped=False)
+        pull_retries, consumers = names.retry_topic_name(group.name), group.consumer_subscriptions
+        if consumers.reads_retries or pull_retries in group.subscriptions:
+            pulled = sorted(topic for topic in consumers.pushed_topics() if not pops(topic))
             return [names.pop_retry_topic_name(group.name, topic) for topic in pulled]
-        return []
+        topics = [topic for topic in group.subscriptions if not names.is_retry_topic(topic)]
+        return [pull_retries] if topics and all(map(pops, topics)) else []
 
     def _offset(self, group_queue: GroupQueue) -> int:
         offset = self.broker.state.offsets.get(*group_queue) or 0

@@ -87,7 +87,11 @@ def uses_pop(broker: BrokerContext, group: GroupConfig, topic: str, *, was_poppe
         return True
     consumer_group = broker.client_table.consumer_group(group.name)
     if consumer_group is not None and consumer_group.clients:
-        return consumer_group.consume_type is ConsumeType.CONSUME_POP or any(
+        subscriptions = consumer_group.consumer_subscriptions
+        if topic in subscriptions.popped_topics() or any(
             client.behind_proxy for client in consumer_group.clients.values()
-        )
+        ):
+            return True
+        is_pop = consumer_group.consume_type is ConsumeType.CONSUME_POP
+        return is_pop and topic not in subscriptions.pushed_topics()
     return was_popped
