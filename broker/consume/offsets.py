@@ -21,6 +21,7 @@ from dledger_py.broker.request_checks import (
     check_not_unsubscribed,
     known_queue,
 )
+from dledger_py.broker.state.feature_level import MODE_CHANGES
 from dledger_py.broker.state.positions import history_end
 from dledger_py.broker.store.consume_queues import Boundary
 from dledger_py.remoting.commands.heartbeats import ConsumeFromWhere, ConsumeType
@@ -128,6 +129,8 @@ class OffsetHandler:
         state = self.broker.state
         group, topic, queue_id = key = request.consumer_group, request.topic, request.queue_id
         if (offset := state.offsets.get(*key)) is not None:
+            if (popped := state.pops.get(key)) is not None and self._receives_pop_retries(request):
+                offset = popped.pull_offset
             offset = state.queues.gaps(topic, queue_id).skip(offset)
             return Response(rendered=_OFFSET_TEMPLATE % offset)
         config = state.topics.get(topic)
@@ -141,6 +144,16 @@ class OffsetHandler:
         if (group, topic) in state.subscribers.by_pair and self._starts_at_end(group):
             return Response(rendered=_OFFSET_TEMPLATE % end)
         raise OffsetNotFound  # The consumer chooses, and its first pull records the choice.
+
+    def _receives_pop_retries(self, request: QueryConsumerOffset) -> bool:
+        """Check whether a query is from a push consumer, for which `stranded_retries` works."""
+        group = self.broker.client_table.consumer_group(request.consumer_group)
+        return (
+            group is not None
+            and request.set_zero_if_not_found is not False
+            and self.broker.state.feature_level.has(MODE_CHANGES)
+            and request.topic in group.consumer_subscriptions.pushed_topics()
+        )
 
     def _starts_at_end(self, name: str) -> bool:
         """Check whether a group's consumers have announced that they skip the history.

@@ -2,7 +2,8 @@
 
 Push consumers read `%RETRY%group`, and pops read `%RETRY%group+topic`. When a group switches from
 one kind of consumer to the other, the retries that were waiting arrive in a topic that no consumer
-reads.
+reads. Ordered retries that pop consumers have returned move too. Unordered ones stay in flight
+until `pop.redelivery` stores them again, and the other retries overtake them.
 
 Invariants: The group's offset passes a retry only after its copy is stored, so a leader change can
 duplicate a retry but cannot lose it. A move does not count as an attempt.
@@ -25,9 +26,9 @@ from dledger_py.broker.errors import ArchiveUnavailable, MessagesTrimmed
 from dledger_py.broker.original_topics import with_retried_topic
 from dledger_py.broker.produce.resent_dead_letters import uses_pop
 from dledger_py.broker.state import names
-from dledger_py.broker.state.commands.offsets import CommitOffsets, EndResets, ResetOffsets
+from dledger_py.broker.state.commands.offsets import CommitOffsets, EndResets
 from dledger_py.broker.state.commands.topics_and_groups import EnsureTopics
-from dledger_py.broker.state.feature_level import SEPARATE_RETRIES
+from dledger_py.broker.state.feature_level import MODE_CHANGES, SEPARATE_RETRIES
 from dledger_py.broker.state.pops import GroupQueue
 from dledger_py.broker.state.positions import was_unsubscribed
 from dledger_py.broker.state.put_messages import Message
@@ -101,17 +102,14 @@ class StrandedRetries(SupervisedTask):
         return [pull_retries] if topics and all(map(pops, topics)) else []
 
     def _offset(self, group_queue: GroupQueue) -> int:
-        offset = self.broker.state.offsets.get(*group_queue) or 0
+        state = self.broker.state
+        popped = state.pops.get(group_queue)
+        offset = popped.pull_offset if popped else state.offsets.get(*group_queue) or 0
         return max(offset, self.broker.queues.min_offset(*group_queue[1:]))
 
     async def _move(self, group_queue: GroupQueue) -> bool:
         """Move the first retries of a queue, and return whether the group's offset has advanced."""
         broker, (group, topic, queue_id) = self.broker, group_queue
-        if self._has_abandoned_pops(group_queue):
-            queues = ((queue_id, self._offset(group_queue)),)
-            await broker.proposer.commit(
-                ResetOffsets(stamped_ms=broker.now_ms(), group=group, topic=topic, queues=queues)
-            )
         if (reset := broker.state.resets.get(*group_queue)) is not None:
             queues = ((queue_id, reset[0]),)  # No consumer will come to end the reset.
             await broker.proposer.commit(
@@ -138,23 +136,16 @@ class StrandedRetries(SupervisedTask):
             await broker.proposer.commit(CommitOffsets(stamped_ms=broker.now_ms(), commits=commits))
         return self._offset(group_queue) >= end
 
-    def _has_abandoned_pops(self, group_queue: GroupQueue) -> bool:
-        """Check for ordered messages that no consumer has. Only a pop or a reset removes them."""
-        queue, now_ms = self.broker.state.pops.get(group_queue), self.broker.now_ms()
-        return (
-            queue is not None
-            and not queue.checkpoints
-            and all(held.is_returned or held.until_ms <= now_ms for held in queue.order.popped())
-        )
-
     def _may_advance(self, group_queue: GroupQueue, offset: int) -> bool:
         """Check that nothing else has moved the offset, and that a commit would be accepted."""
         state, (group, topic, _queue_id) = self.broker.state, group_queue
+        popped = state.pops.get(group_queue)
         return (
             self.broker.leadership.leads
             and group in state.groups
             and self._offset(group_queue) == offset
-            and state.pops.get(group_queue) is None
+            and (popped is None or state.feature_level.has(MODE_CHANGES))
+            and not (popped and popped.order.has_lease(self.broker.now_ms()))
             and state.resets.get(*group_queue) is None
             and not was_unsubscribed(state, group, topic)
         )
@@ -166,6 +157,8 @@ class StrandedRetries(SupervisedTask):
         broker, (group, topic, _queue_id) = self.broker, group_queue
         copies, own_retries = list[Message](), own_retries_filter(broker.state, group, topic)
         for stored in records:
+            if self._is_settled_by_pops(group_queue, stored.queue_offset):
+                continue
             record = with_retried_topic(stored, names.popped_topic(group, topic))
             properties = props.decode(record.properties)
             if own_retries is not None and not own_retries.matches(properties):
@@ -182,6 +175,16 @@ class StrandedRetries(SupervisedTask):
             record = evolve(record, reconsume_times=max(0, record.reconsume_times) - 1)
             copies.append(retry_message(broker, record, (target.name, 0), properties, None))
         return copies, None
+
+    def _is_settled_by_pops(self, group_queue: GroupQueue, offset: int) -> bool:
+        """Check whether a retry has been acknowledged, or will be redelivered from a checkpoint."""
+        popped = self.broker.state.pops.get(group_queue)
+        return (
+            popped is not None
+            and offset < popped.next_offset
+            and offset not in popped.order.held
+            and popped.order.precedes_deferred(offset)
+        )
 
     async def _target(self, group: str, source: str, original: str) -> TopicConfig | None:
         """Return the other retry topic for a message, or None if no consumer would read it."""

@@ -157,6 +157,10 @@ class OrderedQueue(OrderedState):
         first_held = next(iter(self.held), default)
         return min(first_held, *self.deferred.values()) if self.deferred else first_held
 
+    def has_lease(self, now_ms: int) -> bool:
+        """Check whether a consumer may still be handling any of the messages."""
+        return any(not held.is_returned and held.until_ms > now_ms for held in self.popped())
+
     def precedes_deferred(self, offset: int) -> bool:
         """Check whether no deferred message can come before this offset."""
         return not self.deferred or offset < min(self.deferred.values())

@@ -133,11 +133,18 @@ class PopQueue:
         return self.order.allows_keyed_pops and not self.is_rewinding
 
     @property
-    def progress(self) -> int:
-        """The first offset that is in flight and not purged, or `next_offset` if there is none."""
+    def pull_offset(self) -> int:
+        """Where a push consumer continues. It receives the messages of checkpoints as retries."""
         if self.is_rewinding:
             return self.next_offset
-        lowest = max(self.order.first_offset(self.next_offset), self.purged_end)
+        return max(self.order.first_offset(self.next_offset), self.purged_end)
+
+    @property
+    def progress(self) -> int:
+        """The first offset that is in flight and not purged, or `next_offset` if there is none."""
+        lowest = self.pull_offset
+        if self.is_rewinding:
+            return lowest
         heap = self._by_lowest
         while heap:
             cached_lowest, pop_id = heap[0]
@@ -596,11 +603,18 @@ class Pops:
         `excuses` applies `OrderedQueue.excuse_successors`, which older feature levels lack.
         """
         queue = self._queues[group_queue]
-        self.rows.add(group_queue[0], -queue.rows)
+        rows = queue.rows
         for pop_id, checkpoint in list(queue.checkpoints.items()):
             for offset in checkpoint.in_flight():
                 if offset < first:
                     queue.remove(pop_id, offset)
+        self.rows.add(group_queue[0], queue.rows - rows)
+        self.advance(group_queue, first, excuses=excuses)
+
+    def advance(self, group_queue: GroupQueue, first: int, *, excuses: bool) -> None:
+        """Like `trim_queue`, but keep the checkpoints."""
+        queue = self._queues[group_queue]
+        self.rows.add(group_queue[0], -queue.rows)
         for offset in [offset for offset in queue.order.held if offset < first]:
             if excuses:
                 queue.order.excuse_successors(offset)

@@ -109,16 +109,18 @@ class CommitOffsets:
     def apply(self, tables: Tables, position: int) -> Applied:
         effects: list[Effect] = []
         for group, topic, queue_id, offset in self.commits:
-            if _accepts_commit(tables, group, topic, queue_id, offset) and _drop_passed_pops(
-                tables, (group, topic, queue_id), offset, self.stamped_ms
-            ):
-                if tables.peers.by_name and needs_subscription(tables, group, topic):
-                    effects.append(SubscribersAdded((topic,)))  # An offset counts as one.
-                previous = tables.offsets.get(group, topic, queue_id) or 0
-                tables.offsets.put(group, topic, queue_id, offset)
-                # A pop that was sent after this commit may already wait on a lagging follower.
-                if not previous <= offset <= tables.queues.next_offset(topic, queue_id):
-                    effects.append(QueueFreed(group, topic, queue_id))
+            if not _accepts_commit(tables, group, topic, queue_id, offset):
+                continue
+            if tables.pops.rows.total and tables.pops.get((group, topic, queue_id)) is not None:
+                effects += _advance_pops(tables, (group, topic, queue_id), offset, self.stamped_ms)
+                continue
+            if tables.peers.by_name and needs_subscription(tables, group, topic):
+                effects.append(SubscribersAdded((topic,)))  # An offset counts as one.
+            previous = tables.offsets.get(group, topic, queue_id) or 0
+            tables.offsets.put(group, topic, queue_id, offset)
+            # A pop that was sent after this commit may already wait on a lagging follower.
+            if not previous <= offset <= tables.queues.next_offset(topic, queue_id):
+                effects.append(QueueFreed(group, topic, queue_id))
         return Applied(Done(changed=True), effects)
 
 
@@ -142,26 +144,31 @@ def _accepts_commit(tables: Tables, group: str, topic: str, queue_id: int, offse
     return True
 
 
-def _drop_passed_pops(
+def _advance_pops(
     tables: Tables, group_queue: GroupQueue, offset: int, stamped_ms: int
-) -> bool:
-    """Return False if the group's offset is still derived from its popped messages.
+) -> list[Effect]:
+    """Apply a commit to a queue that has popped messages, from which the offset is derived.
 
-    Ordered messages stay in flight until the next pop. If the group has switched to push consumers,
-    they are dropped once a commit has passed them and no consumer has them.
+    The commit finishes the ordered messages that it passes, and later pops start at it. Checkpoints
+    stay in flight, because the consumer may have started after them (see `PopQueue.pull_offset`).
     """
-    if not tables.pops.rows.total or (queue := tables.pops.get(group_queue)) is None:
-        return True
+    pops, queue = tables.pops, tables.pops.get(group_queue)
+    assert queue is not None
     if (
-        queue.checkpoints
-        or offset < queue.next_offset
-        or not tables.feature_level.has(MODE_CHANGES)
+        not tables.feature_level.has(MODE_CHANGES)
+        or not queue.pull_offset < offset <= tables.queues.next_offset(*group_queue[1:])
+        or queue.order.has_lease(stamped_ms)
     ):
-        return False
-    if any(not held.is_returned and held.until_ms > stamped_ms for held in queue.order.popped()):
-        return False
-    tables.pops.drop(group_queue)
-    return True
+        return []
+    was_ordered = queue.order.is_active
+    pops.drop_purged(group_queue[0], queue, stamped_ms)
+    if queue.is_rewinding:
+        queue.purged_end = 0
+    pops.advance(group_queue, offset, excuses=True)
+    progress = pops.complete(group_queue)
+    assert progress is not None
+    tables.put_progress(group_queue, progress)
+    return [QueueFreed(*group_queue)] if was_ordered else []
 
 
 @frozen(kw_only=True)

@@ -1,5 +1,7 @@
 """Tests of retries whose consumer or original message has gone, with real brokers and clients."""
 
+from contextlib import asynccontextmanager
+
 import pytest
 import trio
 
@@ -11,11 +13,15 @@ from tests.polling import PATIENCE_S, wait_until
 pytestmark = pytest.mark.slow
 
 
+@pytest.fixture(autouse=True)
+def frequent_checks(monkeypatch):
+    monkeypatch.setattr(stranded_retries, "CHECK_INTERVAL_S", 0.05)
+
+
 @pytest.mark.parametrize(
     "before, after", [("consumer", "pop_consumer"), ("pop_consumer", "consumer")]
 )
-async def test_retries_reach_the_other_kind_of_consumer(tmp_path, monkeypatch, before, after):
-    monkeypatch.setattr(stranded_retries, "CHECK_INTERVAL_S", 0.05)
+async def test_retries_reach_the_other_kind_of_consumer(tmp_path, before, after):
     async with open_cluster(tmp_path, A) as cluster:
         await cluster.create_topic("T", A, queues=1)
         client, state = await cluster.client(), cluster.leader(A).state
@@ -58,6 +64,97 @@ async def test_a_retry_that_an_ordered_pop_has_returned_reaches_a_push_consumer(
                 assert b"retry" == (await anext(messages)).body
         await wait_until(lambda: state.offsets.get("g", "%RETRY%g+T", 0) == 1)
         assert 1 == state.queues.next_offset("%RETRY%g", 0)
+
+
+@asynccontextmanager
+async def open_with_topic(tmp_path):
+    async with open_cluster(tmp_path, A) as cluster:
+        await cluster.create_topic("T", A, queues=1)
+        yield cluster
+
+
+async def receive(messages, count):
+    with trio.fail_after(PATIENCE_S):
+        return [await anext(messages) for _ in range(count)]
+
+
+async def store_pop_retries(cluster, client, keys):
+    """Store one due retry for each key, with its index as the body."""
+    for number, key in enumerate(keys):
+        await client.send("T", b"%d" % number, group=key)
+    async with client.pop_consumer("g", "T", from_="first") as messages:
+        await receive(messages, len(keys))  # The consumer releases them when it closes.
+    state = cluster.leader(A).state
+    await wait_until(lambda: state.queues.next_offset("%RETRY%g+T", 0) == len(keys))
+
+
+@pytest.mark.parametrize(
+    "how, expected",
+    [
+        ({}, 2),  # The failed retry keeps its delay.
+        ({"ordered": True}, 3),
+        ({"ordered": True, "order_by": "message_group"}, 3),
+    ],
+)
+async def test_a_popped_retry_does_not_hold_up_the_others(tmp_path, how, expected):
+    async with open_with_topic(tmp_path) as cluster:
+        client, state = await cluster.client(), cluster.leader(A).state
+        await store_pop_retries(cluster, client, "kkkk")
+        async with client.pop_consumer("g", "T", **how) as messages:
+            (await receive(messages, 1))[0].ack()
+            (await receive(messages, 1))[0].nack(retry_after=3600)
+
+        async with client.consumer("g", "T") as messages:
+            assert expected == len({retry.body for retry in await receive(messages, expected)})
+
+        assert expected == state.queues.next_offset("%RETRY%g", 0)
+
+
+async def test_a_retry_that_a_keyed_pop_has_acknowledged_does_not_move(tmp_path):
+    async with open_with_topic(tmp_path) as cluster:
+        client, state = await cluster.client(), cluster.leader(A).state
+        await store_pop_retries(cluster, client, "ab")
+        async with client.pop_consumer(
+            "g", "T", ordered=True, order_by="message_group"
+        ) as messages:
+            failed, finished = await receive(messages, 2)
+            failed.nack(retry_after=3600)
+            finished.ack()
+
+        async with client.consumer("g", "T") as messages:
+            assert failed.body == (await receive(messages, 1))[0].body
+
+        assert 1 == state.queues.next_offset("%RETRY%g", 0)
+
+
+async def test_push_consumers_continue_after_a_popped_message_that_waits_for_its_retry(tmp_path):
+    async with open_with_topic(tmp_path) as cluster:
+        client = await cluster.client()
+        for body in (b"failed", b"finished"):
+            await client.send("T", body)
+        async with client.pop_consumer("g", "T", from_="first") as messages:
+            failed, finished = await receive(messages, 2)
+            failed.nack(retry_after=3600)
+            finished.ack()
+
+        for number, kind in enumerate([client.consumer, client.consumer, client.pop_consumer]):
+            await client.send("T", b"%d" % number)
+            async with kind("g", "T") as messages:
+                (message,) = await receive(messages, 1)
+                assert b"%d" % number == message.body
+                message.ack()
+
+        assert 1 == cluster.leader(A).state.pops.get(("g", "T", 0)).in_flight
+
+
+@pytest.mark.parametrize("kinds", [("consumer", "pop_consumer"), ("pop_consumer", "consumer")])
+async def test_no_retries_move_while_both_kinds_of_consumer_are_connected(tmp_path, kinds):
+    async with open_with_topic(tmp_path) as cluster:
+        broker, clients = cluster.leader(A), [await cluster.client() for _ in kinds]
+        async with getattr(clients[0], kinds[0])("g", "T"), getattr(clients[1], kinds[1])("g", "T"):
+            group = broker.client_table.consumer_group("g")
+            assert 2 == len(group.clients)
+            assert [] == stranded_retries.StrandedRetries(broker)._unread_topics(group)
 
 
 @pytest.mark.parametrize("ordered", [False, True])
