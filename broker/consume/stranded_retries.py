@@ -24,6 +24,7 @@ from dledger_py.broker.consume.retry_messages import retry_message
 from dledger_py.broker.context import BrokerContext
 from dledger_py.broker.errors import ArchiveUnavailable, MessagesTrimmed
 from dledger_py.broker.original_topics import with_retried_topic
+from dledger_py.broker.produce.late_messages import read_queue_for
 from dledger_py.broker.produce.resent_dead_letters import uses_pop
 from dledger_py.broker.state import names
 from dledger_py.broker.state.commands.offsets import CommitOffsets, EndResets
@@ -192,7 +193,11 @@ class StrandedRetries(SupervisedTask):
         if source != (pull_retries := names.retry_topic_name(group)):
             return state.topics.get(pull_retries)
         config = state.topics.get(original)
-        if config is None or not config.read_queues or names.is_retry_topic(original):
+        if config is None or names.is_retry_topic(original):
+            return None
+        if command := read_queue_for(broker, config):
+            await broker.proposer.commit(command)
+        elif not config.read_queues:
             return None
         target = pop_retry_topic(group, original, state.feature_level)
         if target.name not in state.topics:

@@ -10,7 +10,8 @@ from typing import TypeVar
 
 from dledger_py.client import sync
 from dledger_py.client.client import Client
-from dledger_py.client.errors import MalformedAnswer, NoRoute, ResponseError
+from dledger_py.client.errors import AccessDenied, MalformedAnswer, NoRoute, ResponseError
+from dledger_py.client.produce.queue_choice import by_key
 from dledger_py.client.queues import Queue
 from dledger_py.remoting.commands.job_actions import (
     GetDeadLetterMarks,
@@ -53,6 +54,19 @@ async def is_writable(client: Client, queue: Queue) -> bool:
     with suppress(NoRoute):
         return queue in (await client._services.routes.get(queue.topic)).write_queues
     return False
+
+
+async def broker_of_key(client: Client, topic: str, key: str, previous: str) -> str:
+    """Return the broker group that has taken a message group over from *previous*, or *previous*.
+
+    The result changes only if *previous* has left the topic's queue list. Otherwise, the key may
+    still go there, because not every producer chooses a queue as this client does.
+    """
+    with suppress(NoRoute, AccessDenied):
+        queues = (await client._services.routes.get(topic)).key_queues
+        if queues and all(queue.broker != previous for queue in queues):
+            return by_key(queues, key).broker
+    return previous
 
 
 def purge(client: sync.Client, group: str, topic: str) -> int | None:

@@ -11,6 +11,7 @@ from attrs import evolve
 
 from dledger_py.admin import GroupsMissing
 from dledger_py.admin.broker_groups import retirement
+from dledger_py.admin.messages.dead_letters import dead_letters, resend_dead_letter
 from dledger_py.admin.queues import ordered_resize, resizing
 from dledger_py.admin.queues.ordered_resize import Resizer, Survey, plan, prepare, survey
 from dledger_py.client import Queue, connect
@@ -494,6 +495,47 @@ async def test_a_dead_letter_is_popped_after_its_group_has_left_the_list(tmp_pat
         assert (1, 0) == (config.read_queue_nums, config.write_queue_nums)
         async with site.client.pop_consumer("jobs", "T") as consumer:
             assert b"dead" == (await anext(consumer)).body
+
+
+async def test_a_push_consumer_s_dead_letter_is_popped_after_its_group_has_left_the_list(
+    tmp_path, monkeypatch
+):
+    monkeypatch.setattr("dledger_py.client.consume.assignment.REBALANCE_INTERVAL_S", 0.1)
+    monkeypatch.setattr("dledger_py.client.transport.routes.REFRESH_INTERVAL_S", 0.2)
+    monkeypatch.setattr("dledger_py.broker.consume.stranded_retries.CHECK_INTERVAL_S", 0.05)
+    monkeypatch.setattr("dledger_py.client.pop.routes.ROUTE_CHECK_INTERVAL_S", 0.1)
+    async with open_groups(tmp_path) as site:
+        await site.create("T", "a")
+        await site.wait_listed("T", "a:4")
+        async with site.client.consumer("jobs", "T", from_="first") as consumer:
+            await site.client.send("T", b"dead", queue=3)
+            (await anext(consumer)).reject()
+        await wait_drained(site.admin)
+        await (await resizer_for(site.admin, None, add=["b"], remove=["a"])).run()
+
+        await site.run("resendDeadLetters -g jobs --all")
+
+        with trio.fail_after(PATIENCE_S):
+            async with site.client.pop_consumer("jobs", "T") as consumer:
+                assert b"dead" == (await anext(consumer)).body
+
+
+async def test_a_dead_letter_follows_its_key_when_its_group_has_left_the_list(tmp_path):
+    async with open_cluster(tmp_path) as cluster:
+        await cluster.create_topic("T", queues=1)
+        client = await cluster.client()
+        async with client.pop_consumer("jobs", "T", from_="first") as consumer:
+            assert B == (await client.send("T", b"dead", group="a")).broker
+            (await anext(consumer)).reject()
+            await wait_drained(cluster.admin)
+        await (await resizer_for(cluster.admin, None, remove=[B])).run()
+        await cluster.settle()
+
+        client = await cluster.client()
+        (letter,) = [letter async for letter in dead_letters(client, "jobs")]
+        copy = await resend_dead_letter(client, letter, "jobs", None)
+
+        assert (await client.send("T", b"new", group="a")).broker == copy.broker != B
 
 
 async def test_a_topic_can_be_resized_during_a_retirement(tmp_path):

@@ -221,13 +221,9 @@ async def resend_dead_letter(
     is_original_topic = to == dead_letter.properties.get(props.RETRY_TOPIC, dead_letter.topic)
     # In a retry topic, the broker accepts a key only from a copy that names its original topic.
     once = once and has_room and (to is not None or props.RETRY_TOPIC in properties)
-    # The dead letter's own broker group is certain to have had its original topic.
-    own_queue = Queue(RETRY_PREFIX + group, dead_letter.queue.broker, 0)
-    queue: Queue | int | None = None
-    if to is None:
-        queue = own_queue if await job_requests.is_writable(client, own_queue) else 0
+    queue = await _retry_queue(client, dead_letter, group) if to is None else None
     return await client.send(
-        to or own_queue.topic,
+        to or RETRY_PREFIX + group,
         dead_letter.body,
         tag=dead_letter.tag,
         keys=dead_letter.keys,
@@ -239,6 +235,19 @@ async def resend_dead_letter(
         priority=dead_letter.priority if is_original_topic else None,
         lite_topic=dead_letter.lite_topic if is_original_topic else None,
     )
+
+
+async def _retry_queue(client: Client, dead_letter: Message, group: str) -> Queue | int:
+    """Choose the queue of the group's retry topic that receives a copy."""
+    # The dead letter's own broker group is certain to have had its original topic.
+    brokers = [own := dead_letter.queue.broker]
+    if dead_letter.group and (topic := dead_letter.properties.get(props.RETRY_TOPIC)):
+        # Only the broker group that has the key's newer messages can keep the copy apart from them.
+        brokers.insert(0, await job_requests.broker_of_key(client, topic, dead_letter.group, own))
+    for broker in dict.fromkeys(brokers):
+        if await job_requests.is_writable(client, queue := Queue(RETRY_PREFIX + group, broker, 0)):
+            return queue
+    return 0
 
 
 async def find_marks(admin: Admin, queue: Queue, offsets: Iterable[int]) -> dict[int, str] | None:
