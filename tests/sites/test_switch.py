@@ -13,7 +13,7 @@ from dledger_py.broker.environment import Environment
 from dledger_py.client.errors import Refused, ResponseError
 from dledger_py.client.transport.addresses import parse_address
 from tests.admin.balancer import Balancer
-from tests.broker.clock.test_wrong_clocks import FOUR_DAYS_MS, SkewedHost
+from tests.broker.clock.skewed_host import FOUR_DAYS_MS, SkewedHost
 from tests.broker.running_brokers import send
 from tests.polling import wait_until
 from tests.sites.two_sites import TOPIC, two_sites

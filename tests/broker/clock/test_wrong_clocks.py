@@ -12,17 +12,8 @@ from dledger_py.broker.environment import Environment
 from dledger_py.broker.monitoring import monitor
 from dledger_py.ledger.ledger import Ledger
 from dledger_py.remoting.commands.operations import GetBrokerRuntime
-from dledger_py.runtime.host import RealHost
+from tests.broker.clock.skewed_host import FOUR_DAYS_MS, SkewedHost
 from tests.broker.running_brokers import brokers, dial, send
-
-FOUR_DAYS_MS = 4 * 86_400_000
-
-
-class SkewedHost(RealHost):
-    error_ms = 0
-
-    def now_ns(self):
-        return time.time_ns() + self.error_ms * 1_000_000
 
 
 @pytest.fixture(autouse=True)
