@@ -37,7 +37,6 @@ async def test_closing_names_the_ordered_topics_and_how_to_move_their_keys(tmp_p
         await site.create("Plain", "a", "b")
         await site.create("Orders", "a", "b", order=True)
         await site.wait_listed("Orders", "a:4;b:4")
-        await site.client.send("Orders", b"x", group="key")
 
         advice = (await site.run("wipeWritePerm -b b")).stderr
 
