@@ -36,7 +36,7 @@ CHECK_INTERVAL_S: Final = 0.5
 """The interval at which readers' reports of damage are collected."""
 
 LIST_INTERVAL_S: Final = 30.0
-"""The interval at which the folder is listed, to notice deleted files that nobody reads."""
+"""The interval at which the folder is listed, to notice deleted files without a read."""
 
 RETRY_INTERVAL_MAX_S: Final = 10.0
 """The longest pause between attempts to fetch a file. The pause doubles after each failure."""

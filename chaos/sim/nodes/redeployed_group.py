@@ -190,7 +190,7 @@ class RedeployedGroup:
 
     def _check_alone(self, message: Message, handle: Handle) -> None:
         for other, lease in self._running:
-            ends_ms = min(each.pop_ms + each.invisible_ms for each in (handle, lease))
+            ends_ms = min(held.pop_ms + held.invisible_ms for held in (handle, lease))
             if other.group == message.group and max(handle.pop_ms, lease.pop_ms) < ends_ms:
                 text = f"{message.text} ({handle}) runs beside {other.text} ({lease})"
                 self.fail(Violation(f"W44: {text}"))

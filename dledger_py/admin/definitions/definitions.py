@@ -273,7 +273,7 @@ def _with_placement(
     if old is None:
         is_from_export = entry.keys() >= exported.keys()
         return None if is_from_export and is_unedited(_QUEUE_COUNTS) else new
-    # The counts change together, or a broker group could get write queues that nobody reads.
+    # The counts change together, or a broker group could get unreadable write queues.
     unedited = filter(is_unedited, (_QUEUE_COUNTS, ("perm",)))
     return {**new, **{key: old[key] for keys in unedited for key in keys}}
 

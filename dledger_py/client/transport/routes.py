@@ -50,7 +50,7 @@ REFRESH_INTERVAL_S = 30.0
 """How often cached routes are refreshed. All RocketMQ clients use this interval."""
 
 SHARED_AGE_MAX_S = 3 * REFRESH_INTERVAL_S
-"""A shared route that was older when an outage started is not used, as nobody was refreshing it."""
+"""A shared route that was older when an outage started is stale, and is not used."""
 
 COMPARISONS_PER_REFRESH = 10
 """How often the name servers are compared in each interval while requests fail."""
