@@ -6,6 +6,7 @@ from datetime import UTC, datetime, timedelta
 from itertools import pairwise
 
 import anyio
+import anyio.lowlevel
 import pytest
 import trio
 
@@ -154,7 +155,9 @@ def test_the_jobs_of_a_starting_worker_wait_for_their_broker_group_together(
 
     async def time_out(self, *_arguments, **_options):
         waiting.add(self.topic)
-        await anyio.sleep(0.1)
+        with anyio.move_on_after(5):
+            while len(waiting) < 3:
+                await anyio.lowlevel.checkpoint()
         counts.append(len(waiting))
         raise ClientError("the broker group is down")
 
