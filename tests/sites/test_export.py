@@ -163,6 +163,7 @@ async def test_a_failed_export_leaves_no_file(tmp_path, run, file, monkeypatch):
                 await old.call(ExportMessages(fork_index=0, fork_term=0, fork_commit_index=0))
         monkeypatch.setattr("dledger_py.broker.sites.export.decode_command", fail)
         assert "bad sector" in (await run(sites, "export", "main", file, code=1))[1]
+        await sites.wait_registered("n0")
         await sites.stop("n1")
         assert "promoted site" in (await run(sites, "export", "main", file, code=3))[1]
         assert not list(tmp_path.glob("lost*"))

@@ -72,6 +72,7 @@ async def superseded_groups(folder, host):
                 "n1", sites.group.peer("n1"), broker_name=name, site="west"
             )
         await wait_state(sites, "n1", "standby")
+        await sites.wait_registered("n1")
         await sites.stop("n0")
         for group in await sites.admin.site_status():
             await sites.admin.promote_site(group, "west", accept_data_loss=True)

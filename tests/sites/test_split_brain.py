@@ -49,7 +49,7 @@ async def cut_sites(folder, monkeypatch, west=1):
         await sites.start(*sites.west, namesrv=(sites.addresses["west"],))
         await sites.send(b"lost 1", b"lost 2")
         await sites.wait_state("standby", *sites.west)
-        await wait_until(lambda: sites.routed("main") == {0: "n0"})
+        await sites.wait_registered(*sites.main, *sites.west)
         yield sites
 
 

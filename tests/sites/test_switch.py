@@ -122,6 +122,7 @@ async def test_a_standby_with_a_working_stable_address_is_switched_to(tmp_path):
         await sites.stop("n1")
         await sites.start("n1", stable_address=balancer.address)
         await sites.wait_state("standby", "n1")
+        await sites.wait_registered("n1")
         assert 1 == (await sites.admin.health()).groups[0].standby.members_ready
         assert "n1" == (await sites.admin.switch_site(await sites.status(), "west")).node
 

@@ -100,6 +100,17 @@ class TwoSites:
             await self.admin.add_member(name, self.group.peer(name), site="west")
         await self.wait_state("standby", *self.west)
         await self.wait_replicated()
+        await self.wait_registered(*self.west)
+
+    async def wait_registered(self, *names: str) -> None:
+        """Wait until the name servers list these members. A member serves before it registers."""
+
+        def are_registered() -> bool:
+            members = (broker for name in names for broker in self.nodes[name].brokers)
+            counts = (member.context.registrar.statistics() for member in members)
+            return all(count.registered == count.name_servers for count in counts)
+
+        await wait_until(are_registered, f"the registration of {names}")
 
     async def leader(self, names=None) -> str:
         def find():
@@ -130,7 +141,21 @@ class TwoSites:
         )
 
     async def promote(self, site: str = "west"):
-        return await self.admin.promote_site(await self.status(), site, accept_data_loss=True)
+        """Promote a site, waiting for its members to register both before and afterwards."""
+        running = self._running.keys() & (self.main if site == "main" else self.west)
+
+        async def found():
+            group = await self.status()
+            return (not running or running & group.statuses.keys()) and group
+
+        def has_heard(at: str) -> bool:
+            is_name_taken = bool(self.name_servers[at].table.owners.conflicts)
+            return is_name_taken or self.routed(at).get(0) in running
+
+        group = await wait_until(found, f"a member of {site} to respond", interval_s=0.05)
+        promotion = await self.admin.promote_site(group, site, accept_data_loss=True)
+        await wait_until(lambda: any(map(has_heard, self.name_servers)), "the new routes")
+        return promotion
 
     async def send(self, *messages: bytes, at=None, topic: str = TOPIC) -> list[int]:
         """Send messages to the leader among `at`, and return their offsets."""
