@@ -13,14 +13,14 @@ Invariants:
   group goes to its master, and is never repeated just because the master is slow.
 
 See also: `retry` classifies response codes, `queue_choice` selects the queue, and `member_choice`
-selects the broker.
+selects the broker. `key_order` keeps a retry from being overtaken.
 """
 
 import random
-from collections.abc import Awaitable, Callable, Iterator
+from collections.abc import Awaitable, Callable, Coroutine, Iterator
 from contextlib import contextmanager
 from enum import IntEnum
-from typing import Protocol
+from typing import Any, Protocol
 
 import anyio
 from attrs import evolve
@@ -47,6 +47,7 @@ from dledger_py.client.produce.apache_features import (
 )
 from dledger_py.client.produce.attempts import Attempts
 from dledger_py.client.produce.encoded_send import EncodedSend
+from dledger_py.client.produce.key_order import KeyOrder, Stored
 from dledger_py.client.produce.send_heads import SendHeads
 from dledger_py.client.queues import Queue
 from dledger_py.client.transport import masters, pending_call, retry
@@ -115,17 +116,28 @@ class Producer:
         self._round_robins: dict[str, queue_choice.RoundRobin] = {}
         self._refreshed_at: dict[str, float] = {}
         self._features = FeatureAdapter()
+        self._order = KeyOrder(pool, self._send_now, self._send_oneway_now)
         self._avoid_until: dict[str, float] = {}
         """Until when to prefer other broker groups, keyed by the address of a failed leader.
 
         A group without a leader is keyed by its name. Either way, an election ends the avoidance.
         """
 
-    async def send(self, encoded: EncodedSend, timeout_s: float) -> tuple[Frame, Queue]:
+    def send(self, encoded: EncodedSend, timeout_s: float) -> Coroutine[Any, Any, Stored]:
         """Retry until the message is stored or permanently rejected, or the timeout expires."""
+        if encoded.key is not None and encoded.is_ordered:
+            return self._order.send(encoded, timeout_s)
+        return self._send_now(encoded, timeout_s, Attempts())
+
+    def send_oneway(self, encoded: EncodedSend, timeout_s: float) -> Coroutine[Any, Any, None]:
+        """Send a one-way message, which has no response."""
+        if encoded.key is not None:
+            return self._order.send_oneway(encoded, timeout_s)
+        return self._send_oneway_now(encoded, timeout_s)
+
+    async def _send_now(self, encoded: EncodedSend, timeout_s: float, attempts: Attempts) -> Stored:
         deadline = self._now() + timeout_s
         remaining_s = timeout_s
-        attempts = Attempts()
         while True:
             budget_s = retry.attempt_timeout_s(remaining_s)
             if budget_s is None:
@@ -148,8 +160,7 @@ class Producer:
                 await self._pause(encoded.topic, route, attempts, deadline)
             remaining_s = deadline - self._now()
 
-    async def send_oneway(self, encoded: EncodedSend, timeout_s: float) -> None:
-        """Send a one-way message, which has no response."""
+    async def _send_oneway_now(self, encoded: EncodedSend, timeout_s: float) -> None:
         deadline = self._now() + timeout_s
         attempts = Attempts()
         with anyio.move_on_after(timeout_s):

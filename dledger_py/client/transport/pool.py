@@ -56,11 +56,11 @@ class Pool:
         self.has_met_apache = False
         """Whether any of Apache's servers has ever responded."""
         self._software: dict[str, Software] = {}
-        self._tasks = tasks
+        self.tasks = tasks
         self._on_request = on_request
         self._connections: dict[str, Connection] = {}
         self._dials: dict[str, _Dial] = {}
-        self._closing = self._is_probing = False
+        self.is_closing = self._is_probing = False
         self._on_opened: list[Callable[[str], None]] = []
 
     def get_if_open(self, address: str) -> Connection | None:
@@ -104,7 +104,7 @@ class Pool:
         connection = self.get_if_open(address)
         if connection is not None:
             return connection
-        if self._closing:
+        if self.is_closing:
             raise ClientClosed
         dial = self._dials.get(address)
         if dial is None:
@@ -113,7 +113,7 @@ class Pool:
                 self.watch = watch
                 watch.senders.add(self)
             dial = self._dials[address] = _Dial()
-            self._tasks.start_soon(
+            self.tasks.start_soon(
                 self._run_connection, host, port, address, dial, name=f"to {address}"
             )
         await dial.done.wait()
@@ -156,7 +156,7 @@ class Pool:
                 dial.done.set()
                 if not self._is_probing:
                     self._is_probing = True
-                    self._tasks.start_soon(self._probe, name="probes")
+                    self.tasks.start_soon(self._probe, name="probes")
                 for callback in self._on_opened:
                     callback(address)
                 await connection.wait_closed()
@@ -179,7 +179,7 @@ class Pool:
 
     async def close(self) -> None:
         """Flush and close all connections. Calls in progress raise ClientClosed."""
-        self._closing = True
+        self.is_closing = True
         with anyio.move_on_after(FLUSH_TIMEOUT_S, shield=True):
             for connection in list(self._connections.values()):
                 await connection.flush()

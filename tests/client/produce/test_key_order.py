@@ -1,0 +1,189 @@
+"""Tests that concurrent sends of one message group are stored in the order of their calls."""
+
+import random
+from contextlib import asynccontextmanager
+
+import anyio
+import pytest
+from attrs import define, field
+
+from dledger_py.client import ClientError, QuotaExceeded, SendRefused, SendUncertain, connect
+from dledger_py.client.errors import ConnectionLost
+from dledger_py.client.transport import retry
+from dledger_py.client.transport.connection import Connection
+from dledger_py.remoting.wire.frame import encode_response
+from dledger_py.remoting.wire.message import decode_record
+from tests.client.fake_broker import SEND, SEND_BATCH, connected
+from tests.client.fake_servers import on_both_loops
+from tests.polling import wait_until
+
+OVER_QUOTA = "flow control, quota exceeded"
+
+
+@define
+class Burst:
+    tasks: object
+    outcomes: dict = field(factory=dict)
+
+    async def start(self, send, body, **options):
+        """Start a send in a task of its own, and return its cancel scope."""
+
+        async def run(task_status):
+            with anyio.CancelScope() as scope:
+                task_status.started(scope)
+                try:
+                    self.outcomes[body] = await send("t", body, **{"group": "k", **options})
+                except ClientError as error:
+                    self.outcomes[body] = error
+
+        return await self.tasks.start(run)
+
+
+@asynccontextmanager
+async def behind_a_send(cluster, mq, code=14, remark=None, **options):
+    """Keep the send of "0" in flight during the block, and then reject that attempt."""
+    broker, held = cluster.broker, []
+    broker.handlers[SEND] = lambda *request: held.extend(request)
+    async with anyio.create_task_group() as tasks:
+        burst = Burst(tasks)
+        await burst.start(mq.send, "0", **options)
+        await broker.wait_for(lambda: held)
+        broker.handlers[SEND] = broker.store_one
+        yield burst
+        await held[0].send(encode_response(held[1], code, remark=remark))
+
+
+def stored(cluster):
+    return "".join(decode_record(data).body.decode() for data in cluster.store.queues["t", 0])
+
+
+@on_both_loops
+async def test_a_retry_is_not_overtaken_and_the_waiting_sends_share_a_request():
+    async with connected() as (cluster, mq), behind_a_send(cluster, mq) as burst:
+        for body in "123":
+            await burst.start(mq.send, body)
+        await mq.send("t", "x", group="another")
+
+    assert "x0123" == stored(cluster)
+    assert 1 == len(cluster.broker.requests_of(SEND_BATCH))
+    receipts = [burst.outcomes[body] for body in "0123"]
+    assert [1, 2, 3, 4] == [receipt.queue_offset for receipt in receipts]
+    assert cluster.store.unique_ids[1:] == [receipt.message_id for receipt in receipts]
+    assert 4 == len({receipt.offset_message_id for receipt in receipts})
+
+
+@on_both_loops
+async def test_batches_and_one_way_sends_keep_their_places():
+    async with connected() as (cluster, mq), behind_a_send(cluster, mq) as burst:
+        await burst.start(mq.send, "1")
+        await burst.start(mq.send_batch, ("2", "3"))
+        await burst.start(mq.send_oneway, "4")
+        await burst.start(mq.send, "5")
+
+    assert "012345" == stored(cluster)
+    assert [2, 3] == [receipt.queue_offset for receipt in burst.outcomes["2", "3"]]
+
+
+@on_both_loops
+async def test_a_send_that_times_out_or_is_cancelled_while_waiting_is_not_stored():
+    async with connected() as (cluster, mq), behind_a_send(cluster, mq) as burst:
+        (await burst.start(mq.send, "1")).cancel()
+        with pytest.raises(SendRefused, match="earlier send"):
+            await mq.send("t", "2", group="k", timeout_s=0.001)
+        await burst.start(mq.send, "3")
+
+    assert "03" == stored(cluster)
+
+
+@on_both_loops
+async def test_cancelling_all_sends_of_a_batch_ends_it():
+    async with connected(timeout_s=60) as (cluster, mq):
+
+        def cancel(_peer, _frame):
+            for scope in scopes:
+                scope.cancel()
+
+        cluster.broker.handlers[SEND_BATCH] = cancel
+        async with behind_a_send(cluster, mq) as burst:
+            scopes = [await burst.start(mq.send, body) for body in "12"]
+        await mq.send("t", "3", group="k")
+
+    assert "03" == stored(cluster)
+
+
+@on_both_loops
+async def test_an_invalid_message_does_not_fail_its_neighbours():
+    def reject(peer, frame):
+        if b"bad" in frame.body:
+            return encode_response(frame, 13)
+        return cluster.broker.store_one(peer, frame)
+
+    async with connected() as (cluster, mq), behind_a_send(cluster, mq) as burst:
+        cluster.broker.handlers |= {SEND: reject, SEND_BATCH: reject}
+        for body in ("1", "bad", "2"):
+            await burst.start(mq.send, body)
+
+    assert "012" == stored(cluster)
+    assert not burst.outcomes["bad"].retryable
+
+
+@on_both_loops
+async def test_a_batch_that_may_be_stored_is_never_split():
+    codes = iter((1, 13))
+    async with connected() as (cluster, mq), behind_a_send(cluster, mq) as burst:
+        cluster.broker.handlers[SEND_BATCH] = lambda _, frame: encode_response(frame, next(codes))
+        for body in "12":
+            await burst.start(mq.send, body)
+
+    first, second = burst.outcomes["1"], burst.outcomes["2"]
+    assert ("0", SendUncertain, SendUncertain) == (stored(cluster), type(first), type(second))
+    assert first.unique_id != second.unique_id
+
+
+async def test_only_a_send_with_a_longer_timeout_outlasts_a_quota(monkeypatch):
+    monkeypatch.setattr(retry, "THROTTLED_ATTEMPT_S", 1000)
+    async with (
+        connected(timeout_s=600) as (cluster, mq),
+        behind_a_send(cluster, mq, 2, OVER_QUOTA) as burst,
+    ):
+        await burst.start(mq.send, "1")
+        await burst.start(mq.send, "2", timeout_s=6000)
+
+    assert {QuotaExceeded} == {type(burst.outcomes[body]) for body in "01"}
+    assert "2" == stored(cluster)
+
+
+@on_both_loops
+async def test_closing_the_client_ends_the_waiting_sends():
+    async with anyio.create_task_group() as tasks, connected(timeout_s=600) as (cluster, mq):
+        cluster.broker.handlers[SEND] = lambda *_: None
+        burst = Burst(tasks)
+        for body in "012":
+            await burst.start(mq.send, body)
+        await wait_until(lambda: cluster.broker.requests_of(SEND))
+
+    assert all(isinstance(burst.outcomes[body], ClientError) for body in "012")
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("seed", range(3))
+async def test_lost_requests_and_responses_neither_reorder_nor_repeat(rocketmq, monkeypatch, seed):
+    dice, exchange = random.Random(seed), Connection.exchange
+
+    async def unreliable(connection, opaque, data, *arguments):
+        roll = dice.random() if b"__SHARDINGKEY" in data else 1
+        frame = await exchange(connection, opaque, data, *arguments) if roll > 0.2 else None
+        if roll < 0.4:
+            raise ConnectionLost("injected")
+        return frame
+
+    await rocketmq.create_topic("t", queues=1)
+    monkeypatch.setattr(Connection, "exchange", unreliable)
+    bodies = [str(number) for number in range(400)]
+    async with connect(rocketmq.address, timeout_s=60) as mq, anyio.create_task_group() as tasks:
+        burst = Burst(tasks)
+        for body in bodies:
+            await burst.start(mq.send, body)
+
+    expected = [(body, burst.outcomes[body].queue_offset) for body in bodies]
+    assert expected == [(m.text, m.queue_offset) for m in await rocketmq.messages("t")]
