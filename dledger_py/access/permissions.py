@@ -337,6 +337,7 @@ RULES: Final[dict[int, tuple[Clause, ...]]] = {
     # Producers
     Code.SEND_MESSAGE: (_topic(PUB),),
     Code.RECALL_MESSAGE: (_topic(PUB),),
+    Code.GET_DELIVERY_TIMES: (_topic(PUB),),
     Code.SEND_MESSAGE_V2: (_topic(PUB, "b"),),
     Code.SEND_BATCH_MESSAGE: (_topic(PUB, "b"),),
     Code.SEND_ONCE: (_topic(PUB, "b"),),

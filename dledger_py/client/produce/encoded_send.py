@@ -1,11 +1,16 @@
 """An encoded send request, and the receipt that is built from its response."""
 
+from collections.abc import Iterable
+
+import msgspec
 from attrs import define
 
 from dledger_py.client.bodies import compress_bodies
 from dledger_py.client.errors import SendUncertain
 from dledger_py.client.messages import Receipt
 from dledger_py.client.queues import Queue
+from dledger_py.remoting.commands.recall_handles import RecallHandle
+from dledger_py.remoting.wire import properties as props
 from dledger_py.remoting.wire.codes import RequestCode
 from dledger_py.remoting.wire.compression import Compression
 from dledger_py.remoting.wire.frame import Frame
@@ -42,6 +47,20 @@ class EncodedSend:
         """Compress the body of a single message, if that makes it smaller."""
         (self.body,), sys_flag = compress_bodies([self.body], compression)
         self.sys_flag |= sys_flag
+
+
+def extend_recall_handle(encoded: EncodedSend, frame: Frame, brokers: Iterable[str]) -> None:
+    """Add the broker groups that may have another copy to the response's recall handle, if any."""
+    try:
+        handle = RecallHandle.decode(frame.fields["recallHandle"])
+    except (KeyError, ValueError):
+        return
+    if others := tuple(sorted(set(brokers) - {handle.broker_name})):
+        properties = props.decode(msgspec.json.decode(encoded.properties, type=str))
+        durations = {props.DELAY, props.TIMER_DELAY_SEC, props.TIMER_DELAY_MS}
+        frame.fields["recallHandle"] = msgspec.structs.replace(
+            handle, other_brokers=others, is_relative=not durations.isdisjoint(properties)
+        ).encode()
 
 
 def parse_receipt(encoded: EncodedSend, frame: Frame, queue: Queue) -> Receipt:

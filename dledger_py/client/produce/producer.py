@@ -46,7 +46,7 @@ from dledger_py.client.produce.apache_features import (
     depends_on_release,
 )
 from dledger_py.client.produce.attempts import Attempts
-from dledger_py.client.produce.encoded_send import EncodedSend
+from dledger_py.client.produce.encoded_send import EncodedSend, extend_recall_handle
 from dledger_py.client.produce.key_order import KeyOrder, Stored
 from dledger_py.client.produce.send_heads import SendHeads
 from dledger_py.client.queues import Queue
@@ -148,6 +148,9 @@ class Producer:
             if route is not None:
                 result = await self._attempt(encoded, route, attempts, budget_s, deadline)
                 if result is not None:
+                    if attempts.uncertain:
+                        groups = (group.name for group in attempts.uncertain_groups)
+                        extend_recall_handle(encoded, result[0], groups)
                     return result
                 if remaining_s - (deadline - self._now()) > budget_s * SLOW_FAILURE_SHARE:
                     self._handle_slow_failure(route, attempts)

@@ -104,6 +104,21 @@ class RecallMessage(Request[RecallReply]):
     broker_name: str | None = wire("bname", default=None)
 
 
+@frozen(kw_only=True)
+class DeliveryTimesReply(Reply):
+    times_ms: str = ""
+    """The delivery times, separated by spaces."""
+
+
+@frozen(kw_only=True)
+class GetDeliveryTimes(Request[DeliveryTimesReply]):
+    """Get the delivery times of a timed message's copies that are not recalled. Code 59191."""
+
+    code = RequestCode.GET_DELIVERY_TIMES
+    topic: str
+    unique_id: str
+
+
 def send_reply_template(region: str, trace_on: bool) -> bytes:
     """Return the constant part of a send response, as a template for `render_send_reply`."""
     head = b'{"MSG_REGION":%b,"TRACE_ON":"%b","msgId":"' % (

@@ -167,6 +167,7 @@ class RequestCode(IntEnum):
     MARK_RESENT = 59183  # extension: from admin tools to brokers
     GET_DEAD_LETTER_MARKS = 59184  # extension: from admin tools to brokers
     SEND_ONCE = 59190  # extension: from producers to brokers
+    GET_DELIVERY_TIMES = 59191  # extension: from producers to brokers
     DISCARD_MEMBER = 59210  # extension: from admin tools to brokers
     SET_RETIREMENT = 59220  # extension: from admin tools to brokers
     STEP_RESIZE = 59225  # extension: from admin tools to brokers
