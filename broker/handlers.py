@@ -123,7 +123,7 @@ def request_handlers(
                 ReplyHandler(broker, calls),
                 RelayHandler(broker, calls, lookups),
                 lookups,
-                TopicHandler(broker),
+                TopicHandler(broker, peer_receiver.missed_deletions),
                 GroupHandler(broker),
                 UnsubscribeHandler(broker),
                 UserHandler(broker),

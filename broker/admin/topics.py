@@ -13,6 +13,7 @@ from dledger_py.broker.admin.quota_changes import authorise, propose_authorised
 from dledger_py.broker.consume import retry_topics as retry_topics
 from dledger_py.broker.context import BrokerContext
 from dledger_py.broker.errors import InvalidParameter, NotSupported, UpgradeIncomplete
+from dledger_py.broker.peers.missed_deletions import MissedDeletions
 from dledger_py.broker.produce.placement import creation_of
 from dledger_py.broker.request_checks import known_topic
 from dledger_py.broker.state import names
@@ -73,6 +74,7 @@ class TopicHandler:
     """Handles topic requests (codes 17, 18, 21, 215, 305 and 351)."""
 
     broker: BrokerContext
+    missed_deletions: MissedDeletions
 
     @handles(CreateTopic)
     def create(
@@ -83,6 +85,7 @@ class TopicHandler:
         if not broker.leadership.leads:
             return broker.leadership.relay(context)
         self._reject_system_topic(request.topic)
+        self.missed_deletions.check_creation(request.topic)
         command = commands.PutTopic(
             stamped_ms=broker.now_ms(),
             name=request.topic,
@@ -142,6 +145,7 @@ class TopicHandler:
 
     def _put_command(self, config: TopicConfig) -> commands.PutTopic:
         self._reject_system_topic(config.topic_name)
+        self.missed_deletions.check_creation(config.topic_name)
         return commands.PutTopic(
             stamped_ms=self.broker.now_ms(),
             name=config.topic_name,

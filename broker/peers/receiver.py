@@ -20,6 +20,7 @@ from dledger_py.broker.errors import (
     NotPermitted,
     UpgradeIncomplete,
 )
+from dledger_py.broker.peers.missed_deletions import MissedDeletions
 from dledger_py.broker.peers.reporter import PeerReporter
 from dledger_py.broker.state.commands.peers import (
     NameRange,
@@ -49,6 +50,10 @@ class PeerReceiver(SupervisedTask):
     broker: BrokerContext
     reporter: PeerReporter
     _nursery: SharedNursery = field(factory=SharedNursery, init=False)
+    missed_deletions: MissedDeletions = field(init=False)
+
+    def __attrs_post_init__(self) -> None:
+        self.missed_deletions = MissedDeletions(self.broker)
 
     async def work(self) -> None:
         async with self._nursery.open():
@@ -113,6 +118,7 @@ class PeerReceiver(SupervisedTask):
     async def _apply(self, request: ReportTopics, report: TopicReport) -> None:
         broker = self.broker
         clock_offset_ms = broker.now_ms() - report.now_ms
+        self.missed_deletions.record(request.cluster_name, report, clock_offset_ms)
         for plan in report.planned:
             is_allowed = broker.config.auto_create_topics or not plan.is_automatic
             if is_allowed and plan.config.topic_name not in broker.state.topics:

@@ -66,6 +66,9 @@ class PeerReporter(SupervisedTask):
     _term_scope: trio.CancelScope = field(factory=trio.CancelScope, init=False)
     _wake: trio.Event = field(factory=trio.Event, init=False)
 
+    def __attrs_post_init__(self) -> None:
+        self.broker.proposer.report_again = self.changed
+
     def is_linked(self, peer: str) -> bool:
         """Check whether a peer is accepting this member's reports."""
         return peer in self._links and self._links[peer].is_established

@@ -9,6 +9,7 @@ from typing import Final
 
 from attrs import define, evolve, field
 
+from dledger_py.broker.state.change_times import TOPIC
 from dledger_py.broker.state.positions import subscription_times
 from dledger_py.broker.state.tables import Tables
 from dledger_py.broker.state.topics import PERM_WRITE, TopicConfig
@@ -87,6 +88,7 @@ class Reports:
         return ReportedTopic(
             write_queues=self._state.closure.listed_queues(config),
             subscribed_ms=subscription_times(self._state, config.name) if is_hosted_there else None,
+            changed_ms=self._state.change_times.get(TOPIC, config.name),
         )
 
     def _planned(self, config: TopicConfig) -> PlannedTopic | None:

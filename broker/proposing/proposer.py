@@ -100,6 +100,8 @@ class Proposer:
     """The batch of transaction verdicts, which is set in the same way."""
     when_reported: Callable[[Callable[[], None]], None] = field(default=call, init=False)
     """Calls a function once the other broker groups know this group's topics."""
+    report_again: Callable[[Sequence[str]], None] = field(default=_ignore, init=False)
+    """Has these topics reported to the other broker groups."""
     batches: list[Batch] = field(factory=list, init=False)
     """All batches, in the order in which their entries appear in a round."""
     _round: list[Proposal] | None = field(default=None, init=False)
@@ -229,6 +231,8 @@ class Proposer:
             if isinstance(reply, Declined):
                 failed(_declined_error(reply))
             elif isinstance(command, PutTopic | PlaceTopic | DeleteTopic | RecordResize):
+                if isinstance(command, PutTopic):  # Its time counts, even if nothing has changed.
+                    self.report_again([command.name])
                 # This group may stop next, so the others must be able to list its queues.
                 self.when_published(lambda: applied(reply))
             elif isinstance(command, ROUTE_COMMANDS):

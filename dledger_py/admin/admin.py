@@ -191,10 +191,11 @@ class Admin(MemberAdmin, QuotaAdmin, ChunkAdmin, SiteAdmin, SubscriptionAdmin):
         Unlike `retention.set_rule`, this method does not check what a shorter rule deletes.
         """
         addresses = await self.masters(cluster, broker_address)
+        configs = await map_concurrently(addresses, lambda at: self.topic_config(at, topic))
+        current = dict(zip(addresses, configs, strict=True))
 
         async def change(address: str) -> None:
-            current_config = await self.topic_config(address, topic)
-            config = current_config or new_topic_config(topic)
+            config = current[address] or new_topic_config(topic)
             request = CreateTopic(
                 topic=topic,
                 default_topic="TBW102",
@@ -208,7 +209,10 @@ class Admin(MemberAdmin, QuotaAdmin, ChunkAdmin, SiteAdmin, SubscriptionAdmin):
             )
             await self.ask(address, request)
 
-        await map_concurrently(addresses, change)
+        # A group that has deleted the topic must be able to refuse before an update elsewhere
+        # supersedes that deletion.
+        await map_concurrently([at for at in addresses if current[at] is None], change)
+        await map_concurrently([at for at in addresses if current[at] is not None], change)
         return addresses
 
     async def update_topic_perm(

@@ -3,9 +3,13 @@
 import pytest
 
 from dledger_py.admin import UnknownName, groups
+from dledger_py.admin.admin import new_topic_config
 from dledger_py.admin.queues import spreading
+from dledger_py.client import ResponseError
 from dledger_py.remoting.commands.groups import DeleteGroup, UnsubscribeGroup
-from dledger_py.remoting.commands.topics import DeleteTopic
+from dledger_py.remoting.commands.json_bodies import encode_body
+from dledger_py.remoting.commands.peers import RemoveBrokerGroup
+from dledger_py.remoting.commands.topics import CreateTopics, DeleteTopic, TopicConfigs
 from tests.admin.broker_groups import open_groups
 from tests.broker.peers.cluster import A, B, C, open_cluster
 from tests.polling import wait_until
@@ -96,9 +100,77 @@ async def test_deleting_a_topic_during_an_outage_asks_for_a_repetition(tmp_path)
         result = await site.run("deleteTopic -c DefaultCluster -t T", 3)
 
         assert "T may return with b; when that is available, repeat" in result.stderr
-        assert "Do not re-create the topic before then" in result.stderr
+        assert "cannot be re-created" in result.stderr
         assert "keys" not in result.stderr
         assert "success" not in result.stdout
+        assert "b still has" in str((await site.run("updateTopic -t T --force", 1)).exception)
+
+
+async def miss_deletion(cluster):
+    await cluster.create_topic("T")
+    await cluster.settle()
+    await cluster.stop(B)
+    await cluster.ask(A, DeleteTopic(topic="T"))
+
+
+@pytest.mark.parametrize("how", ["CreateTopic", "CreateTopics", "create_topic"])
+async def test_a_topic_is_not_re_created_until_every_group_has_deleted_it(tmp_path, how):
+    async def create():
+        if how == "CreateTopic":
+            await cluster.create_topic("T", A)
+        elif how == "CreateTopics":
+            configs = TopicConfigs(topic_config_list=(new_topic_config("T"),))
+            await cluster.ask(A, CreateTopics(), encode_body(configs))
+        else:
+            await (await cluster.client()).create_topic("T")
+
+    async with open_cluster(tmp_path) as cluster:
+        await miss_deletion(cluster)
+        await cluster.stop(A)
+        await cluster.start(A)
+        with pytest.raises(ResponseError, match="broker-b still has"):
+            await create()
+
+        await cluster.start(B)
+        await cluster.admin.delete_topic("T")
+        await cluster.settle()
+        await create()
+        assert "T" in cluster.leader(A).state.topics
+
+
+async def test_only_an_update_of_the_remaining_group_keeps_a_deleted_topic(tmp_path):
+    async with open_groups(tmp_path) as site:
+        await site.create("T", "a", "b")
+        await site.wait_listed("T", "a:4;b:4")
+        await age_group(site, "b")
+        await site.admin.ask(site.addresses["a"], DeleteTopic(topic="T"))
+
+        for _ in range(2):
+            await site.run("updateTopic -t T --force", 1)
+            with pytest.raises(ResponseError, match="b still has"):
+                await site.admin.update_topic("T")
+        assert "T (in b)" in await notes(site)
+
+        await site.create("T", "b")
+        reporter = (await site.groups["b"].wait_leader()).broker.peer_reporter
+        await wait_until(lambda: reporter.has_reported_to("a"))
+        await site.create("T", "a")
+
+
+async def test_a_removed_group_does_not_prevent_re_creation(tmp_path):
+    async with open_cluster(tmp_path) as cluster:
+        await miss_deletion(cluster)
+        await cluster.ask(A, RemoveBrokerGroup(broker_name=B, is_retired=True))
+
+        await cluster.create_topic("T", A)
+
+
+async def test_another_cluster_does_not_prevent_re_creation(tmp_path):
+    async with open_cluster(tmp_path, A) as cluster:
+        await cluster.add(B, cluster_name="Other")
+        await miss_deletion(cluster)
+
+        await cluster.create_topic("T", A)
 
 
 async def test_lag_counts_only_where_the_consumer_group_still_reads_the_topic(tmp_path):

@@ -219,6 +219,7 @@ def update_topic(
 
     check_single_target(broker, cluster)
     perm = None if settings["perm"] is None else int(settings["perm"])
+    queues = {"read_queues": settings["read"], "write_queues": settings["write"]}
 
     async def prepare(admin: "Admin") -> "TopicUpdate":
         addresses = await admin.masters(cluster, broker)
@@ -227,20 +228,13 @@ def update_topic(
         )
 
     async def check(admin: "Admin") -> None:
-        await definitions.check_topic_update(
-            admin,
-            topic,
-            update.attributes,
-            read_queues=settings["read"],
-            write_queues=settings["write"],
-        )
+        await definitions.check_topic_update(admin, topic, update.attributes, **queues)
 
     async def change(admin: "Admin", address: str) -> None:
         await admin.update_topic(
             topic,
             broker_address=address,
-            read_queues=settings["read"],
-            write_queues=settings["write"],
+            **queues,
             perm=perm,
             order=settings["order"],
             attributes=update.attributes[address],
@@ -258,7 +252,9 @@ def update_topic(
                 perm=perm,
                 order=settings["order"],
             )
-        await map_concurrently(addresses, lambda address: change(admin, address))
+        for exists in (False, True):  # See `Admin.update_topic` for the order.
+            selected = [address for address in addresses if (address in update.existing) == exists]
+            await map_concurrently(selected, lambda address: change(admin, address))
         return await _unread_after_update(admin, topic, settings)
 
     _check_rule(settings["rule"], settings["attributes"])
@@ -413,9 +409,8 @@ def delete_topic(
     addresses = run_admin(name_servers, delete)
     if (missing := " and ".join(sorted(missing_so_far()))) and not dry_run:
         hint(
-            f"{topic} may return with {missing}; when that is available, repeat the command. Do "
-            "not re-create the topic before then: its old messages would return, and repeating "
-            "the command would delete the new ones too"
+            f"{topic} may return with {missing}; when that is available, repeat the command. "
+            "The topic cannot be re-created while a broker group still has it"
         )
     if as_json:
         print_json({"topic": topic, "brokers": list(addresses)})
