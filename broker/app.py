@@ -405,6 +405,7 @@ class Broker:
             self.settings_survey.members_changed()
             self.pop_queues.selection.forget()
             context.new_subscriptions.forget()
+            context.tags_in_force.role_changed()
             self.peer_reporter.restart()
             context.quotas.release_all()  # Later sends must not overtake the held ones.
             self._reschedule()

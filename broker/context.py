@@ -24,7 +24,7 @@ from dledger_py.actors import FailStop
 from dledger_py.broker.archive.archive import MemberArchive
 from dledger_py.broker.clients.client_table import ClientTable
 from dledger_py.broker.clients.new_subscriptions import NewSubscriptions
-from dledger_py.broker.clients.recent_subscriptions import RecentSubscriptions
+from dledger_py.broker.clients.tags_in_force import TagsInForce
 from dledger_py.broker.clock.group_clock import GroupClock
 from dledger_py.broker.consume.filter_warnings import FilterWarnings
 from dledger_py.broker.consume.long_polls import LongPolls
@@ -208,7 +208,7 @@ class BrokerContext:
 
     def _make_client_tables(self) -> None:
         """Create the tables of the clients and their long polls."""
-        self.client_table = ClientTable(self.limits, RecentSubscriptions(self.limits, self.now_ms))
+        self.client_table = ClientTable(self.limits)
         self.connection_reporter = ConnectionReporter()
         self.filter_warnings = FilterWarnings()
         self.long_polls = LongPolls(on_hold=self._wake_ticker)
@@ -236,6 +236,9 @@ class BrokerContext:
         self.offset_commits = OffsetCommits(proposer, now_ms, monotonic_ms, self._wake_ticker)
         self.new_subscriptions = NewSubscriptions(
             state, proposer, now_ms, has_name_servers=bool(self.config.namesrv)
+        )
+        self.tags_in_force = TagsInForce(
+            state, self.client_table, proposer, self.limits, now_ms, lambda: self.leadership.leads
         )
         self.half_messages = HalfMessages(
             pending=state.transactions,

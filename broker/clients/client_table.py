@@ -28,7 +28,6 @@ from typing import Final
 
 from attrs import define, field, frozen
 
-from dledger_py.broker.clients.recent_subscriptions import RecentSubscriptions
 from dledger_py.broker.clients.subscriptions import (
     Disagreement,
     Subscriptions,
@@ -361,7 +360,6 @@ class ClientTable:
     """The table of all clients known to this member."""
 
     _limits: ReachedLimits
-    recent: RecentSubscriptions
     _consumers: dict[str, ConsumerGroup] = field(factory=dict)
     _producers: dict[str, dict[str, ConnectedClient]] = field(factory=dict)
     _producers_by_id: dict[str, dict[str, ConnectedClient]] = field(factory=dict)
@@ -424,7 +422,6 @@ class ClientTable:
             if group.is_mixed and not was_mixed:
                 mixed_groups.append(group)
             group.owner = client.owner
-            self._remember_ended(group)
             self._bytes.add(group.owner, group.size)
             if group.consumer_subscriptions.should_report(now_ms):
                 disagreements += group.disagreements
@@ -556,7 +553,6 @@ class ClientTable:
 
     def expire(self, now_ms: int) -> tuple[ConsumerGroup, ...]:
         """Remove clients whose heartbeats have timed out, and return the groups that they left."""
-        self.recent.expire()
         for name, disconnected in list(self._disconnected.items()):
             if now_ms - disconnected.heartbeat_ms > HEARTBEAT_TIMEOUT_MS:
                 self._forget_disconnected(name)
@@ -598,12 +594,7 @@ class ClientTable:
             if not groups:
                 del self._producers_by_id[client_id]
 
-    def _remember_ended(self, group: ConsumerGroup) -> None:
-        while ended := group.consumer_subscriptions.ended:
-            self.recent.add(group.name, ended.pop(), group.owner)
-
     def _after_removal(self, group: ConsumerGroup, bytes_before: int) -> None:
-        self._remember_ended(group)
         self._recount(group)
         if group.clients:
             self._bytes.add(group.owner, group.size - bytes_before)

@@ -10,11 +10,12 @@ from dledger_py.remoting.commands.pop import ANY_QUEUE
 
 
 def notify_consumers(broker: BrokerContext, groups: Iterable[ConsumerGroup]) -> None:
-    """Notify the groups' consumers that are connected to this member.
+    """Notify the groups' consumers that are connected to this member, and record their tags.
 
     The other members notify the remaining consumers.
     """
     for group in groups:
+        broker.tags_in_force.update((group.name,))
         for topic in group.subscriptions:
             if group.consumer_subscriptions.differing_expressions(topic):
                 broker.held_pops.wake_unblocked(group.name, topic, ANY_QUEUE)  # To report new tags.

@@ -53,8 +53,6 @@ class Subscriptions:
 
     size: int = 0
     """The approximate memory used, in bytes."""
-    ended: list[TopicFilters] = field(factory=list)
-    """The subscriptions that consumers have stopped using. The client table empties this list."""
     _consumers: dict[str, TopicFilters] = field(factory=dict)
     _skipping: set[str] = field(factory=set)
     """The consumers that skip the messages with other consumers' tags."""
@@ -77,11 +75,8 @@ class Subscriptions:
         else:
             self._reported &= bool(self._skipping)  # The first one makes different tags harmful.
             self._skipping.add(client_id)
-        old_filters = self._consumers.get(client_id)
-        if old_filters == topic_filters:
+        if self._consumers.get(client_id) == topic_filters:
             return
-        if old_filters is not None:
-            self.ended.append(old_filters)
         # Consumers with equal subscriptions share one mapping, so the mappings can be compared by
         # identity.
         shared_filters = next(
@@ -117,9 +112,8 @@ class Subscriptions:
         """Remove a consumer."""
         for consumers in (self._skipping, self._popping, self._reading_retries):
             consumers.discard(client_id)
-        if (old_filters := self._consumers.pop(client_id, None)) is None:
+        if self._consumers.pop(client_id, None) is None:
             return
-        self.ended.append(old_filters)
         self._update_size()
         if not self._has_differences():
             self._differ_since_ms = None
@@ -136,6 +130,20 @@ class Subscriptions:
         if self._differ_since_ms is None:
             return set()
         return {filters[topic] for filters in self._consumers.values() if topic in filters}
+
+    def kept_tags(self) -> set[tuple[str, str]]:
+        """Return each (topic, tag) of the consumers that return other tags. `*` stands for all."""
+        distinct = {
+            id(filters): filters
+            for client_id, filters in self._consumers.items()
+            if client_id not in self._skipping
+        }
+        return {
+            (topic, tag)
+            for filters in distinct.values()
+            for topic, expression in filters.items()
+            for tag in tags_of(expression) or ("*",)
+        }
 
     def includes(self, topic: str) -> bool:
         """Check whether any consumer subscribes to `topic`."""

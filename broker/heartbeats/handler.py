@@ -287,6 +287,7 @@ class HeartbeatHandler:
     def _record_subscriptions(self) -> None:
         if self.broker.leadership.leads:
             self.broker.new_subscriptions.add_all_known(self.broker.client_table.consumer_groups())
+            self.broker.tags_in_force.update_all()
 
     def _without_rejected_groups(self, heartbeat: HeartbeatData) -> HeartbeatData:
         consumers = heartbeat.consumer_data_set

@@ -100,7 +100,8 @@ class PopHandler:
             departures=broker.held_pops.departures,
         )
         if request.group_tags:
-            queues.keep_tags(request, broker.owner_of(context))
+            tags = queues.group_tags(request)
+            broker.tags_in_force.keep(request.consumer_group, request.topic, tags)
         if is_leader:
             if lost := self._sequences.begin(request):
                 self.owners.release_undelivered(lost)

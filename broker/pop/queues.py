@@ -11,7 +11,6 @@ from attrs import define, field
 
 from dledger_py.broker.clients.client_table import RECONNECT_GRACE_MS
 from dledger_py.broker.clients.group_creation import ensure_group, exists_or_can_be_created
-from dledger_py.broker.clients.recent_subscriptions import IN_FORCE_MS
 from dledger_py.broker.clients.subscriptions import tags_of
 from dledger_py.broker.consume.long_polls import ANY_QUEUE
 from dledger_py.broker.consume.retry_filters import own_retries_filter
@@ -125,24 +124,13 @@ class PopQueues:
             tags = parse_group_tags(request.group_tags)
         except Malformed as error:
             raise InvalidParameter(str(error)) from error
-        table, now_ms = self.broker.client_table, self.broker.now_ms()
+        now_ms = self.broker.now_ms()
         if request.unanswered:  # However long the outage was, the others may be about to reconnect.
             tags |= {tag: now_ms + RECONNECT_GRACE_MS for tag in tags if tags[tag] <= now_ms}
-        expressions = table.recent.of(request.consumer_group, request.topic)
-        if (group := table.consumer_group(request.consumer_group)) is not None:
-            connected = group.consumer_subscriptions.differing_expressions(request.topic)
-            expressions |= dict.fromkeys(connected, now_ms + IN_FORCE_MS)
-        for expression, until_ms in expressions.items():
-            # Another consumer's SQL92 expression becomes a tag that no message has.
-            for tag in tags_of(expression) or ("*",):
-                tags[tag] = max(until_ms, tags.get(tag, 0))
+        known = self.broker.tags_in_force.of(request.consumer_group, request.topic, now_ms)
+        for tag, until_ms in known.items():
+            tags[tag] = max(until_ms, tags.get(tag, 0))
         return {tag: until for tag, until in tags.items() if until > now_ms and tag not in own_tags}
-
-    def keep_tags(self, request: PopMessage, owner: str) -> None:
-        """Keep the tags in force that a valid pop carries, for the pops of new consumers."""
-        recent = self.broker.client_table.recent
-        for tag, until_ms in self.group_tags(request).items():
-            recent.keep(request.consumer_group, request.topic, tag, until_ms, owner)
 
     def has_new_tags(self, request: PopMessage) -> bool:
         """Check whether the group has a tag in force that the pop's consumer does not know."""

@@ -120,6 +120,9 @@ JOB_ACTIONS: Final = 8
 UNFINISHED: Final = 8
 """The leader can keep the unfinished messages of topics without a rule (`keep_unfinished`)."""
 
+GROUP_TAGS: Final = 8
+"""The tags of a group's pop consumers are recorded (see `group_tags`)."""
+
 PRIORITY_NUMBERS: Final = 8
 """A topic can have the attribute `priority.lowest`."""
 

@@ -31,6 +31,7 @@ from dledger_py.broker.state.archive import Chunk, ChunkId
 from dledger_py.broker.state.cbor import Primitives, converter, encode
 from dledger_py.broker.state.change_times import ChangeTimeRow
 from dledger_py.broker.state.closure import ClosureRow
+from dledger_py.broker.state.group_tags import TagRow
 from dledger_py.broker.state.groups import GroupConfig
 from dledger_py.broker.state.idempotency_keys import BucketRow, generation_rows
 from dledger_py.broker.state.lite_subscriptions import SubscriptionRow, subscription_rows
@@ -106,6 +107,7 @@ class SectionKind(IntEnum):
     DEAD_LETTER_MARKS = 49
     RESIZES = 52
     PURGED_POPS = 53
+    GROUP_TAGS = 58
 
 
 @frozen(kw_only=True)
@@ -480,6 +482,12 @@ SECTIONS: Final[dict[SectionKind, Section]] = {
         pop_rows.PurgedRow,
         lambda tables: pop_rows.purged_rows(tables.pops),
         snapshot_rows.restore_purged,
+        key=itemgetter(0, 1, 2),
+    ),
+    SectionKind.GROUP_TAGS: _table_section(
+        TagRow,
+        lambda tables: tables.group_tags.rows(),
+        lambda tables, row: tables.group_tags.put(row),
         key=itemgetter(0, 1, 2),
     ),
 }

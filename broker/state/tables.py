@@ -32,6 +32,7 @@ from dledger_py.broker.state.feature_level import (
     IDEMPOTENCY,
     FeatureLevel,
 )
+from dledger_py.broker.state.group_tags import GroupTags
 from dledger_py.broker.state.groups import GroupConfig, Groups
 from dledger_py.broker.state.idempotency_keys import IdempotencyKeys, keyed_message
 from dledger_py.broker.state.lite_subscriptions import LiteSubscriptions
@@ -98,6 +99,7 @@ class Tables:
     idempotency_keys: IdempotencyKeys = field(factory=IdempotencyKeys)
     purges: Purges = field(factory=Purges)
     dead_letter_marks: DeadLetterMarks = field(factory=DeadLetterMarks)
+    group_tags: GroupTags = field(factory=GroupTags)
     resizes: Resizes = field(factory=Resizes)
     feature_level: FeatureLevel = field(factory=FeatureLevel)
     topic_teams: Teams = field(factory=lambda: Teams(Prefixes("Topic")))
@@ -263,6 +265,7 @@ class Tables:
             *self.purges.rows(),
             *self.dead_letter_marks.rows(),
             *map(list, self.resizes.rows()),
+            *map(list, self.group_tags.rows()),
             *filter(None, self.settings.rows()),
             *([self.closure.row()] if self.closure.is_closed else []),
             *([list(self.adoption.row())] if self.adoption.founded_ms is not None else []),

@@ -18,11 +18,13 @@ from dledger_py.broker.state.codec import encode_command
 from dledger_py.broker.state.commands import Command
 from dledger_py.broker.state.commands.lite import ChangeLiteSubscription
 from dledger_py.broker.state.commands.pops import SetRequestMode
+from dledger_py.broker.state.commands.tags import RecordTags
 from dledger_py.broker.state.commands.topics_and_groups import (
     DeleteGroup,
     DeleteTopic,
     EnsureTopics,
 )
+from dledger_py.broker.state.group_tags import REMOVED
 from dledger_py.embedded.cluster import Cluster
 from dledger_py.embedded.errors import ClusterError
 from dledger_py.embedded.group import TIMEOUT_S
@@ -48,8 +50,8 @@ async def reset(cluster: Cluster, *, keep_definitions: bool = True) -> None:
                 for member in cluster.group.members.values():
                     stack.enter_context(member.broker.context.long_polls.deferring_topics())
                     stack.enter_context(member.broker.context.held_pops.polls.deferring_topics())
-                    member.broker.context.client_table.recent.clear()
                 await _commit_together(context, list(_commands(context, keep_definitions)))
+                context.tags_in_force.update_all()
                 await cluster.group.wait_applied()
                 for scheduler in controls.schedulers:
                     scheduler.role_changed()  # Rebuild the schedule from the emptied state.
@@ -68,6 +70,8 @@ async def reset(cluster: Cluster, *, keep_definitions: bool = True) -> None:
 
 def _commands(broker: BrokerContext, keep_definitions: bool) -> Iterator[Command]:
     state, config, now_ms = broker.state, broker.config, broker.now_ms()
+    if tags := tuple(row._replace(until_ms=REMOVED) for row in state.group_tags.rows()):
+        yield RecordTags(stamped_ms=now_ms, rows=tags)
     recreated = set()
     for topic in state.topics.sorted():
         name = topic.name

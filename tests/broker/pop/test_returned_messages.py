@@ -3,7 +3,7 @@
 import pytest
 import trio
 
-from dledger_py.broker.clients.recent_subscriptions import IN_FORCE_MS
+from dledger_py.broker.clients.tags_in_force import IN_FORCE_MS
 from dledger_py.remoting.commands.clients import Heartbeat
 from dledger_py.remoting.commands.heartbeats import (
     ConsumerData,
@@ -164,16 +164,6 @@ def test_a_pop_brings_the_tags_that_another_broker_named(tagged, waited_ms, unan
 
 def test_malformed_group_tags_are_refused(tagged) -> None:
     assert "groupTags" in tagged.ask(pop(group_tags="[1]", **TAGGED)).remark
-
-
-def test_a_tag_outlasts_the_connection_of_its_subscriber(tagged) -> None:
-    new = tagged.connect()
-    tagged.beat(GROUP, "orders", "a || b", client_id="new", version=3, by=new)
-    new.close()
-    for tag in "cba":
-        tagged.send(tag.encode(), tag=tag)
-
-    assert [b"b", b"a"] == tagged.pop(**TAGGED).bodies
 
 
 @pytest.mark.parametrize(("waited_ms", "bodies"), [(0, [b"b", b"a"]), (IN_FORCE_MS, [b"a"])])

@@ -65,6 +65,7 @@ from dledger_py.broker.state.commands.pops import (
 )
 from dledger_py.broker.state.commands.resizes import RecordResize
 from dledger_py.broker.state.commands.settings import ChangeSettings, RecordMemberFiles
+from dledger_py.broker.state.commands.tags import RecordTags
 from dledger_py.broker.state.commands.topics_and_groups import (
     DeleteGroup,
     DeleteTopic,
@@ -82,6 +83,7 @@ from dledger_py.broker.state.commands.transactions import (
 from dledger_py.broker.state.commands.trims import QueueTrim, TrimMessages
 from dledger_py.broker.state.commands.writers import RecordWriters
 from dledger_py.broker.state.feature_level import HIGHEST
+from dledger_py.broker.state.group_tags import TagRow
 from dledger_py.broker.state.groups import GroupConfig
 from dledger_py.broker.state.handles import PopHandle
 from dledger_py.broker.state.lease_requests import (
@@ -437,6 +439,9 @@ EXAMPLES: dict[str, Command] = {
         read_queues=16,
         listed_queues=16,
     ),
+    "90-record-tags": RecordTags(
+        stamped_ms=1_700_000_010_090, rows=(TagRow("shop", "orders", "paid", 1_700_000_310_090),)
+    ),
     "80-interrupt-cohort": InterruptCohort(
         stamped_ms=1_700_000_003_000,
         pops=(PopHandle("shop", "orders", 1, 0, 1_700_000_003_000),),
@@ -768,6 +773,11 @@ _subscribing = st.one_of(
                 SubscriberRow, _groups, _names, _times, st.tuples(st.tuples(_queue_ids, _small))
             )
         ),
+    ),
+    st.builds(
+        RecordTags,
+        stamped_ms=_times,
+        rows=st.tuples(st.builds(TagRow, _groups, _names, st.sampled_from("ab*"), _small)),
     ),
     st.builds(PurgeMessages, stamped_ms=_times, group=_groups, topic=_names),
     st.builds(

@@ -1,0 +1,124 @@
+"""Decides which tags a consumer group must not skip, and records them in the log.
+
+The leader writes when a tag gets its first subscriber, when it loses its last one, and when it has
+expired. A group whose consumers stay connected causes no writes.
+
+See also: docs/decisions/worker-consumers.md.
+"""
+
+from collections.abc import Callable, Iterable, Iterator, Mapping
+from itertools import islice
+from typing import Final
+
+from attrs import define, field
+
+from dledger_py.broker.clients.client_table import RECONNECT_GRACE_MS, ClientTable
+from dledger_py.broker.clients.subscriptions import tags_of
+from dledger_py.broker.proposing.proposer import Proposer
+from dledger_py.broker.state.codec import encode_command
+from dledger_py.broker.state.commands.tags import RecordTags
+from dledger_py.broker.state.feature_level import GROUP_TAGS
+from dledger_py.broker.state.group_tags import REMOVED, SUBSCRIBED, TagRow
+from dledger_py.broker.state.tables import Tables
+from dledger_py.limits import ReachedLimits
+
+IN_FORCE_MS: Final = 300_000
+"""How long a group's tags stay in force after their last subscriber was seen.
+
+This is enough for a restart. A removed tag can block an ordered message's successors for this long.
+"""
+
+EXTENSION_MS_MIN: Final = 10_000
+"""A tag that pops carry is recorded again only if that extends it by this much."""
+
+TAG_LENGTH_MAX: Final = 255  # Longer tags are not recorded, which bounds the size of the table.
+ROWS_PER_ENTRY_MAX: Final = 500  # With maximum-length names, a full entry is below 1 MB.
+
+
+@define(eq=False)
+class TagsInForce:
+    """Combines the recorded tags with those of the connected consumers."""
+
+    _state: Tables
+    _clients: ClientTable
+    _proposer: Proposer
+    _limits: ReachedLimits
+    _now_ms: Callable[[], int]
+    _leads: Callable[[], bool]
+    _grace_end_ms: int = field(default=0, init=False)
+    """No recorded tag expires before this time, so that consumers can reach a new leader."""
+
+    def of(self, group: str, topic: str, now_ms: int) -> dict[str, int]:
+        """Return until when each tag is in force. That time may have passed."""
+        latest_ms = now_ms + IN_FORCE_MS
+        tags = {
+            tag: min(max(until_ms, self._grace_end_ms), latest_ms)
+            for tag, until_ms in self._state.group_tags.of(group, topic).items()
+        }
+        if (consumers := self._clients.consumer_group(group)) is not None:
+            for expression in consumers.consumer_subscriptions.differing_expressions(topic):
+                # Another consumer's SQL92 expression becomes a tag that no message has.
+                tags |= dict.fromkeys(tags_of(expression) or ("*",), latest_ms)
+        return tags
+
+    def role_changed(self) -> None:
+        """Start the grace period if this member has become the leader."""
+        self._grace_end_ms = self._now_ms() + RECONNECT_GRACE_MS if self._leads() else 0
+
+    def update(self, groups: Iterable[str]) -> None:
+        """Record the tags of these groups that have gained or lost subscribers, or have expired."""
+        self._propose(row for group in groups for row in self._changes(group))
+
+    def update_all(self) -> None:
+        """Call `update` for every group."""
+        connected = (group.name for group in self._clients.consumer_groups())
+        self.update(sorted({*connected, *self._state.group_tags.by_group}))
+
+    def keep(self, group: str, topic: str, tags: Mapping[str, int]) -> None:
+        """Record the tags that a consumer has learnt from other broker groups."""
+        now_ms = self._now_ms()
+        known = self.of(group, topic, now_ms)
+        rows = (TagRow(group, topic, tag, min(tags[tag], now_ms + IN_FORCE_MS)) for tag in tags)
+        self._propose(
+            row for row in rows if row.until_ms >= known.get(row.tag, 0) + EXTENSION_MS_MIN
+        )
+
+    def _changes(self, group: str) -> Iterator[TagRow]:
+        now_ms, recorded = self._now_ms(), self._state.group_tags
+        consumers = self._clients.consumer_group(group)
+        subscribed = consumers.consumer_subscriptions.kept_tags() if consumers else set()
+        for topic, tag in sorted(subscribed):
+            if recorded.of(group, topic).get(tag) != SUBSCRIBED:
+                yield TagRow(group, topic, tag, SUBSCRIBED)
+        for row in recorded.rows_of(group):
+            if (row.topic, row.tag) in subscribed:
+                continue
+            if row.until_ms == SUBSCRIBED:
+                yield row._replace(until_ms=now_ms + IN_FORCE_MS)
+            elif max(row.until_ms, self._grace_end_ms) <= now_ms:
+                yield row._replace(until_ms=REMOVED)
+
+    def _propose(self, rows: Iterator[TagRow]) -> None:
+        if not self._leads() or not self._state.feature_level.has(GROUP_TAGS):
+            return
+        rows = filter(self._fits, rows)
+        groups: set[str] = set()
+        commands = []
+        while batch := tuple(islice(rows, ROWS_PER_ENTRY_MAX)):
+            groups.update(row.group for row in batch)
+            commands.append(RecordTags(stamped_ms=self._now_ms(), rows=batch))
+        for command in commands[:-1]:
+            self._proposer.propose(command)
+        if commands:  # Consumers may join or leave meanwhile. `update_all` repeats a failed write.
+            self._proposer.submit(
+                encode_command(commands[-1]),
+                lambda _reply: self.update(sorted(groups)),
+                lambda _error: None,
+            )
+
+    def _fits(self, row: TagRow) -> bool:
+        length = max(len(row.tag), len(row.topic))
+        if length <= TAG_LENGTH_MAX and self._state.group_tags.has_room(row):
+            return True
+        self._limits.record("group_tags", f"group {row.group}")
+        return False

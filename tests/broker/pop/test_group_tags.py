@@ -1,0 +1,115 @@
+"""Tests that the tags of a group's absent consumers are recorded, and delay no other tag."""
+
+import pytest
+
+from dledger_py.broker.clients.client_table import RECONNECT_GRACE_MS
+from dledger_py.broker.clients.tags_in_force import IN_FORCE_MS
+from dledger_py.broker.state import group_tags
+from dledger_py.remoting.commands.clients import Heartbeat
+from dledger_py.remoting.commands.heartbeats import (
+    ConsumerData,
+    HeartbeatData,
+    encode_heartbeat,
+    tag_subscription,
+)
+from dledger_py.remoting.commands.pop import format_group_tags, parse_group_tags
+from tests.broker.pop.pop_harness import GROUP, PopHarness
+from tests.broker.pop.pop_requests import popped, populate
+from tests.broker.running_brokers import brokers, dial
+
+TAGGED = {"exp": "a", "returns_other_tags": True}
+
+
+def heartbeat(tags: str) -> bytes:
+    subscriptions = (tag_subscription("orders", tags, 1),)
+    data = ConsumerData(
+        group_name=GROUP, subscription_data_set=subscriptions, returns_other_tags=True
+    )
+    return encode_heartbeat(HeartbeatData(client_id=tags[:20], consumer_data_set=(data,)))
+
+
+@pytest.mark.slow
+async def test_a_tag_survives_a_restart_of_every_member(tmp_path) -> None:
+    async with brokers(tmp_path, 3) as group:
+        await group.start()
+        await group.wait_initialised()
+        async with dial(await group.wait_upgraded()) as client:
+            await client.call(Heartbeat(), heartbeat("b"))
+            await populate(client, 1)
+        for name in list(group.members):
+            await group.stop(name)
+        await group.start()
+        async with dial(await group.wait_leader()) as client:
+            result = await popped(client, **TAGGED)
+
+    assert {"b"} == parse_group_tags(result.reply.group_tags).keys()
+
+
+@pytest.fixture
+def harness(tmp_path) -> PopHarness:
+    harness = PopHarness(tmp_path).populate()
+    harness.beat(GROUP, "orders", "a", version=2)
+    return harness
+
+
+def join(harness, tags):
+    connection = harness.connect()
+    harness.ask(Heartbeat(), heartbeat(tags), by=connection)
+    return connection
+
+
+def visit(harness, tags) -> None:
+    join(harness, tags).close()
+    harness.end_iteration()
+
+
+def in_force_after(harness, ms) -> set[str]:
+    harness.advance(ms)
+    harness.context.tags_in_force.update_all()
+    harness.end_iteration()
+    return set(parse_group_tags(harness.pop(**TAGGED).reply.group_tags))
+
+
+@pytest.mark.parametrize("tag", ["b", "*"])
+def test_a_tag_expires_five_minutes_after_its_subscriber_has_left(harness, tag) -> None:
+    connection = join(harness, tag)
+    assert {tag} == in_force_after(harness, 2 * IN_FORCE_MS)
+    connection.close()
+
+    assert {tag} == in_force_after(harness, 0) == in_force_after(harness, IN_FORCE_MS - 1)
+    assert not in_force_after(harness, 1)
+    assert group_tags.GroupTags() == harness.machine.group_tags
+
+
+def test_a_new_leader_lets_the_subscribers_of_an_expired_tag_reconnect(harness) -> None:
+    visit(harness, "b")
+    harness.advance(2 * IN_FORCE_MS)
+    harness.context.tags_in_force.role_changed()
+
+    assert {"b"} == in_force_after(harness, RECONNECT_GRACE_MS - 1)
+    assert not in_force_after(harness, 1)
+
+
+def test_pops_that_carry_a_tag_do_not_record_it_each_time(harness) -> None:
+    rows = set()
+    for _ in range(3):
+        harness.advance(1000)
+        harness.pop(group_tags=format_group_tags({"b": 2**63 - 1}), **TAGGED)
+        rows.update(harness.machine.group_tags.rows())
+
+    assert 1 == len(rows)
+
+
+def test_tags_beyond_the_limits_are_not_recorded(harness, monkeypatch) -> None:
+    monkeypatch.setattr(group_tags, "TAGS_MAX", 2)
+    visit(harness, "b" * 256 + "||c||d||e")
+
+    assert {"c", "d"} == in_force_after(harness, 0)
+
+
+def test_tags_are_not_recorded_during_an_upgrade(harness) -> None:
+    harness.machine.feature_level.number = 7
+    join(harness, "b")
+
+    assert {"b"} == in_force_after(harness, 0)
+    assert not harness.machine.group_tags.rows()
