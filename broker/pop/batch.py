@@ -28,6 +28,7 @@ from dledger_py.broker.state.commands.pops import (
     PopMessages,
     ReleaseMessages,
 )
+from dledger_py.broker.state.commands.tags import PopSortedMessages, SortingPop
 from dledger_py.broker.state.handles import PopHandle
 from dledger_py.broker.state.lease_requests import offsets_to_runs
 from dledger_py.broker.state.pops import MESSAGES_MAX
@@ -92,6 +93,10 @@ class PopBatch:
                 len(lease_request.admitted)
                 + sum(1 + len(refill.offsets) for refill in lease_request.refills)
                 for lease_request in pop.lease_requests
+            )
+        elif isinstance(pop, SortingPop):
+            self._lease_requests += sum(
+                len(part.offsets) for request in pop.lease_requests for part in request.aside
             )
         if len(self._pops) >= POPS_MAX or self._lease_requests >= LEASE_REQUESTS_MAX:
             self._propose_pops()
@@ -161,6 +166,9 @@ class PopBatch:
         stamped_ms = self._now_ms()
         if plain := [item for item in pops if not isinstance(item[0], DeferringPop)]:
             command = PopMessages(stamped_ms=stamped_ms, pops=tuple(map(_FIRST, plain)))
+            if SortingPop in map(type, command.pops):  # One entry keeps the pops in order.
+                sorting = tuple(map(SortingPop.of, command.pops))
+                command = PopSortedMessages(stamped_ms=stamped_ms, pops=sorting)
             self._propose_pop_command(command, plain)
         if len(plain) < len(pops):
             keyed = [item for item in pops if isinstance(item[0], DeferringPop)]

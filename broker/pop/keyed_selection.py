@@ -8,6 +8,8 @@ free key, followed by later messages of the same keys if there is room.
 A key that already has its share of admitted messages is deferred, so that a long backlog cannot
 fill the queue's places. When such a key has no admitted messages left, the selection refills it.
 
+A key whose first message has another consumer's tag is admitted, but is not free for this pop.
+
 Invariants: The look-ahead never passes a message unless the filter excludes the message or its key
 is deferred. At the limits below, a queue delivers only the keys that it has already admitted.
 
@@ -17,7 +19,7 @@ docs/decisions/order-per-message-group.md explains the design.
 
 import math
 from collections import Counter
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from itertools import chain, islice, takewhile, zip_longest
 from typing import Final
 
@@ -56,6 +58,9 @@ cannot stop the others.
 
 KEY_SHARE: Final = 128
 """How many admitted messages a key may have. The share is one if half of the places are taken."""
+
+OTHER_TAG_RECHECK_MS: Final = 2_000
+"""How often a waiting pop checks whether a tag that blocks a key has expired."""
 
 
 def admission_room(broker: BrokerContext, group: str, order: OrderedQueue) -> int:
@@ -153,8 +158,10 @@ class KeyedSelection:
     def _find_free_keys(self) -> None:
         """Take the keys of a repeated pop first, and then those with the oldest messages."""
         now_ms, attempt_id = self.broker.now_ms(), self.query.attempt_id
-        candidates = []
-        for key, sequence in self.order.by_key.items():
+        candidates, by_key, others = [], self.order.by_key, None
+        if self.query.other_tags:
+            others = self._for_others(next(iter(sequence.held)) for sequence in by_key.values())
+        for key, sequence in by_key.items():
             if key in self._reserved:
                 continue
             offset, first = next(iter(sequence.held.items()))
@@ -163,7 +170,7 @@ class KeyedSelection:
             until_ms = first.until_ms if first.until_ms > now_ms else sequence.blocked_until_ms()
             if not is_retry and until_ms > now_ms:
                 self._blocked_ms.append(until_ms)
-            elif self._runs_elsewhere(key):
+            elif (others and offset in others) or self._runs_elsewhere(key):
                 continue
             elif not first.deaths or not first.is_suspect:
                 candidates.append((not is_retry, offset, key))
@@ -175,6 +182,14 @@ class KeyedSelection:
         for _is_new, _offset, key in sorted(candidates)[: self._keys_max]:
             sequence = self.order.by_key[key]
             self._free[key] = deliverable_prefix(sequence, list(islice(sequence.held, self.limit)))
+
+    def _for_others(self, offsets: Iterable[int]) -> set[int]:
+        """Return the offsets that have other consumers' tags, and arrange to check them again."""
+        assert self.query.other_tags is not None
+        _group, topic, queue_id = self.query.group_queue
+        if found := self.query.other_tags.among(self.broker.queues, topic, queue_id, offsets):
+            self._blocked_ms.append(self.broker.now_ms() + OTHER_TAG_RECHECK_MS)
+        return found
 
     def _runs_elsewhere(self, key: int) -> bool:
         """Check whether the key must wait for another queue, and if so, arrange to check again."""
@@ -252,6 +267,7 @@ class KeyedSelection:
                 deferred.update(key for _offset, key in part.lease_request.passed)
                 counts.update(key for _offset, key in part.lease_request.admitted)
         share, scan = self._share(room), self._scan(self.first_offset)
+        others = self._for_others(scan.window().offsets) if self.query.other_tags else ()
         for offset, key, properties in scan:
             is_known = key in by_key
             if key in deferred or counts[key] + (len(by_key[key].held) if is_known else 0) >= share:
@@ -263,7 +279,8 @@ class KeyedSelection:
                 self._admitted.append((offset, key))
                 counts[key] += 1
                 if key not in self._free:
-                    if not is_known and key not in self._reserved and not self._runs_elsewhere(key):
+                    is_first = not is_known and counts[key] == 1 and key not in self._reserved
+                    if is_first and offset not in others and not self._runs_elsewhere(key):
                         self._free[key] = [offset]
                 elif not is_known or self._free[key][-1] >= next(reversed(by_key[key].held)):
                     self._free[key].append(offset)

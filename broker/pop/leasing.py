@@ -8,7 +8,12 @@ from dledger_py.broker.pop.batch import ErrorCallback, LeaseResults, PopCallback
 from dledger_py.broker.pop.selected import SelectedMessages
 from dledger_py.broker.pop.selection import PopSelection
 from dledger_py.broker.state.commands.pops import DeferringPop, Pop
-from dledger_py.broker.state.lease_requests import DeferringLeaseRequest, LeaseRequest
+from dledger_py.broker.state.commands.tags import SortingPop
+from dledger_py.broker.state.lease_requests import (
+    DeferringLeaseRequest,
+    LeaseRequest,
+    SortingLeaseRequest,
+)
 from dledger_py.broker.state.replies import Reason
 from dledger_py.remoting.commands.pop import PopMessage
 
@@ -54,13 +59,15 @@ def _command(request: PopMessage, parts: Sequence[SelectedMessages]) -> Pop:
             attempt_id=attempt_id,
             lease_requests=tuple(map(_as_keyed, lease_requests)),
         )
-    return Pop(
+    pop = Pop(
         group=group,
         invisible_ms=invisible_ms,
         ordered=request.order,
         attempt_id=attempt_id,
         lease_requests=lease_requests,
     )
+    sets_aside = request.returns_other_tags and SortingLeaseRequest in map(type, lease_requests)
+    return SortingPop.of(pop) if sets_aside else pop
 
 
 def _as_keyed(lease_request: LeaseRequest) -> DeferringLeaseRequest:

@@ -26,6 +26,7 @@ from typing import Final
 
 from attrs import define, evolve, field
 
+from dledger_py.access.forwarding import FORWARDED_BY
 from dledger_py.broker.consume.long_polls import HeldPull
 from dledger_py.broker.consume_checks import MessageFilter
 from dledger_py.broker.context import BrokerContext
@@ -172,13 +173,18 @@ class PopOperation:
                 self._respond_full()
             case SearchResult.EMPTY if self._search.blocked_ms and deaths_max < inf:
                 return self._withhold(RECHECK_MS)  # Nothing announces that a cohort has room.
+            case SearchResult.EMPTY if tags and self._search.blocked_ms and self._is_forwarded():
+                return self._withhold(RECHECK_MS)  # To a follower, others' keys seem available.
             case SearchResult.EMPTY:
                 self._record_empty_search()
                 return False
         return True
 
+    def _is_forwarded(self) -> bool:
+        return FORWARDED_BY in self.context.frame.fields
+
     def _withhold(self, wait_ms: int) -> bool:
-        """Wait without messages, because of a suspect. Return True, as `_run_search` does."""
+        """Wait without messages, for example for a suspect. Return True, as `_run_search` does."""
         self.broker.held_pops.release(self._held_pulls)
         self._hold(self.broker.now_ms() + wait_ms)
         return True
@@ -194,6 +200,9 @@ class PopOperation:
         queries = self.queues.queries(self.request, self.message_filter)
         if self._deaths_max < inf:
             queries = (query._replace(deaths_max=self._deaths_max) for query in queries)
+        if self._group_tags:
+            others = self.queues.other_tags(self.request)
+            queries = (query._replace(other_tags=others) for query in queries)
         if self._loaded is None:
             return queries
         (group_queue, reader), self._loaded = self._loaded, None

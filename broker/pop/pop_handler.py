@@ -8,7 +8,7 @@ or as soon as the consumer reports the loss (see `sequences`).
 
 A pop that finds no messages is suspended until a message arrives or the client's timeout expires.
 Followers also suspend pops. A follower forwards a pop to the leader once a message seems to be
-available. The leader suspends a forwarded pop only briefly, and only because of a suspect.
+available. The leader suspends a forwarded pop only briefly, for a suspect or another tag.
 
 See also: `operation` contains the steps of a pop, and `acknowledgements` handles acknowledgements.
 

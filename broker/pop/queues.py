@@ -27,6 +27,7 @@ from dledger_py.broker.errors import (
     InvalidParameter,
 )
 from dledger_py.broker.pop.invisible_time import check_invisible_time
+from dledger_py.broker.pop.other_tags import OtherTags
 from dledger_py.broker.pop.retry_queues import FIRST_PRIORITY, SUSPECTS
 from dledger_py.broker.pop.selected import QueueQuery
 from dledger_py.broker.pop.selection import PopSelection
@@ -131,6 +132,11 @@ class PopQueues:
         for tag, until_ms in known.items():
             tags[tag] = max(until_ms, tags.get(tag, 0))
         return {tag: until for tag, until in tags.items() if until > now_ms and tag not in own_tags}
+
+    def other_tags(self, request: PopMessage) -> OtherTags:
+        """Return `group_tags` in the form that a search needs."""
+        now_ms = self.broker.now_ms()  # A later time would make connected consumers seem absent.
+        return OtherTags.of(tags_of(request.exp or ""), self.group_tags(request), now_ms)
 
     def has_new_tags(self, request: PopMessage) -> bool:
         """Check whether the group has a tag in force that the pop's consumer does not know."""

@@ -22,6 +22,7 @@ from dledger_py.broker.pop.selected import (
     SelectedMessages,
 )
 from dledger_py.broker.pop.selection import PopSelection
+from dledger_py.broker.pop.setting_aside import set_aside
 from dledger_py.broker.store.message_reader import BYTES_MAX
 from dledger_py.remoting.commands.pop import SUSPECT_DEATHS, Origin, parse_deaths
 from dledger_py.remoting.wire import properties as props
@@ -161,6 +162,8 @@ class Search:
         part = self.selection.select(query, limit, BYTES_MAX - self._bytes)
         if isinstance(part, QueueBlocked):
             return self._handover(query) or part
+        if query.other_tags and not query.ordered and part and part.count:
+            return set_aside(self.selection, query, part, limit, BYTES_MAX - self._bytes)
         if not (query.ordered and part and part.count) or part.keys:
             return part
         if (running := self.selection.running_keys(query)) is None:

@@ -9,6 +9,7 @@ from typing import Final, NamedTuple, Protocol
 from attrs import define, field, frozen
 
 from dledger_py.broker.consume_checks import MessageFilter
+from dledger_py.broker.pop.other_tags import OtherTags
 from dledger_py.broker.state.lease_requests import (
     LeaseRequest,
     Run,
@@ -56,6 +57,7 @@ class QueueQuery(NamedTuple):
     """Whether this is the retry queue of the suspects."""
     deaths_max: float = inf
     """The consumer has no room for a suspect that has seen more deaths than this."""
+    other_tags: OtherTags | None = None
 
 
 class Span(NamedTuple):

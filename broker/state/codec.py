@@ -73,7 +73,7 @@ from dledger_py.broker.state.commands.pops import (
 from dledger_py.broker.state.commands.quotas import PutUserQuota
 from dledger_py.broker.state.commands.resizes import RecordResize
 from dledger_py.broker.state.commands.settings import ChangeSettings, RecordMemberFiles
-from dledger_py.broker.state.commands.tags import RecordTags
+from dledger_py.broker.state.commands.tags import PopSortedMessages, RecordTags
 from dledger_py.broker.state.commands.topics_and_groups import (
     DeleteGroup,
     DeleteTopic,
@@ -170,6 +170,7 @@ COMMANDS: Final[Mapping[int, type[Command]]] = {
     82: AdvanceRetirement,
     84: RecordResize,
     90: RecordTags,
+    91: PopSortedMessages,
 }
 """The commands that are encoded as CBOR, keyed by tag. All of them have version 1."""
 

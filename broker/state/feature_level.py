@@ -121,7 +121,7 @@ UNFINISHED: Final = 8
 """The leader can keep the unfinished messages of topics without a rule (`keep_unfinished`)."""
 
 GROUP_TAGS: Final = 8
-"""The tags of a group's pop consumers are recorded (see `group_tags`)."""
+"""The tags of a group's pop consumers are recorded, and pops can set other tags aside."""
 
 PRIORITY_NUMBERS: Final = 8
 """A topic can have the attribute `priority.lowest`."""

@@ -5,7 +5,7 @@ See also: `lease_checks` validates a lease request, and `pops` puts its messages
 
 from collections.abc import Iterable, Sequence
 from operator import itemgetter
-from typing import Final
+from typing import Final, NamedTuple
 
 from attrs import frozen
 
@@ -59,6 +59,20 @@ class LeaseRequest:
     """The group's position after the pop. Any earlier messages that are not leased are skipped."""
     runs: tuple[Run, ...]
     """The leased offsets in ascending order. If there are none, the group only skips messages."""
+
+
+class Aside(NamedTuple):
+    """Messages that no consumer receives. They return as retries, without an attempt."""
+
+    delay_ms: int
+    offsets: tuple[int, ...]
+
+
+@frozen(kw_only=True)
+class SortingLeaseRequest(LeaseRequest):
+    """An unordered lease request that sets aside some messages instead of skipping them."""
+
+    aside: tuple[Aside, ...] = ()
 
 
 @frozen(kw_only=True)

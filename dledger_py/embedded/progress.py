@@ -2,6 +2,7 @@
 
 from dledger_py.broker.context import BrokerContext
 from dledger_py.broker.pop.key_scan import key_of
+from dledger_py.broker.pop.other_tags import OtherTags
 from dledger_py.broker.state.ordered_pops import NEVER_POPPED, OrderedMessage, OrderedState
 from dledger_py.broker.state.pop_checkpoints import Checkpoint
 from dledger_py.broker.state.pops import PopQueue
@@ -29,7 +30,7 @@ class ConsumerProgress:
         }
         if self.connected is not None:
             self.subscriptions |= self.connected.subscriptions
-        self._state = broker.state
+        self._broker, self._state = broker, broker.state
         self._journal = journal
         self._options = broker.state.groups.options(group)
 
@@ -84,7 +85,18 @@ class ConsumerProgress:
         sequence: OrderedState | None = pop_queue.order
         if pop_queue.order.by_key:
             sequence = pop_queue.order.by_key.get(key_of(copy.properties))
+            if sequence and self._has_other_tag(copy, next(iter(sequence.held)), now_ms):
+                return True
         return sequence is not None and sequence.blocked_until_ms() > now_ms
+
+    def _has_other_tag(self, copy: Message, offset: int, now_ms: int) -> bool:
+        """Check whether a message in the queue of *copy* waits for another tag's consumer."""
+        subscription, broker = self.subscription_for(copy), self._broker
+        if subscription is None or not subscription.tags_set:
+            return False
+        tags = broker.tags_in_force.of(self.group, subscription.topic, now_ms)
+        others = OtherTags.of(subscription.tags_set, tags, now_ms)
+        return bool(others.among(broker.queues, copy.queue.topic, copy.queue.queue_id, [offset]))
 
     def _lite_position(self, copy: Message) -> LitePosition | None:
         """Return the position of *copy* if this group consumes it through its lite topic."""

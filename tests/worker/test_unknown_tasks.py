@@ -141,22 +141,23 @@ def test_unknown_tasks_of_a_higher_priority_do_not_starve_known_ones(rocketmq, m
 
 @pytest.mark.slow
 @pytest.mark.parametrize("order", [{}, {"ordered": True, "order_by": "message_group"}], ids=str)
-def test_the_backlog_of_an_absent_tag_is_returned_in_batches(rocketmq, monkeypatch, order):
-    monkeypatch.setattr(postponements._Spacing, "next_s", lambda _self: 600)
-    request, pops = PopConsumer._request, []
+def test_the_backlog_of_an_absent_tag_does_not_reach_the_consumer(rocketmq, monkeypatch, order):
+    release, releases = PopConsumer.release, []
     rocketmq.create_topic("Orders", queues=1)
     with connect(rocketmq.address) as mq:
         with mq.pop_consumer("billing", {"Orders": "b"}, **order):
             pass
         for number, tag in enumerate("b" * 100 + "a"):
             mq.send("Orders", tag, tag=tag, group=str(number))
-        monkeypatch.setattr(PopConsumer, "_request", lambda *how: pops.append(1) or request(*how))
+        monkeypatch.setattr(
+            PopConsumer, "release", lambda *how: releases.append(1) or release(*how)
+        )
         with mq.pop_consumer("billing", {"Orders": "a"}, concurrency=1, **order) as messages:
             message = messages.receive(PATIENCE_S)
             message.ack()
 
     assert "a" == message.text
-    assert len(pops) < 20
+    assert not releases
 
 
 @pytest.mark.slow

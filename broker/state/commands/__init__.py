@@ -8,7 +8,7 @@
     transaction_batches resolve many half messages in one entry
     pops                pop, acknowledge and redeliver messages
     pop_errors          return popped messages together with their errors
-    tags                record the tags that are in force for a consumer group
+    tags                record a group's tags, and set aside the messages of other consumers
     lite                subscribe to lite topics, and delete expired ones
     users               create, update and delete users and their policies
     quotas              change the quotas of users

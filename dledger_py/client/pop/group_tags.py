@@ -1,6 +1,6 @@
 """Carries the tags of the group's other consumers from each pop response to the later pops.
 
-A broker group that has restarted, or that another consumer has not reached yet, learns them in
+A broker group that was down, or that another consumer has not reached yet, learns them in
 this way before it skips a message. The brokers decide when a tag expires.
 
 See also: docs/decisions/worker-consumers.md.
@@ -29,7 +29,6 @@ class GroupTags:
     _group: str
     _subscription: Subscription
     _until_ms: dict[str, int] = field(factory=dict, init=False)
-    _logged: set[str] = field(factory=set, init=False)
     _returned_counts: dict[Queue, int] = field(factory=dict, init=False)
 
     def encoded(self) -> str | None:
@@ -45,14 +44,15 @@ class GroupTags:
         for tag, until_ms in parse_group_tags(sent).items():
             if tag not in named and self._until_ms.get(tag) == until_ms:
                 del self._until_ms[tag]
-                self._logged.discard(tag)
         for tag, until_ms in named.items():
+            if tag not in self._until_ms:
+                self._log(tag)
             self._until_ms[tag] = max(until_ms, self._until_ms.get(tag, 0))
 
     def extra_count(self, queue: Queue) -> int:
         """Return how many messages to add to the next pop, to get through other tags' backlog.
 
-        This is as many as the previous pop had to return, or twice as many if it returned all.
+        This is as many as the previous pop did not want, or twice as many if it wanted none.
         """
         return self._returned_counts.pop(queue, 0)
 
@@ -62,10 +62,8 @@ class GroupTags:
             message = popped.message
             if self._subscription.matches_tag(message.tag):
                 continue
-            tag = message.tag if message.tag in self._until_ms else "*"
-            if tag is not None and tag in self._until_ms:
+            if message.tag in self._until_ms or "*" in self._until_ms:
                 popped.has_other_tag = True
-                self._log_once(tag)
             elif popped.handle.origin is not Origin.TOPIC and (
                 message.reconsume_times
                 or RESEND_KEYS in message.properties
@@ -75,18 +73,16 @@ class GroupTags:
         returned = {  # Popping more successors of an ordered message would not help.
             popped.order_key if popped.handle.revive_qid == IN_ORDER else popped
             for popped in messages
-            if popped.has_other_tag
+            if not self._subscription.matches_tag(popped.message.tag)
         }
         self._returned_counts[queue] = len(returned) * (2 if len(returned) == len(messages) else 1)
 
-    def _log_once(self, tag: str) -> None:
-        if tag not in self._logged:
-            self._logged.add(tag)
-            logger.warning(
-                "this consumer leaves the messages with the tag %r in topic %r for the other "
-                "consumers of group %s, until 5 minutes after the tag's last subscriber has left; "
-                "if the group is ordered, later messages wait for them",
-                tag,
-                self._subscription.topic,
-                self._group,
-            )
+    def _log(self, tag: str) -> None:
+        logger.warning(
+            "this consumer leaves the messages with the tag %r in topic %r for the other "
+            "consumers of group %s, until 5 minutes after the tag's last subscriber has left; "
+            "if the group is ordered, later messages wait for them",
+            tag,
+            self._subscription.topic,
+            self._group,
+        )

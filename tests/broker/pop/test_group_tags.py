@@ -5,6 +5,7 @@ import pytest
 from dledger_py.broker.clients.client_table import RECONNECT_GRACE_MS
 from dledger_py.broker.clients.tags_in_force import IN_FORCE_MS
 from dledger_py.broker.state import group_tags
+from dledger_py.broker.state.snapshot import SnapshotPoint, encode_snapshot, restore_snapshot
 from dledger_py.remoting.commands.clients import Heartbeat
 from dledger_py.remoting.commands.heartbeats import (
     ConsumerData,
@@ -113,3 +114,58 @@ def test_tags_are_not_recorded_during_an_upgrade(harness) -> None:
 
     assert {"b"} == in_force_after(harness, 0)
     assert not harness.machine.group_tags.rows()
+
+
+KEYED = {"order": True, "by_message_group": True}
+
+
+def send(harness, tags, key=None) -> None:
+    for number, tag in enumerate(tags):
+        properties = f"TAGS\x01{tag}\x02__SHARDINGKEY\x01{key or number}\x02"
+        harness.send(f"{tag}{number}".encode(), properties=properties)
+
+
+def drain(harness, **how) -> list[bytes]:
+    bodies = []
+    while (result := harness.pop(**TAGGED | how)).handles:
+        assert {0} == {*result.times, *result.counts}
+        bodies += result.bodies
+        for handle in result.handles:
+            harness.ack(handle)
+    return bodies
+
+
+@pytest.mark.parametrize("other", ["b", "*"])
+@pytest.mark.parametrize("order", [{}, KEYED], ids=["unordered", "keyed"])
+def test_the_backlog_of_an_absent_tag_stays_in_the_broker(harness, order, other) -> None:
+    visit(harness, other)
+    send(harness, tags := "b" * 70 + "abab")
+    assert [b"a70", b"a72"] == drain(harness, max_msg_nums=1, **order)
+    for _ in range(2):
+        harness.advance(60_000)
+        assert [] == drain(harness, **order)
+    snapshot = encode_snapshot(harness.machine, SnapshotPoint(index=1, term=1, position=0))
+    assert harness.machine.state() == restore_snapshot(snapshot)[0].state()
+    join(harness, other)
+    harness.advance(60_000)
+
+    expected = [b"b%d" % number for number, tag in enumerate(tags) if tag == "b"]
+    assert sorted(expected) == sorted(drain(harness, exp=other, **order))
+
+
+def test_a_retry_passes_the_messages_that_were_set_aside(harness) -> None:
+    visit(harness, "*")
+    send(harness, "bba")
+    harness.change(harness.pop(**TAGGED).handles[-1], 5000, retry=True)
+    harness.advance(5000)
+
+    assert [b"a2"] == harness.pop(max_msg_nums=1, **TAGGED).bodies
+
+
+def test_an_absent_tag_blocks_its_message_group_until_it_expires(harness) -> None:
+    visit(harness, "b")
+    send(harness, "ba", key="k")
+    assert [] == drain(harness, **KEYED)
+    harness.advance(IN_FORCE_MS)
+
+    assert [b"b0", b"a1"] == drain(harness, **KEYED)  # The client discards the first.

@@ -121,7 +121,8 @@ def test_first_deliveries_and_the_retries_of_other_consumers_do_not_wait(tmp_pat
     assert [b"1"] == PopResult(poll()).bodies
 
 
-TAGGED = {"exp": "a", "returns_other_tags": True}
+TAGGED = {"exp": "a", "returns_other_tags": True, "order": True}
+"""With order per queue, a pop receives the messages with other tags instead of passing them."""
 
 
 @pytest.fixture
@@ -136,10 +137,10 @@ def tagged(tmp_path) -> PopHarness:
 
 @pytest.mark.parametrize("order", [False, True])
 def test_a_waiting_pop_reports_the_tags_of_a_new_consumer(tagged, order) -> None:
-    poll, plain_poll = waiting(tagged, order=order, **TAGGED), waiting(tagged, exp="a")
+    poll, plain_poll = waiting(tagged, **TAGGED | {"order": order}), waiting(tagged, exp="a")
     tagged.beat(GROUP, "orders", "a || b", client_id="new", version=3)
     named = poll().fields["groupTags"]
-    poll = waiting(tagged, order=order, group_tags=named, **TAGGED)
+    poll = waiting(tagged, group_tags=named, **TAGGED)
     tagged.send(b"b", tag="b")
 
     assert {"b"} == parse_group_tags(named).keys()

@@ -65,7 +65,7 @@ from dledger_py.broker.state.commands.pops import (
 )
 from dledger_py.broker.state.commands.resizes import RecordResize
 from dledger_py.broker.state.commands.settings import ChangeSettings, RecordMemberFiles
-from dledger_py.broker.state.commands.tags import RecordTags
+from dledger_py.broker.state.commands.tags import PopSortedMessages, RecordTags, SortingPop
 from dledger_py.broker.state.commands.topics_and_groups import (
     DeleteGroup,
     DeleteTopic,
@@ -87,9 +87,11 @@ from dledger_py.broker.state.group_tags import TagRow
 from dledger_py.broker.state.groups import GroupConfig
 from dledger_py.broker.state.handles import PopHandle
 from dledger_py.broker.state.lease_requests import (
+    Aside,
     DeferringLeaseRequest,
     KeyedLeaseRequest,
     LeaseRequest,
+    SortingLeaseRequest,
 )
 from dledger_py.broker.state.machine import ReplicatedState
 from dledger_py.broker.state.moves import Move
@@ -441,6 +443,27 @@ EXAMPLES: dict[str, Command] = {
     ),
     "90-record-tags": RecordTags(
         stamped_ms=1_700_000_010_090, rows=(TagRow("shop", "orders", "paid", 1_700_000_310_090),)
+    ),
+    "91-pop-sorted-messages": PopSortedMessages(
+        stamped_ms=1_700_000_003_000,
+        pops=(
+            SortingPop(
+                group="shop",
+                invisible_ms=60_000,
+                ordered=False,
+                attempt_id="",
+                lease_requests=(
+                    SortingLeaseRequest(
+                        topic="orders",
+                        queue_id=1,
+                        first_offset=0,
+                        next_offset=3,
+                        runs=((2, 1),),
+                        aside=(Aside(1000, (0, 1)),),
+                    ),
+                ),
+            ),
+        ),
     ),
     "80-interrupt-cohort": InterruptCohort(
         stamped_ms=1_700_000_003_000,
