@@ -85,7 +85,7 @@ def _mutant(name: str, first_seed: int, *patches: Patch) -> Mutant:
         seconds=SECONDS,
         schedules=SCHEDULES,
         mix=Mix(
-            mix.workloads - {Workload.REDEPLOYMENTS},
+            mix.workloads - {Workload.REDEPLOYMENTS, Workload.TAGS},
             mix.features.difference(SITES, SITUATIONS, LATER_FEATURES),
         ),
     )

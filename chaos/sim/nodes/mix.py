@@ -91,6 +91,8 @@ class Workload(StrEnum):
     ARCHIVE = "archive"
     REDEPLOYMENTS = "redeployments"
     """A consumer group with slow handlers. It needs a cluster that loses nothing."""
+    TAGS = "tags"
+    """A consumer group with different tags. It also needs such a cluster."""
 
 
 STRICT_WORKLOADS = (Workload.ATTEMPTS, Workload.SEQUENCES, Workload.VERDICTS, Workload.ARCHIVE)
@@ -127,6 +129,7 @@ STANDBY_FACTOR = 0.6  # The same applies to a second site.
 SITE_MOVE_PROBABILITY = 0.8
 SITUATION_PROBABILITY = 0.4
 REDEPLOYMENTS_PROBABILITY = 0.6
+TAGS_PROBABILITY = 0.2
 
 
 @frozen
@@ -217,4 +220,6 @@ def draw_mix(random: Random) -> Mix:
         features.add(Feature.RETIREMENT)
     if not features & _NOT_STRICT and random.random() < REDEPLOYMENTS_PROBABILITY:
         workloads.append(Workload.REDEPLOYMENTS)
+    if not features & _NOT_STRICT and random.random() < TAGS_PROBABILITY:
+        workloads.append(Workload.TAGS)
     return Mix.of(Workload.APPLICATIONS, *workloads, *features)

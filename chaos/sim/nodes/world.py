@@ -61,6 +61,7 @@ from chaos.sim.nodes.site_checks import SiteChecks
 from chaos.sim.nodes.site_operator import SimulatedAdmin, SiteOperator
 from chaos.sim.nodes.situations import BALANCERS, LoadBalancer, leave_gap, stable_address_of
 from chaos.sim.nodes.steadiness import Steadiness
+from chaos.sim.nodes.tagged_group import TAG_PATCHES, TaggedGroup
 from chaos.sim.nodes.transaction_clients import TransactionClient
 from dledger_py.access.cluster_keys import SERVER_USER
 from dledger_py.broker.settings.config import LedgerSettings
@@ -102,6 +103,7 @@ class World:
     lease_clients: LeaseClients | None = None
     transaction_client: TransactionClient | None = None
     archive: ArchiveRun | None = None
+    tagged_group: TaggedGroup | None = None
     redeployed_group: RedeployedGroup | None = None
     members: dict[str, Member] = field(factory=dict)
     balancers: list[LoadBalancer] = field(factory=list)
@@ -265,6 +267,15 @@ class World:
                 self.members, self.clients[1], self.seed, self.fail, self.bucket
             )
             self.archive.clients.keeps_unfinished = Feature.UNFINISHED in self.mix
+        if Workload.TAGS in self.mix:
+            self.tagged_group = TaggedGroup(
+                machines=self.clients,
+                members=self._entry_points(self.members),
+                leader=self.leader,
+                random=random_source(self.seed, "tags"),
+                fail=self.fail,
+                ordered=random_source(self.seed, "order of tags").random() < 0.5,
+            )
         if Workload.REDEPLOYMENTS in self.mix:
             self.redeployed_group = RedeployedGroup(
                 machines=self.clients,
@@ -317,6 +328,7 @@ class World:
             *bad_jobs.observers(self.mix, self.exercised),
             *greedy_tenant.patches_of(self.mix, self.exercised),
             *(self.site_checks.observers() if self.standbys else ()),
+            *(TAG_PATCHES if self.tagged_group else ()),
             *((self.redeployed_group.observer(),) if self.redeployed_group else ()),
         )
         with ExitStack() as stack:
@@ -365,6 +377,8 @@ class World:
             self.nursery.start_soon(self.archive.clients.run)
         if self.applications is not None:
             self.nursery.start_soon(self.applications.run)
+        if self.tagged_group is not None:
+            self.nursery.start_soon(self.tagged_group.run)
         if self.redeployed_group is not None:
             self.nursery.start_soon(self.redeployed_group.run)
         self.nursery.start_soon(self._inspect_periodically)
