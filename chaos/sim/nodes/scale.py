@@ -8,6 +8,8 @@ from pathlib import Path
 from random import Random
 from typing import Any, TypeVar
 
+# This module copies `trio.to_thread.run_sync`, so it must be loaded before a run patches that.
+import anyio._backends._trio  # noqa: F401
 import trio
 
 from chaos.sim.mutants.mutant import Patch
