@@ -78,6 +78,8 @@ class LockHandler:
         if not broker.leadership.leads:
             return broker.leadership.relay(context)
         unlock_request = self._parse_request(context)
+        if broker.offset_commits.gathered:  # A waiting pop must start after the owner's commit.
+            broker.offset_commits.propose()
         command = commands.UnlockQueues(
             stamped_ms=broker.now_ms(),
             group=unlock_request.consumer_group,

@@ -45,6 +45,7 @@ from dledger_py.broker.pop.selected import (
 from dledger_py.broker.state import pops
 from dledger_py.broker.state.commands.pops import next_admitted_offset, next_pop_offset
 from dledger_py.broker.state.lease_requests import KeyedLeaseRequest, LeaseRequest, offsets_to_runs
+from dledger_py.broker.state.mode_changes import blocking_lock
 from dledger_py.broker.state.ordered_pops import OrderedQueue
 from dledger_py.broker.state.pops import GroupQueue, PopQueue
 from dledger_py.broker.state.positions import history_end
@@ -97,6 +98,8 @@ class PopSelection:
         broker, (group, topic, _queue_id) = self.broker, query.group_queue
         queue = broker.state.pops.get(query.group_queue)
         if query.ordered:
+            if until_ms := self._locked_until_ms(query):
+                return QueueBlocked(until_ms)
             self._record_kind_of_order(query, queue)
         if not broker.state.pops.has_room(group, broker.state):
             broker.limits.record("pops_in_flight", f"group {group}")
@@ -158,6 +161,8 @@ class PopSelection:
         broker, queue = self.broker, self.broker.state.pops.get(query.group_queue)
         if queue is None or self._is_in_flight(query.group_queue):
             return None
+        if query.ordered and self._locked_until_ms(query):
+            return None
         if needs_early_move(broker, query, queue):
             self.redelivery.move_early(query.group_queue)
         return handover(broker, query, queue) if needs_handover(broker, query, queue) else None
@@ -171,6 +176,8 @@ class PopSelection:
 
         Otherwise, return when the queue's ordered messages are unblocked, or infinity.
         """
+        if query.ordered and (locked_until_ms := self._locked_until_ms(query)):
+            return locked_until_ms
         broker = self.broker
         queue = broker.state.pops.get(query.group_queue)
         if queue and (
@@ -275,6 +282,18 @@ class PopSelection:
         """Drop all cursors after a leader change."""
         self._cursors.clear()
         self.broker.queues_popped_whole.clear()
+
+    def _locked_until_ms(self, query: QueueQuery) -> int:
+        """Return when a push consumer's lock on the queue expires, or 0 if a pop may be proposed.
+
+        A lock from a fast clock does not count, because only a declined pop would shorten it.
+        """
+        state = self.broker.state
+        if state.locks.get(*query.group_queue) is None:  # Most pops need not read the clock.
+            return 0
+        now_ms = self.broker.now_ms()
+        lock = blocking_lock(state, query.group_queue, now_ms)
+        return lock.until_ms if lock and lock.renewed_ms <= now_ms else 0
 
     def _record_kind_of_order(self, query: QueueQuery, queue: PopQueue | None) -> None:
         queues = self.broker.queues_popped_whole

@@ -6,6 +6,8 @@ becomes the owner, and remains the owner until it releases the lock or fails to 
 the same queue. Time is measured with command timestamps, so a lease survives a leader change. If
 the new leader's clock is behind, a lock is extended by at most one lease period.
 
+See also: `mode_changes` keeps locks and ordered pops apart.
+
 **Source**: RocketMQ's `RebalanceLockManager.java`, which loses all locks when its process exits.
 """
 
@@ -38,6 +40,11 @@ class QueueLock:
     owner: str
     renewed_ms: int
 
+    @property
+    def until_ms(self) -> int:
+        """The first time at which the lock is invalid."""
+        return self.renewed_ms + LEASE_MS + 1
+
 
 @define
 class Locks:
@@ -47,6 +54,11 @@ class Locks:
     _keys: IndexedDict[tuple[str, str, int], None] = field(factory=IndexedDict)
     """The (group, topic, queue id) of each lock."""
     _usage: Usage[str] = field(factory=Usage)
+
+    def get(self, group: str, topic: str, queue_id: int) -> QueueLock | None:
+        """Return a queue's lock, even if it has expired."""
+        locks = self._groups.get(group)
+        return locks.get((topic, queue_id)) if locks else None
 
     def consumes_in_order(self, group: str, now_ms: int) -> bool:
         """Check whether any consumer in the group currently owns a queue."""
@@ -64,7 +76,7 @@ class Locks:
         self, group: str, owner: str, queues: Iterable[Queue], stamped_ms: int, shares: Shares
     ) -> tuple[Queue, ...]:
         """Lock the queues that have no other owner, and return the queues that were locked."""
-        self._sweep(group, stamped_ms)
+        self.sweep(group, stamped_ms)
         locks = self._groups.setdefault(group, {})
         locked_queues: list[Queue] = []
         for queue in dict.fromkeys(queues):
@@ -121,7 +133,7 @@ class Locks:
         self._keys[group, *queue] = None
         self._usage.add(group)
 
-    def _sweep(self, group: str, stamped_ms: int) -> None:
+    def sweep(self, group: str, stamped_ms: int) -> None:
         """Release the expired locks of this group, or of all groups if the table is full."""
         groups = list(self._groups) if len(self._keys) >= LOCKS_MAX else [group]
         for name in groups:
@@ -149,7 +161,7 @@ class Locks:
 
 
 def _is_valid(lock: QueueLock, now_ms: int) -> bool:
-    return now_ms - lock.renewed_ms <= LEASE_MS
+    return now_ms < lock.until_ms
 
 
 def _queue(item: tuple[Queue, QueueLock]) -> Queue:

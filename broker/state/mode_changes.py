@@ -1,6 +1,9 @@
-"""Hands a queue over to another kind of pop while an ordered message waits for its retry.
+"""Hands a queue over when its consumer group changes to another kind of consumer.
 
-Otherwise, the retry would block every pop of the new kind until it was due.
+Invariant: From feature level 8, a queue's lock and its ordered leases exclude each other, so
+ordered push and pop consumers never handle its messages at the same time.
+
+A message that waits for its retry must not block every pop of another kind until it is due:
 
 | Popped | New pop | The waiting message |
 |---|---|---|
@@ -17,11 +20,31 @@ from itertools import islice
 from dledger_py.broker.state.feature_level import MODE_CHANGES
 from dledger_py.broker.state.handles import PopId
 from dledger_py.broker.state.lease_requests import KeyedLeaseRequest, LeaseRequest
+from dledger_py.broker.state.locks import QueueLock
 from dledger_py.broker.state.ordered_pops import OrderedQueue, OrderedState
 from dledger_py.broker.state.pop_checkpoints import Checkpoint
-from dledger_py.broker.state.pops import PopQueue
+from dledger_py.broker.state.pops import GroupQueue, PopQueue
 from dledger_py.broker.state.tables import Tables
 from dledger_py.remoting.commands.lite import QUEUE_NAME_PREFIX
+
+
+def blocking_lock(tables: Tables, group_queue: GroupQueue, now_ms: int) -> QueueLock | None:
+    """Return the lock that prevents ordered leases in a queue, if there is one."""
+    lock = tables.locks.get(*group_queue)
+    is_valid = lock is not None and now_ms < lock.until_ms
+    return lock if is_valid and tables.feature_level.has(MODE_CHANGES) else None
+
+
+def may_lock(tables: Tables, group_queue: GroupQueue, now_ms: int) -> bool:
+    """Check that no ordered lease prevents a lock on a queue."""
+    queue = tables.pops.get(group_queue)
+    return not (queue and tables.feature_level.has(MODE_CHANGES) and queue.order.has_lease(now_ms))
+
+
+def may_renew(tables: Tables, group_queue: GroupQueue, now_ms: int) -> bool:
+    """Check that a renewal would not revive an ordered lease in a queue that has been locked."""
+    queue = tables.pops.get(group_queue)
+    return not (queue and queue.order.held and blocking_lock(tables, group_queue, now_ms))
 
 
 def waiting_sequences(order: OrderedQueue, now_ms: int) -> list[OrderedState]:

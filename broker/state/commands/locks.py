@@ -2,8 +2,9 @@
 
 from attrs import frozen
 
-from dledger_py.broker.state.effects import LimitReached
+from dledger_py.broker.state.effects import LimitReached, QueueFreed
 from dledger_py.broker.state.locks import Queue
+from dledger_py.broker.state.mode_changes import blocking_lock, may_lock
 from dledger_py.broker.state.replies import Done, LocksGranted
 from dledger_py.broker.state.tables import Tables
 from dledger_py.ledger.machine import Applied
@@ -11,7 +12,7 @@ from dledger_py.ledger.machine import Applied
 
 @frozen(kw_only=True)
 class LockQueues:
-    """Lock these queues for a consumer, except those owned by another consumer in the group."""
+    """Lock these queues for a consumer, unless another has locked them or popped them in order."""
 
     stamped_ms: int
     group: str
@@ -20,14 +21,15 @@ class LockQueues:
     queues: tuple[Queue, ...]
 
     def apply(self, tables: Tables, position: int) -> Applied:
-        existing = []
+        lockable = []
         for topic, queue_id in self.queues:
             config = tables.topics.get(topic)
-            if config is not None and 0 <= queue_id < config.queues:
-                existing.append((topic, queue_id))
+            exists = config is not None and 0 <= queue_id < config.queues
+            if exists and may_lock(tables, (self.group, topic, queue_id), self.stamped_ms):
+                lockable.append((topic, queue_id))
         locks = tables.locks
-        owned = locks.acquire(self.group, self.owner, existing, self.stamped_ms, tables)
-        if len(owned) < len(set(existing)) and not locks.has_room(self.group, tables):
+        owned = locks.acquire(self.group, self.owner, lockable, self.stamped_ms, tables)
+        if len(owned) < len(set(lockable)) and not locks.has_room(self.group, tables):
             return Applied(
                 LocksGranted(queues=owned), [LimitReached("queue_locks", f"group {self.group}")]
             )
@@ -44,4 +46,10 @@ class UnlockQueues:
     queues: tuple[Queue, ...]
 
     def apply(self, tables: Tables, position: int) -> Applied:
-        return Applied(Done(changed=tables.locks.release(self.group, self.owner, self.queues)))
+        effects = [
+            QueueFreed(self.group, *queue)
+            for queue in dict.fromkeys(self.queues)
+            if blocking_lock(tables, (self.group, *queue), self.stamped_ms)
+        ]
+        changed = tables.locks.release(self.group, self.owner, self.queues)
+        return Applied(Done(changed=changed), effects if changed else [])

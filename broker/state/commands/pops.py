@@ -41,7 +41,7 @@ from dledger_py.broker.state.lease_requests import (
     LeaseRequest,
     Run,
 )
-from dledger_py.broker.state.mode_changes import hand_over
+from dledger_py.broker.state.mode_changes import blocking_lock, hand_over, may_renew
 from dledger_py.broker.state.ordered_pops import OrderedQueue
 from dledger_py.broker.state.pops import GroupQueue
 from dledger_py.broker.state.put_messages import Message, PutMessages, decode_put_messages
@@ -239,7 +239,8 @@ class RenewPops:
 
     def apply(self, tables: Tables, position: int) -> Applied:
         for pop in self.pops:
-            if (queue := tables.pops.get(pop.group_queue)) is not None:
+            queue = tables.pops.get(pop.group_queue)
+            if queue is not None and may_renew(tables, pop.group_queue, self.stamped_ms):
                 queue.renew(pop.pop_id, self.stamped_ms + self.invisible_ms)
         return Applied(Done(changed=True))
 
@@ -504,9 +505,12 @@ def _change_invisible_times(
     outcome: Outcome,
 ) -> tuple[Reason | int, ...]:
     """Change invisible times and return the results. Add each queue to `previous_states`."""
-    results = []
+    results: list[Reason | int] = []
     for change in changes:
         group_queue = (change.group, change.topic, change.queue_id)
+        if outcome is Outcome.RENEW and not may_renew(tables, group_queue, stamped_ms):
+            results.append(Reason.NOT_PENDING)
+            continue
         previous_states.setdefault(group_queue, _state_before(tables, group_queue))
         results.append(
             tables.pops.change(
@@ -552,6 +556,9 @@ def _lease(
 ) -> Reason | tuple[int, ...]:
     """Pop the messages of one lease request, or return the reason why it is declined."""
     group_queue = (pop.group, request.topic, request.queue_id)
+    if pop.ordered and blocking_lock(tables, group_queue, stamped_ms):
+        tables.locks.sweep(pop.group, stamped_ms)  # This corrects a timestamp from a fast clock.
+        return Reason.OUTDATED
     before = _state_before(tables, group_queue)
     if (queue := tables.pops.get(group_queue)) is not None and queue.purged_end:
         in_flight = queue.in_flight

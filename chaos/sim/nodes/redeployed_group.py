@@ -1,6 +1,7 @@
 """A consumer group with slow handlers, which an operator purges, resets and redeploys.
 
-- W44: Two ordered pop consumers never handle one key at the same time while both have a lease.
+- W44: Two ordered consumers never handle one key at the same time while each has a lease or a lock.
+  A lock covers only its own queue.
 - W45: Every message and resent dead letter is finally handled, unless it was purged. A retry from
   before a redeployment blocks no other key, except with order per queue.
 - W46: A snapshot restores the group's messages in flight exactly.
@@ -16,7 +17,7 @@ from random import Random
 from typing import Any
 
 import trio
-from attrs import define, evolve, field
+from attrs import define, evolve, field, frozen
 
 from chaos.doubles.fault_injection import PowerCut
 from chaos.sim.mutants.mutant import Patch
@@ -27,12 +28,12 @@ from dledger_py.admin.messages.dead_letters import dead_letters, resend_dead_let
 from dledger_py.broker.state.commands.jobs import PurgeMessages
 from dledger_py.broker.state.errors import SnapshotRefused
 from dledger_py.broker.state.feature_level import HIGHEST
+from dledger_py.broker.state.locks import LEASE_MS
 from dledger_py.broker.state.snapshot import SnapshotPoint, encode_snapshot, restore_snapshot
 from dledger_py.client import Client, ClientError, Consumer, Message, PopConsumer
 from dledger_py.client.transport.connection import Connection
 from dledger_py.remoting.commands.groups import DeleteGroup
 from dledger_py.remoting.commands.job_actions import PurgeQueue
-from dledger_py.remoting.commands.pop import Handle
 from dledger_py.remoting.commands.resets import ResetOffsets
 from dledger_py.remoting.commands.retention_rules import RetentionRule
 from dledger_py.remoting.commands.topics import CreateTopic
@@ -42,7 +43,7 @@ TOPIC = "Jobs"
 GROUP = "sim-redeployed"
 QUEUES = 2
 KEYS = ("a", "b", "c", "d")
-KINDS = {"push": 1, "pop": 1, "queue": 2, "message_group": 3}
+KINDS = {"push": 1, "pop": 1, "ordered_push": 2, "queue": 2, "message_group": 3}
 """The weight of each kind of consumer. The last two are pop consumers with that kind of order."""
 
 INVISIBLE_S = 4.0
@@ -60,6 +61,15 @@ DEPLOYMENT_S = 4.0
 DRAIN_TIMEOUT_S = 90.0
 
 
+@frozen(kw_only=True)
+class Claim:
+    """The period of group time in which a consumer has a message to itself."""
+
+    start_ms: int
+    end_ms: int
+    is_lock: bool
+
+
 @define(eq=False, kw_only=True)
 class RedeployedGroup:
     """The producer, the operator, and one consumer on each client machine."""
@@ -75,8 +85,8 @@ class RedeployedGroup:
     _redeployed: trio.Event = field(factory=trio.Event)
     _parked: trio.Event = field(factory=trio.Event)
     _unhandled: set[str] = field(factory=set)
-    _running: list[tuple[Message, Handle]] = field(factory=list)
-    """The messages that ordered pop consumers are handling."""
+    _running: list[tuple[Message, Claim]] = field(factory=list)
+    """The messages that ordered consumers are handling."""
     _resent_offsets: set[int] = field(factory=set)
     _purged_position: int = 0
     _scope: trio.CancelScope = field(factory=trio.CancelScope)
@@ -100,7 +110,7 @@ class RedeployedGroup:
         for earlier_kind in earlier_kinds:
             self._redeploy(earlier_kind)
             await trio.sleep(DEPLOYMENT_S)
-        if kind != "queue":  # With this order, a waiting retry must block its queue.
+        if kind not in ("queue", "ordered_push"):  # There, a waiting retry must block its queue.
             with suppress(ClientError), trio.move_on_after(PARKING_TIMEOUT_S):
                 async with self.machines[0].connected("parker") as client:
                     await client.send(TOPIC, PARKED, group=PARKED)
@@ -179,8 +189,8 @@ class RedeployedGroup:
     async def _handle_all(self, consumer: Consumer | PopConsumer, kind: str, name: str) -> None:
         async for message in consumer:
             self._log(f"{name} ({kind}) starts {message.text}")
-            if isinstance(consumer, PopConsumer) and kind != "pop":
-                self._check_alone(message, consumer._in_progress[id(message)].handle)
+            if kind not in ("push", "pop") and (claim := self._claim(consumer, message)):
+                self._check_alone(message, claim)
             try:
                 await trio.sleep(self.random.choice(HANDLING_S))
             finally:
@@ -188,13 +198,25 @@ class RedeployedGroup:
             self._log(f"{name} {self._complete(message)} {message.text}")
             self._check_snapshot()
 
-    def _check_alone(self, message: Message, handle: Handle) -> None:
-        for other, lease in self._running:
-            ends_ms = min(held.pop_ms + held.invisible_ms for held in (handle, lease))
-            if other.group == message.group and max(handle.pop_ms, lease.pop_ms) < ends_ms:
-                text = f"{message.text} ({handle}) runs beside {other.text} ({lease})"
+    def _claim(self, consumer: Consumer | PopConsumer, message: Message) -> Claim | None:
+        if isinstance(consumer, PopConsumer):
+            handle = consumer._in_progress[id(message)].handle
+            end_ms = handle.pop_ms + handle.invisible_ms
+            return Claim(start_ms=handle.pop_ms, end_ms=end_ms, is_lock=False)
+        if (leader := self.leader()) is None or leader.broker is None:
+            return None
+        now_ms = leader.broker.context.now_ms()  # A consumer trusts its lock for half the period.
+        return Claim(start_ms=now_ms, end_ms=now_ms + LEASE_MS // 2, is_lock=True)
+
+    def _check_alone(self, message: Message, claim: Claim) -> None:
+        for other, held in self._running:
+            if (claim.is_lock or held.is_lock) and other.queue != message.queue:
+                continue
+            overlaps = max(claim.start_ms, held.start_ms) < min(claim.end_ms, held.end_ms)
+            if other.group == message.group and overlaps:
+                text = f"{message.text} ({claim}) runs beside {other.text} ({held})"
                 self.fail(Violation(f"W44: {text}"))
-        self._running.append((message, handle))
+        self._running.append((message, claim))
 
     def _complete(self, message: Message) -> str:
         if message.group == PARKED:
@@ -293,8 +315,9 @@ async def _create_topic(connection: Connection) -> None:
 
 
 def _open(client: Client, kind: str) -> AbstractAsyncContextManager[Consumer | PopConsumer]:
-    if kind == "push":
-        return client.consumer(GROUP, TOPIC, concurrency=HANDLERS, from_="first")
+    if kind in ("push", "ordered_push"):
+        ordered = kind != "push"
+        return client.consumer(GROUP, TOPIC, concurrency=HANDLERS, from_="first", ordered=ordered)
     return client.pop_consumer(
         GROUP,
         TOPIC,

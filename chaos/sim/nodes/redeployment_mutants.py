@@ -10,7 +10,9 @@ from chaos.sim.nodes.mutants import Mutant
 from dledger_py.broker.consume.stranded_retries import StrandedRetries
 from dledger_py.broker.pop import handovers, selection
 from dledger_py.broker.state import pop_resets
+from dledger_py.broker.state.commands import locks
 from dledger_py.broker.state.feature_level import HIGHEST
+from dledger_py.broker.state.locks import Locks
 from dledger_py.broker.state.snapshot_sections import SECTIONS, SectionKind
 
 NO_PURGED_POPS = evolve(SECTIONS[SectionKind.PURGED_POPS], capture=lambda _state: [])
@@ -31,6 +33,8 @@ def _mutant(name: str, finding: str, first_seed: int, patch: Patch) -> Mutant:
 
 MUTANTS = (
     _mutant("a reset ends ordered leases", "W44", 0, (pop_resets, "KEPT_LEASES", HIGHEST + 1)),
+    _mutant("a lock ignores ordered leases", "W44", 0, (locks, "may_lock", lambda *_args: True)),
+    _mutant("an ordered pop ignores locks", "W44", 0, (Locks, "get", lambda *_args: None)),
     _mutant(
         "a resent dead letter runs beside its key",
         "W44",
