@@ -644,11 +644,6 @@ class Pops:
         for group_queue in self._queues.keys_with(1, topic):
             self.drop(group_queue)
 
-    def drop_group(self, group: str) -> None:
-        """Remove the in-flight messages of a deleted group."""
-        for group_queue in self._queues.keys_with(0, group):
-            self.drop(group_queue)
-
     def restore(self, group_queue: GroupQueue, queue: PopQueue) -> None:
         """Restore one queue from a snapshot."""
         self._queues[group_queue] = queue

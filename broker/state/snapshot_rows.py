@@ -227,6 +227,8 @@ def check_pops(tables: Tables) -> None:
                 f"the snapshot's list of in-flight messages for topic {topic!r}, queue {queue_id} "
                 "is empty"
             )
+        if queue.is_rewinding:  # The group may have been deleted with its offsets.
+            continue
         if not split_lite_queue_name(topic) and tables.offsets.get(*key) != queue.progress:
             raise MalformedCommand(
                 f"first in-flight offset {queue.progress} does not match the group's offset (topic "

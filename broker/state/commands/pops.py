@@ -1,8 +1,8 @@
 """Commands that pop, acknowledge, renew, release, fail, expire and redeliver messages.
 
 Invariants: Any command that changes a group's in-flight messages or queue position also stores the
-group's progress in the offset table. An offset reset is complete once the group pops from the new
-offset.
+group's progress in the offset table, unless the group's offsets were deleted during the lease. An
+offset reset is complete once the group pops from the new offset.
 
 See also: `state.pops` defines *in flight* and contains the table that these commands change.
 """
@@ -42,8 +42,7 @@ from dledger_py.broker.state.lease_requests import (
     Run,
 )
 from dledger_py.broker.state.mode_changes import blocking_lock, hand_over, may_renew
-from dledger_py.broker.state.ordered_pops import OrderedQueue
-from dledger_py.broker.state.pops import GroupQueue
+from dledger_py.broker.state.pops import GroupQueue, PopQueue
 from dledger_py.broker.state.put_messages import Message, PutMessages, decode_put_messages
 from dledger_py.broker.state.replies import Completed, Declined, Done, Popped, Reason
 from dledger_py.broker.state.request_modes import MODES, MODES_MAX, RequestMode
@@ -478,19 +477,20 @@ def _acknowledge(
 ) -> int:
     """Apply acknowledgements, and return the number of messages that were in flight."""
     pops, acked = tables.pops, 0
-    before: dict[GroupQueue, tuple[OrderedQueue, int | None]] = {}
+    before: dict[GroupQueue, tuple[PopQueue, int | None]] = {}
     for group, topic, queue_id, first_offset, pop_ms, runs in acks:
         group_queue = (group, topic, queue_id)
         if (queue := pops.get(group_queue)) is None:
             continue
         if group_queue not in before:
-            before[group_queue] = queue.order, queue.order.wholly_blocked_until_ms()
+            before[group_queue] = queue, queue.order.wholly_blocked_until_ms()
         if fit_in_checkpoint(runs):
             acked += pops.ack(group, queue, PopId(first_offset, pop_ms), runs)
-    for group_queue, (order, until_ms) in before.items():
-        progress = pops.complete(group_queue)
+    for group_queue, (queue, until_ms) in before.items():
+        progress, order = pops.complete(group_queue), queue.order
         assert progress is not None
-        tables.put_progress(group_queue, progress)
+        if not queue.purged_end or tables.progress(group_queue) is not None:
+            tables.put_progress(group_queue, progress)
         # An ordered consumer acknowledges one message at a time, and only the last frees the queue.
         if until_ms is not None and not stamped_ms < until_ms == order.wholly_blocked_until_ms():
             effects.append(QueueFreed(*group_queue))
@@ -541,7 +541,8 @@ def _complete(tables: Tables, group_queue: GroupQueue, before: _StateBefore) -> 
     progress = tables.pops.complete(group_queue)
     if queue is None or progress is None:
         return effects
-    tables.put_progress(group_queue, progress)
+    if not queue.purged_end or tables.progress(group_queue) is not None:
+        tables.put_progress(group_queue, progress)
     due_before_ms, was_ordered = before
     due_ms = queue.due_ms
     if due_ms is not None and (due_before_ms is None or due_ms < due_before_ms):

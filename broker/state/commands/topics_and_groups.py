@@ -26,6 +26,7 @@ from dledger_py.broker.state.effects import (
 )
 from dledger_py.broker.state.feature_level import (
     ARCHIVE,
+    KEPT_LEASES,
     LIFECYCLES,
     SEPARATE_RETRIES,
     TOPIC_GUARDS,
@@ -218,12 +219,15 @@ class DeleteGroup:
     def apply(self, tables: Tables, position: int) -> Applied:
         tables.record_change(GROUP, self.name, self.stamped_ms)
         dropped = tables.groups.drop(self.name, self.stamped_ms)
-        tables.locks.drop_group(self.name)
+        # Running consumers may re-create the group, so they keep their locks and ordered leases.
+        if tables.feature_level.has(KEPT_LEASES):
+            tables.locks.sweep(self.name, self.stamped_ms)
+        else:
+            tables.locks.drop_group(self.name)
         tables.resets.drop_group(self.name)
-        if self.clean_offsets:
-            tables.pops.drop_group(self.name)
-        for key in tables.pops.queues_of_group(self.name):  # A consumer may re-create the group.
-            reset_pops(tables, key, tables.progress(key) or 0, self.stamped_ms)
+        for key in tables.pops.queues_of_group(self.name):
+            offset = None if self.clean_offsets else tables.progress(key)
+            reset_pops(tables, key, offset or 0, self.stamped_ms)
         tables.request_modes.drop_group(self.name)
         effects = end_subscriptions(tables, tables.lite_subscriptions.clients_of_group(self.name))
         if dropped:

@@ -126,7 +126,20 @@ def test_invalid_requests_get_a_clear_error(harness, sent, code, remark) -> None
     assert [] == harness.machine.locks.state()
 
 
-def test_deleting_a_group_releases_its_locks(harness) -> None:
+@pytest.mark.parametrize("clean", [False, True])
+def test_deleting_a_group_releases_only_its_expired_locks(harness, clean) -> None:
+    lock(harness, "dead", 1)
+    harness.now_ms += 60_000
+    lock(harness, "one", 0)
+    harness.now_ms += 1
+    harness.ask(DeleteGroup(group_name="shop", clean_offset=clean))
+
+    assert 1 == len(harness.machine.locks.state())
+    assert [1] == lock(harness, "two", 0, 1)
+
+
+def test_deleting_a_group_releases_its_locks_below_level_8(harness) -> None:
+    harness.machine.feature_level.number = 7
     lock(harness, "one", 0)
     harness.ask(DeleteGroup(group_name="shop"))
 

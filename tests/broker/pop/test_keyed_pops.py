@@ -3,6 +3,7 @@
 import pytest
 
 from dledger_py.broker.pop import keyed_selection
+from dledger_py.broker.state.commands import topics_and_groups as commands
 from dledger_py.broker.state.snapshot import SnapshotPoint, encode_snapshot, restore_snapshot
 from dledger_py.remoting.commands.groups import DeleteGroup
 from dledger_py.remoting.commands.offsets import UpdateConsumerOffset
@@ -196,6 +197,7 @@ def reset_to(offset):
         ([reset_to(0), reset_to(2)], "a3"),
         ([reset_to(2), reset_to(0)], "a1"),
         ([DeleteGroup(group_name=GROUP)], "a2"),
+        ([DeleteGroup(group_name=GROUP, clean_offset=True)], "a1"),
     ],
 )
 def test_a_running_message_blocks_its_key_after_a_reset(harness, requests, first, is_keyed, ending):
@@ -219,6 +221,26 @@ def test_a_running_message_blocks_its_key_after_a_reset(harness, requests, first
 
     assert (first, [0]) == (words(result), result.counts)
     assert "" == words(harness.pop(**how))
+
+
+@pytest.mark.parametrize("ending", ["ack", "release", "expiry"])
+def test_a_lease_does_not_restore_the_offsets_of_a_deleted_group(harness, ending):
+    state = harness.machine
+    harness.send_keyed("a1 a2")
+    harness.ack(harness.pop_keyed(1).handles[0])
+    (running,) = harness.pop_keyed(1).handles
+    harness.apply(commands.DeleteGroup(stamped_ms=harness.now_ms, name=GROUP, clean_offsets=True))
+    snapshot = encode_snapshot(state, SnapshotPoint(index=1, term=1, position=1))
+    assert state.state_digest() == restore_snapshot(snapshot)[0].state_digest()
+    assert "" == words(harness.pop_keyed())
+
+    if ending == "expiry":
+        harness.advance(INVISIBLE_MS)
+    else:
+        harness.ack(running) if ending == "ack" else harness.change(running, 0, suspend=True)
+
+    assert not state.offsets.of_topic(GROUP, "orders")
+    assert "a1 a2" == words(harness.pop_keyed())
 
 
 def test_a_push_consumer_can_commit_past_ordered_messages_that_no_consumer_has(harness):

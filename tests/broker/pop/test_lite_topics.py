@@ -193,9 +193,8 @@ def test_a_recreated_group_keeps_its_offsets_unless_they_were_cleaned(harness, c
     harness.ack_lite(harness.pop_lite("x")[0])
     harness.apply(DeleteGroup(stamped_ms=1, name=LITE_GROUP, clean_offsets=clean))
     harness.with_lite().subscribe("x", "a")
-    if not clean:
-        assert harness.pop_lite("x") == [], "a2 is still running"
-        harness.advance(INVISIBLE_MS)
+    assert harness.pop_lite("x") == [], "a2 is still running"
+    harness.advance(INVISIBLE_MS)
     assert harness.consume_lite("x") == expected
 
 
