@@ -3,7 +3,8 @@
 Push consumers read `%RETRY%group`, and pops read `%RETRY%group+topic`. When a group switches from
 one kind of consumer to the other, the retries that were waiting arrive in a topic that no consumer
 reads. Ordered retries that pop consumers have returned move too. Unordered ones stay in flight
-until `pop.redelivery` stores them again, and the other retries overtake them.
+until `pop.redelivery` stores them again, and the other retries overtake them. A retry whose
+original topic does not exist becomes a dead letter, because no pop could receive it.
 
 Invariants: The group's offset passes a retry only after its copy is stored, so a leader change can
 duplicate a retry but cannot lose it. A move does not count as an attempt.
@@ -20,7 +21,7 @@ from attrs import define, evolve, field
 from dledger_py.actors import SupervisedTask
 from dledger_py.broker.clients.client_table import ConsumerGroup
 from dledger_py.broker.consume.retry_filters import own_retries_filter
-from dledger_py.broker.consume.retry_messages import retry_message
+from dledger_py.broker.consume.retry_messages import dead_letter_properties, retry_message
 from dledger_py.broker.context import BrokerContext
 from dledger_py.broker.errors import ArchiveUnavailable, MessagesTrimmed
 from dledger_py.broker.original_topics import with_retried_topic
@@ -34,7 +35,7 @@ from dledger_py.broker.state.pops import GroupQueue
 from dledger_py.broker.state.positions import was_unsubscribed
 from dledger_py.broker.state.put_messages import Message
 from dledger_py.broker.state.replies import MessageReply, Reason
-from dledger_py.broker.state.topics import TopicConfig, pop_retry_topic
+from dledger_py.broker.state.topics import TopicConfig, dead_letter_topic, pop_retry_topic
 from dledger_py.broker.store.cold_reads import wait_for_read
 from dledger_py.ledger.errors import LedgerError
 from dledger_py.remoting.commands.heartbeats import MessageModel
@@ -51,6 +52,8 @@ BYTES_MAX: Final = 256 * 1024
 
 ENTRIES_MAX: Final = 16
 """How many entries one queue may add per check, so that it does not hold up the other queues."""
+
+NO_TOPIC_REASON: Final = "its topic does not exist, so pop consumers cannot receive its retry"
 
 
 @define(eq=False)
@@ -172,6 +175,8 @@ class StrandedRetries(SupervisedTask):
                 properties.setdefault(props.FIRST_POP_TIME, str(broker.now_ms()))
             else:
                 properties.pop(props.FIRST_POP_TIME, None)
+            if names.is_dead_letter_topic(target.name):
+                properties |= {props.REAL_TOPIC: topic, **dead_letter_properties(NO_TOPIC_REASON)}
             # The copy increments the count again.
             record = evolve(record, reconsume_times=max(0, record.reconsume_times) - 1)
             copies.append(retry_message(broker, record, (target.name, 0), properties, None))
@@ -188,18 +193,17 @@ class StrandedRetries(SupervisedTask):
         )
 
     async def _target(self, group: str, source: str, original: str) -> TopicConfig | None:
-        """Return the other retry topic for a message, or None if no consumer would read it."""
+        """Return the topic to which a retry moves, or None if that topic is missing."""
         broker, state = self.broker, self.broker.state
         if source != (pull_retries := names.retry_topic_name(group)):
             return state.topics.get(pull_retries)
         config = state.topics.get(original)
         if config is None or names.is_retry_topic(original):
-            return None
-        if command := read_queue_for(broker, config):
-            await broker.proposer.commit(command)
-        elif not config.read_queues:
-            return None
-        target = pop_retry_topic(group, original, state.feature_level)
+            target = dead_letter_topic(group)
+        else:
+            target = pop_retry_topic(group, original, state.feature_level)
+            if command := read_queue_for(broker, config):
+                await broker.proposer.commit(command)
         if target.name not in state.topics:
             await broker.proposer.commit(EnsureTopics(stamped_ms=broker.now_ms(), topics=(target,)))
         return state.topics.get(target.name)

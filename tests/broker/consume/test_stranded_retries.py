@@ -6,7 +6,7 @@ import pytest
 import trio
 
 from dledger_py.broker.consume import stranded_retries
-from dledger_py.remoting.commands.topics import DeleteTopic
+from dledger_py.remoting.commands.topics import CreateTopic, DeleteTopic
 from tests.broker.peers.cluster import A, open_cluster
 from tests.polling import PATIENCE_S, wait_until
 
@@ -108,6 +108,30 @@ async def test_a_popped_retry_does_not_hold_up_the_others(tmp_path, how, expecte
             assert expected == len({retry.body for retry in await receive(messages, expected)})
 
         assert expected == state.queues.next_offset("%RETRY%g", 0)
+
+
+@pytest.mark.parametrize(
+    "change, destination",
+    [
+        (DeleteTopic(topic="Old"), "%DLQ%g"),
+        (CreateTopic(topic="Old", read_queue_nums=0, write_queue_nums=1, perm=6), "%RETRY%g+Old"),
+    ],
+)
+async def test_a_retry_of_an_unreadable_topic_does_not_block_others(tmp_path, change, destination):
+    async with open_with_topic(tmp_path) as cluster:
+        await cluster.create_topic("Old", A, queues=1)
+        client, state = await cluster.client(), cluster.leader(A).state
+        async with client.consumer("g", ["Old", "T"], from_="first") as messages:
+            for topic in ("Old", "T"):
+                await client.send(topic, topic)
+                (await receive(messages, 1))[0].nack(retry_after=1)
+                await receive(messages, 1)  # The retry stays unfinished.
+        await cluster.ask(A, change)
+
+        async with client.pop_consumer("g", "T") as messages:
+            assert b"T" == (await receive(messages, 1))[0].body
+
+        assert 1 == state.queues.next_offset(destination, 0)
 
 
 async def test_a_retry_that_a_keyed_pop_has_acknowledged_does_not_move(tmp_path):
