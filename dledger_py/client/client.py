@@ -165,6 +165,8 @@ class Client:
                 self._membership.handle_reset(frame)
             case RequestCode.GET_CONSUMER_STATUS_FROM_CLIENT:
                 self._membership.handle_status(connection, frame)
+            case RequestCode.GET_CONSUMER_RUNNING_INFO:
+                self._membership.handle_running_info(connection, frame)
             case RequestCode.CHECK_TRANSACTION_STATE:
                 self._transactions.handle_check(connection, frame)
             case RequestCode.PUSH_REPLY_MESSAGE_TO_CLIENT:

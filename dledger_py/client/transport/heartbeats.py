@@ -43,9 +43,10 @@ from dledger_py.remoting.commands.heartbeats import (
     encode_heartbeat,
 )
 from dledger_py.remoting.commands.json_bodies import MalformedBody, decode_body, encode_body
-from dledger_py.remoting.commands.relays import ConsumerStatus
+from dledger_py.remoting.commands.relays import ConsumerStatus, RunningInfo
 from dledger_py.remoting.commands.resets import OffsetsByQueue
 from dledger_py.remoting.commands.statistics import MessageQueue
+from dledger_py.remoting.wire.codes import ResponseCode
 from dledger_py.remoting.wire.frame import Frame
 
 logger = logging.getLogger(__name__)
@@ -216,6 +217,23 @@ class Heartbeats:
         }
         body = encode_body(ConsumerStatus(message_queue_table=table))
         connection.respond_nowait(frame, body=body)
+
+    def handle_running_info(self, connection: Connection, frame: Frame) -> None:
+        """Respond to a broker's request for a consumer's state, which `consumerStatus` shows."""
+        group = frame.fields.get("consumerGroup", "")
+        if (membership := self._memberships.get(group)) is None:
+            remark = f"this client has no consumer in group {group!r}"
+            connection.respond_nowait(frame, ResponseCode.SYSTEM_ERROR, remark=remark)
+            return
+        started_s = self._pool.environment.now_s() - (anyio.current_time() - membership.joined_at)
+        info = RunningInfo(
+            properties={
+                "PROP_CONSUME_TYPE": membership.data.consume_type.name,
+                "PROP_CONSUMER_START_TIMESTAMP": str(int(started_s * 1000)),
+            },
+            subscription_set=membership.data.subscription_data_set,
+        )
+        connection.respond_nowait(frame, body=encode_body(info))
 
     async def leave(self, group: str) -> None:
         """Leave *group*, and notify each broker without retrying."""

@@ -67,7 +67,7 @@ class GetConsumerRunningInfo(Request[None]):
 
 @frozen(kw_only=True)
 class RunningInfo:
-    """The runtime state that a proxy reports for a consumer (RocketMQ's ConsumerRunningInfo)."""
+    """The runtime state of a Python or gRPC consumer (RocketMQ's ConsumerRunningInfo)."""
 
     properties: Mapping[str, str]
     subscription_set: tuple[SubscriptionData, ...]
