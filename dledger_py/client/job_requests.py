@@ -11,7 +11,8 @@ from typing import TypeVar
 from dledger_py.client import sync
 from dledger_py.client.client import Client
 from dledger_py.client.errors import AccessDenied, MalformedAnswer, NoRoute, ResponseError
-from dledger_py.client.produce.queue_choice import by_key
+from dledger_py.client.messages import Message
+from dledger_py.client.produce.queue_choice import by_grpc_key, by_key
 from dledger_py.client.queues import Queue
 from dledger_py.remoting.commands.job_actions import (
     GetDeadLetterMarks,
@@ -23,6 +24,7 @@ from dledger_py.remoting.commands.job_actions import (
 from dledger_py.remoting.commands.json_bodies import MalformedBody, decode_body, encode_body
 from dledger_py.remoting.commands.message_states import GetMessageCounts, MessageCounts
 from dledger_py.remoting.wire.codes import ResponseCode
+from dledger_py.remoting.wire.properties import GRPC_BORN_HOST
 from dledger_py.remoting.wire.schema import Request
 
 BodyT = TypeVar("BodyT")
@@ -56,17 +58,13 @@ async def is_writable(client: Client, queue: Queue) -> bool:
     return False
 
 
-async def broker_of_key(client: Client, topic: str, key: str, previous: str) -> str:
-    """Return the broker group that has taken a message group over from *previous*, or *previous*.
-
-    The result changes only if *previous* has left the topic's queue list. Otherwise, the key may
-    still go there, because not every producer chooses a queue as this client does.
-    """
+async def broker_of_key(client: Client, topic: str, message: Message) -> str | None:
+    """Return the broker group to which a message's producer now sends its key, if that is known."""
+    choose = by_grpc_key if GRPC_BORN_HOST in message.properties else by_key
     with suppress(NoRoute, AccessDenied):
-        queues = (await client._services.routes.get(topic)).key_queues
-        if queues and all(queue.broker != previous for queue in queues):
-            return by_key(queues, key).broker
-    return previous
+        if message.group and (queues := (await client._services.routes.get(topic)).key_queues):
+            return choose(queues, message.group).broker
+    return None
 
 
 def purge(client: sync.Client, group: str, topic: str) -> int | None:

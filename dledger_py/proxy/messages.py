@@ -21,7 +21,7 @@ from dledger_py.remoting.wire.message import (
     unpack_host,
 )
 
-BORN_HOST: Final = "__BORNHOST"
+BORN_HOST: Final = props.GRPC_BORN_HOST
 TRACE_CONTEXT: Final = "TRACE_CONTEXT"
 
 _RESERVED_NAMES: Final = """

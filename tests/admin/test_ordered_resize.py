@@ -16,6 +16,7 @@ from dledger_py.admin.queues import ordered_resize, resizing
 from dledger_py.admin.queues.ordered_resize import Resizer, Survey, plan, prepare, survey
 from dledger_py.client import Queue, connect
 from dledger_py.client.errors import Indefinite, Refused, ResponseError, SendRefused
+from dledger_py.proxy.produce.send_handler import _queue_number
 from dledger_py.remoting.commands.json_bodies import encode_body
 from dledger_py.remoting.commands.peers import Stage
 from dledger_py.remoting.commands.resizes import Phase, Resize, StepResize
@@ -536,6 +537,34 @@ async def test_a_dead_letter_follows_its_key_when_its_group_has_left_the_list(tm
         copy = await resend_dead_letter(client, letter, "jobs", None)
 
         assert (await client.send("T", b"new", group="a")).broker == copy.broker != B
+
+
+async def test_a_dead_letter_follows_its_key_to_an_added_group(tmp_path):
+    async with open_cluster(tmp_path) as cluster:
+        await cluster.create_topic("T", A, queues=1)
+        await cluster.settle()
+        client = await cluster.client()
+        async with client.pop_consumer("jobs", "T", from_="first") as consumer:
+            for key in "abcdef":
+                await client.send("T", b"remoting", group=key)
+                await client.send("T", b"grpc", group=key, properties={"__BORNHOST": "host"})
+            for _ in range(12):
+                (await anext(consumer)).reject()
+            await wait_drained(cluster.admin)
+        await (await resizer_for(cluster.admin, None, add=[B])).run()
+        await cluster.settle()
+
+        client = await cluster.client()
+        async with client.pop_consumer("jobs", "T"):
+            await wait_until(lambda: "%RETRY%jobs" in cluster.leader(B).state.topics)
+            await cluster.settle()
+        letters = [letter async for letter in dead_letters(client, "jobs")]
+        assert 12 == len(letters)
+        for letter in letters:
+            expected = (await client.send("T", b"new", group=letter.group)).broker
+            if letter.body == b"grpc":
+                expected = (A, B)[_queue_number(letter.group, 2)]
+            assert expected == (await resend_dead_letter(client, letter, "jobs", None)).broker
 
 
 async def test_a_topic_can_be_resized_during_a_retirement(tmp_path):

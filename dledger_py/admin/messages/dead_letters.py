@@ -241,9 +241,9 @@ async def _retry_queue(client: Client, dead_letter: Message, group: str) -> Queu
     """Choose the queue of the group's retry topic that receives a copy."""
     # The dead letter's own broker group is certain to have had its original topic.
     brokers = [own := dead_letter.queue.broker]
-    if dead_letter.group and (topic := dead_letter.properties.get(props.RETRY_TOPIC)):
+    if topic := dead_letter.properties.get(props.RETRY_TOPIC):
         # Only the broker group that has the key's newer messages can keep the copy apart from them.
-        brokers.insert(0, await job_requests.broker_of_key(client, topic, dead_letter.group, own))
+        brokers.insert(0, await job_requests.broker_of_key(client, topic, dead_letter) or own)
     for broker in dict.fromkeys(brokers):
         if await job_requests.is_writable(client, queue := Queue(RETRY_PREFIX + group, broker, 0)):
             return queue

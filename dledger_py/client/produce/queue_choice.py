@@ -26,6 +26,21 @@ def by_key(queues: Sequence[Queue], key: str) -> Queue:
     return queues[abs(tags_code(key)) % len(queues)]
 
 
+def by_grpc_key(queues: Sequence[Queue], key: str) -> Queue:
+    """Return the queue that a proxy chooses for a gRPC producer's message group."""
+    return queues[consistent_hash(tags_code(key), len(queues))]
+
+
+def consistent_hash(key: int, buckets: int) -> int:
+    """Compute the jump consistent hash (Lamping and Veach, 2014), like Guava's `consistentHash`."""
+    bucket = next_bucket = 0
+    while next_bucket < buckets:
+        bucket = next_bucket
+        key = (key * 2862933555777941757 + 1) % 2**64
+        next_bucket = int((bucket + 1) / (((key >> 33) + 1) / 2**31))
+    return bucket
+
+
 def by_idempotency_key(queues: Sequence[Queue], key: str) -> Queue:
     """Return the queue for an idempotency key. All releases must choose the same broker group.
 

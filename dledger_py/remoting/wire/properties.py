@@ -57,6 +57,7 @@ PUSH_REPLY_TIME: Final = "PUSH_REPLY_TIME"
 POP_CK: Final = "POP_CK"
 FIRST_POP_TIME: Final = "1ST_POP_TIME"
 SHARDING_KEY: Final = "__SHARDINGKEY"
+GRPC_BORN_HOST: Final = "__BORNHOST"  # A proxy adds it to every message from a gRPC producer.
 PRIORITY: Final = "_SYS_MSG_PRIORITY_"
 LITE_TOPIC: Final = "__LITE_TOPIC"
 MULTI_DISPATCH: Final = "INNER_MULTI_DISPATCH"
