@@ -4,10 +4,10 @@ import pytest
 
 from dledger_py.ledger.errors import Indefinite, NotLeader
 from dledger_py.remoting.commands.groups import CreateGroup, DeleteGroup, GroupConfig
-from dledger_py.remoting.commands.json_bodies import decode_body, encode_body
-from dledger_py.remoting.commands.locks import LockedQueues, LockQueues, QueueLockBody, UnlockQueues
-from dledger_py.remoting.commands.statistics import MessageQueue
+from dledger_py.remoting.commands.json_bodies import encode_body
+from dledger_py.remoting.commands.locks import LockQueues, UnlockQueues
 from dledger_py.remoting.commands.topics import CreateTopic
+from tests.broker.consume.lock_requests import body, lock
 from tests.broker.harness import BROKER, BrokerHarness
 
 Asked = tuple[str, int]
@@ -19,21 +19,6 @@ def harness(tmp_path) -> BrokerHarness:
     harness.ask(CreateTopic(topic="orders", read_queue_nums=4, write_queue_nums=4, perm=6))
     harness.ask(CreateGroup(), encode_body(GroupConfig(group_name="shop")))
     return harness
-
-
-def body(client: str, *queues: int, broker: str = BROKER, group: str = "shop") -> bytes:
-    message_queues = tuple(
-        MessageQueue(topic="orders", broker_name=broker, queue_id=queue_id) for queue_id in queues
-    )
-    return encode_body(QueueLockBody(client_id=client, consumer_group=group, mq_set=message_queues))
-
-
-def lock(harness: BrokerHarness, client: str, *queues: int, **how: str) -> list[int]:
-    answer = harness.ask(LockQueues(), body(client, *queues, **how))
-    assert answer.code == 0, answer.remark
-    owned = decode_body(LockedQueues, answer.body).queues
-    assert all((queue.topic, queue.broker_name) == ("orders", BROKER) for queue in owned)
-    return [queue.queue_id for queue in owned]
 
 
 def test_a_queue_is_locked_until_it_is_unlocked(harness) -> None:

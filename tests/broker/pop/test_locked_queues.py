@@ -7,7 +7,7 @@ from dledger_py.broker.state.commands.pops import RenewPops
 from dledger_py.broker.state.handles import PopHandle
 from dledger_py.broker.state.locks import LEASE_MS
 from dledger_py.remoting.commands.locks import UnlockQueues
-from tests.broker.consume.test_locks import body, lock
+from tests.broker.consume.lock_requests import body, lock
 from tests.broker.pop.ordering_harness import OrderingHarness
 from tests.broker.pop.pop_harness import GROUP, INVISIBLE_MS, PopResult, pop, waiting
 
