@@ -58,6 +58,7 @@ PARKED = "parked"
 PARKED_S = 3600.0
 PARKING_TIMEOUT_S = 15.0
 DEPLOYMENT_S = 4.0
+ROLLING_DELAY_S = 2.0
 DRAIN_TIMEOUT_S = 90.0
 
 
@@ -68,6 +69,8 @@ class Claim:
     start_ms: int
     end_ms: int
     is_lock: bool
+    topic: str
+    """The topic that stores the message, which may be a retry topic."""
 
 
 @define(eq=False, kw_only=True)
@@ -179,6 +182,7 @@ class RedeployedGroup:
                     for _ in range(HANDLERS):
                         nursery.start_soon(self._handle_all, consumer, kind, name)
                     await redeployed.wait()
+                    await trio.sleep(ROLLING_DELAY_S * self.machines.index(clients))
                     consumer.stop()
             except* ClientError as errors:
                 self._log(f"{name} failed: {errors.exceptions[0]}")
@@ -201,16 +205,17 @@ class RedeployedGroup:
     def _claim(self, consumer: Consumer | PopConsumer, message: Message) -> Claim | None:
         if isinstance(consumer, PopConsumer):
             handle = consumer._in_progress[id(message)].handle
-            end_ms = handle.pop_ms + handle.invisible_ms
-            return Claim(start_ms=handle.pop_ms, end_ms=end_ms, is_lock=False)
+            end_ms, topic = handle.pop_ms + handle.invisible_ms, handle.real_topic(GROUP, TOPIC)
+            return Claim(start_ms=handle.pop_ms, end_ms=end_ms, is_lock=False, topic=topic)
         if (leader := self.leader()) is None or leader.broker is None:
             return None
         now_ms = leader.broker.context.now_ms()  # A consumer trusts its lock for half the period.
-        return Claim(start_ms=now_ms, end_ms=now_ms + LEASE_MS // 2, is_lock=True)
+        end_ms = now_ms + LEASE_MS // 2
+        return Claim(start_ms=now_ms, end_ms=end_ms, is_lock=True, topic=message.queue.topic)
 
     def _check_alone(self, message: Message, claim: Claim) -> None:
         for other, held in self._running:
-            if (claim.is_lock or held.is_lock) and other.queue != message.queue:
+            if (claim.is_lock or held.is_lock) and claim.topic != held.topic:
                 continue
             overlaps = max(claim.start_ms, held.start_ms) < min(claim.end_ms, held.end_ms)
             if other.group == message.group and overlaps:

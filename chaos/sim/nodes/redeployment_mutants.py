@@ -5,6 +5,7 @@ from __future__ import annotations
 from attrs import evolve
 
 from chaos.sim.mutants.mutant import Patch
+from chaos.sim.nodes import redeployed_group
 from chaos.sim.nodes.mix import Mix, Workload
 from chaos.sim.nodes.mutants import Mutant
 from dledger_py.broker.consume.stranded_retries import StrandedRetries
@@ -18,11 +19,11 @@ from dledger_py.broker.state.snapshot_sections import SECTIONS, SectionKind
 NO_PURGED_POPS = evolve(SECTIONS[SectionKind.PURGED_POPS], capture=lambda _state: [])
 
 
-def _mutant(name: str, finding: str, first_seed: int, patch: Patch) -> Mutant:
+def _mutant(name: str, finding: str, first_seed: int, *patches: Patch) -> Mutant:
     return Mutant(
         name=name,
         finding=finding,
-        patches=(patch,),
+        patches=patches,
         first_seed=first_seed,
         seeds=30,
         mix=Mix.of(Workload.REDEPLOYMENTS),
@@ -33,12 +34,18 @@ def _mutant(name: str, finding: str, first_seed: int, patch: Patch) -> Mutant:
 
 MUTANTS = (
     _mutant("a reset ends ordered leases", "W44", 0, (pop_resets, "KEPT_LEASES", HIGHEST + 1)),
-    _mutant("a lock ignores ordered leases", "W44", 0, (locks, "may_lock", lambda *_args: True)),
+    _mutant(
+        "a lock ignores ordered leases",
+        "W44",
+        3,
+        (locks, "may_lock", lambda *_args: True),
+        (redeployed_group, "KINDS", {"ordered_push": 1, "message_group": 1}),
+    ),
     _mutant("an ordered pop ignores locks", "W44", 0, (Locks, "get", lambda *_args: None)),
     _mutant(
         "a resent dead letter runs beside its key",
         "W44",
-        0,
+        1,
         (selection, "running_keys", lambda *_args: None),
     ),
     _mutant(
@@ -46,6 +53,7 @@ MUTANTS = (
         "W45",
         0,
         (handovers, "MODE_CHANGES", HIGHEST + 1),
+        (redeployed_group, "KINDS", {"queue": 1, "pop": 1}),  # Few other changes show the bug.
     ),
     _mutant(
         "retries stay in the retry topic of the other kind of consumer",
