@@ -7,9 +7,10 @@ import pytest
 import trio
 from attrs import evolve
 
+from dledger_py.client.produce.queue_choice import consistent_hash
 from dledger_py.grpc.calls import GrpcError
 from dledger_py.proxy.messages import encode_received_message, to_grpc_message
-from dledger_py.proxy.produce.send_handler import MESSAGES_MAX, consistent_hash
+from dledger_py.proxy.produce.send_handler import MESSAGES_MAX
 from dledger_py.proxy.proto import definition_pb2 as pb
 from dledger_py.proxy.proto import service_pb2 as rpc
 from dledger_py.proxy.statuses import OK

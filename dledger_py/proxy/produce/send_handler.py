@@ -20,6 +20,7 @@ from attrs import define
 
 from dledger_py import native
 from dledger_py.access.permissions import PUB
+from dledger_py.client.produce.queue_choice import consistent_hash
 from dledger_py.client.transport.route_tables import DEFAULT_TOPIC, DEFAULT_TOPIC_QUEUES
 from dledger_py.proxy.callers import Caller
 from dledger_py.proxy.context import ProxyContext
@@ -253,13 +254,3 @@ def _fields(topic: Topic, sys_flag: int, born_ms: int, properties: str) -> dict[
 @lru_cache(maxsize=ORDER_KEYS_MAX)
 def _queue_number(order_key: str, queues: int) -> int:
     return consistent_hash(records.tags_code(order_key), queues)
-
-
-def consistent_hash(key: int, buckets: int) -> int:
-    """Compute the jump consistent hash (Lamping and Veach, 2014), like Guava's `consistentHash`."""
-    bucket = next_bucket = 0
-    while next_bucket < buckets:
-        bucket = next_bucket
-        key = (key * 2862933555777941757 + 1) % 2**64
-        next_bucket = int((bucket + 1) / (((key >> 33) + 1) / 2**31))
-    return bucket
