@@ -205,7 +205,7 @@ class Client:
         - *tag*: a label that consumers can filter by.
         - *keys*: search keys for finding the message later. They must not contain whitespace.
         - *group*: the message group (FIFO key). Messages in the same group go to the same queue.
-          Their order is preserved as long as each send completes before the next one starts.
+          They keep the order of the calls, except for concurrent calls with an idempotency key.
         - *properties*: string names and values that consumers can read and filter by.
         - *queue*: the id of the queue to send to. By default the client chooses one. If several
           broker groups have that id, the client uses the first one that is available. A `Queue`
