@@ -9,6 +9,9 @@ The broker responds once the copy is in the log, and only then does the consumer
 past the message. The consumer group therefore receives either the original or the copy, even if the
 leader changes.
 
+The C++ client commits even if the request fails. Its request is therefore repeated if a leader
+change interrupts it, which at worst stores a second copy.
+
 Source: docs/internals/protocol/consuming.md; AbstractSendMessageProcessor.java
 (consumerSendMsgBack).
 """
@@ -16,7 +19,7 @@ Source: docs/internals/protocol/consuming.md; AbstractSendMessageProcessor.java
 import random
 from collections.abc import Sequence
 from functools import partial
-from typing import Any, Final
+from typing import Any, Final, cast
 
 from attrs import define, evolve, field, frozen
 from msgspec.json import decode as json_decode
@@ -26,7 +29,8 @@ from dledger_py.broker.consume.retry_messages import dead_letter_properties, ret
 from dledger_py.broker.context import BrokerContext
 from dledger_py.broker.delay.lanes import timer_lane
 from dledger_py.broker.delay.requested_delays import custom_level_delay_ms
-from dledger_py.broker.errors import GroupNotFound, NoLeader, NotPermitted
+from dledger_py.broker.errors import GroupNotFound, NoLeader, NotPermitted, OutcomeUnknown
+from dledger_py.broker.leadership.uncertain_writer import UncertainWriter
 from dledger_py.broker.message_access import require_original_topics
 from dledger_py.broker.original_topics import retried_topic
 from dledger_py.broker.produce.topic_checks import TopicChecks, max_retries, rejected_put_error
@@ -42,7 +46,14 @@ from dledger_py.broker.store.message_lookup import find_record
 from dledger_py.broker.table_places import table_place
 from dledger_py.remoting.commands.send_back import MESSAGE_NOT_FOUND, SendBack
 from dledger_py.remoting.retry_policies import retry_level, stored_policy
-from dledger_py.remoting.router import DeferredResponse, Refused, RequestContext, Response, handles
+from dledger_py.remoting.router import (
+    DeferredResponse,
+    Refused,
+    RequestContext,
+    Response,
+    ResponseWriter,
+    handles,
+)
 from dledger_py.remoting.wire import properties as props
 from dledger_py.remoting.wire.message import (
     Record,
@@ -119,6 +130,11 @@ class RepeatedSendBacks:
             waiting.refuse(error) if error else waiting.respond(Response())
 
 
+def _is_sent_once(request: SendBack, context: RequestContext) -> bool:
+    """Check whether the client would drop the message instead of trying again."""
+    return context.language == "CPP" and request.request_id is None
+
+
 def _send_back_key(request: SendBack) -> _SendBackKey:
     return request.group, request.offset, request.request_id
 
@@ -138,7 +154,7 @@ class SendBackHandler:
         """Store a copy of the message as a retry or a dead letter."""
         broker = self.broker
         if not broker.leadership.leads:
-            return broker.leadership.relay(context)
+            return broker.leadership.relay(context, repeatable=_is_sent_once(request, context))
         broker.disk.admit()
         group = broker.state.groups.get(request.group)
         if group is None:
@@ -212,8 +228,24 @@ class SendBackHandler:
                     broker.rates.dead_letters_by_group.of((original_topic, group.name)).total += 1
                 finish()
 
+        def on_failed(error: Exception) -> None:
+            is_deposed = isinstance(error, NoLeader | OutcomeUnknown)
+            if not (is_deposed and _is_sent_once(request, context) and self._try_forward(context)):
+                finish(error)
+
         self._repeated.start(request)
-        broker.put_batch.add((message,), on_stored, finish)
+        broker.put_batch.add((message,), on_stored, on_failed)
+
+    def _try_forward(self, context: RequestContext) -> bool:
+        """Pass an interrupted request to the next leader. If so, the forwarder responds to it."""
+        if isinstance(context.connection, UncertainWriter):  # This was already a repetition.
+            return False
+        writer = cast(ResponseWriter, UncertainWriter(context.connection))
+        try:
+            self.broker.leadership.relay(RequestContext(writer, context.frame), repeatable=True)
+        except Refused:
+            return False
+        return True
 
     def _with_ordered_attempts(self, record: Record, group: GroupConfig) -> Record:
         """Add the earlier attempts of an ordered pop, which only the table of pops has counted."""

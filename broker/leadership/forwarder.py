@@ -17,7 +17,7 @@ Invariants:
   request was never written to the connection, or the leader responded with SERVICE_NOT_AVAILABLE.
   Members use that code only for definite rejections. As an exception, a send request is also
   repeated if the next leader would deduplicate it. This exception helps the Go client and ordered
-  producers, which do not retry automatically.
+  producers, which do not retry automatically. The C++ client's send-backs are repeated too.
 - During a handover, writes wait for the next leader, as they do during an election.
 - One owner has at most `WINDOW_BYTES` in flight to the leader, so that it cannot congest the
   connection that all owners share.
@@ -28,7 +28,8 @@ Invariants:
   transit are discarded. This matters because the client retries elsewhere, and a late write could
   undo newer ones. A write times out alone only if the leader has responded to a later one, which
   shows that the write is not in transit.
-- For the same reason, a write that has waited through a freeze of this member is refused.
+- For the same reason, a write that has waited through a freeze of this member is refused if it
+  `can_be_outdated`.
 """
 
 from collections.abc import Callable, Iterator
@@ -62,7 +63,7 @@ from dledger_py.remoting.router import (
     ResponseWriter,
     refusal,
 )
-from dledger_py.remoting.stale_input import StaleRequest
+from dledger_py.remoting.stale_input import StaleRequest, can_be_outdated
 from dledger_py.remoting.wire import progress
 from dledger_py.remoting.wire.codes import OUTCOME_UNKNOWN, PERMANENT_FIELD, ResponseCode
 from dledger_py.remoting.wire.frame import FRAME_SIZE_MAX, Frame, encode_frame, render_fields
@@ -156,7 +157,7 @@ class Forwarder:
     def relay(self, context: RequestContext, *, repeatable: bool = False) -> DeferredResponse[Any]:
         """Forward a request to the leader, and return the client's deferred response.
 
-        `repeatable` means that executing the request a second time has no further effect.
+        `repeatable` means that executing the request a second time is harmless.
 
         **Raises** NoLeader if another member has already forwarded the request, and TooBusy if its
         owner has too many requests in progress.
@@ -267,12 +268,14 @@ class Forwarder:
         connection = write.context.connection
         if write.may_be_stored:
             connection = cast(ResponseWriter, UncertainWriter(connection))
-        if not write.deferred.abandoned:
+        if not _is_abandoned(write):
             self.broker.redispatch(connection, write.context.frame)
 
     def _rejection_if_outdated(self, write: ForwardedWrite) -> Response[Any] | None:
         """Return a rejection if executing the write now could undo a later one."""
         self.freezes.check()
+        if not can_be_outdated(write.context.frame.code):
+            return None
         if write.freezes_before != self.freezes.count:
             return refusal(StaleRequest())
         if write.is_overtaken:
@@ -351,7 +354,7 @@ class Forwarder:
     async def _advance(self, write: ForwardedWrite) -> None:
         """Send, serve or refuse the write, or wait until that may have become possible."""
         now, leader, order = trio.current_time(), self.broker.view().leader, write.order
-        if write.deferred.abandoned:
+        if _is_abandoned(write):
             self._end(write)
         elif leader == write.failed_member and now >= write.waits_until:
             self._give_up(write)
@@ -638,6 +641,11 @@ def _postpone(write: ForwardedWrite, failed_member: str) -> None:
 def _overdue_at(write: ForwardedWrite) -> float:
     """Return when a write stops waiting for its turn."""
     return max(write.waits_until, write.received_at + ORDERING_TIMEOUT_S)
+
+
+def _is_abandoned(write: ForwardedWrite) -> bool:
+    """Check whether the client has disconnected, and may have superseded the write since."""
+    return write.deferred.abandoned and can_be_outdated(write.context.frame.code)
 
 
 def _is_outcome_unknown(response: Response[Any]) -> bool:

@@ -51,7 +51,7 @@ from dledger_py.remoting.memory_budget import COUNTED_MIN_BYTES, MemoryBudget, O
 from dledger_py.remoting.misread_rejections import MISREAD_CODES, writer_for
 from dledger_py.remoting.rests import rest
 from dledger_py.remoting.router import Refused, Routes, refusal, respond
-from dledger_py.remoting.stale_input import StaleRequest
+from dledger_py.remoting.stale_input import StaleRequest, can_be_outdated
 from dledger_py.remoting.wire.frame import JSON, Frame, FrameError
 from dledger_py.remoting.wire.schema import Malformed
 from dledger_py.runtime import reactor
@@ -545,7 +545,8 @@ class Server(ConnectionTable):
             connection.outstanding_bytes += frame.size
             if connection.is_stale:
                 self._stale.record(connection, 0 if connection.is_local else frame.size)
-                raise StaleRequest
+                if can_be_outdated(frame.code):
+                    raise StaleRequest
             if (
                 self._overloaded
                 and frame.size > COUNTED_MIN_BYTES

@@ -1,8 +1,8 @@
 """Tracks which connections may still deliver requests that waited through a freeze.
 
 A request does not say when it was sent. After a freeze, each connection is therefore *stale* until
-the server has seen it without unread input, and the server refuses its requests meanwhile. An idle
-connection stops being stale immediately.
+the server has seen it without unread input, and meanwhile the server refuses the requests that
+`can_be_outdated`. An idle connection stops being stale immediately.
 
 Invariants:
 - Connections that are accepted before the accept queue has been seen empty are stale too.
@@ -17,7 +17,7 @@ from typing import Final, Generic, Protocol, TypeVar
 from attrs import define, field
 
 from dledger_py.remoting.router import Refused
-from dledger_py.remoting.wire.codes import ResponseCode
+from dledger_py.remoting.wire.codes import RequestCode, ResponseCode
 
 FULL_BUFFER_BYTES: Final = 32 << 10  # Half of the smallest usual TCP receive window.
 SILENCE_S: Final = 0.2  # A blocked sender continues after one round trip.
@@ -25,9 +25,27 @@ STALE_S_MAX: Final = 2.0
 
 CLOSE_REASON: Final = "the client's requests may have waited while this process was frozen"
 
+_OUTCOME_CODES: Final = frozenset(
+    {
+        RequestCode.ACK_MESSAGE,
+        RequestCode.BATCH_ACK_MESSAGE,
+        RequestCode.CONSUMER_SEND_MSG_BACK,
+        RequestCode.END_TRANSACTION,
+    }
+)
+
+
+def can_be_outdated(code: int) -> bool:
+    """Check whether the effect or the result of a request depends on when it is executed.
+
+    The outcome of one delivery or transaction stays true. Applications can take any time to report
+    it, so the handlers already expect it to be late, and many clients report it only once.
+    """
+    return code not in _OUTCOME_CODES
+
 
 class StaleRequest(Refused):
-    """The request may have waited through a freeze, and was not executed. Every client retries."""
+    """The request may have waited through a freeze, and was not executed."""
 
     code = ResponseCode.SERVICE_NOT_AVAILABLE
 

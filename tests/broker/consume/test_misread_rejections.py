@@ -58,6 +58,7 @@ async def test_only_the_rejections_that_a_client_would_misread_are_replaced(tmp_
         position = parse_offset_message_id(sent.header.msg_id)[-1]
         stored = SendBack(offset=position, group="TOOLS_CONSUMER", delay_level=0)
         missing = SendBack(offset=1, group="TOOLS_CONSUMER", delay_level=0)
+        rejected = SendBack(offset=position, group="unknown", delay_level=0)
         unknown = QueryConsumerOffset(consumer_group=GROUP, topic="unknown", queue_id=0)
         cases = [
             (JAVA_4, QUERY, True, (0, None)),
@@ -68,8 +69,8 @@ async def test_only_the_rejections_that_a_client_would_misread_are_replaced(tmp_
             (JAVA_4, QUERY, False, (0, "0")),
             (JAVA_4, unknown, False, (22, None)),
             (ALI_ONS, unknown, False, (22, None)),
-            (GO, stored, True, None),
-            (GO, missing, True, None),
+            (CPP, stored, True, (0, None)),
+            (GO, rejected, False, None),
             (GO, missing, False, (1, None)),
             (GO, stored, False, (0, None)),
             (JAVA_4, missing, False, (1, None)),

@@ -27,7 +27,7 @@ def freeze(member: Member) -> None:
 
 
 @pytest.mark.parametrize("role", ["follower", "leader"])
-async def test_every_kind_of_waiting_request_is_refused(tmp_path, role) -> None:
+async def test_waiting_requests_that_could_undo_others_are_refused(tmp_path, role) -> None:
     requests = [
         SEND,
         encoded(commit(0), one_way=True),

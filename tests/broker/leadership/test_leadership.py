@@ -35,6 +35,7 @@ from tests.client.fake_servers import FakeServer, running
 from tests.polling import wait_until
 
 FORWARD = 10
+SEND_BACK = 36
 PATIENCE_S = 30
 SEND = {"producerGroup": "1", "topic": "T", "queueId": "0", "properties": ""}
 
@@ -661,6 +662,22 @@ async def test_a_write_that_was_queued_during_a_freeze_is_refused(is_elected) ->
 
     assert 14 == member.client.answers[0].code
     assert [b"new"] == bodies_at(leader) + [frame.body for frame in member.redispatched]
+
+
+@pytest.mark.parametrize("is_elected", [False, True])
+async def test_a_queued_send_back_outlasts_a_freeze_and_its_connection(is_elected) -> None:
+    async with server() as leader:
+        leader.handlers[SEND_BACK] = responding_with(0)
+        async with gate(leader) as member:
+            member.become("follower", None)
+            member.receive(encode_request(SEND_BACK, 1, {}, b"old"))
+            await trio.testing.wait_all_tasks_blocked()
+            member.freeze()
+            member.client.closed = True
+            member.become(*(("leader", "n0") if is_elected else ("follower", "n1")), ready=True)
+            await member.wait_idle()
+
+    assert [b"old"] == [frame.body for frame in (*leader.requests, *member.redispatched)]
 
 
 async def test_a_write_that_was_in_the_send_buffer_during_a_freeze_is_discarded() -> None:
