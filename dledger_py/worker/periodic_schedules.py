@@ -73,6 +73,8 @@ def parse_schedule(
 
 
 def _parse_zone(timezone: object) -> tzinfo:
+    # A pytz zone keeps its offset when a time is moved past a clock change, so use its name.
+    timezone = getattr(timezone, "zone", None) or timezone
     if timezone is None or timezone == "UTC":
         return UTC
     if isinstance(timezone, tzinfo):

@@ -2,7 +2,7 @@
 
 import threading
 import time
-from datetime import UTC, datetime, timedelta
+from datetime import UTC, datetime, timedelta, tzinfo
 from itertools import pairwise
 
 import anyio
@@ -275,6 +275,19 @@ def test_each_tick_runs_once_through_a_failover(rocketmq_cluster, rocketmq_worke
     assert 3 == count_ticks(cluster, "report")
 
 
+class PytzZone(tzinfo):
+    """Like an instance of a pytz zone, this has a name but only one offset."""
+
+    zone = "Europe/Berlin"
+
+    def utcoffset(self, _time):
+        return timedelta(hours=1)
+
+    def dst(self, _time):
+        return timedelta()
+
+
+@pytest.mark.parametrize("zone", ["Europe/Berlin", PytzZone()])
 @pytest.mark.parametrize(
     ("cron", "start", "expected"),
     [
@@ -285,8 +298,8 @@ def test_each_tick_runs_once_through_a_failover(rocketmq_cluster, rocketmq_worke
         ("30 * * * *", "2027-10-31T00:00", ["31 02:30+0200", "31 02:30+0100", "31 03:30+0100"]),
     ],
 )
-def test_a_fixed_time_occurs_once_when_daylight_saving_time_changes(cron, start, expected):
-    schedule = parse_schedule(cron, "Europe/Berlin", None)
+def test_a_fixed_time_occurs_once_when_daylight_saving_time_changes(cron, start, expected, zone):
+    schedule = parse_schedule(cron, zone, None)
     tick_s = datetime.fromisoformat(start).replace(tzinfo=UTC).timestamp()
     for text in expected:
         tick_s = schedule.tick_after(tick_s)
