@@ -12,6 +12,9 @@ something after which it tries again:
   It receives no response, unless the message has been deleted and no attempt can succeed.
 - Go reads a rejected query for a group's consumers as an empty list, and releases its queues in
   every broker group (`findConsumerList`). It receives no response.
+- ali-ons never starts consuming if that query is rejected in `subscribe`. It receives an empty
+  list, which it ignores. It does receive a denial of access, because it reports no other sign of
+  wrong credentials.
 
 Only the member to which the client is connected replaces a rejection. A member that has forwarded
 the request needs the real response.
@@ -40,6 +43,7 @@ UNKNOWN_OFFSET: Final = -2
 """The clients' own value for a failed query. They leave the queue until their next rebalance."""
 
 _ALI_ONS_VERSION: Final = 121  # It claims to be this version of the Java client.
+_NO_CONSUMERS: Final[Response[Any]] = Response(body=b'{"consumerIdList":[]}')
 _VERSION_5_0_0: Final = 413
 _IS_LOGGED: Final = "logged a withheld rejection"  # the key of a connection attribute
 
@@ -49,11 +53,14 @@ def writer_for(connection: ResponseWriter, frame: Frame) -> ResponseWriter:
     if FORWARDED_BY in frame.fields:
         return connection
     language = frame.language
+    is_ali_ons = (language, frame.version) == ("JAVA", _ALI_ONS_VERSION)
     substitute: Response[Any] | None = None
-    if frame.code != RequestCode.QUERY_CONSUMER_OFFSET:
+    if frame.code == RequestCode.GET_CONSUMER_LIST_BY_GROUP and is_ali_ons:
+        substitute = _NO_CONSUMERS
+    elif frame.code != RequestCode.QUERY_CONSUMER_OFFSET:
         if language != "GO":
             return connection
-    elif language == "CPP" or (language, frame.version) == ("JAVA", _ALI_ONS_VERSION):
+    elif language == "CPP" or is_ali_ons:
         substitute = Response(rendered=b'{"offset":"%d"}' % UNKNOWN_OFFSET)
     elif language == "JAVA" and frame.version < _VERSION_5_0_0:
         substitute = Response()
@@ -82,11 +89,13 @@ class _RejectionFilter:
 
     def respond(self, request_size: int, head: bytes, body: bytes | memoryview) -> None:
         for frame in Framer().feed(head + body):  # A one-way request has no response frame.
-            if not _is_final(frame):
+            is_denied = frame.code == ResponseCode.NO_PERMISSION
+            if not (_is_final(frame) or (is_denied and self._substitute is _NO_CONSUMERS)):
                 self._log_once(frame)
                 head = body = b""
                 if self._substitute is not None:
                     head = render_head(self._substitute, frame.opaque, frame.serialization)
+                    body = self._substitute.body
         self._connection.respond(request_size, head, body)
 
     def _log_once(self, rejection: Frame) -> None:

@@ -1,11 +1,15 @@
 """Tests that no rejection reaches a client that would read it as an empty result or as success."""
 
+from types import SimpleNamespace
+
 import pytest
 
 from dledger_py.remoting.commands.clients import GetConsumerIds
 from dledger_py.remoting.commands.offsets import GetMinOffset, QueryConsumerOffset
 from dledger_py.remoting.commands.send_back import SendBack
-from dledger_py.remoting.wire.frame import Frame, encode_frame
+from dledger_py.remoting.misread_rejections import writer_for
+from dledger_py.remoting.router import Response, respond
+from dledger_py.remoting.wire.frame import Frame, Framer, encode_frame
 from dledger_py.remoting.wire.message import parse_offset_message_id
 from dledger_py.remoting.wire.schema import encode
 from tests.broker.leadership.waiting_requests import send_nowait
@@ -14,6 +18,7 @@ from tests.polling import wait_until
 
 QUERY = QueryConsumerOffset(consumer_group=GROUP, topic="orders", queue_id=0)
 LIST = GetConsumerIds(consumer_group=GROUP)
+NO_CONSUMERS = b'{"consumerIdList":[]}'
 JAVA_4, JAVA_5, GO, ALI_ONS, CPP = (
     ("JAVA", 409),
     ("JAVA", 413),
@@ -24,7 +29,7 @@ JAVA_4, JAVA_5, GO, ALI_ONS, CPP = (
 
 
 async def outcome(member, software, request, *, frozen=False):
-    """Return the code and the offset that a client receives, or None if it receives nothing."""
+    """Return the code and the body or offset that a client receives, or None for no response."""
 
     def frame(request, opaque):
         language, version = software
@@ -43,7 +48,7 @@ async def outcome(member, software, request, *, frozen=False):
         await client.send(frame(marker, 3))
         while frames[-1].opaque != 3:
             frames += await client.receive_frames()
-    return next(((f.code, f.fields.get("offset")) for f in frames if f.opaque == 1), None)
+    return next(((f.code, f.body or f.fields.get("offset")) for f in frames if f.opaque == 1), None)
 
 
 @pytest.mark.slow
@@ -76,9 +81,19 @@ async def test_only_the_rejections_that_a_client_would_misread_are_replaced(tmp_
             (JAVA_4, missing, False, (1, None)),
             (GO, LIST, True, None),
             (JAVA_4, LIST, True, (14, None)),
-            (ALI_ONS, LIST, True, (14, None)),
+            (ALI_ONS, LIST, True, (0, NO_CONSUMERS)),
+            (ALI_ONS, LIST, False, (0, NO_CONSUMERS)),
+            (ALI_ONS, rejected, False, (26, None)),
+            (CPP, LIST, False, (1, None)),
         ]
         assert cases == [
             (software, request, frozen, await outcome(member, software, request, frozen=frozen))
             for software, request, frozen, _expected in cases
         ]
+
+
+def test_ali_ons_is_told_that_it_may_not_list_the_consumers():
+    frames, request = [], Frame(code=LIST.code, language="JAVA", version=121)
+    connection = SimpleNamespace(respond=lambda _, head, body: frames.extend(Framer().feed(head)))
+    respond(writer_for(connection, request), request, Response(code=16))
+    assert [16] == [frame.code for frame in frames]
