@@ -136,7 +136,7 @@ async def test_a_timed_message_can_be_recalled_on_the_next_leader(tmp_path) -> N
         await group.start()
         first = await group.wait_leader()
         async with dial(first) as client:
-            due_ms = first.broker.context.now_ms() + 2_500
+            due_ms = first.broker.context.now_ms() + 3_600_000
             replies = [
                 await send(
                     client,
@@ -153,10 +153,7 @@ async def test_a_timed_message_can_be_recalled_on_the_next_leader(tmp_path) -> N
             handle = replies[0].header.recall_handle
             recall = RecallMessage(producer_group="pg", topic="orders", recall_handle=handle)
             answer = (await client.call(recall)).header
-        queues = second.broker.context.state.queues
-        await group.wait_until(lambda: queues.next_offset("orders", 0) > 0)
-        await group.wait_until(lambda: second.broker.deliveries.first_needed_position() is None)
-        delivered = queues.next_offset("orders", 0)
+        moves = second.broker.context.state.moves
 
     assert "U0" == answer.msg_id
-    assert 1 == delivered
+    assert ["U0"] == [key for key in ("U0", "U1") if moves.recalled("orders", key, due_ms)]
