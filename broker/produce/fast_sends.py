@@ -321,7 +321,8 @@ class FastSends:
 
         Return None if the message must be left to `SendHandler`.
         """
-        if props.MSG_REGION in text:  # A forwarded message is exempt from deduplication.
+        # A forwarded message is exempt from deduplication, and leaves its earlier transaction.
+        if props.MSG_REGION in text or props.TRANSACTION_ID in text:
             return None
         try:
             # The body matters only if the properties are far larger than the compiled code accepts.

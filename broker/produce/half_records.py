@@ -22,6 +22,7 @@ from dledger_py.broker.state.put_messages import Message
 from dledger_py.broker.state.topics import TopicConfig
 from dledger_py.broker.state.transactions import PendingHalfMessage
 from dledger_py.broker.store.message_reader import ReadableLog, corrupt_record
+from dledger_py.remoting.commands.send import SendMessage
 from dledger_py.remoting.wire import message as records
 from dledger_py.remoting.wire import properties as props
 from dledger_py.remoting.wire.message import MalformedRecord, Record
@@ -56,6 +57,24 @@ def is_half(properties: Mapping[str, str], *, is_retry: bool) -> bool:
             f"transactional message is missing the producer group (property {props.PRODUCER_GROUP})"
         )
     return True
+
+
+def without_inherited_transaction(request: SendMessage) -> SendMessage:
+    """Remove the marks of an earlier transaction from a message that an application forwards.
+
+    Its sender would never commit it. Only a message that was stored before has a transaction id,
+    and a producer that uses it for a new transaction sets the sysFlag and names its own group.
+    """
+    if props.TRANSACTION_ID not in request.properties or names.is_retry_topic(request.topic):
+        return request
+    properties = props.decode(request.properties)
+    is_own = properties.pop(props.PRODUCER_GROUP, None) == request.producer_group
+    is_new = is_own and request.sys_flag & records.TRANSACTION_PREPARED
+    if is_new or props.TRANSACTION_ID not in properties or not is_marked_as_half(properties):
+        return request
+    del properties[props.TRANSACTION_PREPARED]
+    sys_flag = request.sys_flag & ~records.TRANSACTION_MASK
+    return evolve(request, properties=props.encode(properties), sys_flag=sys_flag)
 
 
 def added_properties(topic: str, queue_id: int, unique_id: str) -> str:

@@ -19,6 +19,7 @@ from attrs import define, evolve
 from dledger_py.broker.context import BrokerContext
 from dledger_py.broker.errors import IllegalMessage
 from dledger_py.broker.produce.duplicate_lookup import DuplicateLookup, Original
+from dledger_py.broker.produce.half_records import without_inherited_transaction
 from dledger_py.broker.produce.idempotent_sends import IdempotentSends
 from dledger_py.broker.produce.message_encoding import REGION, EncodedMessages, MessageEncoder
 from dledger_py.broker.produce.put_batch import Completed, Failed
@@ -79,6 +80,7 @@ class SendHandler:
             )
             return broker.leadership.relay(context, repeatable=repeatable)
         broker.disk.admit()
+        request = without_inherited_transaction(request)
         key = self.idempotent_sends.key_of(request) if has_key else None
         target = self.topic_checks.find_target(request, context)
         body_bytes_max = broker.config.max_message_bytes

@@ -92,6 +92,7 @@ SPECIAL = {
         "i": "UNIQ_KEY\x01A\x02XUNIQ_KEY\x01B\x02UNIQ_KEY\x01C\x02__STARTDELIVERTIME\x015"
     },
     "half message by property": {"i": "UNIQ_KEY\x01U1\x02TRAN_MSG\x01true\x02"},
+    "from an earlier transaction": {"i": HALF + "__transactionId__\x01U0\x02"},
     "from another region": {"i": "UNIQ_KEY\x01U1\x02MSG_REGION\x01far\x02"},
     "properties too long": {"i": "UNIQ_KEY\x01U1\x02k\x01" + "v" * 32_700 + "\x02"},
     "forwarded from IPv6": {BORN_HOST: "2001:db8::7:4444"},

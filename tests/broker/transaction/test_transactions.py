@@ -1,6 +1,7 @@
 """Tests of half messages, commits and rollbacks."""
 
 import pytest
+from attrs import evolve
 
 from dledger_py.broker.produce.half_records import immunity_ms, is_half
 from dledger_py.broker.produce.message_encoding import DELAY_BYTES_MAX
@@ -94,6 +95,28 @@ def test_the_broker_sets_the_destination_of_a_half_message(harness) -> None:
 
     assert 1 == half.properties.count("REAL_TOPIC") == half.properties.count("__transactionId__")
     assert ["orders"] == [record.topic for record in stored(harness)]
+
+
+@pytest.mark.parametrize(
+    ("producer_group", "sys_flag", "named_group", "is_transaction"),
+    [
+        pytest.param("relay", 4, "payers", False, id="Java's send"),
+        pytest.param("payers", 0, "payers", False, id="Python's send"),
+        pytest.param("relay", 4, "relay", True, id="a new transaction"),
+        pytest.param("payers", 4, "payers", True, id="a new transaction of the same group"),
+    ],
+)
+def test_a_forwarded_message_does_not_inherit_its_transaction(
+    harness, producer_group, sys_flag, named_group, is_transaction
+) -> None:
+    harness.ask(verdict(prepared(harness)))
+    (received,) = stored(harness)
+    send = half_send("shipping", **properties_of(received.properties) | {"PGROUP": named_group})
+    harness.ask(evolve(send, producer_group=producer_group, sys_flag=sys_flag), b"pay", code=310)
+
+    copies = [(copy.sys_flag, copy.property("TRAN_MSG")) for copy in stored(harness, "shipping")]
+    assert ([] if is_transaction else [(0, None)]) == copies
+    assert 1 + is_transaction == len(stored(harness, HALF_TOPIC, 0))
 
 
 def test_half_messages_are_rejected_when_too_many_are_pending(harness) -> None:
