@@ -35,6 +35,9 @@ TOPIC_CHARACTERS_MAX = 127
 
 _TOPIC_ALPHABET = frozenset("%|-_0123456789abcdefghijklmnopqrstuvwxyzABCDEFGHIJKLMNOPQRSTUVWXYZ")
 
+_COPY_PREFIXES = ("%RETRY%", "%DLQ%", "SCHEDULE_TOPIC_XXXX", "rmq_sys_wheel_timer")
+"""Where retries and dead letters are stored. Elsewhere, a message has inherited `RETRY_TOPIC`."""
+
 _POP_RETRY_TOPIC = re.compile(r"%RETRY%[%|+\w-]{1,248}", re.ASCII)
 """Matches the name of a pop retry topic.
 
@@ -434,8 +437,9 @@ def as_message(record: Record, queue: Queue, source: MessageSource | None = None
     properties = property_text.decode(record.properties)
     offset_message_id = record.offset_message_id
     keys = properties.get(property_text.KEYS)
+    original = properties.get(property_text.RETRY_TOPIC)
     return Message(
-        topic=properties.get(property_text.RETRY_TOPIC, record.topic),
+        topic=original if original and record.topic.startswith(_COPY_PREFIXES) else record.topic,
         queue=queue,
         queue_offset=record.queue_offset,
         message_id=properties.get(property_text.UNIQ_KEY, offset_message_id),
