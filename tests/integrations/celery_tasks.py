@@ -1,6 +1,5 @@
 """The application that `test_celery` runs. Only `CELERY_BROKER_URL` selects the transport."""
 
-import ctypes
 import fcntl
 import os
 import signal
@@ -85,11 +84,9 @@ def threads_accept_sigterm():
     return [not mask & 1 << (signal.SIGTERM - 1) for mask in masks]
 
 
-@app.task(name="parent_death_signal")
-def parent_death_signal():
-    pr_get_pdeathsig, number = 2, ctypes.c_int(-1)
-    ctypes.CDLL(None).prctl(pr_get_pdeathsig, ctypes.byref(number))
-    return number.value
+@app.task(name="pid")
+def pid():
+    return os.getpid()
 
 
 @app.task(name="refuse")
@@ -115,3 +112,8 @@ def hold(path):
     with open(path) as file:
         fcntl.flock(file, fcntl.LOCK_SH)
     return "released"
+
+
+@app.task(name="hold_acknowledged", acks_late=False)
+def hold_acknowledged(path):
+    return hold(path)

@@ -187,11 +187,6 @@ def test_only_the_main_thread_of_a_pool_process_accepts_sigterm(app):
     assert {False} == set(app.send_task("threads_accept_sigterm").get(WAIT_S))
 
 
-def test_a_replacement_process_does_not_die_with_the_pool_s_supervisor_thread(app):
-    # The two original processes run at most ten tasks.
-    assert any(0 == app.send_task("parent_death_signal").get(WAIT_S) for _ in range(11))
-
-
 def test_a_revoked_task_is_terminated(app, tmp_path, lock):
     result = app.send_task("hold", (str(tmp_path / "runs"),))
     block_until(lambda: lines(tmp_path / "runs"))
@@ -502,6 +497,87 @@ def test_a_task_waits_in_an_undeclared_queue_that_is_named_with_a_uuid(url):
     with Connection(url) as connection, connection.Consumer(queue, on_message=received.append):
         connection.drain_events(timeout=WAIT_S)
     assert [task_id] == [message.headers["id"] for message in received]
+
+
+def pool_pids(app, name):
+    return set(app.control.inspect([name], timeout=WAIT_S).stats()[name]["pool"]["processes"])
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("cause", ["killed", "scaled-down", "recycled"])
+def test_replaced_pool_processes_run_tasks_and_stop_warmly(
+    address, tmp_path, lock, monkeypatch, cause
+):
+    monkeypatch.setenv("AUTOSCALE_KEEPALIVE", "1")
+    url, log, runs = f"dledger://{address}/{cause}", tmp_path / "pool.log", tmp_path / "runs"
+    size = {
+        "killed": "-c 2",
+        "scaled-down": "--autoscale 2,0",
+        "recycled": "-c 2 --max-tasks-per-child 1",
+    }[cause]
+    words = f"{size} -Q celery --without-mingle --loglevel debug"
+    with create_app(url) as app, worker(url, log, words) as process:
+        old_pids = {app.send_task("pid").get(WAIT_S)}
+        if cause == "killed":
+            for pid in (old_pids := pool_pids(app, "pool@test")):
+                os.kill(pid, signal.SIGKILL)
+        block_until(lambda: not old_pids & pool_pids(app, "pool@test"))
+        results = [app.send_task("hold", (str(runs),)) for _ in range(2)]
+        block_until(lambda: 2 == len(lines(runs)))
+        process.terminate()
+        block_until(lambda: "Stopping Pool" in log.read_text())
+        lock.close()
+        assert ["released"] * 2 == [result.get(WAIT_S) for result in results]
+        assert 0 == process.wait(WAIT_S)
+
+
+@pytest.mark.slow
+def test_a_task_that_starts_during_a_warm_shutdown_is_acknowledged(address, tmp_path):
+    url, log = f"dledger://{address}/starting", tmp_path / "starting.log"
+    words = "-c 1 -Q celery --without-mingle --loglevel debug"
+    with create_app(url) as app, worker(url, log, words) as process:
+        pid = app.send_task("pid").get(WAIT_S)
+        inspect = app.control.inspect(["starting@test"], timeout=WAIT_S)
+        block_until(lambda: {"starting@test": []} == inspect.reserved() == inspect.active())
+        os.kill(pid, signal.SIGSTOP)
+        result = app.send_task("add", (1, 2))
+        block_until(lambda: result.id in log.read_text())
+        for _ in range(2):  # The worker's loop needs two iterations to write the task.
+            ping(app, "starting@test")
+        process.terminate()
+        block_until(lambda: "Stopping Pool" in log.read_text())
+        os.kill(pid, signal.SIGCONT)
+        assert (3, 0) == (result.get(WAIT_S), process.wait(WAIT_S))
+        with app.connection() as connection:
+            channel = connection.default_channel
+            block_until(lambda: 0 == channel.queue_declare("celery", True).message_count)
+
+
+@pytest.mark.slow
+def test_a_task_is_redelivered_after_sigterm_to_the_whole_process_group(address, tmp_path, lock):
+    url, runs = f"dledger://{address}/group", tmp_path / "runs"
+    words = "-c 2 -Q celery --without-mingle"
+    with create_app(url) as app, worker(url, tmp_path / "group.log", words) as process:
+        result = app.send_task("hold", (str(runs),))
+        inspect = app.control.inspect(["group@test"], timeout=WAIT_S)
+        block_until(lambda: lines(runs) and inspect.active()["group@test"])
+        os.killpg(process.pid, signal.SIGTERM)
+        assert (0, "PENDING") == (process.wait(WAIT_S), result.state)
+        with app.connection() as connection, connection.SimpleQueue("celery") as queue:
+            assert result.id == queue.get(timeout=WAIT_S).headers["id"]
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("pool", ["prefork", "solo"])
+def test_an_early_acknowledgement_does_not_wait_for_its_task(address, tmp_path, lock, pool):
+    url, runs = f"dledger://{address}/early-{pool}", tmp_path / "runs"
+    words = f"-P {pool} -c 1 -Q celery --without-mingle"
+    with create_app(url) as app, worker(url, tmp_path / "early.log", words):
+        app.send_task("hold_acknowledged", (str(runs),), ignore_result=True)
+        block_until(lambda: lines(runs))
+        with app.connection() as connection:
+            channel = connection.default_channel
+            block_until(lambda: 0 == channel.queue_declare("celery", True).message_count)
 
 
 @pytest.mark.slow

@@ -25,6 +25,8 @@ from functools import partial
 from typing import Any, Final
 from weakref import WeakKeyDictionary, WeakSet, proxy
 
+from dledger_py.integrations.kombu import SCHEME
+
 _DISCARDED_ERRORS: Final[dict[str, type[BaseException]]] = {
     "celery.concurrency.thread": BaseException,
     "celery.concurrency.gevent": Exception,
@@ -46,6 +48,8 @@ class PoolSlots:
         self._discarded = next(filter(None, map(_DISCARDED_ERRORS.get, modules)), None)
         self._apply = consumer.pool.on_apply
         consumer.pool.on_apply = self._apply_and_watch
+        if hasattr(getattr(consumer.pool, "_pool", None), "flush"):
+            consumer.pool.flush = partial(_flush_unsent_jobs, consumer.pool._pool)
 
     def record(self, request: Any) -> None:
         """Record that the worker has received a task, and take control of its channel."""
@@ -70,7 +74,7 @@ class PoolSlots:
         on_result, on_error = options.get("callback"), options.get("error_callback")
         if on_result is not None and on_error is not None:
             options["callback"] = partial(self._report, on_result, on_error)
-            options["error_callback"] = partial(self._call_and_wake, on_error)
+            options["error_callback"] = partial(self._report_error, on_error)
             if self._discarded is not None:
                 job = partial(self._run, self._discarded, job)
         return self._apply(job, *arguments, **options)
@@ -87,6 +91,14 @@ class PoolSlots:
         callback = on_error if isinstance(outcome, self._error_type) else on_result
         return self._call_and_wake(callback, outcome, **options)
 
+    def _report_error(self, on_error: Any, *arguments: Any, **options: Any) -> Any:
+        if sys.modules["celery.worker.state"].should_stop is not None:
+            # A supervisor such as systemd also sends its SIGTERM to the pool's processes. Celery
+            # would acknowledge the tasks that this interrupts.
+            for request in list(self._requests):
+                request.task.reject_on_worker_lost = True
+        return self._call_and_wake(on_error, *arguments, **options)
+
     def _call_and_wake(self, callback: Callable[..., Any], *arguments: Any, **options: Any) -> Any:
         try:
             return callback(*arguments, **options)
@@ -94,13 +106,42 @@ class PoolSlots:
             self._wake()
 
 
+def _flush_unsent_jobs(pool: Any) -> None:
+    """Let a prefork pool that is closing discard only the jobs that it has not sent to a process.
+
+    It discards every job whose start has not been reported. One that was sent would still run, but
+    would be redelivered, and its process would wait 30 s for the pool to read its result.
+    """
+    sent = [job for job in pool._cache.values() if job._write_to and not job._accepted]
+    for job in sent:
+        job._accepted = True
+    try:
+        pool.flush()
+    finally:
+        for job in sent:
+            job._accepted = bool(job.worker_pids())
+
+
 _workers: WeakKeyDictionary[Any, PoolSlots] = WeakKeyDictionary()
 
 
 def watch_pools() -> None:
-    """Give each task channel its `PoolSlots` when it delivers its first task to a worker."""
+    """Choose each worker's loop, and give a channel its `PoolSlots` with its first task."""
     if (signals := sys.modules.get("celery.signals")) is not None:
+        signals.worker_init.connect(_on_worker_init)
         signals.task_received.connect(_on_task_received)
+
+
+def _on_worker_init(sender: Any, **_arguments: object) -> None:
+    """Use the event loop only for the prefork pool.
+
+    The loop sends the acknowledgements and heartbeats. A solo pool would block it during each task,
+    and a thread pool during a warm shutdown.
+    """
+    if sender.use_eventloop and sender._conninfo.transport.driver_type == SCHEME:
+        pool_class = sys.modules["celery.concurrency"].get_implementation(sender.pool_cls)
+        modules = (base.__module__ for base in pool_class.__mro__)
+        sender.use_eventloop = "celery.concurrency.prefork" in modules
 
 
 def _on_task_received(sender: Any, request: Any, **_arguments: object) -> None:
@@ -108,6 +149,9 @@ def _on_task_received(sender: Any, request: Any, **_arguments: object) -> None:
         if sender not in _workers:
             _workers[sender] = PoolSlots(sender)
         _workers[sender].record(request)
+        if sender.event_dispatcher is not None:
+            # A batch has the routing key `task.multi`, which a receiver of one type would miss.
+            sender.event_dispatcher.buffer_group = frozenset()
         if request.eta and request.eta <= datetime.now(UTC):
             # Celery's timer would hold the task for up to a second without a slot, while the worker
             # received every other task that is due. The task still sees its `eta`.

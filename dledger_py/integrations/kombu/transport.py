@@ -7,7 +7,6 @@ import os
 import sys
 import time
 from collections.abc import Callable
-from threading import Event
 from typing import Any, Final, TypeVar
 from urllib.parse import quote
 
@@ -19,7 +18,7 @@ from dledger_py.client.shared_routes import share_with_forks
 from dledger_py.integrations.kombu import SCHEME
 from dledger_py.integrations.kombu.celery_state import watch_pools
 from dledger_py.integrations.kombu.channel import Channel, Declaration
-from dledger_py.integrations.kombu.pool_processes import protect_replacement_processes
+from dledger_py.integrations.kombu.event_loop import CHECK_S, Arrival, LoopReader
 from dledger_py.integrations.kombu.process_state import process_state
 from dledger_py.integrations.kombu.settings import (
     DEFAULT_HOST,
@@ -32,9 +31,6 @@ from dledger_py.integrations.kombu.threads import sigterm_blocked
 from dledger_py.integrations.kombu.unknown_tasks import postpone_unknown_tasks
 
 T = TypeVar("T")
-
-BUSY_CHECK_S: Final = 0.25
-"""How often to check a busy pool, because Celery does not report every way of freeing a slot."""
 
 _STARTUP_STEPS: Final = {
     "celery.worker.consumer.mingle": "Mingle",
@@ -52,7 +48,7 @@ class Transport(virtual.Transport):
     can_parse_url = True  # Kombu's parser does not accept several hosts.
     connection_errors = (*virtual.Transport.connection_errors, ClientError)
     implements = virtual.Transport.implements.extend(
-        exchange_type=frozenset({"direct", "topic", "fanout"})
+        asynchronous=True, exchange_type=frozenset({"direct", "topic", "fanout"})
     )
 
     def __init__(self, client: Any, **options: Any) -> None:
@@ -71,7 +67,7 @@ class Transport(virtual.Transport):
             client.hostname = without_credentials(url)
             client.userid, client.password = credentials.user, credentials.password
         self.declarations: dict[str, Declaration] = {}
-        self.arrived = Event()
+        self.arrived = Arrival()
         """This event is set whenever a channel may have a message to deliver."""
         self._pid = os.getpid()
         for module, step in _STARTUP_STEPS.items():
@@ -79,7 +75,6 @@ class Transport(virtual.Transport):
                 step_class.compatible_transports = {*step_class.compatible_transports, SCHEME}
         if "celery.worker.worker" in sys.modules:  # It creates a transport before its pool.
             share_with_forks()
-        protect_replacement_processes()
         watch_pools()
         postpone_unknown_tasks()
 
@@ -106,6 +101,23 @@ class Transport(virtual.Transport):
             raise ValueError(str(error)) from error  # Kombu would retry a ClientError.
         return super().establish_connection()
 
+    def close_connection(self, connection: Any) -> None:
+        """Leave the event loop, and close the channels."""
+        self.unregister_from_event_loop(connection, None)
+        super().close_connection(connection)
+
+    def register_with_event_loop(self, connection: Any, loop: Any) -> None:
+        """Deliver messages in Kombu's event loop, without calls of `drain_events`."""
+        self.recover_from_fork()
+        self.unregister_from_event_loop(connection, loop)
+        self.arrived.reader = LoopReader(loop, self._deliver_one)
+
+    def unregister_from_event_loop(self, connection: Any, loop: Any) -> None:
+        """Stop delivering messages in the event loop."""
+        reader, self.arrived.reader = self.arrived.reader, None
+        if reader is not None:
+            reader.stop()
+
     def drain_events(self, connection: Any, timeout: float | None = None) -> None:
         """Deliver one message. **Raises** TimeoutError if none arrives in time."""
         self.recover_from_fork()
@@ -115,7 +127,7 @@ class Transport(virtual.Transport):
     def recover_from_fork(self) -> None:
         """Prepare an inherited connection for receiving, because its threads were not inherited."""
         if self._pid != os.getpid():
-            self._pid, self.arrived = os.getpid(), Event()
+            self._pid, self.arrived = os.getpid(), Arrival()
             for channel in list(self.channels):
                 channel.recover_from_fork(self.arrived)
 
@@ -130,7 +142,7 @@ class Transport(virtual.Transport):
             if remaining_s is not None and remaining_s <= 0:
                 return result
             if any(channel.is_pool_busy for channel in list(self.channels)):
-                remaining_s = min(remaining_s or BUSY_CHECK_S, BUSY_CHECK_S)
+                remaining_s = min(remaining_s or CHECK_S, CHECK_S)
             self.arrived.wait(remaining_s)
 
     def _deliver_one(self) -> bool:

@@ -10,7 +10,7 @@ import pytest
 from release.parts import CELERY_SKIPS
 
 CASES = {
-    "*test_BaseEventLoop::*": "the transport uses threads instead of Kombu's event loop",
+    "*test_BaseEventLoop::*": "it expects a new queue's messages in order and within a second",
     "*test_BasePriority::test_publish_consume": "each drain delivers one message",
     "*test_BasePriority::test_publish_requeue_consume": "each drain delivers one message",
     "*test_BasePriority::test_simple_buffer_*": "a temporary queue has no priorities",
