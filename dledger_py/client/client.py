@@ -44,7 +44,6 @@ from dledger_py.client.pop.options import OrderBy, pop_options
 from dledger_py.client.produce.encoded_send import EncodedSend, parse_receipt
 from dledger_py.client.produce.message_encoding import encode_message
 from dledger_py.client.produce.message_properties import (
-    delay_properties,
     render_properties,
 )
 from dledger_py.client.produce.producer import Producer, Sender
@@ -497,8 +496,6 @@ class Client:
         do not undo the local transaction.
         """
         all_properties = {**(properties or {}), **self._transactions.properties()}
-        if delay is not None:
-            all_properties |= delay_properties(delay)
         encoded = encode_message(
             self._ids.make(),
             topic,
@@ -509,6 +506,7 @@ class Client:
             all_properties,
             queue,
             compression,
+            delay=delay,
         )
         context = self._transactions.open(encoded, timeout_or_default(timeout_s, self._timeout_s))
         return async_context(context, "mq.transaction(...) as transaction")

@@ -8,9 +8,9 @@ import msgspec
 from dledger_py.client.messages import checked_topic
 from dledger_py.client.produce.encoded_send import EncodedSend
 from dledger_py.client.produce.message_properties import (
-    delay_properties,
     idempotency_properties,
     render_properties,
+    with_delay,
 )
 from dledger_py.client.produce.message_types import with_message_type
 from dledger_py.client.queues import Queue
@@ -45,7 +45,7 @@ def encode_message(
             properties, priority, lite_topic, group=group, queue=queue, delay=delay
         )
     if delay is not None:
-        properties = {**(properties or {}), **delay_properties(delay)}
+        properties = with_delay(properties or {}, delay)
     if idempotency_key is not None:
         properties = {**(properties or {}), **idempotency_properties(idempotency_key)}
     encoded = EncodedSend(

@@ -17,6 +17,13 @@ _SET_BY_ARGUMENTS = frozenset(
     }
 )
 
+_DELAY_PROPERTIES = (
+    property_text.DELAY,
+    property_text.TIMER_DELAY_SEC,
+    property_text.TIMER_DELAY_MS,
+    property_text.TIMER_DELIVER_MS,
+)
+
 _ARGUMENTS = {
     property_text.TAGS: "tag",
     property_text.KEYS: "keys",
@@ -99,6 +106,16 @@ def _is_resent(text: str) -> bool:
     """Check whether these properties belong to a resent retry or dead letter."""
     names = (property_text.RETRY_TOPIC, property_text.ORIGIN_MESSAGE_ID)
     return any(property_text.find(text, name) for name in names)
+
+
+def with_delay(
+    properties: Mapping[str, str], delay: float | timedelta | datetime
+) -> dict[str, str]:
+    """Return *properties* with *delay* in place of any delay, such as a forwarded message's."""
+    others = {**properties}
+    for name in _DELAY_PROPERTIES:
+        others.pop(name, None)
+    return others | delay_properties(delay)
 
 
 def delay_properties(delay: float | timedelta | datetime) -> dict[str, str]:

@@ -4,7 +4,12 @@ from datetime import UTC, datetime, timedelta, timezone
 
 import pytest
 
+from dledger_py.client import connect
 from dledger_py.client.produce.message_properties import delay_properties
+from dledger_py.remoting.wire.message import decode_record
+from tests.client.fake_broker import running_cluster
+from tests.client.fake_servers import on_both_loops
+from tests.client.produce.fake_transactions import TransactionBroker
 
 
 @pytest.mark.parametrize(
@@ -34,3 +39,15 @@ def test_delays_and_delivery_times_are_never_rounded_down(delay, properties) -> 
 def test_a_negative_delay_or_naive_datetime_is_rejected(delay) -> None:
     with pytest.raises(ValueError, match="delay"):
         delay_properties(delay)
+
+
+@on_both_loops
+async def test_a_delay_replaces_those_that_a_forwarded_message_has_inherited() -> None:
+    inherited = dict.fromkeys(("DELAY", "TIMER_DELAY_SEC", "TIMER_DELIVER_MS"), "1")
+    async with running_cluster() as cluster, connect(cluster.names.address) as mq:
+        broker = TransactionBroker(cluster)
+        async with mq.transaction("t", b"pay", properties=inherited, delay=60):
+            (record,) = map(decode_record, broker.halves.values())
+
+    assert "60000" == record.property("TIMER_DELAY_MS")
+    assert not any(map(record.property, inherited))
