@@ -48,6 +48,16 @@ def current_queues(client: sync.Client, topic: str) -> tuple[Queue, ...]:
     return client.queues(topic)
 
 
+def writable_groups(client: sync.Client, topic: str) -> set[str]:
+    """Return the running broker groups that accept sends to *topic*, according to its route."""
+    return {queue.broker for queue in client._call(_write_queues, topic)}
+
+
+async def _write_queues(client: Client, topic: str) -> tuple[Queue, ...]:
+    with within(client._timeout_s, "the lookup"):
+        return (await client._services.routes.get(topic, publish=True)).write_queues
+
+
 async def _is_missing(client: Client, topic: str) -> bool:
     # While no name server responds, the cached route applies.
     with suppress(ClientError), within(client._timeout_s, "the lookup"):

@@ -94,6 +94,17 @@ def test_bindings_are_shared_through_the_other_group(mq):
     assert table.problem
 
 
+def test_a_copy_of_a_binding_that_a_group_has_refused_is_stored_later(silent, mq):
+    silent.handlers = silent.working_handlers | {SEND: silent.handlers[SEND]}
+    table = BindingTable(mq, "t")
+    table.bind(StoredBinding(exchange="work", exchange_type="direct", queue="jobs"))
+    assert table.problem
+
+    silent.handlers = silent.working_handlers
+    block_until(lambda: table.current("work") and not table.problem)
+    assert silent.store.queues["t", 0]
+
+
 def test_only_a_change_to_a_topic_needs_every_group(servers, mq):  # noqa: F811
     config = TopicConfig(
         topic_name="t", read_queue_nums=1, write_queue_nums=1, attributes={"message.type": "FIFO"}

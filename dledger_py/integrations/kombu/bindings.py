@@ -6,6 +6,8 @@ Invariants:
 
 * A process knows the bindings that it has declared, even if it cannot use the topic.
 * A process stores such a binding again if its record has been trimmed or lost, or has become old.
+* Each record is copied to every writable broker group, so a new process needs only one of them. A
+  group that has missed a binding receives it later from a process that has declared it.
 * A failure to read or write the topic is reported, and the known bindings stay in use.
 * A broker group that does not respond does not prevent reading and writing in the other groups.
 * Each operation ends within the client's timeout, which includes waiting for other threads.
@@ -28,9 +30,10 @@ import math
 import re
 import time
 from collections import defaultdict
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Collection, Iterator
 from contextlib import contextmanager, suppress
 from datetime import UTC, datetime, timedelta
+from itertools import chain
 from threading import Lock, RLock, Thread
 from typing import Final
 
@@ -44,10 +47,12 @@ from dledger_py.client import (
     Message,
     NoRoute,
     PullResult,
+    Queue,
     ResponseError,
     UnsupportedCompression,
 )
 from dledger_py.client.deadlines import as_lock_timeout, one_timeout, remaining_s, time_limit
+from dledger_py.client.declared_topics import writable_groups
 from dledger_py.client.gaps import may_include_gap
 from dledger_py.client.sync import Client
 from dledger_py.integrations.kombu.threads import sigterm_blocked
@@ -61,6 +66,9 @@ CACHE_S: Final = 1.0
 
 CACHE_TIMEOUT_FRACTION: Final = 0.5
 """The part of the timeout in which a publisher renews the cache. It needs the rest for sending."""
+
+COPY_TIMEOUT_FRACTION: Final = 0.25
+"""The part of the remaining time that a copy of a record may take. Other copies may follow it."""
 
 CHECK_INTERVAL_S: Final = 10.0
 """How often a consuming process looks for trimmed records, and retries after a failure."""
@@ -112,11 +120,6 @@ class _Record:
     offset: int
     stored_at: datetime
 
-    def supersedes(self, other: "_Record") -> bool:
-        if self.broker == other.broker:
-            return self.offset >= other.offset
-        return self.stored_at >= other.stored_at
-
 
 class BindingTable:
     """One process's view of the bindings. Any thread may use it."""
@@ -125,7 +128,8 @@ class BindingTable:
         self._client = client
         self._topic = topic
         self._declared: dict[StoredBinding, StoredBinding] = {}
-        self._records: dict[StoredBinding, _Record] = {}
+        self._records: dict[str, dict[StoredBinding, _Record]] = defaultdict(dict)
+        """The last record of each binding in each broker group."""
         self._by_exchange: dict[str, list[StoredBinding]] = {}
         self._offsets: dict[str, range] = {}
         """The offsets in each broker group that have been read, and have not been trimmed."""
@@ -133,7 +137,7 @@ class BindingTable:
         self._known_names: set[str] = set()
         self._failure: ClientError | None = None
         self._unread: dict[str, ClientError] = {}
-        """The broker groups whose last read has failed."""
+        """The broker groups whose last read, or a copy since then, has failed."""
         self._keeper: Thread | None = None
         self._keeper_lock = Lock()
         self._lock = RLock()
@@ -194,8 +198,9 @@ class BindingTable:
         with self._locked():
             self._refresh()
             for binding in filter(is_selected, self._known()):
-                if binding in self._records or self._failure is None:
+                if self._latest(binding) or self._failure is None:
                     self._write(binding, is_bound=False)
+                    self._copy([binding], is_bound=False)
                 self._declared.pop(binding, None)
             self._index()
 
@@ -232,8 +237,9 @@ class BindingTable:
                 if adding is not None:
                     self._declared[adding] = adding
             for binding in self._declared.values():
-                if self._needs_record(binding, is_new=binding is adding):
+                if self._needs_record(binding, self._latest(binding), is_new=binding is adding):
                     self._write(binding, is_bound=True)
+            self._copy(self._declared.values(), is_bound=True, adding=adding)
             if self._unread:
                 self._report(next(iter(self._unread.values())))
             else:
@@ -253,19 +259,23 @@ class BindingTable:
             )
         self._failure = error
 
-    def _needs_record(self, binding: StoredBinding, *, is_new: bool) -> bool:
-        record = self._records.get(binding)
-        if record is None or not record.is_bound:
+    def _needs_record(
+        self, binding: StoredBinding, record: _Record | None, *, is_new: bool, is_bound: bool = True
+    ) -> bool:
+        if record is None or record.is_bound != is_bound:
             return True
         if is_new and asdict(record.binding) != asdict(binding):
             return True  # Only a declaration replaces a record, or two processes would take turns.
         is_trimmed = record.offset < self._offsets.get(record.broker, range(0)).start
         return is_trimmed or datetime.now(UTC) - record.stored_at > RECORD_AGE_MAX
 
+    def _latest(self, binding: StoredBinding) -> _Record | None:
+        copies = (records[binding] for records in self._records.values() if binding in records)
+        return max(copies, key=lambda record: (record.stored_at, record.is_bound), default=None)
+
     def _known(self) -> list[StoredBinding]:
-        stored = {
-            record.binding: record.binding for record in self._records.values() if record.is_bound
-        }
+        latest = map(self._latest, dict.fromkeys(chain(*self._records.values())))
+        stored = {record.binding: record.binding for record in latest if record and record.is_bound}
         return list((stored | self._declared).values())
 
     def _index(self) -> None:
@@ -274,10 +284,35 @@ class BindingTable:
             by_exchange[binding.exchange].append(binding)
         self._by_exchange = by_exchange
 
-    def _write(self, binding: StoredBinding, *, is_bound: bool) -> None:
+    def _copy(
+        self,
+        bindings: Collection[StoredBinding],
+        *,
+        is_bound: bool,
+        adding: StoredBinding | None = None,
+    ) -> None:
+        """Store records in the broker groups that lack them. A failed copy is only reported."""
+        if not bindings:
+            return
+        for broker in sorted(writable_groups(self._client, self._topic) - self._unread.keys()):
+            queue = Queue(self._topic, broker, QUEUE_ID)
+            try:
+                for binding in bindings:
+                    record, is_new = self._records[broker].get(binding), binding is adding
+                    if self._needs_record(binding, record, is_new=is_new, is_bound=is_bound):
+                        with time_limit(remaining_s() * COPY_TIMEOUT_FRACTION):
+                            self._write(binding, queue, is_bound=is_bound)
+            except ClientError as error:
+                self._unread[broker] = error
+                self._report(error)
+
+    def _write(
+        self, binding: StoredBinding, queue: int | Queue = QUEUE_ID, *, is_bound: bool
+    ) -> None:
+        """Store one record, by default in the first broker group that is available."""
         tag = _BOUND if is_bound else _UNBOUND
-        receipt = self._client.send(self._topic, json=asdict(binding), tag=tag, queue=QUEUE_ID)
-        self._records[binding] = _Record(
+        receipt = self._client.send(self._topic, json=asdict(binding), tag=tag, queue=queue)
+        self._records[receipt.broker][binding] = _Record(
             binding=binding,
             is_bound=is_bound,
             broker=receipt.broker,
@@ -330,7 +365,7 @@ class BindingTable:
         """
         if may_include_gap(offset, result.max_offset):
             return True
-        written = (known.offset + 1 for known in self._records.values() if known.broker == broker)
+        written = (known.offset + 1 for known in self._records[broker].values())
         end = max([offset, *written])
         # The pull may come from a follower that lags, so only the leader can confirm the end.
         return (
@@ -340,7 +375,7 @@ class BindingTable:
 
     def _forget(self, broker: str) -> None:
         self._offsets.pop(broker, None)
-        self._records = {key: old for key, old in self._records.items() if old.broker != broker}
+        self._records.pop(broker, None)
 
     def _apply(self, message: Message) -> None:
         try:
@@ -360,7 +395,9 @@ class BindingTable:
             offset=message.queue_offset,
             stored_at=message.stored_at,
         )
-        if binding not in self._records or record.supersedes(self._records[binding]):
-            self._records[binding] = record
-            if not record.is_bound:
-                self._declared.pop(binding, None)
+        records, previous = self._records[record.broker], self._latest(binding)
+        if binding not in records or record.offset >= records[binding].offset:
+            records[binding] = record
+        latest = self._latest(binding)
+        if latest and latest is not previous and not latest.is_bound:
+            self._declared.pop(binding, None)
