@@ -14,6 +14,7 @@ from dledger_py.broker.errors import NotOnline
 from dledger_py.broker.state.positions import subscription_times
 from dledger_py.broker.state.readers import readers_of
 from dledger_py.broker.statistics.histories import TrafficWindows
+from dledger_py.remoting.commands.heartbeats import MessageModel
 from dledger_py.remoting.commands.json_bodies import encode_body
 from dledger_py.remoting.commands.operations import (
     GetAllProducers,
@@ -55,6 +56,8 @@ class StatusHandler:
         group = self.broker.client_table.consumer_group(request.consumer_group)
         if group is None:
             raise NotOnline(request.consumer_group)
+        is_clustering = group.message_model is MessageModel.CLUSTERING
+        broadcasting_ids = sorted(group.broadcasting_ids) if is_clustering else []
         return Response(
             body=encode_body(
                 ConsumerConnections(
@@ -67,6 +70,7 @@ class StatusHandler:
                         conflict.topic: conflict.expressions for conflict in group.disagreements
                     }
                     or None,
+                    broadcasting_ids=tuple(broadcasting_ids) or None,
                 )
             )
         )

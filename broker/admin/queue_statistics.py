@@ -19,7 +19,7 @@ from dledger_py.broker.formats import UNIT
 from dledger_py.broker.message_access import MessageAccess
 from dledger_py.broker.message_states.leases import finished_ranges
 from dledger_py.broker.message_states.lite_progress import count_in_flight, offset_sums
-from dledger_py.broker.message_states.positions import is_broadcasting
+from dledger_py.broker.message_states.positions import only_broadcasts
 from dledger_py.broker.pop.priorities import shown_priority
 from dledger_py.broker.request_checks import check_has_queue_offsets, known_queue, known_topic
 from dledger_py.broker.state import names
@@ -406,7 +406,7 @@ class QueueStatisticsHandler:
         """
         state, queues = self.broker.state, self.broker.queues
         queue_ids = list(range(count))
-        if group and is_broadcasting(self.broker, group):
+        if group and only_broadcasts(self.broker, group, topic):
             return queue_ids
         for queue_id in state.queues.queue_ids(topic):
             if queue_id >= count:

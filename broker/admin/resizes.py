@@ -12,7 +12,7 @@ from dledger_py.broker.context import BrokerContext
 from dledger_py.broker.errors import InvalidParameter, UpgradeIncomplete
 from dledger_py.broker.message_states.counter import MessageCounter
 from dledger_py.broker.message_states.delayed import DelayedCounts
-from dledger_py.broker.message_states.positions import is_broadcasting, is_unread, pull_offsets
+from dledger_py.broker.message_states.positions import is_unread, pull_offsets
 from dledger_py.broker.produce.message_types import is_compacted
 from dledger_py.broker.registration.placements import is_shared
 from dledger_py.broker.request_checks import known_topic
@@ -70,9 +70,13 @@ class ResizeHandler:
             )
         half_messages = await self._count_half_messages(name, context)
         delayed = await self.counter.delayed.count(trio.current_time() + READING_S)
-        online = broker.client_table.consumer_groups_of(name)
-        broadcasting = {group for group in online if is_broadcasting(broker, group)}
-        groups = sorted({*readers_of(state, name), *online} - broadcasting)
+        connected = broker.client_table.consumer_groups()
+        online = [group for group in connected if name in group.subscriptions]
+        broadcasting = {group.name for group in online if group.broadcasting_ids}
+        clustering = {
+            group.name for group in online if group.clients.keys() - group.broadcasting_ids
+        }
+        groups = sorted({*readers_of(state, name), *clustering})
         status = ResizeStatus(
             resize=resize,
             read_queues=topic.read_queues,
@@ -81,7 +85,7 @@ class ResizeHandler:
             half_messages=half_messages,
             delayed=delayed.of(name).total() or (0 if delayed.is_complete else None),
             lags={group: self._lag(group, name, delayed) for group in groups},
-            stopped=tuple(group for group in groups if group not in online),
+            stopped=tuple(group for group in groups if group not in clustering),
             broadcasting=tuple(sorted(broadcasting)),
         )
         return Response(body=encode_body(status))

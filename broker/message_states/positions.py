@@ -3,6 +3,7 @@
 from dledger_py.broker.context import BrokerContext
 from dledger_py.broker.state import names
 from dledger_py.broker.state.pops import GroupQueue
+from dledger_py.broker.state.readers import topics_read_by
 from dledger_py.remoting.commands.heartbeats import MessageModel
 
 
@@ -43,7 +44,14 @@ def may_consume(broker: BrokerContext, group: str, topic: str) -> bool:
     return (settings is None or settings.consume_enable) and (config is None or config.readable)
 
 
-def is_broadcasting(broker: BrokerContext, group: str) -> bool:
-    """Check whether a group's consumers store their offsets themselves."""
+def only_broadcasts(broker: BrokerContext, group: str, topic: str) -> bool:
+    """Check whether a group's only offsets in a topic are those that its consumers store.
+
+    A group that reads the topic may also have clustering consumers that are stopped.
+    """
     online_group = broker.client_table.consumer_group(group)
-    return online_group is not None and online_group.message_model is MessageModel.BROADCASTING
+    return (
+        online_group is not None
+        and online_group.message_model is MessageModel.BROADCASTING
+        and topic not in topics_read_by(broker.state, group)
+    )

@@ -9,9 +9,9 @@ from dledger_py.broker.message_states import leases
 from dledger_py.broker.message_states.delayed import delivery_ms, destination
 from dledger_py.broker.message_states.positions import (
     is_blocked_by_any_key,
-    is_broadcasting,
     is_unread,
     may_consume,
+    only_broadcasts,
     pull_offsets,
 )
 from dledger_py.broker.message_states.unadmitted import is_unreachable
@@ -69,7 +69,7 @@ def _record_state(broker: BrokerContext, group: str, record: Record, unit: Units
         marks = state.dead_letter_marks.get(record.topic, record.queue_id)
         is_handled = contains(marks.handled, record.queue_offset)
         return evolve(result, state=MessageState.FINISHED if is_handled else MessageState.DEAD)
-    if is_broadcasting(broker, group):
+    if only_broadcasts(broker, group, record.topic):
         return result
     if (place := table_place(broker, group, record)) is None:
         return evolve(result, state=MessageState.FINISHED)

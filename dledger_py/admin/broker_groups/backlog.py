@@ -22,6 +22,7 @@ from dledger_py.remoting.commands.pull import CARRIES_SUBSCRIPTION, PullMessage
 from dledger_py.remoting.commands.relays import ConsumerStatus, GetConsumerStatus
 from dledger_py.remoting.commands.retention_rules import parse_rule
 from dledger_py.remoting.commands.statistics import ConsumeStats, QueueOffsets
+from dledger_py.remoting.commands.topics import PERM_READ
 from dledger_py.remoting.wire.codes import ResponseCode
 
 SCHEDULE_TOPIC: Final = "SCHEDULE_TOPIC_XXXX"
@@ -136,17 +137,29 @@ async def _unconsumed(
     for group in readers:
         if group in abandoned:
             continue
-        online = broker_group.consumers.get(group)
-        if online and online.message_model is MessageModel.BROADCASTING:
-            count = await _broadcast_lag(broker_group, topic, group, queues)
-            detail = "a broadcasting consumer does not report its offsets" if count is None else ""
-        else:
-            count = _lag(queues, broker_group.offsets.get(topic, {}).get(group, {}))
-            detail = "" if online else "no consumer is connected"
+        count, detail = await _group_lag(broker_group, topic, group, queues)
         remainders.append(
             Remainder(kind=kind, topic=topic, group=group, count=count, detail=detail)
         )
     return remainders
+
+
+async def _group_lag(
+    broker_group: BrokerGroup, topic: str, group: str, queues: Mapping[int, QueueOffsets]
+) -> tuple[int | None, str]:
+    """Return a group's committed lag or its broadcast lag, whichever is larger, and a remark."""
+    count, detail = _lag(queues, broker_group.offsets.get(topic, {}).get(group, {})), ""
+    if (online := broker_group.consumers.get(group)) is None:
+        return count, "no consumer is connected"
+    if online.message_model is MessageModel.BROADCASTING:
+        if online.broadcasters_of(topic) and (topic, group) not in broker_group.tracked:
+            count = 0
+        elif count:
+            detail = "no clustering consumer is connected"
+    broadcast_lag = await _broadcast_lag(broker_group, topic, group, queues)
+    if broadcast_lag is None:
+        return None, "a broadcasting consumer does not report its offsets"
+    return max(count, broadcast_lag), detail
 
 
 async def _lite_lag(broker_group: BrokerGroup, topic: str, group: str) -> Remainder:
@@ -177,7 +190,8 @@ async def _broadcast_lag(
     """
     read_queues = broker_group.all_topics[topic].read_queue_nums
     queues = {queue_id: queue for queue_id, queue in queues.items() if queue_id < read_queues}
-    if not _lag(queues, {}):
+    client_ids = broker_group.consumers[group].broadcasters_of(topic)
+    if not client_ids or not _lag(queues, {}) or await _is_hidden(broker_group, topic):
         return 0
     try:
         status = await broker_group.query(
@@ -186,8 +200,8 @@ async def _broadcast_lag(
     except ClientError:
         return None
     lags = []
-    for client in broker_group.consumers[group].connection_set:
-        table = status.consumer_table.get(client.client_id)
+    for client_id in client_ids:
+        table = status.consumer_table.get(client_id)
         if table is None:
             return None
         offsets = {
@@ -197,6 +211,15 @@ async def _broadcast_lag(
         }
         lags.append(_lag(queues, offsets))
     return max(lags)
+
+
+async def _is_hidden(broker_group: BrokerGroup, topic: str) -> bool:
+    """Check whether a retiring broker group hides a drained topic's queues from consumers."""
+    if broker_group.is_apache:
+        return False
+    route = await broker_group.admin.topic_route(topic)
+    perms = [queues.perm for queues in route.queue_datas if queues.broker_name == broker_group.name]
+    return any(broker_group.all_topics[topic].perm & ~perm & PERM_READ for perm in perms)
 
 
 async def read_history(

@@ -28,7 +28,6 @@ from dledger_py.admin.requests.membership import parse_pairs
 from dledger_py.admin.requests.requester import decode_response, map_concurrently
 from dledger_py.admin.wording import listing
 from dledger_py.client.errors import AUTH_ERRORS, ClientError, Refused
-from dledger_py.remoting.commands.heartbeats import MessageModel
 from dledger_py.remoting.commands.json_bodies import encode_body
 from dledger_py.remoting.commands.message_states import GetMessageCounts, MessageCounts
 from dledger_py.remoting.commands.operations import DiscardMember, GetBrokerRuntime
@@ -37,7 +36,6 @@ from dledger_py.remoting.commands.queue_lists import is_ordered, queue_counts
 from dledger_py.remoting.commands.resizes import PAUSED_KEY
 from dledger_py.remoting.commands.routes import TopicList
 from dledger_py.remoting.commands.statistics import KeyValueTable
-from dledger_py.remoting.commands.topics import PERM_READ
 
 POLLS_MAX: Final = 50
 POLL_S: Final = 0.2  # Members get ten seconds to elect a leader, or to learn of the retirement.
@@ -217,8 +215,7 @@ async def inspect(group: Group) -> Holdings:
     delayed = await map_concurrently(
         topics if others != pending else (), lambda t: _delayed(own, t)
     )
-    lags = (await backlog.read_backlog(own, topics, ())).remainders
-    unread = [item for item in lags if not await _is_hidden_broadcast(own, item)]
+    unread = (await backlog.read_backlog(own, topics, ())).remainders
     dead_letter_topics = [topic for topic in topics if topic.startswith(DEAD_LETTER_PREFIX)]
     remainders = (
         *(item for item in unread if item.group or item.topic not in dead_letter_topics),
@@ -245,16 +242,6 @@ async def inspect(group: Group) -> Holdings:
         drained=() if may_grow else tuple(filter(is_drained, own.topics)),
         messages_total=int(own.runtime["putMessageTimesTotal"]),
     )
-
-
-async def _is_hidden_broadcast(own: BrokerGroup, item: Remainder) -> bool:
-    """Check for a broadcasting group in a drained topic, where it has dropped its offsets."""
-    online = own.consumers.get(item.group)
-    if not online or online.message_model is not MessageModel.BROADCASTING:
-        return False
-    route = await own.admin.topic_route(item.topic)
-    perms = [queues.perm for queues in route.queue_datas if queues.broker_name == own.name]
-    return any(own.all_topics[item.topic].perm & ~perm & PERM_READ for perm in perms)
 
 
 async def _dead_letters(own: BrokerGroup, topic: str) -> Remainder | None:

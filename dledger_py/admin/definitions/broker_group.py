@@ -64,6 +64,8 @@ class BrokerGroup:
     """The connected consumers, keyed by consumer group."""
     readers: Mapping[str, tuple[str, ...]]
     """The consumer groups that read each topic. This is empty for Apache's brokers."""
+    tracked: frozenset[tuple[str, str]] = frozenset()
+    """Each (topic, consumer group) with a subscription or an offset for clustering consumers."""
 
     @property
     def is_apache(self) -> bool:
@@ -147,11 +149,14 @@ async def read_broker_group(admin: Admin, name: str, address: str) -> BrokerGrou
     )
     static_topics = frozenset(topic_table.topic_queue_mapping_detail_map or ())
     offsets: dict[str, dict[str, Mapping[int, int]]] = {}
+    tracked = set()
     offset_table = await _query(admin, address, GetAllOffsets(), OffsetTable)
     for key, queue_offsets in sorted(offset_table.offset_table.items()):
         # RocketMQ 5 records how far broadcasting consumers have read under a separate name.
         topic, _, group = key.removesuffix("@broadcast").partition("@")
         offsets.setdefault(topic, {}).setdefault(group, queue_offsets)
+        if key == f"{topic}@{group}":
+            tracked.add((topic, group))
     all_groups = group_table.subscription_group_table
     broker_group = BrokerGroup(
         admin=admin,
@@ -180,15 +185,19 @@ async def read_broker_group(admin: Admin, name: str, address: str) -> BrokerGrou
         offsets=offsets,
         consumers=await _connected_consumers(admin, address, list(all_groups)),
         readers={},
+        tracked=frozenset(tracked),
     )
     if broker_group.is_apache:
         return broker_group
-    return evolve(broker_group, readers=await _readers(broker_group))
+    lists = await _readers(broker_group)
+    tracked |= {(topic, group) for topic in lists for group in lists[topic].subscribed_ms or ()}
+    readers = {topic: groups.group_list for topic, groups in lists.items()}
+    return evolve(broker_group, readers=readers, tracked=frozenset(tracked))
 
 
-async def _readers(broker_group: BrokerGroup) -> dict[str, tuple[str, ...]]:
-    async def query(topic: str) -> tuple[str, ...]:
-        return (await broker_group.query(QueryTopicGroups(topic=topic), GroupList)).group_list
+async def _readers(broker_group: BrokerGroup) -> dict[str, GroupList]:
+    async def query(topic: str) -> GroupList:
+        return await broker_group.query(QueryTopicGroups(topic=topic), GroupList)
 
     topics = list(broker_group.all_topics)
     return dict(zip(topics, await map_concurrently(topics, query), strict=True))

@@ -29,7 +29,7 @@ from dledger_py.client.errors import AUTH_ERRORS, ClientError, Indefinite, Refus
 from dledger_py.client.transport.retry import is_transient
 from dledger_py.remoting.commands.attribute_names import MESSAGE_TYPE
 from dledger_py.remoting.commands.json_bodies import encode_body
-from dledger_py.remoting.commands.operations import GetTopicStats
+from dledger_py.remoting.commands.operations import GetConsumerConnections, GetTopicStats
 from dledger_py.remoting.commands.queue_lists import (
     format_queue_list,
     listed_hosts,
@@ -40,7 +40,7 @@ from dledger_py.remoting.commands.relays import ConsumerStatus, GetConsumerStatu
 from dledger_py.remoting.commands.resizes import GetResize, Phase, Resize, ResizeStatus, StepResize
 from dledger_py.remoting.commands.routes import BrokerData, TopicRoute
 from dledger_py.remoting.commands.routing import GetRoute
-from dledger_py.remoting.commands.statistics import TopicStats
+from dledger_py.remoting.commands.statistics import ConsumerConnections, TopicStats
 from dledger_py.remoting.wire.codes import ResponseCode
 
 POLL_S: Final = 0.5
@@ -106,11 +106,13 @@ class Survey:
         reply = await self.admin.ask(address, GetTopicStats(topic=self.topic))
         queues = decode_response(TopicStats, reply.body, address).offset_table
         reply = await self.admin.ask(address, GetConsumerStatus(topic=self.topic, group=group))
+        tables = decode_response(ConsumerStatus, reply.body, address).consumer_table
+        reply = await self.admin.ask(address, GetConsumerConnections(consumer_group=group))
+        ids = decode_response(ConsumerConnections, reply.body, address).broadcasters_of(self.topic)
         lags = (
             sum(queues[queue].count_from(at) for queue, at in offsets.items() if queue in queues)
-            for offsets in decode_response(
-                ConsumerStatus, reply.body, address
-            ).consumer_table.values()
+            for client_id, offsets in tables.items()
+            if client_id in ids
         )
         return max(lags, default=0)
 

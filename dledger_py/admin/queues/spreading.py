@@ -316,9 +316,10 @@ async def _broadcast(admin: Admin, readers: Mapping[str, set[str]]) -> frozenset
 
     async def broadcasts(group: str) -> bool:
         try:
-            return (await groups.consumers(admin, group)).message_model is MessageModel.BROADCASTING
+            online = await groups.consumers(admin, group)
         except UnknownName:
             return False
+        return online.message_model is MessageModel.BROADCASTING or bool(online.broadcasting_ids)
 
     names = sorted(set().union(*readers.values()))
     answers = dict(zip(names, await map_concurrently(names, broadcasts), strict=True))

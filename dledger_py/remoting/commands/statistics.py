@@ -139,6 +139,18 @@ class ConsumerConnections:
     the topic are listed under an empty expression. This field is an extension to RocketMQ's
     protocol, and is omitted if there are no differences.
     """
+    broadcasting_ids: tuple[str, ...] | None = None
+    """Extension: the consumers that broadcast although `message_model` is `CLUSTERING`."""
+
+    def broadcasters_of(self, topic: str) -> set[str]:
+        """Return the ids of the broadcasting consumers that subscribe to a topic."""
+        expressions = (self.subscription_differences or {}).get(topic, {})
+        if topic.startswith("%RETRY%") or not (expressions or topic in self.subscription_table):
+            return set()
+        ids = set(self.broadcasting_ids or ())
+        if self.message_model is MessageModel.BROADCASTING:
+            ids = {client.client_id for client in self.connection_set}
+        return ids.difference(expressions.get("", ()))
 
 
 @frozen(kw_only=True)
