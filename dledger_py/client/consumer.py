@@ -494,7 +494,7 @@ async def open_consumer(
         tasks.start_soon(consumer.run, name=f"consumer {group}")
         try:
             with anyio.move_on_after(SUBSCRIBE_TIMEOUT_S):
-                await consumer._assignment.has_subscribed.wait()
+                await consumer._assignment.wait_opened()
             with watched(services.pool.watch, consumer, group, subscriptions) as consumer._probe:
                 yield consumer
                 await consumer.drain()

@@ -15,8 +15,9 @@ Invariants:
 * Before the final commit, any unfinished messages that precede an acknowledged one are sent back to
   the broker. The offset can then advance, so acknowledged messages are not redelivered.
 * Before leaving the group, a consumer releases all its queues in the same way.
-* In broadcast mode, every consumer reads every queue and keeps its positions in memory. In a queue
-  that appears after the first rebalance, "last" means the time at which the consumer was opened.
+* In broadcast mode, every consumer reads every queue and keeps its positions in memory. "last"
+  means a queue's end before the consumer's block is entered. If that end is unknown, it means the
+  time at which the consumer was opened.
 
 See also: `queue_reader` reads one queue, and `transport.heartbeats` sends the heartbeats.
 """
@@ -32,7 +33,7 @@ from attrs import evolve, frozen
 from dledger_py.client.consume.advice import FilterMonitor, LoopLag
 from dledger_py.client.consume.handover import DRAIN_TIMEOUT_S, Handover
 from dledger_py.client.consume.queue_locks import QueueLocks
-from dledger_py.client.consume.queue_reader import MessageSink, QueueReader
+from dledger_py.client.consume.queue_reader import MessageSink, QueueReader, find_offset
 from dledger_py.client.consume.rebalance import allocate_evenly, diff_assignment
 from dledger_py.client.errors import (
     AUTH_ERRORS,
@@ -123,7 +124,8 @@ class QueueAssignment:
         self._services = services
         self._tasks = tasks
         self._subscriptions = subscriptions
-        self._options = options
+        self._starts_at_ends = options.broadcast and options.from_ == "last"
+        self._options = _from_opening_time(options) if self._starts_at_ends else options
         self._consumer = consumer
         self._readers: dict[Queue, QueueReader] = {}
         self._retiring_readers: dict[Queue, QueueReader] = {}
@@ -131,10 +133,10 @@ class QueueAssignment:
             topic: FilterMonitor(group, topic, subscription.expression)
             for topic, subscription in subscriptions.items()
         }
-        self._stopped_at: dict[Queue, int | None] = {}
-        """The last position in each queue that has been removed from the route.
+        self._start_offsets: dict[Queue, int | None] = {}
+        """Where a broadcasting consumer's next reader of each queue starts.
 
-        If the queue reappears, reading resumes at that position. Only broadcast mode uses this.
+        This is the queue's end at the opening, or the position at which the queue left the route.
         """
         self._known_members: dict[str, set[str]] = {}
         """The consumers in the last assignment, keyed by topic."""
@@ -147,8 +149,15 @@ class QueueAssignment:
             self._handover = Handover(services.requester, client_id, group)
         self._loops = anyio.CancelScope()
         self._rebalance_needed = anyio.Event()
-        self.has_subscribed = anyio.Event()
-        """Set when the first heartbeats have been answered, or have failed."""
+        self._end_lookups = anyio.CancelScope()
+        self._opened = anyio.Event()
+
+    async def wait_opened(self) -> None:
+        """Wait until the first heartbeats and the lookups of the queues' ends have finished."""
+        try:
+            await self._opened.wait()
+        finally:
+            self._end_lookups.cancel()  # A later end could follow a message for this consumer.
 
     @property
     def queues(self) -> tuple[Queue, ...]:
@@ -232,12 +241,14 @@ class QueueAssignment:
             await self._fetch_routes()
             if not await self._check_expressions():
                 return
-            await self._services.membership.heartbeat(group=self.group)
-            self.has_subscribed.set()
+            async with anyio.create_task_group() as tasks:
+                if self._starts_at_ends:  # A silent broker group's heartbeat must not delay this.
+                    tasks.start_soon(self._find_ends)
+                await self._services.membership.heartbeat(group=self.group)
+            self._opened.set()
             while True:
                 self._rebalance_needed = anyio.Event()
                 is_balanced = await self._rebalance()
-                self._options = _for_later_queues(self._options)
                 with anyio.move_on_after(
                     REBALANCE_INTERVAL_S if is_balanced else REBALANCE_RETRY_S
                 ):
@@ -247,7 +258,19 @@ class QueueAssignment:
         except AUTH_ERRORS as error:
             self._consumer.fail(consumer_not_admitted(self.group, error))
         finally:
-            self.has_subscribed.set()
+            self._opened.set()
+
+    async def _find_ends(self) -> None:
+        async def find_end(queue: Queue) -> None:
+            with suppress(ClientError):
+                end = await find_offset(self._services.requester, queue, self.group, "last")
+                self._start_offsets[queue] = end
+
+        with self._end_lookups:
+            async with anyio.create_task_group() as tasks:
+                for route in map(self._services.routes.get_cached, self._subscriptions):
+                    for queue in route.read_queues if route else ():
+                        tasks.start_soon(find_end, queue)
 
     async def _fetch_routes(self) -> None:
         """Fetch the routes of the subscribed topics to find out which brokers need heartbeats.
@@ -459,7 +482,7 @@ class QueueAssignment:
             self._filter_monitors[queue.topic],
             self._locks,
             self._handover,
-            self._stopped_at.pop(queue, None),
+            self._start_offsets.pop(queue, None),
         )
         self._tasks.start_soon(reader.run, name=f"{self.group} reads {queue}")
 
@@ -467,7 +490,7 @@ class QueueAssignment:
         for reader in [self._readers.pop(queue) for queue in queues]:
             if self._options.broadcast:
                 reader.stop()
-                self._stopped_at[reader.queue] = reader.position
+                self._start_offsets[reader.queue] = reader.position
                 continue
             reader.retire()
             self._retiring_readers[reader.queue] = reader
@@ -510,13 +533,11 @@ class QueueAssignment:
         self.rebalance_soon()
 
 
-def _for_later_queues(options: ConsumeOptions) -> ConsumeOptions:
-    """Return the options for the queues that appear while the consumer is running.
+def _from_opening_time(options: ConsumeOptions) -> ConsumeOptions:
+    """Return the options for the queues whose end was unknown when the consumer was opened.
 
     Brokers do not record where a broadcasting consumer starts, and the end of such a queue may
     follow messages that were sent to the running consumer. The queue is not read from its first
     message, because it may be an old one whose broker group was unavailable.
     """
-    if not options.broadcast or options.from_ != "last":
-        return options
     return evolve(options, from_=datetime.fromtimestamp(options.opened_at_s - CLOCK_MARGIN_S, UTC))

@@ -10,8 +10,8 @@ Invariants:
 * Reading starts only after the previous reader has released the queue (see `handover`). A reader's
   commits are sequential, so an older offset never overwrites a newer one.
 * The reader checks tags again, because the broker compares only their hashes, which may collide.
-* In broadcast mode, nothing is committed. Reading starts at `from_`, or where this consumer's
-  previous reader stopped.
+* In broadcast mode, nothing is committed. Reading starts at `from_`, or at the position that the
+  assignment has kept for the queue.
 * A stopped reader never delivers or completes another message.
 * In ordered mode (with `locks`), the reader reads, delivers, completes and commits only while this
   consumer owns the queue. After regaining ownership, the reader waits for the messages that are
@@ -402,7 +402,9 @@ class QueueReader:
             max_offset = reply.max_offset
             # Do not fall back to a pull, which clears a pending reset.
             with suppress(AccessDenied):
-                max_offset = await self._query_position("last")
+                max_offset = await self._query_offset(
+                    GetMaxOffset(topic=self.queue.topic, queue_id=self.queue.queue_id)
+                )
             if max_offset >= progress.next_offset:
                 await anyio.sleep(LAGGING_PAUSE_S)
                 return
@@ -462,22 +464,7 @@ class QueueReader:
 
     async def find(self, position: From) -> int:
         """Convert *position* to an offset. **Raises** ClientError on failure."""
-        try:
-            return await self._query_position(position)
-        except AccessDenied:
-            return await find_by_pulls(
-                self._requester, self.queue, self._group, position, OFFSET_TIMEOUT_S
-            )
-
-    async def _query_position(self, position: From) -> int:
-        topic, queue_id = self.queue.topic, self.queue.queue_id
-        if isinstance(position, datetime):
-            return await search_offset(
-                self._requester, self.queue, position, self._group, OFFSET_TIMEOUT_S
-            )
-        if position == "first":
-            return await self._query_offset(GetMinOffset(topic=topic, queue_id=queue_id))
-        return await self._query_offset(GetMaxOffset(topic=topic, queue_id=queue_id))
+        return await find_offset(self._requester, self.queue, self._group, position)
 
     async def _query_offset(self, request: Request[OffsetReply]) -> int:
         reply = await self._requester.request(self.queue, request, OFFSET_TIMEOUT_S)
@@ -534,6 +521,18 @@ class QueueReader:
         """Stop delivering and completing messages. The offset can still be committed."""
         self.stopped = True
         self._scope.cancel()
+
+
+async def find_offset(requester: QueueRequester, queue: Queue, group: str, position: From) -> int:
+    """Convert *position* to an offset. **Raises** ClientError on failure."""
+    try:
+        if isinstance(position, datetime):
+            return await search_offset(requester, queue, position, group, OFFSET_TIMEOUT_S)
+        query = GetMinOffset if position == "first" else GetMaxOffset
+        request = query(topic=queue.topic, queue_id=queue.queue_id)
+        return (await requester.request(queue, request, OFFSET_TIMEOUT_S)).header.offset
+    except AccessDenied:
+        return await find_by_pulls(requester, queue, group, position, OFFSET_TIMEOUT_S)
 
 
 async def find_by_pulls(

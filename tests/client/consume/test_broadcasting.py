@@ -9,6 +9,7 @@ from dledger_py.remoting.commands.heartbeats import MessageModel, decode_heartbe
 from tests.client.fake_broker import (
     BEAT,
     COMMIT,
+    MAX_OFFSET,
     MEMBERS,
     QUERY_OFFSET,
     ROUTE,
@@ -126,6 +127,36 @@ def test_a_queue_that_appears_later_is_read_from_the_time_when_the_consumer_open
                     message = await anext(messages)
                 message.ack()
                 assert message.queue_offset == first_offset
+
+    anyio.run(main)
+
+
+@on_both_loops
+async def test_reading_starts_with_the_first_message_that_is_sent_inside_the_block() -> None:
+    async with connected() as (cluster, mq):
+        cluster.store.append("t", 0, b"before")
+        async with mq.consumer("g", "t", broadcast=True) as messages:
+            cluster.store.append("t", 0, b"inside")
+            message = await anext(messages)
+            message.ack()
+            assert message.body == b"inside"
+
+
+def test_a_queue_whose_end_is_unknown_at_the_start_is_read_from_the_time_of_opening(
+    monkeypatch,
+) -> None:
+    monkeypatch.setattr("dledger_py.client.consumer.SUBSCRIBE_TIMEOUT_S", 0.05)
+
+    async def main() -> None:
+        async with connected() as (cluster, mq):
+            mq._now_s = lambda: 1_700_000_000
+            handlers = cluster.broker.handlers
+            respond, handlers[MAX_OFFSET] = handlers[MAX_OFFSET], lambda _peer, _frame: None
+            async with mq.consumer("g", "t", broadcast=True) as messages:
+                cluster.store.append("t", 0, b"inside")
+                handlers[MAX_OFFSET] = respond
+                with anyio.fail_after(20):
+                    (await anext(messages)).ack()
 
     anyio.run(main)
 
