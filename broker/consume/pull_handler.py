@@ -27,6 +27,7 @@ Invariants:
 - The leader serves the pull with which a consumer group chooses how much of a queue's history it
   reads, and records that choice (see `state.positions`).
 - After a loss, the leader moves running consumers back to their group's offset (see `rewinds`).
+- A broadcasting consumer neither chooses where clustering consumers start nor ends their reset.
 
 Source: docs/internals/protocol/consuming.md; PullMessageProcessor.java.
 """
@@ -41,6 +42,7 @@ from dledger_py.access.forwarding import BORN_HOST, FORWARDED_BY
 from dledger_py.access.permissions import LOOK_UP, SUB
 from dledger_py.broker.clients.group_creation import ensure_group
 from dledger_py.broker.consume import rewinds
+from dledger_py.broker.consume.broadcasters import is_broadcaster, reset_for
 from dledger_py.broker.consume.long_polls import HOLD_MS_MAX, HeldPull
 from dledger_py.broker.consume.queue_ends import needs_leader, waits_for_gap
 from dledger_py.broker.consume.registered_filters import registered_filter
@@ -170,14 +172,18 @@ class PullHandler:
         if not leads and rewinds.must_forward_pull(broker, context, key, offset):
             return broker.leadership.relay(context, repeatable=True)
         resume_offset = rewinds.rewind_offset(broker, context, key, offset) if leads else offset
-        if broker.state.resets.count and self._pending_reset(request) is not None:
+        if broker.state.resets.count and reset_for(
+            broker, request, context.connection, context.frame.fields.get(BORN_HOST)
+        ):
             return self._pull_after_reset(request, message_filter, context)
         if resume_offset != offset:
             pull = self._start(request, message_filter, context)
             self._respond_empty(pull, MOVED, "OFFSET_RESET", resume_offset)
             return pull.deferred
         if (end := undecided_history_end(broker.state, *key)) is not None:
-            return self._first_pull(request, message_filter, context, end)
+            group = broker.client_table.consumer_group(request.consumer_group)
+            if not is_broadcaster(group, context.connection, context.frame.fields.get(BORN_HOST)):
+                return self._first_pull(request, message_filter, context, end)
         if (
             request.sys_flag & COMMITS_OFFSET
             and request.commit_offset >= 0
@@ -239,7 +245,7 @@ class PullHandler:
             held_pull.user,
             held_pull.language,
         )
-        reset = self._pending_reset(request) if broker.state.resets.count else None
+        reset = reset_for(broker, request, connection) if broker.state.resets.count else None
         queue = (request.consumer_group, request.topic, request.queue_id)
         announced, _client = connection.attributes.get(_ANNOUNCED_RESETS_KEY, {}).get(queue, (0, 0))
         if reset is not None and reset != announced and reset[0] == request.queue_offset:
@@ -309,10 +315,6 @@ class PullHandler:
 
     # --- resets ----------------------------------------------------------------------------------
 
-    def _pending_reset(self, request: PullMessage) -> Reset | None:
-        """Return the pending offset reset for the request's consumer group and queue, if any."""
-        return self.broker.state.resets.get(request.consumer_group, request.topic, request.queue_id)
-
     def _pull_after_reset(
         self, request: PullMessage, message_filter: MessageFilter, context: RequestContext
     ) -> DeferredResponse[Any]:
@@ -341,7 +343,7 @@ class PullHandler:
         consumer whose pull was forwarded, because other consumers share that connection.
         """
         request = pull.request
-        reset = self._pending_reset(request)
+        reset = reset_for(self.broker, request, connection, client)
         if outcome is not None:
             self._respond_empty(pull, NOT_FOUND, "NO_NEW_MSG", request.queue_offset)
         elif reset is None:

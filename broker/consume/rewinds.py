@@ -16,6 +16,7 @@ from typing import Final
 from attrs import define, field
 
 from dledger_py.access.forwarding import BORN_HOST
+from dledger_py.broker.consume.broadcasters import is_broadcaster
 from dledger_py.broker.context import BrokerContext
 from dledger_py.broker.state.pops import GroupQueue
 from dledger_py.broker.state.positions import position_before_gap
@@ -54,7 +55,7 @@ def rewind_offset(
         return offset
     reader = _reader(broker, context, key)
     reader.has_resumed |= reader.was_moved or offset <= position
-    if reader.has_resumed or not _sends_back(broker, key):
+    if reader.has_resumed or not _sends_back(broker, context, key):
         return offset
     reader.was_moved = True
     return position
@@ -68,7 +69,7 @@ def must_forward_pull(
     The leader must always see the pull of a consumer that has moved back, because it ignores the
     consumer's commits until then.
     """
-    if position_before_gap(broker.state, *key) is None or not _sends_back(broker, key):
+    if position_before_gap(broker.state, *key) is None or not _sends_back(broker, context, key):
         return False
     reader, now_ms = _reader(broker, context, key), broker.monotonic_ms()
     is_due = reader.forwarded_ms is None or now_ms >= reader.forwarded_ms + FORWARDING_INTERVAL_MS
@@ -88,17 +89,18 @@ def is_outdated_commit(
     if position_before_gap(broker.state, *key) is None:
         return False
     is_known = broker.client_table.consumer_group(key[0]) is not None
-    may_send_back = _sends_back(broker, key) if is_known else by_consumer
+    may_send_back = _sends_back(broker, context, key) if is_known else by_consumer
     return may_send_back and not _reader(broker, context, key).has_resumed
 
 
-def _sends_back(broker: BrokerContext, key: GroupQueue) -> bool:
-    """Check whether the group has push consumers. Others choose their offsets themselves."""
+def _sends_back(broker: BrokerContext, context: RequestContext, key: GroupQueue) -> bool:
+    """Check whether the sender is a clustering push consumer. Others choose their own offsets."""
     group = broker.client_table.subscriber(key[0])
     return (
         group is not None
         and group.consume_type is ConsumeType.CONSUME_PASSIVELY
         and group.message_model is MessageModel.CLUSTERING
+        and not is_broadcaster(group, context.connection, context.frame.fields.get(BORN_HOST))
     )
 
 

@@ -2,9 +2,11 @@
 
 import pytest
 
+from dledger_py.access.forwarding import BORN_HOST
 from dledger_py.broker.admin import resets as handler
 from dledger_py.ledger.errors import NotLeader
 from dledger_py.remoting.commands.groups import CreateGroup, DeleteGroup, GroupConfig
+from dledger_py.remoting.commands.heartbeats import MessageModel
 from dledger_py.remoting.commands.json_bodies import decode_body, encode_body
 from dledger_py.remoting.commands.offsets import QueryConsumerOffset, UpdateConsumerOffset
 from dledger_py.remoting.commands.pull import (
@@ -207,6 +209,34 @@ def test_followers_forward_resets_and_clones(harness, request_) -> None:
 
 
 # --- how consumers adopt a reset ---
+
+
+@pytest.mark.parametrize("way", ["leader", "follower", "forwarded"])
+def test_a_broadcasting_consumer_leaves_a_reset_to_the_clustering_consumers(harness, way) -> None:
+    broadcasting = harness.connect()
+    harness.beat(GROUP, "orders")
+    harness.beat(GROUP, "orders", client_id="b", by=broadcasting, model=MessageModel.BROADCASTING)
+    harness.ask(pull(10, flags=MAY_SUSPEND, suspend_timeout_millis=9000), by=broadcasting)
+    harness.ask(reset(queue_id=0, offset=5))
+    how = {"by": broadcasting}
+    if way == "forwarded":
+        how = {"by": harness.connect(), "fields": {BORN_HOST: "{}:{}".format(*broadcasting.remote)}}
+
+    harness.leadership.leads = way != "follower"
+    assert (0, 10) == moved(harness, pull(5), **how)
+    harness.leadership.leads = True
+    harness.ticks_ms += 50
+    harness.end_iteration()
+
+    assert (21, 5) == moved(harness, pull(8))
+    assert 21 not in [answer.code for answer in broadcasting.answers]
+
+
+def test_a_reset_moves_a_broadcasting_consumer_that_has_its_own_group(harness) -> None:
+    harness.beat(GROUP, "orders", model=MessageModel.BROADCASTING)
+    harness.ask(reset(queue_id=0, offset=5))
+
+    assert (21, 5) == moved(harness, pull(8))
 
 
 @pytest.mark.parametrize("at", [8, 3, 10, 99, -1])

@@ -485,3 +485,21 @@ def test_a_copy_of_offsets_cancels_a_pending_reset(scene):
 
     assert 4 == scene.start(0)
     assert moved_to(scene, scene.connect(), 4) is None
+
+
+def test_a_broadcasting_consumer_does_not_choose_where_its_group_starts(scene):
+    history = scene.fill(0)
+    scene.join(consume_from_where=ConsumeFromWhere.CONSUME_FROM_TIMESTAMP).close()
+    broadcasting = scene.join(message_model=MessageModel.BROADCASTING)
+    scene.answer(pull(history.stop), by=broadcasting)
+    broadcasting.close()
+
+    assert scene.start(0) is None
+
+
+def test_a_broadcasting_consumer_is_not_moved_back_to_its_groups_offset(scene):
+    clustering, broadcasting = scene.join(), scene.connect()
+    scene.beat(GROUP, TOPIC, by=broadcasting, model=MessageModel.BROADCASTING)
+    lose_writes(scene)
+
+    assert [None, 0] == [moved_to(scene, consumer, 5) for consumer in (broadcasting, clustering)]
