@@ -76,6 +76,9 @@ For older transactions, the `check` function determines the outcome.
 CHECKS_MAX = 64
 """The maximum number of concurrent checks. Further checks wait in the order of their arrival."""
 
+CHECK_TIMEOUT_S = 120.0
+"""The limit for a call of the `check` function. By default, it spans 4 of a broker's 15 checks."""
+
 WAITING_BYTES_MAX = 64 * 1024 * 1024
 """The memory limit for waiting checks. A broker counts a check even if the client drops it."""
 
@@ -455,9 +458,15 @@ class TransactionProducer:
             )
             return TransactionState.UNKNOWN
         try:
-            state: object = await self._check(message)
+            with anyio.move_on_after(CHECK_TIMEOUT_S) as limit:
+                state: object = await self._check(message)
         except Exception:  # An error in the application's code must not stop the client.
             logger.exception("the check of transaction %s failed", unique_id)
+            return TransactionState.UNKNOWN
+        if limit.cancelled_caught:
+            logger.error(
+                "the check of transaction %s did not return within %g s", unique_id, CHECK_TIMEOUT_S
+            )
             return TransactionState.UNKNOWN
         if not isinstance(state, TransactionState):
             logger.error(

@@ -109,13 +109,13 @@ class LoopThread:
 
 
 async def run_blocking(function: Callable[[], T]) -> T:
-    """Call *function* from the event loop thread without blocking the loop."""
+    """Call *function* without blocking the event loop. A cancellation leaves it running."""
     # AnyIO's worker threads cannot be greenlets if it was imported before gevent's patch.
     if _is_patched_by_gevent():
         import asyncio
 
         return await asyncio.get_running_loop().run_in_executor(None, function)
-    return await anyio.to_thread.run_sync(function)
+    return await anyio.to_thread.run_sync(function, abandon_on_cancel=True)
 
 
 def _start_portal(backend: str | None) -> _Portal:

@@ -2,6 +2,7 @@
 
 import io
 import logging
+import threading
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 from typing import Any
@@ -20,6 +21,7 @@ from dledger_py.client import (
 )
 from dledger_py.client import transactions as transactions_module
 from dledger_py.client.transport import retry
+from dledger_py.client.transport.loop_thread import run_blocking
 from dledger_py.remoting.commands.heartbeats import decode_heartbeat
 from dledger_py.remoting.wire.frame import Frame, Framer, encode_response
 from dledger_py.remoting.wire.message import decode_record
@@ -393,3 +395,32 @@ async def test_a_client_without_a_check_function_accepts_checks_from_its_first_t
         async with mq.transaction("t", b"pay"):
             with anyio.fail_after(5):
                 await server.wait_for(lambda: not ignores_checks())
+
+
+@pytest.mark.parametrize("in_thread", [False, True])
+def test_a_check_that_hangs_does_not_prevent_the_next_one(monkeypatch, caplog, in_thread) -> None:
+    monkeypatch.setattr(transactions_module, "CHECK_TIMEOUT_S", 0.01)
+    calls, released = [], threading.Event()
+
+    async def check(message: Message) -> TransactionState:
+        calls.append(message)
+        if len(calls) == 1:
+            await (run_blocking(released.wait) if in_thread else anyio.sleep_forever())
+        return TransactionState.COMMIT
+
+    async def main() -> None:
+        async with harness(producer_group="payers", check=check) as (broker, mq):
+            server, store = broker.cluster.broker, broker.cluster.store
+            await server.wait_for(lambda: bool(server.requests_of(BEAT)))
+            store.append("t", 0, b"pay", "PGROUP\x01payers\x02UNIQ_KEY\x01u\x02")
+            broker.halves[0] = store.queues["t", 0][-1]
+            try:
+                with anyio.fail_after(10):
+                    while not broker.ended:
+                        await broker.ask(0)
+                        await mq._membership.heartbeat()
+            finally:
+                released.set()
+
+    anyio.run(main)
+    assert "did not return within" in caplog.text
