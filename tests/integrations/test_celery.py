@@ -40,6 +40,7 @@ from dledger_py.remoting.secret_files import create_secret_file
 from tests.dev.running import dev, running
 from tests.integrations.celery_tasks import create_app
 from tests.integrations.topic_shapes import shapes
+from tests.placement import create_in_one_group
 from tests.polling import block_until
 
 pytestmark = pytest.mark.e2e
@@ -372,6 +373,7 @@ def test_processes_share_bindings_and_their_removal(address):
 @pytest.mark.slow
 def test_a_binding_is_stored_again_after_its_record_is_gone(address):
     binding = bindings.StoredBinding(exchange="work", exchange_type="direct", queue="jobs")
+    anyio.run(create_in_one_group, address, "kept-bindings")
     with connect(address) as mq:
         owner = bindings.BindingTable(mq, "kept-bindings")
         owner.bind(binding)
@@ -388,6 +390,7 @@ def test_a_binding_is_stored_again_after_its_record_is_gone(address):
 
 def test_a_binding_is_stored_again_only_when_its_record_is_trimmed(address, monkeypatch):
     binding = bindings.StoredBinding(exchange="work", exchange_type="direct", queue="jobs")
+    anyio.run(create_in_one_group, address, "trimmed-bindings")
     with connect(address) as mq:
         for _ in range(2):
             owner = bindings.BindingTable(mq, "trimmed-bindings")
