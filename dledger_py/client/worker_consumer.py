@@ -1,11 +1,18 @@
 """The pop consumer of `dledger_py.worker` and of Celery. It is not part of the public API.
 
 Unlike an application that iterates over a `PopConsumer`, the worker keeps a message for as long as
-its process lives. It therefore asks the broker to hold its leases while the process is frozen.
+its process lives. It therefore renews its leases, and asks the broker to hold them while the
+process is frozen.
 """
 
+import math
 from collections.abc import AsyncIterator, Callable, Mapping, Sequence
-from contextlib import AbstractContextManager, asynccontextmanager, suppress
+from contextlib import (
+    AbstractAsyncContextManager,
+    AbstractContextManager,
+    asynccontextmanager,
+    suppress,
+)
 from typing import Final, Literal
 
 import anyio
@@ -14,6 +21,7 @@ from attrs import asdict, evolve, frozen
 from dledger_py.client import sync
 from dledger_py.client.client import Client
 from dledger_py.client.errors import ClientError
+from dledger_py.client.logs import escaping_logger
 from dledger_py.client.messages import Message, Received, checked_topic
 from dledger_py.client.pop.consumer import PopConsumer
 from dledger_py.client.pop.handles import PoppedMessage
@@ -24,6 +32,15 @@ from dledger_py.client.subscriptions import Selection, checked_group, parse_subs
 from dledger_py.client.transport.tasks import Starter, open_tasks
 from dledger_py.remoting.commands.pop import ALONE_DEATHS, SUSPECT_DEATHS
 from dledger_py.remoting.wire.properties import FIRST_POP_TIME, TIMER_DEQUEUE_MS, TIMER_OUT_MS
+
+logger = escaping_logger(__name__)
+
+EXTENSION_FRACTION: Final = 0.2
+"""How often messages are extended, as a fraction of the invisible time.
+
+A message is first extended after one to two intervals. The remaining time is enough to repeat an
+extension that fails during a leader election.
+"""
 
 HOLD_S_MAX: Final = 12 * 3600.0
 """The longest time for which brokers hold the leases of a silent consumer."""
@@ -140,6 +157,32 @@ class WorkerConsumer(PopConsumer):
                 self._release_successors(popped)
                 self._outcomes.release([popped])
 
+    async def keep_invisible(self) -> None:
+        """Extend the delivered messages that have no outcome yet, until cancelled.
+
+        No extension waits for another, so a silent broker group affects only its own messages.
+        """
+        async with anyio.create_task_group() as extensions:
+            while True:
+                earlier = set(self._in_progress.values())
+                await anyio.sleep(self._invisible_ms / 1000 * EXTENSION_FRACTION)
+                for popped in self._in_progress.values():
+                    is_lost = popped.until == -math.inf
+                    if popped in earlier and not is_lost and not popped.is_renewing:
+                        extensions.start_soon(self._extend_or_warn, popped.message)
+
+    async def _extend_or_warn(self, message: Message) -> None:
+        try:
+            await self.extend(message, None)
+        except ClientError as error:
+            logger.warning(
+                "consumer group %s could not extend the invisible time of message %s, so another "
+                "worker may receive it too: %s",
+                self.group,
+                message.message_id,
+                error,
+            )
+
 
 @asynccontextmanager
 async def open_worker_consumer(
@@ -170,7 +213,7 @@ async def open_worker_consumer(
 def open_blocking_worker_consumer(
     client: sync.Client, group: str, topic: str, *, concurrency: int, invisible_s: float
 ) -> AbstractContextManager[sync.PopConsumer]:
-    """Like `open_worker_consumer`, for an unordered consumer whose tasks have no time limit."""
+    """Like `open_worker_consumer` with `keep_invisible`, for unordered tasks of any duration."""
     manager = open_worker_consumer(
         client._client,
         group,
@@ -181,7 +224,16 @@ def open_blocking_worker_consumer(
         ordered=False,
         hold_s=HOLD_S_MAX,
     )
-    return client._open_consumer(manager, sync.PopConsumer)
+    return client._open_consumer(_keeping_invisible(manager), sync.PopConsumer)
+
+
+@asynccontextmanager
+async def _keeping_invisible(
+    manager: AbstractAsyncContextManager[WorkerConsumer],
+) -> AsyncIterator[WorkerConsumer]:
+    async with manager as consumer, open_tasks() as tasks:
+        tasks.start_soon(consumer.keep_invisible, name=f"{consumer.group} extensions")
+        yield consumer
 
 
 def proven_deaths(message: Message) -> int:

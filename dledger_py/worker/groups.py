@@ -1,11 +1,9 @@
-"""Distributes the messages of one consumer group to its handlers, and keeps them invisible.
+"""Distributes the messages of one consumer group to its handlers.
 
 Invariants:
 
 * A fixed number of tasks iterate over the group's consumer. A message needs no task or timer of its
   own unless its handler has a time limit.
-* The invisible time of a message is extended from its delivery until its outcome is known. While
-  the process is frozen, the broker extends it.
 """
 
 import shlex
@@ -15,7 +13,7 @@ from typing import Final
 
 import anyio
 
-from dledger_py.client import Client, ClientError, Message
+from dledger_py.client import Client, Message
 from dledger_py.client.logs import escaping_logger
 from dledger_py.client.worker_consumer import (
     HOLD_S_MAX,
@@ -27,13 +25,6 @@ from dledger_py.worker.deliveries import HandlerRunner, release
 from dledger_py.worker.handlers import Handler, subscriptions
 
 logger = escaping_logger(__name__)
-
-EXTENSION_FRACTION: Final = 0.2
-"""How often messages are extended, as a fraction of the invisible time.
-
-A message is first extended after one to two intervals. The remaining time is enough to repeat an
-extension that fails during a leader election.
-"""
 
 COHORT_WAIT_S: Final = 0.5
 """How long a batch waits after its first suspect. The broker may withhold all further messages."""
@@ -68,14 +59,9 @@ def open_consumer(
 class GroupRunner:
     """Runs the handlers of one consumer group."""
 
-    def __init__(
-        self, consumer: WorkerConsumer, runners: Sequence[HandlerRunner], invisible_s: float
-    ) -> None:
+    def __init__(self, consumer: WorkerConsumer, runners: Sequence[HandlerRunner]) -> None:
         self.consumer = consumer
         self.runners = runners
-        self._invisible_s = invisible_s
-        self._held: dict[int, Message] = {}
-        """The messages that have been delivered and not finished, by `id`."""
         self._batch_lock = anyio.Lock()
         self._routes: dict[tuple[str, str], tuple[HandlerRunner, anyio.Semaphore]] = {}
         for runner in runners:
@@ -93,7 +79,7 @@ class GroupRunner:
         else:
             work = self._handle_batches if self.runners[0].handler.batch else self._handle_messages
         async with anyio.create_task_group() as background:
-            background.start_soon(self._extend_periodically)
+            background.start_soon(self.consumer.keep_invisible)
             background.start_soon(self._check_attempts)
             async with anyio.create_task_group() as tasks:
                 for _ in range(sum(runner.handler.concurrency for runner in self.runners)):
@@ -101,11 +87,9 @@ class GroupRunner:
             background.cancel_scope.cancel()
 
     async def _handle_messages(self) -> None:
-        handle, held = self.runners[0].handle, self._held
+        handle = self.runners[0].handle
         async for message in self.consumer:
-            held[id(message)] = message
             await handle(message)
-            del held[id(message)]
 
     def _route(self, message: Message) -> tuple[HandlerRunner, anyio.Semaphore]:
         topic = message.queue.topic  # A dead letter's own `topic` is its original topic.
@@ -114,7 +98,6 @@ class GroupRunner:
     async def _route_messages(self) -> None:
         async for message in self.consumer:
             runner, slots = self._route(message)
-            self._held[id(message)] = message
             try:
                 if await self.consumer.acquire_or_release(message, slots):
                     try:
@@ -123,7 +106,6 @@ class GroupRunner:
                         slots.release()
             except anyio.get_cancelled_exc_class() as cancellation:
                 await release([message], cancellation)
-            del self._held[id(message)]
 
     async def _handle_batches(self) -> None:
         while True:
@@ -136,8 +118,6 @@ class GroupRunner:
                 await self.runners[0].handle_batch(batch)
             except anyio.get_cancelled_exc_class() as cancellation:
                 await release(batch, cancellation)
-            for message in batch:
-                del self._held[id(message)]
 
     async def _collect(self, batch: list[Message]) -> None:
         """Add messages to *batch* until it is full, its time is up, or the consumer stops."""
@@ -146,7 +126,6 @@ class GroupRunner:
             async for message in self.consumer:
                 if not batch:
                     wait.deadline = anyio.current_time() + handler.batch_wait_s
-                self._held[id(message)] = message
                 batch.append(message)
                 if len(batch) == handler.batch:
                     return
@@ -183,24 +162,4 @@ class GroupRunner:
                 shlex.quote(limit.cluster),
                 shlex.quote(handler.group),
                 handler.attempts - 1,
-            )
-
-    async def _extend_periodically(self) -> None:
-        while True:
-            earlier = self._held.copy()
-            await anyio.sleep(self._invisible_s * EXTENSION_FRACTION)
-            async with anyio.create_task_group() as extensions:
-                for key in earlier.keys() & self._held.keys():
-                    extensions.start_soon(self._extend, earlier[key])
-
-    async def _extend(self, message: Message) -> None:
-        try:
-            await message.extend(self._invisible_s)
-        except ClientError as error:
-            logger.warning(
-                "consumer group %s could not extend the invisible time of message %s, so another "
-                "worker may receive it too: %s",
-                self.consumer.group,
-                message.message_id,
-                error,
             )

@@ -158,7 +158,7 @@ class RunningWorker:
                     open_consumer(self.client, handlers, invisible_s=invisible_s, hold_s=hold_s)
                 )
                 runners = [HandlerRunner(handler, caller, self._watchdog) for handler in handlers]
-                self._groups.append(GroupRunner(consumer, runners, invisible_s))
+                self._groups.append(GroupRunner(consumer, runners))
             self._started.set()
             for handler in self._handlers:
                 logger.info(

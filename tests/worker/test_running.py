@@ -214,7 +214,9 @@ async def test_batches_are_full_omit_invalid_bodies_and_are_flushed_by_a_stop(ro
     async with app.running(rocketmq.address) as running:
         await running.client.send_batch("Orders", [b"1", b"x", b"3", b"4", b"5", b"6", b"7"])
         await rocketmq.assert_dead_letter("billing", b"x")
-        await wait_until(lambda: [m.body for m in running._groups[0]._held.values()] == [b"7"])
+        await wait_until(
+            lambda: [m.message.body for m in running._groups[0].consumer._in_progress.values()] == [b"7"]
+        )
 
     assert [[1, 3], [4, 5, 6], [7]] == sorted(batches)
     await rocketmq.assert_delivered("Orders", b"7", to="billing")
@@ -549,7 +551,7 @@ async def test_a_message_that_waits_for_its_handler_goes_to_an_idle_worker(rocke
     async with worker(is_slow=True) as busy:
         for _ in range(3):
             await busy.client.send("Orders", "a", tag="paid")
-        await wait_until(lambda: len(busy._groups[0]._held) == 3)
+        await wait_until(lambda: len(busy._groups[0].consumer._in_progress) == 3)
         async with worker(is_slow=False) as idle:
             await wait_until(lambda: counters(idle, "bill").succeeded == 2)
         release.set()

@@ -3,27 +3,22 @@
 Invariants:
 
 * A received message stays invisible until it is settled, however long that takes. Renewals run in
-  their own thread, so they do not depend on Celery's main loop. While a task holds the GIL, the
+  the client's thread, so they do not depend on Celery's main loop. While a task holds the GIL, the
   broker renews the leases.
 * The transport has no buffer. A message stays in the pop consumer, which can return it to the
   broker for an idle worker, until the channel can deliver it.
 * A consumer that closes returns its unsettled messages without counting an attempt.
 """
 
-import logging
-import math
-import time
 from contextlib import ExitStack, suppress
 from threading import Event, Thread
 from typing import Final
 
-from attrs import define
 from kombu.exceptions import ChannelError
 
 from dledger_py.client import (
     AccessDenied,
     ClientClosed,
-    ClientError,
     NoRoute,
     UnsupportedCompression,
     job_requests,
@@ -36,14 +31,6 @@ from dledger_py.client.worker_consumer import open_blocking_worker_consumer, was
 from dledger_py.integrations.kombu import formats
 from dledger_py.integrations.kombu.formats import Payload
 from dledger_py.integrations.kombu.settings import Settings
-
-logger = logging.getLogger(__name__)
-
-RENEW_FRACTION: Final = 1 / 3
-"""The fraction of the invisible time after which it is renewed. The rest covers an election."""
-
-CHECK_FRACTION: Final = 0.1
-"""How often to look for messages to renew, as a fraction of the invisible time."""
 
 REQUEUE_DELAY_S: Final = 1.0
 """The delay when a message is requeued again. It keeps a failing task from using up its retries."""
@@ -141,14 +128,6 @@ def _payload(message: Message) -> Payload:
     return payload
 
 
-@define(eq=False)
-class _Lease:
-    """A message that has not been settled."""
-
-    message: Message
-    renewed_at: float
-
-
 class WorkConsumer:
     """Receives the messages of one queue, and sets *arrived* when `take` may return one.
 
@@ -157,13 +136,11 @@ class WorkConsumer:
     """
 
     def __init__(self, settings: Settings, topic: str, prefetch_count: int, arrived: Event) -> None:
-        self._invisible_s = settings.invisible_s
         self._arrived = arrived
-        self._unsettled: dict[int, _Lease] = {}
+        self._unsettled: dict[int, Message] = {}
         self._concurrency = prefetch_count or DEFAULT_PREFETCH
         self._may_be_ready = True
         self._wanted = Event()
-        self._closed = Event()
         self.is_stopped = False
         with ExitStack() as stack:
             client = settings.new_client()
@@ -178,7 +155,6 @@ class WorkConsumer:
             self._messages = stack.enter_context(consumer)
             self._stack = stack.pop_all()
         Thread(target=self._watch, name=f"dledger {topic}", daemon=True).start()
-        Thread(target=self._renew, name=f"dledger {topic} renewals", daemon=True).start()
 
     @property
     def is_finished(self) -> bool:
@@ -197,7 +173,7 @@ class WorkConsumer:
             if (message := self._messages.receive_nowait()) is None:
                 self._may_be_ready = False
                 break
-            self._unsettled[id(message)] = _Lease(message, time.monotonic())
+            self._unsettled[id(message)] = message
             try:
                 return message, _payload(message)
             except (ValueError, UnsupportedCompression) as error:
@@ -246,11 +222,10 @@ class WorkConsumer:
 
     def close(self) -> None:
         """Return all unsettled messages, wait for pending acknowledgements, and disconnect."""
-        self._closed.set()
         with suppress(ClientClosed), self._stack:
             self.stop()
-            for lease in list(self._unsettled.values()):
-                self.release(lease.message)
+            for message in list(self._unsettled.values()):
+                self.release(message)
 
     def _watch(self) -> None:
         with suppress(ClientClosed):
@@ -259,23 +234,3 @@ class WorkConsumer:
                     self.pause()
                     self._may_be_ready = True
                     self._arrived.set()
-
-    def _renew(self) -> None:
-        while not self._closed.wait(self._invisible_s * CHECK_FRACTION):
-            for lease in self._unsettled.copy().values():
-                now = time.monotonic()
-                if now < lease.renewed_at + self._invisible_s * RENEW_FRACTION:
-                    continue
-                try:
-                    lease.message.extend()
-                    lease.renewed_at = now
-                except ClientClosed:
-                    return
-                except ClientError as error:
-                    logger.warning(
-                        "could not renew message %s, so another worker may receive it: %s",
-                        lease.message.message_id,
-                        error,
-                    )
-                    if not error.retryable:
-                        lease.renewed_at = math.inf
