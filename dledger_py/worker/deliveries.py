@@ -15,6 +15,7 @@ import logging
 import sys
 from collections.abc import Sequence
 from contextlib import AsyncExitStack
+from functools import partial
 from time import perf_counter
 from typing import Any
 
@@ -26,6 +27,7 @@ from dledger_py.client.logs import escaping_logger
 from dledger_py.client.postponing import postpone
 from dledger_py.client.worker_consumer import proven_deaths
 from dledger_py.worker.calls import Caller
+from dledger_py.worker.cancellation import Cancellation
 from dledger_py.worker.handlers import Handler
 from dledger_py.worker.outcomes import Reject, Retry, TimeLimitExceeded, UnknownTask, describe
 from dledger_py.worker.statistics import Counters
@@ -158,9 +160,9 @@ class HandlerRunner:
         return None
 
     async def _call_with_limit(self, body: object, argument: Any) -> BaseException | None:
-        with anyio.move_on_after(self.handler.timeout_s):
-            return await self._call(body, argument)
-        return self._time_out()
+        limit = Cancellation()
+        error = await limit.run(partial(self._call, body, argument), self.handler.timeout_s)
+        return self._time_out() if limit.is_caught else error
 
     async def _run_thread_with_limit(
         self, body: object, argument: Any, messages: Sequence[Message]

@@ -168,10 +168,18 @@ class RunningWorker:
                     handler.group,
                     handler.concurrency,
                 )
-            with self._drain:
+            async with anyio.create_task_group() as timer:
+                timer.start_soon(self._cancel_after_drain)
                 async with anyio.create_task_group() as tasks:
                     for group in self._groups:
                         tasks.start_soon(self._run_group, group)
+                timer.cancel_scope.cancel()
+
+    async def _cancel_after_drain(self) -> None:
+        with self._drain:
+            await anyio.sleep_forever()
+        for group in self._groups:
+            group.cancel()
 
     async def _run_group(self, group: GroupRunner) -> None:
         try:
