@@ -5,6 +5,8 @@ Invariants:
 * A message is acknowledged only after its handler has returned.
 * A handler's own `nack` or `reject` is treated like raising `Retry` or `Reject` for that message.
 * A message whose handler is cancelled is returned to the broker without counting an attempt.
+  If an ordered call leaves a thread running, it is retried after `EXIT_WAIT_S` instead.
+* An ordered call that exceeds its time limit fails only when its thread has finished.
 * A message that has used up its attempts by killing its consumers is rejected without a call.
 * A thread that exceeds its time limit keeps its slot until it returns, so the number of threads
   never exceeds the handler's concurrency.
@@ -17,7 +19,7 @@ from collections.abc import Sequence
 from contextlib import AsyncExitStack
 from functools import partial
 from time import perf_counter
-from typing import Any
+from typing import Any, Final
 
 import anyio
 
@@ -26,6 +28,7 @@ from dledger_py.client.failures import Failure
 from dledger_py.client.logs import escaping_logger
 from dledger_py.client.postponing import postpone
 from dledger_py.client.worker_consumer import proven_deaths
+from dledger_py.worker.abandoned import AbandonedThreads
 from dledger_py.worker.calls import Caller
 from dledger_py.worker.cancellation import Cancellation
 from dledger_py.worker.handlers import Handler
@@ -34,6 +37,12 @@ from dledger_py.worker.statistics import Counters
 from dledger_py.worker.watchdog import Watchdog
 
 logger = escaping_logger(__name__)
+
+EXIT_WAIT_S: Final = 45.0
+"""How long a key waits for a thread that outlives the drain.
+
+`dledger worker` ends its process at most `SHUTDOWN_TIMEOUT_S` plus `EXIT_MARGIN_S` after the drain.
+"""
 
 
 class HandlerRunner:
@@ -132,7 +141,9 @@ class HandlerRunner:
         if self._watchdog is not None and counters.in_progress == 1:
             self._watchdog.add(self.handler)
         try:
-            if self.handler.timeout_s is None:
+            if self.handler.ordered:
+                error = await self._call_in_order(body, argument, messages)
+            elif self.handler.timeout_s is None:
                 error = await self._call(body, argument)
             elif self._signature.is_async:
                 error = await self._call_with_limit(body, argument)
@@ -163,6 +174,41 @@ class HandlerRunner:
         limit = Cancellation()
         error = await limit.run(partial(self._call, body, argument), self.handler.timeout_s)
         return self._time_out() if limit.is_caught else error
+
+    async def _call_in_order(
+        self, body: object, argument: Any, messages: Sequence[Message]
+    ) -> BaseException | None:
+        """Call the handler, and keep later messages from overtaking a thread that it leaves."""
+        call = self._call if self.handler.timeout_s is None else self._call_with_limit
+        with AbandonedThreads() as threads:
+            try:
+                error = await call(body, argument)
+                if threads.are_running:
+                    await self._wait_overdue(threads)
+            except anyio.get_cancelled_exc_class():
+                if threads.are_running:
+                    self._retry_after_exit(messages)
+                raise
+        return error
+
+    async def _wait_overdue(self, threads: AbandonedThreads) -> None:
+        self.counters.overdue += 1
+        try:
+            await threads.wait_finished()
+        finally:
+            self.counters.overdue -= 1
+
+    def _retry_after_exit(self, messages: Sequence[Message]) -> None:
+        """Report a failure, because the delay of a release ends when its consumer leaves."""
+        for message in self._take_undecided(messages):
+            message.nack(EXIT_WAIT_S, reason="the worker stopped while the handler was running")
+            self.counters.retried += 1
+            logger.warning(
+                "a thread of handler %s is still running, so message %s and its key wait for %g s",
+                self.handler.name,
+                message.message_id,
+                EXIT_WAIT_S,
+            )
 
     async def _run_thread_with_limit(
         self, body: object, argument: Any, messages: Sequence[Message]

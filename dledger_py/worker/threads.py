@@ -28,6 +28,7 @@ from attrs import define
 
 from dledger_py.client import open_tasks
 from dledger_py.client.bridge import Event, running_backend
+from dledger_py.worker.abandoned import record_abandoned
 
 IDLE_S: Final = 1.0
 """How long a thread waits for a call before it returns to AnyIO, which ends it some time later."""
@@ -74,8 +75,10 @@ class Threads:
             self._summon()
         try:
             await call.done.wait()
-        finally:
+        except BaseException:
             call.is_abandoned = True
+            record_abandoned(call.done.is_set)
+            raise
         if call.error is not None:
             raise call.error
         return call.result

@@ -6,6 +6,7 @@ import threading
 import anyio
 import pytest
 
+from dledger_py.client.sync import Message, connect
 from dledger_py.worker import Worker, cancellation
 from tests.polling import PATIENCE_S, block_until
 
@@ -81,3 +82,39 @@ def test_a_shield_of_anyio_is_respected(cancel):
 
     cancel(commit)
     assert shields
+
+
+@pytest.mark.parametrize("backend", ["asyncio", "trio"])
+@pytest.mark.parametrize("batch", [None, 1])
+def test_a_key_waits_for_a_thread_that_outlives_the_drain(
+    rocketmq, rocketmq_worker, backend, batch
+):
+    old, new, seen = Worker(drain_timeout_s=0), Worker(), []
+    started, may_return = threading.Event(), threading.Event()
+
+    @old.handler("Orders", group="billing", ordered=True, batch=batch)
+    def slow(body: list[bytes] if batch else bytes):
+        started.set()
+        may_return.wait(PATIENCE_S)
+
+    @new.handler("Orders", group="billing", ordered=True)
+    def quick(text: str, message: Message):
+        seen.append((text, message.delivery_attempt))
+
+    rocketmq.create_topic("Orders", queues=1)
+    with connect(rocketmq.address) as mq:
+        for text in "ab":
+            mq.send("Orders", text, group="key")
+    try:
+        with rocketmq_worker(old, backend=backend):
+            block_until(started.is_set)
+        with rocketmq_worker(new) as worker:
+            worker.client.send("Orders", "other", group="other key")
+            rocketmq.clock.advance(seconds=20)
+            worker.wait_idle()
+            assert [("other", 1)] == seen
+            rocketmq.clock.advance(seconds=30)
+            worker.wait_idle()
+    finally:
+        may_return.set()
+    assert [("other", 1), ("a", 2), ("b", 1)] == seen

@@ -215,7 +215,10 @@ async def test_batches_are_full_omit_invalid_bodies_and_are_flushed_by_a_stop(ro
         await running.client.send_batch("Orders", [b"1", b"x", b"3", b"4", b"5", b"6", b"7"])
         await rocketmq.assert_dead_letter("billing", b"x")
         await wait_until(
-            lambda: [m.message.body for m in running._groups[0].consumer._in_progress.values()] == [b"7"]
+            lambda: (
+                [m.message.body for m in running._groups[0].consumer._in_progress.values()]
+                == [b"7"]
+            )
         )
 
     assert [[1, 3], [4, 5, 6], [7]] == sorted(batches)

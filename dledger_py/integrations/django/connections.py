@@ -17,7 +17,7 @@ from contextlib import contextmanager, suppress
 from contextvars import Context, copy_context
 from typing import Any, Final
 
-from asgiref.sync import ThreadSensitiveContext
+from asgiref.sync import SyncToAsync, ThreadSensitiveContext
 from django import db
 from django.conf import settings
 from django.core.cache import close_caches
@@ -25,6 +25,7 @@ from django.db.backends.signals import connection_created
 from django.urls import set_script_prefix
 
 from dledger_py.worker import Worker
+from dledger_py.worker.abandoned import record_abandoned
 
 _LOCAL: Final = "asgiref.local"
 """The name of the context variable of each `asgiref.local.Local`."""
@@ -81,8 +82,13 @@ async def _around_async_call() -> AsyncIterator[None]:
     Otherwise all calls would share one thread and one connection, and wait for each other.
     """
     with _like_a_request():
-        async with ThreadSensitiveContext():
-            yield
+        async with ThreadSensitiveContext() as context:
+            try:
+                yield
+            finally:
+                # The context waits for its thread when it exits, unless that wait is cancelled.
+                if executor := SyncToAsync.context_to_thread_executor.get(context):
+                    record_abandoned(executor.submit(lambda: None).done)
 
 
 class _ThreadConnections:

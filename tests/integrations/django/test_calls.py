@@ -15,6 +15,7 @@ from django.utils import timezone, translation
 
 from dledger_py.integrations.django import prepare_worker
 from dledger_py.worker import Worker
+from tests.polling import PATIENCE_S, block_until
 
 local, variable = Local(), ContextVar("variable", default=None)
 
@@ -108,3 +109,24 @@ def test_a_call_with_its_own_state_can_be_cancelled(app, rocketmq, rocketmq_work
         worker.client.send("Orders", "o-1")
         assert "time limit" in rocketmq.assert_dead_letter("billing").dead_letter_reason
     assert ["de"] == seen
+
+
+@pytest.mark.slow
+def test_a_key_waits_for_a_query_that_outlives_the_time_limit(app, rocketmq_worker, monkeypatch):
+    monkeypatch.setattr("dledger_py.worker.cancellation.CLEAN_UP_S", 0.01)
+    written, may_write = [], threading.Event()
+
+    @app.handler("Orders", group="billing", ordered=True, attempts=1, timeout_s=0.5)
+    async def bill(order: str):
+        if order == "o-1":
+            await sync_to_async(lambda: may_write.wait(PATIENCE_S) and written.append(order))()
+        else:
+            written.append(order)
+
+    with rocketmq_worker(app) as worker:
+        for order in ("o-1", "o-2"):
+            worker.client.send("Orders", order, group="key")
+        block_until(lambda: written or worker.statistics().handlers["bill"].overdue)
+        may_write.set()
+        block_until(lambda: len(written) == 2)
+    assert ["o-1", "o-2"] == written
