@@ -27,7 +27,13 @@ from dledger_py.client.deadlines import one_timeout
 from dledger_py.client.declared_topics import current_queues
 from dledger_py.client.sync import Message
 from dledger_py.client.worker_consumer import is_redelivered
-from dledger_py.integrations.kombu import celery_state, formats, temporary_queues, work_queues
+from dledger_py.integrations.kombu import (
+    celery_state,
+    failed_publishes,
+    formats,
+    temporary_queues,
+    work_queues,
+)
 from dledger_py.integrations.kombu.bindings import StoredBinding
 from dledger_py.integrations.kombu.formats import Payload
 from dledger_py.integrations.kombu.process_state import ProcessState, process_state
@@ -273,7 +279,15 @@ class Channel(virtual.Channel):
         self, message: Payload, exchange: str | None, routing_key: str | None, **_options: Any
     ) -> None:
         """Store a message durably. **Raises** ChannelError if a task matches no queue."""
-        exchange, routing_key, is_task = exchange or "", routing_key or "", formats.is_task(message)
+        try:
+            self._publish(message, exchange or "", routing_key or "")
+        except ClientError as error:
+            if error.retryable:
+                error.add_note(failed_publishes.TEMPORARY_NOTE)
+            raise
+
+    def _publish(self, message: Payload, exchange: str, routing_key: str) -> None:
+        is_task = formats.is_task(message)
         if not is_task:  # A worker must receive an expired task, in order to report it as revoked.
             formats.start_expiry(message)
         with one_timeout(self._process.client):
@@ -421,6 +435,7 @@ class Channel(virtual.Channel):
                 self.basic_consume(old.queue, old.no_ack, old.callback, tag)
 
     def _open_consumer(self, queue: str) -> WorkConsumer:
+        failed_publishes.requeue_after_failed_publishes()
         topic = self._prepare_topic(queue)
         consumer = WorkConsumer(self._settings, topic, self.qos.prefetch_count, self._arrived)
         self._work_consumers.append(consumer)
@@ -468,6 +483,10 @@ class Channel(virtual.Channel):
         return message
 
     # --- settling --------------------------------------------------------------------------------
+
+    def is_popped(self, delivery_tag: str) -> bool:
+        """Check whether a delivery came from a work queue and is still unsettled."""
+        return delivery_tag in self._popped
 
     def basic_ack(self, delivery_tag: str, multiple: bool = False) -> None:
         """Acknowledge a message, and with *multiple* also all earlier ones."""
