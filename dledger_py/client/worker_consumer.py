@@ -110,6 +110,11 @@ class WorkerConsumer(PopConsumer):
             self.before_reject(popped.message, reason)
         super().reject(message, reason)
 
+    async def close(self) -> None:
+        """Close the consumer, which a worker may do before it exits the consumer's block."""
+        if not self._ended:
+            await super().close()
+
     def on_retries_exhausted(self, callback: Callable[[Message, str | None], None]) -> None:
         """Pass a message and its reason to *callback* when a `nack` makes it a dead letter."""
         self._outcomes.on_exhausted = callback

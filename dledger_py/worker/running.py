@@ -174,6 +174,10 @@ class RunningWorker:
                     for group in self._groups:
                         tasks.start_soon(self._run_group, group)
                 timer.cancel_scope.cancel()
+            # The stack would close them in turn, and each would wait for a silent broker group.
+            async with anyio.create_task_group() as tasks:
+                for group in self._groups:
+                    tasks.start_soon(group.consumer.close)
 
     async def _cancel_after_drain(self) -> None:
         with self._drain:

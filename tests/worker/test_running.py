@@ -621,3 +621,26 @@ async def test_a_suspect_does_not_wait_for_its_batch_to_fill(rocketmq):
     async with app.running(rocketmq.address) as running:
         await running.client.send("Orders", b"a", properties={"CONSUMER_DEATHS": "2"})
         await rocketmq.assert_delivered("Orders", b"a", to="billing")
+
+
+@pytest.mark.slow
+@on_both_loops
+async def test_no_consumer_group_waits_for_another_to_leave(rocketmq):
+    app, leaving, left = Worker(), [], []
+
+    @app.handler("Orders", group="billing")
+    async def bill(body: bytes): ...
+
+    @app.handler("Orders", group="archive")
+    async def archive(body: bytes): ...
+
+    async def leave_together(_membership, group):
+        leaving.append(group)
+        await wait_until(lambda: len(leaving) == 2)
+        left.append(group)
+
+    with pytest.MonkeyPatch.context() as patch:
+        async with app.running(rocketmq.address) as running:
+            patch.setattr(type(running.client._services.membership), "leave", leave_together)
+
+    assert ["archive", "billing"] == sorted(left)
