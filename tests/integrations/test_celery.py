@@ -335,6 +335,15 @@ def test_a_task_that_matches_no_queue_is_refused(url, exchange, protocol):
             app.send_task("now", exchange=exchange, routing_key="typo", retry=False)
 
 
+def test_ignored_routing_arguments_are_accepted_with_one_warning(url, caplog):
+    with Connection(url) as connection:
+        for _ in range(2):
+            Queue("dying", queue_arguments={"x-dead-letter-exchange": "dlx"})(connection).declare()
+            Exchange("first", arguments={"alternate-exchange": "second"})(connection).declare()
+    assert 1 == caplog.text.count("x-dead-letter-exchange of queue 'dying' is ignored")
+    assert 1 == caplog.text.count("alternate-exchange of exchange 'first' is ignored")
+
+
 def test_a_broadcast_needs_no_listener(address):
     with create_app(f"dledger://{address}/silent") as app:
         app.send_task("now", queue="everyone", retry=False, ignore_result=True)

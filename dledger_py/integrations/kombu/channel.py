@@ -12,6 +12,7 @@ Invariant: A task is stored in a work queue, is broadcast through a fanout excha
 import logging
 import os
 from collections.abc import Callable, Mapping
+from functools import lru_cache
 from threading import Event
 from typing import Any, Final
 
@@ -49,6 +50,18 @@ PRIORITY_MAX: Final = 255
 GET_WAIT_S: Final = 1.0
 """How long `basic_get` waits for a work queue, because a pop cannot report that it is empty."""
 
+_IGNORED_ARGUMENTS: Final = {
+    "x-dead-letter-exchange": "expired messages are discarded, and rejected ones go to %DLQ%",
+    "alternate-exchange": "unroutable tasks are refused, and other such messages are discarded",
+    "x-message-ttl": "only a message's own expiration applies",
+    "x-max-length": "the queue has no such limit",
+    "x-max-length-bytes": "the queue has no such limit",
+}
+"""RabbitMQ's arguments that decide what becomes of a message, and what happens instead."""
+
+_WARNINGS_MAX: Final = 1024
+"""The number of warnings to remember, because a program may declare a queue for every message."""
+
 
 @frozen(kw_only=True)
 class Declaration:
@@ -71,6 +84,12 @@ class _Subscription:
 def _is_internal(exchange: str) -> bool:
     """Check whether an exchange serves Celery's control or event queues, which are temporary."""
     return exchange.endswith(".pidbox") or exchange == "celeryev"
+
+
+@lru_cache(maxsize=_WARNINGS_MAX)
+def _warn_if_ignored(kind: str, name: str | None, argument: str) -> None:
+    if outcome := _IGNORED_ARGUMENTS.get(argument):
+        logger.warning("the argument %s of %s %r is ignored: %s", argument, kind, name, outcome)
 
 
 def _default_binding(name: str) -> StoredBinding:
@@ -112,6 +131,12 @@ class Channel(virtual.Channel):
         """Convert options such as `max_priority` to queue arguments."""
         return to_rabbitmq_queue_arguments(arguments, **options)
 
+    def exchange_declare(self, exchange: str | None = None, *others: Any, **options: Any) -> None:
+        """Declare an exchange."""
+        for argument in options.get("arguments") or ():
+            _warn_if_ignored("exchange", exchange, argument)
+        super().exchange_declare(exchange, *others, **options)
+
     def queue_declare(self, queue: str | None = None, passive: bool = False, **options: Any) -> Any:
         """Declare a queue. Only a passive declaration counts its messages."""
         name = queue or f"amq.gen-{uuid()}"
@@ -121,6 +146,8 @@ class Channel(virtual.Channel):
         auto_delete, expires_ms = bool(options.get("auto_delete")), arguments.get("x-expires")
         is_generated = formats.is_generated_name(name)
         is_internal = name.endswith(".pidbox") or name.startswith("celeryev.")
+        for argument in () if is_internal else arguments:  # Celery gives its own queues a TTL.
+            _warn_if_ignored("queue", name, argument)
         if options.get("exclusive") or (auto_delete and is_generated) or is_internal:
             temporary = self._process.declare(name, expires_ms and expires_ms / 1000)
             if is_generated:
