@@ -98,7 +98,11 @@ class MemberHandler:
             await ledger.remove_member(node, only_silent=request.only_silent)
         elif request.change == "add" and not request.replaces:
             await ledger.add_member(
-                node, request.address, stays_learner=request.stays_learner, site=request.site
+                node,
+                request.address,
+                stays_learner=request.stays_learner,
+                site=request.site,
+                may_arrive=self.broker.state.feature_level.has(MOVES),
             )
         elif not self.broker.state.feature_level.has(MOVES):
             raise UpgradeIncomplete("moving a member or its leadership", MOVES)

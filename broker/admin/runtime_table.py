@@ -212,6 +212,7 @@ class RuntimeTable:
             archive_bytes = sum(c.disk_bytes for c in chunks if file_name(c) in broker.archive.held)
         return {
             "raftReplaces": ",".join(f"{new}={old}" for new, old in ledger.members.moves.items()),
+            "raftArrivals": ",".join(ledger.members.arrivals),
             "raftPermanentLearners": ",".join(
                 filter(ledger.members.stays_learner, ledger.members.learners)
             ),

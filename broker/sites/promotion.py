@@ -94,7 +94,8 @@ def _choose(
     usable = {
         node: status
         for node, status in statuses.items()
-        if node in voters and status.state != "joining"
+        # A member may have the log, except for the entry that admitted it.
+        if node in voters and (status.state != "joining" or node in status.arrivals)
     }
     if 2 * len(usable) <= len(voters):
         reasons = "; ".join(

@@ -40,6 +40,7 @@ from dledger_py.ledger.errors import (
 )
 from dledger_py.ledger.hooks import Hooks
 from dledger_py.ledger.machine import Applied, Committed, Machine, RoleView, SnapshottingMachine
+from dledger_py.ledger.membership.arrivals import must_arrive
 from dledger_py.ledger.membership.member_changes import (
     CHANGE_RETRY_DELAY_S,
     commit_change,
@@ -284,14 +285,21 @@ class Ledger:
         return best.peer if best is not None else None
 
     async def add_member(
-        self, name: str, address: str, *, stays_learner: bool = False, site: str | None = None
+        self,
+        name: str,
+        address: str,
+        *,
+        stays_learner: bool = False,
+        site: str | None = None,
+        may_arrive: bool = False,
     ) -> None:
         """Add a new member to the group, and wait until the change is committed.
 
         The new member must have an empty data directory and listen for its peers at `address`
         (`host:port`). It joins as a learner and becomes a voter once it has caught up,
         unless `stays_learner` is true or its `site` is not that of the voters. Sites require that
-        all members run release 0.9.0 or later.
+        all members run release 0.9.0 or later. With `may_arrive`, which requires 0.10.0, a second
+        standby member counts in a promotion only once it has caught up.
 
         **Raises** `NotLeader` if this member is not the leader, `ChangeRefused` if the change is
         not allowed, and ValueError if the address or the site is invalid. If the outcome is
@@ -300,7 +308,12 @@ class Ledger:
         split_address(address, owner=name)
         site = self.members.active_site if site is None else site
         check_site(site, [member.site for member in self.members.views()])
-        details = Details(address=address, stays_learner=stays_learner, site=site)
+        arriving = (
+            may_arrive and not stays_learner and must_arrive(self.members, self.parts.core, site)
+        )
+        details = Details(
+            address=address, stays_learner=stays_learner, site=site, arriving=arriving
+        )
         await record_sole_member(self.parts.driver, self.members)
         await commit_change(self.parts.driver, lambda: addition(self.members, name, details))
 

@@ -16,6 +16,7 @@ TEXTS = st.text(st.characters(codec="utf-8"), max_size=TEXT_BYTES_MAX // 4)
         directory_id=st.integers(0, 2**64 - 1),
         contact=TEXTS,
         stays_learner=st.booleans(),
+        arriving=st.booleans(),
     )
 )
 def test_member_details_round_trip(details):
@@ -34,8 +35,8 @@ def test_member_details_encoding_is_stable():
     assert b"\x01\x01\0\0\0\0\0\0\x01\x02\0\x03h:1\0\x01c" == encode(details)
     with pytest.raises(ValueError, match="version 2"):
         decode(b"\x02" + encode(details)[1:])
-    with pytest.raises(ValueError, match="flags 32"):
-        decode(b"\x01\x20" + encode(details)[2:])
+    with pytest.raises(ValueError, match="flags 64"):
+        decode(b"\x01\x40" + encode(details)[2:])
 
 
 def test_the_replaced_member_comes_last():

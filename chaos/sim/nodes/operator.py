@@ -133,7 +133,7 @@ class Operator:
             return False
         members = leader.broker.context.ledger.members
         return (
-            not (members.changing or members.moves)
+            not (members.changing or members.moves or members.arrivals)
             and set(members.names) == set(self.members)
             and set(members.voters)
             == {m.name for m in self.members.values() if m.site == leader.site}

@@ -27,7 +27,7 @@ class StandbyHealth:
     site: str
     """The name of the standby site."""
     members: int
-    """The number of standby members."""
+    """The number of standby members, without new ones that do not count in a promotion yet."""
     members_ready: int
     """The number of standby members that have a usable log and archive, and could serve clients."""
     lag: StandbyLag | None
@@ -57,9 +57,10 @@ def evaluate_standby(
         if member.stable_address not in failed_addresses and _could_lead(member, leader)
     ]
     best = max(usable, key=lambda member: member.index("raftLastIndex") or 0, default=None)
+    arrivals = best.runtime.get("raftArrivals", "").split(",") if best else []
     return StandbyHealth(
         site=standbys[0].site,
-        members=len(standbys),
+        members=sum(member.node not in arrivals for member in standbys),
         members_ready=len(ready),
         lag=best.standby_lag if best else None,
     )

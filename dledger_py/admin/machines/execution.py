@@ -78,7 +78,7 @@ class Execution:
 
     async def _drop(self, step: Step) -> None:
         # The group refuses if the member has replaced another or has come back in the meantime.
-        arrivals = self.layout.groups[step.group].arrivals
+        arrivals = self.layout.unfinished(step.group)
         request = ChangeMembers(
             change="remove",
             node=step.node,

@@ -96,6 +96,7 @@ class Group:
     def arrivals(self) -> dict[str, str | None]:
         """The members that are still catching up, each with the member that it replaces."""
         learners = {node for node, status in self.memberships.items() if status == "learner"}
+        learners |= _names(self.leader.runtime.get("raftArrivals", ""))
         return {
             **dict.fromkeys(sorted(learners - self.permanent_learners)),
             **self._pairs("raftReplaces"),
@@ -191,6 +192,20 @@ class Layout:
 
     def has_lost_data(self, group: str, node: str) -> bool:
         return self.groups[group].has_lost_data(self.by_node[node].processes[group])
+
+    def unfinished(self, name: str) -> dict[str, str | None]:
+        """Return a group's `arrivals`, and the other standby members that take their first copy."""
+        group = self.groups[name]
+
+        def is_joining(node: str) -> bool:
+            return (
+                self.is_working(name, node)
+                and self.by_node[node].processes[name].site_state == "joining"
+            )
+
+        standbys = {node for node, status in group.memberships.items() if status == "standby"}
+        standbys -= {*group.permanent_learners, *group.arrivals.values()}
+        return dict.fromkeys(filter(is_joining, sorted(standbys))) | group.arrivals
 
     def problems(self, machine: Machine) -> dict[str, str]:
         """Return why members of a machine do not serve, by broker group."""

@@ -50,7 +50,7 @@ def plan(layout: Layout, change: Change) -> Plan:
 
 def plan_cancellation(layout: Layout) -> Plan:
     """Return the steps that abandon the moves in progress."""
-    arrivals = [(name, node) for name, group in layout.groups.items() for node in group.arrivals]
+    arrivals = [(name, node) for name in layout.groups for node in layout.unfinished(name)]
     return Plan(
         steps=tuple(step(*arrival) for arrival in arrivals for step in (Drop, Discard)),
         leaving=frozenset(

@@ -329,7 +329,7 @@ def _summary(group: "GroupSites") -> str:
         has_standby = len({member.site for member in group.members}) > 1
         return "no standby member is ready" if has_standby else "there is no standby site"
     nodes = {member.node for member in group.members if member.site == best.site}
-    nodes -= set(group.non_members)
+    nodes -= {*group.non_members, *best.arrivals}
     ready = [n for n in nodes & group.statuses.keys() if group.statuses[n].state != "joining"]
     text = f"promoting {best.site} now would lose {describe_loss(best.lag)}"
     if 2 * len(ready) <= len(nodes):

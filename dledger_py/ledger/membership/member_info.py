@@ -5,7 +5,8 @@ This module does no I/O. Integers are unsigned and big-endian.
     offset  size  field
     0       1     version (1)
     1       1     flags: 1 = the member is a permanent learner, 2 = it has a site, 4 = it has a
-                  fork, 8 = it replaces another member, 16 = it is its site's preferred leader
+                  fork, 8 = it replaces another member, 16 = it is its site's preferred leader,
+                  32 = it is arriving
     2       8     data directory id, or 0 if it is not known yet
     10      2     length of the peer address, followed by host:port in UTF-8
     …       2     length of `contact` (a broker's client address), followed by the UTF-8 text
@@ -37,7 +38,10 @@ _FLAG_SITE: Final = 2
 _FLAG_FORK: Final = 4
 _FLAG_REPLACES: Final = 8
 _FLAG_PREFERRED: Final = 16
-_FLAGS: Final = _FLAG_LEARNER | _FLAG_SITE | _FLAG_FORK | _FLAG_REPLACES | _FLAG_PREFERRED
+_FLAG_ARRIVING: Final = 32
+_FLAGS: Final = (
+    _FLAG_LEARNER | _FLAG_SITE | _FLAG_FORK | _FLAG_REPLACES | _FLAG_PREFERRED | _FLAG_ARRIVING
+)
 _FORK: Final = Struct(">QQQ")
 _HEAD: Final = Struct(">BBQ")
 _LENGTH: Final = Struct(">H")
@@ -72,6 +76,8 @@ class Details:
     """The member whose place this one is taking, until the move has finished (see `moves`)."""
     preferred: bool = False
     """Whether the member is the preferred leader of its site."""
+    arriving: bool = False
+    """Whether the member does not count in a change of sites yet (see `arrivals`)."""
 
 
 def encode(details: Details) -> bytes:
@@ -80,6 +86,7 @@ def encode(details: Details) -> bytes:
     **Raises** ValueError if `address` or `contact` is longer than `TEXT_BYTES_MAX`.
     """
     flags = details.stays_learner * _FLAG_LEARNER | details.preferred * _FLAG_PREFERRED
+    flags |= details.arriving * _FLAG_ARRIVING
     body = _encode_text(details.address) + _encode_text(details.contact)
     if details.site != MAIN_SITE:
         flags |= _FLAG_SITE
@@ -128,6 +135,7 @@ def decode(data: bytes) -> Details:
         fork=fork,
         replaces=replaces,
         preferred=bool(flags & _FLAG_PREFERRED),
+        arriving=bool(flags & _FLAG_ARRIVING),
     )
 
 

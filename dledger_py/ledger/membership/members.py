@@ -101,7 +101,7 @@ class Members:
     standbys: tuple[NodeId, ...] = field(default=(), init=False)
     """The members at a site that has no voters (see `sites`)."""
     admission_index: int = field(default=0, init=False)
-    """The entry that recorded this member's directory, or 0 if it did so before startup."""
+    """The entry that recorded or admitted this member, or 0 if it did so before startup."""
     _details: dict[str, Details] = field(factory=dict, init=False)
     _reported_details: dict[str, Details] = field(factory=dict, init=False)
     """The metadata that each member reported in its latest hello."""
@@ -132,7 +132,7 @@ class Members:
         **Raises** ValueError if the member metadata was written by a newer release.
         """
         previously_unrecorded = {name for name in self.names if not self.directory_id_of(name)}
-        if not self.is_recorded:
+        if not self.is_recorded or self.config.node in self.arrivals:
             self.admission_index = index
         self._configuration = configuration
         self._index = index
@@ -198,6 +198,11 @@ class Members:
     def moves(self) -> dict[str, str]:
         """The member that each new member replaces (see `moves`)."""
         return {name: value.replaces for name, value in self._details.items() if value.replaces}
+
+    @property
+    def arrivals(self) -> tuple[str, ...]:
+        """The members that do not count in a change of sites yet (see `arrivals`)."""
+        return tuple(name for name, value in self._details.items() if value.arriving)
 
     @property
     def known_peers(self) -> list[str]:
@@ -319,6 +324,7 @@ class Members:
             if self.site_of(name) == site
             and self.directory_id_of(name)
             and not self.stays_learner(name)
+            and not self._details[name].arriving
             and self._details[name].replaces not in self.names
         )
 

@@ -84,6 +84,8 @@ class SiteControl:
             return "switching"
         if not members.is_standby:
             return "active"
+        if self._core.node in members.arrivals:
+            return "joining"
         # A power failure must not turn a member that was reported as promotable into a newcomer.
         return "standby" if self._log.durable_index >= members.admission_index else "joining"
 

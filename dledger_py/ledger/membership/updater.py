@@ -15,12 +15,13 @@ from typing import Final, Protocol, TypeAlias
 
 import structlog
 import trio
-from attrs import define, field
+from attrs import define, evolve, field
 
 from dledger_py.actors import SupervisedTask
 from dledger_py.ledger.consensus.driver import Driver
 from dledger_py.ledger.errors import LedgerError
 from dledger_py.ledger.membership import moves
+from dledger_py.ledger.membership.arrivals import admission_objection
 from dledger_py.ledger.membership.member_changes import (
     is_caught_up,
     quorum_loss_reason,
@@ -101,7 +102,7 @@ class MembershipUpdater(SupervisedTask):
         """Check whether the task is waiting for a condition that only polling can detect."""
         members = self.members
         return members.learners != members.standbys or bool(
-            members.moves or members.outdated_details()
+            members.moves or members.arrivals or members.outdated_details()
         )
 
     def _may_record_metadata(self) -> bool:
@@ -137,11 +138,15 @@ class MembershipUpdater(SupervisedTask):
             for name in members.learners
             if name not in members.standbys and not members.stays_learner(name)
         }
+        for name in members.arrivals:
+            steps[name] = moves.description({name: evolve(members.details[name], arriving=False)})
         return steps | {new: moves.next_step(members, new) for new in members.moves}
 
     async def _objection(self, name: str) -> str | None:
         """Return the reason why the new member `name` must wait, or None."""
         objection = self._replication_objection(name)
+        if name in self.members.arrivals:
+            return objection or admission_objection(self.members, self.core, name)
         if objection is None and self.guard is not None:
             objection = await self.guard.new_voter_objection(name)
         old = self.members.moves.get(name, "")

@@ -161,6 +161,8 @@ class SiteStatus:
     """The number of messages that the broker group has ever stored."""
     members: tuple[SiteMember, ...] = ()
     """The members at both sites."""
+    arrivals: tuple[str, ...] = ()
+    """The new members that do not count in a promotion yet. It is empty without a usable log."""
     settings: Mapping[str, str] = Factory(dict)
     """The settings that decide how the broker group behaves while this member leads."""
     is_registered: bool | None = None
