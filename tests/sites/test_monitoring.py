@@ -135,3 +135,20 @@ async def test_a_user_reads_the_loss_after_the_standby_restarted_alone(tmp_path,
         async with open_console(f"{host}:{port}") as console_port:
             visitor = await signed_in(console_port, "ops")
             await visitor.wait_for("/", "a failover would lose")
+
+
+@pytest.mark.slow
+async def test_a_standby_that_only_the_other_sites_name_server_lists_is_not_ready(tmp_path):
+    async with two_sites(tmp_path) as sites:
+        config = NamesrvConfig(listen="127.0.0.1:0", data_dir=tmp_path / "new")
+        ((host, port),) = await sites.group.nursery.start(NameServer(config).run)
+        sites.addresses["west"] = address = f"{host}:{port}"
+        await sites.stop("n0")
+        await sites.start("n0", namesrv=tuple(sites.addresses.values()))
+        await sites.wait_registered("n0")
+
+        text = f"is not registered with the name server {address}"
+        group = await wait_health(sites.admin, Severity.DEGRADED, text)
+        assert group.standby.members_ready == 0
+        assert (await sites.admin.health()).has_healthy_voters_at("main")
+        assert f"n1 {text}" in (await sites.status()).warnings_about("west")[0]

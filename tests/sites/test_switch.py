@@ -123,6 +123,7 @@ async def test_a_standby_with_a_working_stable_address_is_switched_to(tmp_path):
         await sites.start("n1", stable_address=balancer.address)
         await sites.wait_state("standby", "n1")
         await sites.wait_registered("n1")
+        await sites.wait_registered("n1")
         assert 1 == (await sites.admin.health()).groups[0].standby.members_ready
         assert "n1" == (await sites.admin.switch_site(await sites.status(), "west")).node
 
@@ -136,6 +137,7 @@ async def test_a_switch_is_refused_if_a_member_below_its_disk_floor_could_be_ele
         await sites.stop("n1")
         await sites.start("n1", disk_floor_bytes=shutil.disk_usage(tmp_path).free * 3 // 2)
         await wait_until(lambda: sites.context("n1").disk.low_on_space)
+        await sites.wait_registered("n1")
         group = await sites.wait_state("standby", "n1")
         with pytest.raises(ResponseError, match=r"n1.* disk"):
             await sites.admin.switch_site(group, "west")
@@ -170,6 +172,7 @@ async def test_a_load_balancer_is_not_blamed_while_the_standby_has_no_leader(tmp
         async with two_sites(tmp_path) as sites:
             await sites.stop("n0", "n1")
             await sites.start("n1", stable_address=f"127.0.0.1:{no_backend.getsockname()[1]}")
+            await sites.wait_registered("n1")
             (warning,) = (await sites.wait_state("standby", "n1")).warnings_about("west")
             assert "cannot be checked" in warning
             health = await sites.admin.health()

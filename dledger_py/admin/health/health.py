@@ -29,6 +29,7 @@ from dledger_py.admin.requests.membership import (
     of_routed_group,
 )
 from dledger_py.admin.requests.missing_groups import NO_USERS, awaits_users
+from dledger_py.admin.sites.group_sites import registration_gaps
 from dledger_py.monitoring.health import (
     LAG_ENTRIES_MAX,
     Finding,
@@ -204,7 +205,8 @@ def _evaluate_group(
 ) -> GroupHealth:
     leader = leader_among(members) or _master_among(members)
     own = of_routed_group(members)
-    reports = [_member_report(member, leader, own) for member in members]
+    gaps = registration_gaps(name, {server.address: server.info for server in name_servers})
+    reports = [_member_report(member, leader, own, gaps) for member in members]
     routes = {server.address: _route(server, name) for server in name_servers}
     voters = voting_members(reports)
     ready_voters = [voter for voter in voters if voter.is_active and voter.lag <= LAG_ENTRIES_MAX]
@@ -264,6 +266,8 @@ def _with_stable_address(
     working_state = next((state for state in states if state.failure is None), None)
     if working_state is not None and all(member.failure for member in members):
         group = _evaluate_from_outside(group, members, working_state)
+    gaps = registration_gaps(name, {server.address: server.info for server in name_servers})
+    failed_addresses = {*gaps, *(state.address for state in tried if state.failure)}
     advertised_addresses = (name_server.stable_addresses.get(name) for name_server in name_servers)
     return evolve(
         group,
@@ -272,7 +276,7 @@ def _with_stable_address(
             *evaluate_stable_address(members, name_servers, states),
             *evaluate_standby_addresses(all_members, name_servers, tried),
         ),
-        standby=evaluate_standby(all_members, {state.address for state in tried if state.failure}),
+        standby=evaluate_standby(all_members, failed_addresses),
         stable_address=next(filter(None, advertised_addresses), ""),
         reached_node="" if working_state is None else working_state.runtime.get("raftNode", ""),
     )
@@ -309,7 +313,10 @@ def _evaluate_from_outside(
 
 
 def _member_report(
-    member: MemberState, leader: MemberState | None, own: Sequence[MemberState]
+    member: MemberState,
+    leader: MemberState | None,
+    own: Sequence[MemberState],
+    gaps: Mapping[str, str],
 ) -> MemberReport:
     # A new member's log may still name only former directories, but the group knows its directory.
     is_of_other_group = (
@@ -344,7 +351,7 @@ def _member_report(
         belongs_in_routes=member.belongs_in_routes and not is_of_other_group,
         is_new=member.index("raftLastIndex") == 0,
         has_lost_data=leader is not None and Group(leader).has_lost_data(member),
-        site_problem=site_problem(member, leader),
+        site_problem=site_problem(member, leader, gaps),
     )
 
 

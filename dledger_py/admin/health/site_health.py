@@ -3,7 +3,7 @@
 Invariants: A problem at the standby site never makes a broker group unavailable.
 """
 
-from collections.abc import Collection, Sequence
+from collections.abc import Collection, Mapping, Sequence
 from typing import Final
 
 from attrs import frozen
@@ -45,7 +45,10 @@ class StandbyHealth:
 def evaluate_standby(
     members: Sequence[MemberState], failed_addresses: Collection[str] = ()
 ) -> StandbyHealth | None:
-    """Return the state of one broker group's standby site, or None if it has none."""
+    """Return the state of one broker group's standby site, or None if it has none.
+
+    *failed_addresses* are the stable or member addresses that clients could not use or find.
+    """
     standbys = [member for member in members if member.membership == "standby"]
     if not standbys:
         return None
@@ -54,7 +57,8 @@ def evaluate_standby(
     ready = [
         member
         for member in usable
-        if member.stable_address not in failed_addresses and _could_lead(member, leader)
+        if {member.address, member.stable_address}.isdisjoint(failed_addresses)
+        and _could_lead(member, leader)
     ]
     best = max(usable, key=lambda member: member.index("raftLastIndex") or 0, default=None)
     arrivals = best.runtime.get("raftArrivals", "").split(",") if best else []
@@ -73,7 +77,9 @@ def _could_lead(member: MemberState, leader: MemberState | None) -> bool:
     return not (objection or has_fault or (lag and lag.missing_chunks))
 
 
-def site_problem(member: MemberState, leader: MemberState | None) -> str:
+def site_problem(
+    member: MemberState, leader: MemberState | None, registration_gaps: Mapping[str, str]
+) -> str:
     """Describe what is wrong with a standby or outdated member, to follow its name."""
     if member.is_outdated:
         return describe_outdated(member.site_state)
@@ -92,4 +98,4 @@ def site_problem(member: MemberState, leader: MemberState | None) -> str:
     if lag.behind_ms > BEHIND_MS_MAX:
         copying = " and is copying the whole log" if lag.copying else ""
         return f"is {describe_span(lag.behind_ms)} behind its leader{copying}"
-    return ""
+    return registration_gaps.get(member.address, "")

@@ -9,6 +9,7 @@ from dledger_py.admin.records import UnknownName
 from dledger_py.client.errors import ClientError, Refused, Unreachable
 from dledger_py.monitoring.health import describe_skew
 from dledger_py.monitoring.succession import DISK_LOW, Profile
+from dledger_py.remoting.commands.routes import ClusterInfo
 from dledger_py.remoting.commands.sites import SiteMember, SiteStatus
 from dledger_py.terms import epoch_of, is_promoted_in
 
@@ -33,6 +34,8 @@ class GroupSites:
     """The reason why the stable address of an inactive site does not lead to it, by site."""
     leftovers: Mapping[str, SiteStatus] = Factory(dict)
     """The superseded members of an earlier group with this name, as after a restore, by address."""
+    registration_gaps: Mapping[str, str] = Factory(dict)
+    """A description of the name servers that lack a standby member, by the member's address."""
 
     @classmethod
     def of(
@@ -191,6 +194,8 @@ class GroupSites:
         for node, status in sorted(self.statuses.items()):
             if status.site != site or status.state != "standby":
                 continue
+            if gap := self.registration_gaps.get(self.address_of(node)):
+                warnings.append(f"{node} {gap}")
             if status.refuses_sends:
                 warnings.append(f"{node} {DISK_LOW}")
             if status.clock_skew_ms:
@@ -259,6 +264,27 @@ class Promotion(SiteStatus):
             unreached=unreached,
             still_active=tuple(sorted(active.keys() & unreached.keys())),
         )
+
+
+def registration_gaps(name: str, responses: Mapping[str, ClusterInfo | None]) -> dict[str, str]:
+    """Describe the standby members that only some of a group's name servers list, by address.
+
+    If those name servers are lost with the active site, nothing can find the member.
+    """
+    standbys, listed = set[str](), {}
+    for server, info in responses.items():
+        if info is None:
+            continue
+        standby = (info.standby_groups or {}).get(name)
+        addresses = set(standby.members.values() if standby else ())
+        standbys |= addresses
+        if route := info.broker_addr_table.get(name):
+            listed[server] = addresses.union(route.members.values())
+    return {
+        address: f"is not registered with the name server {' or '.join(lacking)}; check its namesrv"
+        for address in standbys
+        if (lacking := [server for server in listed if address not in listed[server]])
+    }
 
 
 def _compared(status: SiteStatus, leader: SiteStatus, *, in_contact: bool = False) -> SiteStatus:

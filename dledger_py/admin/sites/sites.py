@@ -3,7 +3,7 @@
 They need only one name server and the members of one site, and never wait long for the other site.
 """
 
-from collections.abc import Collection, Iterator, Sequence
+from collections.abc import Collection, Iterator, Mapping, Sequence
 from contextlib import suppress
 from typing import Any, Final
 
@@ -20,7 +20,7 @@ from dledger_py.admin.requests.requester import (
     decode_response,
     map_concurrently,
 )
-from dledger_py.admin.sites.group_sites import GroupSites, Promotion
+from dledger_py.admin.sites.group_sites import GroupSites, Promotion, registration_gaps
 from dledger_py.client.errors import (
     AUTH_ERRORS,
     ClientError,
@@ -67,7 +67,9 @@ class SiteAdmin(Requester):
         UnknownName if no group matches, and AccessDenied or TlsFailed if every member fails so.
         """
         registrations = await self._registrations()
-        listed = {group.broker_name for info in registrations for group in _listed_groups(info)}
+        listed = {
+            group.broker_name for info in registrations.values() for group in _listed_groups(info)
+        }
         names = [name for name in sorted(listed) if broker_name in (None, name)]
         if not names:
             wanted = f"broker group {broker_name!r} is not" if broker_name else "no broker group is"
@@ -211,18 +213,20 @@ class SiteAdmin(Requester):
         results = (await self._statuses(addresses)).values()
         return [s for s in results if isinstance(s, SiteStatus) and s.state == "superseded"]
 
-    async def _registrations(self) -> list[ClusterInfo]:
+    async def _registrations(self) -> dict[str, ClusterInfo]:
         """Return the responses of the name servers. **Raises** an error only if there is none."""
         servers = await expand_names(self.name_servers)
         results = await map_concurrently(
             servers, lambda at: self._query(at, GetClusterInfo(), ClusterInfo)
         )
-        if not (responses := [result for result in results if isinstance(result, ClusterInfo)]):
+        pairs = zip(servers, results, strict=True)
+        if not (responses := {at: info for at, info in pairs if isinstance(info, ClusterInfo)}):
             errors = [result for result in results if isinstance(result, ClientError)]
             raise max(errors, key=lambda error: isinstance(error, AUTH_ERRORS))
         return responses
 
-    async def _group_sites(self, name: str, registrations: Sequence[ClusterInfo]) -> GroupSites:
+    async def _group_sites(self, name: str, responses: Mapping[str, ClusterInfo]) -> GroupSites:
+        registrations = responses.values()
         registered = {
             address
             for info in registrations
@@ -238,7 +242,11 @@ class SiteAdmin(Requester):
         results |= await self._statuses(sorted(listed - registered - {""}))
         routes = filter(None, (info.broker_addr_table.get(name) for info in registrations))
         group = GroupSites.of(name, results, {route.members.get(MASTER_ID, "") for route in routes})
-        return evolve(group, address_failures=await self._address_failures(group))
+        return evolve(
+            group,
+            address_failures=await self._address_failures(group),
+            registration_gaps=registration_gaps(name, responses),
+        )
 
     async def _address_failures(self, group: GroupSites) -> dict[str, str]:
         """Try the stable addresses that clients would be given after a change of site."""
