@@ -26,6 +26,7 @@ from dledger_py.broker.state.readers import readers_of
 from dledger_py.broker.state.retention_rules import can_have_rule
 from dledger_py.broker.state.topics import TopicConfig
 from dledger_py.remoting.commands.gaps import OFFSET_GAP_MIN
+from dledger_py.remoting.commands.peers import Stage
 from dledger_py.remoting.commands.send import IDEMPOTENCY_WINDOW_MS
 from dledger_py.remoting.commands.site_exports import ExportedMessage
 from dledger_py.remoting.commands.site_resends import Decision
@@ -56,9 +57,14 @@ class ResendRules:
             or (self._expiry(topic, message) if is_due else ""),
             queue_id=queue_id % (topic.write_queues or 1),
             replaces_value=is_due and message_types.is_compacted(topic),
-            needs_other_group=not (topic.write_queues or message_types.is_compacted(topic)),
+            needs_other_group=self._has_left(topic),
             records_key=self._records_key(message),
         )
+
+    def _has_left(self, topic: TopicConfig) -> bool:
+        """Check whether other broker groups receive the topic's messages in place of this one."""
+        has_queues = topic.write_queues and self.broker.state.closure.stage == Stage.OPEN
+        return not (has_queues or message_types.is_compacted(topic))
 
     def _records_key(self, message: ExportedMessage) -> bool:
         state, now_ms, properties = self.broker.state, self.broker.now_ms(), message.properties
@@ -80,7 +86,7 @@ class ResendRules:
 
     def _refusal(self, topic: TopicConfig, message: ExportedMessage) -> str:
         broker, properties = self.broker, message.properties
-        if broker.state.closure.is_closed and topic.write_queues:
+        if broker.state.closure.is_closed and topic.write_queues and not self._has_left(topic):
             return "the broker group is closed"
         if topic.name in broker.state.resizes.paused:
             return "the topic is being resized"

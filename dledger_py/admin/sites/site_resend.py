@@ -60,6 +60,7 @@ from dledger_py.remoting.commands.site_exports import ExportedMessage
 from dledger_py.remoting.commands.site_resends import (
     CheckLostMessages,
     CheckResult,
+    Decision,
     FingerprintPage,
     FingerprintQuery,
     ListFingerprints,
@@ -165,6 +166,8 @@ class Resender:
     _plan: ResendPlan = field(init=False)
     _groups: _Groups = field(init=False)
     _queue_counts: dict[tuple[str, str], int] = field(factory=dict, init=False)
+    _removed: set[str] = field(factory=set, init=False)
+    """The broker groups that have been removed from the cluster."""
     _revoked_tasks: set[str] = field(factory=set, init=False)
     _oldest_ms: int = field(default=2**63 - 1, init=False)
     _fork_positions: dict[str, int] = field(factory=dict, init=False)
@@ -190,7 +193,9 @@ class Resender:
             for number, message in self._messages() if self._revoked_tasks else ():
                 if celery_messages.task_id(message) in self._revoked_tasks:
                     plan.skip_line(number, "the task was revoked")
-            self._groups = _Groups(admin, (await admin.cluster_routes()).broker_addr_table, stack)
+            info = await admin.cluster_routes()
+            self._groups = _Groups(admin, info.broker_addr_table, stack)
+            self._removed = set(info.removed_groups or ())
             progress.begin("checking", total, "messages")
             await self._check_messages(progress)
             await self._compare_all(admin)
@@ -256,24 +261,50 @@ class Resender:
         bodiless = ((number, replace(message, body=b"")) for number, message in self._messages())
         for name, lines in groupby(bodiless, lambda line: line[1].broker_name):
             while name not in self.failures and (batch := dict(islice(lines, CHECK_MESSAGES_MAX))):
-                request = CheckLostMessages(fork_position=self._fork_positions.get(name))
+                check = self._check_orphans if name in self._removed else self._check_batch
                 try:
-                    result = await self._groups.query(name, request, [*batch.values()], CheckResult)
+                    await check(name, batch)
                 except ClientError as error:
                     self.failures[name] = str(error)
                     break
-                self._fork_positions[name] = result.fork_position
-                for number, decision in zip(batch, result.decisions, strict=True):
-                    self._plan.decide(number, decision)
-                    if decision.needs_other_group:
-                        await self._redirect(number, batch[number])
                 progress.advance(len(batch))
         for name, topic in self._queue_counts:
             if name in self.failures:
-                self._plan.skip_topic(topic, _unchecked(name), name)
+                # A removed group's messages may already have been moved to the others.
+                self._plan.skip_topic(
+                    topic, _unchecked(name), None if name in self._removed else name
+                )
 
-    async def _redirect(self, number: int, message: ExportedMessage) -> None:
-        """Choose the queue that the message's producer would choose now."""
+    async def _check_batch(self, name: str, batch: Mapping[int, ExportedMessage]) -> None:
+        for number, decision in (await self._decide(name, batch)).items():
+            if decision.needs_other_group:
+                await self._redirect(number, batch[number])
+
+    async def _check_orphans(self, name: str, batch: Mapping[int, ExportedMessage]) -> None:
+        """Let the groups that would receive a removed group's messages decide in its place."""
+        by_target: dict[str, dict[int, ExportedMessage]] = {}
+        for number, message in batch.items():
+            try:
+                if moved := await self._redirect(number, message):
+                    by_target.setdefault(moved.broker_name, {})[number] = moved
+            except NoRoute:
+                self._plan.skip_line(number, "no broker group has the topic")
+        for target, messages in by_target.items():
+            for number, decision in (await self._decide(target, messages)).items():
+                if decision.replaces_value:
+                    self._plan.skip_line(number, f"{name} may have had a newer value of the key")
+
+    async def _decide(self, name: str, batch: Mapping[int, ExportedMessage]) -> dict[int, Decision]:
+        request = CheckLostMessages(fork_position=self._fork_positions.get(name))
+        result = await self._groups.query(name, request, [*batch.values()], CheckResult)
+        self._fork_positions[name] = result.fork_position
+        decisions = dict(zip(batch, result.decisions, strict=True))
+        for number, decision in decisions.items():
+            self._plan.decide(number, decision)
+        return decisions
+
+    async def _redirect(self, number: int, message: ExportedMessage) -> ExportedMessage | None:
+        """Move a message to the queue that its producer would choose now, or skip it."""
         route, properties = await self._groups.topic_route(message.topic), message.properties
         queues = route.key_queues or route.write_queues
         if not route.write_queues:
@@ -286,14 +317,15 @@ class Resender:
             queue = route.write_queues[message.queue_id % len(route.write_queues)]
         if queue is None or queue not in route.write_queues:
             self._plan.skip_line(number, "no open broker group has a queue for it")
-        else:
-            self._plan.redirect(number, queue.broker, queue.queue_id)
+            return None
+        self._plan.redirect(number, queue.broker, queue.queue_id)
+        return replace(message, broker_name=queue.broker, queue_id=queue.queue_id)
 
     async def _compare_all(self, admin: Requester) -> None:
         """Compare the file with what each broker group of its topics has stored."""
         hosted: dict[str, set[str]] = {}
         for name, topic in self._queue_counts:
-            if name not in self.failures:
+            if name not in self.failures and name not in self._removed:
                 hosted.setdefault(name, set()).add(topic)
         for topic in sorted({topic for _, topic in self._queue_counts}):
             names: list[str] = []
