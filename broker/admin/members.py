@@ -66,9 +66,9 @@ class MemberHandler:
         self, request: ChangeMembers, context: RequestContext
     ) -> Response[Any]:
         """Add, move, remove or prefer a member, and wait until the change is committed."""
-        if request.change not in ("add", "remove", "prefer"):
+        if request.change not in ("add", "remove", "prefer", "site"):
             raise InvalidParameter(
-                f"change must be 'add', 'remove' or 'prefer', got {request.change!r}"
+                f"change must be 'add', 'remove', 'prefer' or 'site', got {request.change!r}"
             )
         if not _NODE.fullmatch(request.node):
             raise InvalidParameter(
@@ -108,6 +108,8 @@ class MemberHandler:
             raise UpgradeIncomplete("moving a member or its leadership", MOVES)
         elif request.change == "add" and request.replaces:
             await self._move(request, request.replaces)
+        elif request.change == "site":
+            await ledger.moves.name_site(request.site or "")
         else:
             await ledger.moves.prefer(node)
 

@@ -297,9 +297,9 @@ def test_groups_that_are_active_at_different_sites_are_noted(site: str) -> None:
     health = judged(*members, at=(server,))
 
     assert health.has_healthy_voters_at("main")
-    assert [True] * (site == "west") == [
-        "different sites (main: broker-a; west: broker-b)" in note.text for note in health.findings
-    ]
+    texts = ("different sites (main: broker-a; west: broker-b)", "its machines are at west")
+    for text, note in zip(texts * (site == "west"), health.findings, strict=True):
+        assert text in note.text
 
 
 def serving(**figures: str) -> MemberState:

@@ -29,7 +29,7 @@ from dledger_py.admin.requests.membership import (
     of_routed_group,
 )
 from dledger_py.admin.requests.missing_groups import NO_USERS, awaits_users
-from dledger_py.admin.sites.group_sites import registration_gaps
+from dledger_py.admin.sites.group_sites import describe_misnamed, misnamed_sites, registration_gaps
 from dledger_py.monitoring.health import (
     LAG_ENTRIES_MAX,
     Finding,
@@ -188,6 +188,7 @@ def evaluate_health(
     findings += [finding for group in groups for finding in group.findings]
     findings += _name_conflicts(responsive_servers)
     findings += _differing_sites(groups)
+    findings += _unprotected_groups(groups, misnamed_sites(members_by_group))
     findings += differing_group_counts(members)
     findings += [_closed_note(group) for group in groups if group.closed]
     findings += _removed_notes(responsive_servers)
@@ -251,6 +252,23 @@ def _differing_sites(groups: Sequence[GroupHealth]) -> list[Finding]:
         "some of them; see dledger site status"
     )
     return [Finding(severity=Severity.NOTE, about="group", text=text)]
+
+
+def _unprotected_groups(
+    groups: Sequence[GroupHealth], misnamed: Mapping[str, str]
+) -> list[Finding]:
+    """Return only notes, because the rollout that founds a group must be able to continue."""
+    protected = {group.cluster for group in groups if group.standby}
+    texts = [(name, f"{name}: {describe_misnamed(site)}") for name, site in misnamed.items()]
+    texts += [
+        (group.broker_name, f"{group.broker_name} has no standby site, unlike other broker groups")
+        for group in groups
+        if group.cluster in protected and group.active_site and not group.standby
+    ]
+    return [
+        Finding(severity=Severity.NOTE, about="group", text=text, broker_name=name)
+        for name, text in texts
+    ]
 
 
 def _with_stable_address(

@@ -13,7 +13,7 @@ from attrs import define, field
 
 from dledger_py.admin.admin import Admin
 from dledger_py.admin.machines.layout import Group, Layout, has_data
-from dledger_py.admin.machines.steps import Discard, Drop, Lead, Move, Plan, Step
+from dledger_py.admin.machines.steps import Discard, Drop, Lead, Move, NameSite, Plan, Step
 from dledger_py.admin.machines.survey import query, query_all
 from dledger_py.admin.records import MemberState
 from dledger_py.admin.requests.membership import leader_among
@@ -66,6 +66,8 @@ class Execution:
             self._waiting_since, self._explained = anyio.current_time(), set()
             self.on_step(step)
             match step:
+                case NameSite():
+                    await self._name_site(step)
                 case Drop():
                     await self._drop(step)
                 case Discard():
@@ -75,6 +77,11 @@ class Execution:
                 case Lead():
                     await self._lead(step)
         self.progress.finish()
+
+    async def _name_site(self, step: NameSite) -> None:
+        request = ChangeMembers(change="site", node=step.node, site=step.site)
+        while (group := await self._settled_group(step.group)).active_site != step.site:
+            await self._request(group, request)
 
     async def _drop(self, step: Step) -> None:
         # The group refuses if the member has replaced another or has come back in the meantime.

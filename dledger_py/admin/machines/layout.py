@@ -7,7 +7,7 @@ that group or waits to become one.
 from collections.abc import Iterable, Mapping
 from functools import cached_property
 
-from attrs import frozen
+from attrs import evolve, frozen
 
 from dledger_py.admin.records import MemberState, RaftState, raft_states
 from dledger_py.admin.requests.membership import parse_pairs
@@ -181,6 +181,18 @@ class Layout:
     @cached_property
     def by_node(self) -> dict[str, Machine]:
         return {machine.node: machine for machine in self.machines}
+
+    def with_site(self, name: str, site: str) -> "Layout":
+        """Return the layout in which all members of a group are at *site*."""
+        group = self.groups[name]
+        sites = ",".join(f"{node}={site}" for node in group.sites)
+        leader = evolve(group.leader, runtime={**group.leader.runtime, "raftSites": sites})
+        machines = machines_of(
+            evolve(process, site=site) if process.broker_name == name and process.site else process
+            for machine in self.machines
+            for process in machine.processes.values()
+        )
+        return evolve(self, machines=machines, groups=self.groups | {name: Group(leader)})
 
     def process(self, group: str, node: str) -> MemberState | None:
         return self.by_node[node].processes.get(group) if node in self.by_node else None

@@ -11,7 +11,7 @@ from collections.abc import Collection, Iterator, Mapping
 from itertools import zip_longest
 from typing import Final
 
-from attrs import define, field
+from attrs import define, evolve, field
 
 from dledger_py.admin.machines.layout import Group, Layout, has_data
 from dledger_py.admin.machines.obstacles import (
@@ -19,7 +19,9 @@ from dledger_py.admin.machines.obstacles import (
     obstacles_to_change,
     obstacles_to_moves,
 )
-from dledger_py.admin.machines.steps import Change, Discard, Drop, Lead, Move, Plan, Step
+from dledger_py.admin.machines.steps import Change, Discard, Drop, Lead, Move, NameSite, Plan, Step
+from dledger_py.admin.requests.membership import by_group
+from dledger_py.admin.sites.group_sites import misnamed_sites
 from dledger_py.admin.wording import listing
 
 MEMBERS_WANTED: Final = 3
@@ -43,9 +45,18 @@ def plan(layout: Layout, change: Change) -> Plan:
 
     If a machine leaves, only its members move. Otherwise all members are spread evenly.
     """
+    members = by_group(member for machine in layout.machines for member in machine.members)
+    corrections = [
+        NameSite(name, layout.groups[name].leader.node, site)
+        for name, site in misnamed_sites(members).items()
+        if name in layout.groups
+    ]
+    for step in corrections:
+        layout = layout.with_site(step.group, step.site)
     if obstacles := tuple(obstacles_to_change(layout, change)):
         return Plan(obstacles=obstacles)
-    return _Planner(layout, change).plan()
+    result = _Planner(layout, change).plan()
+    return evolve(result, steps=(*corrections, *result.steps))
 
 
 def plan_cancellation(layout: Layout) -> Plan:

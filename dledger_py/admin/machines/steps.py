@@ -42,6 +42,16 @@ class Lead(Step):
         return f"{self.group}: prefer {self.node} as the leader"
 
 
+@frozen
+class NameSite(Step):
+    """Correct the site of a group that was founded at another site than `main`."""
+
+    site: str
+
+    def __str__(self) -> str:
+        return f"{self.group}: record that its members are at the site {self.site}"
+
+
 @frozen(kw_only=True)
 class Move(Step):
     """Add a member. If it `replaces` another one, that member leaves and deletes its data."""

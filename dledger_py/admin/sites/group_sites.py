@@ -1,17 +1,17 @@
 """What an operator knows about a broker group's two sites. This module does no I/O."""
 
-from collections.abc import Collection, Mapping, Sequence
+from collections.abc import Collection, Iterable, Mapping, Sequence
 from typing import Final, Self
 
 from attrs import Factory, asdict, evolve, frozen
 
-from dledger_py.admin.records import UnknownName
+from dledger_py.admin.records import MemberState, UnknownName
 from dledger_py.client.errors import ClientError, Refused, Unreachable
 from dledger_py.monitoring.health import describe_skew
 from dledger_py.monitoring.succession import DISK_LOW, Profile
 from dledger_py.remoting.commands.routes import ClusterInfo
 from dledger_py.remoting.commands.sites import SiteMember, SiteStatus
-from dledger_py.terms import epoch_of, is_promoted_in
+from dledger_py.terms import MAIN_SITE, epoch_of, is_promoted_in
 
 _ACTIVE_STATES: Final = ("active", "switching")
 
@@ -36,6 +36,8 @@ class GroupSites:
     """The superseded members of an earlier group with this name, as after a restore, by address."""
     registration_gaps: Mapping[str, str] = Factory(dict)
     """A description of the name servers that lack a standby member, by the member's address."""
+    actual_site: str = ""
+    """The site of the group's machines, if the other groups show that it is not `main`."""
 
     @classmethod
     def of(
@@ -191,6 +193,8 @@ class GroupSites:
         """Return the reasons why an inactive site would not serve clients as the leader does."""
         leader, warnings = self.leader, []
         theirs = Profile.of_status(leader) if leader else Profile(is_registered=True)
+        if self.actual_site:
+            warnings.append(describe_misnamed(self.actual_site))
         for node, status in sorted(self.statuses.items()):
             if status.site != site or status.state != "standby":
                 continue
@@ -264,6 +268,32 @@ class Promotion(SiteStatus):
             unreached=unreached,
             still_active=tuple(sorted(active.keys() & unreached.keys())),
         )
+
+
+def misnamed_sites(groups: Mapping[str, Iterable[SiteMember | MemberState]]) -> dict[str, str]:
+    """Return the actual site of each group that is at `main` only by its own account.
+
+    Founders always call their site `main`. The groups for which an operator has named a site show
+    where the machines are.
+    """
+    sites = {
+        name: {(m.node, m.address.rpartition(":")[0]): m.site for m in members if m.site}
+        for name, members in groups.items()
+    }
+    named = {name: own for name, own in sites.items() if set(own.values()) != {MAIN_SITE}}
+    misnamed = {}
+    for name in sorted(sites.keys() - named.keys()):
+        actual = {other[at] for other in named.values() for at in sites[name] if at in other}
+        if len(actual) == 1 and MAIN_SITE not in actual:
+            misnamed[name] = actual.pop()
+    return misnamed
+
+
+def describe_misnamed(site: str) -> str:
+    return (
+        f"the group calls its only site {MAIN_SITE}, but its machines are at {site}; run 'dledger "
+        "machine balance'"
+    )
 
 
 def registration_gaps(name: str, responses: Mapping[str, ClusterInfo | None]) -> dict[str, str]:

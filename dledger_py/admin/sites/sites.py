@@ -20,7 +20,13 @@ from dledger_py.admin.requests.requester import (
     decode_response,
     map_concurrently,
 )
-from dledger_py.admin.sites.group_sites import GroupSites, Promotion, registration_gaps
+from dledger_py.admin.sites.group_sites import (
+    GroupSites,
+    Promotion,
+    describe_misnamed,
+    misnamed_sites,
+    registration_gaps,
+)
 from dledger_py.client.errors import (
     AUTH_ERRORS,
     ClientError,
@@ -79,7 +85,8 @@ class SiteAdmin(Requester):
             for error in (error for group in groups for error in group.failures.values()):
                 if isinstance(error, AUTH_ERRORS):
                     raise error
-        return groups
+        actual = misnamed_sites({group.broker_name: group.members for group in groups})
+        return tuple(evolve(g, actual_site=actual.get(g.broker_name, "")) for g in groups)
 
     async def switch_site(self, group: GroupSites, site: str) -> SiteStatus:
         """Move a broker group to *site* without a loss, and return the new leader's status.
@@ -87,6 +94,8 @@ class SiteAdmin(Requester):
         Nothing changes if the site is already active. **Raises** ResponseError if it is not ready,
         and Refused if its stable address does not work.
         """
+        if group.actual_site:
+            raise Refused(describe_misnamed(group.actual_site))
         if group.responding_at(site)[0].state != "active" and group.leader is None:
             raise Refused(
                 f"a switch needs a leader, but none responded{group.describe_failures()}; if the "

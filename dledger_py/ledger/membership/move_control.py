@@ -14,6 +14,7 @@ from dledger_py.ledger.consensus.driver import Driver
 from dledger_py.ledger.membership import moves
 from dledger_py.ledger.membership.member_changes import commit_change, record_sole_member
 from dledger_py.ledger.membership.members import Members
+from dledger_py.ledger.membership.sites import check_site
 from dledger_py.ledger.membership.updater import MembershipUpdater
 
 
@@ -52,3 +53,9 @@ class MoveControl:
         """Record `name` as the preferred leader of its site."""
         await record_sole_member(self._driver, self._members)
         await commit_change(self._driver, lambda: moves.preference(self._members, name))
+
+    async def name_site(self, site: str) -> None:
+        """Rename the site of a group that has only one."""
+        check_site(site, ())
+        await record_sole_member(self._driver, self._members)
+        await commit_change(self._driver, lambda: moves.site_naming(self._members, site))

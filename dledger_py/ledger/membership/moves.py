@@ -130,6 +130,18 @@ def preference(members: Members, name: str) -> Describe:
     )
 
 
+def site_naming(members: Members, site: str) -> Describe:
+    """Return the change that renames the group's site. **Raises** ChangeRefused if it has two.
+
+    The result is the same as after a switch to `site` and the removal of the other site.
+    """
+    views = members.views()
+    if len({view.site for view in views}) > 1:
+        raise ChangeRefused("the group has two sites, so they cannot be renamed")
+    details = {view.name: Details(address=view.address) for view in views} | dict(members.details)
+    return description({name: evolve(value, site=site) for name, value in details.items()})
+
+
 def description(details: Mapping[str, Details]) -> Describe:
     """Return the change that records the metadata of these members."""
     return Describe(details=tuple((NodeId(name), encode(value)) for name, value in details.items()))
