@@ -71,6 +71,26 @@ async def test_a_group_that_is_founded_at_west_is_reported_and_then_gets_a_stand
             assert [b"kept"] == await second.read("n0")
 
 
+async def unexported(sites):
+    holdings = await retirement.inspect(await retirement.find(sites.admin, "broker-a"))
+    return [item.detail for item in holdings.remainders if item.kind == "unexported"]
+
+
+async def test_a_group_is_not_empty_until_its_old_site_has_rejoined(tmp_path):
+    async with two_sites(tmp_path) as sites:
+        async with only_at(sites) as connection:
+            await put(connection, b"lost", {}, born_timestamp=sites.context("n0").now_ms())
+            assert not await unexported(sites)
+        await wait_routed(sites, "n1")
+        assert await unexported(sites)
+        await sites.stop("n0")
+        assert await unexported(sites)
+        await sites.start("n0")
+        await sites.admin.rejoin_site(await sites.wait_state("superseded", "n0"), "main")
+        await sites.wait_state("standby", "n0")
+        assert not await unexported(sites)
+
+
 @pytest.mark.parametrize("stage", [Stage.SEALED, Stage.RETIRED], ids=["retiring", "removed"])
 async def test_the_export_of_a_retired_group_is_resent_to_another(
     tmp_path, run, file, monkeypatch, stage
@@ -89,7 +109,7 @@ async def test_the_export_of_a_retired_group_is_resent_to_another(
                 await group.set_stage(Stage(step), (), state.queues.messages_total)
             if stage is Stage.RETIRED:
                 monkeypatch.setattr(retirement, "POLLS_MAX", 2)  # It would wait for n0 in vain.
-                await retirement.remove(admin, "broker-a", force=True)
+                assert {} == await retirement.remove(admin, "broker-a", force=True)
 
             async def has_left():
                 table = sites.name_servers["west"].table

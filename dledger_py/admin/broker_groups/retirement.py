@@ -23,6 +23,7 @@ from dledger_py.admin.definitions.broker_group import (
     BrokerGroup,
     read_broker_group,
 )
+from dledger_py.admin.machines.layout import UNEXPORTED
 from dledger_py.admin.records import UnknownName
 from dledger_py.admin.requests.membership import parse_pairs
 from dledger_py.admin.requests.requester import decode_response, map_concurrently
@@ -35,7 +36,9 @@ from dledger_py.remoting.commands.peers import SetRetirement, Stage
 from dledger_py.remoting.commands.queue_lists import is_ordered, queue_counts
 from dledger_py.remoting.commands.resizes import PAUSED_KEY
 from dledger_py.remoting.commands.routes import TopicList
+from dledger_py.remoting.commands.sites import RejoinSite
 from dledger_py.remoting.commands.statistics import KeyValueTable
+from dledger_py.terms import epoch_of, is_promoted_in
 
 POLLS_MAX: Final = 50
 POLL_S: Final = 0.2  # Members get ten seconds to elect a leader, or to learn of the retirement.
@@ -223,6 +226,7 @@ async def inspect(group: Group) -> Holdings:
         *filter(None, delayed),
         *others,
         *await backlog.read_history(own, topics, ()),
+        *_unexported(group, own.runtime),
     )
     # A pop consumer reaches its retries, and resent dead letters, through the original topic.
     held = {item.topic for item in remainders}
@@ -242,6 +246,29 @@ async def inspect(group: Group) -> Holdings:
         drained=() if may_grow else tuple(filter(is_drained, own.topics)),
         messages_total=int(own.runtime["putMessageTimesTotal"]),
     )
+
+
+def _unexported(group: Group, leader: Runtime) -> list[Remainder]:
+    """List the old site of a promotion, unless it is known to have given up its log.
+
+    An export needs the promoted site's log too, so it is impossible after the removal.
+    """
+    sites, term = parse_pairs(leader["raftSites"], "="), int(leader["raftTerm"])
+    active, tables = sites[leader["raftNode"]], group.members.values()
+    others = {node for node, site in sites.items() if site != active}
+    nodes = {table["raftNode"] for table in tables if _awaits_export(table)}
+    has_returned = any(
+        table["raftNode"] in others and epoch_of(int(table["raftTerm"])) == epoch_of(term)
+        for table in tables
+    )
+    if epoch_of(term) and is_promoted_in(active, term) and not has_returned:
+        nodes |= others
+    detail = f"the old site ({listing(sorted(nodes))}): {UNEXPORTED}"
+    return [Remainder(kind="unexported", count=None, detail=detail)] if nodes else []
+
+
+def _awaits_export(runtime: Runtime) -> bool:
+    return runtime["siteState"] == "superseded" and runtime["isRejoining"] != "true"
 
 
 async def _dead_letters(own: BrokerGroup, topic: str) -> Remainder | None:
@@ -289,6 +316,8 @@ async def remove(admin: Admin, name: str, *, force: bool) -> dict[str, str]:
         index = 0 if _stage(runtime) is Stage.RETIRED else int(runtime["raftLastIndex"]) + 1
         request = DiscardMember(directory_id=runtime["raftDirectoryId"], configuration_index=index)
         try:
+            if _awaits_export(runtime):  # `site rejoin` does not see a removed group.
+                await admin.ask(address, RejoinSite())
             await admin.ask(address, request)
         except ClientError as error:
             kept[address] = str(error)

@@ -169,7 +169,7 @@ class ChangeMembers(Request[None]):
     """
 
     code = RequestCode.CHANGE_MEMBERS
-    change: str  # add, remove or prefer
+    change: str  # add, remove, prefer, or site (give the group's only site the name in `site`)
     node: str  # such as n3
     address: str = ""  # For `add`: the host:port on which the member listens for its peers.
     stays_learner: bool = False  # For `add`: never make the member a voter.
