@@ -132,8 +132,8 @@ def test_a_new_job_catches_up_if_its_broker_group_was_down(rocketmq, rocketmq_wo
         if not failures or failures[-1] - failures[0] < 2.5:
             failures.append(time.monotonic())
             raise ClientError("the broker group is down")
-        if key is None:
-            await anyio.sleep(2)  # The client retries the send until the group is back.
+        if key is None:  # The client has been retrying this request since the worker started.
+            timer = periodic.StartRequest(timer.client_id, 0.0)
         await send(self, mq, timer, key=key, **options)
 
     monkeypatch.setattr(periodic.Scheduler, "_send_timer", fail_for_a_while)
