@@ -33,7 +33,7 @@ SOURCES = tuple(
 MANY = 200
 REPEATS = 3
 """Periodic tasks run in some repetitions, so each function's lowest line count is used."""
-PERIODIC_TASKS = {"Ticker._tick", "Connection._sweep", "Retention.check"}
+PERIODIC_TASKS = {"Ticker._tick", "Connection._sweep", "Retention.check", "StrandedRetries.check"}
 """These tasks run so often that they may appear in every repetition on a slow machine."""
 POLLING_LINES_PER_S = 100
 """Other tasks poll with timers. They add at most this many lines to a function in each second."""
