@@ -1,4 +1,4 @@
-"""The application that `test_failed_publishes` runs. Each task's first run cannot publish."""
+"""A Celery application for `test_celery`, in which the first run of a task cannot publish."""
 
 from pathlib import Path
 

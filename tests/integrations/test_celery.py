@@ -22,7 +22,7 @@ import pytest
 import trustme
 from anyio.from_thread import start_blocking_portal
 from attrs import evolve
-from celery import chain
+from celery import Celery, chain
 from celery.app.task import Context
 from celery.exceptions import NotRegistered, WorkerLostError
 from kombu import Connection, Exchange, Queue
@@ -342,6 +342,30 @@ def test_ignored_routing_arguments_are_accepted_with_one_warning(url, caplog):
             Exchange("first", arguments={"alternate-exchange": "second"})(connection).declare()
     assert 1 == caplog.text.count("x-dead-letter-exchange of queue 'dying' is ignored")
     assert 1 == caplog.text.count("alternate-exchange of exchange 'first' is ignored")
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("pool", ["prefork", "threads"])
+def test_only_a_temporary_failure_to_publish_requeues_the_task(address, tmp_path, pool):
+    url = f"dledger://{address}/outage-{pool}"
+    words = f"-m celery --app celery_outage_tasks worker --pool {pool} --concurrency 1"
+    words += f" --without-mingle --without-gossip --without-heartbeat --logfile {tmp_path / 'log'}"
+    with (
+        running(sys.executable, *words.split(), **process_options(url)),
+        Celery(broker=url, backend="rpc://", set_as_current=False) as app,
+    ):
+        app.send_task("publish", (str(tmp_path / "forbidden"), "forbidden"), ignore_result=True)
+        block_until((tmp_path / "forbidden").exists)
+        # A task with a result also fails to publish its failure, and Celery takes another path.
+        for ignore_result in (True, False):
+            for how in ("delay", "retry", "chain"):
+                path = tmp_path / f"{how}-{ignore_result}"
+                link = app.signature("record", (str(path), "next"), immutable=True)
+                links = [link] if how == "chain" else None
+                app.send_task("publish", (str(path), how), chain=links, ignore_result=ignore_result)
+                block_until(lambda path=path: "next" in lines(path), path.name)
+                assert ["run", "run", "next"] == lines(path)
+    assert ["run"] == lines(tmp_path / "forbidden")
 
 
 def test_a_broadcast_needs_no_listener(address):

@@ -33,9 +33,10 @@ def requeue_after_failed_publishes() -> None:
             logger.warning(
                 "task %s[%s] could not publish, and is requeued", request.name, request.id
             )
+            exceptions = sys.modules["celery.exceptions"]
             try:
-                raise sys.modules["celery.exceptions"].Reject(requeue=True)
-            except Exception:
+                raise exceptions.Reject(requeue=True)
+            except exceptions.Reject:
                 exc_info = type(exc_info)()  # It describes the current exception.
         return fail(request, exc_info, *arguments, **options)
 
