@@ -125,7 +125,8 @@ PARTS: Final = (
         needs=(*_NETWORKS, needs.HAPROXY, needs.KEEPALIVED, needs.JAVA),
         lane=ALONE,
     ),
-    _chaos("power-failures", 2, needs=_DISKS),
+    # Another part's new mount namespace would keep a failed disk mounted, so it could not recover.
+    _chaos("power-failures", 2, needs=_DISKS, lane=ALONE),
     _chaos("damaged-files", 2, needs=_DISKS),
     _interop(
         "java",
