@@ -6,6 +6,7 @@ import trio
 from dledger_py.client import sync
 from dledger_py.integrations.kombu.bindings import BindingTable, StoredBinding
 from tests.admin.broker_groups import open_groups
+from tests.polling import wait_until
 
 pytestmark = pytest.mark.slow
 
@@ -52,4 +53,11 @@ async def test_a_group_that_has_missed_a_binding_receives_one_copy(tmp_path):
         for _ in range(2):
             await start_process(site, binds=[JOBS])
 
-        assert [1, 1] == [await site.client.max_offset("bindings", 0, broker=name) for name in "ab"]
+        for name in "ab":
+            end = await site.client.max_offset("bindings", 0, broker=name)
+
+            async def first_record(name=name):
+                return (await site.client.pull("bindings", 0, 0, broker=name)).messages[:1]
+
+            (record,) = await wait_until(first_record)  # A follower may lag.
+            assert end == record.queue_offset + 1
