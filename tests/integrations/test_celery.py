@@ -131,6 +131,11 @@ def ping(app, name="main@test"):
     return app.control.ping([name], timeout=WAIT_S)
 
 
+def wait_active(app, name):
+    """Wait until a worker knows that a task has started. Until then, Celery cannot cancel it."""
+    block_until(lambda: app.control.inspect([name], timeout=WAIT_S).active()[name])
+
+
 @pytest.mark.slow
 def test_rpc_returns_results_while_pool_processes_are_replaced(app):
     results = [app.send_task("add", (number, 1)) for number in range(20)]
@@ -595,8 +600,8 @@ def test_a_task_is_redelivered_after_sigterm_to_the_whole_process_group(address,
     words = "-c 2 -Q celery --without-mingle"
     with create_app(url) as app, worker(url, tmp_path / "group.log", words) as process:
         result = app.send_task("hold", (str(runs),))
-        inspect = app.control.inspect(["group@test"], timeout=WAIT_S)
-        block_until(lambda: lines(runs) and inspect.active()["group@test"])
+        block_until(lambda: lines(runs))
+        wait_active(app, "group@test")
         os.killpg(process.pid, signal.SIGTERM)
         assert (0, "PENDING") == (process.wait(WAIT_S), result.state)
         with app.connection() as connection, connection.SimpleQueue("celery") as queue:
@@ -622,6 +627,7 @@ def test_a_busy_prefork_worker_exits_cleanly_after_sigquit(address, tmp_path, lo
     with create_app(url) as app, worker(url, log, "-c 1 -Q celery --without-mingle") as process:
         app.send_task("hold", (str(runs),), ignore_result=True)
         block_until(lambda: lines(runs))
+        wait_active(app, "cold@test")
         process.send_signal(signal.SIGQUIT)
         process.wait(WAIT_S)
         assert "Unrecoverable error" not in log.read_text()
