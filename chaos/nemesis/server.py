@@ -81,7 +81,7 @@ def main() -> None:
         sys.path.insert(0, str(release.resolve(strict=True)))
         for name in [name for name in sys.modules if name.partition(".")[0] == "dledger_py"]:
             del sys.modules[name]  # The process was started through this checkout's package.
-    role = "namesrv" if config.stem == "namesrv" else "broker"
+    role = "namesrv" if config.stem.startswith("namesrv") else "broker"
     if role == "broker" and (config.parent / FOLLOWERS_FILE).exists():
         _accept_as_follower()
     runpy.run_module(f"dledger_py.{role}", run_name="__main__", alter_sys=True)

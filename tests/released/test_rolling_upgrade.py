@@ -1,10 +1,6 @@
 """Tests a rolling upgrade from the processes of an earlier release to this version."""
 
-import io
 import json
-import subprocess
-import tarfile
-from pathlib import Path
 
 import pytest
 import trio
@@ -22,12 +18,12 @@ from dledger_py.remoting.commands.topics import GetTopic
 from tests.e2e.feature_levels import levels_of, wait_level
 from tests.polling import wait_next_poll
 from tests.released.ordered_pops import pop_one, send_ordered
+from tests.released.sources import extract_sources
 from tests.released.switchable_broker import release_link
 
 pytestmark = pytest.mark.e2e
 
 DEADLINE_S = 180
-ROOT = Path(__file__).resolve().parents[2]
 MODULES = {"namesrv": "dledger_py.namesrv", "broker": "tests.released.switchable_broker"}
 RELEASES = {"0.2.0": ("15dced2", 2), "0.4.0": ("0b375b11", 3)}
 """The commit and the highest feature level of each release."""
@@ -54,16 +50,6 @@ def _upgraded_members_start_directly(monkeypatch):
         return spawn(server, ready_fd)
 
     monkeypatch.setattr(ServerProcess, "_spawn", spawn_directly)
-
-
-def extract_sources(commit, folder):
-    command = ["git", "archive", commit, "dledger_py", "broker", "namesrv"]
-    archive = subprocess.run(command, cwd=ROOT, capture_output=True, check=False)
-    if archive.returncode:
-        pytest.skip(f"this checkout does not have commit {commit}: {archive.stderr.decode()}")
-    with tarfile.open(fileobj=io.BytesIO(archive.stdout)) as tar:
-        tar.extraction_filter = getattr(tarfile, "data_filter", None)  # since Python 3.11.4
-        tar.extractall(folder)
 
 
 async def upgrade(cluster, node):
