@@ -5,7 +5,8 @@ of data, add that data here and its check to `test_data`.
 
 The archive contains two data directories, `killed` and `stopped`, named for how their servers
 exited. Each has an `expected.json`. The servers enforce access control with a key that is generated
-for the archive and included in it. A third directory, `promoted`, has a group with two sites.
+for the archive and included in it. Both have a subdirectory, `groups`, with a cluster of two broker
+groups. A third directory, `promoted`, has a group with two sites.
 """
 
 import json
@@ -25,7 +26,7 @@ from dledger_py.client import Outgoing, connect
 from dledger_py.cluster.local import LocalCluster
 from dledger_py.remoting.commands.operations import GetFeatureLevel
 from dledger_py.remoting.commands.pop import ANY_QUEUE, PopMessage
-from tests.released import level_6, level_7
+from tests.released import level_6, level_7, level_8
 from tests.released.ordered_pops import pop_one, send_ordered
 
 TOPIC = "Kept"
@@ -197,6 +198,9 @@ def main(archive):
             trio.run(partial(fill, folder, kill=ending == "killed"))
             for kept in ("n0", "n1", "n2", "namesrv", KEY_FILE, "expected.json"):
                 tar.add(folder / kept, f"{ending}/{kept}")
+            trio.run(partial(level_8.store, folder / level_8.FOLDER, kill=ending == "killed"))
+            for kept in ("n0", "namesrv", "expected.json"):
+                tar.add(folder / level_8.FOLDER / kept, f"{ending}/{level_8.FOLDER}/{kept}")
         folder = Path(temporary) / level_7.FOLDER
         trio.run(level_7.store, folder, MODULES)
         for node in ("n0", "n1"):

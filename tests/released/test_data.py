@@ -2,11 +2,13 @@
 
 import json
 import tarfile
+import time
 from pathlib import Path
 
 import pytest
 import trio
 
+from chaos.nemesis.server import MODULES, set_clock
 from dledger_py.admin import PolicyEntry, User
 from dledger_py.admin.groups import settings as group_settings
 from dledger_py.admin.sites.export_files import read_export
@@ -16,7 +18,7 @@ from dledger_py.client import AccessDenied, SendRefused, TransactionState, conne
 from dledger_py.cluster.local import LocalCluster
 from dledger_py.remoting.commands.operations import GetFeatureLevel
 from tests.polling import wait_next_poll
-from tests.released import level_6, level_7
+from tests.released import level_6, level_7, level_8
 from tests.released.make_data import KEY_FILE, POPPED_PAIRS, access_settings, keys_of
 from tests.released.ordered_pops import BODIES, pop_one
 
@@ -29,13 +31,16 @@ ARCHIVES_IN_TIERS = [
     for number, path in enumerate(ARCHIVES)
 ]
 """One release is enough for the first tier."""
-WITH_SITES = [path for path in ARCHIVES if [*map(int, path.name.split(".")[:2])] >= [0, 9]]
 AS_OLD_AS_IT_IS = {
     "retention_hours": "0",
     "transaction_hours_max": "1000000",
     "transaction_check_max": "1000",
     "transaction_check_interval_ms": "500",  # The first check may precede the producer.
 }
+
+
+def archives_since(*version):
+    return [path for path in ARCHIVES if (*map(int, path.name.split(".")[:2]),) >= version]
 
 
 async def read(mq, group, topic, count):
@@ -217,7 +222,7 @@ async def test_all_data_stored_by_a_release_is_preserved(archive, ended, tmp_pat
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("archive", WITH_SITES, ids=lambda path: path.name)
+@pytest.mark.parametrize("archive", archives_since(0, 9), ids=lambda path: path.name)
 async def test_both_sides_of_a_promotion_are_preserved(archive, tmp_path) -> None:
     folder, export = unpack(archive, tmp_path) / level_7.FOLDER, tmp_path / "lost.jsonl"
     with trio.fail_after(DEADLINE_S):
@@ -231,3 +236,17 @@ async def test_both_sides_of_a_promotion_are_preserved(archive, tmp_path) -> Non
     assert [b"shared", b"after the gap", b"delayed"] == [message.body for message in kept]
     assert kept[1].queue_offset > 10**15
     assert [b"lost"] == [line.body for _, line in list(read_export(export))[:-1]]
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("ended", ["killed", "stopped"])
+@pytest.mark.parametrize("archive", archives_since(0, 10), ids=lambda path: path.name)
+async def test_the_decisions_of_several_groups_are_preserved(archive, ended, tmp_path) -> None:
+    folder = unpack(archive, tmp_path) / ended / level_8.FOLDER
+    expected = json.loads((folder / "expected.json").read_text())
+    set_clock(folder, "n0", ahead_s=expected["stored_at_s"] - time.time())
+    with trio.fail_after(DEADLINE_S):
+        async with level_8.two_groups(folder, modules=MODULES).running() as cluster:
+            await cluster.wait_leaders()
+            async with connect(cluster.namesrv_address, timeout_s=30) as mq:
+                await level_8.check(mq, cluster.admin(), expected)
