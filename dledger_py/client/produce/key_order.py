@@ -7,8 +7,8 @@ Invariants:
 
 * A batch that may have been stored is repeated only unchanged, so the broker can deduplicate it.
 * No attempt starts after the timeout of any of its messages.
-* A send that cannot be part of a batch waits for its turn, but never starts a backlog. A burst of
-  such sends is therefore pipelined, instead of taking one round trip for each.
+* A message that no batch can contain waits for its turn, but never starts a backlog. A burst of
+  such messages is therefore pipelined, instead of taking one round trip for each.
 
 See also: `merged_sends` builds the batches.
 """
@@ -152,7 +152,7 @@ class KeyOrder:
             assert stored is not None
             return stored
         attempts = Attempts()
-        if not merged_sends.is_mergeable(encoded):
+        if not merged_sends.fits_in_batch(encoded):
             return await self._send_now(encoded, timeout_s, attempts)
         deadline = self._now() + timeout_s
         backlog = self._backlogs[key] = _Backlog(deadline)

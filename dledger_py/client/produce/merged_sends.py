@@ -43,13 +43,14 @@ def is_deferred(encoded: EncodedSend) -> bool:
     return _DEFERRED.search(encoded.properties) is not None
 
 
+def fits_in_batch(encoded: EncodedSend) -> bool:
+    """Check whether a batch can contain the message."""
+    return bool(encoded.body) and _NOT_IN_BATCHES.search(encoded.properties) is None
+
+
 def is_mergeable(encoded: EncodedSend) -> bool:
-    """Check whether a send has the same effect as part of a batch."""
-    return (
-        encoded.code != RequestCode.SEND_ONCE
-        and bool(encoded.body)
-        and _NOT_IN_BATCHES.search(encoded.properties) is None
-    )
+    """Check whether a send has the same effect as part of a batch, which has no idempotency key."""
+    return encoded.code != RequestCode.SEND_ONCE and fits_in_batch(encoded)
 
 
 def count_messages(encoded: EncodedSend) -> int:

@@ -167,7 +167,10 @@ async def test_closing_the_client_ends_the_waiting_sends():
 
 @pytest.mark.slow
 @pytest.mark.parametrize("seed", range(3))
-async def test_lost_requests_and_responses_neither_reorder_nor_repeat(rocketmq, monkeypatch, seed):
+@pytest.mark.parametrize("count, has_keys", [(400, False), (30, True)])
+async def test_lost_requests_and_responses_neither_reorder_nor_repeat(
+    rocketmq, monkeypatch, seed, count, has_keys
+):
     dice, exchange = random.Random(seed), Connection.exchange
 
     async def unreliable(connection, opaque, data, *arguments):
@@ -179,11 +182,11 @@ async def test_lost_requests_and_responses_neither_reorder_nor_repeat(rocketmq, 
 
     await rocketmq.create_topic("t", queues=1)
     monkeypatch.setattr(Connection, "exchange", unreliable)
-    bodies = [str(number) for number in range(400)]
+    bodies = [str(number) for number in range(count)]
     async with connect(rocketmq.address, timeout_s=60) as mq, anyio.create_task_group() as tasks:
         burst = Burst(tasks)
         for body in bodies:
-            await burst.start(mq.send, body)
+            await burst.start(mq.send, body, idempotency_key=body if has_keys else None)
 
     expected = [(body, burst.outcomes[body].queue_offset) for body in bodies]
     assert expected == [(m.text, m.queue_offset) for m in await rocketmq.messages("t")]
