@@ -19,9 +19,10 @@ from dledger_py.actors import FailStop
 from dledger_py.broker.store.descriptors import reserve_for_members
 from dledger_py.dev.arguments import Arguments
 from dledger_py.embedded import Cluster, ClusterError, Options, open_cluster
-from dledger_py.embedded.options import LOOPBACK, address
+from dledger_py.embedded.options import LOOPBACK
 from dledger_py.monitoring.endpoint import Endpoint
 from dledger_py.runtime import logs, process
+from dledger_py.runtime.addresses import join_address
 from dledger_py.runtime.interfaces import own_address
 from dledger_py.runtime.port_checks import CannotListen, ListenAddress, is_loopback, listen_at
 from dledger_py.runtime.settings import SettingsError
@@ -114,9 +115,9 @@ async def _serve_http_ports(cluster: Cluster, options: Options, arguments: Argum
             namesrv=cluster.address,
             brokers=tuple(member.config.members[member.name] for member in members),
             grpc=cluster.grpc_address,
-            console=f"http://{address(local_host, pages.getsockname()[1])}/",
-            metrics=f"http://{address(local_host, metrics.getsockname()[1])}/metrics",
-            control=address(Options(host=control_host).local_host, control.getsockname()[1]),
+            console=f"http://{join_address(local_host, pages.getsockname()[1])}/",
+            metrics=f"http://{join_address(local_host, metrics.getsockname()[1])}/metrics",
+            control=join_address(Options(host=control_host).local_host, control.getsockname()[1]),
             external_address=_external_address(
                 options, arguments.advertise, config.listen_address[1]
             ),
@@ -153,8 +154,8 @@ async def _serve_control(cluster: Cluster, listener: socket.socket) -> None:
 
 def _external_address(options: Options, advertise: str | None, port: int) -> str | None:
     if options.host != options.local_host:
-        return address(advertise or own_address(), port)
-    return None if is_loopback(options.host) else address(options.host, port)
+        return join_address(advertise or own_address(), port)
+    return None if is_loopback(options.host) else join_address(options.host, port)
 
 
 @frozen(kw_only=True)

@@ -18,10 +18,11 @@ from dledger_py.embedded.host import EmbeddedHost
 from dledger_py.embedded.logs import SOURCE, LogSource, diverted_logs, logged_as
 from dledger_py.embedded.member import Member
 from dledger_py.embedded.network import Network
-from dledger_py.embedded.options import LOOPBACK, Layout, Options, address
+from dledger_py.embedded.options import LOOPBACK, Layout, Options
 from dledger_py.embedded.virtual_time import ClockOffset
 from dledger_py.namesrv.app import NameServer
 from dledger_py.proxy import app
+from dledger_py.runtime.addresses import join_address
 from dledger_py.runtime.port_checks import CannotListen
 
 NAME_SERVER: Final = "name server"
@@ -55,8 +56,8 @@ class Cluster:
             peer_ports={name: network.reserve(name, LOOPBACK) for name in self.nodes},
         )
         self._grpc_port = network.reserve(PROXY, options.host, options.grpc_port)
-        self.address = address(options.local_host, layout.namesrv_port)
-        self.grpc_address = address(options.local_host, self._grpc_port)
+        self.address = join_address(options.local_host, layout.namesrv_port)
+        self.grpc_address = join_address(options.local_host, self._grpc_port)
         in_memory = options.data_dir is None
         offset = ClockOffset() if in_memory else ClockOffset.load(folder)
         members = {

@@ -10,6 +10,7 @@ from attrs import evolve, field, frozen
 
 from dledger_py.broker.settings.config import BrokerConfig
 from dledger_py.namesrv.config import NamesrvConfig
+from dledger_py.runtime.addresses import join_address
 from dledger_py.runtime.settings import SettingsError, load
 
 T = TypeVar("T")
@@ -97,15 +98,15 @@ class Layout:
         preferred_leader = str(settings.pop("preferred_leader", ""))
         base = _broker_config(_overrides(settings))
         host = options.advertise or options.local_host
-        peers = {name: address(LOOPBACK, port) for name, port in self.peer_ports.items()}
+        peers = {name: join_address(LOOPBACK, port) for name, port in self.peer_ports.items()}
         return evolve(
             base,
             node=node,
-            listen=address(options.host, self.client_ports[node]),
+            listen=join_address(options.host, self.client_ports[node]),
             vip=False,
             data_dir=self.folder / node,
-            namesrv=(address(options.local_host, self.namesrv_port),),
-            members={name: address(host, port) for name, port in self.client_ports.items()},
+            namesrv=(join_address(options.local_host, self.namesrv_port),),
+            members={name: join_address(host, port) for name, port in self.client_ports.items()},
             preferred_leader=preferred_leader,
             ledger=evolve(base.ledger, peers=peers, listen=peers[node]),
         )
@@ -119,14 +120,9 @@ class Layout:
         }
         return evolve(
             _namesrv_config(_overrides(values)),
-            listen=address(options.host, self.namesrv_port),
+            listen=join_address(options.host, self.namesrv_port),
             data_dir=self.folder / "namesrv",
         )
-
-
-def address(host: str, port: int) -> str:
-    """Return "host:port", with brackets around an IPv6 address."""
-    return f"[{host}]:{port}" if ":" in host else f"{host}:{port}"
 
 
 def _load(kind: type[T], overrides: tuple[str, ...]) -> T:

@@ -61,6 +61,7 @@ from dledger_py.raft.membership import Configuration
 from dledger_py.raft.membership import decode as decode_configuration
 from dledger_py.raft.membership import encode as encode_configuration
 from dledger_py.raft.types import NodeId
+from dledger_py.runtime.addresses import join_address
 from dledger_py.runtime.host import Socket
 from dledger_py.storage import DirectoryId
 from dledger_py.storage.directory_id import restore_of
@@ -560,9 +561,8 @@ def own_details(config: LedgerConfig, directory_id: DirectoryId, listener: Socke
     host, port = split_address(config.peers[config.node], owner=config.node)
     if not port:  # The operating system chose the port.
         port = listener.getsockname()[1]
-    host = f"[{host}]" if ":" in host else host
     return Details(
-        address=f"{host}:{port}", directory_id=directory_id.number, contact=config.contact
+        address=join_address(host, port), directory_id=directory_id.number, contact=config.contact
     )
 
 
