@@ -8,6 +8,7 @@ from attrs import define
 from dledger_py.client.bodies import compress_bodies
 from dledger_py.client.errors import SendUncertain
 from dledger_py.client.messages import Receipt
+from dledger_py.client.produce.message_properties import DURATION_PROPERTIES
 from dledger_py.client.queues import Queue
 from dledger_py.remoting.commands.recall_handles import RecallHandle
 from dledger_py.remoting.wire import properties as props
@@ -57,9 +58,8 @@ def extend_recall_handle(encoded: EncodedSend, frame: Frame, brokers: Iterable[s
         return
     if others := tuple(sorted(set(brokers) - {handle.broker_name})):
         properties = props.decode(msgspec.json.decode(encoded.properties, type=str))
-        durations = {props.DELAY, props.TIMER_DELAY_SEC, props.TIMER_DELAY_MS}
         frame.fields["recallHandle"] = msgspec.structs.replace(
-            handle, other_brokers=others, is_relative=not durations.isdisjoint(properties)
+            handle, other_brokers=others, is_relative=not DURATION_PROPERTIES.isdisjoint(properties)
         ).encode()
 
 

@@ -8,6 +8,7 @@ import msgspec
 from attrs import evolve
 
 from dledger_py.client.produce.encoded_send import EncodedSend
+from dledger_py.client.produce.message_properties import DELAY_PROPERTIES
 from dledger_py.remoting.wire import properties as props
 from dledger_py.remoting.wire.codes import RequestCode
 from dledger_py.remoting.wire.frame import Frame
@@ -23,16 +24,11 @@ def _any_property(*names: str) -> re.Pattern[bytes]:
     return re.compile(rf"\\u0002(?:{'|'.join(names)})\\u0001".encode())
 
 
-_DEFERRING: Final = (
-    props.DELAY,
-    r"TIMER_\w+",
-    props.START_DELIVER_TIME,
-    props.TRANSACTION_PREPARED,
-)
+_DEFERRING: Final = (*DELAY_PROPERTIES, props.START_DELIVER_TIME, props.TRANSACTION_PREPARED)
 _DEFERRED: Final = _any_property(*_DEFERRING)
 _NOT_IN_BATCHES: Final = _any_property(
     *_DEFERRING,
-    *(props.LITE_TOPIC, props.PRIORITY, props.MULTI_DISPATCH),
+    *(props.LITE_TOPIC, props.PRIORITY, props.MULTI_DISPATCH, "TIMER_DEL_UNIQKEY"),
     # A broker adds or removes properties for these, which it does not do in a batch.
     *(props.CORRELATION_ID, props.MSG_REGION, props.POP_CK),
 )

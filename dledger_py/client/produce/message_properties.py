@@ -17,12 +17,12 @@ _SET_BY_ARGUMENTS = frozenset(
     }
 )
 
-_DELAY_PROPERTIES = (
-    property_text.DELAY,
-    property_text.TIMER_DELAY_SEC,
-    property_text.TIMER_DELAY_MS,
-    property_text.TIMER_DELIVER_MS,
+DURATION_PROPERTIES = frozenset(
+    {property_text.DELAY, property_text.TIMER_DELAY_SEC, property_text.TIMER_DELAY_MS}
 )
+"""The properties for a delay that starts when the message is stored."""
+
+DELAY_PROPERTIES = DURATION_PROPERTIES | {property_text.TIMER_DELIVER_MS}
 
 _ARGUMENTS = {
     property_text.TAGS: "tag",
@@ -113,7 +113,7 @@ def with_delay(
 ) -> dict[str, str]:
     """Return *properties* with *delay* in place of any delay, such as a forwarded message's."""
     others = {**properties}
-    for name in _DELAY_PROPERTIES:
+    for name in DELAY_PROPERTIES:
         others.pop(name, None)
     return others | delay_properties(delay)
 
