@@ -28,9 +28,8 @@ _DEFERRING: Final = (*DELAY_PROPERTIES, props.START_DELIVER_TIME, props.TRANSACT
 _DEFERRED: Final = _any_property(*_DEFERRING)
 _NOT_IN_BATCHES: Final = _any_property(
     *_DEFERRING,
-    *(props.LITE_TOPIC, props.PRIORITY, props.MULTI_DISPATCH, "TIMER_DEL_UNIQKEY"),
-    # A broker adds or removes properties for these, which it does not do in a batch.
-    *(props.CORRELATION_ID, props.MSG_REGION, props.POP_CK),
+    *(props.LITE_TOPIC, props.MULTI_DISPATCH, "TIMER_DEL_UNIQKEY"),
+    props.REPLY_TO_CLIENT,  # A reply needs `CLUSTER`, which a broker does not add in a batch.
 )
 
 

@@ -31,6 +31,10 @@ _ARGUMENTS = {
     property_text.IDEMPOTENCY_KEY: "idempotency_key",
 }
 
+_ADDED_BY_BROKERS = frozenset(
+    {property_text.MSG_REGION, property_text.POP_CK, property_text.TRACE_ON, property_text.CLUSTER}
+)
+
 _RESENT_EXTRA_BYTES = 256
 """The number of extra property bytes allowed when a dead letter is resent with a new id.
 
@@ -69,6 +73,8 @@ def render_properties(
             raise TypeError(
                 f"properties must be a mapping such as a dict, not {type(properties).__name__}"
             )
+        if group is not None:
+            properties = _without_stale_properties(properties)
         for name, value in properties.items():
             if name in _SET_BY_ARGUMENTS:
                 raise ValueError(
@@ -83,6 +89,20 @@ def render_properties(
     if len(text) > property_text.PROPERTIES_SIZE_MAX or not text.isascii():
         _check_properties(text)
     return text
+
+
+def _without_stale_properties(properties: Mapping[str, str]) -> Mapping[str, str]:
+    """Remove what a broker removes from a single send with a message group, but not from a batch.
+
+    A forwarded message can then share a batch. A request cannot, and its reply needs `CLUSTER`.
+    """
+    if property_text.PRIORITY in properties:
+        properties = {**properties}
+        del properties[property_text.PRIORITY]
+    is_forwarded = property_text.MSG_REGION in properties or property_text.POP_CK in properties
+    if not is_forwarded or property_text.REPLY_TO_CLIENT in properties:
+        return properties
+    return {name: value for name, value in properties.items() if name not in _ADDED_BY_BROKERS}
 
 
 def _check_properties(text: str) -> None:

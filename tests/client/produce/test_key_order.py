@@ -140,6 +140,20 @@ async def test_a_batch_that_may_be_stored_is_never_split():
     assert first.unique_id != second.unique_id
 
 
+@pytest.mark.parametrize(
+    "added", [{"MSG_REGION": "r", "CLUSTER": "c"}, {"POP_CK": "1 2"}, {"_SYS_MSG_PRIORITY_": "1"}]
+)
+async def test_forwarded_messages_share_a_batch_without_their_stale_properties(added):
+    own = {"CORRELATION_ID": "7", "TIMER_OUT_MS": "1"}
+    async with connected() as (cluster, mq), behind_a_send(cluster, mq, properties=added) as burst:
+        for body in "12":
+            await burst.start(mq.send, body, properties=added | own)
+
+    assert "012" == stored(cluster)
+    (batch,) = cluster.broker.requests_of(SEND_BATCH)
+    assert [*own] == [name for name in added | own if name.encode() in batch.body]
+
+
 async def test_only_a_send_with_a_longer_timeout_outlasts_a_quota(monkeypatch):
     monkeypatch.setattr(retry, "THROTTLED_ATTEMPT_S", 1000)
     async with (
