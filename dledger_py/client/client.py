@@ -348,6 +348,7 @@ class Client:
             group,
             queue,
             sys_flag,
+            compression=compression,
         )
         frame, stored_queue = await self._producer.send(
             encoded, timeout_or_default(timeout_s, self._timeout_s)

@@ -37,6 +37,8 @@ class EncodedSend:
     """The broker group that must have `queue_id`, or None for any."""
     is_ordered: bool = True
     """Whether `key` is a message group or a lite topic, rather than an idempotency key."""
+    compression: Compression | None = None
+    """The format that the caller chose. `sys_flag` says whether it was worth using."""
 
     def send_once(self, idempotency_key: str) -> None:
         """Send every repetition to the same broker group. A message group already ensures that."""
@@ -48,6 +50,7 @@ class EncodedSend:
         """Compress the body of a single message, if that makes it smaller."""
         (self.body,), sys_flag = compress_bodies([self.body], compression)
         self.sys_flag |= sys_flag
+        self.compression = compression
 
 
 def extend_recall_handle(encoded: EncodedSend, frame: Frame, brokers: Iterable[str]) -> None:

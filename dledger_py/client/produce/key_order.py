@@ -1,14 +1,14 @@
 """Keeps the concurrent sends of a message group in order, even if some of them are retried.
 
-A message group has one request in flight. The sends that arrive meanwhile wait, and then share a
-batch, so a burst needs only a few round trips.
+A message group sends in rounds, and a round starts when the previous one has ended. The sends that
+arrive meanwhile wait, and then share a batch, so a burst needs only a few round trips. If too many
+of them cannot share a batch, the round pipelines them instead.
 
 Invariants:
 
+* A retry can be overtaken only within a pipelined round, which never has an idempotency key.
 * A batch that may have been stored is repeated only unchanged, so the broker can deduplicate it.
-* No attempt starts after the timeout of any of its messages.
-* A message that no batch can contain waits for its turn, but never starts a backlog. A burst of
-  such messages is therefore pipelined, instead of taking one round trip for each.
+  No other attempt starts after the timeout of any of its messages.
 
 See also: `merged_sends` builds the batches.
 """
@@ -33,14 +33,26 @@ from dledger_py.client.produce.encoded_send import EncodedSend
 from dledger_py.client.queues import Queue
 from dledger_py.client.transport import pending_call
 from dledger_py.client.transport.pool import Pool
+from dledger_py.remoting.wire.codes import RequestCode
 from dledger_py.remoting.wire.frame import Frame
 
 BATCH_MESSAGES_MAX: Final = 256
 BATCH_BYTES_MAX: Final = 1024 * 1024
-"""The limits on a merged batch. A quota admits a batch whole, and then makes other sends wait."""
+"""The limits on a round. A quota admits a batch whole, and then makes other sends wait."""
+
+SERIAL_REQUESTS_MAX: Final = 3
+"""The waiting sends are pipelined if they need more requests than this, or they could time out.
+
+Three are enough for one send that cannot share a batch, and for the sends before and after it.
+"""
 
 TIMEOUT_SLACK: Final = 0.1
 """The share of its timeout that a send may lose by sharing the outcome of another request."""
+
+_IDEMPOTENCY_HINT: Final = (
+    "a message group or lite topic stores only one send with an idempotency key per round trip; "
+    "send more slowly, use a longer timeout, or use more message groups"
+)
 
 Stored = tuple[Frame, Queue]
 
@@ -53,10 +65,19 @@ class _Send:
     deadline: float
     earliest_deadline: float
     is_one_way: bool
-    is_mergeable: bool
+    batch_flags: frozenset[int]
     messages: int
     finished: pending_call.Event
     outcome: Stored | Exception | None = None
+    batch_sends_max: int = BATCH_MESSAGES_MAX
+    request: "_Request | None" = None
+    """The request in flight that contains this send."""
+
+    def abandon(self) -> None:
+        """Drop the send, and stop its request if no other caller waits for that."""
+        self.finished.set()
+        if self.request is not None and not _unfinished(self.request.sends):
+            self.request.scope.cancel()
 
     def finish(self, outcome: Stored | Exception | None) -> None:
         self.outcome = outcome
@@ -64,68 +85,65 @@ class _Send:
 
 
 @define(eq=False)
+class _Request:
+    sends: list[_Send]
+    scope: anyio.CancelScope
+
+
+@define(eq=False)
 class _Backlog:
-    """The unfinished sends of one message group. `waiting` may also contain abandoned ones."""
+    """The unfinished sends of one message group. `sends` may also contain finished ones."""
 
     latest_deadline: float
     """When all the sends so far will have ended."""
-    waiting: deque[_Send] = field(factory=deque)
-    in_flight: set[_Send] = field(factory=set)
-    request_scope: anyio.CancelScope | None = None
+    sends: deque[_Send] = field(factory=deque)
     turn: pending_call.Event | None = None
     """Tells the backlog's task that the first send has ended. It is None until a send waits."""
+    hint: str = ""
+    """The advice for a send that times out while it waits."""
 
-    def take_batch(self) -> tuple[list[_Send], float]:
-        """Remove the first sends that can share a request, and return them with its deadline."""
-        first = self.waiting.popleft()
-        batch, messages, size_bytes = [first], first.messages, _size_bytes(first)
-        deadline, earliest, header = first.deadline, first.earliest_deadline, _header(first)
-        while first.is_mergeable and (send := self.next_send()):
-            messages, size_bytes = messages + send.messages, size_bytes + _size_bytes(send)
-            earliest = max(earliest, send.earliest_deadline)
-            if (
-                not send.is_mergeable
-                or _header(send) != header
-                or messages > BATCH_MESSAGES_MAX
-                or size_bytes > BATCH_BYTES_MAX
-                or min(deadline, send.deadline) < earliest
-            ):
+    def next_round(self) -> list[list[_Send]]:
+        """Return the sends of each request in the next round. Only a lone request is merged."""
+        while self.sends and self.sends[0].finished.is_set():
+            self.sends.popleft()
+        sends = self._first_sends()
+        batches = _as_batches(sends)
+        return batches[:1] if len(batches) <= SERIAL_REQUESTS_MAX else [[send] for send in sends]
+
+    def _first_sends(self) -> list[_Send]:
+        """Return as many sends as a round may have."""
+        sends: list[_Send] = []
+        messages = size_bytes = 0
+        for send in self.sends:
+            if send.finished.is_set():
+                continue
+            if send.encoded.code == RequestCode.SEND_ONCE:
+                return sends or [send]
+            messages += send.messages
+            size_bytes += len(send.encoded.body) + len(send.encoded.properties)
+            is_full = messages > BATCH_MESSAGES_MAX or size_bytes > BATCH_BYTES_MAX
+            if sends and (is_full or len(sends) == sends[0].batch_sends_max):
                 break
-            deadline = min(deadline, send.deadline)
-            batch.append(self.waiting.popleft())
-        return batch, deadline
-
-    def next_send(self) -> _Send | None:
-        while self.waiting and self.waiting[0].finished.is_set():
-            self.waiting.popleft()
-        return self.waiting[0] if self.waiting else None
-
-    def abandon(self, send: _Send) -> None:
-        """Drop a send, and stop its request if no other caller waits for that."""
-        send.finished.set()
-        if send in self.in_flight:
-            self.in_flight.remove(send)
-            if not self.in_flight and self.request_scope is not None:
-                self.request_scope.cancel()
+            sends.append(send)
+        return sends
 
     def give_up(self, attempts: Attempts, deadline: float) -> None:
         """Refuse the waiting sends that have no more time than a request that ran out of it."""
         reason = f"an earlier send of its message group failed: {attempts.reason}"
-        for send in _unfinished(self.waiting):
-            if send.earliest_deadline <= deadline:
+        self.sends = deque(_unfinished(self.sends))
+        for send in self.sends:
+            if send.request is None and send.earliest_deadline <= deadline:
                 message = send.encoded.topic, send.encoded.unique_id, reason
                 send.finish(
                     QuotaExceeded(*message)
                     if attempts.throttled
-                    else SendRefused(*message, retryable=True)
+                    else SendRefused(*message, retryable=True, hint=self.hint)
                 )
 
     def close(self) -> None:
-        for send in _unfinished(self.in_flight):
-            topic, unique_id = send.encoded.topic, send.encoded.unique_id
-            send.finish(SendUncertain(topic, unique_id, "the client was closed"))
-        for send in _unfinished(self.waiting):
-            send.finish(ClientClosed())
+        for send in _unfinished(self.sends):
+            message = send.encoded.topic, send.encoded.unique_id, "the client was closed"
+            send.finish(ClientClosed() if send.request is None else SendUncertain(*message))
 
 
 class KeyOrder:
@@ -146,14 +164,14 @@ class KeyOrder:
 
     async def send(self, encoded: EncodedSend, timeout_s: float) -> Stored:
         """Send a message after the earlier ones of its message group."""
+        if merged_sends.is_deferred(encoded):
+            return await self._send_now(encoded, timeout_s, Attempts())
         key = encoded.topic, encoded.key
-        if key in self._backlogs and not merged_sends.is_deferred(encoded):
+        if key in self._backlogs:
             stored = await self._wait(encoded, timeout_s, is_one_way=False)
             assert stored is not None
             return stored
         attempts = Attempts()
-        if not merged_sends.fits_in_batch(encoded):
-            return await self._send_now(encoded, timeout_s, attempts)
         deadline = self._now() + timeout_s
         backlog = self._backlogs[key] = _Backlog(deadline)
         try:
@@ -188,23 +206,27 @@ class KeyOrder:
             deadline=now + timeout_s,
             earliest_deadline=now + timeout_s * (1 - TIMEOUT_SLACK),
             is_one_way=is_one_way,
-            is_mergeable=not is_one_way and merged_sends.is_mergeable(encoded),
+            batch_flags=frozenset() if is_one_way else merged_sends.batch_flags(encoded),
             messages=merged_sends.count_messages(encoded),
             finished=self._backend.Event(),
         )
-        backlog.waiting.append(send)
+        backlog.sends.append(send)
+        if encoded.code == RequestCode.SEND_ONCE:
+            backlog.hint = _IDEMPOTENCY_HINT
         try:
             if send.deadline < backlog.latest_deadline:
                 with anyio.CancelScope(deadline=send.deadline):
                     await send.finished.wait()
-                if not send.finished.is_set() and send not in backlog.in_flight:
+                if not send.finished.is_set() and send.request is None:
                     reason = "the timeout expired behind an earlier send of its message group"
-                    raise SendRefused(encoded.topic, encoded.unique_id, reason, retryable=True)
+                    raise SendRefused(
+                        encoded.topic, encoded.unique_id, reason, retryable=True, hint=backlog.hint
+                    )
             else:  # Every earlier request ends in time, so no timer is needed.
                 backlog.latest_deadline = send.deadline
             await send.finished.wait()
         except BaseException:
-            backlog.abandon(send)
+            send.abandon()
             raise
         if isinstance(send.outcome, Exception):
             raise send.outcome
@@ -214,11 +236,13 @@ class KeyOrder:
         assert backlog.turn is not None
         try:
             await backlog.turn.wait()
-            while backlog.next_send():
-                batch, deadline = backlog.take_batch()
-                backlog.in_flight = set(batch)
-                with anyio.CancelScope() as backlog.request_scope:
-                    await self._request(backlog, batch, deadline)
+            while batches := deque(backlog.next_round()):
+                if len(batches) == 1:
+                    await self._request_next(backlog, batches)
+                    continue
+                async with anyio.create_task_group() as tasks:
+                    for _ in range(len(batches)):
+                        tasks.start_soon(self._request_next, backlog, batches)
         finally:
             self._end(key, backlog)
 
@@ -228,43 +252,69 @@ class KeyOrder:
         if backlog.turn is not None:
             backlog.close()
 
-    async def _request(self, backlog: _Backlog, batch: list[_Send], deadline: float) -> None:
-        first, attempts, timeout_s = batch[0], Attempts(), deadline - self._now()
-        try:
-            if first.is_one_way:
-                await self._send_oneway_now(first.encoded, timeout_s)
-                first.finish(None)
-            elif len(batch) == 1:
-                first.finish(await self._send_now(first.encoded, timeout_s, attempts))
+    async def _request_next(self, backlog: _Backlog, batches: deque[list[_Send]]) -> None:
+        """Send the first batch. A task takes it only now, because tasks start in any order."""
+        batch = _unfinished(batches.popleft())
+        request = _Request(batch, anyio.CancelScope())
+        for send in batch:
+            send.request = request
+        with request.scope:
+            try:
+                if batch and batch[0].is_one_way:
+                    await self._send_oneway_now(batch[0].encoded, batch[0].deadline - self._now())
+                    batch[0].finish(None)
+                elif batch:
+                    await self._request(backlog, batch)
+            except (ClientError, ValueError, TypeError) as error:  # The callers raise it.
+                for send in _unfinished(batch):
+                    send.finish(error)
+        for send in batch:
+            send.request = None
+
+    async def _request(self, backlog: _Backlog, batch: list[_Send]) -> None:
+        """Send a batch. A send that remains unfinished was not stored, and joins the next round."""
+        merged, attempts = merged_sends.merge([send.encoded for send in batch]), Attempts()
+        while sends := _unfinished(batch):
+            deadline = min(send.deadline for send in sends)
+            try:
+                frame, queue = await self._send_now(merged, deadline - self._now(), attempts)
+            except (SendRefused, SendUncertain) as error:
+                for send in sends:
+                    if len(batch) == 1:
+                        send.finish(error)
+                    elif not error.retryable:  # Perhaps only one message is invalid.
+                        send.batch_sends_max = len(batch) // 2
+                    elif send.earliest_deadline <= deadline:
+                        send.finish(
+                            attempts.final_error(send.encoded, retryable=True, hint=error.hint)
+                        )
+                if error.retryable and attempts.failures:
+                    backlog.give_up(attempts, deadline)
+                if not attempts.uncertain:
+                    return
             else:
-                merged = merged_sends.merge([send.encoded for send in batch])
-                frame, queue = await self._send_now(merged, timeout_s, attempts)
                 responses = merged_sends.split_response(frame, [send.messages for send in batch])
                 for send, response in zip(batch, responses, strict=True):
                     send.finish((response, queue))
-        except (SendRefused, SendUncertain) as error:
-            if not error.retryable and len(batch) > 1:  # Perhaps only one message is invalid.
-                for send in batch:
-                    send.is_mergeable = False
-                backlog.waiting.extendleft(reversed(batch))
-                return
-            first.finish(error)
-            for send in batch[1:]:
-                send.finish(attempts.final_error(send.encoded, retryable=True, hint=error.hint))
-            if error.retryable and attempts.failures:
-                backlog.give_up(attempts, deadline)
-        except (ClientError, ValueError, TypeError) as error:  # The callers raise it.
-            for send in batch:
-                send.finish(error)
 
 
 def _unfinished(sends: Iterable[_Send]) -> list[_Send]:
     return [send for send in sends if not send.finished.is_set()]
 
 
-def _size_bytes(send: _Send) -> int:
-    return len(send.encoded.body) + len(send.encoded.properties)
+def _as_batches(sends: list[_Send]) -> list[list[_Send]]:
+    """Divide the sends wherever one cannot share a batch with those before it."""
+    batches: list[list[_Send]] = []
+    flags: frozenset[int] = frozenset()
+    for send in sends:
+        flags &= send.batch_flags
+        if flags and _queue(send) == _queue(batches[-1][0]):
+            batches[-1].append(send)
+        else:
+            batches.append([send])
+            flags = send.batch_flags
+    return batches
 
 
-def _header(send: _Send) -> tuple[object, ...]:
-    return send.encoded.broker, send.encoded.queue_id, send.encoded.sys_flag
+def _queue(send: _Send) -> tuple[str | None, int | None]:
+    return send.encoded.broker, send.encoded.queue_id

@@ -11,11 +11,13 @@ from dledger_py.client.produce.encoded_send import EncodedSend
 from dledger_py.client.produce.message_properties import DELAY_PROPERTIES
 from dledger_py.remoting.wire import properties as props
 from dledger_py.remoting.wire.codes import RequestCode
+from dledger_py.remoting.wire.compression import compress, compression_of, sys_flag_of
 from dledger_py.remoting.wire.frame import Frame
 from dledger_py.remoting.wire.message import BatchItem, batch_items, encode_batch_body
 
 _BATCH: Final = RequestCode.SEND_BATCH_MESSAGE
 _BATCH_PROPERTIES: Final = msgspec.json.encode("WAIT\x01true\x02")
+_ALWAYS_READABLE: Final = frozenset({0, sys_flag_of("zlib")})
 _decode_text: Final = msgspec.json.Decoder(str).decode
 
 
@@ -38,14 +40,19 @@ def is_deferred(encoded: EncodedSend) -> bool:
     return _DEFERRED.search(encoded.properties) is not None
 
 
-def fits_in_batch(encoded: EncodedSend) -> bool:
-    """Check whether a batch can contain the message."""
-    return bool(encoded.body) and _NOT_IN_BATCHES.search(encoded.properties) is None
+def batch_flags(encoded: EncodedSend) -> frozenset[int]:
+    """Return each `sys_flag` with which a batch can contain the send. There may be none.
 
-
-def is_mergeable(encoded: EncodedSend) -> bool:
-    """Check whether a send has the same effect as part of a batch, which has no idempotency key."""
-    return encoded.code != RequestCode.SEND_ONCE and fits_in_batch(encoded)
+    An uncompressed body can take the format that its sender chose, or zlib, which needs no package.
+    """
+    has_key = encoded.code == RequestCode.SEND_ONCE
+    if has_key or not encoded.body or _NOT_IN_BATCHES.search(encoded.properties):
+        return frozenset()
+    if encoded.sys_flag:
+        return frozenset({encoded.sys_flag})
+    if encoded.compression is None:
+        return _ALWAYS_READABLE
+    return _ALWAYS_READABLE | {sys_flag_of(encoded.compression)}
 
 
 def count_messages(encoded: EncodedSend) -> int:
@@ -54,14 +61,28 @@ def count_messages(encoded: EncodedSend) -> int:
 
 
 def merge(sends: Sequence[EncodedSend]) -> EncodedSend:
-    """Return one batch with the messages of sends that have the same queue and flags."""
-    body = b"".join(
-        send.body
-        if send.code == _BATCH
-        else encode_batch_body([BatchItem(0, send.body, _decode_text(send.properties).encode())])
-        for send in sends
+    """Return one request for sends that have the same queue and share one of `batch_flags`."""
+    if len(sends) == 1:
+        return sends[0]
+    sys_flag = max(send.sys_flag for send in sends)
+    body = b"".join(_batch_body(send, sys_flag) for send in sends)
+    return evolve(sends[0], code=_BATCH, properties=_BATCH_PROPERTIES, body=body, sys_flag=sys_flag)
+
+
+def _batch_body(send: EncodedSend, sys_flag: int) -> bytes:
+    body = send.body
+    if send.code != _BATCH:
+        body = encode_batch_body([BatchItem(0, body, _decode_text(send.properties).encode())])
+    if send.sys_flag == sys_flag:
+        return body
+    compression = compression_of(sys_flag)
+    assert compression is not None
+    return encode_batch_body(
+        [
+            BatchItem(flag, compress(content, compression), properties)
+            for flag, content, properties in batch_items(body)
+        ]
     )
-    return evolve(sends[0], code=_BATCH, properties=_BATCH_PROPERTIES, body=body)
 
 
 def split_response(frame: Frame, counts: Sequence[int]) -> Iterator[Frame]:
@@ -69,6 +90,9 @@ def split_response(frame: Frame, counts: Sequence[int]) -> Iterator[Frame]:
 
     If the response is malformed, they have no fields, which `parse_receipt` reports.
     """
+    if len(counts) == 1:
+        yield frame
+        return
     ids, offset = frame.fields.get("msgId", "").split(","), frame.fields.get("queueOffset", "")
     is_valid, start = len(ids) == sum(counts) and offset.isdecimal(), 0
     for count in counts:

@@ -138,6 +138,8 @@ class Producer:
     async def _send_now(self, encoded: EncodedSend, timeout_s: float, attempts: Attempts) -> Stored:
         deadline = self._now() + timeout_s
         remaining_s = timeout_s
+        if attempts.uncertain:  # A merged batch continues for the sends that have more time.
+            self._check_resend(encoded, attempts)
         while True:
             budget_s = retry.attempt_timeout_s(remaining_s)
             if budget_s is None:

@@ -2,22 +2,30 @@
 
 import random
 from contextlib import asynccontextmanager
+from functools import partial
+from types import SimpleNamespace
 
 import anyio
 import pytest
+import trio
 from attrs import define, field
 
 from dledger_py.client import ClientError, QuotaExceeded, SendRefused, SendUncertain, connect
+from dledger_py.client.bodies import decompress_body
 from dledger_py.client.errors import ConnectionLost
+from dledger_py.client.produce.key_order import KeyOrder
+from dledger_py.client.produce.message_encoding import encode_message
 from dledger_py.client.transport import retry
 from dledger_py.client.transport.connection import Connection
-from dledger_py.remoting.wire.frame import encode_response
-from dledger_py.remoting.wire.message import decode_record
+from dledger_py.remoting.wire.frame import Frame, encode_response
+from dledger_py.remoting.wire.message import batch_items, decode_record
 from tests.client.fake_broker import SEND, SEND_BATCH, connected
 from tests.client.fake_servers import on_both_loops
 from tests.polling import wait_until
 
 OVER_QUOTA = "flow control, quota exceeded"
+REQUEST = {"properties": {"CORRELATION_ID": "7", "REPLY_TO_CLIENT": "c"}}
+LITE = {"group": None, "lite_topic": "k"}
 
 
 @define
@@ -179,6 +187,115 @@ async def test_closing_the_client_ends_the_waiting_sends():
     assert all(isinstance(burst.outcomes[body], ClientError) for body in "012")
 
 
+class DistantBroker:
+    """Stores what a `KeyOrder` sends after a round trip of one second on the virtual clock."""
+
+    def __init__(self):
+        self.numbers, self.requests, self.errors = [], [], {}
+
+    async def write(self, encoded, _timeout_s):
+        bodies = [encoded.body]
+        if encoded.code == SEND_BATCH:
+            bodies = [body for _, body, _ in batch_items(encoded.body)]
+        if encoded.sys_flag:
+            bodies = [decompress_body(body, encoded.sys_flag) for body in bodies]
+        self.numbers += [int(body) for body in bodies if body]
+
+    async def exchange(self, encoded, timeout_s, attempts):
+        self.requests.append(encoded)
+        is_valid = b"invalid" not in encoded.properties + encoded.body
+        if is_valid and timeout_s >= 1:
+            await self.write(encoded, timeout_s)
+        await trio.sleep(max(0, min(1, timeout_s)))
+        if not is_valid or timeout_s < 1:
+            attempts.record("rejected", uncertain=False)
+            raise attempts.final_error(encoded, retryable=is_valid)
+        return Frame(code=0, fields={}), None
+
+    async def run(self, kinds, gap_s=0.001):
+        async def send(number, width=1, timeout_s=20, is_one_way=False, **options):
+            body = b"%*d" % (width, number) if width else b""
+            defaults = {"group": "k", "properties": None, "queue": None, "compression": None}
+            encoded = encode_message(str(number), "t", body, None, (), **defaults | options)
+            try:
+                await (order.send_oneway if is_one_way else order.send)(encoded, timeout_s)
+            except ClientError as error:
+                self.errors[number] = error
+
+        async with anyio.create_task_group() as tasks:
+            pool = SimpleNamespace(tasks=tasks, is_closing=False)
+            order = KeyOrder(pool, self.exchange, self.write)
+            for number, kind in enumerate(kinds):
+                tasks.start_soon(partial(send, number, **kind))
+                await trio.sleep(gap_s)
+        return self
+
+
+MERGED = {
+    "zlib": [{}, {"compression": "zlib", "width": 200}],
+    "sizes": [{"compression": "lz4"}, {"compression": "lz4", "width": 200}],
+    "timeouts": [{}, {"timeout_s": 10}],
+}
+PIPELINED = {
+    "formats": [{}, {"compression": "lz4", "width": 200}],
+    "queues": [{}, {"queue": 0}],
+    "requests": [{}, REQUEST],
+    "one-way": [{}, {"is_one_way": True}],
+    "empty": [{}, {"width": 0}],
+    "lite": [LITE, LITE],
+}
+
+
+@pytest.mark.parametrize("gap_s", [0.001, 0.3])
+@pytest.mark.parametrize("name", MERGED | PIPELINED)
+async def test_mixed_sends_do_not_take_a_round_trip_each(autojump_clock, name, gap_s):
+    kinds = (MERGED | PIPELINED)[name] * 30
+    broker = await DistantBroker().run(kinds, gap_s)
+
+    assert not broker.errors
+    assert [number for number, kind in enumerate(kinds) if kind != {"width": 0}] == broker.numbers
+    assert (name in MERGED) == (len(broker.requests) < 25)
+
+
+async def test_an_invalid_message_costs_only_a_few_round_trips(autojump_clock):
+    broker = await DistantBroker().run([{}] * 20 + [{"properties": {"invalid": "1"}}] + [{}] * 20)
+
+    assert [20] == [*broker.errors]
+    assert [*range(20), *range(21, 41)] == broker.numbers
+
+
+@pytest.mark.parametrize("kind", [{}, LITE])
+async def test_a_timeout_behind_idempotent_sends_explains_their_limit(autojump_clock, kind):
+    broker = await DistantBroker().run([{"idempotency_key": "i", **kind}] * 30)
+
+    assert [*range(20)] == broker.numbers
+    assert "idempotency key" in str(broker.errors[29])
+
+
+@pytest.mark.parametrize("is_uncertain", [False, True])
+async def test_a_send_outlasts_a_shorter_timeout_in_its_batch(autojump_clock, is_uncertain):
+    class Recovering(DistantBroker):
+        async def exchange(self, encoded, timeout_s, attempts):
+            attempts.uncertain |= is_uncertain and timeout_s < 1
+            return await super().exchange(encoded, timeout_s, attempts)
+
+    broker = await Recovering().run([{}, {}, {"timeout_s": 1.5}, {}])
+
+    assert [2] == [*broker.errors]
+    assert isinstance(broker.errors[2], SendUncertain if is_uncertain else SendRefused)
+    assert ([0, 1, 2, 3] if is_uncertain else [0, 1, 3]) == broker.numbers
+    assert is_uncertain == (broker.requests[1] == broker.requests[2])
+
+
+@on_both_loops
+async def test_pipelined_sends_wait_for_an_earlier_retry():
+    async with connected() as (cluster, mq), behind_a_send(cluster, mq, **REQUEST) as burst:
+        for body in "123456":
+            await burst.start(mq.send, body, **REQUEST)
+
+    assert "0123456" == stored(cluster)
+
+
 @pytest.mark.slow
 @pytest.mark.parametrize("seed", range(3))
 @pytest.mark.parametrize("count, has_keys", [(400, False), (30, True)])
@@ -196,11 +313,19 @@ async def test_lost_requests_and_responses_neither_reorder_nor_repeat(
 
     await rocketmq.create_topic("t", queues=1)
     monkeypatch.setattr(Connection, "exchange", unreliable)
-    bodies = [str(number) for number in range(count)]
+    bodies = [str(number).ljust(dice.choice((1, 200))) for number in range(count)]
     async with connect(rocketmq.address, timeout_s=60) as mq, anyio.create_task_group() as tasks:
         burst = Burst(tasks)
         for body in bodies:
-            await burst.start(mq.send, body, idempotency_key=body if has_keys else None)
+            options = dice.choice(
+                (
+                    {},
+                    {"compression": "zlib"},
+                    {"timeout_s": 600},
+                    {"properties": {"MSG_REGION": "r"}},
+                )
+            )
+            await burst.start(mq.send, body, idempotency_key=body if has_keys else None, **options)
 
     expected = [(body, burst.outcomes[body].queue_offset) for body in bodies]
     assert expected == [(m.text, m.queue_offset) for m in await rocketmq.messages("t")]
