@@ -22,6 +22,7 @@ CODES_WITHOUT_RULE = {
     Code.QUERY_ASSIGNMENT: CONSUMES,
     Code.BATCH_ACK_MESSAGE: CONSUMES,
     Code.SEND_ONCE: {("Topic:{topic}", "Pub")},
+    Code.GET_DELIVERY_TIMES: {("Topic:{topic}", "Pub")},
     Code.UPDATE_AND_CREATE_TOPIC_LIST: {("Topic:{topic}", "Create")},
     Code.UPDATE_AND_CREATE_SUBSCRIPTIONGROUP: {("Group:{group}", "Create Update")},
     Code.UPDATE_AND_CREATE_SUBSCRIPTIONGROUP_LIST: {("Group:{group}", "Create Update")},
