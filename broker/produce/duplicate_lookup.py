@@ -14,7 +14,8 @@ Invariants:
   forwarding, messages sent to a retry or dead-letter topic, and messages without a unique id.
 - A batch is a duplicate if all its messages appear consecutively in the log, in the same order.
 - A half message is a duplicate only while the original is pending. Without this rule, the producer
-  would continue a transaction that has already ended.
+  would continue a transaction that has already ended. If its verdict may be in transit, the half
+  message is stored again, and `transaction.repeated_halves` deduplicates the commits.
 - If the original was recalled, the resent message is stored as a new message.
 - The lookup ignores messages that were removed by retention or by a topic deletion, even if the
   topic has since been re-created.
@@ -86,6 +87,11 @@ Candidate = tuple[int, list[bytearray]]
 
 class IncomingSend(Protocol):
     """A send that is waiting for the result of a duplicate lookup."""
+
+    awaits_verdicts: bool
+    """Whether the producer waits for the response when it ends a transaction."""
+    repeated_half: int | None
+    """The log position of an identical pending half message. The lookup sets it before `store`."""
 
     @property
     def messages(self) -> Sequence[Message]:
@@ -171,6 +177,8 @@ class DuplicateLookup:
                 filter(None, (self._confirm(candidate, send.messages) for candidate in candidates)),
                 None,
             )
+            if originals and originals[0].topic == names.HALF_TOPIC and not send.awaits_verdicts:
+                send.repeated_half, originals = originals[0].physical_offset, None
             if originals is not None:
                 broker.rates.put_duplicates.total += len(send.messages)
                 replies = [(record.queue_offset, record.physical_offset) for record in originals]

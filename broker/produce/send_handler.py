@@ -103,6 +103,7 @@ class SendHandler:
             topic_is_new=bool(target.creations) or self.topic_checks.is_new(request.topic),
             body_bytes=len(body),
             deferred=context.deferred(),
+            awaits_verdicts=context.language == "PYTHON",  # This includes the gRPC proxy.
         )
         if key is not None:
             self.idempotent_sends.store_once(target.topic.name, key, send)
@@ -134,6 +135,8 @@ class _Send:
     topic_is_new: bool
     body_bytes: int
     deferred: DeferredResponse[Any]
+    awaits_verdicts: bool
+    repeated_half: int | None = None
 
     @property
     def messages(self) -> Sequence[Message]:
@@ -174,6 +177,8 @@ class _Send:
         if isinstance(replies[0], Reason):
             self.failed(rejected_put_error(replies[0], target.topic, target.queue_id))
             return
+        if self.repeated_half is not None:
+            broker.half_messages.repeats.add(replies[0][1], original=self.repeated_half)
         rates = broker.rates
         rates.put.total += len(replies)
         rates.put_bytes.total += self.body_bytes

@@ -1,5 +1,6 @@
 """Tests that a resent message is stored once and gets the same response as the original."""
 
+from itertools import permutations, product
 from typing import Any
 
 import pytest
@@ -13,7 +14,7 @@ from dledger_py.ledger.errors import Busy, Indefinite, NotLeader
 from dledger_py.remoting.commands.send import RecallMessage, SendMessage
 from dledger_py.remoting.commands.send_back import SendBack
 from dledger_py.remoting.commands.topics import CreateTopic, DeleteTopic
-from dledger_py.remoting.commands.transactions import COMMIT
+from dledger_py.remoting.commands.transactions import COMMIT, ROLLBACK
 from dledger_py.remoting.wire.message import BatchItem, Record, encode_batch_body
 from dledger_py.remoting.wire.properties import encode as properties_text
 from tests.broker.consume.pull_requests import stored_in_queue
@@ -409,16 +410,64 @@ def test_a_duplicate_of_a_delayed_message_is_detected(harness) -> None:
     assert (2, 2, 0) == counted(harness)
 
 
-def test_a_duplicate_of_a_pending_half_message_is_the_same_transaction(harness) -> None:
+def test_a_half_message_that_our_client_retries_is_the_same_transaction(harness) -> None:
     half = half_send("orders", 1)
-    first = send_header(harness, half)
+    first = send_header(harness, half, language="PYTHON")
     harness.now_ms += 3000
-    again = send_header(harness, half_send("orders", 2))
+    again = send_header(harness, half_send("orders", 2), language="PYTHON")
     assert first == again
     assert ("U1", 1, 1) == (again.transaction_id, again.queue_id, len(harness.machine.transactions))
 
     assert 0 == harness.ask(verdict(again, COMMIT)).code
     assert [1] == [record.queue_id for record in stored(harness)]
+
+
+@pytest.mark.parametrize("arrival", ["before the resend", "after the resend", "last"])
+@pytest.mark.parametrize("verdicts", list(product([COMMIT, ROLLBACK], repeat=2)))
+def test_each_transaction_of_a_reused_message_has_its_own_verdict(
+    harness, verdicts, arrival
+) -> None:
+    first_verdict = verdict(send_header(harness, half_send()), verdicts[0])
+    if arrival == "before the resend":
+        harness.put(first_verdict, one_way=True)
+    second = send_header(harness, half_send())
+    if arrival == "after the resend":
+        harness.ask(first_verdict, one_way=True)
+    harness.ask(verdict(second, verdicts[1]), one_way=True)
+    if arrival == "last":
+        harness.ask(first_verdict, one_way=True)
+    assert (verdicts.count(COMMIT), 0) == (len(stored(harness)), len(harness.machine.transactions))
+
+
+def test_a_check_recovers_a_lost_commit_although_the_repeat_was_rolled_back(harness) -> None:
+    first, second = (send_header(harness, half_send()) for _ in range(2))
+    harness.ask(verdict(second, ROLLBACK))
+    harness.ask(verdict(first, from_transaction_check=True))
+    assert 1 == len(stored(harness))
+
+
+@pytest.mark.parametrize("together", [False, True], ids=["in turn", "together"])
+@pytest.mark.parametrize("checked", [2, 3])
+def test_a_retried_half_message_is_delivered_once(harness, checked, together) -> None:
+    """The producer sees only the last response, so it learns of the other attempts from checks."""
+    for count, order in enumerate(permutations(range(3)), 1):
+        attempts = [send_header(harness, half_send(UNIQ_KEY=f"U{count}")) for _ in order]
+        for number in order * 2:
+            harness.put(verdict(attempts[number], from_transaction_check=number < checked))
+            if not together:
+                harness.end_iteration()
+        harness.end_iteration()
+        assert (count, 0) == (len(stored(harness)), len(harness.machine.transactions))
+
+
+def test_a_retried_half_message_is_delivered_although_its_first_commit_failed(harness) -> None:
+    attempts = [send_header(harness, half_send()) for _ in range(2)]
+    harness.put(verdict(attempts[1]))
+    harness.halves.propose()
+    harness.ledger.refuse(Busy("full"))
+    for attempt in attempts:
+        harness.ask(verdict(attempt, from_transaction_check=True))
+    assert (1, 0) == (len(stored(harness)), len(harness.machine.transactions))
 
 
 def test_a_half_message_resent_after_its_verdict_is_a_new_transaction(harness) -> None:
