@@ -8,6 +8,7 @@ import trio
 from dledger_py.client.transport.connection import Connection
 from dledger_py.proxy.proto import definition_pb2 as pb
 from dledger_py.proxy.proto import service_pb2 as rpc
+from dledger_py.remoting.commands.topics import DeleteTopic
 from tests.proxy.consumers import (
     GROUP,
     TOPIC,
@@ -142,11 +143,26 @@ async def test_a_forwarded_message_is_acknowledged_only_once_it_is_stored(site):
     without_position = handle.rpartition(" ")[0]
 
     assert pb.INVALID_RECEIPT_HANDLE == (await forward(client, without_position)).code
-    assert pb.OK != (await forward(client, f"{without_position} 1")).code
+    await forward(client, f"{without_position} 1")
     assert 1 == await in_flight(site)
     assert pb.OK == (await forward(client, handle)).code
     assert 0 == await in_flight(site)
     assert [b"a"] == [record.body for record in await site.stored("%DLQ%shop")]
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("is_recreated", [False, True])
+async def test_forwarding_a_message_of_a_deleted_topic_succeeds(site, is_recreated):
+    await site.create_topic(one_group=True)
+    client = site.client()
+    await site.create_group("shop", consume_message_orderly=True)
+    await send(client, b"a")
+    (handle,) = handles(await receive(client))
+    await site.ask(DeleteTopic(topic="orders"))
+    if is_recreated:
+        await site.create_topic(one_group=True)
+
+    assert pb.OK == (await forward(client, handle)).code
 
 
 async def test_filters_select_by_exact_tags_and_by_sql(site, client):

@@ -1,6 +1,7 @@
 """Handles AckMessage, ChangeInvisibleDuration and ForwardMessageToDeadLetterQueue.
 
-Invariant: the status OK means that the broker group has committed the request.
+Invariant: the status OK means that the broker group has committed the request, or that a
+message to be dead-lettered does not exist any more.
 
 Source: RocketMQ's AckMessageActivity.java, ChangeInvisibleDurationActivity.java,
 ForwardMessageToDLQActivity.java.
@@ -15,6 +16,7 @@ from dledger_py.access.permissions import SUB
 from dledger_py.proxy.brokers import Brokers
 from dledger_py.proxy.callers import Caller
 from dledger_py.proxy.consume.receipts import (
+    Expired,
     ReceiptHandle,
     check_acknowledged,
     checked_invisible_ms,
@@ -26,6 +28,7 @@ from dledger_py.proxy.proto import definition_pb2 as pb
 from dledger_py.proxy.proto import service_pb2 as rpc
 from dledger_py.proxy.statuses import OK, ProxyError, Transient, common_status
 from dledger_py.remoting.commands.pop import AckMessage, Outcome
+from dledger_py.remoting.commands.send_back import MESSAGE_NOT_FOUND
 from dledger_py.remoting.wire.frame import Frame
 
 ENTRIES_MAX: Final = 1_024  # per request, although clients send only one
@@ -157,7 +160,12 @@ class AckMessageHandler:
         """Dead-letter a message. FIFO push consumers call this after their last attempt."""
         topic, group = caller.topic(request.topic, SUB), caller.group(request.group)
         receipt = await self._take_receipt(caller, group, topic, request.receipt_handle)
-        await receipt.reject(self.brokers, caller)
+        try:
+            await receipt.reject(self.brokers, caller)
+        except ProxyError as error:
+            # The Java client repeats the call until it gets OK, even if nothing is left to do.
+            if not (isinstance(error, Expired) or str(error).startswith(MESSAGE_NOT_FOUND)):
+                raise
         status = pb.Status(code=pb.OK, message="0")  # Apache's proxy sends the broker's code here.
         return rpc.ForwardMessageToDeadLetterQueueResponse(status=status)
 
