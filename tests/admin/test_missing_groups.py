@@ -4,13 +4,16 @@ import pytest
 from attrs import evolve
 
 from dledger_py.admin import Admin, GroupsMissing, groups, partial_results
+from dledger_py.admin.broker_groups import settings
 from dledger_py.admin.health.health import evaluate_health
 from dledger_py.admin.requests.all_groups import GroupEndpoint
 from dledger_py.client.errors import NoRoute
 from dledger_py.remoting.commands.operations import GetFeatureLevel
 from dledger_py.remoting.commands.routes import BrokerData
 from tests.admin.fake_cluster import fake_cluster
+from tests.admin.two_groups import open_two_groups
 from tests.broker.peers.cluster import A, B, open_cluster
+from tests.polling import wait_until
 
 CALLS = {
     "topic_list": lambda admin: admin.topic_list(),
@@ -33,6 +36,23 @@ async def test_a_call_omits_a_lost_group_only_if_the_caller_accepts_that(tmp_pat
             assert await CALLS[call](admin)
 
     assert ["broker-b"] == list(missing)
+
+
+@pytest.mark.slow
+async def test_a_disk_floor_that_removed_the_leaders_can_be_undone(tmp_path):
+    async with open_two_groups(tmp_path) as scene:
+
+        async def has_no_leaders():
+            table = (await scene.admin.cluster_info()).broker_addr_table
+            return [False, False] == [0 in group.members for group in table.values()]
+
+        await settings.update(scene.admin, {"diskFloorBytes": str(10**15)})
+        await wait_until(has_no_leaders)
+        with partial_results() as missing:
+            changed = await settings.update(scene.admin, {"diskFloorBytes": ""})
+        await scene.second.wait_leader()
+
+    assert (2, {}) == (len(changed), missing)
 
 
 async def test_a_topic_may_exist_in_a_lost_group(tmp_path):

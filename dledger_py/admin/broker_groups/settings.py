@@ -6,6 +6,7 @@ from contextlib import asynccontextmanager
 from dledger_py.admin.admin import Admin
 from dledger_py.admin.messages.lookups import locate_message
 from dledger_py.admin.records import UnknownName
+from dledger_py.admin.requests.missing_groups import NO_LEADER, partial_results, report_missing
 from dledger_py.admin.requests.requester import (
     leader_of,
     map_concurrently,
@@ -50,21 +51,28 @@ async def update(
     **Raises** ResponseError if the change was not committed, or if a member failed to save it.
     """
     request, body = UpdateBrokerConfig(), encode_settings(changes)
-    async with _leaders(admin, cluster, broker_address) as addresses:
+    needs_leader = set(changes) != {"diskFloorBytes"}  # A floor that is too high deposes leaders.
+    async with _leaders(admin, cluster, broker_address, needs_leader=needs_leader) as addresses:
         await map_concurrently(addresses, lambda address: admin.ask(address, request, body))
         return tuple(addresses)
 
 
 @asynccontextmanager
 async def _leaders(
-    admin: Admin, cluster: str | None, broker_address: str | None
+    admin: Admin, cluster: str | None, broker_address: str | None, *, needs_leader: bool = True
 ) -> AsyncIterator[Sequence[str]]:
     """Yield *broker_address*, or one address per broker group, preferring the leader."""
     if broker_address is not None:
         yield [broker_address]
         return
     async with admin.reaching_members() as info:
-        groups = writable(await admin.broker_groups(cluster or await admin.only_cluster()))
+        cluster = cluster or await admin.only_cluster()
+        if needs_leader:
+            groups = writable(await admin.broker_groups(cluster))
+        else:
+            with partial_results() as missing:
+                groups = list(await admin.broker_groups(cluster))
+            report_missing({name: why for name, why in missing.items() if why != NO_LEADER})
         members = info.broker_addr_table
         yield [preferred_address(members.get(group.broker_name, group)) for group in groups]
 
