@@ -10,6 +10,8 @@ Invariants:
 - Two messages are the same if they have the same topic, unique id, body, flag and producer-set
   properties. The queue may differ, because clients retry on another queue. If the identity hashes
   match but the contents differ, the message is stored as new.
+- A send is compared only with the newest message that has its topic and unique id, because an
+  application may change a message and then change it back. Such sends keep their order.
 - Three kinds of message are never treated as duplicates: messages that an operator or a consumer is
   forwarding, messages sent to a retry or dead-letter topic, and messages without a unique id.
 - A batch is a duplicate if all its messages appear consecutively in the log, in the same order.
@@ -81,6 +83,14 @@ class Original:
     """The explicit delivery time, if the message has one."""
 
 
+@frozen
+class _Entry:
+    """A log entry that has been read. Its payload is empty if retention has removed it."""
+
+    location: PayloadLocation
+    payload: bytes
+
+
 Candidate = tuple[int, list[bytearray]]
 """A log position and the records that start there."""
 
@@ -115,6 +125,8 @@ class DuplicateLookup:
     cache: DeduplicationCache
     _ignored_topics: frozenset[str] = field(init=False)
     """The topics for which deduplication is disabled."""
+    _waiting: dict[int, list[IncomingSend]] = field(factory=dict, init=False)
+    """The sends that are waiting for a disk read, in order of arrival and keyed by identity."""
 
     def __attrs_post_init__(self) -> None:
         self._ignored_topics = frozenset(self.broker.config.deduplication_not_in)
@@ -155,50 +167,57 @@ class DuplicateLookup:
         topic = messages[0].topic
         return self.cache.identities_of(topic, [message.record for message in messages[1:]])
 
-    def look_up(
-        self, identity: int, send: IncomingSend, *, skip: PayloadLocation | None = None
-    ) -> None:
-        """Check for a duplicate, and report the result through `send`, possibly asynchronously.
+    def look_up(self, identity: int, send: IncomingSend) -> None:
+        """Check for a duplicate, and report the result through `send`, possibly asynchronously."""
+        self._look_up(identity, send, None)
 
-        `skip` is an entry that is already known not to contain the original.
-        """
-        broker = self.broker
-        pending_send = broker.put_batch.pending.get(identity)
-        if pending_send is not None:
+    def _look_up(self, identity: int, send: IncomingSend, entry: _Entry | None) -> None:
+        """Like `look_up`, but use `entry` instead of reading it again."""
+        if identity in self._waiting:
+            self._waiting[identity].append(send)
+        elif (pending_send := self.broker.put_batch.pending.get(identity)) is not None:
             self._join_pending(identity, as_messages(pending_send), send)
-            return
-        location = self.cache.find(identity)
-        if location is None or location == skip:
+        elif (location := self.cache.find(identity)) is None:
             send.store(identity)
-            return
-
-        def on_read(candidates: Sequence[Candidate]) -> None:
-            originals = next(
-                filter(None, (self._confirm(candidate, send.messages) for candidate in candidates)),
-                None,
-            )
-            if originals and originals[0].topic == names.HALF_TOPIC and not send.awaits_verdicts:
-                send.repeated_half, originals = originals[0].physical_offset, None
-            if originals is not None:
-                broker.rates.put_duplicates.total += len(send.messages)
-                replies = [(record.queue_offset, record.physical_offset) for record in originals]
-                send.respond_as_duplicate(replies, _original(originals[0]))
-            elif not broker.leadership.leads:  # The leader changed during the disk read.
-                send.failed(NoLeader())
-            else:
-                self.look_up(identity, send, skip=location)
-
-        try:
-            candidates = self._read(location, identity, send.messages, nowait=True)
-        except BlockingIOError:
-            broker.cold_reads.submit(
-                lambda: self._read(location, identity, send.messages),
-                on_read,
-                send.failed,
-                f"topic {send.messages[0].topic}",
-            )
+        elif entry is not None and entry.location == location:
+            self._compare(identity, send, entry)
         else:
-            on_read(candidates)
+            try:
+                entry = self._read(location, nowait=True)
+            except BlockingIOError:
+                self._wait_for_disk(identity, send, location)
+            else:
+                self._compare(identity, send, entry)
+
+    def _wait_for_disk(self, identity: int, first: IncomingSend, location: PayloadLocation) -> None:
+        def on_read(entry: _Entry) -> None:
+            for send in self._waiting.pop(identity):
+                if self.broker.leadership.leads:
+                    self._look_up(identity, send, entry)
+                else:
+                    send.failed(NoLeader())
+
+        def on_error(error: Exception) -> None:
+            for send in self._waiting.pop(identity):
+                send.failed(error)
+
+        self._waiting[identity] = [first]
+        owner = f"topic {first.messages[0].topic}"
+        self.broker.cold_reads.submit(lambda: self._read(location), on_read, on_error, owner)
+
+    def _compare(self, identity: int, send: IncomingSend, entry: _Entry) -> None:
+        """If the entry contains the send's original, respond as to that. Otherwise, store it."""
+        candidate = self._candidate(entry, identity, send.messages)
+        originals = None if candidate is None else self._confirm(candidate, send.messages)
+        if originals is None:
+            send.store(identity)
+        elif originals[0].topic == names.HALF_TOPIC and not send.awaits_verdicts:
+            send.repeated_half = originals[0].physical_offset
+            send.store(identity)
+        else:
+            self.broker.rates.put_duplicates.total += len(send.messages)
+            replies = [(record.queue_offset, record.physical_offset) for record in originals]
+            send.respond_as_duplicate(replies, _original(originals[0]))
 
     def _join_pending(
         self, identity: int, pending_messages: Sequence[Message], send: IncomingSend
@@ -206,7 +225,7 @@ class DuplicateLookup:
         """If the send duplicates the pending messages, wait for them. Otherwise, store it."""
         originals = [decode_record(message.record) for message in pending_messages]
         if not _are_same(originals, send.messages):
-            send.store(0)
+            send.store(identity)
             return
 
         def completed(replies: Sequence[MessageReply]) -> None:
@@ -216,39 +235,38 @@ class DuplicateLookup:
 
         self.broker.put_batch.join(identity, completed, send.failed)
 
-    def _read(
-        self,
-        location: PayloadLocation,
-        identity: int,
-        messages: Sequence[Message],
-        *,
-        nowait: bool = False,
-    ) -> list[Candidate]:
-        """Search an entry for records with this identity, and return them newest first.
-
-        Each candidate includes the records that follow it, up to the number of messages in the
-        send. This method blocks unless `nowait` is set.
-        """
-        position, size = location
+    def _read(self, location: PayloadLocation, *, nowait: bool = False) -> _Entry:
+        """Read an entry. This method blocks unless `nowait` is set."""
         try:
-            payload = bytes(self.broker.log_reader.read_bytes(position, size, nowait=nowait))
-        except LookupError:  # Retention has removed the entry.
-            return []
+            payload = bytes(self.broker.log_reader.read_bytes(*location, nowait=nowait))
+        except LookupError:
+            payload = b""
+        return _Entry(location, payload)
+
+    def _candidate(
+        self, entry: _Entry, identity: int, messages: Sequence[Message]
+    ) -> Candidate | None:
+        """Return the entry's newest records that may be these messages, unless newer ones exist."""
+        payload, pending = entry.payload, self.broker.put_batch.pending
+        others = self.remaining_identities(messages) if len(messages) > 1 else ()
+        if not payload or any(
+            other in pending or self.cache.find(other) not in (None, entry.location)
+            for other in others
+        ):
+            return None
         first = messages[0].record
-        unique_id = unique_id_in(first, 0, len(first))
-        candidates = []
-        for record_identity, offset in identified_records(payload, unique_id):
-            if record_identity == identity:
-                records = []
-                start = offset
-                for _ in messages:
-                    if offset >= size:
-                        break
-                    end = offset + record_size(payload, offset)
-                    records.append(bytearray(payload[offset:end]))
-                    offset = end
-                candidates.append((position + start, records))
-        return candidates[::-1]
+        found = identified_records(payload, unique_id_in(first, 0, len(first)))
+        offsets = [offset for record_identity, offset in found if record_identity == identity]
+        occurrences = 1 + others.count(identity)
+        if len(offsets) < occurrences:
+            return None
+        start = offset = offsets[-occurrences]
+        records: list[bytearray] = []
+        while len(records) < len(messages) and offset < len(payload):
+            end = offset + record_size(payload, offset)
+            records.append(bytearray(payload[offset:end]))
+            offset = end
+        return entry.location[0] + start, records
 
     def _confirm(self, candidate: Candidate, messages: Sequence[Message]) -> list[Record] | None:
         """Return the original messages from the candidate, if they are present and still valid."""

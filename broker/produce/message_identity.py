@@ -1,6 +1,7 @@
 """Computes message identities, which are used to find duplicates.
 
-An identity is a hash of a message's topic, unique id and body CRC.
+An identity is a hash of a message's topic and unique id. It excludes the content, so that a message
+replaces the earlier ones with its id.
 
 Invariants:
 
@@ -13,8 +14,7 @@ Invariants:
   holds it.
 """
 
-from collections.abc import Callable, Iterator, Sequence
-from struct import Struct, unpack
+from collections.abc import Iterator, Sequence
 from typing import Final, TypeVar
 
 from attrs import define, field
@@ -28,8 +28,6 @@ _UNIQUE_ID: Final = f"{props.UNIQ_KEY}\x01".encode()
 _REAL_TOPIC: Final = f"{props.REAL_TOPIC}\x01".encode()
 _PROPERTY_END: Final = b"\x02"
 _NAME_BYTES: Final = len(_UNIQUE_ID)
-
-_body_crc: Final[Callable[[bytes | bytearray, int], tuple[int]]] = Struct(">8xI").unpack_from
 
 STAGING_TOPICS: Final = frozenset({*DELAY_TOPICS, names.HALF_TOPIC})
 """The topics that hold messages temporarily. Each message names its destination in a property."""
@@ -45,7 +43,7 @@ def identity_of(data: bytes, start: int, end: int, topic: str) -> int:
     unique_id = unique_id_in(data, start, end)
     if not unique_id:
         return 0
-    return _hash_of_id(unique_id) ^ _body_crc(data, start)[0] ^ hash(topic)
+    return _hash_of_id(unique_id) ^ hash(topic)
 
 
 def unique_id_in(data: _Bytes, record_start: int, end: int) -> _Bytes:
@@ -116,9 +114,7 @@ class IdentityReader:
         joined_ids = b"".join(ids)
         if not _are_unique_ids(joined_ids, len(ids), id_bytes):
             return self._search(topic, locations, payload, position)
-        crc_at, crc_end = position - 8, position - 12
-        crcs = b"".join([payload[at - crc_at : at - crc_end] for at, _size in locations])
-        return _combine(topic, joined_ids, crcs, id_bytes)
+        return _combine(topic, joined_ids, id_bytes)
 
     def for_new_records(self, topic: str, records: Sequence[bytes]) -> list[int]:
         """Return the identities of records about to be stored in their destination topic."""
@@ -131,8 +127,7 @@ class IdentityReader:
                 for record in records
                 for identity in self._search(topic, [(0, len(record))], record, 0)
             ]
-        crcs = b"".join([record[8:12] for record in records])
-        return _combine(topic, joined_ids, crcs, id_bytes)
+        return _combine(topic, joined_ids, id_bytes)
 
     def _search(
         self, topic: str, locations: list[tuple[int, int]], payload: bytes, position: int
@@ -174,7 +169,7 @@ def scattered_identities(
     for number, size, _tags_code in MESSAGE.iter_unpack(bytes(data[offset:start])):
         unique_id = unique_id_in(data, start, start + size)
         if unique_id:
-            identities.append(_hash_of_id(unique_id) ^ _body_crc(data, start)[0] ^ topics[number])
+            identities.append(_hash_of_id(unique_id) ^ topics[number])
         start += size
     return identities
 
@@ -190,15 +185,12 @@ def _hash_of_topic(topic: bytes) -> int | None:
     return None if name in STAGING_TOPICS or name.startswith("%") else hash(name)
 
 
-def _combine(topic: str, joined_ids: bytes, crcs: bytes, id_bytes: int) -> list[int]:
-    """Compute identities from the records' concatenated unique id properties and CRCs."""
+def _combine(topic: str, joined_ids: bytes, id_bytes: int) -> list[int]:
+    """Compute identities from the records' concatenated unique id properties."""
     text, topic_hash = joined_ids.decode("latin-1"), hash(topic)
     starts = range(_NAME_BYTES, len(text), id_bytes)
     id_size = id_bytes - _NAME_BYTES - len(_PROPERTY_END)
-    return [
-        hash(text[start : start + id_size]) ^ crc ^ topic_hash
-        for start, crc in zip(starts, unpack(f">{len(crcs) // 4}I", crcs), strict=True)
-    ]
+    return [hash(text[start : start + id_size]) ^ topic_hash for start in starts]
 
 
 def _are_unique_ids(joined_ids: bytes, count: int, id_bytes: int) -> bool:

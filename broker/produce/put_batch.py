@@ -29,6 +29,7 @@ BYTES_MAX: Final = 512 * 1024  # Per entry. Followers write one while the leader
 
 Completed = Callable[[Sequence[MessageReply]], None]
 Failed = Callable[[Exception], None]
+_Sends = list[tuple[int, int, Completed, Failed]]
 
 
 class FastSend(NamedTuple):
@@ -68,13 +69,15 @@ class PutBatch:
     _durations: Durations | None = None
     """Records how long messages take to be stored."""
     pending: dict[int, list[MessageTuple] | MessageTuple] = field(factory=dict, init=False)
-    """The messages that are batched or in flight, keyed by identity."""
+    """The newest send of each identity that is batched or in flight."""
+    _in_flight: dict[int, tuple[dict[int, int], _Sends]] = field(factory=dict, init=False)
+    """The `_identities` and `_sends` of each proposed entry, keyed by the `id` of the latter."""
     _fast_responder: FastResponder = field(init=False)
 
     # The following fields contain the batch for the next entry.
     messages: list[MessageTuple] = field(factory=list, init=False)
     record_bytes: int = field(default=0, init=False)
-    _sends: list[tuple[int, int, Completed, Failed]] = field(factory=list, init=False)
+    _sends: _Sends = field(factory=list, init=False)
     """For each send, the index of its first message, its message count, and its callbacks."""
     _has_lite_messages: bool = field(default=False, init=False)
     _fast_sends: list[FastSend] = field(factory=list, init=False)
@@ -110,8 +113,7 @@ class PutBatch:
 
         `completed` receives one reply per message once the messages are durable on a quorum and
         applied. Otherwise, `failed` receives the error to send to the client. `identity` belongs to
-        the first message, and must not already be pending. `others` contains the known identities
-        of the remaining messages.
+        the first message. `others` contains the known identities of the remaining messages.
         """
         size = sum([len(message.record) for message in messages])
         batch = self.messages
@@ -121,6 +123,8 @@ class PutBatch:
             self.propose()
         batch = self.messages
         if identity:
+            if identity in self.pending:
+                self._release(identity)
             self.pending[identity] = list(messages)
             self._identities[identity] = len(batch)
             self._other_identities += others
@@ -128,6 +132,12 @@ class PutBatch:
         batch.extend(messages)
         self._has_lite_messages |= is_lite
         self.record_bytes += size
+
+    def _release(self, identity: int) -> None:
+        """Detach an identity from its pending send, which keeps the duplicates that wait for it."""
+        for identities, sends in ((self._identities, self._sends), *self._in_flight.values()):
+            if identity in identities:
+                sends.extend(self._take_duplicates({identity: identities.pop(identity)}))
 
     def native_view(self) -> tuple[Any, ...]:
         """Return the batch's containers and limits, for the compiled equivalent of `add`.
@@ -161,9 +171,11 @@ class PutBatch:
         others, durations, count = self._other_identities, self._durations, len(self.messages)
         self.messages, self.record_bytes, self._sends, self._fast_sends = [], 0, [], []
         self._identities, self._other_identities = {}, []
+        self._in_flight[id(sends)] = identities, sends
         started_ms = durations.monotonic_ms() if durations is not None else 0
 
         def completed() -> None:
+            del self._in_flight[id(sends)]
             if durations is not None:
                 durations.add(started_ms, count)
             if self._duplicates:
@@ -192,9 +204,7 @@ class PutBatch:
 
         self._proposer.submit(payload, applied, failed)
 
-    def _take_duplicates(
-        self, identities: dict[int, int]
-    ) -> list[tuple[int, int, Completed, Failed]]:
+    def _take_duplicates(self, identities: dict[int, int]) -> _Sends:
         """Remove and return the duplicates that wait for these messages, as in `_sends`."""
         return [
             (index, len(as_messages(self.pending[identity])), completed, failed)

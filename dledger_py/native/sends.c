@@ -128,8 +128,7 @@ static bool accepts_type(const Reader *reader, Span properties) {
 
 /* Compute the identity of the current record, like `message_identity.identity_of`. */
 static PyObject *new_identity(Reader *reader, PyObject *unique_id) {
-    long long value =
-        PyObject_Hash(unique_id) ^ reader->record.body_crc ^ PyLong_AsLongLong(reader->topic_hash);
+    long long value = PyObject_Hash(unique_id) ^ PyLong_AsLongLong(reader->topic_hash);
     return PyErr_Occurred() ? NULL : PyLong_FromLongLong(value);
 }
 

@@ -25,6 +25,13 @@ def pair(tmp_path, both) -> Pair:
     return Pair(tmp_path, both, deduplication_messages=1000)
 
 
+def receive_as_new(pair: Pair, data: bytes) -> int:
+    """Forget the earlier sends first, because the C code declines a unique id that is reused."""
+    for harness in pair.brokers:
+        harness.deduplication_cache.start()
+    return pair.receive(data)
+
+
 def test_captured_java_send_is_handled_in_c(pair) -> None:
     data = read((FOLDER / "java-310.txt").read_text()).data
     pair.create(Framer().feed(data)[0].fields["b"])
@@ -42,7 +49,7 @@ def test_c_and_python_agree_on_a_captured_go_send_and_its_mutations(pair, seed) 
     headers = [mutated(data[8:].removesuffix(b"hello"), random) for _ in range(600)]
 
     assert 1 == pair.receive(data)
-    assert 30 < sum(pair.receive(framed(variant, b"%d" % n)) for n, variant in enumerate(headers))
+    assert 30 < sum(receive_as_new(pair, framed(variant, b"body")) for variant in headers)
 
 
 def test_c_and_python_agree_on_all_captured_sends(pair) -> None:
@@ -55,10 +62,10 @@ def test_c_and_python_agree_on_all_captured_sends(pair) -> None:
 
 def test_common_sends_are_handled_in_c_and_special_sends_in_python(pair) -> None:
     assert len(COMMON) == sum(
-        pair.receive(send(1, name.encode(), **fields)) for name, fields in COMMON.items()
+        receive_as_new(pair, send(1, name.encode(), **fields)) for name, fields in COMMON.items()
     )
     assert 0 == sum(
-        pair.receive(send(1, name.encode(), **fields)) for name, fields in SPECIAL.items()
+        receive_as_new(pair, send(1, name.encode(), **fields)) for name, fields in SPECIAL.items()
     )
 
 
@@ -90,7 +97,7 @@ def test_c_and_python_agree_on_mutated_delayed_half_and_chinese_sends(pair, seed
         header = header.replace("𝄞".encode(), random.choice(["𝄞".encode(), rb"\ud834\udd1e"]))
         start = header.index(b'"i":"')
         header = header[:start] + mutated(header[start:], random)
-        taken += pair.receive(2 * framed(header, b"%d" % number))
+        taken += receive_as_new(pair, 2 * framed(header, b"%d" % number))
 
     assert 30 < taken < 600
 
@@ -111,6 +118,12 @@ def test_c_and_python_end_a_full_entry_at_the_same_message(
 
 def test_duplicates_are_left_to_python(pair) -> None:
     assert (1, 0) == (pair.receive(send(1) * 2), pair.receive(send(1)))
+
+
+def test_c_and_python_agree_on_a_message_that_is_changed_and_changed_back(pair) -> None:
+    assert 2 == pair.receive(send(1, b"on") + send(1, b"off") + send(2) + send(1, b"on") * 2)
+    assert 0 == pair.receive(send(1, b"on") + send(1, b"off"))
+    assert 5 == pair.brokers[1].rates.put.total
 
 
 def test_without_deduplication_every_send_is_stored(tmp_path, both) -> None:
@@ -191,8 +204,8 @@ def test_c_and_python_agree_on_mutated_frames(pair, seed) -> None:
 @pytest.mark.slow
 def test_sends_do_not_leak_objects(pair) -> None:
     harness = pair.brokers[1]
-    special = send(1, b"1", **COMMON["timed"]) + send(2, b"2", **COMMON["half message"])
-    data = memoryview(special + b"".join(map(send, range(300, 398))) + batch(items(1, 2)) * 2)
+    special = send(1, b"1", **COMMON["timed"]) + send(2, b"2", b="other", **COMMON["half message"])
+    data = memoryview(special + b"".join(map(send, range(300, 398))) + batch(items(3, 4)) * 2)
 
     def blocks_after(rounds: int) -> int:
         for _ in range(rounds):

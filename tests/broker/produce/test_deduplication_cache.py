@@ -109,7 +109,7 @@ def cache(log: Log) -> DeduplicationCache:
     return leader_cache(10)
 
 
-def test_a_message_is_found_by_topic_id_and_body(log, cache) -> None:
+def test_a_message_is_found_by_topic_and_id(log, cache) -> None:
     cache.applied(*log.put(message("U1"), message("U2", topic="stock"), message("U3", b"y")))
 
     assert log.places == [
@@ -119,11 +119,10 @@ def test_a_message_is_found_by_topic_id_and_body(log, cache) -> None:
     ]
     others = [
         identity("U1", topic="stock"),
-        identity("U1", b"y"),
         identity("U4"),
         identity("U", b""),
     ]
-    assert [None] * 4 == [cache.find(wanted) for wanted in others]
+    assert [None] * 3 == [cache.find(wanted) for wanted in others]
     assert 3 == len(cache)
 
 

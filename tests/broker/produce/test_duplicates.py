@@ -1,6 +1,6 @@
 """Tests that a resent message is stored once and gets the same response as the original."""
 
-from itertools import permutations, product
+from itertools import groupby, permutations, product
 from typing import Any
 
 import pytest
@@ -275,14 +275,34 @@ def test_a_duplicate_is_rejected_like_its_pending_original(harness) -> None:
     assert (0, 0, 2) == counted(harness)
 
 
-def test_a_message_with_a_pending_identity_is_stored_if_it_differs(harness) -> None:
-    for tag in ("a", "b", "a"):
-        harness.put(send(TAGS=tag), b"body", code=V2)
-        harness.batch.propose()
+@pytest.mark.parametrize("stage", ["gathered", "proposed", "stored", "cold"])
+@pytest.mark.parametrize("changed", ["body", "tag"])
+@pytest.mark.parametrize("contents", ["aba", "aabbaa", "abab", "abcb"])
+@pytest.mark.parametrize("sends_per_round", [2, 6])
+def test_only_the_newest_content_of_an_id_is_a_duplicate(
+    harness, contents, changed, stage, sends_per_round
+) -> None:
+    clients = [harness.connect() for _ in contents]
+    harness.ledger.cached = stage != "cold"
+    for count, (content, client) in enumerate(zip(contents, clients, strict=True), 1):
+        tag, body = (content, "-") if changed == "tag" else ("-", content)
+        harness.put(send(TAGS=tag), body.encode(), code=V2, by=client)
+        if stage == "proposed":
+            harness.batch.propose()
+        if stage == "stored" or count % sends_per_round == 0:
+            harness.end_iteration()
+    harness.cold_reads.run()
     harness.end_iteration()
-    first, third, second = answers(harness, 3)  # The duplicate completes with the first send.
-    assert ([0, 1], first) == ([first.queue_offset, second.queue_offset], third)
-    assert {} == harness.batch.pending
+    harness.ledger.cached = True
+
+    by_offset = {
+        record.queue_offset: record.property("TAGS") if changed == "tag" else record.body.decode()
+        for record in stored(harness)
+    }
+    offsets = [header(SendMessage, *client.answers).queue_offset for client in clients]
+    assert [content for content, _ in groupby(contents)] == list(by_offset.values())
+    assert (list(contents), sorted(offsets)) == ([by_offset[at] for at in offsets], offsets)
+    assert ({}, {}) == (harness.batch.pending, harness.batch._duplicates)
 
 
 def test_completed_sends_are_no_longer_pending(harness) -> None:
@@ -524,6 +544,21 @@ def test_a_batch_that_differs_is_stored(harness, items, pending) -> None:
     harness.put(*batch(*items), code=BATCH)
     harness.end_iteration()
     assert (3 + len(items), 0, 0) == counted(harness)
+
+
+@pytest.mark.parametrize("pending", [False, True], ids=["stored", "pending"])
+def test_a_batch_is_stored_again_after_one_of_its_messages_changed(harness, pending) -> None:
+    send_header(harness, *batch(*THREE))
+    harness.put(send(UNIQ_KEY="0A02"), b"changed", code=V2)
+    if not pending:
+        harness.end_iteration()
+    send_header(harness, *batch(*THREE))
+    assert (7, 0, 0) == counted(harness)
+
+
+def test_a_batch_that_repeats_an_id_is_deduplicated(harness) -> None:
+    request = batch(*THREE, ("0A01", b"four"))
+    assert send_header(harness, *request) == send_header(harness, *request)
 
 
 def test_a_prefix_of_a_stored_batch_is_a_duplicate(harness) -> None:

@@ -60,6 +60,24 @@ async def test_a_new_leader_detects_duplicates_of_messages_stored_by_the_old_one
     )
 
 
+@pytest.mark.slow
+async def test_a_new_leader_matches_only_the_newest_content_of_an_id(tmp_path) -> None:
+    async with brokers(tmp_path, 3) as group:
+        await group.start()
+        leader = await group.wait_leader()
+        follower, _ = await group.wait_followers()
+        async with dial(follower) as client:
+            for number in (1, 2):
+                for body in (b"on", b"off"):
+                    await send(client, "orders", body, properties=text(number, {}))
+            await group.stop(leader.node)
+            await group.wait_leader()
+            await send(client, "orders", b"off", properties=text(1, {}))
+            assert 4 == await count_stored(client)
+            await send(client, "orders", b"on", properties=text(2, {}))
+            assert 5 == await count_stored(client)
+
+
 async def test_leader_changes_do_not_cause_duplicates(tmp_path) -> None:
     async with brokers(tmp_path, 3) as group:
         await group.start()
