@@ -26,6 +26,7 @@ DELAY_PROPERTIES: Final = (
 _BOOKKEEPING_PROPERTIES: Final = (
     props.UNIQ_KEY,
     props.RETRY_TOPIC,
+    props.CONSUMED_TOPIC,
     props.CONSUMER_DEATHS,
     props.CLUSTER,
     props.FIRST_POP_TIME,

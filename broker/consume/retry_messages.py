@@ -8,6 +8,7 @@ from dledger_py.broker.original_topics import origin_digest
 from dledger_py.broker.record_copies import copy_for_retry, fit_stored_properties
 from dledger_py.broker.state.put_messages import Message
 from dledger_py.broker.state.timer_wheel import DelayQueue
+from dledger_py.remoting.consumed_topics import set_consumed_topic
 from dledger_py.remoting.wire import properties as props
 from dledger_py.remoting.wire.message import Record, tags_code
 
@@ -32,6 +33,7 @@ def retry_message(
     delay_queue: DelayQueue | None,
 ) -> Message:
     """Return a retry or dead letter for `queue`, which first waits in `delay_queue` if given."""
+    set_consumed_topic(property_map, record.topic)
     tag = property_map.get(props.TAGS)
     code, content = tags_code(tag) if tag else 0, None
     if delay_queue is not None:

@@ -39,6 +39,7 @@ from dledger_py.broker.state.topics import TopicConfig, dead_letter_topic, pop_r
 from dledger_py.broker.store.cold_reads import wait_for_read
 from dledger_py.ledger.errors import LedgerError
 from dledger_py.remoting.commands.heartbeats import MessageModel
+from dledger_py.remoting.consumed_topics import consumed_topic
 from dledger_py.remoting.router import Refused
 from dledger_py.remoting.wire import properties as props
 from dledger_py.remoting.wire.message import Record, decode_records
@@ -167,7 +168,7 @@ class StrandedRetries(SupervisedTask):
             properties = props.decode(record.properties)
             if own_retries is not None and not own_retries.matches(properties):
                 continue
-            target = await self._target(group, topic, properties.get(props.RETRY_TOPIC, ""))
+            target = await self._target(group, topic, consumed_topic(properties))
             if target is None or not target.writable or not target.write_queues:
                 return copies, record.queue_offset
             properties[props.REAL_TOPIC], properties[props.REAL_QUEUE_ID] = target.name, "0"

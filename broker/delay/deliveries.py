@@ -58,6 +58,7 @@ from dledger_py.broker.state.timer_wheel import (
 from dledger_py.broker.store.passed_over import PassedOver
 from dledger_py.broker.store.units import Units
 from dledger_py.native.interface import MessageTuple
+from dledger_py.remoting.consumed_topics import consumed_topic
 from dledger_py.remoting.wire import properties as props
 from dledger_py.remoting.wire.message import Record, decode_record, tags_code
 
@@ -458,7 +459,7 @@ class MoveBuilder:
         property_map = props.decode(record.properties)
         topic = self.machine.topics.get(property_map.get(props.REAL_TOPIC, ""))
         queue_id = property_map.get(props.REAL_QUEUE_ID, "")
-        origin, position = property_map.get(props.RETRY_TOPIC, ""), record.physical_offset
+        origin, position = consumed_topic(property_map), record.physical_offset
         if topic is not None and position < self.machine.purges.position(topic.name, origin):
             return
         if (

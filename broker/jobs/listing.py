@@ -45,6 +45,7 @@ from dledger_py.remoting.commands.job_lists import (
 from dledger_py.remoting.commands.json_bodies import encode_body
 from dledger_py.remoting.commands.lite import QUEUE_NAME_PREFIX
 from dledger_py.remoting.commands.message_states import MessageState
+from dledger_py.remoting.consumed_topics import consumed_topic
 from dledger_py.remoting.router import RequestContext, Response, handles
 from dledger_py.remoting.wire import properties as props
 from dledger_py.remoting.wire.compression import CompressionError, decompress_start
@@ -254,7 +255,7 @@ class _JobReader:
                 return None
             return state_for_group(self.group, target.topic, target.origin)[1]
         if record.topic == names.dead_letter_topic_name(self.group):
-            origin = properties.get(props.RETRY_TOPIC, "")
+            origin = consumed_topic(properties)
             return origin if origin in state.topics else record.topic
         return names.popped_topic(self.group, record.topic)
 

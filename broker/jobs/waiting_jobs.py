@@ -45,6 +45,7 @@ from dledger_py.monitoring.samples import Yielder
 from dledger_py.remoting.commands.job_ids import JobId, JobPlace, unique_id_digest
 from dledger_py.remoting.commands.lite import QUEUE_NAME_PREFIX
 from dledger_py.remoting.commands.message_states import MessageState
+from dledger_py.remoting.consumed_topics import consumed_topic
 from dledger_py.remoting.router import Refused
 from dledger_py.remoting.wire import properties as props
 from dledger_py.remoting.wire.message import Record, decode_record
@@ -239,7 +240,7 @@ class JobSearch:
 
     def _is_named(self, topic: str, message: Properties) -> bool:
         """Check a message that is in this topic, or on its way there, against the id."""
-        origin = message.get(props.RETRY_TOPIC) if names.is_retry_topic(topic) else None
+        origin = (consumed_topic(message) or None) if names.is_retry_topic(topic) else None
         return unique_id_digest(message.get(props.UNIQ_KEY)) == self.job_id.digest and (
             self.job_id.topic in (names.popped_topic(self.group, topic), origin)
         )

@@ -1,6 +1,6 @@
 """Counts a consumer group's messages in each state.
 
-Retries and dead letters count for their original topic.
+Retries and dead letters count for the topic that the group consumed.
 
 Invariant: A count yields to the event loop regularly, so it sees each queue at a slightly different
 time. A message that moves meanwhile may be counted twice or not at all.
@@ -39,7 +39,7 @@ from dledger_py.remoting.commands.message_states import (
     MessageState,
     StateCounts,
 )
-from dledger_py.remoting.wire import properties as props
+from dledger_py.remoting.consumed_topics import consumed_topic
 
 LITE_TOPICS_SCANNED_MAX: Final = 20_000
 """With more lite topics than this, the oldest ready message of a lite group is not searched for."""
@@ -337,7 +337,7 @@ class CopiedMessages:
     def _summarise(self, units: Units, messages: Sequence[Properties]) -> Origins:
         origins, topics = Origins(), self.broker.state.topics
         for offset, message in zip(units.offsets, messages, strict=False):
-            origin = message.get(props.RETRY_TOPIC, "")
+            origin = consumed_topic(message)
             origin = origin if origin in topics else ""
             origins.counts[origin] += 1
             origins.first_offsets.setdefault(origin, offset)

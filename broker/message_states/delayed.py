@@ -26,6 +26,7 @@ from dledger_py.broker.state.timer_wheel import (
 from dledger_py.broker.store.units import Units
 from dledger_py.monitoring.samples import Yielder
 from dledger_py.remoting.commands.message_states import MessageState
+from dledger_py.remoting.consumed_topics import consumed_topic
 from dledger_py.remoting.wire import properties as props
 
 BLOCKS_PER_CACHE_MS: Final = 10
@@ -46,7 +47,7 @@ class Destination(NamedTuple):
 
 def destination(state: ReplicatedState, position: int, message: Properties) -> Destination | None:
     """Return the destination of a delayed message, or None if it will be dropped."""
-    topic, origin = message.get(props.REAL_TOPIC, ""), message.get(props.RETRY_TOPIC, "")
+    topic, origin = message.get(props.REAL_TOPIC, ""), consumed_topic(message)
     if topic not in state.topics or position < state.dropped_before(topic, origin):
         return None
     deliver_ms = message.get(props.TIMER_OUT_MS)

@@ -32,16 +32,15 @@ def is_resent(request: SendMessage) -> bool:
 
 
 def pop_retry_topic_for(
-    broker: BrokerContext, group: GroupConfig, request: SendMessage
+    broker: BrokerContext, group: GroupConfig, topic: str, request: SendMessage
 ) -> TopicConfig | None:
     """Return the pop retry topic for a resent dead letter, or None if the group uses pull mode.
 
-    The returned topic may not exist yet.
+    `topic` is the topic from which the group consumed it. The returned topic may not exist yet.
 
     **Raises** `InvalidParameter` if the consumer group would not receive the dead letter.
     """
     state = broker.state
-    topic = props.find(request.properties, props.RETRY_TOPIC) or ""
     if parent := group.options.lite_parent:
         raise InvalidParameter(
             f"lite group {group.name!r} has no retry topic; send the dead letter to its parent "

@@ -39,6 +39,7 @@ from dledger_py.broker.state.topics import (
     topic_from_template,
 )
 from dledger_py.remoting.commands.send import SendMessage
+from dledger_py.remoting.consumed_topics import consumed_topic
 from dledger_py.remoting.router import Refused, RequestContext
 from dledger_py.remoting.wire import properties as props
 from dledger_py.remoting.wire.codes import VERSION_MAX_RECONSUME_TIMES
@@ -166,12 +167,14 @@ class TopicChecks:
         if is_resent(request):
             original_topic = props.find(request.properties, props.RETRY_TOPIC) or ""
             broker.guard.require(context, on_topic(original_topic, LOOK_UP))
-            pop_topic = pop_retry_topic_for(broker, group, request)
+            source = consumed_topic(props.decode(request.properties))
+            pop_topic = pop_retry_topic_for(broker, group, source, request)
             if pop_topic is None:
                 return SendTarget(topic, self._writable_queue(topic, request.queue_id), creations)
+            broker.guard.require(context, on_topic(source, LOOK_UP))
             if pop_topic.name not in broker.state.topics:
                 creations += (EnsureTopics(stamped_ms=broker.now_ms(), topics=(pop_topic,)),)
-            if command := read_queue_for(broker, broker.state.topics.by_name[original_topic]):
+            if command := read_queue_for(broker, broker.state.topics.by_name[source]):
                 creations += (command,)
             return SendTarget(pop_topic, 0, creations)
         retries_max = max_retries(group, request.max_reconsume_times, context)

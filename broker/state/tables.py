@@ -171,8 +171,9 @@ class Tables:
     def dropped_before(self, topic: str, origin: str) -> int:
         """Return the position before which the delayed messages for a topic were deleted or purged.
 
-        `origin` is the original topic of a retry.
+        `origin` is the consumed topic of a retry. Other messages can only have inherited one.
         """
+        origin = origin if names.is_retry_topic(topic) else ""
         deleted = self.deletions.position
         return max(deleted(topic), deleted(origin), self.purges.position(topic, origin))
 

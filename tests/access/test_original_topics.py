@@ -220,3 +220,13 @@ def test_only_a_user_that_may_read_a_topic_can_resend_its_dead_letters(broker, t
     request = SendMessage(producer_group="p", topic=RETRY, queue_id=0, properties=properties)
 
     assert code == broker.ask(request, b"forged", by=payroll.eve(broker)).code
+
+
+@pytest.mark.parametrize("denied, code", [("Payroll", 16), (DEAD, 16), ("orders", 0)])
+def test_a_resend_to_a_pop_consumer_of_dead_letters_needs_both_topics(broker, denied, code):
+    dead_letters(broker, "Payroll")
+    properties = f"RETRY_TOPIC\x01Payroll\x02__CONSUMED_TOPIC\x01{DEAD}\x021ST_POP_TIME\x011\x02"
+    request = SendMessage(producer_group="p", topic="%RETRY%a", queue_id=0, properties=properties)
+    by = user(broker, "Allow All *", f"Deny All Topic:{denied}")
+
+    assert code == broker.ask(request, b"resent", by=by).code

@@ -117,6 +117,7 @@ async def test_a_dead_letter_that_its_group_would_never_pop_is_not_resent(rocket
                 async with mq.pop_consumer(group, topic, from_="first") as messages:
                     (await anext(messages)).reject()
                 letter = await rocketmq.assert_dead_letter(group)
+            del letter.properties["__CONSUMED_TOPIC"]  # Earlier releases do not record it.
 
             with pytest.raises(ClientError, match="the group consumes dead letters"):
                 await resend_dead_letter(mq, letter, "audit", None)

@@ -39,6 +39,7 @@ from dledger_py.client.errors import AccessDenied, ClientError, NoRoute, Respons
 from dledger_py.remoting.commands.job_actions import GetDeadLetterMarks, QueueMarks
 from dledger_py.remoting.commands.offset_ranges import contains, outside
 from dledger_py.remoting.commands.queries import ANY_TOPIC
+from dledger_py.remoting.consumed_topics import consumed_topic
 from dledger_py.remoting.wire import properties as props
 
 logger = logging.getLogger(__name__)
@@ -202,8 +203,9 @@ async def resend_dead_letter(
         for name, value in dead_letter.properties.items()
         if name not in _EXCLUDED_PROPERTIES and not name.startswith("TIMER_")
     }
-    if to is not None:  # The copy is a new message in the target topic, so drop its pop metadata.
+    if to is not None:  # The copy is a new message in the target topic, so drop its history.
         properties.pop(props.FIRST_POP_TIME, None)
+        properties.pop(props.CONSUMED_TOPIC, None)
     elif dead_letter.priority is not None:  # It applies if the copy fails again.
         properties[props.PRIORITY] = str(dead_letter.priority)
     without_traceback = {**dead_letter.properties, props.DEAD_LETTER_TRACEBACK: ""}
@@ -241,7 +243,8 @@ async def _retry_queue(client: Client, dead_letter: Message, group: str) -> Queu
     """Choose the queue of the group's retry topic that receives a copy."""
     # The dead letter's own broker group is certain to have had its original topic.
     brokers = [own := dead_letter.queue.broker]
-    if topic := dead_letter.properties.get(props.RETRY_TOPIC):
+    topic = consumed_topic(dead_letter.properties)
+    if topic and not topic.startswith(DEAD_LETTER_PREFIX):  # Dead letters are not placed by key.
         # Only the broker group that has the key's newer messages can keep the copy apart from them.
         brokers.insert(0, await job_requests.broker_of_key(client, topic, dead_letter) or own)
     for broker in dict.fromkeys(brokers):

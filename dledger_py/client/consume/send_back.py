@@ -21,6 +21,7 @@ from dledger_py.client.transport import retry
 from dledger_py.client.transport.route_tables import DEFAULT_TOPIC
 from dledger_py.remoting.commands.send import SendMessage
 from dledger_py.remoting.commands.send_back import SendBack
+from dledger_py.remoting.consumed_topics import set_consumed_topic
 from dledger_py.remoting.retry_policies import retry_level
 from dledger_py.remoting.wire import properties as property_text
 from dledger_py.remoting.wire.codes import ResponseCode
@@ -117,6 +118,7 @@ async def _send_copy(
         **{name: value for name, value in message.properties.items() if name not in _NOT_COPIED},
         property_text.RETRY_TOPIC: message.topic,
     }
+    set_consumed_topic(properties, message.queue.topic)
     reason = request.reason or ""
     if level < 0 or times > times_max:
         properties[property_text.DEAD_LETTER_REASON] = property_text.clean_reason(reason)

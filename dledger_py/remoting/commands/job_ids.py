@@ -55,8 +55,8 @@ class JobId:
     queue_id: int
     offset: int
     topic: str = ""
-    """The topic to which the message was sent. For a retry in a delay queue, this is its property
-    `RETRY_TOPIC`, or the retry topic itself if it lacks that property.
+    """The topic to which the message was sent. For a retry in a delay queue, this is its
+    `consumed_topic`, or the retry topic itself if that is unknown.
     """
     due_ms: int = 0
     """When the wait ends: the `until_ms` of a popped message, the `TIMER_OUT_MS` of a timer, or the

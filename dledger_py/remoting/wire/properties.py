@@ -27,6 +27,7 @@ TIMER_DEQUEUE_MS: Final = "TIMER_DEQUEUE_MS"
 UNIQ_KEY: Final = "UNIQ_KEY"
 IDEMPOTENCY_KEY: Final = "IDEMPOTENCY_KEY"  # An extension, which only SEND_ONCE interprets.
 RETRY_TOPIC: Final = "RETRY_TOPIC"
+CONSUMED_TOPIC: Final = "__CONSUMED_TOPIC"  # An extension; see `remoting.consumed_topics`.
 ORIGIN_MESSAGE_ID: Final = "ORIGIN_MESSAGE_ID"
 RESEND_PROOF: Final = "RESEND_PROOF"  # An extension; see `admin.messages.dead_letters`.
 RESEND_KEYS: Final = "RESEND_KEYS"
