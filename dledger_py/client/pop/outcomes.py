@@ -35,6 +35,7 @@ from dledger_py.client.transport.queue_requests import QueueRequester
 from dledger_py.client.transport.tasks import Starter
 from dledger_py.remoting.commands.pop import Outcome
 from dledger_py.remoting.commands.send_back import SendBack
+from dledger_py.remoting.consumed_topics import DEAD_LETTER_PREFIX
 from dledger_py.remoting.retry_policies import DEFAULT_POLICY, stored_policy
 from dledger_py.remoting.wire.message import parse_offset_message_id
 
@@ -208,6 +209,10 @@ class OutcomeReporter:
 
     async def _reject(self, popped: PoppedMessage, reason: str | None) -> None:
         message = popped.message
+        if message.queue.topic == DEAD_LETTER_PREFIX + self.group:
+            # It is one of the group's dead letters already, and a copy would be delivered again.
+            await self._ack(popped)
+            return
         if self.requester.is_apache(message.queue):
             reason = None
         request = SendBack(

@@ -1,0 +1,43 @@
+"""Tests handlers that consume a dead-letter topic and fail."""
+
+import pytest
+
+from dledger_py.client import Message
+from dledger_py.worker import Worker
+
+pytestmark = pytest.mark.slow
+
+DEAD = "%DLQ%billing"
+
+
+async def fail_an_order(rocketmq, rocketmq_worker):
+    """Store a dead letter that has used all the attempts that a group has by default."""
+    app = Worker()
+
+    @app.handler("Orders", group="billing", backoff=1)
+    async def bill(message: Message):
+        message.nack()
+
+    async with rocketmq_worker(app) as worker:
+        await worker.client.send("Orders", "bad")
+        await rocketmq.clock.advance(minutes=5)
+        await rocketmq.assert_dead_letter("billing")
+
+
+@pytest.mark.parametrize("ordered", [False, True])
+async def test_a_group_does_not_add_a_dead_letter_of_its_own_again(
+    rocketmq, rocketmq_worker, ordered
+):
+    await fail_an_order(rocketmq, rocketmq_worker)
+    app, calls = Worker(), []
+
+    @app.handler(DEAD, group="billing", attempts=1, ordered=ordered)
+    async def alert(message: Message):
+        calls.append(message)
+        if len(calls) < 5:
+            message.nack()
+
+    async with rocketmq_worker(app):
+        await rocketmq.clock.advance(minutes=5)
+
+    assert (1, 1) == (len(calls), len(await rocketmq.dead_letters("billing")))
