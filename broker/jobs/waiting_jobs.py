@@ -45,7 +45,7 @@ from dledger_py.monitoring.samples import Yielder
 from dledger_py.remoting.commands.job_ids import JobId, JobPlace, unique_id_digest
 from dledger_py.remoting.commands.lite import QUEUE_NAME_PREFIX
 from dledger_py.remoting.commands.message_states import MessageState
-from dledger_py.remoting.consumed_topics import consumed_topic
+from dledger_py.remoting.consumed_topics import consumed_topic, failed_pops
 from dledger_py.remoting.router import Refused
 from dledger_py.remoting.wire import properties as props
 from dledger_py.remoting.wire.message import Record, decode_record
@@ -78,7 +78,7 @@ class PoppedJob:
         if cancel:
             acks = (Ack(*handle, ((offset, 1),)),)
             first = encode_command(AcknowledgeMessages(stamped_ms=now_ms, acks=acks, changes=()))
-        elif has_failed and self.record.reconsume_times < group.retry_max_times:
+        elif has_failed and failed_pops(self.record) < group.retry_max_times:
             first = encode_command(FailMessages(stamped_ms=now_ms, changes=(change,)))
         else:  # After its last attempt, the message must run instead of becoming a dead letter.
             first = encode_command(ReleaseMessages(stamped_ms=now_ms, changes=(change,)))

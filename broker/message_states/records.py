@@ -26,6 +26,7 @@ from dledger_py.broker.store.units import Units
 from dledger_py.broker.table_places import table_place
 from dledger_py.remoting.commands.message_states import MessageState, RecordState
 from dledger_py.remoting.commands.offset_ranges import contains
+from dledger_py.remoting.consumed_topics import failed_pops
 from dledger_py.remoting.wire import properties as props
 from dledger_py.remoting.wire.message import Record
 
@@ -79,7 +80,7 @@ def _record_state(broker: BrokerContext, group: str, record: Record, unit: Units
     else:
         first, undelivered = pull_offsets(broker, group_queue)
     if (queue := state.pops.get(group_queue)) is not None:
-        held = leases.held_state(queue, offset, result.failed_attempts, broker.now_ms())
+        held = leases.held_state(queue, offset, failed_pops(record), broker.now_ms())
         if held is None:
             return evolve(result, state=_unheld_state(broker, group, queue, offset, record))
         config = state.groups.get(group)

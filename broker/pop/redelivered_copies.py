@@ -29,6 +29,7 @@ from dledger_py.broker.state.put_messages import Message
 from dledger_py.broker.state.timer_wheel import queue_for_time
 from dledger_py.broker.state.topics import pop_retry_topic
 from dledger_py.remoting.commands.pop import SUSPECT_DEATHS, parse_deaths
+from dledger_py.remoting.consumed_topics import failed_pops
 from dledger_py.remoting.wire import properties as props
 from dledger_py.remoting.wire.message import Record
 
@@ -89,9 +90,9 @@ class RedeliveredCopies:
         if delivery.was_interrupted and self._has_queues:
             counts, deaths = deaths >= alone_deaths(self.broker.state.feature_level), deaths + 1
         settings = self.broker.state.groups.get(group) or GroupConfig(name=group)
-        if not counts:  # The copy increments the count again.
-            record = evolve(record, reconsume_times=max(0, record.reconsume_times) - 1)
-        elif record.reconsume_times >= settings.retry_max_times:
+        failures = failed_pops(record)  # The copy increments the count.
+        record = evolve(record, reconsume_times=failures if counts else failures - 1)
+        if counts and failures >= settings.retry_max_times:
             return self._dead_letter(record, property_map, delivery)
         if deaths:
             property_map[props.CONSUMER_DEATHS] = str(deaths)

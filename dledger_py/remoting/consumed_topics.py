@@ -9,6 +9,7 @@ from collections.abc import Mapping
 from typing import Final
 
 from dledger_py.remoting.wire import properties as props
+from dledger_py.remoting.wire.message import Record
 
 DEAD_LETTER_PREFIX: Final = "%DLQ%"
 _RETRY_PREFIX: Final = "%RETRY%"
@@ -27,3 +28,11 @@ def set_consumed_topic(properties: dict[str, str], stored_topic: str) -> None:
         properties[props.CONSUMED_TOPIC] = topic
     elif not topic.startswith(_RETRY_PREFIX):  # A forwarded message may have inherited it.
         properties.pop(props.CONSUMED_TOPIC, None)
+
+
+def failed_pops(record: Record) -> int:
+    """Return how many attempts a stored message has used for the group that pops it.
+
+    The count in a dead letter belongs to the consumers that gave up on it.
+    """
+    return 0 if record.topic.startswith(DEAD_LETTER_PREFIX) else max(0, record.reconsume_times)

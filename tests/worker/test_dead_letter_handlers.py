@@ -41,3 +41,24 @@ async def test_a_group_does_not_add_a_dead_letter_of_its_own_again(
         await rocketmq.clock.advance(minutes=5)
 
     assert (1, 1) == (len(calls), len(await rocketmq.dead_letters("billing")))
+
+
+@pytest.mark.parametrize("group", ["audit", "billing"])
+@pytest.mark.parametrize("ordered, attempts", [(False, 3), (True, 3), (False, None)])
+async def test_a_handler_of_dead_letters_has_its_own_attempts(
+    rocketmq, rocketmq_worker, group, ordered, attempts
+):
+    await fail_an_order(rocketmq, rocketmq_worker)
+    app, seen = Worker(), []
+
+    @app.handler(DEAD, group=group, attempts=attempts, backoff=1, ordered=ordered)
+    async def alert(message: Message):
+        seen.append(message.delivery_attempt)
+        if len(seen) < 20:
+            message.nack()
+
+    async with rocketmq_worker(app):
+        await rocketmq.clock.advance(minutes=5)
+
+    assert list(range(1, (attempts or 17) + 1)) == seen
+    assert 1 == len(await rocketmq.dead_letters(group))

@@ -24,6 +24,7 @@ from dledger_py.remoting.commands.pop import (
     decode_handle,
     parse_popped,
 )
+from dledger_py.remoting.consumed_topics import DEAD_LETTER_PREFIX
 from dledger_py.remoting.wire import properties as property_text
 from dledger_py.remoting.wire.codes import ResponseCode
 from dledger_py.remoting.wire.inner_batches import is_inner_batch
@@ -147,6 +148,7 @@ def parse_messages(
     queue_ids = {record.queue_id for record in popped_records}
     queues = {queue_id: Queue(queue.topic, queue.broker, queue_id) for queue_id in queue_ids}
     popped_messages, now = [], anyio.current_time()
+    are_dead_letters = not ordered and queue.topic.startswith(DEAD_LETTER_PREFIX)
     for record, (handle, count) in zip(popped_records, handles, strict=True):
         if ordered and record.reconsume_times != count:
             record = evolve(record, reconsume_times=count)
@@ -154,6 +156,8 @@ def parse_messages(
         if record.topic != queue.topic:
             record = evolve(record, topic=queue.topic)
         message = as_message(record, queues[record.queue_id], consumer)
+        if are_dead_letters and handle.origin is Origin.TOPIC:  # See `failed_pops`.
+            message = evolve(message, delivery_attempt=1)
         key = OrderKey(message.queue, handle.origin, message.group if keyed else None)
         popped_messages.append(_popped(message, handle, key, header, now))
     return popped_messages

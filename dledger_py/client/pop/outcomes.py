@@ -194,7 +194,7 @@ class OutcomeReporter:
 
     async def _retry_delay_s(self, popped: PoppedMessage) -> float:
         """Return the delay that the group's retry policy currently specifies for a failure."""
-        queue, retries = popped.message.queue, popped.message.reconsume_times
+        queue, retries = popped.message.queue, popped.message.delivery_attempt - 1
         read = partial(read_group, self.requester, queue, self.group, REPORT_TIMEOUT_S)
         config = await self._repeat(popped, read)
         policy = stored_policy(config.group_retry_policy) if config else None
