@@ -1,15 +1,58 @@
-"""A Celery application for `test_celery`, in which the first run of a task cannot publish."""
+"""A Celery application for `test_celery`, in which the first run of a task cannot publish.
 
+With `SEND_LOCK`, the sends of the worker's main process wait for that file's lock.
+"""
+
+import fcntl
+import os
+import signal
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import suppress
 from pathlib import Path
+from threading import Event
 
 from celery import Celery, signals
+from celery.worker import state
+from celery.worker.control import control_command
+from kombu.exceptions import OperationalError
 
 from dledger_py.client import SendRefused
 from dledger_py.client.sync import Client
+from dledger_py.integrations.kombu import failed_publishes
 
 app = Celery("outage", backend="rpc://")
 app.conf.update(task_acks_late=True, task_publish_retry=False, task_ignore_result=True)
+app.conf.event_exchange = os.environ.get("EVENT_EXCHANGE", "celeryev")
 send = Client.send
+
+
+@signals.worker_ready.connect
+def hold_sends(**_arguments):
+    call, path = Client._call, os.environ.get("SEND_LOCK")
+
+    def call_after_lock(client, method, *arguments, **options):
+        if method.__name__.startswith("send"):
+            with open(path) as file:
+                fcntl.flock(file, fcntl.LOCK_SH)
+        return call(client, method, *arguments, **options)
+
+    if path:
+        Client._call = call_after_lock
+        record(path, "ready")
+
+
+@control_command()
+def note(_state, path):
+    record(path, "command")
+    return "noted"
+
+
+@control_command()
+def reach_hard_limit(panel, task_id):
+    request = state.requests[task_id]
+    if request.worker_pid:
+        panel.consumer.pool._pool.on_hard_timeout(request._apply_result())
+    return bool(request.worker_pid)
 
 
 @signals.task_prerun.connect
@@ -35,3 +78,27 @@ def publish(self, path, how):
         raise self.retry(countdown=0)
     if how in ("delay", "forbidden"):
         record.delay(path, "next")
+    if how == "thread":
+        with ThreadPoolExecutor() as threads:
+            threads.submit(record.delay, path, "next").result()
+    if how in ("wrapped", "handled") and not self.request.retries:
+        with suppress(OperationalError):
+            record.delay(path, "next")
+            return
+        end_outage()
+        raise self.retry(countdown=0) if how == "handled" else RuntimeError("it has no cause")
+
+
+@app.task(name="stall", ignore_result=False)
+def stall(path, limit, stall_s):
+    def wait(*_arguments, **_options):
+        end_outage()
+        record(path, "waiting")
+        if limit == "soft":
+            signal.raise_signal(signal.SIGUSR1)
+        Event().wait()
+
+    failed_publishes.STALL_S = stall_s
+    if not Path(path).exists():
+        Client.send = wait
+    record.delay(path, "next")

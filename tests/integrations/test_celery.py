@@ -349,21 +349,66 @@ def test_ignored_routing_arguments_are_accepted_with_one_warning(url, caplog):
     assert 1 == caplog.text.count("alternate-exchange of exchange 'first' is ignored")
 
 
+@contextmanager
+def outage_app(address, tmp_path, words, **environment):
+    """Run a worker of `celery_outage_tasks` in a new namespace, and yield a client for it."""
+    url = f"dledger://{address}/{uuid4()}"
+    words = f"-m celery --app celery_outage_tasks worker --concurrency 1 {words}"
+    words += f" --without-mingle --without-gossip --logfile {tmp_path / 'log'}"
+    options = process_options(url)
+    options["env"] |= environment
+    with (
+        running(sys.executable, *words.split(), **options),
+        Celery(broker=url, backend="rpc://", set_as_current=False) as app,
+    ):
+        yield app
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(("pool", "exchange"), [("prefork", "celeryev"), ("threads", "events")])
+def test_a_worker_does_not_wait_for_its_reports(address, tmp_path, lock, pool, exchange):
+    runs, events = Path(lock.name), []
+    environment = {"SEND_LOCK": lock.name, "EVENT_EXCHANGE": exchange}
+    with (
+        outage_app(address, tmp_path, f"--pool {pool} --task-events", **environment) as app,
+        app.connection() as connection,
+    ):
+        app.conf.event_exchange = exchange
+        receiver = app.events.Receiver(connection, {"*": events.append})
+        receiver.queue(receiver.channel).declare()
+        block_until(lambda: "ready" in lines(runs))
+        app.control.broadcast("note", {"path": lock.name}, reply=True, timeout=0.01)
+        block_until(lambda: "command" in lines(runs))
+        if pool == "prefork":  # Its main process publishes the result of an expired task.
+            expired = app.send_task("stall", expires=0)
+        for count in (1, 2, 3):
+            task_id = app.send_task("record", (lock.name, "run"), ignore_result=True).id
+            block_until(lambda count=count: count == lines(runs).count("run"))
+        lock.close()
+        if pool == "prefork":
+            block_until(lambda: "REVOKED" == expired.state)
+        for _ in receiver.itercapture(timeout=WAIT_S, wakeup=False):
+            types = [event["type"] for event in events if task_id == event.get("uuid")]
+            if "task-succeeded" in types:
+                break
+        assert ["task-received", "task-started", "task-succeeded"] == types
+        app.control.shutdown()
+        for _ in receiver.itercapture(timeout=WAIT_S, wakeup=False):
+            if events and "worker-offline" == events[-1]["type"]:
+                break
+
+
 @pytest.mark.slow
 @pytest.mark.parametrize("pool", ["prefork", "threads"])
 def test_only_a_temporary_failure_to_publish_requeues_the_task(address, tmp_path, pool):
-    url = f"dledger://{address}/outage-{pool}"
-    words = f"-m celery --app celery_outage_tasks worker --pool {pool} --concurrency 1"
-    words += f" --without-mingle --without-gossip --without-heartbeat --logfile {tmp_path / 'log'}"
-    with (
-        running(sys.executable, *words.split(), **process_options(url)),
-        Celery(broker=url, backend="rpc://", set_as_current=False) as app,
-    ):
-        app.send_task("publish", (str(tmp_path / "forbidden"), "forbidden"), ignore_result=True)
-        block_until((tmp_path / "forbidden").exists)
+    with outage_app(address, tmp_path, f"--pool {pool} --without-heartbeat") as app:
+        for how in ("forbidden", "handled"):
+            app.send_task("publish", (str(tmp_path / how), how), ignore_result=True)
+            block_until((tmp_path / how).exists)
+        block_until(lambda: "next" in lines(tmp_path / "handled"))
         # A task with a result also fails to publish its failure, and Celery takes another path.
         for ignore_result in (True, False):
-            for how in ("delay", "retry", "chain"):
+            for how in ("delay", "retry", "chain", "thread"):
                 path = tmp_path / f"{how}-{ignore_result}"
                 link = app.signature("record", (str(path), "next"), immutable=True)
                 links = [link] if how == "chain" else None
@@ -371,6 +416,7 @@ def test_only_a_temporary_failure_to_publish_requeues_the_task(address, tmp_path
                 block_until(lambda path=path: "next" in lines(path), path.name)
                 assert ["run", "run", "next"] == lines(path)
     assert ["run"] == lines(tmp_path / "forbidden")
+    assert ["run", "next"] == lines(tmp_path / "handled")
 
 
 def test_a_broadcast_needs_no_listener(address):

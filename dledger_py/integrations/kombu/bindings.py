@@ -150,6 +150,10 @@ class BindingTable:
             f". The bindings in topic {self._topic!r} are unavailable: {failure}" if failure else ""
         )
 
+    def last_read(self, exchange: str) -> list[StoredBinding]:
+        """Return an exchange's bindings without waiting. `keep_stored` refreshes them."""
+        return self._by_exchange.get(exchange, [])
+
     def cached(self, exchange: str) -> list[StoredBinding]:
         """Return an exchange's bindings, which may be `CACHE_S` old."""
         if time.monotonic() >= self._fresh_until:

@@ -1,4 +1,4 @@
-"""Reads what Celery knows but does not tell a transport: its free pool slots and its broadcasts.
+"""Reads what Celery knows but does not tell a transport: its free slots, reports and broadcasts.
 
 Celery's modules are looked up instead of imported, because a Kombu program may not have Celery.
 
@@ -18,6 +18,7 @@ Each queue's thread waits for a message without receiving it, so two queues neve
 slot.
 """
 
+import os
 import sys
 from collections.abc import Callable
 from datetime import UTC, datetime
@@ -25,7 +26,7 @@ from functools import partial
 from typing import Any, Final
 from weakref import WeakKeyDictionary, WeakSet, proxy
 
-from dledger_py.integrations.kombu import SCHEME
+from dledger_py.integrations.kombu import SCHEME, formats
 
 _DISCARDED_ERRORS: Final[dict[str, type[BaseException]]] = {
     "celery.concurrency.thread": BaseException,
@@ -124,6 +125,9 @@ def _flush_unsent_jobs(pool: Any) -> None:
 
 _workers: WeakKeyDictionary[Any, PoolSlots] = WeakKeyDictionary()
 
+_main_processes: dict[int, tuple[str, bool]] = {}
+"""By process id, a worker's event exchange and whether it uses the event loop."""
+
 
 def watch_pools() -> None:
     """Choose each worker's loop, and give a channel its `PoolSlots` with its first task."""
@@ -142,6 +146,7 @@ def _on_worker_init(sender: Any, **_arguments: object) -> None:
         pool_class = sys.modules["celery.concurrency"].get_implementation(sender.pool_cls)
         modules = (base.__module__ for base in pool_class.__mro__)
         sender.use_eventloop = "celery.concurrency.prefork" in modules
+    _main_processes[os.getpid()] = (sender.app.conf.event_exchange, sender.use_eventloop)
 
 
 def _on_task_received(sender: Any, request: Any, **_arguments: object) -> None:
@@ -156,6 +161,20 @@ def _on_task_received(sender: Any, request: Any, **_arguments: object) -> None:
             # Celery's timer would hold the task for up to a second without a slot, while the worker
             # received every other task that is due. The task still sees its `eta`.
             request._eta = None
+
+
+def is_report(exchange: str, message: formats.Payload) -> bool:
+    """Check whether a worker's main process is publishing an event, a control reply or a result.
+
+    A task must wait for its own result, so results count only where the main process runs no tasks.
+    """
+    if (worker := _main_processes.get(os.getpid())) is None:
+        return False
+    event_exchange, uses_event_loop = worker
+    if not exchange:
+        return uses_event_loop and formats.is_result(message)
+    is_reply = exchange.startswith("reply.") and exchange.endswith(".pidbox")
+    return is_reply or exchange == event_exchange
 
 
 def is_broadcast(exchange: str) -> bool:

@@ -112,6 +112,7 @@ class Channel(virtual.Channel):
         self.pool_slots: celery_state.PoolSlots | None = None
         """A Celery worker sets this on the channel from which it receives tasks."""
         self.is_pool_busy = False
+        self._has_reported = False
         self._subscriptions: dict[str, _Subscription] = {}
         self._getters: dict[str, WorkConsumer] = {}
         self._work_consumers: list[WorkConsumer] = []
@@ -305,7 +306,10 @@ class Channel(virtual.Channel):
     def basic_publish(
         self, message: Payload, exchange: str | None, routing_key: str | None, **_options: Any
     ) -> None:
-        """Store a message durably. **Raises** ChannelError if a task matches no queue."""
+        """Store a message durably, except that a worker's reports are sent in the background.
+
+        **Raises** ChannelError if a task matches no queue.
+        """
         try:
             self._publish(message, exchange or "", routing_key or "")
         except ClientError as error:
@@ -317,8 +321,16 @@ class Channel(virtual.Channel):
         is_task = formats.is_task(message)
         if not is_task:  # A worker must receive an expired task, in order to report it as revoked.
             formats.start_expiry(message)
+        is_report = not is_task and celery_state.is_report(exchange, message)
         with one_timeout(self._process.client):
-            if exchange:
+            if _is_internal(exchange):
+                targets = dict.fromkeys([None, *self._lookup(exchange, routing_key)])
+            elif exchange and is_report:
+                bindings = self._process.bindings.last_read(exchange)
+                targets = dict.fromkeys(
+                    [None, *(b.queue for b in bindings if b.matches(routing_key))]
+                )
+            elif exchange:
                 targets = self._route(exchange, routing_key, is_task)
             elif self._is_sent_to_exchange_topic(routing_key, message, is_task):
                 targets = {None: None}
@@ -326,11 +338,16 @@ class Channel(virtual.Channel):
                 targets = {routing_key: self._max_priority(routing_key)}
             self._inplace_augment_message(message, exchange, routing_key)  # It encodes the body.
             for queue, max_priority in targets.items():
-                if queue is None:
-                    topic = formats.exchange_topic(self._settings.namespace, exchange)
-                    temporary_queues.publish(self._process.client, topic, routing_key, message)
-                else:
+                if queue is not None:
                     self._store(queue, message, max_priority)
+                    continue
+                topic = formats.exchange_topic(self._settings.namespace, exchange)
+                if is_report:
+                    self._has_reported = True
+                    outbox = self._process.outbox(topic)
+                    outbox.add(formats.routing_tag(routing_key), formats.encode(message))
+                else:
+                    temporary_queues.publish(self._process.client, topic, routing_key, message)
 
     def _is_sent_to_exchange_topic(self, name: str, message: Payload, is_task: bool) -> bool:
         """Check whether the default exchange must pass a message on to a temporary queue."""
@@ -348,8 +365,6 @@ class Channel(virtual.Channel):
 
     def _route(self, exchange: str, key: str, is_task: bool) -> dict[str | None, int | None]:
         """Return the target queues and their maximum priorities. None is the exchange's topic."""
-        if _is_internal(exchange):
-            return dict.fromkeys([None, *self._lookup(exchange, key)])
         table = self._process.bindings
         for look_up in (table.cached, table.current):
             targets = {
@@ -565,5 +580,7 @@ class Channel(virtual.Channel):
             while self._pulled:
                 queue, payload = self._pulled.popitem()[1]
                 queue.put_back(payload)
+        if self._has_reported:
+            self._process.flush()
         self._popped.clear()
         super().close()

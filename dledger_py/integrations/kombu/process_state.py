@@ -4,12 +4,14 @@ Celery opens many connections, and declares a reply queue on a different connect
 that reads it. A forked child starts with no shared state.
 """
 
+import atexit
 import os
 from threading import Lock
 from typing import Final
 
 from dledger_py.integrations.kombu import formats
 from dledger_py.integrations.kombu.bindings import BindingTable
+from dledger_py.integrations.kombu.outbox import Outbox
 from dledger_py.integrations.kombu.settings import Settings
 from dledger_py.integrations.kombu.temporary_queues import TemporaryQueue
 
@@ -30,7 +32,18 @@ class ProcessState:
         """The number of levels that each priority topic is known to have."""
         self._timeout_s = settings.timeout_s
         self._queues: dict[str, TemporaryQueue] = {}
+        self._outboxes: dict[str, Outbox] = {}
         self._lock = Lock()
+
+    def outbox(self, topic: str) -> Outbox:
+        """Return the outbox for an exchange's topic."""
+        outboxes = self._outboxes
+        return outboxes.get(topic) or outboxes.setdefault(topic, Outbox(self.client, topic))
+
+    def flush(self) -> None:
+        """Give each outbox one timeout to send its messages."""
+        for outbox in list(self._outboxes.values()):
+            outbox.flush(self._timeout_s)
 
     def temporary_queue(self, name: str) -> TemporaryQueue | None:
         """Return a temporary queue, or None if there is none with this name."""
@@ -67,3 +80,10 @@ def process_state(settings: Settings) -> ProcessState:
     """Return this process's state for a cluster."""
     key = (os.getpid(), settings)
     return _states.get(key) or _states.setdefault(key, ProcessState(settings))
+
+
+@atexit.register  # It is registered after the function that closes the clients, so it runs first.
+def _flush_all() -> None:
+    for (pid, _), state in list(_states.items()):
+        if pid == os.getpid():
+            state.flush()
