@@ -399,6 +399,27 @@ def test_a_worker_does_not_wait_for_its_reports(address, tmp_path, lock, pool, e
 
 
 @pytest.mark.slow
+@pytest.mark.parametrize("limit", ["soft", "hard"])
+def test_a_time_limit_requeues_a_task_only_if_its_publish_has_stalled(address, tmp_path, limit):
+    def reach_hard_limit():
+        options = {"reply": True, "limit": 1, "timeout": WAIT_S}
+        (reply,) = app.control.broadcast("reach_hard_limit", {"task_id": result.id}, **options)
+        return all(reply.values())
+
+    with outage_app(address, tmp_path, "--pool prefork") as app:
+        for stall_s, state in ((3600, "FAILURE"), (0, "SUCCESS")):
+            path = tmp_path / state
+            result = app.send_task("stall", (str(path), limit, stall_s))
+            block_until(path.exists)
+            if limit == "hard":
+                block_until(reach_hard_limit)
+                result.get(WAIT_S, propagate=False)
+                assert state == result.state
+        block_until(lambda: "next" in lines(path))
+    assert ["waiting"] == lines(tmp_path / "FAILURE")
+
+
+@pytest.mark.slow
 @pytest.mark.parametrize("pool", ["prefork", "threads"])
 def test_only_a_temporary_failure_to_publish_requeues_the_task(address, tmp_path, pool):
     with outage_app(address, tmp_path, f"--pool {pool} --without-heartbeat") as app:
@@ -408,7 +429,7 @@ def test_only_a_temporary_failure_to_publish_requeues_the_task(address, tmp_path
         block_until(lambda: "next" in lines(tmp_path / "handled"))
         # A task with a result also fails to publish its failure, and Celery takes another path.
         for ignore_result in (True, False):
-            for how in ("delay", "retry", "chain", "thread"):
+            for how in ("delay", "retry", "chain", "thread", "wrapped"):
                 path = tmp_path / f"{how}-{ignore_result}"
                 link = app.signature("record", (str(path), "next"), immutable=True)
                 links = [link] if how == "chain" else None

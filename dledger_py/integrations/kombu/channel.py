@@ -477,7 +477,6 @@ class Channel(virtual.Channel):
                 self.basic_consume(old.queue, old.no_ack, old.callback, tag)
 
     def _open_consumer(self, queue: str) -> WorkConsumer:
-        failed_publishes.requeue_after_failed_publishes()
         topic = self._prepare_topic(queue)
         consumer = WorkConsumer(self._settings, topic, self.qos.prefetch_count, self._arrived)
         self._work_consumers.append(consumer)

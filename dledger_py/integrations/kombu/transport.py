@@ -19,6 +19,7 @@ from dledger_py.integrations.kombu import SCHEME
 from dledger_py.integrations.kombu.celery_state import watch_pools
 from dledger_py.integrations.kombu.channel import Channel, Declaration
 from dledger_py.integrations.kombu.event_loop import CHECK_S, Arrival, LoopReader
+from dledger_py.integrations.kombu.failed_publishes import requeue_after_failed_publishes
 from dledger_py.integrations.kombu.process_state import process_state
 from dledger_py.integrations.kombu.settings import (
     DEFAULT_HOST,
@@ -75,6 +76,7 @@ class Transport(virtual.Transport):
                 step_class.compatible_transports = {*step_class.compatible_transports, SCHEME}
         if "celery.worker.worker" in sys.modules:  # It creates a transport before its pool.
             share_with_forks()
+            requeue_after_failed_publishes()
         watch_pools()
         postpone_unknown_tasks()
 
