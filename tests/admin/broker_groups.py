@@ -63,6 +63,17 @@ class Groups:
 
         await wait_until(is_gone, f"{name} is not registered")
 
+    async def start(self, name):
+        """Start a stopped broker group, and wait until the name server lists its leader."""
+        for node in self.groups[name].names:
+            await self.groups[name].start(node)
+
+        async def has_leader():
+            group = (await self.admin.cluster_routes()).broker_addr_table.get(name)
+            return group and 0 in group.members
+
+        await wait_until(has_leader, f"{name} has a leader")
+
     async def run(self, line, code=0, text=None):
         """Run `import`, `health` or an admin command. {name} stands for a group's address."""
         words = [*line.format(**self.addresses).split(), "-n", self.admin.name_servers[0]]

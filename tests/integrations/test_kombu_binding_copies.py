@@ -2,8 +2,9 @@
 
 import pytest
 import trio
+from attrs import asdict
 
-from dledger_py.client import sync
+from dledger_py.client import Queue, sync
 from dledger_py.integrations.kombu.bindings import BindingTable, StoredBinding
 from tests.admin.broker_groups import open_groups
 from tests.polling import wait_until
@@ -61,3 +62,33 @@ async def test_a_group_that_has_missed_a_binding_receives_one_copy(tmp_path):
 
             (record,) = await wait_until(first_record)  # A follower may lag.
             assert end == record.queue_offset + 1
+
+
+async def test_any_process_repairs_a_group_that_has_missed_changes(tmp_path):
+    async with open_groups(tmp_path) as site:
+        await site.create("bindings", "a", "b")
+        await site.wait_listed("bindings", "a:4;b:4")
+        await start_process(site, binds=[MAILS])
+        await site.stop("b")
+        await start_process(site, binds=[JOBS], unbinds=MAILS)
+        await site.start("b")
+        await start_process(site)
+        await site.stop("a")
+
+        assert [JOBS] == await start_process(site)
+
+
+@pytest.mark.parametrize("repaired", ["a", "ab"])
+async def test_a_late_repair_does_not_undo_a_newer_change(tmp_path, repaired):
+    async with open_groups(tmp_path) as site:
+        await site.create("bindings", "a", "b")
+        await site.wait_listed("bindings", "a:4;b:4")
+        await start_process(site, binds=[JOBS])
+        old = {"ORIGINAL_MS": "1700000000000"}
+        for name in repaired:
+            queue = Queue("bindings", name, 0)
+            await site.client.send(
+                "bindings", json=asdict(JOBS), tag="unbound", properties=old, queue=queue
+            )
+
+        assert [JOBS] == await start_process(site)

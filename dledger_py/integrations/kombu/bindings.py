@@ -7,7 +7,8 @@ Invariants:
 * A process knows the bindings that it has declared, even if it cannot use the topic.
 * A process stores such a binding again if its record has been trimmed or lost, or has become old.
 * Each record is copied to every writable broker group, so a new process needs only one of them. A
-  group that has missed a binding receives it later from a process that has declared it.
+  group that has missed a change receives it from the next process that notices. Such a repair
+  keeps the original's time, so it cannot undo a newer change.
 * A failure to read or write the topic is reported, and the known bindings stay in use.
 * A broker group that does not respond does not prevent reading and writing in the other groups.
 * Each operation ends within the client's timeout, which includes waiting for other threads.
@@ -81,8 +82,12 @@ KNOWN_NAMES_MAX: Final = 4096
 
 WILDCARDS: Final = {"*": r"\.[^.]*", "#": r"(?:\.[^.]*)*"}
 
+_EPOCH: Final = datetime.fromtimestamp(0, UTC)
 _BOUND: Final = "bound"
 _UNBOUND: Final = "unbound"
+_ORIGINAL_MS: Final = (
+    "ORIGINAL_MS"  # The property with the time of the record that a repair copies.
+)
 _TOPIC_NOT_EXIST: Final = 17
 
 
@@ -134,6 +139,7 @@ class BindingTable:
         self._offsets: dict[str, range] = {}
         """The offsets in each broker group that have been read, and have not been trimmed."""
         self._fresh_until = -math.inf
+        self._next_repair_at = -math.inf
         self._known_names: set[str] = set()
         self._failure: ClientError | None = None
         self._unread: dict[str, ClientError] = {}
@@ -244,6 +250,7 @@ class BindingTable:
                 if self._needs_record(binding, self._latest(binding), is_new=binding is adding):
                     self._write(binding, is_bound=True)
             self._copy(self._declared.values(), is_bound=True, adding=adding)
+            self._repair()
             if self._unread:
                 self._report(next(iter(self._unread.values())))
             else:
@@ -277,9 +284,13 @@ class BindingTable:
         copies = (records[binding] for records in self._records.values() if binding in records)
         return max(copies, key=lambda record: (record.stored_at, record.is_bound), default=None)
 
+    def _all_latest(self) -> Iterator[_Record]:
+        return filter(None, map(self._latest, dict.fromkeys(chain(*self._records.values()))))
+
     def _known(self) -> list[StoredBinding]:
-        latest = map(self._latest, dict.fromkeys(chain(*self._records.values())))
-        stored = {record.binding: record.binding for record in latest if record and record.is_bound}
+        stored = {
+            record.binding: record.binding for record in self._all_latest() if record.is_bound
+        }
         return list((stored | self._declared).values())
 
     def _index(self) -> None:
@@ -309,6 +320,30 @@ class BindingTable:
             except ClientError as error:
                 self._unread[broker] = error
                 self._report(error)
+
+    def _repair(self) -> None:
+        """Copy other processes' changes to the broker groups that have missed them."""
+        if len(self._offsets) < 2 or time.monotonic() < self._next_repair_at:
+            return
+        self._next_repair_at = time.monotonic() + CHECK_INTERVAL_S
+        for broker in sorted(writable_groups(self._client, self._topic) - self._unread.keys()):
+            missed = [record for record in self._all_latest() if self._has_missed(broker, record)]
+            # A failure does not affect this process, which may be allowed only to read the topic.
+            with suppress(ClientError), time_limit(remaining_s() * COPY_TIMEOUT_FRACTION):
+                for record in missed:
+                    self._client.send(
+                        self._topic,
+                        json=asdict(record.binding),
+                        tag=_BOUND if record.is_bound else _UNBOUND,
+                        properties={_ORIGINAL_MS: str(round(record.stored_at.timestamp() * 1000))},
+                        queue=Queue(self._topic, broker, QUEUE_ID),
+                    )
+
+    def _has_missed(self, broker: str, latest: _Record) -> bool:
+        if (record := self._records[broker].get(latest.binding)) is not None:
+            return record.is_bound != latest.is_bound
+        # If old bindings were copied, the groups would keep an abandoned one from ever expiring.
+        return latest.is_bound and datetime.now(UTC) - latest.stored_at <= RECORD_AGE_MAX
 
     def _write(
         self, binding: StoredBinding, queue: int | Queue = QUEUE_ID, *, is_bound: bool
@@ -386,7 +421,16 @@ class BindingTable:
             if message.tag not in (_BOUND, _UNBOUND):
                 raise ValueError(f"its tag is {message.tag!r}")
             binding = StoredBinding(**json.loads(message.body))
-        except (RecursionError, TypeError, UnsupportedCompression, ValueError) as error:
+            stored_at, is_repair = message.stored_at, _ORIGINAL_MS in message.properties
+            if is_repair:
+                stored_at = _EPOCH + timedelta(milliseconds=int(message.properties[_ORIGINAL_MS]))
+        except (
+            OverflowError,
+            RecursionError,
+            TypeError,
+            UnsupportedCompression,
+            ValueError,
+        ) as error:
             logger.warning(
                 "skipping message %s in topic %r, which is not a binding: %r",
                 *(message.message_id, self._topic, error),
@@ -397,10 +441,11 @@ class BindingTable:
             is_bound=message.tag == _BOUND,
             broker=message.queue.broker,
             offset=message.queue_offset,
-            stored_at=message.stored_at,
+            stored_at=stored_at,
         )
         records, previous = self._records[record.broker], self._latest(binding)
-        if binding not in records or record.offset >= records[binding].offset:
+        known = records.get(binding, record)
+        if record.offset >= known.offset and not (is_repair and stored_at < known.stored_at):
             records[binding] = record
         latest = self._latest(binding)
         if latest and latest is not previous and not latest.is_bound:
