@@ -340,6 +340,15 @@ def test_a_task_that_matches_no_queue_is_refused(url, exchange, protocol):
             app.send_task("now", exchange=exchange, routing_key="typo", retry=False)
 
 
+def test_an_exchange_with_a_binding_is_not_deleted_as_unused(url):
+    with Connection(url) as connection:
+        queue = Queue("used", Exchange("used"), "key")(connection)
+        queue.declare()
+        queue.exchange.delete(if_unused=True)
+        connection.Producer().publish("kept", exchange="used", routing_key="key")
+        assert "kept" == block_until(lambda: queue.get(no_ack=True)).payload
+
+
 def test_ignored_routing_arguments_are_accepted_with_one_warning(url, caplog):
     with Connection(url) as connection:
         for _ in range(2):

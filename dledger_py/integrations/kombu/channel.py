@@ -56,6 +56,8 @@ _IGNORED_ARGUMENTS: Final = {
     "x-message-ttl": "only a message's own expiration applies",
     "x-max-length": "the queue has no such limit",
     "x-max-length-bytes": "the queue has no such limit",
+    "x-single-active-consumer": "all consumers receive messages at the same time",
+    "x-delivery-limit": "the consumer group's retryMaxTimes applies",
 }
 """RabbitMQ's arguments that decide what becomes of a message, and what happens instead."""
 
@@ -240,6 +242,8 @@ class Channel(virtual.Channel):
 
     def exchange_delete(self, exchange: str, if_unused: bool = False, nowait: bool = False) -> None:
         """Remove an exchange's bindings. Its queues and their messages are kept."""
+        if if_unused and self._process.bindings.current(exchange):
+            return
         self._process.bindings.unbind(lambda binding: binding.exchange == exchange)
         for queue, bound_exchange, key in list(self.state.bindings):
             if bound_exchange == exchange:
