@@ -9,7 +9,7 @@ if every consumer returns the others' messages (see `PopQueues.group_tags`).
 This module does no I/O. Its only state is the `Subscriptions` of each `ConsumerGroup`.
 """
 
-from collections.abc import Iterable, Mapping
+from collections.abc import Collection, Iterable, Mapping
 from typing import Final
 
 from attrs import define, field, frozen
@@ -20,6 +20,7 @@ from dledger_py.remoting.commands.heartbeats import (
     TAG_EXPRESSION,
     ConsumerData,
     ConsumeType,
+    MessageModel,
 )
 
 REPORT_DELAY_MS: Final = 60_000
@@ -60,6 +61,8 @@ class Subscriptions:
     """The pop consumers."""
     _reading_retries: set[str] = field(factory=set)
     """The consumers that list the group's retry topic, as push consumers do."""
+    _broadcasting: set[str] = field(factory=set)
+    """The broadcasting consumers, which take no messages on behalf of the group."""
     _differ_since_ms: int | None = None
     _reported: bool = False
 
@@ -95,6 +98,9 @@ class Subscriptions:
     def _record_kind(self, client_id: str, data: ConsumerData) -> None:
         self._popping.discard(client_id)
         self._reading_retries.discard(client_id)
+        self._broadcasting.discard(client_id)
+        if data.message_model is MessageModel.BROADCASTING:
+            self._broadcasting.add(client_id)
         if data.consume_type is ConsumeType.CONSUME_POP:
             self._popping.add(client_id)
         retries = retry_topic_name(data.group_name)
@@ -110,7 +116,7 @@ class Subscriptions:
 
     def leave(self, client_id: str) -> None:
         """Remove a consumer."""
-        for consumers in (self._skipping, self._popping, self._reading_retries):
+        for consumers in (self._skipping, self._popping, self._reading_retries, self._broadcasting):
             consumers.discard(client_id)
         if self._consumers.pop(client_id, None) is None:
             return
@@ -120,16 +126,24 @@ class Subscriptions:
             self._reported = False
 
     def has(self, topic: str, expression: str) -> bool:
-        """Check whether any consumer subscribes to `topic` with this normalised expression."""
-        return any(
-            topic_filters.get(topic) == expression for topic_filters in self._consumers.values()
-        )
+        """Check whether any consumer subscribes to `topic` with this normalised expression.
+
+        Broadcasting consumers count only if there are no others.
+        """
+        consumers = self._clustering_filters() or self._consumers.values()
+        return any(topic_filters.get(topic) == expression for topic_filters in consumers)
 
     def differing_expressions(self, topic: str) -> set[str]:
-        """Return the consumers' expressions for `topic`, or nothing if all consumers agree."""
+        """Return the clustering consumers' expressions for `topic`, unless all consumers agree."""
         if self._differ_since_ms is None:
             return set()
-        return {filters[topic] for filters in self._consumers.values() if topic in filters}
+        return {filters[topic] for filters in self._clustering_filters() if topic in filters}
+
+    def _clustering_filters(self) -> Collection[TopicFilters]:
+        if not self._broadcasting:
+            return self._consumers.values()
+        client_ids = self._consumers.keys() - self._broadcasting
+        return [self._consumers[client_id] for client_id in client_ids]
 
     def kept_tags(self) -> set[tuple[str, str]]:
         """Return each (topic, tag) of the consumers that return other tags. `*` stands for all."""
@@ -146,8 +160,8 @@ class Subscriptions:
         }
 
     def includes(self, topic: str) -> bool:
-        """Check whether any consumer subscribes to `topic`."""
-        return any(topic in topic_filters for topic_filters in self._consumers.values())
+        """Check whether any clustering consumer subscribes to `topic`."""
+        return any(topic in topic_filters for topic_filters in self._clustering_filters())
 
     @property
     def reads_retries(self) -> bool:

@@ -538,3 +538,23 @@ def test_a_group_broadcasts_once_its_clustering_consumers_have_left(harness) -> 
 
     assert ["b"] == ids(harness)
     assert MessageModel.BROADCASTING is harness.table.consumer_group("shop").message_model
+
+
+@pytest.mark.parametrize(
+    ("model", "expected"), [(MessageModel.CLUSTERING, "a"), (MessageModel.BROADCASTING, "b")]
+)
+def test_a_broadcasters_newer_filter_wins_only_among_broadcasters(harness, model, expected) -> None:
+    harness.beat("shop", "orders", "b", version=2, model=MessageModel.BROADCASTING)
+    harness.beat("shop", "orders", "a", client_id="a", by=harness.connect(), model=model)
+
+    assert expected == harness.table.consumer_group("shop").subscriptions["orders"].sub_string
+
+
+def test_a_group_does_not_consume_the_topic_of_its_broadcasting_consumer(harness) -> None:
+    connection = join(harness, "b", MessageModel.BROADCASTING)
+    harness.beat("shop", "other")
+    assert not harness.table.consumer_group("shop").consumes("orders")
+
+    join(harness, "b", MessageModel.CLUSTERING, connection)
+    harness.beat("shop", "other")
+    assert harness.table.consumer_group("shop").consumes("orders")

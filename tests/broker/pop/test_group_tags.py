@@ -10,6 +10,7 @@ from dledger_py.remoting.commands.clients import Heartbeat
 from dledger_py.remoting.commands.heartbeats import (
     ConsumerData,
     HeartbeatData,
+    MessageModel,
     encode_heartbeat,
     tag_subscription,
 )
@@ -46,9 +47,12 @@ async def test_a_tag_survives_a_restart_of_every_member(tmp_path) -> None:
     assert {"b"} == parse_group_tags(result.reply.group_tags).keys()
 
 
-@pytest.fixture
-def harness(tmp_path) -> PopHarness:
+@pytest.fixture(params=["alone", "with a broadcaster"])
+def harness(tmp_path, request) -> PopHarness:
     harness = PopHarness(tmp_path).populate()
+    if request.param != "alone":  # It takes none of the group's messages, so it changes nothing.
+        model = MessageModel.BROADCASTING
+        harness.beat(GROUP, "orders", client_id="all", by=harness.connect(), model=model)
     harness.beat(GROUP, "orders", "a", version=2)
     return harness
 
