@@ -360,7 +360,7 @@ class QueueStatisticsHandler:
             offset = broker.state.first_readable_offset(topic, queue_id)
         offset = gaps.skip(offset)  # Tools subtract the offsets, so show the end of a gap.
         online_group = broker.client_table.consumer_group(group)
-        pull_offset = online_group.pulled.get((topic, queue_id), 0) if online_group else 0
+        pull_offset = online_group.delivery_offsets.get((topic, queue_id), 0) if online_group else 0
         return QueueProgress(
             broker_offset=broker.queues.next_offset(topic, queue_id),
             consumer_offset=offset,

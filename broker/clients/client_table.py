@@ -180,6 +180,11 @@ class ConsumerGroup:
         """Whether the group has both broadcasting and clustering consumers."""
         return 0 < len(self.broadcasting_ids) < len(self.clients)
 
+    @property
+    def delivery_offsets(self) -> Mapping[tuple[str, int], int]:
+        """`pulled`, unless all consumers broadcast, which puts no message in flight."""
+        return self.pulled if len(self.broadcasting_ids) < len(self.clients) else {}
+
     def sharing_ids(self) -> list[str]:
         """Return the sorted ids among which clustering consumers divide the queues."""
         return sorted(self.clients.keys() - self.broadcasting_ids or self.clients)

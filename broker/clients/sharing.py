@@ -229,7 +229,7 @@ class ClientSharing(SupervisedTask):
         pulls = (
             (group.name, *queue, next_offset)
             for group in self.broker.client_table.consumer_groups()
-            for queue, next_offset in group.pulled.items()
+            for queue, next_offset in group.delivery_offsets.items()
         )
         uncommitted = (
             PulledQueue(group=group, topic=topic, queue_id=queue_id, next_offset=next_offset)

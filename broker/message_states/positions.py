@@ -17,7 +17,7 @@ def pull_offsets(broker: BrokerContext, group_queue: GroupQueue) -> tuple[int, i
     end = broker.state.queues.next_offset(topic, queue_id)
     offset = min(max(broker.state.offsets.get(*group_queue) or 0, first), end)
     online_group = broker.client_table.consumer_group(group)
-    pulled = online_group.pulled.get((topic, queue_id), 0) if online_group else 0
+    pulled = online_group.delivery_offsets.get((topic, queue_id), 0) if online_group else 0
     for offsets in broker.client_table.pulled_elsewhere.values():
         pulled = max(pulled, offsets.get(group_queue, 0))
     return offset, min(max(pulled, offset), end)

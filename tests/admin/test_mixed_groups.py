@@ -2,6 +2,7 @@
 
 import pytest
 
+from dledger_py.admin import message_states
 from dledger_py.admin.broker_groups import retirement
 from dledger_py.admin.consumers.unread_queues import unread_queues
 from dledger_py.admin.queues import spreading
@@ -33,6 +34,11 @@ async def test_a_broadcasting_consumer_does_not_hide_a_stopped_group(tmp_path, h
         async with site.client.consumer("g", "T", broadcast=True, from_="first") as consumer:
             (await anext(consumer)).ack()
             assert ["1 message for g (stopped) in a", "lag in T for g (1)"] == await backlogs(site)
+            total = (await message_states.counts(site.admin, "g")).total
+            assert (1, 0) == (total.ready, total.in_flight)
+            progress = await site.run("consumerProgress -g g")
+            assert "Inflight Total: 0" in progress.stdout
+            assert "unsubscribeGroup" not in progress.stderr
 
             await site.create("T", "a", queues=1)
             assert await unread_queues(site.admin, "T")

@@ -387,7 +387,7 @@ def consumer_progress(
     else:
         _print_progress(*results[0])
     for entry, _counts in results:
-        if entry.online:  # Stopped consumers may be about to return.
+        if entry.model == "CLUSTERING":  # Stopped consumers may be about to return.
             _hint_at_unsubscribing(entry)
 
 
