@@ -19,18 +19,20 @@ class Caller:
         self._sync_client = bridge.client(client)
         self._threads = threads
 
-    def call(
-        self, signature: Signature, body: object, message: Message | list[Message] | None
-    ) -> Awaitable[Any]:
-        """Call the function. If a plain function is cancelled, its thread continues to run."""
+    async def call_hook(self, signature: Signature) -> None:
+        """Call a hook. An async one runs in this task, so handlers inherit its context."""
         if signature.is_async:
-            result: Awaitable[Any] = signature.call(body, message, self.client)
-            return result
-        return self._call_in_thread(signature, body, message)
+            await signature.call(None, None, self.client)
+        elif (rest := await self.call_in_thread(signature, None, None)) is not None:
+            await rest
 
-    async def _call_in_thread(
+    async def call_in_thread(
         self, signature: Signature, body: object, message: Message | list[Message] | None
-    ) -> None:
+    ) -> Awaitable[Any] | None:
+        """Call a plain function, whose thread continues to run after a cancellation.
+
+        If it is a decorator of an async function, return the call that is still to be awaited.
+        """
         sync_message: object = None
         if message is not None and signature.takes(Argument.MESSAGE):
             convert = self._bridge.message
@@ -38,5 +40,4 @@ class Caller:
                 [*map(convert, message)] if isinstance(message, list) else convert(message)
             )
         result = await self._threads.run(signature.call, body, sync_message, self._sync_client)
-        if result is not None and inspect.isawaitable(result):
-            await result  # A plain decorator wraps an async function, which has not run yet.
+        return result if result is not None and inspect.isawaitable(result) else None

@@ -1,19 +1,26 @@
-"""Cancels a handler in the way that code for its event loop expects.
+"""Runs one call of an async handler, and cancels it as code for its event loop expects.
 
 A cancel scope cancels every `await` in its block, as in Trio. Code for asyncio expects a single
 cancellation, and then awaits its clean-up, such as a rollback. `Task.cancel` provides that, but it
-ignores AnyIO's shields, on which `anyio.to_thread.run_sync` relies. Under asyncio, the block is
-therefore cancelled with a scope, and shielded from that scope once it has received a cancellation.
+ignores AnyIO's shields, on which `anyio.to_thread.run_sync` relies. Under asyncio, a scope
+therefore chooses the moment, and the call's task turns its request into one ordinary cancellation.
+
+Invariants:
+
+* A call has its own context variables. Under asyncio it also has its own task, so nothing that the
+  application does to the current task affects the worker or another call.
+* Whether the worker has cancelled a call never depends on what the call raises or returns.
 """
 
 import asyncio
-from collections.abc import Awaitable, Callable
-from typing import Any, Final, TypeVar
+from collections.abc import Awaitable, Callable, Coroutine
+from contextvars import copy_context
+from typing import Any, Final
 
 import anyio
 import anyio.lowlevel
 
-T = TypeVar("T")
+from dledger_py.worker.contexts import await_in
 
 CLEAN_UP_S: Final = 3.0
 """The time after which a handler's clean-up is cancelled too.
@@ -21,64 +28,79 @@ CLEAN_UP_S: Final = 3.0
 Together with the default drain, this fits into the 30 s that Kubernetes allows for a stop.
 """
 
-CHECKS_MAX: Final = 100
-"""For how many iterations of the event loop to wait until AnyIO has delivered a cancellation.
 
-It normally takes one or two. Code that takes longer is inside a shield, so it is written for AnyIO.
-"""
+class AsyncCall:
+    """One call, which ends at its time limit or when the task that runs it is cancelled."""
 
-
-class Cancellation:
-    """Runs one call, which `cancel` or a time limit can end."""
-
-    def __init__(self) -> None:
+    def __init__(self, function: Callable[[], Awaitable[object]], timeout_s: float | None) -> None:
+        self.error: BaseException | None = None
+        """What the function raised, other than the worker's cancellation."""
+        self._function = function
+        self._timeout_s = timeout_s
         self._scope = anyio.CancelScope()
         self._clean_up = anyio.CancelScope()
-        self._task: asyncio.Task[Any] | None = None
-
-    async def run(
-        self, function: Callable[[], Awaitable[T]], timeout_s: float | None = None
-    ) -> T | None:
-        """Return the result of *function*, or None if it was cancelled."""
-        timer = None
-        if anyio.get_cancelled_exc_class() is asyncio.CancelledError:
-            self._task = asyncio.current_task()
-            if timeout_s is not None:
-                timer = asyncio.get_running_loop().call_later(timeout_s, self.cancel)
-        elif timeout_s is not None:
-            self._scope.deadline = anyio.current_time() + timeout_s
-        try:
-            with self._scope, self._clean_up:
-                try:
-                    return await function()
-                except asyncio.CancelledError:
-                    # The clean-up may have replaced the exception that the scope would recognise.
-                    self._clean_up.shield = False
-                    await anyio.lowlevel.checkpoint_if_cancelled()
-                    raise
-        finally:
-            self._task = None
-            if timer is not None:
-                timer.cancel()
-        return None
 
     @property
-    def is_caught(self) -> bool:
-        """Whether the call has ended because of this cancellation."""
-        return self._scope.cancelled_caught or self._clean_up.cancelled_caught
+    def is_timed_out(self) -> bool:
+        """Whether the time limit has cancelled the call, once `run` has returned."""
+        return self._scope.cancel_called
 
-    def cancel(self) -> None:
-        """Cancel the call, even if it has not started yet."""
-        earlier_count = self._task.cancelling() if self._task else 0
-        self._scope.cancel()
-        self._shield_once_delivered(earlier_count, CHECKS_MAX)
+    async def run(self) -> None:
+        """Wait until the call has ended. If this task is cancelled, always raise that."""
+        if anyio.get_cancelled_exc_class() is asyncio.CancelledError:
+            await self._run_in_task()
+        else:
+            await await_in(copy_context(), self._call())
+            await anyio.lowlevel.checkpoint_if_cancelled()  # The call may have swallowed it.
 
-    def _shield_once_delivered(self, earlier_count: int, checks_left: int) -> None:
-        if self._task is None:
-            return
-        loop = self._task.get_loop()
-        if self._task.cancelling() > earlier_count:
+    async def _run_in_task(self) -> None:
+        task = _Task(self._call(), self._scope, self._clean_up)
+        try:
+            await task.wait_done()
+        except asyncio.CancelledError:
+            self._scope.cancel()
+            with anyio.CancelScope(shield=True):
+                await task.wait_done()
+            raise
+        try:
+            task.result()
+        except asyncio.CancelledError as error:  # It was cancelled before or after `_call`.
+            self.error = self.error or error
+
+    async def _call(self) -> None:
+        if self._timeout_s is not None:  # Other calls may have delayed the start of this task.
+            self._scope.deadline = anyio.current_time() + self._timeout_s
+        try:
+            with self._scope, self._clean_up:
+                await self._function()
+        except (Exception, SystemExit) as error:
+            self.error = error
+        except asyncio.CancelledError as error:
+            if not self._scope.cancel_called:
+                self.error = error
+
+
+class _Task(asyncio.Task[None]):
+    """A task that *scope* cancels only once. The inner scope *clean_up* then shields it."""
+
+    __slots__ = ("_clean_up", "_scope")
+
+    def __init__(
+        self, call: Coroutine[Any, Any, None], scope: anyio.CancelScope, clean_up: anyio.CancelScope
+    ) -> None:
+        super().__init__(call)
+        self._scope, self._clean_up = scope, clean_up
+
+    def wait_done(self) -> Awaitable[None]:
+        """Wait without passing a cancellation on to this task. `asyncio.wait` is slower."""
+        done = self.get_loop().create_future()
+        self.add_done_callback(lambda _: None if done.cancelled() else done.set_result(None))
+        return done
+
+    def cancel(self, msg: object = None) -> bool:
+        # AnyIO names the scope in the message. If it did not, every `await` would be cancelled.
+        if f"cancel scope {id(self._scope):x}" in str(msg):
             self._clean_up.shield = True
-            self._clean_up.deadline = loop.time() + CLEAN_UP_S
-        elif checks_left:
-            loop.call_soon(self._shield_once_delivered, earlier_count, checks_left - 1)
+            self._clean_up.deadline = self.get_loop().time() + CLEAN_UP_S
+            msg = None  # Before AnyIO 4.16, a task group would mistake the exception for its own.
+        return super().cancel(msg)

@@ -1,7 +1,4 @@
-"""Gives each call of a handler its own context variables, as a web server does for a request.
-
-The async calls of a handler share a few tasks, so one call would otherwise see what another set.
-"""
+"""Runs a call of a handler with the given context variables."""
 
 from collections.abc import Callable, Coroutine, Generator
 from contextvars import Context
@@ -19,13 +16,13 @@ def isolate(function: Function, create_context: Callable[[], Context]) -> Functi
         return create_context().run(function, *arguments, **keywords)
 
     async def call_async(*arguments: object, **keywords: object) -> Any:
-        return await _await_in(create_context(), function(*arguments, **keywords))
+        return await await_in(create_context(), function(*arguments, **keywords))
 
     return wraps(function)(call_async if is_async(function) else call)
 
 
 @coroutine
-def _await_in(context: Context, call: Coroutine[Any, Any, Any]) -> Generator[Any, Any, Any]:
+def await_in(context: Context, call: Coroutine[Any, Any, Any]) -> Generator[Any, Any, Any]:
     """Run each step of *call* in *context*. AnyIO cannot start a task in a given context."""
     resume: Callable[[Any], Any] = call.send
     value = None

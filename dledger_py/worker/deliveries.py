@@ -2,7 +2,7 @@
 
 Invariants:
 
-* A message is acknowledged only after its handler has returned.
+* A message is acknowledged only after its handler has returned without having been cancelled.
 * A handler's own `nack` or `reject` is treated like raising `Retry` or `Reject` for that message.
 * A message whose handler is cancelled is returned to the broker without counting an attempt.
   If an ordered call leaves a thread running, it is retried after `EXIT_WAIT_S` instead.
@@ -30,7 +30,7 @@ from dledger_py.client.postponing import postpone
 from dledger_py.client.worker_consumer import proven_deaths
 from dledger_py.worker.abandoned import AbandonedThreads
 from dledger_py.worker.calls import Caller
-from dledger_py.worker.cancellation import Cancellation
+from dledger_py.worker.cancellation import AsyncCall
 from dledger_py.worker.handlers import Handler
 from dledger_py.worker.outcomes import Reject, Retry, TimeLimitExceeded, UnknownTask, describe
 from dledger_py.worker.statistics import Counters
@@ -143,10 +143,10 @@ class HandlerRunner:
         try:
             if self.handler.ordered:
                 error = await self._call_in_order(body, argument, messages)
-            elif self.handler.timeout_s is None:
-                error = await self._call(body, argument)
             elif self._signature.is_async:
-                error = await self._call_with_limit(body, argument)
+                error = await self._call_async(self._prepare(body, argument))
+            elif self.handler.timeout_s is None:
+                error = await self._call_plain(body, argument)
             else:
                 return await self._run_thread_with_limit(body, argument, messages)
             self._report(self._take_undecided(messages), error)
@@ -157,32 +157,48 @@ class HandlerRunner:
                 self._watchdog.remove(self.handler)
             counters.record_duration(perf_counter() - started_at)
 
-    async def _call(self, body: object, argument: Any) -> BaseException | None:
-        """Call the handler, and return the exception that it raised."""
+    def _prepare(self, body: object, argument: Any) -> AsyncCall:
+        function = partial(self._signature.call, body, argument, self._caller.client)
+        return AsyncCall(function, self.handler.timeout_s)
+
+    async def _call_async(self, call: AsyncCall) -> BaseException | None:
+        """Run *call*, and return the exception with which it failed."""
         try:
-            await self._caller.call(self._signature, body, argument)
+            await call.run()
+        except anyio.get_cancelled_exc_class():
+            if call.error is not None:
+                logger.warning(
+                    "handler %s failed while it was being cancelled: %s",
+                    self.handler.name,
+                    describe(call.error),
+                    exc_info=call.error,
+                )
+            raise
+        return self._time_out() if call.error is None and call.is_timed_out else call.error
+
+    async def _call_plain(self, body: object, argument: Any) -> BaseException | None:
+        """Call the handler in a thread, and return the exception that it raised."""
+        try:
+            rest = await self._caller.call_in_thread(self._signature, body, argument)
         except (Exception, SystemExit) as error:
             return error
         except asyncio.CancelledError as error:
             is_cancellation = anyio.get_cancelled_exc_class() is asyncio.CancelledError
             if is_cancellation and ((task := asyncio.current_task()) is None or task.cancelling()):
                 raise
-            return error  # The handler awaited another task, which was cancelled.
-        return None
-
-    async def _call_with_limit(self, body: object, argument: Any) -> BaseException | None:
-        limit = Cancellation()
-        error = await limit.run(partial(self._call, body, argument), self.handler.timeout_s)
-        return self._time_out() if limit.is_caught else error
+            return error  # It comes from an event loop in the handler's thread.
+        return None if rest is None else await self._call_async(AsyncCall(lambda: rest, None))
 
     async def _call_in_order(
         self, body: object, argument: Any, messages: Sequence[Message]
     ) -> BaseException | None:
         """Call the handler, and keep later messages from overtaking a thread that it leaves."""
-        call = self._call if self.handler.timeout_s is None else self._call_with_limit
         with AbandonedThreads() as threads:
             try:
-                error = await call(body, argument)
+                if not self._signature.is_async:
+                    return await self._call_plain(body, argument)
+                call = self._prepare(body, argument)
+                error = await self._call_async(call)
                 if threads.are_running:
                     await self._wait_overdue(threads)
             except anyio.get_cancelled_exc_class():
@@ -224,7 +240,7 @@ class HandlerRunner:
 
         async with anyio.create_task_group() as timer:
             timer.start_soon(fail_at_limit)
-            error = await self._call(body, argument)
+            error = await self._call_plain(body, argument)
             timer.cancel_scope.cancel()
         if is_overdue:
             self.counters.overdue -= 1

@@ -2,8 +2,8 @@
 
 Invariants:
 
-* A fixed number of tasks iterate over the group's consumer. A message needs no task or timer of its
-  own unless its handler has a time limit.
+* A fixed number of tasks iterate over the group's consumer. Under asyncio, they run none of the
+  application's async code, which could cancel them.
 """
 
 import shlex
@@ -21,7 +21,6 @@ from dledger_py.client.worker_consumer import (
     is_suspect,
     open_worker_consumer,
 )
-from dledger_py.worker.cancellation import Cancellation
 from dledger_py.worker.deliveries import HandlerRunner, release
 from dledger_py.worker.handlers import Handler, subscriptions
 
@@ -63,8 +62,7 @@ class GroupRunner:
     def __init__(self, consumer: WorkerConsumer, runners: Sequence[HandlerRunner]) -> None:
         self.consumer = consumer
         self.runners = runners
-        task_count = sum(runner.handler.concurrency for runner in runners)
-        self._cancellations = [Cancellation() for _ in range(task_count)]
+        self._scope = anyio.CancelScope()
         self._batch_lock = anyio.Lock()
         self._routes: dict[tuple[str, str], tuple[HandlerRunner, anyio.Semaphore]] = {}
         for runner in runners:
@@ -84,15 +82,15 @@ class GroupRunner:
         async with anyio.create_task_group() as background:
             background.start_soon(self.consumer.keep_invisible)
             background.start_soon(self._check_attempts)
-            async with anyio.create_task_group() as tasks:
-                for cancellation in self._cancellations:
-                    tasks.start_soon(cancellation.run, work, name=f"{self.consumer.group} handler")
+            with self._scope:
+                async with anyio.create_task_group() as tasks:
+                    for _ in range(sum(runner.handler.concurrency for runner in self.runners)):
+                        tasks.start_soon(work, name=f"{self.consumer.group} handler")
             background.cancel_scope.cancel()
 
     def cancel(self) -> None:
         """Cancel the running handlers. The consumer must have been stopped."""
-        for cancellation in self._cancellations:
-            cancellation.cancel()
+        self._scope.cancel()
 
     async def _handle_messages(self) -> None:
         handle = self.runners[0].handle

@@ -53,7 +53,7 @@ async def start_hooks(hooks: list[Hook], caller: Caller, stack: AsyncExitStack) 
     """
     for hook in hooks:
         if hook.kind == "on_startup":
-            await caller.call(hook.signature, None, None)
+            await caller.call_hook(hook.signature)
         elif hook.kind == "lifespan":
             lifespan = hook.signature.call(None, None, caller.client)
             await lifespan.__aenter__()
@@ -61,7 +61,7 @@ async def start_hooks(hooks: list[Hook], caller: Caller, stack: AsyncExitStack) 
             stack.push_async_callback(lifespan.__aexit__, None, None, None)
     for hook in reversed(hooks):
         if hook.kind == "on_shutdown":
-            stack.push_async_callback(caller.call, hook.signature, None, None)
+            stack.push_async_callback(caller.call_hook, hook.signature)
 
 
 def check_surrounds(function: Function) -> None:

@@ -189,10 +189,16 @@ class RunningWorker:
         try:
             await group.run()
         except Exception as errors:
-            error = _first_error(errors)
-            self._error = self._error or error
-            logger.error("the worker is stopping: %s", error)  # noqa: TRY400 (`wait` raises it.)
-            self.stop()
+            self._fail(_first_error(errors))
+        finally:
+            if not self._is_stopping:
+                name = group.consumer.group
+                self._fail(RuntimeError(f"the tasks of consumer group {name} ended unexpectedly"))
+
+    def _fail(self, error: Exception) -> None:
+        self._error = self._error or error
+        logger.error("the worker is stopping: %s", error)
+        self.stop()
 
 
 @asynccontextmanager

@@ -2,6 +2,8 @@
 
 import asyncio
 import threading
+from contextlib import suppress
+from contextvars import ContextVar
 
 import anyio
 import pytest
@@ -18,7 +20,7 @@ def cancel(request, rocketmq, rocketmq_worker, monkeypatch):
     """Return a function that runs an async function in a handler until that has been cancelled."""
     monkeypatch.setattr(cancellation, "CLEAN_UP_S", PATIENCE_S)
 
-    def run(function):
+    def run(function, backend="asyncio", reason="time limit"):
         app, started = Worker(drain_timeout_s=0.05), threading.Event()
         timeout_s = 0.05 if request.param == "time limit" else None
 
@@ -27,11 +29,22 @@ def cancel(request, rocketmq, rocketmq_worker, monkeypatch):
             started.set()
             await function()
 
-        with rocketmq_worker(app) as worker:
+        with rocketmq_worker(app, backend=backend) as worker:
             worker.client.send("Orders", "a")
             block_until(started.is_set)
             if timeout_s:
-                assert "time limit" in rocketmq.assert_dead_letter("billing").dead_letter_reason
+                assert reason in rocketmq.assert_dead_letter("billing").dead_letter_reason
+                return
+        successor, attempts = Worker(), []
+
+        @successor.handler("Orders", group="billing")
+        def record(message: Message):
+            attempts.append(message.delivery_attempt)
+
+        with rocketmq_worker(successor) as worker:
+            rocketmq.clock.advance(seconds=2)
+            worker.wait_idle()
+        assert [1] == attempts
 
     return run
 
@@ -41,7 +54,34 @@ async def keep_busy():
         await asyncio.to_thread(int)
 
 
-@pytest.mark.parametrize("work", [anyio.sleep_forever, keep_busy])
+async def outlast_in_a_shield():
+    """Stay in a shield, as `anyio.to_thread.run_sync` does, until long after the cancellation."""
+    with anyio.move_on_after(0.2, shield=True):
+        await anyio.sleep_forever()
+    await anyio.sleep_forever()
+
+
+async def wait_for_anyio_tasks():
+    async with anyio.create_task_group() as tasks:
+        tasks.start_soon(anyio.sleep_forever)
+
+
+async def wait_beside_anyio_tasks():
+    async with anyio.create_task_group() as tasks:
+        tasks.start_soon(anyio.sleep_forever)
+        await anyio.sleep_forever()
+
+
+@pytest.mark.parametrize(
+    "work",
+    [
+        anyio.sleep_forever,
+        keep_busy,
+        outlast_in_a_shield,
+        wait_for_anyio_tasks,
+        wait_beside_anyio_tasks,
+    ],
+)
 @pytest.mark.parametrize("start", [lambda call: call, asyncio.gather], ids=["inline", "in a task"])
 def test_clean_up_code_can_await(cancel, work, start):
     events = []
@@ -50,6 +90,7 @@ def test_clean_up_code_can_await(cancel, work, start):
         events.append("begin")
         try:
             await work()
+            events.append("commit")
         finally:
             for _ in range(3):
                 await asyncio.to_thread(int)
@@ -69,6 +110,100 @@ def test_a_handler_that_ignores_the_cancellation_is_cancelled_again(cancel, monk
             await anyio.sleep_forever()
 
     cancel(ignore)
+
+
+@pytest.mark.parametrize("backend", ["asyncio", "trio"])
+def test_a_swallowed_cancellation_does_not_acknowledge_the_message(cancel, backend):
+    async def swallow():
+        with suppress(anyio.get_cancelled_exc_class()):
+            await anyio.sleep_forever()
+
+    cancel(swallow, backend)
+
+
+@pytest.mark.parametrize("backend", ["asyncio", "trio"])
+def test_a_failed_clean_up_is_logged_and_costs_no_attempt_in_a_drain(cancel, backend, caplog):
+    async def fail():
+        try:
+            await anyio.sleep_forever()
+        finally:
+            raise OSError("no rollback")
+
+    cancel(fail, backend, reason="no rollback")
+    assert "OSError: no rollback" in caplog.text
+
+
+async def cancel_own_task():
+    asyncio.current_task().cancel()
+    await anyio.sleep_forever()
+
+
+async def await_a_cancelled_task_after_a_failed_group():
+    with suppress(ExceptionGroup):  # Before Python 3.13, this leaves `Task.cancelling` at 1.
+        async with asyncio.TaskGroup() as tasks:
+            tasks.create_task(asyncio.to_thread(int, "x"))
+    await asyncio.create_task(cancel_own_task())
+
+
+@pytest.mark.parametrize("work", [cancel_own_task, await_a_cancelled_task_after_a_failed_group])
+@pytest.mark.parametrize("is_plain", [False, True])
+def test_a_cancellation_by_the_application_fails_one_call(
+    rocketmq, rocketmq_worker, work, is_plain
+):
+    app, done = Worker(), threading.Event()
+
+    async def bill(order: str):
+        if order == "a":
+            await work()
+        done.set()
+
+    def decorated(order: str):
+        return bill(order)
+
+    app.handler("Orders", group="billing", attempts=1, concurrency=1)(
+        decorated if is_plain else bill
+    )
+    with rocketmq_worker(app) as worker:
+        worker.client.send("Orders", "a")
+        assert "CancelledError" in rocketmq.assert_dead_letter("billing").dead_letter_reason
+        worker.client.send("Orders", "b")
+        block_until(done.is_set)
+
+
+@pytest.mark.parametrize("backend", ["asyncio", "trio"])
+def test_each_call_has_its_own_context_variables(rocketmq_worker, backend):
+    app, tenant, seen = Worker(), ContextVar("tenant"), []
+
+    @app.on_startup
+    async def start():
+        tenant.set("default")
+
+    @app.handler("Orders", group="billing", concurrency=1)
+    async def bill(order: str):
+        seen.append(tenant.get())
+        tenant.set(order)
+
+    with rocketmq_worker(app, backend=backend) as worker:
+        worker.client.send_batch("Orders", ["a", "b"])
+        worker.wait_idle()
+    assert ["default", "default"] == seen
+
+
+def test_a_group_that_ends_without_a_stop_fails_the_worker(rocketmq):
+    app = Worker()
+
+    @app.handler("Orders", group="billing")
+    async def bill(order: str):
+        next(task for task in asyncio.all_tasks() if task.get_name() == "billing handler").cancel()
+
+    async def run():
+        async with asyncio.timeout(PATIENCE_S), app.running(rocketmq.address) as running:
+            await running.client.send("Orders", "a")
+            await running.wait()
+
+    rocketmq.create_topic("Orders")
+    with pytest.raises(RuntimeError, match="consumer group billing"):
+        asyncio.run(run())
 
 
 def test_a_shield_of_anyio_is_respected(cancel):

@@ -585,7 +585,7 @@ async def test_a_batch_omits_a_message_that_has_killed_its_consumers(attempt, de
     runner = HandlerRunner(app.handlers[0], caller, None)
     await runner.handle_batch([message])
 
-    assert (is_called, not is_called) == (caller.call.called, message.reject.called)
+    assert (is_called, not is_called) == (runner.counters.succeeded == 1, message.reject.called)
     assert int(not is_called) == runner.counters.dead_lettered
 
 
