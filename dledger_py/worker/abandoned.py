@@ -1,10 +1,14 @@
 """Tracks the threads that outlive a cancelled call, so that its key can wait for them."""
 
 from collections.abc import Callable
+from concurrent.futures import Future, ThreadPoolExecutor
 from contextvars import ContextVar
-from typing import Final, Self
+from typing import Final, ParamSpec, Self, TypeVar
 
 import anyio
+
+P = ParamSpec("P")
+T = TypeVar("T")
 
 CHECK_INTERVAL_S: Final = 0.05
 
@@ -15,7 +19,7 @@ class AbandonedThreads:
     """Collects the threads for which the code in its `with` block calls `record_abandoned`."""
 
     def __init__(self) -> None:
-        self._checks: list[Callable[[], bool]] = []
+        self._checks: set[Callable[[], bool]] = set()
 
     def __enter__(self) -> Self:
         self._token = _current.set(self)
@@ -26,7 +30,7 @@ class AbandonedThreads:
 
     @property
     def are_running(self) -> bool:
-        return not all(is_finished() for is_finished in self._checks)
+        return not all(is_finished() for is_finished in self._checks.copy())
 
     async def wait_finished(self) -> None:
         while self.are_running:  # noqa: ASYNC110 (The threads do not know the event loop.)
@@ -36,4 +40,16 @@ class AbandonedThreads:
 def record_abandoned(is_finished: Callable[[], bool]) -> None:
     """Record that a thread works for the current call until *is_finished* returns True."""
     if (threads := _current.get(None)) is not None:
-        threads._checks.append(is_finished)
+        threads._checks.add(is_finished)
+
+
+class RecordingExecutor(ThreadPoolExecutor):
+    """A default executor for asyncio, which records the threads of `asyncio.to_thread`."""
+
+    def submit(self, function: Callable[P, T], /, *args: P.args, **kwargs: P.kwargs) -> Future[T]:
+        future = super().submit(function, *args, **kwargs)
+        if (threads := _current.get(None)) is not None:
+            threads._checks.add(future.done)
+            # A background task inherits the call's context, and may submit work indefinitely.
+            future.add_done_callback(lambda finished: threads._checks.discard(finished.done))
+        return future

@@ -199,7 +199,9 @@ class HandlerRunner:
                     return await self._call_plain(body, argument)
                 call = self._prepare(body, argument)
                 error = await self._call_async(call)
-                if threads.are_running:
+                # A call that ended by itself may have left a background thread on purpose.
+                is_cancelled = call.is_timed_out or isinstance(error, asyncio.CancelledError)
+                if is_cancelled and threads.are_running:
                     await self._wait_overdue(threads)
             except anyio.get_cancelled_exc_class():
                 if threads.are_running:

@@ -11,6 +11,7 @@ import pytest
 from dledger_py.client.sync import Message, connect
 from dledger_py.worker import Worker, cancellation
 from tests.polling import PATIENCE_S, block_until
+from tests.worker.programs import open_programs
 
 pytestmark = pytest.mark.slow
 
@@ -253,3 +254,33 @@ def test_a_key_waits_for_a_thread_that_outlives_the_drain(
     finally:
         may_return.set()
     assert [("other", 1), ("a", 2), ("b", 1)] == seen
+
+
+SHOP_WITH_THREADS = """
+import asyncio, threading
+from dledger_py.worker import Worker
+
+app, may_write, never = Worker(), threading.Event(), threading.Event()
+
+@app.handler("Orders", group="billing", ordered=True, attempts=1, timeout_s=2)
+async def bill(order: str):
+    if order == "background":
+        asyncio.get_running_loop().run_in_executor(None, never.wait)
+    elif order == "old":
+        await asyncio.to_thread(lambda: may_write.wait() and print("wrote old"))
+    else:
+        print("wrote", order)
+        may_write.set()
+"""
+
+
+@pytest.mark.e2e
+def test_a_key_waits_for_asyncio_threads_only_after_the_time_limit(rocketmq, tmp_path):
+    with open_programs(rocketmq, tmp_path) as start, connect(rocketmq.address) as mq:
+        (tmp_path / "shop.py").write_text(SHOP_WITH_THREADS)
+        for order in ("background", "old", "new"):
+            mq.send("Orders", order, group="key")
+        program = start("--listen", "127.0.0.1:0")
+        block_until(lambda: any(program.metric("dledger_worker_timeouts_total").values()))
+        mq.send("Orders", "other", group="other key")
+        assert ["other", "old", "new"] == [program.expect(r"wrote (\w+)", n) for n in (1, 2, 3)]
