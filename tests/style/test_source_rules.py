@@ -64,6 +64,7 @@ BROAD_EXCEPT_ALLOWED = {
     "dledger_py/ledger/consensus/driver.py",
     "dledger_py/ledger/persistence/log_writer.py",
     "dledger_py/runtime/process.py",
+    "dledger_py/worker/cancellation.py",  # A user's handler may raise anything.
     "dledger_py/worker/deliveries.py",  # A user's handler may raise anything.
     "dledger_py/worker/process/application.py",
     "dledger_py/worker/process/loading.py",
