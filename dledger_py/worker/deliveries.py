@@ -200,8 +200,8 @@ class HandlerRunner:
                 call = self._prepare(body, argument)
                 error = await self._call_async(call)
                 # A call that ended by itself may have left a background thread on purpose.
-                is_cancelled = call.is_timed_out or isinstance(error, asyncio.CancelledError)
-                if is_cancelled and threads.are_running:
+                is_interrupted = isinstance(error, asyncio.CancelledError | TimeoutError)
+                if (call.is_timed_out or is_interrupted) and threads.are_running:
                     await self._wait_overdue(threads)
             except anyio.get_cancelled_exc_class():
                 if threads.are_running:

@@ -267,7 +267,11 @@ async def bill(order: str):
     if order == "background":
         asyncio.get_running_loop().run_in_executor(None, never.wait)
     elif order == "old":
-        await asyncio.to_thread(lambda: may_write.wait() and print("wrote old"))
+        try:
+            async with asyncio.timeout({own_limit_s}):
+                await asyncio.to_thread(lambda: may_write.wait() and print("wrote old"))
+        finally:
+            print("abandoned old")
     else:
         print("wrote", order)
         may_write.set()
@@ -275,12 +279,13 @@ async def bill(order: str):
 
 
 @pytest.mark.e2e
-def test_a_key_waits_for_asyncio_threads_only_after_the_time_limit(rocketmq, tmp_path):
+@pytest.mark.parametrize("own_limit_s", [None, 1])
+def test_a_key_waits_for_asyncio_threads_only_after_a_time_limit(rocketmq, tmp_path, own_limit_s):
     with open_programs(rocketmq, tmp_path) as start, connect(rocketmq.address) as mq:
-        (tmp_path / "shop.py").write_text(SHOP_WITH_THREADS)
+        (tmp_path / "shop.py").write_text(SHOP_WITH_THREADS.format(own_limit_s=own_limit_s))
         for order in ("background", "old", "new"):
             mq.send("Orders", order, group="key")
-        program = start("--listen", "127.0.0.1:0")
-        block_until(lambda: any(program.metric("dledger_worker_timeouts_total").values()))
+        program = start()
+        program.expect(r"abandoned (old)")
         mq.send("Orders", "other", group="other key")
         assert ["other", "old", "new"] == [program.expect(r"wrote (\w+)", n) for n in (1, 2, 3)]
