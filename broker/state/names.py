@@ -11,14 +11,14 @@ from typing import Final
 from dledger_py.remoting.commands.system_groups import PREDEFINED_GROUPS as PREDEFINED_GROUPS
 from dledger_py.remoting.commands.system_groups import SYSTEM_GROUP_PREFIX as SYSTEM_GROUP_PREFIX
 from dledger_py.remoting.commands.system_groups import is_system_group as is_system_group
+from dledger_py.remoting.commands.topic_prefixes import DEAD_LETTER_PREFIX as DEAD_LETTER_PREFIX
+from dledger_py.remoting.commands.topic_prefixes import RETRY_PREFIX as RETRY_PREFIX
 
 TOPIC_LENGTH_MAX: Final = 127  # Several clients read a record's topic length as one signed byte.
 GROUP_LENGTH_MAX: Final = 120  # The name %RETRY%<group> must fit in 127 characters.
 DERIVED_TOPIC_LENGTH_MAX: Final = 255  # This is RocketMQ's limit for retry and dead-letter topics.
 
-RETRY_PREFIX: Final = "%RETRY%"
 POP_RETRY_SEPARATOR: Final = "+"  # This character is not legal in group or topic names.
-DEAD_LETTER_PREFIX: Final = "%DLQ%"
 SYSTEM_TOPIC_PREFIX: Final = "rmq_sys_"
 
 TEMPLATE_TOPIC: Final = "TBW102"

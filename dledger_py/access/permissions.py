@@ -23,6 +23,7 @@ from dledger_py.remoting.commands.lite import SubscriptionChanges
 from dledger_py.remoting.commands.locks import QueueLockBody
 from dledger_py.remoting.commands.pop import BatchAcks
 from dledger_py.remoting.commands.system_groups import is_system_group
+from dledger_py.remoting.commands.topic_prefixes import RETRY_PREFIX
 from dledger_py.remoting.commands.topics import TopicConfigs
 from dledger_py.remoting.wire.codes import RequestCode as Code
 from dledger_py.remoting.wire.frame import Frame
@@ -51,7 +52,6 @@ UPDATE_GROUP: Final = ("Update", FallbackAction("Create", instead_of="Update"))
 
 # The largest body that is decoded for authorisation. Super users are exempt from this limit.
 BODY_BYTES_MAX: Final = 2 << 20
-_RETRY: Final = "%RETRY%"
 _HANDOVER: Final = (
     "%HANDOVER%"  # `client.consume.handover` locks queues under this prefix plus the group name.
 )
@@ -85,16 +85,16 @@ def on_topic(topic: str, actions: Actions) -> Permission:
     Access to a retry topic requires a permission on its consumer group instead, because the group's
     consumers also write to that topic.
     """
-    if not topic.startswith(_RETRY):
+    if not topic.startswith(RETRY_PREFIX):
         return f"Topic:{topic}", actions
     without_pub = tuple(action for action in actions if action != "Pub")
-    group, _, _popped = topic.removeprefix(_RETRY).partition("+")
+    group, _, _popped = topic.removeprefix(RETRY_PREFIX).partition("+")
     return on_group(group, without_pub or SUB)
 
 
 def on_consumed_topic(topic: str, group: str) -> Permission:
     """Return the permission to consume a topic. A pop retry topic counts as the original topic."""
-    prefix = f"{_RETRY}{group}"
+    prefix = f"{RETRY_PREFIX}{group}"
     is_pop_retry = topic.startswith((f"{prefix}+", f"{prefix}_"))
     return on_topic(topic[len(prefix) + 1 :] if is_pop_retry else topic, SUB)
 

@@ -73,13 +73,13 @@ from dledger_py.remoting.commands.statistics import (
     ConsumeStats,
     TopicStats,
 )
+from dledger_py.remoting.commands.topic_prefixes import RETRY_PREFIX
 from dledger_py.remoting.commands.topics import CreateTopic, DeleteTopic, GetTopic, TopicConfig
 from dledger_py.remoting.wire.codes import ResponseCode
 from dledger_py.remoting.wire.schema import Request
 
 logger = logging.getLogger(__name__)
 
-RETRY_PREFIX = "%RETRY%"
 
 ValueT = TypeVar("ValueT")
 

@@ -14,7 +14,6 @@ from attrs import evolve, frozen
 
 from dledger_py.admin import message_states
 from dledger_py.admin.admin import Admin
-from dledger_py.admin.messages.dead_letters import DEAD_LETTER_PREFIX
 from dledger_py.admin.messages.queue_browser import address_of
 from dledger_py.admin.records import UnknownName
 from dledger_py.admin.requests.missing_groups import partial_results
@@ -30,6 +29,7 @@ from dledger_py.remoting.commands.job_actions import (
 )
 from dledger_py.remoting.commands.job_ids import JobId, JobPlace
 from dledger_py.remoting.commands.message_states import COUNTED_STATES, StateCounts
+from dledger_py.remoting.commands.topic_prefixes import DEAD_LETTER_PREFIX
 from dledger_py.remoting.wire.codes import ResponseCode
 from dledger_py.remoting.wire.schema import Request
 

@@ -15,7 +15,6 @@ from attrs import asdict, define, evolve, field, frozen
 from attrs.filters import exclude
 
 from dledger_py.admin.admin import Admin
-from dledger_py.admin.messages.dead_letters import DEAD_LETTER_PREFIX
 from dledger_py.admin.messages.lookups import messages_in
 from dledger_py.admin.records import UnknownName
 from dledger_py.admin.requests.requester import decode_response, map_concurrently, preferred_address
@@ -31,6 +30,7 @@ from dledger_py.remoting.commands.job_lists import (
     ListJobs,
 )
 from dledger_py.remoting.commands.message_states import MessageState
+from dledger_py.remoting.commands.topic_prefixes import DEAD_LETTER_PREFIX
 from dledger_py.remoting.wire.codes import ResponseCode
 
 __all__ = ["LISTED_STATES", "Job", "JobDetails", "JobPage", "get_job", "list_jobs"]

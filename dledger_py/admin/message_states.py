@@ -17,7 +17,7 @@ from attrs import evolve, frozen
 
 from dledger_py.admin.admin import Admin
 from dledger_py.admin.messages import lookups
-from dledger_py.admin.messages.dead_letters import DEAD_LETTER_PREFIX, RETRY_PREFIX, resent_copies
+from dledger_py.admin.messages.dead_letters import resent_copies
 from dledger_py.admin.requests.missing_groups import GroupsMissing
 from dledger_py.admin.requests.requester import (
     decode_response,
@@ -40,6 +40,7 @@ from dledger_py.remoting.commands.message_states import (
     StateCounts,
 )
 from dledger_py.remoting.commands.queries import ANY_TOPIC
+from dledger_py.remoting.commands.topic_prefixes import DEAD_LETTER_PREFIX, RETRY_PREFIX
 from dledger_py.remoting.wire import properties as props
 from dledger_py.remoting.wire.codes import ResponseCode
 

@@ -20,8 +20,7 @@ from dledger_py.remoting.commands.heartbeats import (
     SubscriptionData,
     tag_subscription,
 )
-
-RETRY_PREFIX = "%RETRY%"
+from dledger_py.remoting.commands.topic_prefixes import RETRY_PREFIX
 
 GROUP_CHARACTERS_MAX = 120
 """The maximum length of a group name.

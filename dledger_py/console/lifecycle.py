@@ -12,11 +12,11 @@ from attrs import define, field, frozen
 
 from dledger_py.admin import Admin
 from dledger_py.admin.messages import lookups
-from dledger_py.admin.messages.dead_letters import DEAD_LETTER_PREFIX, RETRY_PREFIX
 from dledger_py.admin.requests.requester import map_concurrently
 from dledger_py.client import Message
 from dledger_py.client.errors import AccessDenied, ClientError, NoRoute
 from dledger_py.console.formats import reason
+from dledger_py.remoting.commands.topic_prefixes import DEAD_LETTER_PREFIX, RETRY_PREFIX
 from dledger_py.remoting.wire.properties import FIRST_POP_TIME
 
 GROUPS_MAX: Final = 20  # Each consumer group requires up to three searches.

@@ -8,7 +8,6 @@ from attrs import frozen
 
 from dledger_py.admin import Admin, GroupProgress, QueueState, UnknownName, groups, message_states
 from dledger_py.admin.consumers import lite_topics, message_groups
-from dledger_py.admin.messages.dead_letters import DEAD_LETTER_PREFIX
 from dledger_py.admin.requests.config_tables import read_groups
 from dledger_py.admin.requests.missing_groups import GroupsMissing, partial_results
 from dledger_py.admin.requests.requester import map_concurrently, preferred_address
@@ -20,6 +19,7 @@ from dledger_py.remoting.commands.message_groups import BlockedGroups
 from dledger_py.remoting.commands.message_states import MessageCounts, StateCounts
 from dledger_py.remoting.commands.quotas import QuotaStatus
 from dledger_py.remoting.commands.system_groups import is_system_group
+from dledger_py.remoting.commands.topic_prefixes import DEAD_LETTER_PREFIX
 from dledger_py.remoting.wire.codes import ResponseCode
 
 # These names are hard-coded, because no request lists all the names that RocketMQ reserves.

@@ -6,13 +6,10 @@ names the dead-letter topic.
 """
 
 from collections.abc import Mapping
-from typing import Final
 
+from dledger_py.remoting.commands.topic_prefixes import DEAD_LETTER_PREFIX, RETRY_PREFIX
 from dledger_py.remoting.wire import properties as props
 from dledger_py.remoting.wire.message import Record
-
-DEAD_LETTER_PREFIX: Final = "%DLQ%"
-_RETRY_PREFIX: Final = "%RETRY%"
 
 
 def consumed_topic(properties: Mapping[str, str]) -> str:
@@ -26,7 +23,7 @@ def set_consumed_topic(properties: dict[str, str], stored_topic: str) -> None:
     topic = stored_topic.partition("+")[2] or stored_topic  # See `pop_retry_topic_name`.
     if topic.startswith(DEAD_LETTER_PREFIX):
         properties[props.CONSUMED_TOPIC] = topic
-    elif not topic.startswith(_RETRY_PREFIX):  # A forwarded message may have inherited it.
+    elif not topic.startswith(RETRY_PREFIX):  # A forwarded message may have inherited it.
         properties.pop(props.CONSUMED_TOPIC, None)
 
 

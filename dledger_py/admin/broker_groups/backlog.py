@@ -11,7 +11,7 @@ from typing import Final
 
 from attrs import evolve, frozen
 
-from dledger_py.admin.definitions.broker_group import DEAD_LETTER_PREFIX, RETRY_PREFIX, BrokerGroup
+from dledger_py.admin.definitions.broker_group import BrokerGroup
 from dledger_py.admin.definitions.units import format_retention
 from dledger_py.admin.requests.requester import map_concurrently
 from dledger_py.client.errors import ClientError
@@ -22,6 +22,7 @@ from dledger_py.remoting.commands.pull import CARRIES_SUBSCRIPTION, PullMessage
 from dledger_py.remoting.commands.relays import ConsumerStatus, GetConsumerStatus
 from dledger_py.remoting.commands.retention_rules import parse_rule
 from dledger_py.remoting.commands.statistics import ConsumeStats, QueueOffsets
+from dledger_py.remoting.commands.topic_prefixes import DEAD_LETTER_PREFIX, RETRY_PREFIX
 from dledger_py.remoting.commands.topics import PERM_READ
 from dledger_py.remoting.wire.codes import ResponseCode
 

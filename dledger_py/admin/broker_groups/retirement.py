@@ -17,12 +17,7 @@ from attrs import evolve, frozen
 from dledger_py.admin.admin import Admin
 from dledger_py.admin.broker_groups import backlog, removal
 from dledger_py.admin.broker_groups.backlog import Remainder
-from dledger_py.admin.definitions.broker_group import (
-    DEAD_LETTER_PREFIX,
-    RETRY_PREFIX,
-    BrokerGroup,
-    read_broker_group,
-)
+from dledger_py.admin.definitions.broker_group import BrokerGroup, read_broker_group
 from dledger_py.admin.machines.layout import UNEXPORTED
 from dledger_py.admin.records import UnknownName
 from dledger_py.admin.requests.membership import parse_pairs
@@ -38,6 +33,7 @@ from dledger_py.remoting.commands.resizes import PAUSED_KEY
 from dledger_py.remoting.commands.routes import TopicList
 from dledger_py.remoting.commands.sites import RejoinSite
 from dledger_py.remoting.commands.statistics import KeyValueTable
+from dledger_py.remoting.commands.topic_prefixes import DEAD_LETTER_PREFIX, RETRY_PREFIX
 from dledger_py.terms import epoch_of, is_promoted_in
 
 POLLS_MAX: Final = 50

@@ -36,8 +36,6 @@ from dledger_py.remoting.wire.schema import Request
 
 BodyT = TypeVar("BodyT")
 
-RETRY_PREFIX: Final = "%RETRY%"
-DEAD_LETTER_PREFIX: Final = "%DLQ%"
 SYSTEM_GROUP_PREFIX: Final = "CID_RMQ_SYS_"
 
 

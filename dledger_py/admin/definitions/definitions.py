@@ -51,6 +51,7 @@ from dledger_py.remoting.commands.quotas import (
 )
 from dledger_py.remoting.commands.retention_rules import RetentionRule, parse_rule
 from dledger_py.remoting.commands.routes import TopicList
+from dledger_py.remoting.commands.topic_prefixes import DEAD_LETTER_PREFIX
 from dledger_py.remoting.commands.topics import (
     CreateTopic,
     CreateTopics,
@@ -76,8 +77,7 @@ SYSTEM_TOPICS: Final = frozenset(
 )
 """System topics that are created on demand, so a broker may not list them yet."""
 
-_DEAD_LETTER_PREFIX: Final = "%DLQ%"
-INTERNAL_TOPIC_PREFIXES: Final = ("%RETRY%", _DEAD_LETTER_PREFIX, "rmq_sys_")
+INTERNAL_TOPIC_PREFIXES: Final = ("%RETRY%", DEAD_LETTER_PREFIX, "rmq_sys_")
 
 MAIN_SETTINGS: Final = ("readQueueNums", "writeQueueNums", "perm", "consumeEnable", "retryMaxTimes")
 """The settings that are shown for a new topic or consumer group even if they have the default."""
@@ -157,7 +157,7 @@ class _Tables:
     def is_internal(self, kind: DefinitionKind, name: str, settings: Settings) -> bool:
         if kind is GROUP:
             return name in BUILT_IN_GROUPS
-        if name.startswith(_DEAD_LETTER_PREFIX) and settings.get("attributes"):
+        if name.startswith(DEAD_LETTER_PREFIX) and settings.get("attributes"):
             return False
         return name in self.system_topics or name.startswith(INTERNAL_TOPIC_PREFIXES)
 

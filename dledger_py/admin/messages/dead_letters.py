@@ -39,13 +39,12 @@ from dledger_py.client.errors import AccessDenied, ClientError, NoRoute, Respons
 from dledger_py.remoting.commands.job_actions import GetDeadLetterMarks, QueueMarks
 from dledger_py.remoting.commands.offset_ranges import contains, outside
 from dledger_py.remoting.commands.queries import ANY_TOPIC
+from dledger_py.remoting.commands.topic_prefixes import DEAD_LETTER_PREFIX, RETRY_PREFIX
 from dledger_py.remoting.consumed_topics import consumed_topic
 from dledger_py.remoting.wire import properties as props
 
 logger = logging.getLogger(__name__)
 
-DEAD_LETTER_PREFIX: Final = "%DLQ%"
-RETRY_PREFIX: Final = "%RETRY%"
 
 BLOCK_OFFSETS: Final = 32
 """The number of consecutive dead letters whose copies share a key, so one search finds them all.

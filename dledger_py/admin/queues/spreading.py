@@ -21,7 +21,6 @@ from dledger_py.admin.definitions.definition_files import GROUP, TOPIC, Definiti
 from dledger_py.admin.definitions.definitions import Change, Plan
 from dledger_py.admin.health.definition_health import describe_deleted_topics, read_tables
 from dledger_py.admin.health.settings_health import Runtimes, shorter_retention
-from dledger_py.admin.messages.dead_letters import DEAD_LETTER_PREFIX
 from dledger_py.admin.records import UnknownName
 from dledger_py.admin.requests.config_tables import read_groups, read_topics
 from dledger_py.admin.requests.requester import (
@@ -44,6 +43,7 @@ from dledger_py.remoting.commands.json_bodies import encode_body, plain
 from dledger_py.remoting.commands.operations import GetBrokerRuntime, GetTopicStats
 from dledger_py.remoting.commands.routes import BrokerData
 from dledger_py.remoting.commands.statistics import KeyValueTable, TopicStats
+from dledger_py.remoting.commands.topic_prefixes import DEAD_LETTER_PREFIX
 from dledger_py.remoting.commands.topics import PERM_WRITE
 from dledger_py.remoting.definition_tables import Tables, decide, differences, missed_deletions
 from dledger_py.remoting.wire.codes import ResponseCode

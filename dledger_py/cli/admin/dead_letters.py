@@ -23,6 +23,7 @@ from dledger_py.cli.options.timestamps import format_timestamp
 from dledger_py.cli.terminal.confirmation import DRY_RUN
 from dledger_py.cli.terminal.output import columns, hint, print_json, print_table, say
 from dledger_py.cli.terminal.progress import progress_reporter
+from dledger_py.remoting.commands.topic_prefixes import DEAD_LETTER_PREFIX
 
 if TYPE_CHECKING:
     from dledger_py.admin.messages.dead_letters import Resend
@@ -55,7 +56,7 @@ def dead_letters(name_servers: str, as_json: bool, group: str, body: bool) -> No
         found = marks[message.queue]
         return found is not None and contains(found.handled, message.queue_offset)
 
-    report_missing_hosts(name_servers, letters.DEAD_LETTER_PREFIX + group)
+    report_missing_hosts(name_servers, DEAD_LETTER_PREFIX + group)
     messages = run_client(name_servers, read)
     if as_json:
         print_json([_as_json(letter) | {"resent": is_resent(letter)} for letter in messages])
@@ -163,7 +164,7 @@ def resend_dead_letters(
             on_result=report,
         )
 
-    report_missing_hosts(name_servers, letters.DEAD_LETTER_PREFIX + group)
+    report_missing_hosts(name_servers, DEAD_LETTER_PREFIX + group)
     with progress_reporter(as_json=as_json) as progress:
         results = run_client(name_servers, send)
     sent = [result for result in results if not result.skipped]

@@ -48,7 +48,7 @@ from dledger_py.client.errors import (
 )
 from dledger_py.client.produce.request_reply import Replier
 from dledger_py.client.queues import Queue
-from dledger_py.client.subscriptions import RETRY_PREFIX, ConsumeOptions, From, Subscription
+from dledger_py.client.subscriptions import ConsumeOptions, From, Subscription
 from dledger_py.client.telemetry.message_trace import Tracer
 from dledger_py.client.transport.heartbeats import Heartbeats
 from dledger_py.client.transport.pool import Pool
@@ -64,6 +64,7 @@ from dledger_py.remoting.commands.clients import (
 )
 from dledger_py.remoting.commands.heartbeats import TAG_EXPRESSION
 from dledger_py.remoting.commands.json_bodies import MalformedBody, decode_body, encode_body
+from dledger_py.remoting.commands.topic_prefixes import RETRY_PREFIX
 from dledger_py.remoting.wire.codes import ResponseCode
 
 logger = logging.getLogger(__name__)

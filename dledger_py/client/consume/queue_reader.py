@@ -54,7 +54,7 @@ from dledger_py.client.pull import (
     unwrapped_records,
 )
 from dledger_py.client.queues import Queue
-from dledger_py.client.subscriptions import RETRY_PREFIX, ConsumeOptions, From, Subscription
+from dledger_py.client.subscriptions import ConsumeOptions, From, Subscription
 from dledger_py.client.transport import retry
 from dledger_py.client.transport.connection import Reply
 from dledger_py.client.transport.queue_requests import QueueRequester
@@ -66,6 +66,7 @@ from dledger_py.remoting.commands.offsets import (
     UpdateConsumerOffset,
 )
 from dledger_py.remoting.commands.pull import PullReply
+from dledger_py.remoting.commands.topic_prefixes import RETRY_PREFIX
 from dledger_py.remoting.wire.codes import ResponseCode
 from dledger_py.remoting.wire.schema import Request
 

@@ -16,11 +16,11 @@ from dledger_py.client.consume.assignment import Services
 from dledger_py.client.errors import AccessDenied, NoRoute, ResponseError
 from dledger_py.client.failures import traceback_of
 from dledger_py.client.messages import Message
-from dledger_py.client.subscriptions import RETRY_PREFIX
 from dledger_py.client.transport import retry
 from dledger_py.client.transport.route_tables import DEFAULT_TOPIC
 from dledger_py.remoting.commands.send import SendMessage
 from dledger_py.remoting.commands.send_back import SendBack
+from dledger_py.remoting.commands.topic_prefixes import RETRY_PREFIX
 from dledger_py.remoting.consumed_topics import set_consumed_topic
 from dledger_py.remoting.retry_policies import retry_level
 from dledger_py.remoting.wire import properties as property_text

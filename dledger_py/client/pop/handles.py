@@ -24,7 +24,7 @@ from dledger_py.remoting.commands.pop import (
     decode_handle,
     parse_popped,
 )
-from dledger_py.remoting.consumed_topics import DEAD_LETTER_PREFIX
+from dledger_py.remoting.commands.topic_prefixes import DEAD_LETTER_PREFIX
 from dledger_py.remoting.wire import properties as property_text
 from dledger_py.remoting.wire.codes import ResponseCode
 from dledger_py.remoting.wire.inner_batches import is_inner_batch

@@ -35,7 +35,7 @@ from dledger_py.client.transport.queue_requests import QueueRequester
 from dledger_py.client.transport.tasks import Starter
 from dledger_py.remoting.commands.pop import Outcome
 from dledger_py.remoting.commands.send_back import SendBack
-from dledger_py.remoting.consumed_topics import DEAD_LETTER_PREFIX
+from dledger_py.remoting.commands.topic_prefixes import DEAD_LETTER_PREFIX
 from dledger_py.remoting.retry_policies import DEFAULT_POLICY, stored_policy
 from dledger_py.remoting.wire.message import parse_offset_message_id
 

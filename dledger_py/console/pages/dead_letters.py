@@ -14,7 +14,6 @@ from dledger_py.admin import job_actions, jobs
 from dledger_py.admin.messages import queue_browser
 from dledger_py.admin.messages.dead_letters import (
     BLOCK_OFFSETS,
-    DEAD_LETTER_PREFIX,
     Resend,
     find_copies,
     find_marks,
@@ -30,6 +29,7 @@ from dledger_py.console.pages.forms import Fields, confirm
 from dledger_py.console.pages.jobs import list_link, list_position, offsets_by_queue, parse_id
 from dledger_py.remoting.commands.job_ids import JobPlace
 from dledger_py.remoting.commands.message_states import MessageState
+from dledger_py.remoting.commands.topic_prefixes import DEAD_LETTER_PREFIX
 
 # Dead letters are handled one at a time, and the whole batch must finish before the request times
 # out.

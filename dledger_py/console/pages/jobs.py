@@ -6,7 +6,7 @@ from typing import Final
 from starlette.responses import Response
 
 from dledger_py.admin import Admin, groups, jobs
-from dledger_py.admin.messages.dead_letters import DEAD_LETTER_PREFIX, find_copies
+from dledger_py.admin.messages.dead_letters import find_copies
 from dledger_py.client import Queue
 from dledger_py.client.errors import AccessDenied, ResponseError
 from dledger_py.console import bodies, summaries
@@ -15,6 +15,7 @@ from dledger_py.console.formats import dead_letter_id, link, queue_link
 from dledger_py.console.page_request import PageRequest
 from dledger_py.remoting.commands.job_ids import JobId, JobPlace
 from dledger_py.remoting.commands.message_states import MessageState, StateCounts
+from dledger_py.remoting.commands.topic_prefixes import DEAD_LETTER_PREFIX
 from dledger_py.remoting.wire.codes import ResponseCode
 
 PAGE_JOBS: Final = 25

@@ -12,7 +12,6 @@ from dledger_py.admin.consumers import unread_queues
 from dledger_py.admin.definitions import definitions, stored_settings
 from dledger_py.admin.definitions.definition_files import Settings
 from dledger_py.admin.definitions.stored_settings import StoredSettings
-from dledger_py.admin.messages.dead_letters import DEAD_LETTER_PREFIX, RETRY_PREFIX
 from dledger_py.admin.queues import resizing
 from dledger_py.admin.requests.missing_groups import describe_missing, missing_so_far
 from dledger_py.client.errors import AccessDenied, ClientError, NoRoute
@@ -31,6 +30,7 @@ from dledger_py.console.settings import (
 )
 from dledger_py.remoting.commands.attribute_names import MESSAGE_TYPE
 from dledger_py.remoting.commands.json_bodies import plain
+from dledger_py.remoting.commands.topic_prefixes import DEAD_LETTER_PREFIX, RETRY_PREFIX
 from dledger_py.remoting.commands.topics import PERM_READ, PERM_WRITE, TopicConfig
 
 ROUTE_TIMEOUT_S: Final = 3.0  # Brokers report a new topic to the name servers immediately.

@@ -12,7 +12,7 @@ from typing import Final
 from attrs import evolve
 
 from dledger_py.admin.definitions import definitions
-from dledger_py.admin.definitions.broker_group import RETRY_PREFIX, BrokerGroup
+from dledger_py.admin.definitions.broker_group import BrokerGroup
 from dledger_py.admin.definitions.units import format_retention
 from dledger_py.admin.requests.requester import map_concurrently
 from dledger_py.admin.wording import listing
@@ -33,6 +33,7 @@ from dledger_py.remoting.commands.groups import GroupConfig
 from dledger_py.remoting.commands.json_bodies import encode_body
 from dledger_py.remoting.commands.offsets import UpdateConsumerOffset
 from dledger_py.remoting.commands.retention_rules import parse_rule
+from dledger_py.remoting.commands.topic_prefixes import RETRY_PREFIX
 from dledger_py.remoting.commands.topics import PERM_READ, PERM_WRITE, TopicConfig
 from dledger_py.remoting.wire.codes import ResponseCode
 

@@ -14,7 +14,6 @@ from typing import Final, TypeAlias
 from attrs import define, evolve, field
 from google.protobuf.duration_pb2 import Duration
 
-from dledger_py.client.subscriptions import RETRY_PREFIX
 from dledger_py.proxy.brokers import Brokers
 from dledger_py.proxy.callers import Caller
 from dledger_py.proxy.proto import definition_pb2 as pb
@@ -35,6 +34,7 @@ from dledger_py.remoting.commands.pop import (
     decode_handle,
 )
 from dledger_py.remoting.commands.send_back import SendBack
+from dledger_py.remoting.commands.topic_prefixes import RETRY_PREFIX
 from dledger_py.remoting.wire.codes import ResponseCode
 from dledger_py.remoting.wire.frame import Frame
 
