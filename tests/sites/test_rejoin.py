@@ -21,8 +21,8 @@ from dledger_py.remoting.commands.topics import CreateTopic
 from dledger_py.runtime.progress import SILENT
 from dledger_py.terms import first_term_of
 from tests.polling import wait_until
-from tests.sites.site_archives import SMALL_LOG, trim_log
-from tests.sites.site_states import supersede_main
+from tests.sites.site_archives import SMALL_LOG, rejoin_main, trim_log
+from tests.sites.site_states import lose_main, supersede_main
 from tests.sites.two_sites import TOPIC, two_sites
 
 pytestmark = pytest.mark.slow
@@ -210,4 +210,23 @@ async def test_a_superseded_member_that_was_removed_is_exported_and_then_reused(
         assert () == steps.obstacles
         await Execution(sites.admin, layout, steps, SILENT, print, print).run()
         await sites.wait_state("standby", "n0")
+        assert NEW == await sites.read("n0")
+
+
+async def test_a_member_rejoins_after_all_the_members_that_it_knows_were_replaced(tmp_path):
+    async with two_sites(tmp_path, 1, 2, set_up=False) as sites:
+        sites.west = ("n1",)
+        await sites.set_up()
+        await lose_main(sites)
+        await sites.promote()
+        await sites.send(b"new")
+        await sites.start("n2")
+        ledger = sites.context("n1").ledger
+        await ledger.add_member("n2", sites.group.peer("n2"))
+        await wait_until(lambda: "n2" in ledger.members.voters)
+        await ledger.remove_member("n1")
+        await sites.leader(("n2",))
+        await sites.stop("n1")
+        await sites.start("n0")
+        await rejoin_main(sites)
         assert NEW == await sites.read("n0")

@@ -159,6 +159,9 @@ class BackgroundCopy(SupervisedTask):
         addresses = sources.addresses
         if members.is_newcomer:
             addresses = {name: members.addresses_of(name) for name in members.known_peers}
+        leader = core.leader or self._driver.site_gate.superseding_leader
+        if leader in members.known_peers:  # It may have joined or moved after the local log ends.
+            addresses = addresses | {leader: members.addresses_of(leader)}
         first = core.leader if core.is_fenced or members.is_newcomer else None
         ordered = sorted(addresses.items(), key=lambda item: item[0] != first)
         return evolve(sources, addresses=dict(ordered))
