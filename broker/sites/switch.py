@@ -55,6 +55,8 @@ async def switch(broker: BrokerContext, site: str) -> None:
         await _wait_replicated(broker, voters)
         async with broker.leadership.writes_held():
             await _wait_replicated(broker, voters)
+            if voters != members.voters_at(site):
+                raise Refused(f"the members at the site {site!r} have changed meanwhile; try again")
             await broker.ledger.sites.switch(tuple(dict.fromkeys((*ready, *voters))))
     finally:
         writing.release()

@@ -3,6 +3,8 @@
 import pytest
 
 from dledger_py.broker.leadership import move_guard
+from dledger_py.broker.sites import switch
+from dledger_py.client.errors import ResponseError
 from dledger_py.remoting.commands.operations import ChangeMembers
 from tests.polling import wait_until
 from tests.sites.two_sites import two_sites
@@ -49,3 +51,20 @@ async def test_a_move_finishes_at_the_site_of_the_replaced_member(
         assert expected == {member.name: member.site for member in members.views()}
         assert ["main" if event == "none" else "west"] == list(map(members.site_of, members.voters))
         assert [b"kept"] == await sites.read(await sites.leader(members.voters))
+
+
+@pytest.mark.slow
+async def test_a_switch_is_refused_if_the_standby_members_change_meanwhile(tmp_path, monkeypatch):
+    ready_members = switch._ready_members
+
+    async def remove_afterwards(broker, voters):
+        ready = await ready_members(broker, voters)
+        await broker.ledger.remove_member("n3")
+        return ready
+
+    async with two_sites(tmp_path, 1, 3) as sites:
+        with monkeypatch.context() as patch:
+            patch.setattr(switch, "_ready_members", remove_afterwards)
+            with pytest.raises(ResponseError, match=r"have changed.*try again"):
+                await sites.admin.switch_site(await sites.status(), "west")
+        await sites.admin.switch_site(await sites.status(), "west")
