@@ -165,6 +165,14 @@ class MemberArchive:
         """Run a function that uses only the folder in a worker thread."""
         return await self._broker.run_in_thread(work, *args, abandon_on_cancel=True)
 
+    async def probe_bucket(self) -> None:
+        """Look up the newest object, or else list the bucket. **Raises** ObjectStoreError."""
+        stored = (chunk for chunk in self._broker.state.archive.chunks.values() if chunk.in_bucket)
+        if newest := max(stored, key=lambda chunk: chunk.id, default=None):
+            await self.run_read(self.bucket.size, object_name(newest.writer, newest.id))
+        else:
+            await self.run_read(self.bucket.list)
+
     def next_id(self) -> ChunkId:
         """Return an unused id. **Raises** StoreFailed if this member is not the leader."""
         view = self._broker.ledger.view

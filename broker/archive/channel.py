@@ -13,6 +13,7 @@ names, separated by line feeds. A response's header is `[0]`, or `[1, reason]` a
 | 5 | verify the files soon, because copying them failed (feature level 7) | empty |
 | 6 | read the files to their end (between sites) | like kind 1, in as many responses as it takes |
 | 7 | list the recorded files after the named one (to the leader) | the next few names |
+| 8 | check that the bucket can be read (feature level 8) | empty |
 
 A piece is the file's size (8 bytes, 0 if it is missing), a length (4 bytes) and that many bytes.
 
@@ -67,6 +68,7 @@ class Kind(IntEnum):
     VERIFY = 5
     STREAM = 6
     LIST = 7
+    PROBE = 8
 
 
 @frozen

@@ -4,6 +4,9 @@ A learner becomes a voter only when it has every local chunk. A voter is removed
 majority of the remaining voters have every local chunk. A chunk that no responding member has is
 ignored, so that lost members can still be replaced. Indexes do not matter, because the bucket has a
 copy.
+
+A learner must also be able to read the bucket, unless no voter can. An outage of the bucket
+therefore does not prevent the replacement of a member.
 """
 
 from collections.abc import Sequence
@@ -15,14 +18,18 @@ import trio
 from attrs import define, field
 
 from dledger_py.archive.chunk_format import chunk_name
-from dledger_py.broker.archive.channel import open_peer
+from dledger_py.broker.archive.channel import Kind, PeerRequest, open_peer
 from dledger_py.broker.context import BrokerContext
+from dledger_py.broker.state.feature_level import MOVES
 from dledger_py.ledger.repair.fetch_client import FetchFailed
 
 log = structlog.get_logger()
 
 QUERY_TIMEOUT_S: Final = 1.5
 """How long a member may take to report its chunks. After that, it counts as having none."""
+
+PROBE_TIMEOUT_S: Final = 3.0
+"""How long a member may take to reach the bucket. Other automatic changes wait meanwhile."""
 
 RETRY_INTERVAL_S: Final = 0.5
 REMOVAL_WAIT_S: Final = 1.0
@@ -41,6 +48,8 @@ class ArchiveGuard:
         retry_at, objection = self._objections.get(learner, (float("-inf"), ""))
         if trio.current_time() < retry_at:
             return objection
+        if bucket_objection := await self._bucket_objection(learner):
+            return bucket_objection
         names = self._local_chunks()
         lacking = set(names) - await self._inventory(learner, names)
         if lacking and not lacking & await self._inventory(self.broker.config.node, names):
@@ -86,6 +95,36 @@ class ArchiveGuard:
             f"majority of the voters; wait until they have been copied to {', '.join(behind)} "
             "(see 'dledger health')"
         )
+
+    async def _bucket_objection(self, learner: str) -> str | None:
+        broker, members = self.broker, self.broker.ledger.members
+        if not (broker.archive.has_bucket and broker.state.feature_level.has(MOVES)):
+            return None
+        if learner in members.standbys:  # Its site may use a replica (see `standby_objects`).
+            return None
+        if learner in members.voters or (failure := await self._bucket_failure(learner)) is None:
+            return None
+        for voter in sorted(members.voters, key=lambda name: name != broker.config.node):
+            if await self._bucket_failure(voter) is None:
+                return (
+                    f"{learner} cannot read the bucket, although {voter} can ({failure}); check "
+                    "its archive.endpoint and its credentials"
+                )
+        return None
+
+    async def _bucket_failure(self, member: str) -> str | None:
+        """Return the reason why a member cannot read the bucket, or None if it can."""
+        with trio.move_on_after(PROBE_TIMEOUT_S):
+            try:
+                if member == self.broker.config.node:
+                    await self.broker.archive.probe_bucket()
+                else:
+                    async with open_peer(self.broker.ledger, member) as connection:
+                        await connection.call(PeerRequest(Kind.PROBE))
+            except (FetchFailed, OSError) as error:
+                return str(error)
+            return None
+        return f"no response within {PROBE_TIMEOUT_S:g} s"
 
     def _local_chunks(self) -> list[str]:
         """Return the local chunks that are recorded, or are about to be."""

@@ -83,6 +83,9 @@ class PeerServer:
                 return b""
             case Kind.LIST:
                 return "\n".join(self._recorded_after(sender, request.names)).encode()
+            case Kind.PROBE:
+                await archive.probe_bucket()
+                return b""
             case _:
                 return b""
 

@@ -133,3 +133,36 @@ async def test_objects_that_the_standby_cannot_reach_are_missing(
         await wait_missing_chunks(sites, "n1", 0 if has_settings else 1)
         world.bucket.outage = Fault.UNREACHABLE
         await wait_missing_chunks(sites, "n1", 1)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("has_objects", [True, False])
+@pytest.mark.parametrize("event", ["repair", "outage for all"])
+async def test_a_new_voter_must_reach_the_bucket_unless_no_voter_can(
+    tmp_path, world, has_objects, event
+):
+    endpoint = MemoryStore()
+    endpoint.objects, endpoint.outage = world.bucket.objects, Fault.UNREACHABLE
+    async with two_sites(tmp_path, 3, 1, set_up=False) as sites:
+        sites.west = ()
+        sites.group.environments = {name: Environment(bucket=world.bucket) for name in sites.main}
+        sites.group.environments["n3"] = Environment(bucket=endpoint)
+        await sites.set_up()
+        if has_objects:
+            await ActiveSite(sites).archive(b"old")
+        await sites.start("n3")
+        leader = await sites.leader()
+        ledger, dead = sites.context(leader).ledger, min({*sites.main} - {leader})
+        await sites.stop(dead)
+        await ledger.moves.start("n3", sites.group.peer("n3"), dead)
+        running = [sites.context(name).ledger for name in {*sites.main} - {dead}]
+        await wait_until(
+            lambda: any("cannot read the bucket" in m.moves.blocked_by for m in running)
+        )
+        assert "n3" not in ledger.members.voters
+
+        if event == "repair":
+            endpoint.outage = None
+        else:
+            world.bucket.outage = Fault.UNREACHABLE
+        await wait_until(lambda: "n3" in ledger.members.voters)
