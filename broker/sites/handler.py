@@ -138,6 +138,7 @@ class SiteHandler:
                 )
                 for view in ledger.members.views()
             ),
+            voters=ledger.members.voters_at(ledger.members.own_site),
             arrivals=() if ledger.members.is_newcomer else ledger.members.arrivals,
             settings=profile.settings,
             is_registered=profile.is_registered,

@@ -51,14 +51,14 @@ async def promote(broker: BrokerContext, request: PromoteSite) -> SiteStatus:
                 + _switch_advice(site, local, members.voters_at(site))
             )
     advice = "start them, or see 'dledger log rescue' if they are lost"
-    chosen = _choose(broker, local, failures, advice)
+    chosen = _choose(site, members.voters_at(site), local, failures, advice)
     if chosen.state == "active" and epoch_of(chosen.term) == epoch_of(highest_term):
         return chosen
     if request.dry_run:
         return _without_contact(evolve(chosen, state="standby", term=highest_term))
     term = promotion_term(site, highest_term)
     fenced, failures = await request_statuses(broker, local, FenceMember(term=term))
-    chosen = _choose(broker, fenced, failures, _REPEAT)
+    chosen = _choose(site, members.voters_at(site), fenced, failures, _REPEAT)
     _, failures = await request_statuses(broker, (chosen.node,), TakeOver(term=term))
     if failures:
         raise Refused(f"{chosen.node} did not take over ({failures[chosen.node]}); {_REPEAT}")
@@ -83,31 +83,33 @@ def _without_contact(status: SiteStatus) -> SiteStatus:
 
 
 def _choose(
-    broker: BrokerContext,
+    site: str,
+    voters: Collection[str],
     statuses: Mapping[str, SiteStatus],
     failures: Mapping[str, str],
     advice: str,
 ) -> SiteStatus:
     """Return the future voter with the best log. **Raises** Refused without a majority of them."""
-    members = broker.ledger.members
-    voters = members.voters_at(members.own_site)
     usable = {
         node: status
         for node, status in statuses.items()
         # A member may have the log, except for the entry that admitted it.
         if node in voters and (status.state != "joining" or node in status.arrivals)
     }
-    if 2 * len(usable) <= len(voters):
-        reasons = "; ".join(
-            f"{node}: {failures.get(node, 'it is not ready')}"
-            for node in voters
-            if node not in usable
-        )
-        raise Refused(
-            f"a promotion needs a majority of the {len(voters)} members at the site "
-            f"{members.own_site!r} ({reasons}); {advice}"
-        )
-    return usable[choose_log({node: _log_of(status) for node, status in usable.items()})]
+
+    def require_majority(counted: Collection[str]) -> None:
+        absent = [node for node in counted if node not in usable]
+        if 2 * len(absent) >= len(counted):
+            reasons = "; ".join(f"{n}: {failures.get(n, 'it is not ready')}" for n in absent)
+            raise Refused(
+                f"a promotion needs a majority of the {len(counted)} members at the site "
+                f"{site!r} ({reasons or 'none has finished joining'}); {advice}"
+            )
+
+    require_majority(voters)
+    chosen = usable[choose_log({node: _log_of(status) for node, status in usable.items()})]
+    require_majority(chosen.voters or voters)  # Its log may list other members than this one's.
+    return chosen
 
 
 def _log_of(status: SiteStatus) -> LogSummary:

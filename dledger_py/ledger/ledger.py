@@ -40,7 +40,6 @@ from dledger_py.ledger.errors import (
 )
 from dledger_py.ledger.hooks import Hooks
 from dledger_py.ledger.machine import Applied, Committed, Machine, RoleView, SnapshottingMachine
-from dledger_py.ledger.membership.arrivals import must_arrive
 from dledger_py.ledger.membership.member_changes import (
     CHANGE_RETRY_DELAY_S,
     commit_change,
@@ -298,8 +297,8 @@ class Ledger:
         The new member must have an empty data directory and listen for its peers at `address`
         (`host:port`). It joins as a learner and becomes a voter once it has caught up,
         unless `stays_learner` is true or its `site` is not that of the voters. Sites require that
-        all members run release 0.9.0 or later. With `may_arrive`, which requires 0.10.0, a second
-        standby member counts in a promotion only once it has caught up.
+        all members run release 0.9.0 or later. With `may_arrive`, which requires 0.10.0, a standby
+        member counts in a promotion only once it and a majority of its site have caught up.
 
         **Raises** `NotLeader` if this member is not the leader, `ChangeRefused` if the change is
         not allowed, and ValueError if the address or the site is invalid. If the outcome is
@@ -308,9 +307,7 @@ class Ledger:
         split_address(address, owner=name)
         site = self.members.active_site if site is None else site
         check_site(site, [member.site for member in self.members.views()])
-        arriving = (
-            may_arrive and not stays_learner and must_arrive(self.members, self.parts.core, site)
-        )
+        arriving = may_arrive and not stays_learner and site != self.members.active_site
         details = Details(
             address=address, stays_learner=stays_learner, site=site, arriving=arriving
         )

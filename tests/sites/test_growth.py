@@ -9,6 +9,7 @@ from dledger_py.admin.machines.planning import plan_cancellation
 from dledger_py.admin.machines.survey import survey
 from dledger_py.client.errors import ResponseError
 from dledger_py.ledger.consensus.site_gate import SiteGate
+from dledger_py.ledger.membership.member_changes import recently_active_members
 from dledger_py.runtime.progress import SILENT
 from dledger_py.terms import epoch_of
 from tests.polling import wait_until
@@ -94,3 +95,21 @@ async def test_cancelling_removes_a_standby_that_is_joining(tmp_path, stalls, re
         layout = await survey(sites.admin, None)
         await Execution(sites.admin, layout, plan_cancellation(layout), SILENT, print, print).run()
         assert {"n0", *ready} == {*sites.context("n0").ledger.members.names}
+
+
+@pytest.mark.parametrize("remedy", ["start", "remove"])
+async def test_members_that_are_added_while_the_standby_is_down_wait_for_it(tmp_path, remedy):
+    async with two_sites(tmp_path, 1, 3, set_up=False) as sites:
+        sites.west = ("n1",)
+        await sites.set_up()
+        await sites.stop("n1")
+        await sites.start("n2", "n3")
+        leader = sites.context("n0").ledger
+        await wait_until(lambda: not recently_active_members(leader.parts.core))
+        for name in ("n2", "n3"):
+            await sites.admin.add_member(name, sites.group.peer(name), site="west")
+        await wait_until(lambda: "until n1 has caught up" in leader.moves.blocked_by)
+        assert ("n1",) == leader.members.voters_at("west")
+
+        await (sites.start("n1") if remedy == "start" else sites.admin.remove_member("n1"))
+        await sites.wait_state("standby", "n2", "n3")

@@ -101,8 +101,13 @@ class _Planner:
         steps = [*self._discards(moves), *_with_leaders(layout, moves)]
         for drop in reversed(drops):
             # A voter stays listed until its turn, so an interruption does not make it forgotten.
-            is_voter = drop.node not in layout.groups[drop.group].arrivals
-            own = (move for move in moves if (move.group, move.node) == (drop.group, drop.node))
+            group = layout.groups[drop.group]
+            is_voter = drop.node not in group.arrivals
+            # A new standby member would wait for the other lost ones, so they leave together.
+            is_standby = group.memberships[drop.node] == "standby"
+            own = (
+                m for m in moves if m.group == drop.group and (is_standby or m.node == drop.node)
+            )
             steps.insert(next(map(steps.index, own), 0) if is_voter else 0, drop)
         return Plan(
             steps=tuple(steps),

@@ -57,6 +57,8 @@ def first_step(
         return Describe(details=())
     if old not in members.names:
         raise ChangeRefused(f"{old} is not a member")
+    if old in members.arrivals:  # It has no seat that the new member could take.
+        raise ChangeRefused(f"{old} has not finished joining; remove it, and add {new}")
     for other_new, other_old in members.moves.items():
         raise ChangeRefused(
             f"{other_new} is taking the place of {other_old}; wait until it has finished, or "

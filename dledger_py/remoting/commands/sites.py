@@ -161,6 +161,8 @@ class SiteStatus:
     """The number of messages that the broker group has ever stored."""
     members: tuple[SiteMember, ...] = ()
     """The members at both sites."""
+    voters: tuple[str, ...] = ()
+    """The members that count in a promotion of this member's site. Release 0.9 omits them."""
     arrivals: tuple[str, ...] = ()
     """The new members that do not count in a promotion yet. It is empty without a usable log."""
     settings: Mapping[str, str] = Factory(dict)

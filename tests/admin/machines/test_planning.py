@@ -170,6 +170,14 @@ def test_a_machine_that_lost_its_disk_is_filled_again_one_group_at_a_time():
     ]
 
 
+def test_all_wiped_standby_members_leave_before_one_returns():
+    names = [f"n{number}" for number in range(6)]
+    wiped = {("g00", "n4"), ("g00", "n5")}
+    steps = Model({"g00": [*names]}, names, standby={*names[3:]}, wiped=wiped).change()
+    verbs = [step.split()[1] for step in steps if "prefer" not in step]
+    assert ["remove", "remove", "copy", "copy"] == verbs
+
+
 def test_removing_the_target_of_a_move_abandons_the_move():
     model = Model.of(1, machines=4, arrivals={"g00": ("n3", "n0")})
     model.change(remove="n3")
