@@ -269,7 +269,7 @@ async def bill(order: str):
     elif order == "old":
         try:
             async with asyncio.timeout({own_limit_s}):
-                await asyncio.to_thread(lambda: may_write.wait() and print("wrote old"))
+                await asyncio.to_thread(lambda: may_write.wait() and print("wrote", order))
         finally:
             print("abandoned old")
     else:
