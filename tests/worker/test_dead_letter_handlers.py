@@ -1,8 +1,9 @@
 """Tests handlers that consume a dead-letter topic and fail."""
 
+import anyio
 import pytest
 
-from dledger_py.client import Message
+from dledger_py.client import Message, connect
 from dledger_py.worker import Worker
 
 pytestmark = pytest.mark.slow
@@ -62,3 +63,15 @@ async def test_a_handler_of_dead_letters_has_its_own_attempts(
 
     assert list(range(1, (attempts or 17) + 1)) == seen
     assert 1 == len(await rocketmq.dead_letters(group))
+
+
+async def test_a_nack_without_a_reason_does_not_add_a_dead_letter_again(rocketmq, rocketmq_worker):
+    await fail_an_order(rocketmq, rocketmq_worker)
+
+    async with connect(rocketmq.address) as mq, mq.pop_consumer("billing", DEAD) as messages:
+        with anyio.fail_after(30):
+            for _ in range(17):
+                (await anext(messages)).nack(retry_after=0)
+    await rocketmq.clock.advance(minutes=5)
+
+    assert 1 == len(await rocketmq.dead_letters("billing"))

@@ -184,7 +184,8 @@ class OutcomeReporter:
         if after_s is None:
             after_s = await self._retry_delay_s(popped)
         attempt = None
-        if (reason or self.on_exhausted) and not self.requester.is_apache(message.queue):
+        rejects_last = reason or self.on_exhausted or self._is_own_dead_letter(popped)
+        if rejects_last and not self.requester.is_apache(message.queue):
             attempt = message.delivery_attempt
         report = partial(popped.report, self.requester, self.group, Outcome.FAIL, after_s)
         if await self._repeat(popped, partial(report, failed_attempt=attempt, reason=reason)):
@@ -207,9 +208,12 @@ class OutcomeReporter:
             report = partial(popped.report, self.requester, self.group, Outcome.RELEASE, after_s)
             await self._repeat(popped, partial(report, reason=reason))
 
+    def _is_own_dead_letter(self, popped: PoppedMessage) -> bool:
+        return popped.message.queue.topic == DEAD_LETTER_PREFIX + self.group
+
     async def _reject(self, popped: PoppedMessage, reason: str | None) -> None:
         message = popped.message
-        if message.queue.topic == DEAD_LETTER_PREFIX + self.group:
+        if self._is_own_dead_letter(popped):
             # It is one of the group's dead letters already, and a copy would be delivered again.
             await self._ack(popped)
             return
