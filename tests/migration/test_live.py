@@ -14,6 +14,7 @@ from dledger_py.access.settings import AccessSettings
 from dledger_py.admin import Admin
 from dledger_py.admin.broker_groups.backlog import read_backlog, read_pending
 from dledger_py.cli.main import main
+from dledger_py.client import connect
 from dledger_py.migration.errors import MigrationRefused
 from dledger_py.migration.live import preparation, steps
 from dledger_py.migration.live.accounts import Server
@@ -177,6 +178,22 @@ async def test_prepare_copies_definitions_and_offsets_but_moves_no_writes(tmp_pa
         await site.run(steps.prepare)
         assert ["new"] == await site.writers()
         assert committed == (await target.reread()).offsets["T"]["G"][0]
+
+
+@pytest.mark.slow
+async def test_a_broadcasting_group_gets_no_offsets_that_would_lag_forever(tmp_path):
+    async with (
+        open_site(tmp_path) as site,
+        connect(site.admin.name_servers, timeout_s=30) as mq,
+        mq.consumer("caches", "T", broadcast=True),
+    ):
+
+        async def is_listed():
+            return "caches" in (await read_cluster(site.migration)).source.readers_of("T")
+
+        await wait_until(is_listed)
+        await site.run(steps.prepare)
+        assert ["G"] == list((await read_cluster(site.migration)).target.offsets["T"])
 
 
 @pytest.mark.slow

@@ -12,6 +12,7 @@ from dledger_py.admin.definitions.definition_files import GROUP, TOPIC
 from dledger_py.admin.requests.requester import decode_response, map_concurrently
 from dledger_py.client.errors import ResponseError
 from dledger_py.remoting.commands.groups import GetAllGroups, GroupConfig, GroupTable
+from dledger_py.remoting.commands.heartbeats import MessageModel
 from dledger_py.remoting.commands.json_bodies import plain
 from dledger_py.remoting.commands.offsets import GetMaxOffset, GetMinOffset
 from dledger_py.remoting.commands.operations import (
@@ -83,6 +84,14 @@ class BrokerGroup:
             return sorted(self.readers.get(topic, ()))
         # Apache's own list omits the broadcasting groups that are not running.
         return sorted({*self.offsets.get(topic, ()), *self.subscribers_of(topic)})
+
+    def only_broadcasts(self, topic: str, group: str) -> bool:
+        """Check whether a consumer group is known to read a topic only by broadcasting."""
+        if (topic, group) in self.tracked:
+            return False
+        if online := self.consumers.get(group):
+            return online.message_model is MessageModel.BROADCASTING
+        return group in self.offsets.get(topic, ())
 
     def subscribers_of(self, topic: str) -> list[str]:
         return [

@@ -140,7 +140,9 @@ async def _start_at_beginning(source: BrokerGroup, target: BrokerGroup, topic: s
     groups = [
         group
         for group in source.readers_of(topic)
-        if group in source.groups and LITE_PARENT not in source.groups[group].attributes
+        if group in source.groups
+        and LITE_PARENT not in source.groups[group].attributes
+        and not source.only_broadcasts(topic, group)  # Nothing would ever advance its offset.
     ]
     queues = await target.queues(topic) if groups else {}
     for group in groups:
