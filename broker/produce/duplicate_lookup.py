@@ -11,7 +11,7 @@ Invariants:
   properties. The queue may differ, because clients retry on another queue. If the identity hashes
   match but the contents differ, the message is stored as new.
 - A send is compared only with the newest message that has its topic and unique id, because an
-  application may change a message and then change it back. Such sends keep their order.
+  application may change a message and then change it back.
 - Three kinds of message are never treated as duplicates: messages that an operator or a consumer is
   forwarding, messages sent to a retry or dead-letter topic, and messages without a unique id.
 - A batch is a duplicate if all its messages appear consecutively in the log, in the same order.
@@ -31,7 +31,6 @@ from typing import Final, Protocol
 from attrs import define, field, frozen
 
 from dledger_py.broker.context import BrokerContext
-from dledger_py.broker.errors import NoLeader
 from dledger_py.broker.produce.deduplication_cache import DeduplicationCache, PayloadLocation
 from dledger_py.broker.produce.message_identity import (
     STAGING_TOPICS,
@@ -83,14 +82,6 @@ class Original:
     """The explicit delivery time, if the message has one."""
 
 
-@frozen
-class _Entry:
-    """A log entry that has been read. Its payload is empty if retention has removed it."""
-
-    location: PayloadLocation
-    payload: bytes
-
-
 Candidate = tuple[int, list[bytearray]]
 """A log position and the records that start there."""
 
@@ -125,8 +116,6 @@ class DuplicateLookup:
     cache: DeduplicationCache
     _ignored_topics: frozenset[str] = field(init=False)
     """The topics for which deduplication is disabled."""
-    _waiting: dict[int, list[IncomingSend]] = field(factory=dict, init=False)
-    """The sends that are waiting for a disk read, in order of arrival and keyed by identity."""
 
     def __attrs_post_init__(self) -> None:
         self._ignored_topics = frozenset(self.broker.config.deduplication_not_in)
@@ -169,45 +158,16 @@ class DuplicateLookup:
 
     def look_up(self, identity: int, send: IncomingSend) -> None:
         """Check for a duplicate, and report the result through `send`, possibly asynchronously."""
-        self._look_up(identity, send, None)
-
-    def _look_up(self, identity: int, send: IncomingSend, entry: _Entry | None) -> None:
-        """Like `look_up`, but use `entry` instead of reading it again."""
-        if identity in self._waiting:
-            self._waiting[identity].append(send)
-        elif (pending_send := self.broker.put_batch.pending.get(identity)) is not None:
+        if (pending_send := self.broker.put_batch.pending.get(identity)) is not None:
             self._join_pending(identity, as_messages(pending_send), send)
         elif (location := self.cache.find(identity)) is None:
             send.store(identity)
-        elif entry is not None and entry.location == location:
-            self._compare(identity, send, entry)
         else:
-            try:
-                entry = self._read(location, nowait=True)
-            except BlockingIOError:
-                self._wait_for_disk(identity, send, location)
-            else:
-                self._compare(identity, send, entry)
+            self._compare(identity, send, location)
 
-    def _wait_for_disk(self, identity: int, first: IncomingSend, location: PayloadLocation) -> None:
-        def on_read(entry: _Entry) -> None:
-            for send in self._waiting.pop(identity):
-                if self.broker.leadership.leads:
-                    self._look_up(identity, send, entry)
-                else:
-                    send.failed(NoLeader())
-
-        def on_error(error: Exception) -> None:
-            for send in self._waiting.pop(identity):
-                send.failed(error)
-
-        self._waiting[identity] = [first]
-        owner = f"topic {first.messages[0].topic}"
-        self.broker.cold_reads.submit(lambda: self._read(location), on_read, on_error, owner)
-
-    def _compare(self, identity: int, send: IncomingSend, entry: _Entry) -> None:
+    def _compare(self, identity: int, send: IncomingSend, location: PayloadLocation) -> None:
         """If the entry contains the send's original, respond as to that. Otherwise, store it."""
-        candidate = self._candidate(entry, identity, send.messages)
+        candidate = self._candidate(location, identity, send.messages)
         originals = None if candidate is None else self._confirm(candidate, send.messages)
         if originals is None:
             send.store(identity)
@@ -235,23 +195,25 @@ class DuplicateLookup:
 
         self.broker.put_batch.join(identity, completed, send.failed)
 
-    def _read(self, location: PayloadLocation, *, nowait: bool = False) -> _Entry:
-        """Read an entry. This method blocks unless `nowait` is set."""
+    def _read(self, location: PayloadLocation) -> bytes:
+        """Read an entry, which is empty if retention has removed it.
+
+        This blocks, because later sends would overtake one that waited for a thread. The entry was
+        written or indexed within the window, so it is almost always in the page cache.
+        """
         try:
-            payload = bytes(self.broker.log_reader.read_bytes(*location, nowait=nowait))
+            return bytes(self.broker.log_reader.read_bytes(*location))
         except LookupError:
-            payload = b""
-        return _Entry(location, payload)
+            return b""
 
     def _candidate(
-        self, entry: _Entry, identity: int, messages: Sequence[Message]
+        self, location: PayloadLocation, identity: int, messages: Sequence[Message]
     ) -> Candidate | None:
         """Return the entry's newest records that may be these messages, unless newer ones exist."""
-        payload, pending = entry.payload, self.broker.put_batch.pending
+        payload, pending = self._read(location), self.broker.put_batch.pending
         others = self.remaining_identities(messages) if len(messages) > 1 else ()
         if not payload or any(
-            other in pending or self.cache.find(other) not in (None, entry.location)
-            for other in others
+            other in pending or self.cache.find(other) not in (None, location) for other in others
         ):
             return None
         first = messages[0].record
@@ -266,7 +228,7 @@ class DuplicateLookup:
             end = offset + record_size(payload, offset)
             records.append(bytearray(payload[offset:end]))
             offset = end
-        return entry.location[0] + start, records
+        return location[0] + start, records
 
     def _confirm(self, candidate: Candidate, messages: Sequence[Message]) -> list[Record] | None:
         """Return the original messages from the candidate, if they are present and still valid."""

@@ -317,39 +317,22 @@ def test_completed_sends_are_no_longer_pending(harness) -> None:
 # --- the log --------------------------------------------------------------------------------------
 
 
-def test_a_duplicate_waits_until_the_original_is_read_from_disk(harness) -> None:
+def test_an_original_outside_the_page_cache_is_found(harness) -> None:
     first = send_header(harness, send())
     harness.ledger.cached = False
-    assert harness.ask(send(), b"body", code=V2) is None
-    harness.cold_reads.run()
-    assert first == answers(harness, 1)[0]
+    assert first == send_header(harness, send())
     assert (1, 1, 0) == counted(harness)
 
 
-def test_a_message_found_to_differ_after_a_disk_read_is_stored_exactly_once(harness) -> None:
-    send_header(
-        harness, send(colour="red")
-    )  # It differs, but only reading it from the log shows that.
+def test_a_reused_id_is_not_overtaken_during_a_disk_read(harness) -> None:
+    send_header(harness, send(), b"1")
     harness.ledger.cached = False
-    for _ in range(2):
-        harness.put(send(), b"body", code=V2)
+    harness.put(send(), b"2", code=V2)
+    harness.put(send(UNIQ_KEY="0A02"), b"3", code=V2)
     harness.cold_reads.run()
     harness.end_iteration()
-    first, second = answers(harness, 2)
-    assert first == second
-    assert 1 == first.queue_offset
-    assert (2, 1, 0) == counted(harness)
-
-
-def test_a_member_deposed_during_a_disk_read_stores_nothing(harness) -> None:
-    send_header(harness, send(colour="red"))
-    harness.ledger.cached = False
-    harness.put(send(), b"body", code=V2)
-    harness.leadership.leads = False
-    harness.cold_reads.run()
-    harness.end_iteration()
-    assert 14 == harness.client.answers[-1].code
-    assert (1, 0, 1) == counted(harness)
+    harness.ledger.cached = True
+    assert [b"1", b"2", b"3"] == [record.body for record in stored(harness)]
 
 
 def test_duplicates_of_trimmed_messages_are_stored(harness, monkeypatch) -> None:
