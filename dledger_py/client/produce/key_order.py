@@ -64,7 +64,6 @@ class _Send:
     encoded: EncodedSend
     deadline: float
     earliest_deadline: float
-    is_one_way: bool
     batch_flags: frozenset[int]
     messages: int
     finished: pending_call.Event
@@ -79,7 +78,7 @@ class _Send:
         if self.request is not None and not _unfinished(self.request.sends):
             self.request.scope.cancel()
 
-    def finish(self, outcome: Stored | Exception | None) -> None:
+    def finish(self, outcome: Stored | Exception) -> None:
         self.outcome = outcome
         self.finished.set()
 
@@ -147,16 +146,15 @@ class _Backlog:
 
 
 class KeyOrder:
-    """Decides when each send of a message group starts. The two functions do the sending."""
+    """Decides when each send of a message group starts. *send_now* does the sending."""
 
     def __init__(
         self,
         pool: Pool,
         send_now: Callable[[EncodedSend, float, Attempts], Awaitable[Stored]],
-        send_oneway_now: Callable[[EncodedSend, float], Awaitable[None]],
     ) -> None:
         self._pool = pool
-        self._send_now, self._send_oneway_now = send_now, send_oneway_now
+        self._send_now = send_now
         self._backend = pending_call.running_backend()
         self._now = self._backend.clock()
         self._backlogs: dict[tuple[str, str | None], _Backlog] = {}
@@ -168,9 +166,7 @@ class KeyOrder:
             return await self._send_now(encoded, timeout_s, Attempts())
         key = encoded.topic, encoded.key
         if key in self._backlogs:
-            stored = await self._wait(encoded, timeout_s, is_one_way=False)
-            assert stored is not None
-            return stored
+            return await self._wait(encoded, timeout_s)
         attempts = Attempts()
         deadline = self._now() + timeout_s
         backlog = self._backlogs[key] = _Backlog(deadline)
@@ -186,16 +182,7 @@ class KeyOrder:
             else:
                 backlog.turn.set()
 
-    async def send_oneway(self, encoded: EncodedSend, timeout_s: float) -> None:
-        """Write a one-way message after the earlier ones of its message group."""
-        if (encoded.topic, encoded.key) in self._backlogs:
-            await self._wait(encoded, timeout_s, is_one_way=True)
-        else:
-            await self._send_oneway_now(encoded, timeout_s)
-
-    async def _wait(
-        self, encoded: EncodedSend, timeout_s: float, *, is_one_way: bool
-    ) -> Stored | None:
+    async def _wait(self, encoded: EncodedSend, timeout_s: float) -> Stored:
         key, now = (encoded.topic, encoded.key), self._now()
         backlog = self._backlogs[key]
         if backlog.turn is None:
@@ -205,8 +192,7 @@ class KeyOrder:
             encoded,
             deadline=now + timeout_s,
             earliest_deadline=now + timeout_s * (1 - TIMEOUT_SLACK),
-            is_one_way=is_one_way,
-            batch_flags=frozenset() if is_one_way else merged_sends.batch_flags(encoded),
+            batch_flags=merged_sends.batch_flags(encoded),
             messages=merged_sends.count_messages(encoded),
             finished=self._backend.Event(),
         )
@@ -230,6 +216,7 @@ class KeyOrder:
             raise
         if isinstance(send.outcome, Exception):
             raise send.outcome
+        assert send.outcome is not None
         return send.outcome
 
     async def _drain(self, key: tuple[str, str | None], backlog: _Backlog) -> None:
@@ -260,10 +247,7 @@ class KeyOrder:
             send.request = request
         with request.scope:
             try:
-                if batch and batch[0].is_one_way:
-                    await self._send_oneway_now(batch[0].encoded, batch[0].deadline - self._now())
-                    batch[0].finish(None)
-                elif batch:
+                if batch:
                     await self._request(backlog, batch)
             except (ClientError, ValueError, TypeError) as error:  # The callers raise it.
                 for send in _unfinished(batch):

@@ -116,7 +116,7 @@ class Producer:
         self._round_robins: dict[str, queue_choice.RoundRobin] = {}
         self._refreshed_at: dict[str, float] = {}
         self._features = FeatureAdapter()
-        self._order = KeyOrder(pool, self._send_now, self._send_oneway_now)
+        self._order = KeyOrder(pool, self._send_now)
         self._avoid_until: dict[str, float] = {}
         """Until when to prefer other broker groups, keyed by the address of a failed leader.
 
@@ -128,12 +128,6 @@ class Producer:
         if encoded.key is not None and encoded.is_ordered:
             return self._order.send(encoded, timeout_s)
         return self._send_now(encoded, timeout_s, Attempts())
-
-    def send_oneway(self, encoded: EncodedSend, timeout_s: float) -> Coroutine[Any, Any, None]:
-        """Send a one-way message, which has no response."""
-        if encoded.key is not None:
-            return self._order.send_oneway(encoded, timeout_s)
-        return self._send_oneway_now(encoded, timeout_s)
 
     async def _send_now(self, encoded: EncodedSend, timeout_s: float, attempts: Attempts) -> Stored:
         deadline = self._now() + timeout_s
@@ -165,7 +159,8 @@ class Producer:
                 await self._pause(encoded.topic, route, attempts, deadline)
             remaining_s = deadline - self._now()
 
-    async def _send_oneway_now(self, encoded: EncodedSend, timeout_s: float) -> None:
+    async def send_oneway(self, encoded: EncodedSend, timeout_s: float) -> None:
+        """Send a one-way message, which has no response."""
         deadline = self._now() + timeout_s
         attempts = Attempts()
         with anyio.move_on_after(timeout_s):

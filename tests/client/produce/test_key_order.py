@@ -81,15 +81,15 @@ async def test_a_retry_is_not_overtaken_and_the_waiting_sends_share_a_request():
 
 
 @on_both_loops
-async def test_batches_and_one_way_sends_keep_their_places():
+async def test_a_batch_keeps_its_place_and_a_one_way_send_does_not_wait():
     async with connected() as (cluster, mq), behind_a_send(cluster, mq) as burst:
         await burst.start(mq.send, "1")
         await burst.start(mq.send_batch, ("2", "3"))
-        await burst.start(mq.send_oneway, "4")
+        await mq.send_oneway("t", "4", group="k")
         await burst.start(mq.send, "5")
 
-    assert "012345" == stored(cluster)
-    assert [2, 3] == [receipt.queue_offset for receipt in burst.outcomes["2", "3"]]
+    assert "401235" == stored(cluster)
+    assert [3, 4] == [receipt.queue_offset for receipt in burst.outcomes["2", "3"]]
 
 
 @on_both_loops
@@ -193,7 +193,7 @@ class DistantBroker:
     def __init__(self):
         self.numbers, self.requests, self.errors = [], [], {}
 
-    async def write(self, encoded, _timeout_s):
+    def store(self, encoded):
         bodies = [encoded.body]
         if encoded.code == SEND_BATCH:
             bodies = [body for _, body, _ in batch_items(encoded.body)]
@@ -205,7 +205,7 @@ class DistantBroker:
         self.requests.append(encoded)
         is_valid = b"invalid" not in encoded.properties + encoded.body
         if is_valid and timeout_s >= 1:
-            await self.write(encoded, timeout_s)
+            self.store(encoded)
         await trio.sleep(max(0, min(1, timeout_s)))
         if not is_valid or timeout_s < 1:
             attempts.record("rejected", uncertain=False)
@@ -213,18 +213,18 @@ class DistantBroker:
         return Frame(code=0, fields={}), None
 
     async def run(self, kinds, gap_s=0.001):
-        async def send(number, width=1, timeout_s=20, is_one_way=False, **options):
+        async def send(number, width=1, timeout_s=20, **options):
             body = b"%*d" % (width, number) if width else b""
             defaults = {"group": "k", "properties": None, "queue": None, "compression": None}
             encoded = encode_message(str(number), "t", body, None, (), **defaults | options)
             try:
-                await (order.send_oneway if is_one_way else order.send)(encoded, timeout_s)
+                await order.send(encoded, timeout_s)
             except ClientError as error:
                 self.errors[number] = error
 
         async with anyio.create_task_group() as tasks:
             pool = SimpleNamespace(tasks=tasks, is_closing=False)
-            order = KeyOrder(pool, self.exchange, self.write)
+            order = KeyOrder(pool, self.exchange)
             for number, kind in enumerate(kinds):
                 tasks.start_soon(partial(send, number, **kind))
                 await trio.sleep(gap_s)
@@ -240,7 +240,6 @@ PIPELINED = {
     "formats": [{}, {"compression": "lz4", "width": 200}],
     "queues": [{}, {"queue": 0}],
     "requests": [{}, REQUEST],
-    "one-way": [{}, {"is_one_way": True}],
     "empty": [{}, {"width": 0}],
     "lite": [LITE, LITE],
 }
