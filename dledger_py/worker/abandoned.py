@@ -3,7 +3,9 @@
 from collections.abc import Callable
 from concurrent.futures import Future, ThreadPoolExecutor
 from contextvars import ContextVar
-from typing import Final, ParamSpec, Self, TypeVar
+from functools import partial
+from typing import Any, Final, ParamSpec, Self, TypeVar
+from weakref import ref
 
 import anyio
 
@@ -33,8 +35,9 @@ class AbandonedThreads:
         return not all(is_finished() for is_finished in self._checks.copy())
 
     async def wait_finished(self) -> None:
-        while self.are_running:  # noqa: ASYNC110 (The threads do not know the event loop.)
-            await anyio.sleep(CHECK_INTERVAL_S)
+        for is_finished in self._checks.copy():  # Later ones belong to background tasks.
+            while not is_finished():  # noqa: ASYNC110 (The threads do not know the event loop.)
+                await anyio.sleep(CHECK_INTERVAL_S)
 
 
 def record_abandoned(is_finished: Callable[[], bool]) -> None:
@@ -49,7 +52,15 @@ class RecordingExecutor(ThreadPoolExecutor):
     def submit(self, function: Callable[P, T], /, *args: P.args, **kwargs: P.kwargs) -> Future[T]:
         future = super().submit(function, *args, **kwargs)
         if (threads := _current.get(None)) is not None:
-            threads._checks.add(future.done)
-            # A background task inherits the call's context, and may submit work indefinitely.
-            future.add_done_callback(lambda finished: threads._checks.discard(finished.done))
+            # asyncio calls `cancel` when the caller stops waiting. Other work is in the background.
+            vars(future)["cancel"] = partial(_abandon, ref(future), threads)
         return future
+
+
+def _abandon(reference: ref[Future[Any]], threads: AbandonedThreads) -> bool:
+    future = reference()  # A cycle would keep each result until the next garbage collection.
+    assert future is not None, "the caller of `cancel` holds it"
+    threads._checks.add(future.done)
+    # A background task inherits the call's context, and may abandon work indefinitely.
+    future.add_done_callback(lambda finished: threads._checks.discard(finished.done))
+    return Future.cancel(future)

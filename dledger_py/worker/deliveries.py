@@ -197,11 +197,9 @@ class HandlerRunner:
             try:
                 if not self._signature.is_async:
                     return await self._call_plain(body, argument)
-                call = self._prepare(body, argument)
-                error = await self._call_async(call)
-                # A call that ended by itself may have left a background thread on purpose.
-                is_interrupted = isinstance(error, asyncio.CancelledError | TimeoutError)
-                if (call.is_timed_out or is_interrupted) and threads.are_running:
+                error = await self._call_async(self._prepare(body, argument))
+                # A call that succeeded has given up on its threads on purpose.
+                if error is not None and threads.are_running:
                     await self._wait_overdue(threads)
             except anyio.get_cancelled_exc_class():
                 if threads.are_running:

@@ -264,9 +264,8 @@ app, may_write, never = Worker(), threading.Event(), threading.Event()
 
 @app.handler("Orders", group="billing", ordered=True, attempts=1, timeout_s=2)
 async def bill(order: str):
-    if order == "background":
+    if order == "old":
         asyncio.get_running_loop().run_in_executor(None, never.wait)
-    elif order == "old":
         try:
             async with asyncio.timeout({own_limit_s}):
                 await asyncio.to_thread(lambda: may_write.wait() and print("wrote", order))
@@ -280,10 +279,10 @@ async def bill(order: str):
 
 @pytest.mark.e2e
 @pytest.mark.parametrize("own_limit_s", [None, 1])
-def test_a_key_waits_for_asyncio_threads_only_after_a_time_limit(rocketmq, tmp_path, own_limit_s):
+def test_a_key_waits_only_for_the_thread_that_its_call_awaited(rocketmq, tmp_path, own_limit_s):
     with open_programs(rocketmq, tmp_path) as start, connect(rocketmq.address) as mq:
         (tmp_path / "shop.py").write_text(SHOP_WITH_THREADS.format(own_limit_s=own_limit_s))
-        for order in ("background", "old", "new"):
+        for order in ("old", "new"):
             mq.send("Orders", order, group="key")
         program = start()
         program.expect(r"abandoned (old)")
