@@ -7,20 +7,17 @@ therefore chooses the moment, and the call's task turns its request into one ord
 
 Invariants:
 
-* A call has its own context variables. Under asyncio it also has its own task, so nothing that the
-  application does to the current task affects the worker or another call.
+* A call has its own context variables and its own task, so nothing that the application does to
+  the current task affects the worker or another call.
 * Whether the worker has cancelled a call never depends on what the call raises or returns.
 """
 
 import asyncio
 from collections.abc import Awaitable, Callable, Coroutine
-from contextvars import copy_context
 from typing import Any, Final
 
 import anyio
 import anyio.lowlevel
-
-from dledger_py.worker.contexts import await_in
 
 CLEAN_UP_S: Final = 3.0
 """The time after which a handler's clean-up is cancelled too.
@@ -50,7 +47,8 @@ class AsyncCall:
         if anyio.get_cancelled_exc_class() is asyncio.CancelledError:
             await self._run_in_task()
         else:
-            await await_in(copy_context(), self._call())
+            async with anyio.create_task_group() as tasks:
+                tasks.start_soon(self._call)
             await anyio.lowlevel.checkpoint_if_cancelled()  # The call may have swallowed it.
 
     async def _run_in_task(self) -> None:

@@ -16,13 +16,13 @@ def isolate(function: Function, create_context: Callable[[], Context]) -> Functi
         return create_context().run(function, *arguments, **keywords)
 
     async def call_async(*arguments: object, **keywords: object) -> Any:
-        return await await_in(create_context(), function(*arguments, **keywords))
+        return await _await_in(create_context(), function(*arguments, **keywords))
 
     return wraps(function)(call_async if is_async(function) else call)
 
 
 @coroutine
-def await_in(context: Context, call: Coroutine[Any, Any, Any]) -> Generator[Any, Any, Any]:
+def _await_in(context: Context, call: Coroutine[Any, Any, Any]) -> Generator[Any, Any, Any]:
     """Run each step of *call* in *context*. AnyIO cannot start a task in a given context."""
     resume: Callable[[Any], Any] = call.send
     value = None

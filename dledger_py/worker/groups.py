@@ -2,7 +2,7 @@
 
 Invariants:
 
-* A fixed number of tasks iterate over the group's consumer. Under asyncio, they run none of the
+* A fixed number of tasks iterate over the group's consumer. They run none of the
   application's async code, which could cancel them.
 """
 

@@ -190,6 +190,27 @@ def test_each_call_has_its_own_context_variables(rocketmq_worker, backend):
     assert ["default", "default"] == seen
 
 
+@pytest.mark.parametrize("backend", ["asyncio", "trio"])
+def test_a_call_from_a_thread_has_the_context_of_that_thread(rocketmq_worker, backend):
+    app, tenant, seen = Worker(), ContextVar("tenant", default=None), []
+
+    async def record():
+        seen.append(tenant.get())
+
+    def work():
+        tenant.set("a")
+        anyio.from_thread.run(record)
+
+    @app.handler("Orders", group="billing")
+    async def bill(order: str):
+        await anyio.to_thread.run_sync(work)
+
+    with rocketmq_worker(app, backend=backend) as worker:
+        worker.client.send("Orders", "a")
+        worker.wait_idle()
+    assert ["a"] == seen
+
+
 def test_a_group_that_ends_without_a_stop_fails_the_worker(rocketmq):
     app = Worker()
 
