@@ -408,6 +408,14 @@ def test_a_worker_does_not_wait_for_its_reports(address, tmp_path, lock, pool, e
 
 
 @pytest.mark.slow
+@pytest.mark.skipif(find_spec("gevent") is None, reason="gevent is not installed")
+def test_a_time_limit_of_gevent_requeues_a_task_whose_publish_has_stalled(address, tmp_path):
+    with outage_app(address, tmp_path, "--pool gevent") as app:
+        app.send_task("stall", (str(tmp_path / "runs"), "hard", 0), time_limit=5)
+        block_until(lambda: "next" in lines(tmp_path / "runs"))
+
+
+@pytest.mark.slow
 @pytest.mark.parametrize("limit", ["soft", "hard"])
 def test_a_time_limit_requeues_a_task_only_if_its_publish_has_stalled(address, tmp_path, limit):
     def reach_hard_limit():

@@ -18,6 +18,7 @@ import mmap
 import struct
 import sys
 import time
+from contextlib import suppress
 from functools import wraps
 from typing import Any, Final
 
@@ -56,17 +57,18 @@ class _Marks:
 
 def requeue_after_failed_publishes() -> None:
     """Prepare a worker before it forks its pool. Other transports' tasks are never requeued."""
-    from celery.worker.request import Request  # A Kombu program may not have Celery.
+    from celery import Celery  # A Kombu program may not have Celery.
+    from celery.worker.request import Request
 
     if not hasattr(Request.on_failure, "requeues"):
         marks = _Marks()
-        _mark_publishes(marks)
+        Producer.publish = _marking(Producer.publish, marks)
+        Celery.send_task = _marking(Celery.send_task, marks)  # It may declare a reply queue first.
         _requeue_failures(Request, marks)
 
 
-def _mark_publishes(marks: _Marks) -> None:
+def _marking(publish: Any, marks: _Marks) -> Any:
     """Wrap the producer instead of the channel, to include connecting, declaring and retrying."""
-    publish = Producer.publish
 
     @wraps(publish)
     def mark_and_publish(*arguments: Any, **options: Any) -> Any:
@@ -83,7 +85,7 @@ def _mark_publishes(marks: _Marks) -> None:
         finally:
             marks[tag] = -math.inf if has_failed else math.inf
 
-    Producer.publish = mark_and_publish
+    return mark_and_publish
 
 
 def _current_delivery_tag() -> str | None:
@@ -124,9 +126,19 @@ def _requeue_failures(request_class: Any, marks: _Marks) -> None:
 
     @wraps(time_out)
     def on_timeout(request: Any, soft: bool, timeout: float) -> None:
-        # A hard limit calls this after `on_failure`, and would fail the rest of the chain.
-        if not hasattr(request.message, "is_requeued"):
+        # A hard limit would fail the rest of the chain. Only prefork calls `on_failure` first.
+        if hasattr(request.message, "is_requeued"):
+            return
+        if soft or not _is_held(request):
             time_out(request, soft, timeout)
+            return
+        if marks[request.message.delivery_tag] > time.monotonic():
+            with suppress(OperationalError):  # An unsent result would leave the task unsettled.
+                time_out(request, soft, timeout)
+                return
+        logger.warning("task %s[%s] could not publish, and is requeued", request.name, request.id)
+        sys.modules["celery.worker.state"].task_ready(request)
+        request.reject(requeue=True)
 
     vars(on_failure)["requeues"] = True
     request_class.on_failure, request_class.on_timeout = on_failure, on_timeout
@@ -139,5 +151,9 @@ def _can_requeue(request: Any, exc_info: Any) -> bool:
         error = error.exc
     if isinstance(error, exceptions.Retry | exceptions.Ignore | exceptions.Terminated):
         return False
+    return _is_held(request)
+
+
+def _is_held(request: Any) -> bool:
     is_popped = getattr(request.message.channel, "is_popped", None)
     return bool(not request.acknowledged and is_popped and is_popped(request.message.delivery_tag))
