@@ -374,6 +374,13 @@ def outage_app(address, tmp_path, words, **environment):
 
 
 @pytest.mark.slow
+@pytest.mark.skipif(find_spec("gevent") is None, reason="gevent is not installed")
+def test_a_gevent_worker_reports_in_the_background(address, tmp_path):
+    with outage_app(address, tmp_path, "--pool gevent") as app:
+        assert app.send_task("has_outbox").get(WAIT_S)
+
+
+@pytest.mark.slow
 @pytest.mark.parametrize(("pool", "exchange"), [("prefork", "celeryev"), ("threads", "events")])
 def test_a_worker_does_not_wait_for_its_reports(address, tmp_path, lock, pool, exchange):
     runs, events = Path(lock.name), []

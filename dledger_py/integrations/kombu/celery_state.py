@@ -133,6 +133,7 @@ def watch_pools() -> None:
     """Choose each worker's loop, and give a channel its `PoolSlots` with its first task."""
     if (signals := sys.modules.get("celery.signals")) is not None:
         signals.worker_init.connect(_on_worker_init)
+        signals.worker_ready.connect(_on_worker_ready)
         signals.task_received.connect(_on_task_received)
 
 
@@ -147,6 +148,11 @@ def _on_worker_init(sender: Any, **_arguments: object) -> None:
         modules = (base.__module__ for base in pool_class.__mro__)
         sender.use_eventloop = "celery.concurrency.prefork" in modules
     _main_processes[os.getpid()] = (sender.app.conf.event_exchange, sender.use_eventloop)
+
+
+def _on_worker_ready(sender: Any, **_arguments: object) -> None:
+    """Record a gevent worker, which creates its first transport only after `worker_init`."""
+    _main_processes.setdefault(os.getpid(), (sender.app.conf.event_exchange, False))
 
 
 def _on_task_received(sender: Any, request: Any, **_arguments: object) -> None:
