@@ -96,6 +96,7 @@ class _Planner:
             (move for site in sites for move in self._moves_at(site)),
             key=lambda move: layout.is_working(move.group, move.replaces),
         )
+        moves = sorted(moves, key=lambda move: _awaits_replacement(layout, move, moves))
         if not (self.change.joining or self.change.leaving):
             self._obstacles += _undone_removals(layout, moves)
         steps = [*self._discards(moves), *_with_leaders(layout, moves)]
@@ -205,6 +206,14 @@ class _Planner:
                     (self._obstacles if is_obstacle else self._notes).append(
                         f"{node} keeps its data of {name}, because {reason}"
                     )
+
+
+def _awaits_replacement(layout: Layout, move: Move, moves: list[Move]) -> bool:
+    """Check whether an added standby member may have to wait until a lost one is replaced."""
+    if move.replaces is not None or move.site == layout.groups[move.group].active_site:
+        return False
+    replaced = (m.replaces for m in moves if (m.group, m.site) == (move.group, move.site))
+    return any(old and not layout.is_working(move.group, old) for old in replaced)
 
 
 def _undone_removals(layout: Layout, moves: list[Move]) -> Iterator[str]:

@@ -178,6 +178,19 @@ def test_all_wiped_standby_members_leave_before_one_returns():
     assert ["remove", "remove", "copy", "copy"] == verbs
 
 
+def test_a_dead_standby_member_is_replaced_before_the_member_that_waits_for_it():
+    model = Model(
+        {"g00": ["n0", "n1", "n2"]},
+        [f"n{number}" for number in range(5)],
+        standby={"n1", "n2", "n3"},
+        down={"n2"},
+        arrivals={"g00": ("n3", None)},
+        reports={"n0": {"raftArrivals": "n3"}},
+    )
+    moves = model.plan(add="n4", remove="n2").moves
+    assert [("n4", "n2"), ("n3", None)] == [(move.node, move.replaces) for move in moves]
+
+
 def test_removing_the_target_of_a_move_abandons_the_move():
     model = Model.of(1, machines=4, arrivals={"g00": ("n3", "n0")})
     model.change(remove="n3")
