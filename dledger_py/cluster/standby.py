@@ -43,6 +43,9 @@ async def _join(admin: Admin, layout: Layout, broker_name: str) -> bool:
     (group,) = await admin.site_status(broker_name=broker_name)
     listed = {member.node for member in group.members}
     joined = {node for node, status in group.statuses.items() if status.state != "joining"}
+    for status in group.statuses.values():
+        if status.state == "standby":  # An admission reaches the members at different times.
+            joined -= set(status.arrivals)
     members = layout.members_at(WEST)
     for member in members:
         if member.node not in listed:
