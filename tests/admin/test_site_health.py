@@ -20,7 +20,7 @@ def lag(**fields):
 
 def judged(standby, **voter):
     members = (
-        member(0, **LOG, stableAddress="main:1", **voter),
+        member(0, **LOG | voter, stableAddress="main:1"),
         member(1, **LOG | lag() | {"siteState": "standby", "stableAddress": "west:1"} | standby),
     )
     server = evolve(name_server(0), stable_addresses={"broker-a": "main:1"})
@@ -46,6 +46,13 @@ def test_a_problem_of_the_standby_only_degrades_the_group(standby, text):
     (finding,) = judged(standby).findings
     assert Severity.DEGRADED is finding.severity
     assert text in finding.text
+
+
+@pytest.mark.parametrize(("epoch", "text"), [(1, "new node name"), (2, "repeat the promotion")])
+def test_only_a_promoted_leader_shows_that_a_fenced_member_is_not_listed(epoch, text):
+    fenced = {"siteState": "fenced", "raftTerm": str(first_term_of(epoch))}
+    findings = judged(fenced, raftMembership="n0:voter").findings
+    assert any(text in finding.text for finding in findings)
 
 
 def test_a_superseded_log_does_not_decide_who_the_voters_are():

@@ -81,13 +81,19 @@ def site_problem(
     member: MemberState, leader: MemberState | None, registration_gaps: Mapping[str, str]
 ) -> str:
     """Describe what is wrong with a standby or outdated member, to follow its name."""
+    leader_epoch = epoch_of(leader.term or 0) if leader else 0
+    is_unlisted = not member.membership and epoch_of(member.term or 0) <= leader_epoch
+    if member.site_state == "fenced" and is_unlisted:
+        return (
+            "is not a member according to the promoted log, but may have messages that the "
+            "promotion lost; keep its data, and add a member with a new node name instead"
+        )
     if member.is_outdated:
         return describe_outdated(member.site_state)
     if member.membership != "standby" or member.failure is not None:
         return ""
     if member.site_state == "joining":
         return "is still receiving its first copy of the log"
-    leader_epoch = epoch_of(leader.term or 0) if leader else 0
     if member.site_state == "active" and epoch_of(member.term or 0) < leader_epoch:
         return "has not learned of the promotion and may still accept writes; repeat the promotion"
     lag = member.standby_lag
