@@ -18,7 +18,7 @@ from collections import deque
 from collections.abc import AsyncIterator, Callable
 from contextlib import asynccontextmanager, suppress
 from contextvars import Context, copy_context
-from threading import Lock
+from threading import Condition, Lock, get_ident
 from typing import Any, Final
 
 import anyio
@@ -32,6 +32,10 @@ from dledger_py.worker.abandoned import record_abandoned
 
 IDLE_S: Final = 1.0
 """How long a thread waits for a call before it returns to AnyIO, which ends it some time later."""
+
+_borrowed: set[int] = set()
+"""The ids of the threads that the workers in this process have borrowed from AnyIO."""
+_borrowed_changed: Final = Condition()
 
 
 @define(eq=False)
@@ -104,7 +108,9 @@ class Threads:
 
     async def _borrow_thread(self, limiter: anyio.CapacityLimiter) -> None:
         try:
-            await anyio.to_thread.run_sync(self._serve, abandon_on_cancel=True, limiter=limiter)
+            await anyio.to_thread.run_sync(
+                _run_borrowed, self._serve, abandon_on_cancel=True, limiter=limiter
+            )
         except RuntimeError as error:  # The process cannot start a thread, which fails one call.
             with self._lock:
                 if self._queued:
@@ -178,3 +184,19 @@ async def open_threads() -> AsyncIterator[Threads]:
             yield threads
         finally:
             threads._close()
+
+
+def wait_threads_returned() -> None:
+    """Block until the abandoned calls of the stopped workers in this process have ended."""
+    with _borrowed_changed:
+        _borrowed_changed.wait_for(lambda: not _borrowed)
+
+
+def _run_borrowed(serve: Callable[[], None]) -> None:
+    _borrowed.add(get_ident())
+    try:
+        serve()
+    finally:
+        with _borrowed_changed:
+            _borrowed.discard(get_ident())
+            _borrowed_changed.notify_all()

@@ -30,9 +30,10 @@ def test_a_second_ctrl_c_stops_immediately(start, rocketmq, processes):
     assert "finished slow" not in program.output
 
 
-def test_a_handler_that_never_returns_does_not_prevent_the_exit(start, rocketmq, tmp_path):
+@pytest.mark.parametrize("loop", ["asyncio", "trio"])
+def test_a_handler_that_never_returns_does_not_prevent_the_exit(start, rocketmq, tmp_path, loop):
     (tmp_path / "shop.py").write_text(SHOP.replace("Worker()", "Worker(drain_timeout_s=0)"))
-    program = start()
+    program = start("--backend", loop)
     send(rocketmq, b"slow")
     program.expect("started slow")
 

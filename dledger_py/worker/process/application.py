@@ -21,6 +21,7 @@ from dledger_py.worker.process.options import FAILED, UNREACHABLE, USAGE, Option
 from dledger_py.worker.process.reports import Report
 from dledger_py.worker.process.stopping import StopRequest, exit_immediately
 from dledger_py.worker.running import SHUTDOWN_TIMEOUT_S
+from dledger_py.worker.threads import wait_threads_returned
 from dledger_py.worker.watchdog import Watchdog
 
 HEARTBEAT_INTERVAL_S: Final = 1.0
@@ -66,6 +67,8 @@ class Application:
             raise _explain(error) from None
         finally:
             self._stop.request()
+            # Python would not wait for a plain handler, because AnyIO may use daemon threads.
+            threading.Thread(target=wait_threads_returned, name="handlers", daemon=False).start()
             threading.Thread(target=_abandon_threads, name="thread limit", daemon=True).start()
         logger.info("the worker has stopped")
 
