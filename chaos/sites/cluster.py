@@ -250,3 +250,4 @@ async def _add_standbys(sites: TwoSites) -> None:
         peer = f"{sites.network.host(WEST)}:{sites.port(node) + 1}"
         await admin.add_member(node, peer, site=WEST)
     await sites.wait_replicated()
+    await sites.wait_replicated()  # The earlier members must also have the last admission.

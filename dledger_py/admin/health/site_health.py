@@ -93,7 +93,7 @@ def site_problem(
     if member.membership != "standby" or member.failure is not None:
         return ""
     if member.site_state == "joining":
-        return "is still receiving its first copy of the log"
+        return "is still receiving its first copy of the log, or waits for its site's majority"
     if member.site_state == "active" and epoch_of(member.term or 0) < leader_epoch:
         return "has not learned of the promotion and may still accept writes; repeat the promotion"
     lag = member.standby_lag
