@@ -450,7 +450,7 @@ async def test_pipelined_sends_succeed_in_order_during_a_handover(
 
 @pytest.mark.slow
 async def test_a_successor_loads_its_deduplication_cache_before_it_leads(tmp_path) -> None:
-    properties = props.encode({props.UNIQ_KEY: "id-1"})
+    ids = {body: props.encode({props.UNIQ_KEY: body.decode()}) for body in (b"before", b"between")}
     roles_when_loaded = []
     async with stable_group(tmp_path) as group:
         leader, (successor, _) = await group.wait_leader(), await group.wait_followers()
@@ -458,14 +458,11 @@ async def test_a_successor_loads_its_deduplication_cache_before_it_leads(tmp_pat
         loader, on_loaded = context.deduplication_loader, context.deduplication_loader.on_loaded
         loader.on_loaded = lambda: (roles_when_loaded.append(context.view().role), on_loaded())
         async with dial(leader) as client, dial(successor) as direct:
-            before = await send(client, "orders", b"before", properties=properties)
+            before = await send(client, "orders", b"before", properties=ids[b"before"])
             await direct.call(PrepareToLead(), timeout_s=PATIENCE_S)
-            between = await send(client, "orders", b"between", properties=properties)
+            between = await send(client, "orders", b"between", properties=ids[b"between"])
             await client.call(TransferLeadership(transferee_id=successor.node))
-            repeated = [
-                await send(direct, "orders", body, properties=properties)
-                for body in (b"before", b"between")
-            ]
+            repeated = [await send(direct, "orders", body, properties=ids[body]) for body in ids]
 
     assert ["follower"] == roles_when_loaded
     assert [before.header, between.header] == [reply.header for reply in repeated]
