@@ -90,7 +90,7 @@ async def run(directory: Path, plan: Plan, *, say: Say) -> Verdict:
         *abandoned(steps, workers.graceful_pids),
     ]
     finishes = sum(step.is_finish for step in steps)
-    interrupted = sum(-1 if s.is_finish else 1 for s in steps if s.pid in workers.killed_pids)
+    interrupted = sum(journal.unfinished_by_pid[pid] for pid in workers.killed_pids)
     if not interrupted:
         findings.append("idle: no kill interrupted a handler")
     repeats = finishes - sum(map(len, journal.finished.values()))
@@ -123,6 +123,7 @@ async def _send_bad_jobs(jobs: BadJobs, workers: Workers, say: Say) -> None:
 
 async def _inject_faults(cluster: LocalCluster, load: Load, workers: Workers, times: int) -> None:
     for number in range(1, times + 1):
+        await workers.pause_oldest_in_handler()
         for signal_number in (signal.SIGKILL, signal.SIGTERM):
             await workers.end_oldest(signal_number)
             await workers.start()

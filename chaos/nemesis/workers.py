@@ -48,6 +48,22 @@ class Workers:
         ):
             raise TimeoutError(f"worker {self.started} did not start to handle messages")
 
+    async def pause_oldest_in_handler(self) -> None:
+        """Pause the oldest worker so that a kill interrupts a handler. **Raises** TimeoutError."""
+        process = self.running[0]
+
+        def try_to_pause() -> bool:
+            process.send_signal(signal.SIGSTOP)
+            os.waitid(os.P_PID, process.pid, os.WSTOPPED | os.WEXITED | os.WNOWAIT)
+            self.journal.read()
+            if self.journal.unfinished_by_pid[process.pid]:
+                return True
+            process.send_signal(signal.SIGCONT)
+            return False
+
+        if not await self.journal.wait_until(try_to_pause):
+            raise TimeoutError(f"process {process.pid} no longer handles messages")
+
     async def end_oldest(self, number: signal.Signals) -> None:
         """Signal the oldest worker, and wait until it has exited. **Raises** TooSlowError."""
         process = self.running.pop(0)

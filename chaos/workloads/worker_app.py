@@ -20,7 +20,7 @@ from chaos.workloads.worker_journal import JOURNAL
 from dledger_py.worker import Retry, Worker
 
 WORK_S: Final = 0.02
-"""The duration of a handler, which is long enough for every kill to interrupt several of them."""
+"""The duration of a handler, which is long enough for several of them to overlap."""
 
 INVISIBLE_S: Final = 5
 """How long the messages of a killed process stay invisible. A short time keeps the run short."""

@@ -25,6 +25,7 @@ class Journal:
     failed: defaultdict[str, set[str]] = field(factory=lambda: defaultdict(set))
     """A handler records a failure instead of a start, so a failure is not a step."""
     lines_by_pid: Counter[int] = field(factory=Counter)
+    unfinished_by_pid: Counter[int] = field(factory=Counter)
     _position: int = 0
 
     def read(self) -> None:
@@ -40,6 +41,7 @@ class Journal:
                 continue
             step = Step(handler=handler, pid=int(pid), value=value, is_finish=kind == "finish")
             self.steps.append(step)
+            self.unfinished_by_pid[step.pid] += -1 if step.is_finish else 1
             if step.is_finish:
                 self.finished[handler].add(value)
 
