@@ -99,12 +99,13 @@ def test_an_emptied_member_of_a_restored_group_does_not_vote_before_its_id_is_re
     assert emptied.has_vote
 
 
-def test_a_member_that_is_catching_up_accepts_directories_that_were_replaced_before_it_joined():
+@pytest.mark.parametrize("logged_id", [90, 100], ids=["catching up", "returning"])
+def test_a_member_accepts_its_group_after_all_other_directories_were_replaced(logged_id):
     newer = encode_configuration(configuration(n0=100, n1=101, n2=102))
     greeting = hello(receiver_directory_id=100, configuration_index=9, configuration=newer)
-    table = members(n0=90, n1=91, n2=92)
+    table = members(n0=logged_id, n1=91, n2=92)
 
-    assert members(n0=100, n1=91, n2=92).directory_rejection(greeting)
+    assert table.directory_rejection(evolve(greeting, directory_id=7))
     assert table.directory_rejection(evolve(greeting, receiver_directory_id=0))
     assert table.directory_rejection(evolve(greeting, configuration_index=5))
     assert table.directory_rejection(greeting) is None

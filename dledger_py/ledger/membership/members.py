@@ -480,6 +480,8 @@ class Members:
 
         Return None if the directory's id matches the recorded id, if no id is recorded, or if the
         hello supersedes the recorded ids.
+
+        **Raises** PeerFrameError if the configuration in the hello is malformed.
         """
         is_expected = self.known_directory_id_of(hello.sender) in (0, hello.directory_id)
         if is_expected or self._supersedes_ids(hello):
@@ -493,16 +495,16 @@ class Members:
     def _supersedes_ids(self, hello: Hello) -> bool:
         """Check whether the hello has a newer configuration from a sender that can be trusted.
 
-        Normally the sender must be a known member. However, a new member first receives the entries
-        from before it joined, and every directory in those may have been replaced since. It trusts
-        any sender that knows its directory id, because only its own group has recorded that id.
+        The sender must know this member's directory id, which only its own group has recorded. The
+        sender's id may be recorded in the newer configuration alone, because every directory in the
+        local log may have been replaced since.
         """
         if hello.configuration_index <= max(self._index, self._newer_index):
             return False
         if hello.receiver_directory_id != self.own.directory_id:
             return False
-        is_catching_up = not self.is_recorded
-        return is_catching_up or hello.directory_id == self.known_directory_id_of(hello.sender) != 0
+        recorded = self.known_directory_id_of(hello.sender), _directory_ids(hello).get(hello.sender)
+        return hello.directory_id != 0 and hello.directory_id in recorded
 
     def record_hello(self, hello: Hello) -> None:
         """Record the metadata that a peer reports about itself and the group.
