@@ -76,10 +76,10 @@ def _chaos(
     return Part(f"chaos-{scenario}", minutes, lane, targets, needs)
 
 
-def _interop(name: str, minutes: float, *runs: str) -> Part:
+def _interop(name: str, minutes: float, *runs: str, lane: Lane = SHARED) -> Part:
     """Return a part that uses the programs as built, because builds cannot run concurrently."""
     targets = tuple(f"{target} BUILD=0" for target in runs)
-    return Part(f"interop-{name}", minutes, SHARED, targets, _CLIENTS)
+    return Part(f"interop-{name}", minutes, lane, targets, _CLIENTS)
 
 
 def _awkward(situation: str, minutes: float) -> Part:
@@ -133,6 +133,7 @@ PARTS: Final = (
         7,
         f"interop CLIENTS=java55 SCENARIOS='{_FEATURES}'",
         "interop CLIENTS='java java551 java49' SCENARIOS='steady failover transactions-failover'",
+        lane=ALONE,  # A starved Java client can miss a reset, and then pauses for 30 s.
     ),
     _interop("others", 6, f"interop CLIENTS='go node python' SCENARIOS='{_FEATURES}'"),
     _interop(
