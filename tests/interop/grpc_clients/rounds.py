@@ -26,8 +26,8 @@ from tests.polling import wait_until
 START_LIMIT_S = 120
 HALFWAY_LIMIT_S = 15
 CHECK_LIMIT_S = 100
-"""The deadline, counted from the common start. Messages that a killed proxy held for a push
-consumer are redelivered after up to 60 s.
+"""The deadline, counted from the common start or the last kill. Messages that a killed server held
+for a push consumer are redelivered after up to 60 s.
 """
 
 BETWEEN_KILLS_S = 3
@@ -158,8 +158,6 @@ class Round:
         leader = min(self.cluster.layout.members, key=lambda member: member.grpc_address).node
         with trio.move_on_after(START_LIMIT_S):
             await wait_until(lambda: len(schedule.start.arrived) == count, timeout_s=math.inf)
-        for limit in self._limits:
-            limit.deadline = trio.current_time() + CHECK_LIMIT_S
         if schedule.killed:
             await self._make_leader(leader)
         schedule.start.opened.set()
@@ -173,6 +171,8 @@ class Round:
             await trio.sleep(BETWEEN_KILLS_S)
             await self._kill_as_leader(leader)  # It stays down, so no client can wait for it.
         schedule.kills_done.set()
+        for limit in self._limits:
+            limit.deadline = trio.current_time() + CHECK_LIMIT_S
 
     async def _kill_as_leader(self, node: str) -> None:
         await self._make_leader(node)
