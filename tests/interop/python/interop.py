@@ -181,11 +181,13 @@ class Program:
             if key == "bad" and message.reconsume_times == 0:
                 raise Wrong("asked for again")
 
-        self.consumer(self.group("retry"), receive)
+        # This client drops a message if a kill interrupts its send-back. With one thread, the
+        # arrival of the next message shows that the send-back is complete.
+        self.consumer(self.group("retry"), receive, threads=1)
         producer = self.new_producer()
-        for key in ("good", "bad"):
+        for key in ("bad", "good"):
             self.send(producer, key)
-        self.wait(lambda: len(times) == 2, lambda: f"seen {times}")
+            self.wait(lambda key=key: key in times, lambda: f"seen {times}")
         self.halfway()
         self.wait(lambda: times["bad"] == 1, lambda: f"came again: {times}")
         if times["good"] != 0:
@@ -313,6 +315,7 @@ class Program:
         orderly: bool = False,
         broadcast: bool = False,
         instance: str | None = None,
+        threads: int | None = None,
     ) -> None:
         model = rocketmq.MessageModel
         consumer = rocketmq.PushConsumer(
@@ -321,6 +324,8 @@ class Program:
         self.configure(consumer)
         if instance is not None:
             consumer.set_instance_name(instance)
+        if threads is not None:
+            consumer.set_thread_count(threads)
         consumer.subscribe(self.options.topic, receive, expression)
         consumer.start()
         self.open.append(consumer)
