@@ -5,6 +5,7 @@ commits exactly that offset or pulls from it. After such a pull, the leader prop
 While a reset is pending, other commits for the queue are ignored, because they refer to messages
 that were consumed before the reset. A leader change therefore neither loses nor repeats a reset.
 The latest reset of a queue wins. Resets are deleted together with their topic or group.
+A reset's target always equals the group's offset, so it follows if a trim or a purge moves that.
 
 **Source**: RocketMQ's `ConsumerOffsetManager.java`. RocketMQ loses pending resets on exit. It also
 clears a reset after reporting the new offset once, even if that response is lost.
@@ -64,6 +65,11 @@ class Resets:
         self._usage.add(group, (topic, queue_id) not in queues)
         queues[topic, queue_id] = reset
         self._keys[group, topic, queue_id] = None
+
+    def move(self, group: str, topic: str, queue_id: int, offset: int) -> None:
+        """Change the target of the queue's pending reset, if there is one."""
+        if group in self._groups and (reset := self.get(group, topic, queue_id)) is not None:
+            self.put(group, topic, queue_id, (offset, reset[1]))
 
     def end(self, group: str, topic: str, queue_id: int, offset: int) -> bool:
         """Complete the pending reset if its target is `offset`. Otherwise, return False."""

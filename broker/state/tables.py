@@ -217,6 +217,7 @@ class Tables:
             self.lite_topics.put_offset(group, *lite_name, offset)
         else:
             self.offsets.put(group, topic, queue_id, offset)
+            self.resets.move(group, topic, queue_id, offset)
 
     def replace_with(self, other: "Tables") -> None:
         """Take over the contents of `other`. The caller must not use `other` afterwards.

@@ -55,7 +55,7 @@ class PurgeMessages:
             for queue_id, end in tables.queues.ends(topic).items():
                 group_queue = self.group, topic, queue_id
                 reset_pops(tables, group_queue, end, self.stamped_ms)
-                tables.offsets.put(self.group, topic, queue_id, end)
+                tables.put_progress(group_queue, end)
             effects.append(OffsetsReset(self.group, topic))
         for key in keys:
             tables.purges.put(*key, position)

@@ -168,6 +168,7 @@ def _print_failure(result: Result, options: argparse.Namespace) -> None:
     seed, members, seconds, mix = result.seed, result.members, options.seconds, result.mix
     faults = plan_of(seed, members, seconds, mix)
     if not options.no_shrink:
+        print(f"seed {seed} failed: {result.violation}\nshrinking its plan", flush=True)
         faults = shrink(
             faults,
             lambda fewer: bool(run(seed, members, seconds, fewer, mix=mix).violation),
