@@ -32,6 +32,7 @@ GOOD_JOBS: Final = 20
 OUTAGE_BACKOFF_S: Final = 60
 """Long enough for the whole backlog to wait at the same time. It returns during later faults."""
 
+POISON_TIMEOUT_S: Final = 3 * RECOVERY_TIMEOUT_S  # About 15 workers crash, one after another.
 GOOD_JOBS_TIMEOUT_S: Final = 5.0
 """How long good jobs may wait after a backlog. This allows for a busy machine."""
 
@@ -93,9 +94,11 @@ class BadJobs:
             for handler in (POISON, ORDERED_POISON):
                 self.poison |= {(handler, f"{word}-0"): text for word, text in REASONS.items()}
                 self.good[handler] |= {v for v in values if (handler, v) not in self.poison}
-            with trio.move_on_after(RECOVERY_TIMEOUT_S):
+            with trio.move_on_after(POISON_TIMEOUT_S) as waiting:
                 while not await self._is_poison_dead():  # noqa: ASYNC110 - polls the brokers
                     await trio.sleep(10 * POLL_INTERVAL_S)
+            if waiting.cancelled_caught:
+                self.findings.append(f"stalled: poison was not dead after {POISON_TIMEOUT_S:g} s")
 
     async def _is_poison_dead(self) -> bool:
         letters = await read_dead_letters(self.client, (POISON, ORDERED_POISON))
