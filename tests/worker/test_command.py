@@ -39,7 +39,8 @@ def test_sigterm_finishes_the_work_in_progress(start, rocketmq, tmp_path, backen
 
 def test_a_crashed_process_is_restarted_and_none_outlives_the_supervisor(start, rocketmq):
     program = start("--processes", "2", "--listen", "0")
-    program.expect("is consuming", times=2)
+    while program.get("/readyz")[0] != 200:  # A crash during the start would be fatal.
+        assert program.process.poll() is None
     os.kill(int(program.expect(r"process 2 has the pid (\d+)")), signal.SIGKILL)
     program.expect("process 2 was killed by SIGKILL and will be restarted in 0.5 s")
     program.expect("is consuming", times=3)

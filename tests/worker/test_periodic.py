@@ -202,7 +202,7 @@ def test_a_cancelled_timer_is_replaced(rocketmq, rocketmq_worker, monkeypatch):
         return (await jobs.list_jobs(Admin(rocketmq.address), "periodic-report", "scheduled")).jobs
 
     ticks = []
-    monkeypatch.setattr(periodic, "REPAIR_INTERVAL_S", 0.1)
+    monkeypatch.setattr(periodic, "REPAIR_INTERVAL_S", 1)  # The worker must be idle in between.
     set_clock(rocketmq, 1)
     with rocketmq_worker(job(ticks, every="10m")):
         block_until(lambda: trio.run(list_timers))
