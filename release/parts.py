@@ -37,7 +37,7 @@ class Part:
     @property
     def limit_s(self) -> float:
         """The time after which the part is taken to hang. A background part may have to wait."""
-        return 60 * (180 if self.lane is Lane.BACKGROUND else 15 + 5 * self.minutes)
+        return 60 * (480 if self.lane is Lane.BACKGROUND else 15 + 5 * self.minutes)
 
 
 ALONE, SHARED, BACKGROUND = Lane.ALONE, Lane.SHARED, Lane.BACKGROUND
@@ -98,7 +98,7 @@ PARTS: Final = (
     _awkward("groups", 7),
     _awkward("gap", 5),
     _awkward("slow-link", 9),
-    Part("simulators-brokers", 30, BACKGROUND, "sim WHOLE=1 RUNS=120 ALL_PAIRS=1"),
+    Part("simulators-brokers", 50, BACKGROUND, "sim WHOLE=1 RUNS=120 ALL_PAIRS=1"),
     Part("simulators-raft-and-mutants", 10, BACKGROUND, "sim WHOLE_RUNS=1 MUTANTS=1"),
     _chaos("leader-kills", 0.7, "TIMES=3", "TIMES=2 ALL=1"),
     _chaos("cut-off", 0.7, "TIMES=2", "TIMES=2 ONE_WAY=1"),
