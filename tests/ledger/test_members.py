@@ -4,7 +4,7 @@ import pytest
 from attrs import evolve
 
 from dledger_py.ledger.config import LedgerConfig
-from dledger_py.ledger.membership.member_info import Details, encode
+from dledger_py.ledger.membership.member_info import Details, Fork, encode
 from dledger_py.ledger.membership.members import LOCATION_HASH_BIT, Members
 from dledger_py.ledger.peers.peer_frames import (
     HELLO_LIMIT_BYTES,
@@ -114,6 +114,48 @@ def test_a_member_accepts_its_group_after_all_other_directories_were_replaced(lo
 
     assert 102 == table.hello_to("n2", 1, (0, b"")).receiver_directory_id
     assert table.directory_rejection(hello(directory_id=91))
+
+
+def with_sites(fork, **directory_ids):
+    """Return a configuration with the voters n0 and n1 and the standby member n2."""
+
+    def details(name):
+        site, number = "west" if name == "n2" else "main", directory_ids[name]
+        return encode(Details(address="h" * 290 + ":1", directory_id=number, site=site, fork=fork))
+
+    return Configuration(
+        voters=("n0", "n1"), learners=("n2",), details=tuple((n, details(n)) for n in PEERS)
+    )
+
+
+def hello_from(sender, directory_id, index, logged):
+    """Return a hello to n0. Its configuration is shortened because of the long addresses."""
+    own = evolve(OWN, directory_id=directory_id)
+    table = Members(evolve(CONFIG, node=sender), own, DirectoryId(directory_id, False), logged, 1)
+    return table.hello_to("n0", 1, (index, encode_configuration(logged)))
+
+
+@pytest.mark.parametrize("earlier", [None, Fork(commit=2, index=2, term=1)])
+def test_a_later_promotion_outranks_a_higher_index(earlier):
+    old = with_sites(earlier, n0=100, n1=91, n2=102)
+    new = with_sites(Fork(commit=6, index=6, term=2), n0=100, n1=101, n2=102)
+    table = members(n0=100, n1=91, n2=102)
+    for index, logged, expected in [(50, old, 91), (9, new, 101), (60, old, 101)]:
+        table.record_hello(hello_from("n2", 102, index, logged))
+        assert expected == table.known_directory_id_of("n1")
+
+
+@pytest.mark.parametrize(
+    ("sender", "index", "is_accepted"), [("n2", 7, True), ("n2", 6, False), ("n1", 50, False)]
+)
+def test_the_old_site_vouches_only_for_its_own_replacements_after_the_fork(
+    sender, index, is_accepted
+):
+    ids, table = {"n0": 100, "n1": 101, "n2": 102}, members()
+    table.use(with_sites(Fork(commit=6, index=6, term=2), **ids), 9)
+    greeting = hello_from(sender, 77, index, with_sites(None, **ids | {sender: 77}))
+
+    assert is_accepted == (table.directory_rejection(greeting) is None)
 
 
 def test_right_to_vote_is_not_revoked_once_granted():

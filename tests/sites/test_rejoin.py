@@ -1,7 +1,5 @@
 """A member that rejoins keeps running with its old log until its copy is complete."""
 
-import shutil
-
 import pytest
 import trio
 
@@ -23,8 +21,8 @@ from dledger_py.remoting.commands.topics import CreateTopic
 from dledger_py.runtime.progress import SILENT
 from dledger_py.terms import first_term_of
 from tests.polling import wait_until
-from tests.sites.site_archives import SMALL_LOG, rejoin_main, trim_log
-from tests.sites.site_states import lose_main, supersede_main
+from tests.sites.site_archives import SMALL_LOG, trim_log
+from tests.sites.site_states import supersede_main
 from tests.sites.two_sites import TOPIC, two_sites
 
 pytestmark = pytest.mark.slow
@@ -212,33 +210,4 @@ async def test_a_superseded_member_that_was_removed_is_exported_and_then_reused(
         assert () == steps.obstacles
         await Execution(sites.admin, layout, steps, SILENT, print, print).run()
         await sites.wait_state("standby", "n0")
-        assert NEW == await sites.read("n0")
-
-
-async def replace_only_voter(sites, old, new):
-    await sites.start(new)
-    ledger = sites.context(old).ledger
-    await ledger.add_member(new, sites.group.peer(new))
-    await wait_until(lambda: new in ledger.members.voters and not ledger.members.changing)
-    await ledger.remove_member(old)
-    await sites.leader((new,))
-    await sites.stop(old)
-
-
-@pytest.mark.parametrize("reuses_name", [False, True])
-async def test_a_member_rejoins_after_all_the_members_that_it_knows_were_replaced(
-    tmp_path, reuses_name
-):
-    async with two_sites(tmp_path, 1, 2, set_up=False) as sites:
-        sites.west = ("n1",)
-        await sites.set_up()
-        await lose_main(sites)
-        await sites.promote()
-        await sites.send(b"new")
-        await replace_only_voter(sites, "n1", "n2")
-        if reuses_name:
-            shutil.rmtree(tmp_path / "n1")
-            await replace_only_voter(sites, "n2", "n1")
-        await sites.start("n0")
-        await rejoin_main(sites)
         assert NEW == await sites.read("n0")

@@ -50,7 +50,8 @@ from dledger_py.ledger.membership.configured_peers import (
     has_moved,
     other_addresses,
 )
-from dledger_py.ledger.membership.member_info import Details, Fork, decode, encode
+from dledger_py.ledger.membership.member_info import Details, Fork, decode
+from dledger_py.ledger.membership.rosters import Roster, shorten
 from dledger_py.ledger.peers.peer_frames import (
     HELLO_LIMIT_BYTES,
     Hello,
@@ -58,8 +59,6 @@ from dledger_py.ledger.peers.peer_frames import (
     encode_hello,
 )
 from dledger_py.raft.membership import Configuration
-from dledger_py.raft.membership import decode as decode_configuration
-from dledger_py.raft.membership import encode as encode_configuration
 from dledger_py.raft.types import NodeId
 from dledger_py.runtime.addresses import join_address
 from dledger_py.runtime.host import Socket
@@ -106,9 +105,8 @@ class Members:
     _details: dict[str, Details] = field(factory=dict, init=False)
     _reported_details: dict[str, Details] = field(factory=dict, init=False)
     """The metadata that each member reported in its latest hello."""
-    _newer_index: int = field(init=False, default=0)
-    _newer_directory_ids: dict[str, int] = field(factory=dict, init=False)
-    """The directory ids from a newer committed configuration that is not yet in the local log."""
+    _reported_roster: Roster = field(default=Roster(0, {}), init=False)
+    """The last committed configuration from a hello that was newer than the local log."""
     _moved: bool = field(init=False, default=False)
     """Whether all members have been copied or moved since their addresses were recorded."""
     _admitted: bool = field(init=False, default=False)
@@ -260,9 +258,13 @@ class Members:
 
     def known_directory_id_of(self, name: str) -> int:
         """Return the member's directory id, preferring a newer configuration from a hello."""
-        if self._newer_index > self._index and name in self._newer_directory_ids:
-            return self._newer_directory_ids[name]
-        return self.directory_id_of(name)
+        newest = self._newest_roster
+        return (newest if name in newest.details else self).directory_id_of(name)
+
+    @property
+    def _newest_roster(self) -> Roster:
+        reported, logged = self._reported_roster, Roster(self._index, self._details)
+        return reported if reported.is_newer_than(logged, self.own.directory_id) else logged
 
     def folders(self) -> tuple[int, ...]:
         """Return a fingerprint that distinguishes this group from others with the same names.
@@ -403,7 +405,7 @@ class Members:
             configuration=configuration,
         )
         if len(encode_hello(hello)) > HELLO_LIMIT_BYTES:
-            return evolve(hello, configuration=_only_ids(configuration) if index else b"")
+            return evolve(hello, configuration=shorten(configuration, peer) if index else b"")
         return hello
 
     def rejection(self, hello: Hello) -> str | None:
@@ -483,8 +485,10 @@ class Members:
 
         **Raises** PeerFrameError if the configuration in the hello is malformed.
         """
-        is_expected = self.known_directory_id_of(hello.sender) in (0, hello.directory_id)
-        if is_expected or self._supersedes_ids(hello):
+        if self.known_directory_id_of(hello.sender) in (0, hello.directory_id):
+            return None
+        roster = self._trusted_roster(hello)
+        if roster and (self._is_newer(roster) or self._has_lost_replacement(roster, hello.sender)):
             return None
         return (
             f"{hello.sender!r} has a different data directory than the group expects: the "
@@ -492,28 +496,45 @@ class Members:
             "'dledger admin replaceMember'"
         )
 
-    def _supersedes_ids(self, hello: Hello) -> bool:
-        """Check whether the hello has a newer configuration from a sender that can be trusted.
+    def _trusted_roster(self, hello: Hello) -> Roster | None:
+        """Return the configuration in the hello, if it has one and the sender can be trusted.
 
         The sender must know this member's directory id, which only its own group has recorded. The
         sender's id may be recorded in the newer configuration alone, because every directory in the
         local log may have been replaced since.
         """
-        if hello.configuration_index <= max(self._index, self._newer_index):
-            return False
-        if hello.receiver_directory_id != self.own.directory_id:
-            return False
-        recorded = self.known_directory_id_of(hello.sender), _directory_ids(hello).get(hello.sender)
-        return hello.directory_id != 0 and hello.directory_id in recorded
+        if not hello.configuration_index or hello.receiver_directory_id != self.own.directory_id:
+            return None
+        try:
+            roster = Roster.decode(hello.configuration_index, hello.configuration)
+        except ValueError as error:
+            raise _decode_error(hello, error) from error
+        recorded = self.known_directory_id_of(hello.sender), roster.directory_id_of(hello.sender)
+        return roster if hello.directory_id and hello.directory_id in recorded else None
+
+    def _is_newer(self, roster: Roster) -> bool:
+        return roster.is_newer_than(self._newest_roster, self.own.directory_id)
+
+    def _has_lost_replacement(self, roster: Roster, name: str) -> bool:
+        """Check whether the old site replaced its member in entries that the promotion lost.
+
+        That member must connect to learn that it is superseded. The leader then records its id.
+        """
+        fork = self._details[name].fork if name in self._details else None
+        return (
+            name in self.standbys
+            and fork is not None
+            and roster.index > fork.index
+            and self._newest_roster.is_promoted_after(roster, self.own.directory_id)
+        )
 
     def record_hello(self, hello: Hello) -> None:
         """Record the metadata that a peer reports about itself and the group.
 
         **Raises** PeerFrameError if the configuration in the hello is malformed.
         """
-        if self._supersedes_ids(hello):
-            self._newer_directory_ids = _directory_ids(hello)
-            self._newer_index = hello.configuration_index
+        if (roster := self._trusted_roster(hello)) and self._is_newer(roster):
+            self._reported_roster = roster
         if hello.completed or (hello.configuration_index and self.is_new_group):
             self._has_missed_founding = True
         if hello.receiver_directory_id == self.own.directory_id:
@@ -572,24 +593,6 @@ def _location_hash(directory_id: int, contact: str) -> int:
     """Return a hash that identifies a data directory at a particular address."""
     digest = blake2b(f"{directory_id:x} {contact}".encode(), digest_size=8).digest()
     return int.from_bytes(digest, "big") | LOCATION_HASH_BIT
-
-
-def _only_ids(configuration: bytes) -> bytes:
-    """Reduce a configuration's metadata to the directory ids, which are all that a hello needs."""
-    decoded = decode_configuration(configuration)
-    details = tuple(
-        (name, encode(Details(address="", directory_id=decode(raw).directory_id)))
-        for name, raw in decoded.details
-    )
-    return encode_configuration(evolve(decoded, details=details))
-
-
-def _directory_ids(hello: Hello) -> dict[str, int]:
-    try:
-        decoded = decode_configuration(hello.configuration)
-        return {name: decode(raw).directory_id for name, raw in decoded.details}
-    except ValueError as error:
-        raise _decode_error(hello, error) from error
 
 
 def _decode_error(hello: Hello, error: ValueError) -> PeerFrameError:

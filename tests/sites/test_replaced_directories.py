@@ -1,0 +1,93 @@
+"""Members agree on their data directories although the sites' logs have diverged."""
+
+import shutil
+
+import pytest
+
+from tests.polling import wait_until
+from tests.sites.site_archives import rejoin_main
+from tests.sites.two_sites import two_sites
+
+pytestmark = pytest.mark.slow
+
+
+async def replace_only_voter(sites, old, new):
+    await sites.start(new)
+    ledger = sites.context(old).ledger
+    await ledger.add_member(new, sites.group.peer(new))
+    await wait_until(lambda: new in ledger.members.voters and not ledger.members.changing)
+    await ledger.remove_member(old)
+    await sites.leader((new,))
+    await sites.stop(old)
+
+
+async def promote_west(sites, *, main_changes_members):
+    """Promote a log that is much shorter than that of `main`, and leave `main` stopped."""
+    await sites.set_up()
+    await sites.stop(*sites.west)
+    await sites.send(*[b"lost"] * 100)
+    if main_changes_members:
+        ledger = sites.context("n0").ledger
+        await ledger.add_member("n3", sites.group.peer("n3"))
+        await ledger.remove_member("n3")
+    await sites.stop("n0")
+    await sites.start(*sites.west)
+    await sites.wait_state("standby", *sites.west)
+    await sites.promote()
+    await sites.send(b"new")
+
+
+@pytest.mark.parametrize(
+    ("reuses_name", "main_changes_members"), [(False, False), (True, False), (True, True)]
+)
+async def test_a_member_rejoins_after_all_the_members_that_it_knows_were_replaced(
+    tmp_path, reuses_name, main_changes_members
+):
+    async with two_sites(tmp_path, 1, 3, set_up=False) as sites:
+        sites.west = ("n1",)
+        await promote_west(sites, main_changes_members=main_changes_members)
+        await replace_only_voter(sites, "n1", "n2")
+        if reuses_name:
+            shutil.rmtree(tmp_path / "n1")
+            await replace_only_voter(sites, "n2", "n1")
+        await sites.start("n0")
+        await rejoin_main(sites)
+        assert [b"new"] == await sites.read("n0")
+
+
+async def test_a_superseded_site_does_not_prevent_the_replacement_of_a_member(tmp_path):
+    async with two_sites(tmp_path, 1, 3, set_up=False) as sites:
+        sites.west = ("n1", "n2")
+        await promote_west(sites, main_changes_members=True)
+        await sites.start("n0")
+        leader = await sites.leader(sites.west)
+        ledger, (follower,) = sites.context(leader).ledger, set(sites.west) - {leader}
+        await sites.wait_state("superseded", "n0")
+        await wait_until(lambda: "n0" in ledger.members.known_peers)
+
+        await ledger.remove_member(follower)
+        await sites.stop(follower)
+        shutil.rmtree(tmp_path / follower)
+        await replace_only_voter(sites, leader, follower)
+        assert [b"new"] == await sites.read(follower)
+
+
+async def test_a_member_rejoins_although_the_promotion_lost_its_replacement(tmp_path):
+    async with two_sites(tmp_path, 1, 2, set_up=False) as sites:
+        sites.west = ("n1",)
+        await sites.set_up()
+        await sites.stop("n1")
+        await replace_only_voter(sites, "n0", "n2")
+        shutil.rmtree(tmp_path / "n0")
+        sites.main = ()  # The empty directory must join instead of founding a group.
+        await replace_only_voter(sites, "n2", "n0")
+        await sites.stop("n0")
+        await sites.start("n1")
+        await sites.wait_state("standby", "n1")
+        await sites.promote()
+        await sites.send(b"new")
+
+        await sites.start("n0")
+        sites.main = ("n0",)
+        await rejoin_main(sites)
+        assert [b"new"] == await sites.read("n0")
