@@ -201,7 +201,14 @@ def _members(
 ) -> Members:
     details = own_details(config, recovered.directory_id, listener)
     index = core.log.configuration_index
-    return Members(config, details, recovered.directory_id, core.configuration, index)
+    return Members(
+        config,
+        details,
+        recovered.directory_id,
+        core.configuration,
+        index,
+        last_term=lambda: core.log.last_term,
+    )
 
 
 def _applier(

@@ -15,6 +15,7 @@ from dledger_py.ledger.peers.peer_frames import (
 from dledger_py.raft.membership import Configuration
 from dledger_py.raft.membership import encode as encode_configuration
 from dledger_py.storage import DirectoryId
+from dledger_py.terms import first_term_of
 
 PEERS = {"n0": "h0:1", "n1": "h1:1", "n2": "h2:1"}
 CONFIG = LedgerConfig(node="n0", peers=PEERS, data_dir="nowhere")
@@ -156,6 +157,30 @@ def test_the_old_site_vouches_only_for_its_own_replacements_after_the_fork(
     greeting = hello_from(sender, 77, index, with_sites(None, **ids | {sender: 77}))
 
     assert is_accepted == (table.directory_rejection(greeting) is None)
+
+
+def test_only_one_directory_takes_the_place_of_a_lost_replacement():
+    fork, table = Fork(commit=6, index=6, term=2), members()
+    logged = with_sites(fork, n0=100, n1=101, n2=102)
+    table.use(logged, 9)
+    table.record_hello(hello_from("n2", 78, 8, with_sites(None, n0=100, n1=101, n2=78)))
+    recorded = {name: encode(details) for name, details in table.outdated_details()}
+    table.use(evolve(logged, details=tuple((dict(logged.details) | recorded).items())), 10)
+
+    assert 78 == table.directory_id_of("n2")
+    assert table.directory_rejection(
+        hello_from("n2", 77, 7, with_sites(None, n0=100, n1=101, n2=77))
+    )
+
+
+def test_an_old_fork_is_not_trusted_after_all_members_were_added_again():
+    old = with_sites(Fork(commit=6, index=6, term=2), n0=100, n1=91, n2=92)
+    logged = with_sites(None, n0=100, n1=101, n2=102)
+    table = Members(
+        CONFIG, OWN, DirectoryId(100, False), logged, 50, last_term=lambda: first_term_of(1)
+    )
+
+    assert table.directory_rejection(hello_from("n1", 91, 9, old))
 
 
 def test_right_to_vote_is_not_revoked_once_granted():

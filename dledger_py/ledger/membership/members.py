@@ -34,7 +34,7 @@ metadata and making learners voters, and `links` for the connections.
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from hashlib import blake2b
 
 import structlog
@@ -64,7 +64,7 @@ from dledger_py.runtime.addresses import join_address
 from dledger_py.runtime.host import Socket
 from dledger_py.storage import DirectoryId
 from dledger_py.storage.directory_id import restore_of
-from dledger_py.terms import MAIN_SITE
+from dledger_py.terms import MAIN_SITE, epoch_of
 
 log = structlog.get_logger()
 
@@ -98,6 +98,8 @@ class Members:
     _configuration: Configuration
     _index: int
     """The log index of the current configuration."""
+    _last_term: Callable[[], int] = field(default=lambda: 0, kw_only=True)
+    """Returns the term of the last entry in the log."""
     standbys: tuple[NodeId, ...] = field(default=(), init=False)
     """The members at a site that has no voters (see `sites`)."""
     admission_index: int = field(default=0, init=False)
@@ -264,7 +266,13 @@ class Members:
     @property
     def _newest_roster(self) -> Roster:
         reported, logged = self._reported_roster, Roster(self._index, self._details)
-        return reported if reported.is_newer_than(logged, self.own.directory_id) else logged
+        return reported if self._is_newer(reported, logged) else logged
+
+    def _is_newer(self, roster: Roster, other: Roster) -> bool:
+        if self.fork is None and epoch_of(self._last_term()):
+            # All members were added after the last promotion, so an old fork would look new.
+            return roster.index > other.index
+        return roster.is_newer_than(other, self.own.directory_id)
 
     def folders(self) -> tuple[int, ...]:
         """Return a fingerprint that distinguishes this group from others with the same names.
@@ -488,7 +496,10 @@ class Members:
         if self.known_directory_id_of(hello.sender) in (0, hello.directory_id):
             return None
         roster = self._trusted_roster(hello)
-        if roster and (self._is_newer(roster) or self._has_lost_replacement(roster, hello.sender)):
+        if roster and (
+            self._is_newer(roster, self._newest_roster)
+            or self._has_lost_replacement(roster, hello.sender)
+        ):
             return None
         return (
             f"{hello.sender!r} has a different data directory than the group expects: the "
@@ -512,13 +523,11 @@ class Members:
         recorded = self.known_directory_id_of(hello.sender), roster.directory_id_of(hello.sender)
         return roster if hello.directory_id and hello.directory_id in recorded else None
 
-    def _is_newer(self, roster: Roster) -> bool:
-        return roster.is_newer_than(self._newest_roster, self.own.directory_id)
-
     def _has_lost_replacement(self, roster: Roster, name: str) -> bool:
         """Check whether the old site replaced its member in entries that the promotion lost.
 
-        That member must connect to learn that it is superseded. The leader then records its id.
+        That member must connect to learn that it is superseded. The leader then records its id
+        without the fork, so that no other directory can take its place in the same way.
         """
         fork = self._details[name].fork if name in self._details else None
         return (
@@ -533,7 +542,7 @@ class Members:
 
         **Raises** PeerFrameError if the configuration in the hello is malformed.
         """
-        if (roster := self._trusted_roster(hello)) and self._is_newer(roster):
+        if (roster := self._trusted_roster(hello)) and self._is_newer(roster, self._newest_roster):
             self._reported_roster = roster
         if hello.completed or (hello.configuration_index and self.is_new_group):
             self._has_missed_founding = True
@@ -574,6 +583,8 @@ class Members:
                 directory_id=reported_details.directory_id,
                 contact=reported_details.contact,
             )
+            if new_details.directory_id != self.directory_id_of(name):
+                new_details = evolve(new_details, fork=None)
             if new_details != logged_details:
                 outdated.append((name, new_details))
         return tuple(outdated)
