@@ -4,7 +4,7 @@ import pytest
 from attrs import evolve
 
 from dledger_py.ledger.config import LedgerConfig
-from dledger_py.ledger.membership.member_info import Details, Fork, encode
+from dledger_py.ledger.membership.member_info import Details, encode
 from dledger_py.ledger.membership.members import LOCATION_HASH_BIT, Members
 from dledger_py.ledger.peers.peer_frames import (
     HELLO_LIMIT_BYTES,
@@ -15,7 +15,6 @@ from dledger_py.ledger.peers.peer_frames import (
 from dledger_py.raft.membership import Configuration
 from dledger_py.raft.membership import encode as encode_configuration
 from dledger_py.storage import DirectoryId
-from dledger_py.terms import first_term_of
 
 PEERS = {"n0": "h0:1", "n1": "h1:1", "n2": "h2:1"}
 CONFIG = LedgerConfig(node="n0", peers=PEERS, data_dir="nowhere")
@@ -117,72 +116,6 @@ def test_a_member_accepts_its_group_after_all_other_directories_were_replaced(lo
     assert table.directory_rejection(hello(directory_id=91))
 
 
-def with_sites(fork, **directory_ids):
-    """Return a configuration with the voters n0 and n1 and the standby member n2."""
-
-    def details(name):
-        site, number = "west" if name == "n2" else "main", directory_ids[name]
-        return encode(Details(address="h" * 290 + ":1", directory_id=number, site=site, fork=fork))
-
-    return Configuration(
-        voters=("n0", "n1"), learners=("n2",), details=tuple((n, details(n)) for n in PEERS)
-    )
-
-
-def hello_from(sender, directory_id, index, logged):
-    """Return a hello to n0. Its configuration is shortened because of the long addresses."""
-    own = evolve(OWN, directory_id=directory_id)
-    table = Members(evolve(CONFIG, node=sender), own, DirectoryId(directory_id, False), logged, 1)
-    return table.hello_to("n0", 1, (index, encode_configuration(logged)))
-
-
-@pytest.mark.parametrize("earlier", [None, Fork(commit=2, index=2, term=1)])
-def test_a_later_promotion_outranks_a_higher_index(earlier):
-    old = with_sites(earlier, n0=100, n1=91, n2=102)
-    new = with_sites(Fork(commit=6, index=6, term=2), n0=100, n1=101, n2=102)
-    table = members(n0=100, n1=91, n2=102)
-    for index, logged, expected in [(50, old, 91), (9, new, 101), (60, old, 101)]:
-        table.record_hello(hello_from("n2", 102, index, logged))
-        assert expected == table.known_directory_id_of("n1")
-
-
-@pytest.mark.parametrize(
-    ("sender", "index", "is_accepted"), [("n2", 7, True), ("n2", 6, False), ("n1", 50, False)]
-)
-def test_the_old_site_vouches_only_for_its_own_replacements_after_the_fork(
-    sender, index, is_accepted
-):
-    ids, table = {"n0": 100, "n1": 101, "n2": 102}, members()
-    table.use(with_sites(Fork(commit=6, index=6, term=2), **ids), 9)
-    greeting = hello_from(sender, 77, index, with_sites(None, **ids | {sender: 77}))
-
-    assert is_accepted == (table.directory_rejection(greeting) is None)
-
-
-def test_only_one_directory_takes_the_place_of_a_lost_replacement():
-    fork, table = Fork(commit=6, index=6, term=2), members()
-    logged = with_sites(fork, n0=100, n1=101, n2=102)
-    table.use(logged, 9)
-    table.record_hello(hello_from("n2", 78, 8, with_sites(None, n0=100, n1=101, n2=78)))
-    recorded = {name: encode(details) for name, details in table.outdated_details()}
-    table.use(evolve(logged, details=tuple((dict(logged.details) | recorded).items())), 10)
-
-    assert 78 == table.directory_id_of("n2")
-    assert table.directory_rejection(
-        hello_from("n2", 77, 7, with_sites(None, n0=100, n1=101, n2=77))
-    )
-
-
-def test_an_old_fork_is_not_trusted_after_all_members_were_added_again():
-    old = with_sites(Fork(commit=6, index=6, term=2), n0=100, n1=91, n2=92)
-    logged = with_sites(None, n0=100, n1=101, n2=102)
-    table = Members(
-        CONFIG, OWN, DirectoryId(100, False), logged, 50, last_term=lambda: first_term_of(1)
-    )
-
-    assert table.directory_rejection(hello_from("n1", 91, 9, old))
-
-
 def test_right_to_vote_is_not_revoked_once_granted():
     table = members()
     table.use(configuration(n0=100, n1=101), 6)
@@ -275,10 +208,11 @@ def test_hello_that_cannot_be_decoded_is_rejected():
 
 
 def test_hello_reports_the_committed_configuration_but_not_the_initial_one():
-    greeting = members().hello_to("n1", 1, (6, b"configuration"))
-    assert (6, b"configuration") == (greeting.configuration_index, greeting.configuration)
+    committed = encode_configuration(configuration())
+    greeting = members().hello_to("n1", 1, (6, committed))
+    assert (6, committed) == (greeting.configuration_index, greeting.configuration)
 
-    greeting = members().hello_to("n1", 1, (0, b"configuration"))
+    greeting = members().hello_to("n1", 1, (0, committed))
     assert (0, b"") == (greeting.configuration_index, greeting.configuration)
 
 

@@ -288,7 +288,8 @@ class Driver:
 
     def hello(self, peer: str) -> Hello:
         """Return the hello that identifies this member to `peer`."""
-        return self._members.hello_to(peer, self._incarnation, self.committed_configuration)
+        committed, term = self.committed_configuration, self._applier.applied_term
+        return self._members.hello_to(peer, self._incarnation, committed, term)
 
     def trim_before(self, index: int) -> None:
         """Delete the log files that contain only entries before `index`.

@@ -51,7 +51,7 @@ from dledger_py.ledger.membership.configured_peers import (
     other_addresses,
 )
 from dledger_py.ledger.membership.member_info import Details, Fork, decode
-from dledger_py.ledger.membership.rosters import Roster, shorten
+from dledger_py.ledger.membership.rosters import Roster, decode_roster, encode_roster
 from dledger_py.ledger.peers.peer_frames import (
     HELLO_LIMIT_BYTES,
     Hello,
@@ -107,7 +107,7 @@ class Members:
     _details: dict[str, Details] = field(factory=dict, init=False)
     _reported_details: dict[str, Details] = field(factory=dict, init=False)
     """The metadata that each member reported in its latest hello."""
-    _reported_roster: Roster = field(default=Roster(0, {}), init=False)
+    _reported_roster: Roster = field(default=Roster(0, 0, {}), init=False)
     """The last committed configuration from a hello that was newer than the local log."""
     _moved: bool = field(init=False, default=False)
     """Whether all members have been copied or moved since their addresses were recorded."""
@@ -265,14 +265,8 @@ class Members:
 
     @property
     def _newest_roster(self) -> Roster:
-        reported, logged = self._reported_roster, Roster(self._index, self._details)
-        return reported if self._is_newer(reported, logged) else logged
-
-    def _is_newer(self, roster: Roster, other: Roster) -> bool:
-        if self.fork is None and epoch_of(self._last_term()):
-            # All members were added after the last promotion, so an old fork would look new.
-            return roster.index > other.index
-        return roster.is_newer_than(other, self.own.directory_id)
+        logged = Roster(epoch_of(self._last_term()), self._index, self._details)
+        return self._reported_roster if self._reported_roster.is_newer_than(logged) else logged
 
     def folders(self) -> tuple[int, ...]:
         """Return a fingerprint that distinguishes this group from others with the same names.
@@ -389,14 +383,18 @@ class Members:
 
     # ---- hellos
 
-    def hello_to(self, peer: str, incarnation: int, committed: tuple[int, bytes]) -> Hello:
+    def hello_to(
+        self, peer: str, incarnation: int, committed: tuple[int, bytes], term: int = 0
+    ) -> Hello:
         """Return the hello to send to `peer`.
 
-        `committed` is the index and encoding of the latest committed configuration. A member of a
-        new group sends its initial members instead.
+        `committed` is the index and encoding of the latest committed configuration, and `term` is
+        that of a committed entry. A member of a new group sends its initial members instead.
         """
         index, configuration = committed
-        if not index:
+        if index:
+            configuration = encode_roster(configuration, epoch_of(term))
+        else:
             configuration = encode_initial_members(self._initial_members)
         hello = Hello(
             cluster=self.config.cluster,
@@ -412,8 +410,8 @@ class Members:
             configuration_index=index,
             configuration=configuration,
         )
-        if len(encode_hello(hello)) > HELLO_LIMIT_BYTES:
-            return evolve(hello, configuration=shorten(configuration, peer) if index else b"")
+        if not index and len(encode_hello(hello)) > HELLO_LIMIT_BYTES:
+            return evolve(hello, configuration=b"")
         return hello
 
     def rejection(self, hello: Hello) -> str | None:
@@ -497,7 +495,7 @@ class Members:
             return None
         roster = self._trusted_roster(hello)
         if roster and (
-            self._is_newer(roster, self._newest_roster)
+            roster.is_newer_than(self._newest_roster)
             or self._has_lost_replacement(roster, hello.sender)
         ):
             return None
@@ -517,7 +515,7 @@ class Members:
         if not hello.configuration_index or hello.receiver_directory_id != self.own.directory_id:
             return None
         try:
-            roster = Roster.decode(hello.configuration_index, hello.configuration)
+            roster = decode_roster(hello.configuration, hello.configuration_index)
         except ValueError as error:
             raise _decode_error(hello, error) from error
         recorded = self.known_directory_id_of(hello.sender), roster.directory_id_of(hello.sender)
@@ -534,7 +532,7 @@ class Members:
             name in self.standbys
             and fork is not None
             and roster.index > fork.index
-            and self._newest_roster.is_promoted_after(roster, self.own.directory_id)
+            and roster.epoch == epoch_of(fork.term)
         )
 
     def record_hello(self, hello: Hello) -> None:
@@ -542,7 +540,7 @@ class Members:
 
         **Raises** PeerFrameError if the configuration in the hello is malformed.
         """
-        if (roster := self._trusted_roster(hello)) and self._is_newer(roster, self._newest_roster):
+        if (roster := self._trusted_roster(hello)) and roster.is_newer_than(self._newest_roster):
             self._reported_roster = roster
         if hello.completed or (hello.configuration_index and self.is_new_group):
             self._has_missed_founding = True

@@ -1,10 +1,13 @@
-"""Decides which of two configurations has the more recent data directory ids.
+"""The configuration in a hello, and its order relative to other configurations.
 
-Within one log, that is the one with the higher index. A promotion starts a second history, in which
-the indexes may be lower than those that the old site has used, so promotions are compared first. A
-hello has no term, but a promotion leaves its `Fork` in the metadata of all members.
+A promotion starts a second history, whose indexes may be lower than those that the old site has
+used. Configurations are therefore ordered by their epoch first (see `dledger_py.terms`).
 
-See also: `members`, which compares the configuration in a hello with the one in its log.
+A hello has no field for the epoch, and a new field would prevent a rolling upgrade. The sender
+writes it as the term of the first member's `Fork`, which older releases ignore in a hello. They
+send the real forks, whose epochs are earlier, so a configuration never seems newer than it is.
+
+See also: `members`, which uses the data directory ids of the newest configuration that it knows.
 """
 
 from __future__ import annotations
@@ -14,54 +17,41 @@ from collections.abc import Mapping
 from attrs import evolve, frozen
 
 from dledger_py.ledger.membership import member_info
-from dledger_py.ledger.membership.member_info import Details
+from dledger_py.ledger.membership.member_info import Details, Fork
 from dledger_py.raft import membership
+from dledger_py.terms import epoch_of, first_term_of
 
 
 @frozen
 class Roster:
-    """The log index of a configuration, and the metadata of its members."""
+    """The position of a configuration, and the metadata of its members."""
 
+    epoch: int
     index: int
     details: Mapping[str, Details]
-
-    @classmethod
-    def decode(cls, index: int, configuration: bytes) -> Roster:
-        """Decode a configuration. **Raises** ValueError if it is malformed."""
-        details = membership.decode(configuration).details
-        return cls(index, {name: member_info.decode(raw) for name, raw in details})
 
     def directory_id_of(self, name: str) -> int:
         """Return the member's data directory id, or 0 if none is recorded."""
         return self.details[name].directory_id if name in self.details else 0
 
-    def is_newer_than(self, other: Roster, own_id: int) -> bool:
-        """Compare two rosters on behalf of the member whose directory id is `own_id`."""
-        return self.is_promoted_after(other, own_id) or (
-            self.index > other.index and not other.is_promoted_after(self, own_id)
-        )
-
-    def is_promoted_after(self, other: Roster, own_id: int) -> bool:
-        """Check whether this roster records a promotion that `other` has missed.
-
-        Only the fork of the directory `own_id` counts. The other members may have been replaced in
-        `other`, and their forks disappear with them.
-        """
-        own_fork = next((d.fork for d in self.details.values() if d.directory_id == own_id), None)
-        return own_fork is not None and all(
-            (fork.term, fork.index) < (own_fork.term, own_fork.index)
-            for details in other.details.values()
-            if (fork := details.fork)
-        )
+    def is_newer_than(self, other: Roster) -> bool:
+        return (self.epoch, self.index) > (other.epoch, other.index)
 
 
-def shorten(configuration: bytes, receiver: str) -> bytes:
-    """Reduce a configuration's metadata to what `receiver` needs for the comparison."""
-
-    def shortened(name: str, details: Details) -> bytes:
-        fork = details.fork if name == receiver else None
-        return member_info.encode(Details(address="", directory_id=details.directory_id, fork=fork))
-
-    decoded = membership.decode(configuration)
-    details = ((name, shortened(name, member_info.decode(raw))) for name, raw in decoded.details)
+def encode_roster(configuration: bytes, epoch: int) -> bytes:
+    """Reduce a configuration's metadata to the directory ids, and add the epoch."""
+    decoded, details = membership.decode(configuration), []
+    fork = Fork(commit=0, index=0, term=first_term_of(epoch)) if epoch else None
+    for name, raw in decoded.details:
+        reduced = Details(address="", directory_id=member_info.decode(raw).directory_id, fork=fork)
+        details.append((name, member_info.encode(reduced)))
+        fork = None
     return membership.encode(evolve(decoded, details=tuple(details)))
+
+
+def decode_roster(configuration: bytes, index: int) -> Roster:
+    """Decode the configuration in a hello. **Raises** ValueError if it is malformed."""
+    encoded = membership.decode(configuration).details
+    details = {str(name): member_info.decode(raw) for name, raw in encoded}
+    term = max((member.fork.term for member in details.values() if member.fork), default=0)
+    return Roster(epoch_of(term), index, details)
