@@ -52,11 +52,12 @@ def test_only_a_later_epoch_or_index_replaces_the_directory_of_a_voter(our_fork,
         assert (77 if theirs > ours else 101) == table.known_directory_id_of("n1")
 
 
-def test_the_real_forks_from_an_older_release_do_not_look_like_a_later_epoch():
+def test_the_real_forks_from_an_older_release_show_its_epoch():
     unreduced = membership.encode(configuration(FORK, n1=77))
     hello = evolve(hello_from("n1", 77, 1, 9), configuration=unreduced)
 
     assert member(configuration(), 1, 50).directory_rejection(hello)
+    assert member(configuration(), 1, 8).directory_rejection(hello) is None
 
 
 @pytest.mark.parametrize(

@@ -3,9 +3,9 @@
 A promotion starts a second history, whose indexes may be lower than those that the old site has
 used. Configurations are therefore ordered by their epoch first (see `dledger_py.terms`).
 
-A hello has no field for the epoch, and a new field would prevent a rolling upgrade. The sender
-writes it as the term of the first member's `Fork`, which older releases ignore in a hello. They
-send the real forks, whose epochs are earlier, so a configuration never seems newer than it is.
+A hello has no field for the epoch, and a new field would prevent a rolling upgrade. However, a
+`Fork` shows that the epoch of its term has ended. Older releases send the real forks, which give a
+lower bound. To state its exact epoch, a sender replaces them with one fork in the previous epoch.
 
 See also: `members`, which uses the data directory ids of the newest configuration that it knows.
 """
@@ -41,7 +41,7 @@ class Roster:
 def encode_roster(configuration: bytes, epoch: int) -> bytes:
     """Reduce a configuration's metadata to the directory ids, and add the epoch."""
     decoded, details = membership.decode(configuration), []
-    fork = Fork(commit=0, index=0, term=first_term_of(epoch)) if epoch else None
+    fork = Fork(commit=0, index=0, term=first_term_of(epoch - 1)) if epoch else None
     for name, raw in decoded.details:
         reduced = Details(address="", directory_id=member_info.decode(raw).directory_id, fork=fork)
         details.append((name, member_info.encode(reduced)))
@@ -53,5 +53,5 @@ def decode_roster(configuration: bytes, index: int) -> Roster:
     """Decode the configuration in a hello. **Raises** ValueError if it is malformed."""
     encoded = membership.decode(configuration).details
     details = {str(name): member_info.decode(raw) for name, raw in encoded}
-    term = max((member.fork.term for member in details.values() if member.fork), default=0)
-    return Roster(epoch_of(term), index, details)
+    epochs = (epoch_of(member.fork.term) + 1 for member in details.values() if member.fork)
+    return Roster(max(epochs, default=0), index, details)
