@@ -356,6 +356,30 @@ async def test_install_restarts_if_the_source_trims_the_remaining_bytes(open_gro
 
 
 @pytest.mark.slow
+async def test_outdated_install_restarts_although_another_member_lags_too(open_group, monkeypatch):
+    disks = TrimmableDisks()
+    async with open_group(3, files=disks, **SETTINGS) as group:
+        name = await left_behind(group, disks)
+        await fall_behind(group, name)
+        lagging, _ = others_than(group, name)
+        copy_from, copies = log_installer.LogInstaller._copy_from, []
+
+        async def outdate_first_copy(installer, fetch):
+            if fetch.peer == lagging:
+                return log_installer.Outcome.NOT_BEHIND
+            outcome = await copy_from(installer, fetch)
+            assert installer._incoming not in copies, "the outdated copy was kept"
+            copies.append(installer._incoming)
+            return log_installer.Outcome.TOO_LATE if len(copies) == 1 else outcome
+
+        monkeypatch.setattr(log_installer.LogInstaller, "_copy_from", outdate_first_copy)
+        await group.start(name)
+        await check_caught_up(group, disks, name, 60)
+
+        assert 2 == len(copies)
+
+
+@pytest.mark.slow
 async def test_corrupt_snapshot_is_not_installed(open_group, monkeypatch):
     disks = TrimmableDisks()
     async with open_group(3, files=disks, **SETTINGS) as group:

@@ -206,7 +206,7 @@ class LogInstaller:
             results = set(outcomes) - {Outcome.FAILED}
             if results == {Outcome.NOT_BEHIND}:
                 return False
-            if results == {Outcome.TOO_LATE} and self._incoming is not None:
+            if Outcome.TOO_LATE in results and self._incoming is not None:
                 self._incoming.close()
                 self._incoming = None
                 continue
