@@ -226,8 +226,11 @@ class Metadata:
         if result:
             broker, config = result
         else:
+            had_route, config = bool(queues), None
             broker, queues, listed = await self._initial_queues(name)
-            config = None
+            # A restarted name server may have received the topic together with the template.
+            if not had_route and (await self._queues(name))[0]:
+                return await self._load_topic(name)
         settings = await self._settings.get(broker)
         default_type = (
             "NORMAL"

@@ -185,7 +185,8 @@ class RouteCache:
         if publish:
             template = await self._query(DEFAULT_TOPIC)
             if template is not None:
-                return inherit(topic, template)
+                # A restarted name server may have received both topics since the first query.
+                return await self._query(topic) or inherit(topic, template)
             raise NoRoute(
                 topic,
                 "the topic does not exist, and no broker creates topics automatically "

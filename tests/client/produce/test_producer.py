@@ -280,6 +280,22 @@ async def test_an_unknown_topic_is_sent_to_a_broker_that_auto_creates_topics() -
     assert (sent.fields["c"], sent.fields["d"]) == ("TBW102", "4")
 
 
+@on_both_loops
+async def test_a_topic_that_is_registered_during_the_lookup_keeps_its_own_queues() -> None:
+    async with connected() as (cluster, mq):
+        respond = cluster.names.handlers[ROUTE]
+
+        def register_after_responding(peer: Peer, frame: Frame) -> bytes | None:
+            response = respond(peer, frame)
+            cluster.names.route("TBW102", cluster.broker, queues=8, perm=7)
+            cluster.names.route("old", cluster.broker, queues=1)
+            return response
+
+        cluster.names.handlers[ROUTE] = register_after_responding
+
+        assert 0 == (await mq.send("old", b"body", group="key0")).queue_id
+
+
 @pytest.mark.slow
 @on_both_loops
 async def test_an_unknown_topic_is_named_in_the_error() -> None:
