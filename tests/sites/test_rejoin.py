@@ -14,7 +14,7 @@ from dledger_py.client.errors import ResponseError
 from dledger_py.ledger.persistence import snapshotter
 from dledger_py.ledger.repair import background_copy, log_installer
 from dledger_py.ledger.repair.fetch_client import FetchFailed
-from dledger_py.ledger.repair.log_installer import LogInstaller
+from dledger_py.ledger.repair.log_installer import LogInstaller, Outcome
 from dledger_py.remoting.commands.operations import ChangeMembers, DiscardMember
 from dledger_py.remoting.commands.sites import RejoinSite
 from dledger_py.remoting.commands.topics import CreateTopic
@@ -99,6 +99,29 @@ async def test_a_rejoin_is_durable_when_it_is_acknowledged(tmp_path, copies):
         copies.held = set()
         await sites.start("n0")
         await wait_until(lambda: not (tmp_path / "n0" / "rejoin").exists())
+        await sites.wait_state("standby", "n0")
+        assert await sites.read("n0") == NEW
+
+
+async def test_a_partial_copy_is_kept_while_only_a_lagging_member_responds(
+    tmp_path, copies, monkeypatch
+):
+    try_peer, sizes = LogInstaller._try_peer, []
+
+    async def reach_only_n1(installer, others, peer):
+        if installer.config.node != "n0":
+            return await try_peer(installer, others, peer)
+        sizes.append(installer.copied_bytes)
+        return Outcome.NOT_BEHIND if peer == "n1" else Outcome.FAILED
+
+    async with two_sites(tmp_path, 3, 1) as sites:
+        await start_rejoin(sites, copies, ["n0"])
+        with monkeypatch.context() as patch:
+            patch.setattr(LogInstaller, "_try_peer", reach_only_n1)
+            await wait_until(lambda: len(sizes) >= 10)
+        assert all(sizes)
+
+        copies.held = set()
         await sites.wait_state("standby", "n0")
         assert await sites.read("n0") == NEW
 

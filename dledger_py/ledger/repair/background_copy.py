@@ -119,7 +119,7 @@ class BackgroundCopy(SupervisedTask):
             nursery.start_soon(cancel_when_obsolete)
             if guard is not None:  # This may take hours, which would outdate the copy.
                 await guard.prefetch()
-            if await installer.copy():
+            if await installer.copy(waits_for_all=True):
                 if guard is not None:
                     await guard.prefetch()
                 if self._progress() == started_at:

@@ -189,8 +189,12 @@ class LogInstaller:
             peer=peer,
         )
 
-    async def copy(self) -> bool:
-        """Complete the copy without touching the log. Return False if it is unnecessary."""
+    async def copy(self, *, waits_for_all: bool = False) -> bool:
+        """Complete the copy without touching the log. Return False if it is unnecessary.
+
+        The members that respond may lag too. With `waits_for_all`, the copy is unnecessary only if
+        every member says so. Without it, a member that is down cannot keep Raft from starting.
+        """
         config = self.config
         self._incoming = await self.host.run_in_thread(
             open_incoming, self.files, config.data_dir, self.identity, config.segment_size_bytes
@@ -198,12 +202,12 @@ class LogInstaller:
         logged_at = trio.current_time()
         while True:
             self._reasons = []
-            outcomes, others = [Outcome.FAILED], self.others  # The caller may replace `others`.
+            outcomes, others = [], self.others  # The caller may replace `others`.
             for peer in others.names:
                 outcomes.append(await self._try_peer(others, peer))
                 if outcomes[-1] is Outcome.COPIED:
                     return True
-            results = set(outcomes) - {Outcome.FAILED}
+            results = set(outcomes) if waits_for_all else set(outcomes) - {Outcome.FAILED}
             if results == {Outcome.NOT_BEHIND}:
                 return False
             if Outcome.TOO_LATE in results and self._incoming is not None:
