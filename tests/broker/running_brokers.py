@@ -211,7 +211,7 @@ class BrokerGroup:
 async def brokers(folder: Path, size: int, **settings: Any) -> AsyncIterator[BrokerGroup]:
     """Yield a group of unstarted members n0, n1, …, and stop them all on exit."""
     names = tuple(f"n{number}" for number in range(size))
-    with trio.fail_after(PATIENCE_S):
+    with trio.fail_after(3 * PATIENCE_S):  # This covers a whole test, which may wait many times.
         async with trio.open_nursery() as nursery:
             group = BrokerGroup(nursery, folder, names, settings)
             try:

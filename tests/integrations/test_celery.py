@@ -225,7 +225,9 @@ def test_an_event_receiver_gets_only_the_events_that_it_selects(app):
 def test_temporary_queues_leave_no_topics_or_groups(app, address):
     def names():
         admin = Admin(address)
-        return set(anyio.run(admin.topic_list)), set(anyio.run(admin.consumer_groups))
+        found = *anyio.run(admin.topic_list), *anyio.run(admin.consumer_groups)
+        # The task of a worker that an earlier test has killed can create a retry topic at any time.
+        return {name for name in found if "celery-workers+beat%" not in name}
 
     def use_temporary_queues():
         with create_app(app.conf.broker_url) as other, other.connection() as connection:
