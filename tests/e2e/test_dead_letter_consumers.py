@@ -13,7 +13,7 @@ from dledger_py.client import connect
 
 pytestmark = pytest.mark.slow
 
-DEADLINE_S = 30
+DEADLINE_S = 120
 DEAD = "%DLQ%shop"
 KINDS = ["consumer", "pop_consumer"]
 

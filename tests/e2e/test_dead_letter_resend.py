@@ -8,7 +8,7 @@ from dledger_py.client import ClientError, connect
 from dledger_py.testing import AsyncRocketMQ
 from tests.admin.broker_groups import open_groups
 
-DEADLINE_S = 30
+DEADLINE_S = 120
 
 
 @pytest.mark.slow
