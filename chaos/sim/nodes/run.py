@@ -144,7 +144,11 @@ def run(
         folders = DataDirectories(Path(folder))
         with event_log.listening(), folders.watched():
             arguments = seed, names, seconds, faults, mix, event_log, folders, crash_at
-            return scheduling.run(_run, *arguments, seed=f"{seed}/{members}" + "+" * schedule)
+            try:
+                return scheduling.run(_run, *arguments, seed=f"{seed}/{members}" + "+" * schedule)
+            except Exception as error:
+                error.add_note(f"This happened with seed {seed} and {members} members.")
+                raise
 
 
 async def _live(world: World, faults: tuple[Fault, ...], seconds: float) -> None:
