@@ -66,7 +66,7 @@ from dledger_py.remoting.retry_policies import delay_level
 logger = logging.getLogger(__name__)
 
 CLOSE_TIMEOUT_S = 5.0
-"""How long a closing consumer may take to commit and leave its group, even if cancelled."""
+"""How long a closing consumer may take to commit and release its queues, even if cancelled."""
 
 SEND_BACK_TIMEOUT_S = 5.0
 """How long to try sending a message back to the broker before redelivering it locally."""
@@ -459,13 +459,15 @@ class Consumer:
         """Finish sending back failed messages, commit the offsets, and leave the group."""
         self._ended = True
         self._changed.set()
-        with anyio.move_on_after(CLOSE_TIMEOUT_S / 2, shield=True):
-            while self._sending_back:
-                if self._changed.is_set():
-                    self._changed = anyio.Event()
-                await self._changed.wait()
-        with anyio.move_on_after(CLOSE_TIMEOUT_S, shield=True):
-            await self._assignment.close()
+        try:
+            with anyio.move_on_after(CLOSE_TIMEOUT_S / 2, shield=True):
+                while self._sending_back:
+                    if self._changed.is_set():
+                        self._changed = anyio.Event()
+                    await self._changed.wait()
+            with anyio.move_on_after(CLOSE_TIMEOUT_S, shield=True):
+                await self._assignment.close()
+        finally:  # Otherwise the client's heartbeats would keep a share of the queues for ever.
             await self._services.membership.leave(self.group)
 
 

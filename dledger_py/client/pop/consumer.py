@@ -627,20 +627,22 @@ class PopConsumer:
         self.stop()
         self._loops.cancel()
         withheld_messages: Sequence[PoppedMessage] = ()
-        with anyio.move_on_after(CLOSE_TIMEOUT_S / 2, shield=True):
-            last_pop_at = max((pop.started_at for pop in self._pending_pops), default=0.0)
-            await self._wait_for_pops(last_pop_at + RESPONSE_WAIT_S)
-            self._is_leaving = True
-            self._suspects.close()
-            ready, later = self._prefetch.remove_all()
-            withheld_messages = ready if self._may_pop_again() else ()
-            self._outcomes.release(later)
-            self._outcomes.release(ready, self._poll_s if withheld_messages else 0.0)
-            await self._outcomes.wait_reported()
-        self._ended = True
-        with anyio.move_on_after(CLOSE_TIMEOUT_S, shield=True):
+        try:
+            with anyio.move_on_after(CLOSE_TIMEOUT_S / 2, shield=True):
+                last_pop_at = max((pop.started_at for pop in self._pending_pops), default=0.0)
+                await self._wait_for_pops(last_pop_at + RESPONSE_WAIT_S)
+                self._is_leaving = True
+                self._suspects.close()
+                ready, later = self._prefetch.remove_all()
+                withheld_messages = ready if self._may_pop_again() else ()
+                self._outcomes.release(later)
+                self._outcomes.release(ready, self._poll_s if withheld_messages else 0.0)
+                await self._outcomes.wait_reported()
+        finally:  # Under asyncio, `Task.cancel` ignores the shield.
+            self._ended, deadline = True, anyio.current_time() + CLOSE_TIMEOUT_S
             await self._services.membership.leave(self.group)
-            if withheld_messages:
+        if withheld_messages:
+            with anyio.CancelScope(deadline=deadline, shield=True):
                 await self._wait_for_pops(anyio.current_time() + RESPONSE_WAIT_S)
                 if not self._pending_pops:
                     await self._outcomes.release_now(withheld_messages)

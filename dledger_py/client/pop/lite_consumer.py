@@ -105,12 +105,15 @@ class LiteConsumer(PopConsumer):
     async def close(self) -> None:
         """Unsubscribe from all lite topics, return undelivered messages, and leave the group."""
         self.stop()
-        with anyio.CancelScope(shield=True):
-            with anyio.move_on_after(CLOSE_TIMEOUT_S / 2):
-                await self._outcomes.wait_reported()
-            was_subscribed = bool(self._lite_topics.names)  # A wildcard group cannot unsubscribe.
-            self._is_unsubscribed = await self._lite_topics.close() and was_subscribed
-        await super().close()
+        try:
+            with anyio.CancelScope(shield=True):
+                with anyio.move_on_after(CLOSE_TIMEOUT_S / 2):
+                    await self._outcomes.wait_reported()
+                # A wildcard group cannot unsubscribe.
+                was_subscribed = bool(self._lite_topics.names)
+                self._is_unsubscribed = await self._lite_topics.close() and was_subscribed
+        finally:
+            await super().close()
 
     def _may_pop_again(self) -> bool:
         return not self._is_unsubscribed and super()._may_pop_again()

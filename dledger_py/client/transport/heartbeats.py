@@ -236,11 +236,12 @@ class Heartbeats:
         connection.respond_nowait(frame, body=encode_body(info))
 
     async def leave(self, group: str) -> None:
-        """Leave *group*, and notify each broker without retrying."""
+        """Leave *group*, and notify each broker without retrying, even if cancelled."""
         del self._memberships[group]
-        async with anyio.create_task_group() as tasks:
-            for address in self._brokers():
-                tasks.start_soon(self._unregister, address, group)
+        with anyio.move_on_after(HEARTBEAT_TIMEOUT_S, shield=True):
+            async with anyio.create_task_group() as tasks:
+                for address in self._brokers():
+                    tasks.start_soon(self._unregister, address, group)
 
     async def _unregister(self, address: str, group: str) -> None:
         connection = self._pool.get_if_open(address)

@@ -225,6 +225,20 @@ async def test_a_client_can_join_a_consumer_group_only_once() -> None:
                 pytest.fail("joined twice")
 
 
+async def test_a_consumer_leaves_its_group_although_its_last_commit_times_out(monkeypatch) -> None:
+    monkeypatch.setattr("dledger_py.client.consumer.CLOSE_TIMEOUT_S", 0.2)
+    async with connected() as (cluster, mq):
+        await mq.send("t", b"body")
+        async with mq.consumer("g", "t", from_="first") as consumer:
+            message = await anext(consumer)
+            cluster.broker.handlers[COMMIT] = lambda _peer, _frame: None
+            message.ack()
+
+        async with mq.consumer("g", "t", from_="first") as successor:
+            assert b"body" == (await anext(successor)).body
+            assert len(cluster.broker.requests_of(UNREGISTER)) == 1
+
+
 @pytest.mark.parametrize("from_, expected", [("last", 5), ("first", 0)])
 def test_a_new_group_starts_at_the_configured_position(from_: str, expected: int) -> None:
     async def main() -> None:

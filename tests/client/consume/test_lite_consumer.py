@@ -54,6 +54,19 @@ async def prefetch_second(messages):
     return received[0]
 
 
+async def test_a_consumer_whose_close_is_interrupted_leaves_its_group(rocketmq, monkeypatch):
+    async def interrupt(_outcomes):
+        raise InterruptedError
+
+    async with client(rocketmq, "b1") as mq:
+        with monkeypatch.context() as patch, pytest.raises(InterruptedError):
+            async with mq.lite_consumer("g", "t", "a") as messages:
+                patch.setattr(type(messages._outcomes), "wait_reported", interrupt)
+
+        async with mq.lite_consumer("g", "t", "b") as messages:
+            assert ["b1"] == await take(messages, 1)
+
+
 async def test_only_subscribed_lite_topics_are_delivered_each_in_order(rocketmq):
     async with (
         client(rocketmq, "a1", "b1", "c1", "a2") as mq,
