@@ -17,6 +17,7 @@ from dledger_py.admin.machines.planning import plan
 from dledger_py.admin.machines.steps import Change
 from dledger_py.admin.machines.survey import identify, survey
 from dledger_py.broker.leadership import move_guard
+from dledger_py.broker.state.feature_level import HIGHEST
 from dledger_py.broker.waiting import watch
 from dledger_py.runtime.progress import SILENT
 from tests.broker.running_brokers import bodies, brokers, pull, send
@@ -88,6 +89,11 @@ class Machines:
         return Execution(admin, layout, steps, SILENT, lambda step: None, notes.append)
 
 
+def has_upgraded_leader(processes):
+    leader = processes.leader
+    return leader and processes[leader].context.state.feature_level.has(HIGHEST)
+
+
 @pytest.fixture
 def open_machines(tmp_path, dledger, _no_log_lines):
     @asynccontextmanager
@@ -100,7 +106,7 @@ def open_machines(tmp_path, dledger, _no_log_lines):
                 machines = Machines(groups, dledger)
                 await machines.start(*FOUNDERS, "n3", "n4")
                 for name, processes in groups.items():
-                    await wait_until(lambda: processes.leader)  # noqa: B023
+                    await wait_until(partial(has_upgraded_leader, processes))
                     async with processes.dial(processes.leader) as connection:
                         await send(connection, name, name.encode())
                 yield machines

@@ -22,7 +22,7 @@ from dledger_py.client import connect
 
 async def main():
     async with connect(sys.argv[1], producer_group="shop") as mq:
-        async with mq.transaction({TOPIC!r}, b"left open", keys=["o-2"]):
+        async with mq.transaction({TOPIC!r}, b"left open", keys=["o-2"], group="o-2"):
             os._exit(7)
 
 anyio.run(main)
@@ -43,6 +43,7 @@ async def take(messages: Consumer, count: int) -> list[bytes]:
 async def test_transactions_survive_leader_and_producer_failures(
     rocketmq_cluster: AsyncRocketMQ,
 ) -> None:
+    """The message groups keep a slow send from being repeated in another broker group."""
     checked: list[str] = []
 
     async def check(message: Message) -> TransactionState:
@@ -55,10 +56,10 @@ async def test_transactions_survive_leader_and_producer_failures(
             [sys.executable, "-c", DIES, names], check=False, env=dict(os.environ)
         )
         async with connect(names, timeout_s=30, producer_group="shop", check=check) as mq:
-            async with mq.transaction(TOPIC, b"committed"):
+            async with mq.transaction(TOPIC, b"committed", group="o-1"):
                 await rocketmq_cluster.kill_leader()
             with pytest.raises(ZeroDivisionError):
-                async with mq.transaction(TOPIC, b"rolled back"):
+                async with mq.transaction(TOPIC, b"rolled back", group="o-3"):
                     raise ZeroDivisionError
             await rocketmq_cluster.assert_delivered(TOPIC, key="o-2", within=timedelta(hours=1))
             async with mq.consumer("billing", TOPIC, from_="first") as messages:
