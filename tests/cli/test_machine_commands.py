@@ -19,6 +19,7 @@ from dledger_py.admin.machines.survey import identify, survey
 from dledger_py.broker.leadership import move_guard
 from dledger_py.broker.state.feature_level import HIGHEST
 from dledger_py.broker.waiting import watch
+from dledger_py.client import ClientError
 from dledger_py.runtime.progress import SILENT
 from tests.broker.running_brokers import bodies, brokers, pull, send
 from tests.broker.waiting.processes import Processes, open_processes
@@ -78,7 +79,10 @@ class Machines:
         return {row["machine"]: row["members"] for row in listed}
 
     async def has_data(self, node):
-        tables = [await processes.runtime(node) for processes in self.groups.values()]
+        tables = [  # A process restarts after it has discarded its data.
+            await wait_until(partial(processes.runtime, node), retry_on=ClientError)
+            for processes in self.groups.values()
+        ]
         return any(table["raftLastIndex"] != "0" for table in tables)
 
     async def prepare(self, old, new, notes):
