@@ -89,7 +89,10 @@ class MoveGuard:
             if members.voters == (old,):
                 return None  # A sole voter needs the learner as its successor.
             self.handovers.leave()
-            return f"{old} has not handed over leadership yet"
+            return (
+                f"{old} has not handed over leadership yet, which needs an up-to-date voter with "
+                "a correct clock"
+            )
         if old is None or broker.config.stable_address or not broker.ledger.is_connected_to(old):
             return None
         remaining_s = self._led_until.get(old, -inf) + FORWARDING_S - trio.current_time()

@@ -123,6 +123,18 @@ class Operator:
         self.moves.pop(name, None)  # If the move is refused, the next request is a plain addition.
         return _Step("add", name, move.old if move else None)
 
+    def correct_clocks_for_move(self) -> None:
+        """Correct the clocks if the leader is being replaced and has only one possible successor.
+
+        Healing leaves a wrong clock as it is, but a leader never hands over to such a member.
+        """
+        if (leader := newest_leader(self.members)) is None or leader.broker is None:
+            return
+        members = leader.broker.context.ledger.members
+        if leader.name in members.moves.values() and len(members.voters) == 2:
+            for member in self.members.values():
+                member.machine.clock_offset_s = 0.0
+
     def has_all_voters(self) -> bool:
         """Check whether every member is known to be in the group with its current data directory.
 

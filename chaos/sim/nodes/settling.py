@@ -95,6 +95,7 @@ async def settle(world: World) -> None:
         "response to all sends",
         lambda: not any(clients.sending for clients in world.clients),
     )
+    world.operator.correct_clocks_for_move()
     await _within(world, REJOIN_TIMEOUT_S, "complete broker group", world.operator.has_all_voters)
     await _wait_for_sequences(world)
     if world.archive is not None:
