@@ -80,6 +80,8 @@ class Member:
         self.must_reopen = False
         process.on_power_cut = Process.lose_power
         TASKS.set(process.tasks)
+        # The log creates this directory only on the simulated disk.
+        self.config.data_dir.mkdir(parents=True, exist_ok=True)
         environment = Environment(
             host=process,
             files=process.files,
