@@ -502,9 +502,8 @@ class PopConsumer:
             return max(0, min(POP_BATCH_SIZE, free_slots - len(self._prefetch), demand))
         demand = self._prefetch.demand(queue.topic, max(0, min(receivers, free_slots)))
         requested = sum(pop.messages_max for pop in self._pending_pops if pop.queue == queue)
-        if requested and demand - requested < POP_BATCH_SIZE:
-            return 0
-        return min(POP_BATCH_SIZE, demand)
+        needs_pop = not requested or demand - requested >= POP_BATCH_SIZE
+        return min(POP_BATCH_SIZE, demand) if needs_pop else 0
 
     async def _pop(
         self, queue: Queue, subscription: Subscription, count: int, sequence: PopSequence
