@@ -102,6 +102,7 @@ class Claims:
     _reported: Collection[int] = field(default=(), init=False)
     _first_term: int = field(default=0, init=False)
     """The term of the first leader that this process has known."""
+    _has_known_leader: trio.Event = field(factory=trio.Event, init=False)
     _released_epoch: int = field(default=0, init=False)
     _note: BucketNote | None = field(default=None, init=False)
     _note_lock: trio.Lock = field(factory=trio.Lock, init=False)
@@ -110,6 +111,7 @@ class Claims:
     def role_changed(self, view: RoleView) -> None:
         if view.leader is not None:
             self._first_term = self._first_term or view.term
+            self._has_known_leader.set()
 
     async def writer(self) -> int:
         """Return the writer for the leader's uploads."""
@@ -179,6 +181,16 @@ class Claims:
         ]
         lines = [f"{number:016x} {term}" for number, term in rows]
         self._broker.archive.folder.write_lines(WRITTEN_NAME, lines)
+
+    async def load_note_early(self) -> None:
+        """Load the note as soon as a leader is known, even if the archive is still unused.
+
+        A member that restarted without a note would take its group's first claim for a copy's.
+        """
+        await self._broker.ledger.wait_replayed()
+        await self._has_known_leader.wait()
+        with suppress(OSError):  # Whoever needs the note tries again.
+            await self.load_note()
 
     async def load_note(self) -> BucketNote:
         """Bring the member's note up to date, once, and return it. A leader must be known."""

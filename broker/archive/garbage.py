@@ -59,8 +59,10 @@ class GarbageCollector(SupervisedTask):
 
     async def work(self) -> None:
         archive = self.broker.archive
-        await archive.wait_used()
         async with trio.open_nursery() as nursery:
+            if archive.has_bucket:
+                nursery.start_soon(archive.claims.load_note_early)
+            await archive.wait_used()
             nursery.start_soon(self._abandon_unrecorded)
             if archive.has_bucket:
                 nursery.start_soon(self._collect_objects_repeatedly)

@@ -81,6 +81,14 @@ async def test_a_restored_group_leaves_a_stopped_original_intact(world, tmp_path
     assert names(chunk) == world.chunks()
 
 
+async def test_a_backup_from_before_the_first_upload_needs_no_bucket(world, tmp_path):
+    async with world.running(tmp_path / "original") as original:
+        await original.group.wait_until((tmp_path / "original/n0/archive/bucket.json").exists)
+    assert 0 == run(backup, "original/n0", "backup", "--whole-log").exit_code
+    assert 0 == run(verify, "backup").exit_code == run_restore().exit_code
+    assert not world.bucket.requests
+
+
 async def test_verify_states_the_time_at_which_the_first_object_can_be_deleted(world, tmp_path):
     (chunk, _other), _ = await back_up(world, tmp_path, b"dropped", b"kept")
     assert 7 == days_kept()

@@ -55,6 +55,20 @@ async def test_a_new_leader_deletes_the_objects_and_claims_of_a_lost_one(world, 
         assert not world.claims() & old_claims
 
 
+@pytest.mark.slow
+async def test_a_restart_before_the_first_chunk_leaves_no_claim_behind(world, tmp_path):
+    async with world.running(tmp_path, 3) as group:
+        await group.group.wait_until(lambda: len(list(tmp_path.glob("*/*/bucket.json"))) == 3)
+        first_leader = await group.context()
+        await first_leader.archive.claims.writer()
+        (first_claim,) = world.claims()
+        await group.group.wait_followers()
+    async with world.running(tmp_path, 3) as group:
+        await group.group.stop(first_leader.config.node)
+        await world.pass_days(0, group)
+        assert first_claim not in world.claims()
+
+
 async def test_an_idle_group_writes_nothing(world, tmp_path):
     async with world.running(tmp_path) as group:
         await group.archive(b"kept")
