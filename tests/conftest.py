@@ -20,7 +20,6 @@ from random import Random, SystemRandom
 from typing import Any
 
 import pytest
-import structlog
 import trio
 from hypothesis import HealthCheck, settings
 
@@ -30,6 +29,7 @@ from dledger_py.cluster.ports import PortReservations
 from dledger_py.cluster.servers import ServerProcess
 from dledger_py.runtime.process import freeze_heap
 from dledger_py.storage.files import RealFile, RealFiles
+from tests import log_lines
 from tests.forked_servers import ForkServer
 
 pytest_plugins = ["tests.awkward.plugin"]
@@ -42,11 +42,6 @@ SLOW_DIRECTORIES = ("tests/e2e/", "tests/integrations/", "tests/released/", "tes
 
 AWKWARD_SAMPLE_DIVISOR = 6
 """An awkward run uses a sixth of its files, unless it is exhaustive or names some."""
-
-PLAIN_LOG_LINES = (
-    structlog.processors.add_log_level,
-    structlog.dev.ConsoleRenderer(colors=False, exception_formatter=structlog.dev.plain_traceback),
-)
 
 
 def pytest_addoption(parser: pytest.Parser) -> None:
@@ -165,8 +160,7 @@ def pytest_make_collect_report(collector: pytest.Collector) -> Any:
 
 
 def pytest_runtest_setup() -> None:
-    """Avoid structlog's default rendering of all locals in a traceback, which takes seconds."""
-    structlog.configure(processors=list(PLAIN_LOG_LINES))
+    log_lines.configure()
 
 
 def pytest_sessionstart() -> None:
