@@ -27,9 +27,9 @@ from dledger_py.actors import (
     Child,
     FailStop,
     Inbox,
-    RestartsExhausted,
     Supervisor,
     TreeNode,
+    fail_stop_in,
 )
 from dledger_py.broker.app import Broker
 from dledger_py.broker.components import Components
@@ -162,7 +162,10 @@ class _Member:
         with structlog.contextvars.bound_contextvars(group=group):
             try:
                 await self.broker.live(inbox)
-            except RestartsExhausted as error:
+            except Exception as error:
+                if fail_stop_in(error):
+                    raise
+                # A broker runs only once, so the node's supervisor must not restart it.
                 raise FailStop(f"broker group {group} failed on this node: {error}") from error
 
     def tree(self) -> TreeNode:

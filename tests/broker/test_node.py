@@ -210,3 +210,13 @@ async def test_a_directory_that_cannot_be_created_is_reported_in_one_line(tmp_pa
                 data_dir=tmp_path / "file" / "n0", listen="127.0.0.1:0", vip=False, namesrv=()
             )
         )
+
+
+async def test_an_unexpected_error_of_a_member_stops_the_node_and_is_named(tmp_path, monkeypatch):
+    async def fail(_broker, _inbox):
+        raise TypeError("the first error")
+
+    monkeypatch.setattr(Broker, "live", fail)
+    async with cluster(tmp_path) as running:
+        with pytest.raises(FailStop, match="failed on this node: the first error"):
+            await running.make("n0").run()

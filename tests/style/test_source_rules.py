@@ -30,6 +30,7 @@ BROAD_EXCEPT_ALLOWED = {
     "broker/app.py",
     "broker/context.py",
     "broker/monitoring/monitor.py",
+    "broker/node.py",
     "broker/quotas/sends.py",
     "dledger_py/actors/incarnation.py",
     "dledger_py/cli/main.py",
