@@ -163,7 +163,7 @@ class RealFiles:
                 return
             parent = os.path.dirname(directory.rstrip("/")) or "."
             self.make_directory(parent)
-            os.mkdir(directory)
+            os.makedirs(directory, exist_ok=True)  # Another group's process may have created it.
             self.fsync_directory(parent)
 
     def fsync_directory(self, directory: str) -> None:
