@@ -115,6 +115,7 @@ async def test_a_missing_object_is_named_before_anything_is_restored(world, tmp_
     for result in (again, run(verify, "backup"), run_restore()):
         assert 1 == result.exit_code
         assert f"{name} is missing or was replaced; it has 1 messages of topic" in result.output
+        assert f"in s3://bucket/, the object {name}" in result.output
         assert other_name not in result.output
     assert not (tmp_path / "restored").exists()
 

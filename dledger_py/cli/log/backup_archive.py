@@ -51,7 +51,8 @@ class BackupArchive:
     @property
     def problems(self) -> tuple[str, ...]:
         """Describe each missing chunk, and the failure to check the bucket."""
-        return (*map(_describe_missing, self.missing), *filter(None, [self.failure]))
+        missing = (_describe_missing(chunk, self.settings) for chunk in self.missing)
+        return (*missing, *filter(None, [self.failure]))
 
     @property
     def warning(self) -> str | None:
@@ -123,7 +124,7 @@ class BackupArchive:
         known = {stored.name for stored in bucket.list()}
         known.update(object_name(chunk.writer, chunk.id) for chunk in self.missing)
         return [
-            _describe_missing(chunk)
+            _describe_missing(chunk, self.settings)
             for chunk in self.objects
             if object_name(chunk.writer, chunk.id) not in known
             and not backup_chunks.has_chunk(bucket, chunk)
@@ -174,9 +175,10 @@ def _load_settings(config: Path) -> ArchiveSettings:
     return settings
 
 
-def _describe_missing(chunk: Chunk) -> str:
+def _describe_missing(chunk: Chunk, settings: ArchiveSettings) -> str:
+    name = object_name(chunk.writer, chunk.id)
     place = (
-        f"the object {object_name(chunk.writer, chunk.id)} is missing or was replaced"
+        f"in s3://{settings.bucket}/{settings.prefix}, the object {name} is missing or was replaced"
         if chunk.in_bucket
         else f"the file archive/{chunk_name(chunk.id)} is missing"
     )
