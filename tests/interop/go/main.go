@@ -10,6 +10,7 @@ import (
 	"flag"
 	"fmt"
 	"os"
+	"sort"
 	"strconv"
 	"sync"
 	"time"
@@ -403,6 +404,16 @@ func reply(o options) int {
 	return code
 }
 
+// The selector from docs/reference/failover.md. Version 2.1.2 briefly reverses its list of broker
+// groups whenever a route changes, which would move a key to another group.
+type sortedSelector struct{ producer.QueueSelector }
+
+func (s sortedSelector) Select(m *primitive.Message, queues []*primitive.MessageQueue, lastBroker string) *primitive.MessageQueue {
+	sorted := append([]*primitive.MessageQueue(nil), queues...)
+	sort.SliceStable(sorted, func(i, j int) bool { return sorted[i].BrokerName < sorted[j].BrokerName })
+	return s.QueueSelector.Select(m, sorted, lastBroker)
+}
+
 func newProducer(o options, group string) (rocketmq.Producer, error) {
 	settings := []producer.Option{
 		producer.WithNameServer(primitive.NamesrvAddr{o.namesrv}),
@@ -410,7 +421,7 @@ func newProducer(o options, group string) (rocketmq.Producer, error) {
 		producer.WithGroupName(group),
 	}
 	if o.ordered {
-		settings = append(settings, producer.WithQueueSelector(producer.NewHashQueueSelector()))
+		settings = append(settings, producer.WithQueueSelector(sortedSelector{producer.NewHashQueueSelector()}))
 	}
 	p, err := rocketmq.NewProducer(settings...)
 	if err != nil {
