@@ -4,7 +4,8 @@ All consumers in a group must subscribe to the same topics with the same express
 share the queues and the broker filters according to the latest heartbeat. Otherwise, the group
 loses messages. Subscriptions differ briefly during any deployment that changes them, so a
 difference is reported only after it has lasted for `REPORT_DELAY_MS`. Different tags lose nothing
-if every consumer returns the others' messages (see `PopQueues.group_tags`).
+if every consumer returns the others' messages (see `PopQueues.group_tags`). Neither do different
+topics if every consumer uses a proxy, which pops from all queues for each of them.
 
 This module does no I/O. Its only state is the `Subscriptions` of each `ConsumerGroup`.
 """
