@@ -13,6 +13,7 @@ from typing import Final
 from attrs import define
 
 from dledger_py.access.permissions import SUB, on_group, on_topic
+from dledger_py.broker.clients.group_creation import ensure_group
 from dledger_py.broker.consume.rewinds import is_outdated_commit
 from dledger_py.broker.context import BrokerContext
 from dledger_py.broker.errors import GroupNotFound, NoLeader, OffsetNotFound
@@ -22,6 +23,7 @@ from dledger_py.broker.request_checks import (
     known_queue,
 )
 from dledger_py.broker.state.feature_level import MODE_CHANGES
+from dledger_py.broker.state.names import group_name_error
 from dledger_py.broker.state.positions import history_end
 from dledger_py.broker.store.consume_queues import Boundary
 from dledger_py.remoting.commands.heartbeats import ConsumeFromWhere, ConsumeType
@@ -37,6 +39,7 @@ from dledger_py.remoting.commands.offsets import (
 )
 from dledger_py.remoting.misread_rejections import UNKNOWN_OFFSET
 from dledger_py.remoting.router import DeferredResponse, RequestContext, Response, handles
+from dledger_py.remoting.wire.codes import LanguageCode
 
 _OFFSET_TEMPLATE: Final = b'{"offset":"%d"}'
 
@@ -53,12 +56,19 @@ class OffsetHandler:
     def commit(
         self, request: UpdateConsumerOffset, context: RequestContext
     ) -> Response[None] | DeferredResponse[None]:
-        """Store a consumer group's offset, and respond once it is durable on a quorum."""
+        """Store a consumer group's offset, and respond once it is durable on a quorum.
+
+        The Python client's `commit_offset` may create the group. Its caller sends no heartbeats,
+        and may have pulled only from a follower, which creates no groups.
+        """
         broker = self.broker
         broker.lost_pulls.offset_committed(context, request.consumer_group, request.topic)
         if not broker.leadership.leads:
             return broker.leadership.relay(context)
-        if request.consumer_group not in broker.state.groups:
+        # Apache's consumers commit one-way, and their tools wait for the response.
+        by_consumer = context.frame.is_one_way or bool(request.by_consumer)
+        is_new_group = request.consumer_group not in broker.state.groups
+        if is_new_group and (by_consumer or context.language != LanguageCode.PYTHON.name):
             raise GroupNotFound(request.consumer_group)
         known_queue(broker.state, request.topic, request.queue_id)
         check_has_queue_offsets(broker.state, request.consumer_group, request.topic)
@@ -66,8 +76,10 @@ class OffsetHandler:
             return Response()
 
         key = (request.consumer_group, request.topic, request.queue_id)
-        # Apache's consumers commit one-way, and their tools wait for the response.
-        by_consumer = context.frame.is_one_way or bool(request.by_consumer)
+        if is_new_group:
+            if name_error := group_name_error(request.consumer_group):
+                raise GroupNotFound(request.consumer_group, name_error)
+            ensure_group(broker, request.consumer_group)
         if not by_consumer:
             check_not_unsubscribed(broker.state, request.consumer_group, request.topic)
         if is_outdated_commit(broker, context, key, by_consumer=by_consumer):
@@ -78,10 +90,12 @@ class OffsetHandler:
         deferred = context.deferred()
 
         def on_committed(error: Exception | None) -> None:
-            if error is None:
-                deferred.respond(Response())
-            else:
+            if error is not None:
                 deferred.refuse(error)
+            elif is_new_group and request.consumer_group not in broker.state.groups:
+                deferred.refuse(GroupNotFound(request.consumer_group, "it could not be created"))
+            else:
+                deferred.respond(Response())
 
         broker.offset_commits.add(*key, request.commit_offset, on_committed)
         return deferred

@@ -13,6 +13,7 @@ from dledger_py.remoting.commands.heartbeats import (
     encode_heartbeat,
 )
 from dledger_py.remoting.commands.json_bodies import decode_body
+from dledger_py.remoting.commands.offsets import UpdateConsumerOffset
 from dledger_py.remoting.commands.pop import PeekMessage
 from dledger_py.remoting.commands.topic_storage import GetTopicStorage, TopicStorage
 from dledger_py.remoting.wire.codes import ResponseCode
@@ -99,6 +100,17 @@ async def test_pulls_and_previews_on_a_follower_include_the_newest_message(tmp_p
             await send(producer, "orders")
             peek = PeekMessage(consumer_group=GROUP, topic="orders", queue_id=0, max_msg_nums=9)
             assert 4 == len(bodies(await reader.call(peek, timeout_s=PATIENCE_S)))
+
+
+@pytest.mark.slow
+async def test_a_new_group_can_commit_an_offset_through_a_follower(tmp_path):
+    commit = UpdateConsumerOffset(consumer_group="new", topic="orders", queue_id=0, commit_offset=1)
+    async with stable_group(tmp_path) as group:
+        leader, (follower, _) = await group.wait_leader(), await group.wait_followers()
+        async with dial(follower) as consumer:
+            await consumer.call(commit, timeout_s=PATIENCE_S)
+
+        assert 1 == leader.broker.context.state.offsets.get("new", "orders", 0)
 
 
 @pytest.mark.slow

@@ -1,6 +1,7 @@
 """Tests of consumer offsets and of the minimum and maximum offsets of queues."""
 
 import pytest
+from attrs import evolve
 
 from dledger_py.ledger.errors import Busy, Indefinite, NotLeader
 from dledger_py.remoting.commands.offsets import (
@@ -119,6 +120,28 @@ def test_an_unknown_topic_or_queue_has_no_offset(harness) -> None:
 )
 def test_commits_for_missing_groups_and_queues_are_rejected(harness, request_, code) -> None:
     assert code == harness.ask(request_).code
+
+
+def test_a_commit_by_the_python_client_creates_the_group(harness) -> None:
+    send(harness, 2)
+
+    assert 0 == harness.ask(commit(1, group="new"), language="PYTHON").code
+    assert 1 == offset(harness, query("new"))
+
+
+@pytest.mark.parametrize("obstacle", ["setting", "limit", "name", "running consumer"])
+def test_a_commit_is_rejected_if_it_may_not_create_the_group(harness, monkeypatch, obstacle):
+    request = commit(1, group="not valid" if obstacle == "name" else "new")
+    if obstacle == "setting":
+        harness.change_settings(auto_create_groups=False)
+    elif obstacle == "limit":
+        monkeypatch.setattr("dledger_py.broker.state.groups.GROUPS_MAX", 0)
+    elif obstacle == "running consumer":  # A late commit must not restore a deleted group.
+        request = evolve(request, by_consumer=True)
+
+    assert 26 == harness.ask(request, language="PYTHON").code
+    assert request.consumer_group not in harness.machine.groups
+    assert harness.machine.offsets.get(request.consumer_group, "orders", 0) is None
 
 
 def test_a_queue_reports_its_min_and_max_offsets(harness) -> None:
