@@ -29,7 +29,7 @@ from chaos.workloads.order import QUEUES as ORDER_QUEUES
 from chaos.workloads.pops import QUEUES as POP_QUEUES
 from chaos.workloads.pops import PopWorkload
 from chaos.workloads.retries import QUEUES as RETRY_QUEUES
-from chaos.workloads.retries import RetryWorkload
+from chaos.workloads.retries import RetryWorkload, create_retry_group
 from chaos.workloads.sequences import CLIENTS as SEQUENCE_CLIENTS
 from chaos.workloads.sequences import TOPIC_TYPES, SequenceWorkload, create_topics_and_groups
 from chaos.workloads.timers import QUEUES as TIMER_QUEUES
@@ -222,6 +222,7 @@ async def feature_workloads(
             topic, cluster=cluster.cluster_name, read_queues=queues, write_queues=queues
         )
     await create_topics_and_groups(admin, cluster.cluster_name)
+    await create_retry_group(admin, cluster.cluster_name)
     check_sender, checks = trio.open_memory_channel[Frame](10_000)
     async with (
         connect(namesrv) as client,
