@@ -39,7 +39,6 @@ from dledger_py.remoting.commands.offsets import (
 )
 from dledger_py.remoting.misread_rejections import UNKNOWN_OFFSET
 from dledger_py.remoting.router import DeferredResponse, RequestContext, Response, handles
-from dledger_py.remoting.wire.codes import LanguageCode
 
 _OFFSET_TEMPLATE: Final = b'{"offset":"%d"}'
 
@@ -65,10 +64,8 @@ class OffsetHandler:
         broker.lost_pulls.offset_committed(context, request.consumer_group, request.topic)
         if not broker.leadership.leads:
             return broker.leadership.relay(context)
-        # Apache's consumers commit one-way, and their tools wait for the response.
-        by_consumer = context.frame.is_one_way or bool(request.by_consumer)
         is_new_group = request.consumer_group not in broker.state.groups
-        if is_new_group and (by_consumer or context.language != LanguageCode.PYTHON.name):
+        if is_new_group and request.by_consumer is not False:
             raise GroupNotFound(request.consumer_group)
         known_queue(broker.state, request.topic, request.queue_id)
         check_has_queue_offsets(broker.state, request.consumer_group, request.topic)
@@ -76,14 +73,16 @@ class OffsetHandler:
             return Response()
 
         key = (request.consumer_group, request.topic, request.queue_id)
-        if is_new_group:
-            if name_error := group_name_error(request.consumer_group):
-                raise GroupNotFound(request.consumer_group, name_error)
-            ensure_group(broker, request.consumer_group)
+        # Apache's consumers commit one-way, and their tools wait for the response.
+        by_consumer = context.frame.is_one_way or bool(request.by_consumer)
         if not by_consumer:
             check_not_unsubscribed(broker.state, request.consumer_group, request.topic)
         if is_outdated_commit(broker, context, key, by_consumer=by_consumer):
             return Response()
+        if is_new_group:
+            if name_error := group_name_error(request.consumer_group):
+                raise GroupNotFound(request.consumer_group, name_error)
+            ensure_group(broker, request.consumer_group)
         if context.frame.is_one_way:
             broker.offset_commits.add(*key, request.commit_offset)
             return Response()

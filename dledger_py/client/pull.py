@@ -204,6 +204,7 @@ class Puller:
             topic=queue.topic,
             queue_id=queue.queue_id,
             commit_offset=offset,
+            by_consumer=False,
         )
         await self._requester.request(queue, request, timeout_s)
 

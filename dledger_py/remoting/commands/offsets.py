@@ -32,7 +32,9 @@ class UpdateConsumerOffset(Request[None]):
     queue_id: Int32
     commit_offset: int
     by_consumer: bool | None = None
-    """Our extension. It distinguishes a running consumer's commit from a tool's."""
+    """Our extension. It distinguishes a running consumer's commit from a tool's. An explicit false,
+    which only `Client.commit_offset` sends, also lets the commit create the consumer group.
+    """
 
 
 @frozen(kw_only=True)

@@ -112,6 +112,14 @@ def test_a_late_commit_does_not_subscribe_the_group_again(harness):
     assert ["audit"] == readers_of(harness.machine, TOPIC)
 
 
+def test_a_rejected_commit_does_not_restore_a_deleted_group(harness):
+    leave_and_unsubscribe(harness)
+    harness.ledger.apply(encode_command(DeleteGroup(stamped_ms=harness.now_ms, name=GROUP)))
+
+    assert "was unsubscribed" in harness.ask(commit(by_consumer=False)).remark
+    assert GROUP not in harness.machine.groups
+
+
 @pytest.mark.parametrize(
     "subscribe",
     [

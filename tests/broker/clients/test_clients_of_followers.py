@@ -104,7 +104,9 @@ async def test_pulls_and_previews_on_a_follower_include_the_newest_message(tmp_p
 
 @pytest.mark.slow
 async def test_a_new_group_can_commit_an_offset_through_a_follower(tmp_path):
-    commit = UpdateConsumerOffset(consumer_group="new", topic="orders", queue_id=0, commit_offset=1)
+    commit = UpdateConsumerOffset(
+        consumer_group="new", topic="orders", queue_id=0, commit_offset=1, by_consumer=False
+    )
     async with stable_group(tmp_path) as group:
         leader, (follower, _) = await group.wait_leader(), await group.wait_followers()
         async with dial(follower) as consumer:

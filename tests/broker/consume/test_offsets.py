@@ -125,19 +125,21 @@ def test_commits_for_missing_groups_and_queues_are_rejected(harness, request_, c
 def test_a_commit_by_the_python_client_creates_the_group(harness) -> None:
     send(harness, 2)
 
-    assert 0 == harness.ask(commit(1, group="new"), language="PYTHON").code
+    assert 0 == harness.ask(evolve(commit(1, group="new"), by_consumer=False)).code
     assert 1 == offset(harness, query("new"))
 
 
-@pytest.mark.parametrize("obstacle", ["setting", "limit", "name", "running consumer"])
+@pytest.mark.parametrize("obstacle", ["setting", "limit", "name", "running consumer", "proxy"])
 def test_a_commit_is_rejected_if_it_may_not_create_the_group(harness, monkeypatch, obstacle):
-    request = commit(1, group="not valid" if obstacle == "name" else "new")
+    request = evolve(commit(1, "not valid" if obstacle == "name" else "new"), by_consumer=False)
     if obstacle == "setting":
         harness.change_settings(auto_create_groups=False)
     elif obstacle == "limit":
         monkeypatch.setattr("dledger_py.broker.state.groups.GROUPS_MAX", 0)
     elif obstacle == "running consumer":  # A late commit must not restore a deleted group.
         request = evolve(request, by_consumer=True)
+    elif obstacle == "proxy":
+        request = evolve(request, by_consumer=None)
 
     assert 26 == harness.ask(request, language="PYTHON").code
     assert request.consumer_group not in harness.machine.groups

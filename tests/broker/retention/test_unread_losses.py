@@ -14,8 +14,6 @@ async def test_each_group_that_loses_messages_is_reported_with_topic_and_count()
         for _ in range(10):
             await mq.send("Orders", b"x", queue=0)
         for group, offset in (("behind", 3), ("finished", 10)):
-            await mq.pull("Orders", 0, 0, group=group)
-            await cluster.clock.wait_arrived()  # The pull creates the consumer group.
             await mq.commit_offset(group, "Orders", 0, offset)
 
         async with (
