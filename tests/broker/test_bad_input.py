@@ -156,7 +156,7 @@ OTHERS: Final[tuple[tuple[int, Row], ...]] = (
     (14, ("unknown topic", {"topic": "nobody"}, b"", 22, "Not found")),
     (14, ("unknown group", {"consumerGroup": "nobody", "topic": "bills"}, b"", 22, "Not found")),
     (15, ("unknown topic", {"topic": "nobody"}, b"", 17, "nobody")),
-    (15, ("unknown group", {"consumerGroup": "nobody"}, b"", 26, "nobody")),
+    (15, ("unknown group", {"consumerGroup": "nobody", "byConsumer": None}, b"", 26, "nobody")),
     (15, ("queue beyond the last", {"queueId": "4"}, b"", 29, "invalid queue id 4")),
     *(
         (code, row)
