@@ -26,6 +26,18 @@ async def supersede_main(sites):
     return await sites.wait_state("superseded", *sites.main)
 
 
+async def outrun_the_standby(sites, monkeypatch):
+    """Stop `n1`, and send until the leader has trimmed the next entry that `n1` needs."""
+    monkeypatch.setattr("dledger_py.broker.retention.retention.LAGGING_MEMBER_BYTES_MAX", 0)
+    await sites.stop("n1")
+    log = sites.context("n0").ledger.log
+    end = log.last_index
+    while log.first_index <= end + 1:
+        await sites.send(bytes(1000))
+    # Until the trim is durable, Raft can still send the entries from memory. A write waits for it.
+    await sites.send(b"last")
+
+
 async def stall_a_copy(sites, monkeypatch):
     stalled = trio.Event()
 
@@ -33,12 +45,7 @@ async def stall_a_copy(sites, monkeypatch):
         stalled.set()
         await trio.sleep_forever()
 
-    monkeypatch.setattr("dledger_py.broker.retention.retention.LAGGING_MEMBER_BYTES_MAX", 0)
+    await outrun_the_standby(sites, monkeypatch)
     monkeypatch.setattr(FetchConnection, "read_snapshot", stall)
-    await sites.stop("n1")
-    log = sites.context("n0").ledger.log
-    end = log.last_index
-    while log.first_index <= end + 1:
-        await sites.send(bytes(1000))
     await sites.start("n1", retention_bytes=0)
     await stalled.wait()

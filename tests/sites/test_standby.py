@@ -10,8 +10,8 @@ from dledger_py.admin import Admin
 from dledger_py.admin.broker_groups import settings
 from dledger_py.broker.leadership import feature_levels
 from dledger_py.client.errors import ResponseError
-from dledger_py.ledger.repair.fetch_client import FetchConnection
 from tests.polling import wait_until
+from tests.sites.site_states import outrun_the_standby, stall_a_copy
 from tests.sites.two_sites import two_sites
 
 SMALL_LOG = {"ledger": {"segment_size_bytes": 4096}, "retention_bytes": 8192}
@@ -99,17 +99,6 @@ async def test_a_standby_that_is_down_does_not_hold_back_the_feature_level(tmp_p
         assert set(proposed) == {feature_levels.HIGHEST}
 
 
-async def outrun_the_standby(sites, monkeypatch):
-    monkeypatch.setattr("dledger_py.broker.retention.retention.LAGGING_MEMBER_BYTES_MAX", 0)
-    await sites.send(b"old")
-    await sites.wait_replicated()
-    await sites.stop("n1")
-    end = sites.context("n0").ledger.log.last_index
-    while sites.context("n0").ledger.log.first_index <= end + 1:
-        await sites.send(bytes(1000))
-    await sites.send(b"last")
-
-
 @pytest.mark.slow
 async def test_a_standby_catches_up_by_itself_after_the_log_was_trimmed(tmp_path, monkeypatch):
     async with two_sites(tmp_path, **SMALL_LOG) as sites:
@@ -123,16 +112,9 @@ async def test_a_standby_catches_up_by_itself_after_the_log_was_trimmed(tmp_path
 @pytest.mark.slow
 async def test_a_standby_can_be_promoted_with_its_old_log_during_a_copy(tmp_path, monkeypatch):
     async with two_sites(tmp_path, **SMALL_LOG) as sites:
-        await outrun_the_standby(sites, monkeypatch)
-        stalled = trio.Event()
-
-        async def stall(*_):
-            stalled.set()
-            await trio.sleep_forever()
-
-        monkeypatch.setattr(FetchConnection, "read_snapshot", stall)
-        await sites.start("n1", retention_bytes=0)
-        await stalled.wait()
+        await sites.send(b"old")
+        await sites.wait_replicated()
+        await stall_a_copy(sites, monkeypatch)
         await sites.stop("n0")
         await sites.wait_state("standby", "n1")
         await sites.promote()
