@@ -25,32 +25,46 @@ from dledger_py.remoting.router import Refused
 
 
 async def copy_subscriptions(
-    broker: BrokerContext, topic: str, subscribed_ms: Mapping[str, int], clock_offset_ms: int
+    broker: BrokerContext,
+    topic: str,
+    subscribed_ms: Mapping[str, int],
+    clock_offset_ms: int,
+    *,
+    groups_changed_ms: Mapping[str, int] | None = None,
 ) -> None:
     """Record the missing subscriptions, and create their groups if the settings allow it.
 
-    `subscribed_ms` is on the other group's clock, which is `clock_offset_ms` behind this group's. A
-    time of 0 is unknown. **Raises** LedgerError if this member cannot commit them.
+    The times are on the other group's clock, which is `clock_offset_ms` behind this group's. A time
+    of 0 is unknown. Such a subscription outlives a deletion here only if its group was changed
+    later there. **Raises** LedgerError if this member cannot commit the subscriptions.
     """
+    changed_ms = {group: ms + clock_offset_ms for group, ms in (groups_changed_ms or {}).items()}
+
+    def is_wanted(group: str, since_ms: int) -> bool:
+        return is_missing(broker.state, group, topic, since_ms, changed_ms.get(group, 0))
+
     rows = []
     for group, remote_ms in subscribed_ms.items():
         since_ms = remote_ms and max(0, remote_ms + clock_offset_ms)
-        if is_missing(broker.state, group, topic, since_ms):
+        if is_wanted(group, since_ms):
             history_ends = await history_ends_at(broker, topic, since_ms)
             rows.append(SubscriberRow(group, topic, since_ms, history_ends))
     for first in range(0, len(rows), ROWS_PER_ENTRY_MAX):
         batch = rows[first : first + ROWS_PER_ENTRY_MAX]
-        batch = [row for row in batch if is_missing(broker.state, *row[:3])]
+        batch = [row for row in batch if is_wanted(row.group, row.since_ms)]
         ensure_groups(broker, (row.group for row in batch))
         await broker.proposer.commit(Subscribe(stamped_ms=broker.now_ms(), rows=tuple(batch)))
 
 
-def is_missing(state: Tables, group: str, topic: str, since_ms: int) -> bool:
+def is_missing(
+    state: Tables, group: str, topic: str, since_ms: int, group_changed_ms: int = 0
+) -> bool:
     """Check whether a subscription from this time is unrecorded, and no operator has ended it."""
     ended_ms = state.change_times.get(SUBSCRIPTION, subscription_name(group, topic))
     deleted_ms = None if group in state.groups else state.change_times.get(GROUP, group)
-    has_ended = any(time is not None and time >= since_ms for time in (ended_ms, deleted_ms))
-    return not has_ended and needs_subscription(state, group, topic)
+    has_ended = ended_ms is not None and ended_ms >= since_ms
+    is_deleted = deleted_ms is not None and deleted_ms >= max(since_ms, group_changed_ms)
+    return not (has_ended or is_deleted) and needs_subscription(state, group, topic)
 
 
 async def history_ends_at(

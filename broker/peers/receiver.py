@@ -136,7 +136,13 @@ class PeerReceiver(SupervisedTask):
         for name, topic in report.topics.items():
             is_copied = topic.subscribed_ms is not None and name in broker.state.topics
             if is_copied:
-                await copy_subscriptions(broker, name, topic.subscribed_ms or {}, clock_offset_ms)
+                await copy_subscriptions(
+                    broker,
+                    name,
+                    topic.subscribed_ms or {},
+                    clock_offset_ms,
+                    groups_changed_ms=topic.groups_changed_ms,
+                )
             rows.append((name, PeerTopic(topic.write_queues, has_sent_subscribers=is_copied)))
         first = report.complete_from
         record = RecordPeerTopics(

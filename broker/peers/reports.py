@@ -9,7 +9,7 @@ from typing import Final
 
 from attrs import define, evolve, field
 
-from dledger_py.broker.state.change_times import TOPIC
+from dledger_py.broker.state.change_times import GROUP, TOPIC
 from dledger_py.broker.state.positions import subscription_times
 from dledger_py.broker.state.tables import Tables
 from dledger_py.broker.state.topics import PERM_WRITE, TopicConfig
@@ -84,11 +84,19 @@ class Reports:
         return topics, planned, deleted
 
     def _reported(self, config: TopicConfig) -> ReportedTopic:
-        is_hosted_there = config.name in self._state.peers.topics.get(self._peer, ())
+        state = self._state
+        is_hosted_there = config.name in state.peers.topics.get(self._peer, ())
+        subscribed_ms = subscription_times(state, config.name) if is_hosted_there else None
+        groups_changed_ms = {
+            group: changed_ms
+            for group, since_ms in (subscribed_ms or {}).items()
+            if not since_ms and (changed_ms := state.change_times.get(GROUP, group))
+        }
         return ReportedTopic(
-            write_queues=self._state.closure.listed_queues(config),
-            subscribed_ms=subscription_times(self._state, config.name) if is_hosted_there else None,
-            changed_ms=self._state.change_times.get(TOPIC, config.name),
+            write_queues=state.closure.listed_queues(config),
+            subscribed_ms=subscribed_ms,
+            groups_changed_ms=groups_changed_ms or None,
+            changed_ms=state.change_times.get(TOPIC, config.name),
         )
 
     def _planned(self, config: TopicConfig) -> PlannedTopic | None:

@@ -47,10 +47,30 @@ async def test_a_broker_group_that_gets_the_topic_gets_its_subscriptions(tmp_pat
         assert ["workers"] == subscribers(cluster, B)
 
 
-async def test_a_group_that_missed_a_deletion_does_not_revive_the_consumer_group(tmp_path):
+@pytest.mark.parametrize("request_", [QUERY, COMMIT], ids=["subscription", "offset"])
+async def test_a_deleted_consumer_group_that_returns_is_reported(tmp_path, request_):
     async with open_cluster(tmp_path) as cluster:
         await cluster.create_topic("jobs")
-        await subscribe(cluster, A)
+        await subscribe(cluster, A, request_)
+        await cluster.settle()
+        for name in (A, B):
+            await cluster.ask(name, DeleteGroup(group_name="workers", clean_offset=True))
+        await cluster.stop(B)
+        await cluster.start(B)
+
+        await subscribe(cluster, A, request_)
+        await cluster.settle()
+
+        assert ["workers"] == subscribers(cluster, B)
+
+
+@pytest.mark.parametrize("request_", [QUERY, COMMIT], ids=["subscription", "offset"])
+async def test_a_group_that_missed_a_deletion_does_not_revive_the_consumer_group(
+    tmp_path, request_
+):
+    async with open_cluster(tmp_path) as cluster:
+        await cluster.create_topic("jobs")
+        await subscribe(cluster, A, request_)
         await cluster.settle()
         await cluster.stop(A)
         await cluster.ask(B, DeleteGroup(group_name="workers", clean_offset=True))
