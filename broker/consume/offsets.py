@@ -39,6 +39,7 @@ from dledger_py.remoting.commands.offsets import (
 )
 from dledger_py.remoting.misread_rejections import UNKNOWN_OFFSET
 from dledger_py.remoting.router import DeferredResponse, RequestContext, Response, handles
+from dledger_py.remoting.wire.frame import ONE_WAY, WAS_ONE_WAY
 
 _OFFSET_TEMPLATE: Final = b'{"offset":"%d"}'
 
@@ -73,8 +74,7 @@ class OffsetHandler:
             return Response()
 
         key = (request.consumer_group, request.topic, request.queue_id)
-        # Apache's consumers commit one-way, and their tools wait for the response.
-        by_consumer = context.frame.is_one_way or bool(request.by_consumer)
+        by_consumer = _is_consumer_commit(request, context)
         if not by_consumer:
             check_not_unsubscribed(broker.state, request.consumer_group, request.topic)
         if is_outdated_commit(broker, context, key, by_consumer=by_consumer):
@@ -256,3 +256,13 @@ class OffsetHandler:
         else:
             self.broker.ledger.read_barrier_nowait(on_barrier)
         return deferred
+
+
+def _is_consumer_commit(request: UpdateConsumerOffset, context: RequestContext) -> bool:
+    """Check whether a commit is from a running consumer rather than from a tool.
+
+    Apache's consumers commit one-way, and their tools wait for the response. The Go client never
+    sets the one-way flag, but has no tool that commits.
+    """
+    is_one_way = context.frame.flag & (ONE_WAY | WAS_ONE_WAY) != 0
+    return is_one_way or context.language == "GO" or bool(request.by_consumer)

@@ -39,13 +39,13 @@ from typing import Any, Final, Never, Protocol, cast
 
 import trio
 from attrs import define, field, frozen
-from msgspec.structs import replace
 
 from dledger_py import native
-from dledger_py.access.forwarding import FORWARDED_BY, forwarded_fields
+from dledger_py.access.forwarding import FORWARDED_BY
 from dledger_py.actors import Inbox, SharedNursery
 from dledger_py.broker.dialer import Dialer
 from dledger_py.broker.errors import IllegalMessage, NoLeader, OutcomeUnknown, TooBusy
+from dledger_py.broker.leadership.forwarded_frames import address_of, forwarded_frame
 from dledger_py.broker.leadership.forwarding_order import ConnectionOrder, ForwardedWrite
 from dledger_py.broker.leadership.links import RUN_BYTES_MAX, RUN_SENDS_MAX, Link, SendRun
 from dledger_py.broker.leadership.uncertain_writer import UncertainWriter
@@ -223,7 +223,7 @@ class Forwarder:
                 requests_max - requests,
                 link.next_id,
                 self.node,
-                _address_of(connection),
+                address_of(connection),
                 publisher_secret,
                 self.dialer.keys.forwarding_secrets if self.dialer.keys else (),
             )
@@ -303,7 +303,8 @@ class Forwarder:
                 connection = (await self._link(member)).connection
             if connection is None:
                 return None
-            return await connection.call_frame(self._forwarded_frame(context), timeout_s=timeout_s)
+            frame = forwarded_frame(context, self.node, self.dialer.keys)
+            return await connection.call_frame(frame, timeout_s=timeout_s)
         except (Unreachable, Indefinite, ClientClosed):
             return None
 
@@ -422,7 +423,7 @@ class Forwarder:
         if (link := self._link_with_room()) is None:
             return False
         opaque = link.connection.next_opaque()
-        data = encode_frame(self._forwarded_frame(write.context, opaque))
+        data = encode_frame(forwarded_frame(write.context, self.node, self.dialer.keys, opaque))
         if len(data) > FRAME_SIZE_MAX:  # The leader would close the link, which all clients share.
             reason = f"the request is too large ({len(data)} bytes, maximum {FRAME_SIZE_MAX})"
             self._give_up(write, refusal(IllegalMessage(reason)))
@@ -432,14 +433,6 @@ class Forwarder:
         remaining_s = write.received_at + RESPONSE_TIMEOUT_S - trio.current_time()
         attempt = _Attempt(self, link, write, number)
         return link.connection.try_start(opaque, data, max(remaining_s, DEPOSED_GRACE_S), attempt)
-
-    def _forwarded_frame(self, context: RequestContext, opaque: int = 0) -> Frame:
-        """Copy the request, adding this member's name and the client's address."""
-        client = _address_of(context.connection)
-        fields = forwarded_fields(
-            context.frame.fields, member=self.node, client=client, keys=self.dialer.keys
-        )
-        return replace(context.frame, fields=fields, flag=0, opaque=opaque)
 
     def _attempt_answered(self, attempt: "_Attempt", reply: Frame) -> None:
         attempt.link.last_answered = max(attempt.link.last_answered, attempt.number)
@@ -627,10 +620,6 @@ class _Run(SendRun):
             is_in_flight=True,
         )
         return _Attempt(self.forwarder, self.link, write, self.first_attempt + index)
-
-
-def _address_of(connection: ResponseWriter) -> str:
-    return f"{connection.remote[0]}:{connection.remote[1]}"
 
 
 def _postpone(write: ForwardedWrite, failed_member: str) -> None:

@@ -36,6 +36,7 @@ __all__ = [
     "JSON",
     "ONE_WAY",
     "RESPONSE",
+    "WAS_ONE_WAY",
     "Frame",
     "FrameError",
     "Framer",
@@ -55,6 +56,7 @@ FRAME_SIZE_MAX: Final = 16 * 1024 * 1024
 
 RESPONSE: Final = 1  # flag bit 0
 ONE_WAY: Final = 2  # flag bit 1: the sender wants no response, not even an error
+WAS_ONE_WAY: Final = 4  # flag bit 2, our extension: a member has forwarded a one-way offset commit
 
 _PREFIX = Layout(">II")
 _TLS_HANDSHAKE = 0x16

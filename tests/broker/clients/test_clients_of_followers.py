@@ -4,6 +4,7 @@ import pytest
 import trio
 
 from dledger_py.broker.clients import sharing
+from dledger_py.broker.consume import offsets
 from dledger_py.broker.produce import replies
 from dledger_py.remoting.commands.clients import Heartbeat
 from dledger_py.remoting.commands.heartbeats import (
@@ -20,7 +21,7 @@ from dledger_py.remoting.wire.codes import ResponseCode
 from tests.broker.clients.consumer_requests import BEAT, REPLY
 from tests.broker.running_brokers import GROUP, bodies, dial, pull, send
 from tests.broker.settings.stable_groups import stable_group
-from tests.polling import PATIENCE_S
+from tests.polling import PATIENCE_S, wait_until
 
 
 @pytest.mark.slow
@@ -113,6 +114,22 @@ async def test_a_new_group_can_commit_an_offset_through_a_follower(tmp_path):
             await consumer.call(commit, timeout_s=PATIENCE_S)
 
         assert 1 == leader.broker.context.state.offsets.get("new", "orders", 0)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("is_one_way", [True, False], ids=["consumer", "tool"])
+async def test_the_leader_knows_who_commits_through_a_follower(tmp_path, monkeypatch, is_one_way):
+    commit = UpdateConsumerOffset(consumer_group=GROUP, topic="orders", queue_id=0, commit_offset=1)
+    senders = []
+    monkeypatch.setattr(
+        offsets, "is_outdated_commit", lambda *_, by_consumer: senders.append(by_consumer)
+    )
+    async with stable_group(tmp_path) as group:
+        follower, _ = await group.wait_followers()
+        async with dial(follower) as client:
+            await (client.send_oneway if is_one_way else client.call)(commit)
+
+            assert [is_one_way] == await wait_until(lambda: senders)
 
 
 @pytest.mark.slow

@@ -441,6 +441,21 @@ def test_a_tool_may_commit_for_a_stopped_group_after_a_loss(scene, by_consumer, 
     assert expected == offset_after_commit(scene, scene.connect(), 4, by_consumer=by_consumer)
 
 
+@pytest.mark.parametrize("how", [{"one_way": True}, {"language": "GO"}], ids=["Java", "Go"])
+def test_an_apache_consumer_may_not_commit_before_its_heartbeat_after_a_loss(scene, how):
+    scene.join().close()
+    commit(scene, 2)
+    lose_writes(scene)
+
+    scene.ask(
+        UpdateConsumerOffset(consumer_group=GROUP, topic=TOPIC, queue_id=0, commit_offset=5), **how
+    )
+    scene.commits.propose()
+    scene.end_iteration()
+
+    assert 2 == scene.machine.offsets.get(GROUP, TOPIC, 0)
+
+
 @pytest.mark.parametrize(("offset", "expected"), [(0, None), (10, 5)])
 def test_a_loss_does_not_change_what_a_consumer_may_choose(scene, offset, expected):
     scene.fill(0)
