@@ -33,7 +33,7 @@ class UpdateConsumerOffset(Request[None]):
     commit_offset: int
     by_consumer: bool | None = None
     """Our extension. It distinguishes a running consumer's commit from a tool's. An explicit false,
-    which only `Client.commit_offset` sends, also lets the commit create the consumer group.
+    which our client sends for an application's own commits, also lets it create the consumer group.
     """
 
 

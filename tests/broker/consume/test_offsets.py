@@ -141,7 +141,7 @@ def test_a_commit_is_rejected_if_it_may_not_create_the_group(harness, monkeypatc
     elif obstacle == "proxy":
         request = evolve(request, by_consumer=None)
 
-    assert 26 == harness.ask(request, language="PYTHON").code
+    assert 26 == harness.ask(request).code
     assert request.consumer_group not in harness.machine.groups
     assert harness.machine.offsets.get(request.consumer_group, "orders", 0) is None
 
