@@ -123,7 +123,8 @@ class WriterHarness:
         index = self.log.last_index + 1
         batch = self.log.encode([Entry(index, 1, KIND_COMMAND, bytes(size))])
         self.numbers += 1
-        return Write(self.numbers, more.get("hard_state"), more.get("truncation"), batch)
+        hard_state, truncation = more.pop("hard_state", None), more.pop("truncation", None)
+        return Write(self.numbers, hard_state, truncation, batch, **more)
 
     def submit(self, size: int = 100, **more: Any) -> bool:
         """Submit a write, and return whether it became durable immediately."""
@@ -265,6 +266,14 @@ def test_terms_votes_and_truncations_are_written_by_the_thread(harness) -> None:
     harness.numbers += 1
     harness.writer.submit([Write(harness.numbers, (3, None, 0), None, None)])
     assert harness.durable[-1] == harness.numbers - 1
+
+
+def test_a_configuration_is_synced_before_it_is_reported(harness) -> None:
+    assert not harness.submit(has_configuration=True)
+    harness.submit()
+    harness.work_off()
+
+    assert harness.log.last_index == harness.log.durable_index
 
 
 def test_large_writes_go_to_the_thread(harness) -> None:

@@ -464,3 +464,17 @@ async def test_member_that_is_re_added_while_running_reports_its_details_again(o
         await wait_voters(group, INITIAL_MEMBERS, *INITIAL_MEMBERS)
 
         assert "leader" == leader.ledger.view.role
+
+
+async def test_a_change_is_on_a_majority_of_disks_even_with_asynchronous_flush(open_group):
+    async with open_group(3, flush="async") as group:
+        await group.start()
+        leader = await group.wait_leader()
+        await wait_directory_ids_recorded(group, *INITIAL_MEMBERS)
+        await group.wait_heard()
+
+        await leader.ledger.remove_member(group.follower().name)
+
+        index, _ = leader.ledger.parts.driver.committed_configuration
+        logs = [group.members[name].ledger.log for name in members_of(leader).voters]
+        assert [True, True] == [log.durable_index >= index for log in logs]

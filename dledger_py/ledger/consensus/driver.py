@@ -519,6 +519,7 @@ class Driver:
     def _prepare_write(self, effect: Persist, body: bytes) -> Write:
         """Add the effect's entries to the log. `body` contains them if they are from the leader."""
         hard_state = truncation = batch = None
+        has_configuration = False
         self._written_at_tick = self._core.now
         if entries := effect.entries:
             if entries[0].index <= self._log.last_index:
@@ -531,10 +532,11 @@ class Driver:
                 batch = self._log.encode(entries)
                 self._outbox.encoded = entries, batch.data
             self._tail.extend(entries, batch)
+            has_configuration = self._core.log.configuration_index >= entries[0].index
         if (effect.term, effect.vote) != self._saved_term_and_vote:
             self._saved_term_and_vote = (effect.term, effect.vote)
             hard_state = (effect.term, effect.vote, self._applier.target)
-        return Write(effect.write, hard_state, truncation, batch)
+        return Write(effect.write, hard_state, truncation, batch, has_configuration)
 
     def _commit(self, effect: raft.Commit) -> None:
         self._committed = effect.up_to

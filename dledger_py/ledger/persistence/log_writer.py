@@ -21,6 +21,8 @@ Invariants:
 - Truncations and batches are applied to the log in the order in which they were queued. A group's
   term and vote are made durable before its entries are written. No write in the group is reported
   until both steps are complete.
+- A configuration entry is synced before it is reported, even with `flush = "async"`. If a majority
+  lost a committed one, the members would disagree about who may vote.
 - Reports are cumulative. If write n is reported as durable, all earlier writes are also durable.
 - A failure is final, and the writer raises FailStop. It neither retries the write nor performs
   later ones. The kernel may have discarded the dirty pages, in which case a second sync would
@@ -142,6 +144,7 @@ class Write(Struct, frozen=True):
     hard_state: tuple[int, str | None, int] | None
     truncation: Truncation | None
     batch: Batch | None
+    has_configuration: bool = False
 
 
 @frozen
@@ -262,7 +265,12 @@ class LogWriter:
             return None
         batches = []
         for write in writes:
-            if write.batch is None or write.hard_state or write.truncation:
+            if (
+                write.batch is None
+                or write.hard_state
+                or write.truncation
+                or write.has_configuration
+            ):
                 return None
             batches.append(write.batch)
         last = batches[-1]
@@ -484,6 +492,8 @@ class LogWriter:
                 dirty = True
         if dirty:
             self._log.write(batches, truncation, sync=self._sync)
+        if not self._sync and any(write.has_configuration for write in writes):
+            self._sync_log()
         elapsed_s = self._monotonic() - started_at
         self._writes += len(writes)
         self._thread_groups += 1
