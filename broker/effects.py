@@ -156,7 +156,7 @@ class EffectPerformer:
             case GroupsChanged(groups):
                 for group in groups:
                     self.lite_clients.group_changed(group)
-                    self.peers.changed(broker.state.subscribers.topics_of(group))
+                    self.peers.changed(broker.state.subscribed_topics(group))
                     if group not in broker.state.groups:
                         broker.rates.forget_group(group)
                         broker.new_subscriptions.forget_deleted(group, broker.monotonic_ms())

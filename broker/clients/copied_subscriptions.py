@@ -12,7 +12,7 @@ from contextlib import suppress
 
 import trio
 
-from dledger_py.broker.clients.group_creation import ensure_groups
+from dledger_py.broker.clients.group_creation import commands_for_missing_groups, ensure_groups
 from dledger_py.broker.clients.new_subscriptions import ROWS_PER_ENTRY_MAX
 from dledger_py.broker.context import BrokerContext
 from dledger_py.broker.state.change_times import GROUP, SUBSCRIPTION, subscription_name
@@ -21,50 +21,59 @@ from dledger_py.broker.state.positions import history_end_for_new_group, needs_s
 from dledger_py.broker.state.subscribers import SubscriberRow
 from dledger_py.broker.state.tables import Tables
 from dledger_py.broker.store.consume_queues import Boundary
+from dledger_py.remoting.definition_tables import SIMULTANEOUS_MS
 from dledger_py.remoting.router import Refused
 
 
+async def restore_groups(
+    broker: BrokerContext, changed_ms: Mapping[str, int], clock_offset_ms: int
+) -> None:
+    """Re-create the deleted consumer groups that the other broker group has changed clearly later.
+
+    A subscription's time cannot show that a name is in use again. It may be unknown, or the
+    subscription may have outlived the deletion. **Raises** LedgerError like `copy_subscriptions`.
+    """
+    returned = [
+        group
+        for group, remote_ms in changed_ms.items()
+        if (deleted_ms := _deleted_ms(broker.state, group)) is not None
+        and remote_ms + clock_offset_ms > deleted_ms + SIMULTANEOUS_MS
+    ]
+    for command in commands_for_missing_groups(broker, returned):
+        await broker.proposer.commit(command)
+
+
 async def copy_subscriptions(
-    broker: BrokerContext,
-    topic: str,
-    subscribed_ms: Mapping[str, int],
-    clock_offset_ms: int,
-    *,
-    groups_changed_ms: Mapping[str, int] | None = None,
+    broker: BrokerContext, topic: str, subscribed_ms: Mapping[str, int], clock_offset_ms: int
 ) -> None:
     """Record the missing subscriptions, and create their groups if the settings allow it.
 
-    The times are on the other group's clock, which is `clock_offset_ms` behind this group's. A time
-    of 0 is unknown. Such a subscription outlives a deletion here only if its group was changed
-    later there. **Raises** LedgerError if this member cannot commit the subscriptions.
+    `subscribed_ms` is on the other group's clock, which is `clock_offset_ms` behind this group's. A
+    time of 0 is unknown. **Raises** LedgerError if this member cannot commit them.
     """
-    changed_ms = {group: ms + clock_offset_ms for group, ms in (groups_changed_ms or {}).items()}
-
-    def is_wanted(group: str, since_ms: int) -> bool:
-        return is_missing(broker.state, group, topic, since_ms, changed_ms.get(group, 0))
-
     rows = []
     for group, remote_ms in subscribed_ms.items():
         since_ms = remote_ms and max(0, remote_ms + clock_offset_ms)
-        if is_wanted(group, since_ms):
+        if is_missing(broker.state, group, topic, since_ms):
             history_ends = await history_ends_at(broker, topic, since_ms)
             rows.append(SubscriberRow(group, topic, since_ms, history_ends))
     for first in range(0, len(rows), ROWS_PER_ENTRY_MAX):
         batch = rows[first : first + ROWS_PER_ENTRY_MAX]
-        batch = [row for row in batch if is_wanted(row.group, row.since_ms)]
+        batch = [row for row in batch if is_missing(broker.state, *row[:3])]
         ensure_groups(broker, (row.group for row in batch))
         await broker.proposer.commit(Subscribe(stamped_ms=broker.now_ms(), rows=tuple(batch)))
 
 
-def is_missing(
-    state: Tables, group: str, topic: str, since_ms: int, group_changed_ms: int = 0
-) -> bool:
+def is_missing(state: Tables, group: str, topic: str, since_ms: int) -> bool:
     """Check whether a subscription from this time is unrecorded, and no operator has ended it."""
     ended_ms = state.change_times.get(SUBSCRIPTION, subscription_name(group, topic))
-    deleted_ms = None if group in state.groups else state.change_times.get(GROUP, group)
-    has_ended = ended_ms is not None and ended_ms >= since_ms
-    is_deleted = deleted_ms is not None and deleted_ms >= max(since_ms, group_changed_ms)
-    return not (has_ended or is_deleted) and needs_subscription(state, group, topic)
+    deleted_ms = _deleted_ms(state, group)
+    has_ended = any(time is not None and time >= since_ms for time in (ended_ms, deleted_ms))
+    return not has_ended and needs_subscription(state, group, topic)
+
+
+def _deleted_ms(state: Tables, group: str) -> int | None:
+    return None if group in state.groups else state.change_times.get(GROUP, group)
 
 
 async def history_ends_at(

@@ -11,7 +11,7 @@ from attrs import define, field
 
 from dledger_py.access.cluster_keys import SERVER_USER
 from dledger_py.actors import SharedNursery, SupervisedTask
-from dledger_py.broker.clients.copied_subscriptions import copy_subscriptions
+from dledger_py.broker.clients.copied_subscriptions import copy_subscriptions, restore_groups
 from dledger_py.broker.context import BrokerContext
 from dledger_py.broker.errors import (
     IllegalOperation,
@@ -136,13 +136,8 @@ class PeerReceiver(SupervisedTask):
         for name, topic in report.topics.items():
             is_copied = topic.subscribed_ms is not None and name in broker.state.topics
             if is_copied:
-                await copy_subscriptions(
-                    broker,
-                    name,
-                    topic.subscribed_ms or {},
-                    clock_offset_ms,
-                    groups_changed_ms=topic.groups_changed_ms,
-                )
+                await restore_groups(broker, topic.groups_changed_ms or {}, clock_offset_ms)
+                await copy_subscriptions(broker, name, topic.subscribed_ms or {}, clock_offset_ms)
             rows.append((name, PeerTopic(topic.write_queues, has_sent_subscribers=is_copied)))
         first = report.complete_from
         record = RecordPeerTopics(

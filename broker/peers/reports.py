@@ -76,7 +76,7 @@ class Reports:
                 deleted.append(name)
             else:
                 topics[name] = topic = self._reported(config)
-                rows += len(topic.subscribed_ms or ())
+                rows += len(topic.subscribed_ms or ()) + len(topic.groups_changed_ms or ())
                 if plan := self._planned(config):
                     planned.append(plan)
             if rows >= ROWS_MAX or len(planned) >= PLANS_MAX:
@@ -89,8 +89,8 @@ class Reports:
         subscribed_ms = subscription_times(state, config.name) if is_hosted_there else None
         groups_changed_ms = {
             group: changed_ms
-            for group, since_ms in (subscribed_ms or {}).items()
-            if not since_ms and (changed_ms := state.change_times.get(GROUP, group))
+            for group in subscribed_ms or ()
+            if (changed_ms := state.change_times.get(GROUP, group))
         }
         return ReportedTopic(
             write_queues=state.closure.listed_queues(config),

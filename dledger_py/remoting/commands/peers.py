@@ -50,7 +50,7 @@ class ReportedTopic:
     subscribed_ms: Mapping[str, int] | None = None
     """When each consumer group subscribed. It is sent only if the receiver has the topic too."""
     groups_changed_ms: Mapping[str, int] | None = None
-    """When the groups whose `subscribed_ms` is unknown were last re-created or updated."""
+    """When those groups were last created or updated, if that is recorded."""
     changed_ms: int | None = None
     """When the topic was last created or updated, if that is recorded."""
 

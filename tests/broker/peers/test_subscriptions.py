@@ -2,6 +2,7 @@
 
 import pytest
 
+from dledger_py.broker.clients import copied_subscriptions
 from dledger_py.remoting.commands.groups import CreateGroup, DeleteGroup, GroupConfig
 from dledger_py.remoting.commands.json_bodies import encode_body
 from dledger_py.remoting.commands.offsets import QueryConsumerOffset, UpdateConsumerOffset
@@ -47,21 +48,41 @@ async def test_a_broker_group_that_gets_the_topic_gets_its_subscriptions(tmp_pat
         assert ["workers"] == subscribers(cluster, B)
 
 
+@pytest.mark.parametrize("clean_offset", [True, False])
 @pytest.mark.parametrize("request_", [QUERY, COMMIT], ids=["subscription", "offset"])
-async def test_a_deleted_consumer_group_that_returns_is_reported(tmp_path, request_):
+async def test_a_deleted_consumer_group_that_returns_is_reported(
+    tmp_path, monkeypatch, request_, clean_offset
+):
     async with open_cluster(tmp_path) as cluster:
         await cluster.create_topic("jobs")
         await subscribe(cluster, A, request_)
         await cluster.settle()
         for name in (A, B):
-            await cluster.ask(name, DeleteGroup(group_name="workers", clean_offset=True))
+            await cluster.ask(name, DeleteGroup(group_name="workers", clean_offset=clean_offset))
         await cluster.stop(B)
         await cluster.start(B)
+        await cluster.settle()
+        monkeypatch.setattr(copied_subscriptions, "SIMULTANEOUS_MS", 0)
 
         await subscribe(cluster, A, request_)
         await cluster.settle()
 
         assert ["workers"] == subscribers(cluster, B)
+
+
+async def test_a_change_that_is_close_to_a_deletion_does_not_undo_it(tmp_path, monkeypatch):
+    monkeypatch.setattr(copied_subscriptions, "SIMULTANEOUS_MS", 3_600_000)
+    async with open_cluster(tmp_path) as cluster:
+        await cluster.create_topic("jobs")
+        await subscribe(cluster, A)
+        await cluster.settle()
+        await cluster.ask(B, DeleteGroup(group_name="workers"))
+
+        changed = GroupConfig(group_name="workers", consume_enable=False)
+        await cluster.ask(A, CreateGroup(), encode_body(changed))
+        await cluster.settle()
+
+        assert "workers" not in cluster.leader(B).state.groups
 
 
 @pytest.mark.parametrize("request_", [QUERY, COMMIT], ids=["subscription", "offset"])
