@@ -77,7 +77,7 @@ class OffsetHandler:
         by_consumer = _is_consumer_commit(request, context)
         if not by_consumer:
             check_not_unsubscribed(broker.state, request.consumer_group, request.topic)
-        if is_outdated_commit(broker, context, key, by_consumer=by_consumer):
+        if is_outdated_commit(broker, context, key, request.commit_offset, by_consumer=by_consumer):
             return Response()
         if is_new_group:
             if name_error := group_name_error(request.consumer_group):

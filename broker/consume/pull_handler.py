@@ -188,7 +188,9 @@ class PullHandler:
             request.sys_flag & COMMITS_OFFSET
             and request.commit_offset >= 0
             and leads
-            and not rewinds.is_outdated_commit(broker, context, key, by_consumer=True)
+            and not rewinds.is_outdated_commit(
+                broker, context, key, request.commit_offset, by_consumer=True
+            )
         ):
             broker.offset_commits.add(*key, request.commit_offset)
         pull = self._start(request, message_filter, context)

@@ -76,16 +76,21 @@ def start_after_hidden_messages(tables: Tables, row: SubscriberRow) -> None:
             tables.offsets.put(row.group, row.topic, queue_id, end)
 
 
+def position_of(tables: Tables, group: str, topic: str, queue_id: int) -> int:
+    """Return the offset from which a group misses none of the readable messages in a queue."""
+    offset = tables.offsets.get(group, topic, queue_id)
+    if offset is None:
+        offset = history_end(tables, group, topic, queue_id) or 0
+    first = tables.first_readable_offset(topic, queue_id)
+    return tables.queues.gaps(topic, queue_id).skip(max(offset, first))
+
+
 def position_before_gap(tables: Tables, group: str, topic: str, queue_id: int) -> int | None:
     """Return a group's position in a queue, if it has messages left there from before a loss."""
     queues, is_gap_due = tables.queues, tables.log_losses.is_gap_due
     if not (queues.lowest_new_offset or is_gap_due):
         return None
-    offset = tables.offsets.get(group, topic, queue_id)
-    if offset is None:
-        offset = history_end(tables, group, topic, queue_id) or 0
-    first = tables.first_readable_offset(topic, queue_id)
-    position = queues.gaps(topic, queue_id).skip(max(offset, first))
+    position = position_of(tables, group, topic, queue_id)
     end = queues.next_offset(topic, queue_id)
     return (
         position if position < (end if is_gap_due else min(end, queues.lowest_new_offset)) else None

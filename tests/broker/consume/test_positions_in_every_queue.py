@@ -411,6 +411,36 @@ def test_the_first_command_after_a_loss_is_not_an_outdated_commit(scene):
     assert offset_after_commit(scene, consumer, 1) is None
 
 
+def send_after_a_loss(scene) -> int:
+    """Leave the group with one unread message after a gap, and return its offset."""
+    commit(scene, 5)
+    lose_writes(scene)
+    commit(scene, unread := scene.machine.queues.next_offset(TOPIC, 0))
+    scene.send_with(TOPIC, b"unread", {})
+    return unread
+
+
+@pytest.mark.parametrize("has_heartbeat", [True, False])
+def test_a_consumer_from_a_superseded_site_returns_to_its_groups_offset(scene, has_heartbeat):
+    consumer = scene.join()
+    if not has_heartbeat:
+        consumer.close()
+        consumer = scene.connect()
+    unread = send_after_a_loss(scene)
+    foreign = unread + 4_000_000
+
+    assert unread == offset_after_commit(scene, consumer, foreign, by_consumer=True)
+    assert unread == moved_to(scene, consumer, foreign)
+
+
+@pytest.mark.parametrize("distance", [5, 2**62])
+def test_a_consumer_can_skip_to_the_end_after_a_loss(scene, distance):
+    consumer = scene.join()
+    unread = send_after_a_loss(scene)
+
+    assert unread + 1 == moved_to(scene, consumer, unread + distance)
+
+
 def test_a_loss_does_not_move_a_group_that_has_consumed_everything(scene):
     consumer = scene.join()
     commit(scene, 5)
