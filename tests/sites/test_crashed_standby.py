@@ -88,7 +88,8 @@ async def test_a_member_is_joining_until_a_power_failure_cannot_undo_its_admissi
     tmp_path, monkeypatch
 ):
     monkeypatch.setattr(log_writer, "WATERMARK_IDLE_S", 600)
-    monkeypatch.setattr(log_writer, "SYNC_INTERVAL_SHARE", 6000)
+    # This stands for a sync that is still in progress.
+    monkeypatch.setattr(log_writer.LogWriter, "_sync_log", lambda _writer: None)
     async with two_sites(tmp_path, flush="async", set_up=False) as sites:
         await sites.start("n0", "n1")
         await wait_until(lambda: sites.context("n0").state.feature_level.number > 1)
