@@ -15,7 +15,7 @@ from dledger_py.client import ClientError
 from dledger_py.client.sync import Client
 from dledger_py.worker import Worker, periodic
 from dledger_py.worker.periodic_schedules import parse_schedule
-from tests.polling import block_until
+from tests.polling import PATIENCE_S, block_until
 
 
 def job(ticks, **schedule):
@@ -185,7 +185,10 @@ def test_a_repair_does_not_send_a_tick_again(rocketmq_worker, monkeypatch):
 
 
 @pytest.mark.slow
-def test_a_tick_is_sent_with_a_current_route(rocketmq, rocketmq_worker):
+def test_a_tick_is_sent_with_a_current_route(rocketmq, rocketmq_worker, monkeypatch):
+    # A worker keeps the old route if the lookup is slow, which it is in a stalled test process.
+    monkeypatch.setattr("dledger_py.client.worker_consumer.ROUTE_TIMEOUT_S", PATIENCE_S)
+    monkeypatch.setattr("dledger_py.client.transport.routes.LOOKUP_TIMEOUT_S", PATIENCE_S)
     ticks = []
     set_clock(rocketmq, 1)
     with rocketmq_worker(job(ticks, every="10m")) as worker:
