@@ -43,6 +43,7 @@ from dledger_py.ledger.machine import Applied, Committed, Machine, RoleView, Sna
 from dledger_py.ledger.membership.member_changes import (
     CHANGE_RETRY_DELAY_S,
     commit_change,
+    plan_removal,
     quorum_loss_reason,
     recently_active_members,
     record_sole_member,
@@ -64,7 +65,6 @@ from dledger_py.ledger.persistence.snapshotter import restore_machine
 from dledger_py.ledger.repair.fetch_client import dial_channel
 from dledger_py.ledger.statistics import LedgerStatistics as LedgerStatistics
 from dledger_py.ledger.statistics import collect_statistics
-from dledger_py.raft import types as raft
 from dledger_py.runtime.host import Host, RealHost, Socket
 from dledger_py.storage import (
     DirectoryInUse,
@@ -327,6 +327,7 @@ class Ledger:
         """
         if self._parts is None:
             raise NotLeader(None)
+        removal = plan_removal(self.members, name)
         # Measure time in ticks, so that a stall of this process does not make a peer look
         # unresponsive.
         config, ticker, writer = self.config, self._parts.ticker, self._parts.writer
@@ -349,7 +350,7 @@ class Ledger:
             )  # A new leader may not have heard from all members.
         if self._guard is not None and (objection := await self._guard.removal_objection(name)):
             raise ChangeRefused(objection)
-        await commit_change(self._parts.driver, lambda: raft.Remove(node=raft.NodeId(name)))
+        await commit_change(self._parts.driver, removal)
 
     def apply_in_groups(self, *, unless: Callable[[], bool]) -> None:
         """Let a follower stay a few entries behind while appends arrive, which saves CPU time.

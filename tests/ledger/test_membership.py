@@ -7,7 +7,7 @@ import trio
 from trio.testing import wait_all_tasks_blocked
 
 from dledger_py.ledger.errors import ChangeRefused, Indefinite, NotLeader
-from dledger_py.ledger.membership.member_changes import recently_active_members
+from dledger_py.ledger.membership.member_changes import commit_change, recently_active_members
 from tests.ledger.member_changes import (
     INITIAL_MEMBERS,
     initial_members,
@@ -258,6 +258,29 @@ async def test_member_that_pauses_briefly_is_not_considered_silent(open_group, m
         monkeypatch.setattr("dledger_py.ledger.ledger.recently_active_members", held_up)
         with pytest.raises(ChangeRefused, match=f"{running} is an active follower"):
             await leader.ledger.remove_member(running, only_silent=True)
+
+
+@pytest.mark.slow
+async def test_a_waiting_removal_spares_a_member_that_was_added_again(open_group, monkeypatch):
+    """A tool repeats a removal that has timed out, and the first request may finish last."""
+    async with open_group(3) as group:
+        await group.start()
+        leader = await group.wait_leader()
+        await wait_directory_ids_recorded(group, *INITIAL_MEMBERS)
+        await group.wait_heard()
+        lost = next(name for name in INITIAL_MEMBERS if name != leader.name)
+        await group.stop(lost)
+
+        async def replace_meanwhile(driver, plan):
+            monkeypatch.setattr("dledger_py.ledger.ledger.commit_change", commit_change)
+            await leader.ledger.remove_member(lost)
+            await leader.ledger.add_member(lost, group.peers[lost])
+            await commit_change(driver, plan)
+
+        monkeypatch.setattr("dledger_py.ledger.ledger.commit_change", replace_meanwhile)
+        with pytest.raises(ChangeRefused, match=f"{lost} was added after"):
+            await leader.ledger.remove_member(lost)
+        assert lost in leader.ledger.members.names
 
 
 @pytest.mark.slow

@@ -12,7 +12,7 @@ from dledger_py.ledger.errors import ChangeRefused
 from dledger_py.ledger.membership.member_info import encode
 from dledger_py.ledger.membership.members import Members
 from dledger_py.raft.raft import Raft
-from dledger_py.raft.types import Change, Describe, NodeId
+from dledger_py.raft.types import Change, Describe, NodeId, Remove
 
 CHANGE_WAIT_S: Final = 5.0
 """How long a membership change waits for the previous one. This is enough for a few elections."""
@@ -35,6 +35,22 @@ async def commit_change(driver: Driver, plan: Callable[[], Change]) -> None:
             if not error.passing or trio.current_time() >= deadline:
                 raise
         await trio.sleep(CHANGE_RETRY_DELAY_S)
+
+
+def plan_removal(members: Members, name: str) -> Callable[[], Change]:
+    """Return a plan for `commit_change` that removes only the member that has this name now.
+
+    A removal can wait for longer than its caller, who may then repeat it and add the name again.
+    """
+    original_id = members.directory_id_of(name) if name in members.names else None
+
+    def plan() -> Change:
+        # An id of 0 was not recorded yet, so it matches any directory.
+        if name in members.names and original_id not in (0, members.directory_id_of(name)):
+            raise ChangeRefused(f"{name} was added after its removal was requested")
+        return Remove(node=NodeId(name))
+
+    return plan
 
 
 async def record_sole_member(driver: Driver, members: Members) -> None:
