@@ -18,6 +18,9 @@ ROUND_TRIP_S = 0.08
 BYTES_PER_S = 1_000_000
 """The slow link has 8 Mbit/s in each direction, and the round trip of an ocean crossing."""
 
+PUMP_START_STEPS = 12
+"""Within this many steps of the event loop, a new connection's first data is on the link."""
+
 CLIENTS, SERVERS = "clients", "servers"
 
 FindMembers = Callable[[], Sequence[str] | Awaitable[Sequence[str]]]
@@ -83,8 +86,13 @@ class Links(Network):
             self._connecting.discard(client)
 
     async def _forward_both_directions(self, client: trio.SocketStream, *others: Any) -> None:
-        self._connecting.discard(client)
+        self._nursery.start_soon(self._finish_connecting, client)
         await super()._forward_both_directions(client, *others)
+
+    async def _finish_connecting(self, client: trio.SocketStream) -> None:
+        for _ in range(PUMP_START_STEPS):
+            await trio.lowlevel.checkpoint()
+        self._connecting.discard(client)
 
 
 def followers_among(members: Iterable[BrokerContext]) -> list[str]:
