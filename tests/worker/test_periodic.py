@@ -3,6 +3,7 @@
 import threading
 import time
 from datetime import UTC, datetime, timedelta, tzinfo
+from functools import wraps
 from itertools import pairwise
 
 import anyio
@@ -171,17 +172,25 @@ def test_the_jobs_of_a_starting_worker_wait_for_their_broker_group_together(
 @pytest.mark.slow
 def test_a_repair_does_not_send_a_tick_again(rocketmq_worker, monkeypatch):
     """A broker group to which the job has moved would not know the tick's key."""
-    ticks, sent, send = [], [], periodic.Scheduler._send_tick
+    ticks, timers, causes = [], [], []
+    handle, send = periodic.Scheduler._handle_timer, periodic.Scheduler._send_tick
 
-    async def record(self, mq, tick_s, *, key):
-        sent.append(tick_s)
+    @wraps(handle)
+    async def record_timer(self, timer, message, mq):
+        timers.append(timer)  # The timer of a repair is None.
+        await handle(self, timer, message, mq)
+
+    async def record_cause(self, mq, tick_s, *, key):
+        causes.append(timers[-1])
         await send(self, mq, tick_s, key=key)
 
-    monkeypatch.setattr(periodic.Scheduler, "_send_tick", record)
+    monkeypatch.setattr(periodic.Scheduler, "_handle_timer", record_timer)
+    monkeypatch.setattr(periodic.Scheduler, "_send_tick", record_cause)
     monkeypatch.setattr(periodic, "REPAIR_INTERVAL_S", 0.3)
     with rocketmq_worker(job(ticks, every=1)):
-        block_until(lambda: len(ticks) >= 4)
-    assert sorted(set(sent)) == sent
+        block_until(lambda: len(ticks) >= 4 and None in timers[:-1])
+    assert None not in causes
+    assert sorted(set(ticks)) == ticks
 
 
 @pytest.mark.slow
