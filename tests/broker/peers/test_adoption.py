@@ -71,6 +71,7 @@ async def test_a_new_group_waits_for_the_only_group_that_knows_a_deletion(tmp_pa
         await cluster.ask("broker-a", CreateGroup(), BILLING)
         second = await cluster.add("broker-b")
         await cluster.wait_adopted("broker-b")
+        await cluster.wait_adopted("broker-a")  # Otherwise, it would wait for broker-b too.
         await cluster.ask("broker-b", DeleteUser(username="fired"))
         await cluster.ask("broker-b", DeleteGroup(group_name="billing"))
         await second.stop("n0")
