@@ -322,8 +322,8 @@ class Ledger:
 
         **Raises** `NotLeader` if this member is not the leader, and `Indefinite` if the outcome is
         unknown. The method raises `ChangeRefused` if the change is not allowed, if a majority of
-        the remaining voters is not reachable, or if `only_silent` is true and the member is still
-        active.
+        the remaining voters is not reachable, if another member has taken the name during the
+        call, or if `only_silent` is true and the member is still active.
         """
         if self._parts is None:
             raise NotLeader(None)

@@ -261,7 +261,10 @@ async def test_member_that_pauses_briefly_is_not_considered_silent(open_group, m
 
 
 @pytest.mark.slow
-async def test_a_waiting_removal_spares_a_member_that_was_added_again(open_group, monkeypatch):
+@pytest.mark.parametrize("arrives_after_removal", [False, True])
+async def test_a_waiting_removal_spares_a_member_that_was_added_again(
+    open_group, monkeypatch, arrives_after_removal
+):
     """A tool repeats a removal that has timed out, and the first request may finish last."""
     async with open_group(3) as group:
         await group.start()
@@ -270,10 +273,13 @@ async def test_a_waiting_removal_spares_a_member_that_was_added_again(open_group
         await group.wait_heard()
         lost = next(name for name in INITIAL_MEMBERS if name != leader.name)
         await group.stop(lost)
+        if arrives_after_removal:
+            await leader.ledger.remove_member(lost)
 
         async def replace_meanwhile(driver, plan):
             monkeypatch.setattr("dledger_py.ledger.ledger.commit_change", commit_change)
-            await leader.ledger.remove_member(lost)
+            if not arrives_after_removal:
+                await leader.ledger.remove_member(lost)
             await leader.ledger.add_member(lost, group.peers[lost])
             await commit_change(driver, plan)
 

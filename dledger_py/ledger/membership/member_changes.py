@@ -41,6 +41,8 @@ def plan_removal(members: Members, name: str) -> Callable[[], Change]:
     """Return a plan for `commit_change` that removes only the member that has this name now.
 
     A removal can wait for longer than its caller, who may then repeat it and add the name again.
+    Members are told apart by their data directories, so this does not protect a member that
+    returns with the same directory, or that replaces one whose directory was never recorded.
     """
     original_id = members.directory_id_of(name) if name in members.names else None
 
