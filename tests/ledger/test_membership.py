@@ -261,9 +261,9 @@ async def test_member_that_pauses_briefly_is_not_considered_silent(open_group, m
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("arrives_after_removal", [False, True])
+@pytest.mark.parametrize("before", ["recorded", "unrecorded", "removed"])
 async def test_a_waiting_removal_spares_a_member_that_was_added_again(
-    open_group, monkeypatch, arrives_after_removal
+    open_group, monkeypatch, before
 ):
     """A tool repeats a removal that has timed out, and the first request may finish last."""
     async with open_group(3) as group:
@@ -273,12 +273,14 @@ async def test_a_waiting_removal_spares_a_member_that_was_added_again(
         await group.wait_heard()
         lost = next(name for name in INITIAL_MEMBERS if name != leader.name)
         await group.stop(lost)
-        if arrives_after_removal:
+        if before != "recorded":
             await leader.ledger.remove_member(lost)
+        if before == "unrecorded":
+            await leader.ledger.add_member(lost, group.peers[lost])
 
         async def replace_meanwhile(driver, plan):
             monkeypatch.setattr("dledger_py.ledger.ledger.commit_change", commit_change)
-            if not arrives_after_removal:
+            if before != "removed":
                 await leader.ledger.remove_member(lost)
             await leader.ledger.add_member(lost, group.peers[lost])
             await commit_change(driver, plan)

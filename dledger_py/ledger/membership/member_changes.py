@@ -41,14 +41,11 @@ def plan_removal(members: Members, name: str) -> Callable[[], Change]:
     """Return a plan for `commit_change` that removes only the member that has this name now.
 
     A removal can wait for longer than its caller, who may then repeat it and add the name again.
-    Members are told apart by their data directories, so this does not protect a member that
-    returns with the same directory, or that replaces one whose directory was never recorded.
     """
-    original_id = members.directory_id_of(name) if name in members.names else None
+    added_at = members.added_at.get(name)
 
     def plan() -> Change:
-        # An id of 0 was not recorded yet, so it matches any directory.
-        if name in members.names and original_id not in (0, members.directory_id_of(name)):
+        if name in members.names and members.added_at[name] != added_at:
             raise ChangeRefused(f"{name} was added after its removal was requested")
         return Remove(node=NodeId(name))
 

@@ -104,6 +104,8 @@ class Members:
     """The members at a site that has no voters (see `sites`)."""
     admission_index: int = field(default=0, init=False)
     """The entry that recorded or admitted this member, or 0 if it did so before startup."""
+    added_at: Mapping[str, int] = field(factory=dict, init=False)
+    """The first configuration since startup that had each member, as an index in the log."""
     _details: dict[str, Details] = field(factory=dict, init=False)
     _reported_details: dict[str, Details] = field(factory=dict, init=False)
     """The metadata that each member reported in its latest hello."""
@@ -137,6 +139,7 @@ class Members:
             self.admission_index = index
         self._configuration = configuration
         self._index = index
+        self.added_at = {name: self.added_at.get(name, index) for name in self.names}
         self._details = {node: decode(raw) for node, raw in configuration.details}
         voting_sites = set(map(self.site_of, configuration.all_voters))
         self.standbys = tuple(
