@@ -8,7 +8,9 @@ address, the methods raise an `Unreachable` error that explains the problem. The
 from collections.abc import AsyncIterator, Iterable, Sequence
 from contextlib import asynccontextmanager
 from operator import attrgetter
+from typing import Final
 
+import anyio
 from attrs import evolve, frozen
 
 from dledger_py.admin.access.users import AccessAdmin
@@ -59,6 +61,7 @@ from dledger_py.client.errors import (
     ClientError,
     Refused,
     ResponseError,
+    Unreachable,
 )
 from dledger_py.remoting.commands.events import Event, EventList, GetEvents
 from dledger_py.remoting.commands.json_bodies import MalformedBody
@@ -76,6 +79,12 @@ from dledger_py.remoting.commands.settings_text import decode_settings
 from dledger_py.remoting.commands.statistics import (
     KeyValueTable,
 )
+from dledger_py.remoting.wire.codes import ResponseCode
+
+LEADER_WAIT_S: Final = 30.0
+"""How long a replacement waits for a leader between the removal and the addition."""
+
+LEADER_POLL_S: Final = 0.1
 
 
 @frozen
@@ -264,7 +273,8 @@ class MemberAdmin(AccessAdmin):
         only after it has received the complete log.
 
         **Raises** UnknownName if the group or the peer address is unknown, or ResponseError if the
-        member could not be removed or re-added.
+        member could not be removed or re-added. If only the addition failed, the error's hint has
+        the command that completes the replacement.
         """
         async with self._group(broker_name) as group:
             leader = leader_of(group)
@@ -278,10 +288,28 @@ class MemberAdmin(AccessAdmin):
                 )
             removal = ChangeMembers(change="remove", node=node, only_silent=not force)
             await self.ask(leader, removal)
-            await self.ask(
-                leader, ChangeMembers(change="add", node=node, address=address, site=site)
-            )
+        addition = ChangeMembers(change="add", node=node, address=address, site=site)
+        try:
+            await self._tell_next_leader(group.broker_name, addition)
+        except ClientError as error:
+            command = f"dledger admin addMember -b {group.broker_name} -m {node} -a {address}"
+            command += f" --site {site}" if site else ""
+            error.hint = f"{node} has been removed; to add it again, run `{command}`"
+            raise
         return group.broker_name
+
+    async def _tell_next_leader(self, broker_name: str, change: ChangeMembers) -> None:
+        """Send a change to a group's leader, and wait for a new leader if there is none."""
+        deadline = anyio.current_time() + LEADER_WAIT_S
+        while True:
+            try:
+                async with self._group(broker_name) as group:
+                    await self.ask(leader_of(group), change)
+                return
+            except ClientError as error:
+                if not _found_no_leader(error) or anyio.current_time() >= deadline:
+                    raise
+            await anyio.sleep(LEADER_POLL_S)
 
     async def _check_knows_sites(self, leader: str) -> None:
         if "raftSites" not in (await self._broker_state(leader)).table:
@@ -453,6 +481,13 @@ class MemberAdmin(AccessAdmin):
         reply = await self.ask(address, GetBrokerRuntime())
         table = decode_response(KeyValueTable, reply.body, address).table
         return BrokerState(address=address, table=table)
+
+
+def _found_no_leader(error: ClientError) -> bool:
+    """Check whether a request reached no leader, and so has changed nothing."""
+    if isinstance(error, ResponseError):
+        return error.code == ResponseCode.SERVICE_NOT_AVAILABLE
+    return isinstance(error, (UnknownName, Unreachable))
 
 
 def _only_group(info: ClusterInfo, broker_name: str | None) -> BrokerData:
