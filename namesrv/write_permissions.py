@@ -85,7 +85,7 @@ class WritePermissionHandler:
         def on_reply(frame: Frame | None) -> None:
             if frame is None:
                 remark = f"the leader of {name!r} did not confirm the change; repeat the command"
-                deferred.refuse(Refused(remark))
+                deferred.refuse(Refused(remark, code=ResponseCode.SERVICE_NOT_AVAILABLE))
             else:
                 fields = render_fields(frame.fields)
                 deferred.respond(Response(code=frame.code, remark=frame.remark, rendered=fields))

@@ -16,10 +16,10 @@ from dledger_py.admin.machines.layout import Group, Layout, has_data
 from dledger_py.admin.machines.steps import Discard, Drop, Lead, Move, NameSite, Plan, Step
 from dledger_py.admin.machines.survey import query, query_all
 from dledger_py.admin.records import MemberState
+from dledger_py.admin.requests.leader_changes import is_leader_change
 from dledger_py.admin.requests.membership import leader_among
 from dledger_py.client.errors import ClientError, Indefinite, Refused, ResponseError, Unreachable
 from dledger_py.remoting.commands.operations import ChangeMembers, DiscardMember
-from dledger_py.remoting.wire.codes import OUTCOME_UNKNOWN, ResponseCode
 from dledger_py.runtime.progress import ProgressReporter
 from dledger_py.values.durations import format_duration
 
@@ -205,7 +205,7 @@ class Execution:
         try:
             await self.admin.ask(group.leader.address, request)
         except (Unreachable, Indefinite, Refused, ResponseError) as error:
-            if isinstance(error, ResponseError) and not _is_leader_change(error):
+            if isinstance(error, ResponseError) and not is_leader_change(error):
                 # An earlier attempt may have taken effect after it timed out.
                 current = await self._settled_group(group.name)
                 if current.configuration_index == group.configuration_index:
@@ -244,9 +244,3 @@ class Execution:
             self._explained.add(kind)
             self.on_note(f"{name} is waiting: {reason}")
         await anyio.sleep(POLL_INTERVAL_S)
-
-
-def _is_leader_change(error: ResponseError) -> bool:
-    return error.code == ResponseCode.SERVICE_NOT_AVAILABLE or OUTCOME_UNKNOWN in (
-        error.remark or ""
-    )

@@ -20,6 +20,7 @@ from attrs import evolve, field, frozen
 from dledger_py.access.cluster_keys import SERVER_USER, ClusterKeys
 from dledger_py.admin.records import MEMBERS_HINT, UnknownName
 from dledger_py.admin.requests.addresses import expand_names
+from dledger_py.admin.requests.leader_changes import is_leader_change, retry
 from dledger_py.admin.requests.missing_groups import (
     NO_LEADER,
     NO_USERS,
@@ -58,6 +59,9 @@ from dledger_py.remoting.wire.schema import Request
 FEATURE_LEVEL_RETRIES: Final = 8
 FEATURE_LEVEL_PAUSE_S: Final = 0.25
 """The retries cover two of the intervals at which a leader tries to raise the feature level."""
+
+ELECTION_WAIT_S: Final = 5.0
+"""How long a change that name servers pass to a broker group waits for that group's next leader."""
 
 PARALLEL_REQUESTS_MAX = 16
 """The maximum number of parallel requests, so that a command cannot overload a large cluster."""
@@ -435,19 +439,27 @@ class Requester:
     async def ask_every_name_server(self, request: Request[HeaderT]) -> tuple[Reply[HeaderT], ...]:
         """Send a change to all name servers, and return their responses.
 
-        Failures are ignored if one response says that a broker group has recorded the change.
-        Otherwise, the error's hint names the name servers that have applied it.
+        The change must be safe to repeat, because it is sent again during a leader change. Failures
+        are ignored if one response says that a broker group has recorded the change. Otherwise, the
+        error's hint names the name servers that have applied it.
         """
         applied: dict[str, Reply[HeaderT]] = {}
 
+        def is_recorded() -> bool:
+            return any(getattr(reply.header, "ledger_recorded", None) for reply in applied.values())
+
         async def change(address: str) -> Reply[HeaderT]:
-            applied[address] = await self.ask(address, request)
+            applied[address] = await retry(
+                lambda: self.ask(address, request),
+                when=lambda error: is_leader_change(error) and not is_recorded(),
+                for_s=ELECTION_WAIT_S,
+            )
             return applied[address]
 
         try:
             return await map_concurrently(await expand_names(self.name_servers), change)
         except ClientError as error:
-            if any(getattr(reply.header, "ledger_recorded", None) for reply in applied.values()):
+            if is_recorded():
                 return tuple(applied.values())
             if applied:
                 advice = error.hint or "repeat it"

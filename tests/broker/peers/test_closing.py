@@ -1,12 +1,16 @@
 """Tests that `wipeWritePerm` lasts until `addWritePerm`."""
 
 import pytest
+import trio
 
+from dledger_py.admin import Admin
+from dledger_py.admin.requests import requester
 from dledger_py.client import Queue
 from dledger_py.client.errors import NoQueue, ResponseError, SendRefused
 from dledger_py.remoting.commands.groups import CreateGroup, GroupConfig
 from dledger_py.remoting.commands.json_bodies import encode_body
 from tests.broker.peers.cluster import A, B, open_cluster
+from tests.polling import PATIENCE_S, wait_until
 
 pytestmark = pytest.mark.slow
 
@@ -63,7 +67,34 @@ async def test_a_send_to_a_queue_of_a_closed_group_says_that_it_is_closed(tmp_pa
                 await client.send("orders", b"x", queue=queue, timeout_s=0.2)
 
 
-async def test_a_group_that_is_down_cannot_be_closed(tmp_path):
+async def test_closing_and_reopening_wait_for_the_next_leader(tmp_path, monkeypatch):
+    monkeypatch.setattr(requester, "ELECTION_WAIT_S", PATIENCE_S)
+    async with open_cluster(tmp_path) as cluster:
+        await cluster.create_topic("orders")
+        failures = []
+        ask = Admin.ask
+
+        async def ask_and_record(*arguments, **options):
+            try:
+                return await ask(*arguments, **options)
+            except ResponseError as error:
+                failures.append(error)
+                raise
+
+        monkeypatch.setattr(Admin, "ask", ask_and_record)
+        for change, writable in ((Admin.wipe_write_perm, [A]), (Admin.add_write_perm, [A, B])):
+            await cluster.stop(B)
+            failures.clear()
+            async with trio.open_nursery() as nursery:
+                nursery.start_soon(change, cluster.admin, B)
+                await wait_until(lambda: failures)
+                await cluster.start(B)
+
+            assert writable == cluster.writable("orders")
+
+
+async def test_a_group_that_is_down_cannot_be_closed(tmp_path, monkeypatch):
+    monkeypatch.setattr(requester, "ELECTION_WAIT_S", 0.3)
     async with open_cluster(tmp_path) as cluster:
         await cluster.stop(B)
 

@@ -1,0 +1,41 @@
+"""Repeats an administrative request that has failed because a broker group changed its leader."""
+
+from collections.abc import Awaitable, Callable
+from typing import Final, TypeVar
+
+import anyio
+
+from dledger_py.client.errors import ClientError, ResponseError
+from dledger_py.remoting.wire.codes import OUTCOME_UNKNOWN, ResponseCode
+
+RETRY_PAUSE_S: Final = 0.1  # An election takes a fraction of a second.
+
+ResultT = TypeVar("ResultT")
+
+
+def is_leader_change(error: ClientError) -> bool:
+    """Check whether a server had no leader for a request, or lost it before the outcome."""
+    return isinstance(error, ResponseError) and (
+        error.code == ResponseCode.SERVICE_NOT_AVAILABLE or OUTCOME_UNKNOWN in (error.remark or "")
+    )
+
+
+async def retry(
+    attempt: Callable[[], Awaitable[ResultT]],
+    *,
+    when: Callable[[ClientError], bool],
+    for_s: float,
+) -> ResultT:
+    """Call *attempt* until it succeeds, and return its result.
+
+    **Raises** the first error that *when* rejects, or the last error after *for_s*. An attempt is
+    never cancelled, because that would hide its outcome.
+    """
+    deadline = anyio.current_time() + for_s
+    while True:
+        try:
+            return await attempt()
+        except ClientError as error:
+            if not when(error) or anyio.current_time() >= deadline:
+                raise
+        await anyio.sleep(RETRY_PAUSE_S)
