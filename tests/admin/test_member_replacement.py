@@ -1,10 +1,10 @@
-"""Tests that a leader change does not leave a replacement half done."""
+"""Tests that a replacement keeps a member's role, and is not left half done."""
 
 import pytest
 
 from dledger_py.admin import Admin
 from dledger_py.admin.broker_groups import members
-from dledger_py.client.errors import Unreachable
+from dledger_py.client.errors import TlsFailed, Unreachable
 from dledger_py.remoting.commands.operations import ChangeMembers
 from tests.broker.peers.growing_cluster import growing_cluster
 from tests.polling import wait_until
@@ -32,23 +32,64 @@ async def test_a_replaced_leader_is_added_again_by_its_successor(tmp_path, monke
         await wait_until(lambda: first.node in second.broker.context.ledger.members.voters)
 
 
-async def test_a_failed_addition_says_how_to_complete_the_replacement(tmp_path, monkeypatch):
-    ask = Admin.ask
+async def permanent_learner(cluster, group, leader):
+    """Turn one of the followers into a permanent learner, and return its name."""
+    node = next(name for name in group.names if name != leader.node)
+    await cluster.admin.remove_member(node, broker_name="broker-b")
+    await cluster.admin.add_member(
+        node, group.peer(node), broker_name="broker-b", stays_learner=True
+    )
+    return node
 
-    async def lose_additions(admin, address, request, *arguments, **options):
+
+def fail_additions(monkeypatch, error):
+    """Make every addition fail, and return a list that receives the attempts."""
+    ask, attempts = Admin.ask, []
+
+    async def ask_unless_addition(admin, address, request, *arguments, **options):
         if isinstance(request, ChangeMembers) and request.change == "add":
-            raise Unreachable(address, "it has stopped")
+            attempts.append(request)
+            raise error
         return await ask(admin, address, request, *arguments, **options)
 
+    monkeypatch.setattr(Admin, "ask", ask_unless_addition)
+    return attempts
+
+
+async def test_a_replaced_permanent_learner_does_not_become_a_voter(tmp_path, monkeypatch):
     async with growing_cluster(tmp_path, monkeypatch) as cluster:
         group, leader = await settled_group(cluster)
-        node = next(name for name in group.names if name != leader.node)
-        monkeypatch.setattr(Admin, "ask", lose_additions)
+        node = await permanent_learner(cluster, group, leader)
+
+        await cluster.admin.replace_member(node, broker_name="broker-b", force=True)
+
+        assert leader.broker.context.ledger.members.stays_learner(node)
+
+
+async def test_a_failed_addition_says_how_to_complete_the_replacement(tmp_path, monkeypatch):
+    async with growing_cluster(tmp_path, monkeypatch) as cluster:
+        group, leader = await settled_group(cluster)
+        node = await permanent_learner(cluster, group, leader)
+        fail_additions(monkeypatch, Unreachable("the leader", "it has stopped"))
         monkeypatch.setattr(members, "LEADER_WAIT_S", 0)
 
         with pytest.raises(Unreachable) as failure:
             await cluster.admin.replace_member(node, broker_name="broker-b", force=True)
 
-        command = f"dledger admin addMember -b broker-b -m {node} -a {group.peer(node)} --site main"
-        assert f"{node} has been removed; to add it again, run `{command}`" == failure.value.hint
+        options = f"-b broker-b -m {node} -a {group.peer(node)} --site main --learner"
+        hint = f"{node} has been removed; to add it again, run `dledger admin addMember {options}`"
+        assert hint == failure.value.hint
         assert node not in leader.broker.context.ledger.members.names
+
+
+async def test_a_rejected_certificate_is_reported_immediately_with_its_hint(tmp_path, monkeypatch):
+    async with growing_cluster(tmp_path, monkeypatch) as cluster:
+        group, leader = await settled_group(cluster)
+        node = next(name for name in group.names if name != leader.node)
+        error = TlsFailed("the leader", "its certificate has expired", hint="renew it")
+        attempts = fail_additions(monkeypatch, error)
+
+        with pytest.raises(TlsFailed, match=f"renew it; {node} has been removed.* --site main`"):
+            await cluster.admin.replace_member(node, broker_name="broker-b", force=True)
+
+        assert 1 == len(attempts)

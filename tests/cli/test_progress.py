@@ -71,3 +71,15 @@ async def test_waiting_under_load_stops_once_the_member_has_caught_up_and_is_a_v
 
     assert ends == await wait_caught_up(admin, shown, 30, member=("g", "n3"), voting=True)
     assert (speed > 10) == (shown.steps[-1][0] > 80)
+
+
+async def test_waiting_does_not_expect_a_permanent_learner_to_become_a_voter(autojump_clock):
+    leader, learner = member("n0", "leader", 7), member("n3", "follower", 7, "learner")
+    leader.runtime["raftPermanentLearners"] = "n3,n4"
+
+    async def cluster_list(cluster):
+        return [leader, learner]
+
+    admin = SimpleNamespace(cluster_list=cluster_list)
+
+    assert await wait_caught_up(admin, Recorded(), 30, member=("g", "n3"), voting=True)

@@ -10,7 +10,6 @@ from contextlib import asynccontextmanager
 from operator import attrgetter
 from typing import Final
 
-import anyio
 from attrs import evolve, frozen
 
 from dledger_py.admin.access.users import AccessAdmin
@@ -28,6 +27,7 @@ from dledger_py.admin.records import (
     raft_states,
 )
 from dledger_py.admin.requests.addresses import expand_names
+from dledger_py.admin.requests.leader_changes import retry
 from dledger_py.admin.requests.membership import (
     at_active_site,
     by_group,
@@ -35,6 +35,7 @@ from dledger_py.admin.requests.membership import (
     leader_among,
     merge_cluster_info,
     parse_pairs,
+    permanent_learners,
     unregistered_members,
 )
 from dledger_py.admin.requests.missing_groups import (
@@ -83,8 +84,6 @@ from dledger_py.remoting.wire.codes import ResponseCode
 
 LEADER_WAIT_S: Final = 30.0
 """How long a replacement waits for a leader between the removal and the addition."""
-
-LEADER_POLL_S: Final = 0.1
 
 
 @frozen
@@ -270,7 +269,8 @@ class MemberAdmin(AccessAdmin):
 
         *address* is the member's new peer address. By default, the previous address is used. Set
         *force* to replace a member that still has its data directory. Such a member can vote again
-        only after it has received the complete log.
+        only after it has received the complete log. The member keeps its site, and a permanent
+        learner remains one.
 
         **Raises** UnknownName if the group or the peer address is unknown, or ResponseError if the
         member could not be removed or re-added. If only the addition failed, the error's hint has
@@ -288,28 +288,27 @@ class MemberAdmin(AccessAdmin):
                 )
             removal = ChangeMembers(change="remove", node=node, only_silent=not force)
             await self.ask(leader, removal)
-        addition = ChangeMembers(change="add", node=node, address=address, site=site)
-        try:
-            await self._tell_next_leader(group.broker_name, addition)
-        except ClientError as error:
-            command = f"dledger admin addMember -b {group.broker_name} -m {node} -a {address}"
-            command += f" --site {site}" if site else ""
-            error.hint = f"{node} has been removed; to add it again, run `{command}`"
-            raise
+        stays_learner = node in permanent_learners(table)
+        addition = ChangeMembers(
+            change="add", node=node, address=address, stays_learner=stays_learner, site=site
+        )
+        await self._add_again(group.broker_name, addition)
         return group.broker_name
 
-    async def _tell_next_leader(self, broker_name: str, change: ChangeMembers) -> None:
-        """Send a change to a group's leader, and wait for a new leader if there is none."""
-        deadline = anyio.current_time() + LEADER_WAIT_S
-        while True:
-            try:
-                async with self._group(broker_name) as group:
-                    await self.ask(leader_of(group), change)
-                return
-            except ClientError as error:
-                if not _found_no_leader(error) or anyio.current_time() >= deadline:
-                    raise
-            await anyio.sleep(LEADER_POLL_S)
+    async def _add_again(self, broker_name: str, addition: ChangeMembers) -> None:
+        """Complete a replacement. If the leader was removed, its successor must be awaited."""
+
+        async def add() -> None:
+            async with self._group(broker_name) as group:
+                await self.ask(leader_of(group), addition)
+
+        try:
+            await retry(add, when=_found_no_leader, for_s=LEADER_WAIT_S)
+        except ClientError as error:
+            command = _command_for(broker_name, addition)
+            advice = f"{addition.node} has been removed; to add it again, run `{command}`"
+            error.hint = f"{error.hint}; {advice}" if error.hint else advice
+            raise
 
     async def _check_knows_sites(self, leader: str) -> None:
         if "raftSites" not in (await self._broker_state(leader)).table:
@@ -487,7 +486,14 @@ def _found_no_leader(error: ClientError) -> bool:
     """Check whether a request reached no leader, and so has changed nothing."""
     if isinstance(error, ResponseError):
         return error.code == ResponseCode.SERVICE_NOT_AVAILABLE
-    return isinstance(error, (UnknownName, Unreachable))
+    return isinstance(error, (UnknownName, Unreachable)) and not isinstance(error, AUTH_ERRORS)
+
+
+def _command_for(broker_name: str, addition: ChangeMembers) -> str:
+    """Return the command with which an operator makes this addition."""
+    command = f"dledger admin addMember -b {broker_name} -m {addition.node} -a {addition.address}"
+    command += f" --site {addition.site}" if addition.site else ""
+    return command + " --learner" if addition.stays_learner else command
 
 
 def _only_group(info: ClusterInfo, broker_name: str | None) -> BrokerData:

@@ -10,7 +10,7 @@ from functools import cached_property
 from attrs import evolve, frozen
 
 from dledger_py.admin.records import MemberState, RaftState, raft_states
-from dledger_py.admin.requests.membership import parse_pairs
+from dledger_py.admin.requests.membership import parse_names, parse_pairs, permanent_learners
 
 VOTING = ("voter", "joining", "leaving")
 
@@ -90,13 +90,13 @@ class Group:
 
     @cached_property
     def permanent_learners(self) -> set[str]:
-        return _names(self.leader.runtime.get("raftPermanentLearners", ""))
+        return permanent_learners(self.leader.runtime)
 
     @cached_property
     def arrivals(self) -> dict[str, str | None]:
         """The members that are still catching up, each with the member that it replaces."""
         learners = {node for node, status in self.memberships.items() if status == "learner"}
-        learners |= _names(self.leader.runtime.get("raftArrivals", ""))
+        learners |= parse_names(self.leader.runtime.get("raftArrivals", ""))
         return {
             **dict.fromkeys(sorted(learners - self.permanent_learners)),
             **self._pairs("raftReplaces"),
@@ -163,7 +163,7 @@ class Group:
 
     @property
     def _fingerprint(self) -> set[str]:
-        return _names(self.leader.runtime.get("raftFingerprint", ""))
+        return parse_names(self.leader.runtime.get("raftFingerprint", ""))
 
     def _pairs(self, key: str, separator: str = "=") -> dict[str, str]:
         return parse_pairs(self.leader.runtime.get(key, ""), separator)
@@ -262,7 +262,3 @@ def has_data(process: MemberState) -> bool:
 def is_rejoining(process: MemberState) -> bool:
     """Check whether an operator has given up the log of a superseded process."""
     return process.runtime.get("isRejoining") == "true"
-
-
-def _names(text: str) -> set[str]:
-    return set(filter(None, text.split(",")))

@@ -186,6 +186,16 @@ def _progress(member: MemberState) -> tuple[bool, int, int]:
     return has_usable_log, member.term or 0, int(last) if last.isdecimal() else 0
 
 
+def permanent_learners(runtime: Mapping[str, str]) -> set[str]:
+    """Return the members that never become voters, according to a leader's runtime statistics."""
+    return parse_names(runtime.get("raftPermanentLearners", ""))
+
+
+def parse_names(text: str) -> set[str]:
+    """Parse a list of names, such as `n0,n1`."""
+    return set(filter(None, text.split(",")))
+
+
 def parse_pairs(text: str, separator: str) -> dict[str, str]:
     """Parse a list of pairs, such as `n0=a,n1=b`."""
     pairs = (pair.partition(separator) for pair in text.split(",") if pair)

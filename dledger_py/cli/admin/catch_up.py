@@ -7,6 +7,7 @@ import trio
 
 from dledger_py.admin import Admin
 from dledger_py.admin.records import MemberState, RaftState, raft_states
+from dledger_py.admin.requests.membership import permanent_learners
 from dledger_py.runtime.progress import ProgressReporter
 
 POLL_INTERVAL_S: Final = 0.25
@@ -27,7 +28,7 @@ async def wait_caught_up(
 
     A member has caught up once it has applied everything that was committed at the previous poll.
     The current commit index is not used, because members might never reach it under load. If
-    *voting* is true, the members must also be voters or standby members.
+    *voting* is true, the members must also be voters, unless they are not meant to vote.
     Return False if *timeout_s* expires first.
     """
     previous_commits: dict[str, int] = {}
@@ -51,7 +52,7 @@ async def wait_caught_up(
                 progress.update(lag_max - lag, lag_max)
             have_leaders = all(state.broker_name in current_commits for state in selected_states)
             are_voters = not voting or all(
-                state.membership in ("voter", "standby") for state in selected_states
+                _has_final_role(state, members) for state in selected_states
             )
             are_usable = all(
                 _has_usable_data(m) for m in members if member in (None, (m.broker_name, m.node))
@@ -60,6 +61,15 @@ async def wait_caught_up(
                 return True
             await trio.sleep(POLL_INTERVAL_S)
     return False
+
+
+def _has_final_role(state: RaftState, members: Sequence[MemberState]) -> bool:
+    """Check whether a member is a voter, a standby member or a permanent learner."""
+    return state.membership in ("voter", "standby") or any(
+        state.node in permanent_learners(leader.runtime)
+        for leader in members
+        if (leader.broker_name, leader.role) == (state.broker_name, "leader")
+    )
 
 
 def _has_usable_data(member: MemberState) -> bool:

@@ -105,7 +105,10 @@ class Members:
     admission_index: int = field(default=0, init=False)
     """The entry that recorded or admitted this member, or 0 if it did so before startup."""
     added_at: Mapping[str, int] = field(factory=dict, init=False)
-    """The first configuration since startup that had each member, as an index in the log."""
+    """The log index of the first configuration since startup that had each member.
+
+    A name that is removed and added again gets a new index, which tells the two members apart.
+    """
     _details: dict[str, Details] = field(factory=dict, init=False)
     _reported_details: dict[str, Details] = field(factory=dict, init=False)
     """The metadata that each member reported in its latest hello."""
