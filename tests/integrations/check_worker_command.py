@@ -24,6 +24,8 @@ def test_a_second_ctrl_c_stops_immediately(start, rocketmq, processes):
 
     os.killpg(program.process.pid, signal.SIGINT)  # A terminal signals the whole process group.
     program.expect(r"stopping after the calls in progress \(1\)")
+    if processes != "1":  # The kernel merges signals that the supervisor has not handled yet.
+        program.expect("waiting for the processes to stop")
     os.killpg(program.process.pid, signal.SIGINT)
 
     assert 130 == program.wait()

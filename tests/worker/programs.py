@@ -106,13 +106,13 @@ class Program:
 
 @contextmanager
 def open_programs(rocketmq, tmp_path):
-    """Yield a function that starts the shop with the given options."""
+    """Yield a function that starts the shop with the given options and environment."""
     (tmp_path / "shop.py").write_text(SHOP)
     rocketmq.create_topic("Orders")
     with ExitStack() as stack:
 
-        def start_program(*options):
-            program = Program(tmp_path, "shop:app", "-n", rocketmq.address, *options)
+        def start_program(*options, **variables):
+            program = Program(tmp_path, "shop:app", "-n", rocketmq.address, *options, **variables)
             stack.callback(program.close)
             return program
 

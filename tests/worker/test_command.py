@@ -9,6 +9,16 @@ from tests.worker.programs import open_programs, send
 
 pytestmark = pytest.mark.e2e
 
+SLOW_START = """
+import os, sys, time
+
+if "--multiprocessing-fork" in sys.orig_argv:
+    os.write(1, b"importing\\n")
+    while not os.path.exists("proceed"):
+        time.sleep(0.01)
+    os.write(1, b"imported\\n")
+"""
+
 
 @pytest.fixture
 def start(rocketmq, tmp_path):
@@ -56,3 +66,20 @@ def test_a_crashed_process_is_restarted_and_none_outlives_the_supervisor(start, 
     program.process.kill()
     program.wait()
     assert 2 == program.output.count("closed")
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("number", [signal.SIGINT, signal.SIGTERM], ids=lambda number: number.name)
+def test_a_signal_stops_a_process_that_is_still_importing(start, tmp_path, number):
+    (tmp_path / "sitecustomize.py").write_text(SLOW_START)
+    program = start("--processes", "2", PYTHONPATH=str(tmp_path))
+    program.expect("importing", times=2)
+
+    os.killpg(program.process.pid, number)
+    program.expect("waiting for the processes to stop")
+    (tmp_path / "proceed").touch()
+
+    assert 0 == program.wait()
+    assert 2 == program.output.count("imported")
+    assert "Traceback" not in program.output
+    assert "is consuming" not in program.output

@@ -14,7 +14,7 @@ from typing import Final
 
 from dledger_py.worker.process.options import Options, ProgramFailed
 from dledger_py.worker.process.reports import Report
-from dledger_py.worker.process.stopping import StopRequest, stop_child_on_signals
+from dledger_py.worker.process.stopping import StopRequest, signals_deferred, stop_child_on_signals
 
 REPORT_TIMEOUT_S: Final = 5.0  # Prometheus times out after 10 s.
 
@@ -36,7 +36,7 @@ class Child:
         self.process = _SPAWN.Process(
             target=_main, args=(options, number, child_lifeline, child_requests, child_reports)
         )
-        with child_lifeline, child_requests, child_reports:
+        with child_lifeline, child_requests, child_reports, signals_deferred():
             self.process.start()
 
     def poll(self) -> int | None:
@@ -90,6 +90,8 @@ def _main(
     """Run the application in the child process."""
     stop = StopRequest()
     stop_child_on_signals(stop)
+    if stop.is_requested:
+        return
 
     from dledger_py.worker.process.application import Application
 

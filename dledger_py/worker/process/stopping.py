@@ -8,7 +8,8 @@ import os
 import signal
 import sys
 import threading
-from contextlib import suppress
+from collections.abc import Iterator
+from contextlib import contextmanager, suppress
 from typing import Final, NoReturn
 
 import anyio
@@ -65,14 +66,36 @@ def stop_on_signals(stop: StopRequest) -> None:
         signal.signal(number, handle)
 
 
+@contextmanager
+def signals_deferred() -> Iterator[None]:
+    """Start a child in this block to defer its signals until it calls `stop_child_on_signals`.
+
+    The child would otherwise die with a traceback if Ctrl-C arrived during its imports. Windows
+    cannot defer signals.
+    """
+    if sys.platform == "win32":
+        yield
+        return
+    from multiprocessing import resource_tracker
+
+    resource_tracker.ensure_running()  # The first child would start it, which unblocks signals.
+    previous = signal.pthread_sigmask(signal.SIG_BLOCK, STOP_SIGNALS)
+    try:
+        yield
+    finally:
+        signal.pthread_sigmask(signal.SIG_SETMASK, previous)
+
+
 def stop_child_on_signals(stop: StopRequest) -> None:
-    """Make every signal request a graceful stop.
+    """Make every signal request a graceful stop, including one that has been deferred.
 
     A terminal or systemd signals the supervisor and its children together, and the supervisor then
     stops the children too. Only the supervisor can tell that this is not a second request.
     """
     for number in STOP_SIGNALS:
         signal.signal(number, lambda _number, _frame: stop.request())
+    if sys.platform != "win32":
+        signal.pthread_sigmask(signal.SIG_UNBLOCK, STOP_SIGNALS)
 
 
 def exit_immediately(reason: str, exit_code: int) -> NoReturn:

@@ -106,6 +106,7 @@ class Supervisor:
                     time.sleep(POLL_INTERVAL_S)
                 elif paths := watcher.wait_changes(POLL_INTERVAL_S):
                     self._reload(paths)
+            logger.info("waiting for the processes to stop")
         finally:
             problems = self._stop_children()
         if problems:
