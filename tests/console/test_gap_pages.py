@@ -8,7 +8,6 @@ from dledger_py.admin import Admin, groups
 from dledger_py.admin.messages import queue_browser
 from dledger_py.client import connect
 from dledger_py.embedded import Options, open_cluster
-from dledger_py.ledger.machine import LOSS_COMMAND
 from tests.console.scenes import run
 from tests.console.visitor import Visitor, open_console
 from tests.losses import first_offset, leave_gap
@@ -31,7 +30,7 @@ async def test_dead_letters_on_both_sides_of_a_gap_are_counted_and_resent():
         async with client.consumer("billing", "Orders") as consumer:
             for count in range(1, 5):
                 if count == 3:
-                    await cluster.group.member("n0").broker.context.ledger.commit(LOSS_COMMAND)
+                    await leave_gap(cluster.group)
                 receipt = await client.send("Orders", f"order-{count}")
                 (await anext(aiter(consumer))).reject()
                 page = await visitor.wait_for(f"/topic/queue?{LETTERS}", f"{count} message")

@@ -10,7 +10,7 @@ from dledger_py.embedded import Options, open_cluster
 async def test_the_group_has_subscribed_when_the_block_starts(kind):
     async with open_cluster(Options()) as cluster, connect(cluster.address) as client:
         await client.create_topic("Orders")
-        clients = cluster.group.member("n0").broker.context.client_table
+        clients = (await cluster.group.wait_leader()).broker.context.client_table
 
         async with getattr(client, kind)("billing", "Orders"):
             assert ["billing"] == list(clients.consumer_groups_of("Orders"))
