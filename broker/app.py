@@ -66,7 +66,7 @@ from dledger_py.actors import (
     TreeNode,
     fail_stop_in,
 )
-from dledger_py.broker.admin.closing import serve_name_server
+from dledger_py.broker.admin.closing import ClosingHandler
 from dledger_py.broker.archive.channel import ARCHIVE_CHANNEL
 from dledger_py.broker.archive.garbage import GarbageCollector
 from dledger_py.broker.archive.membership import ArchiveGuard
@@ -181,7 +181,7 @@ class Broker:
         self.peer_reporter = PeerReporter(context)
         self.peer_receiver = PeerReceiver(context, self.peer_reporter)
         context.proposer.when_reported = self.peer_reporter.when_reported
-        context.registrar.on_request = partial(serve_name_server, context)
+        context.registrar.on_request = ClosingHandler(context).serve
         self.effects = EffectPerformer(
             context,
             self.deliveries,

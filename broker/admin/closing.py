@@ -6,10 +6,11 @@ request then arrives on the connection over which the leader has registered.
 See also: `state.closure` describes the effect.
 """
 
-from typing import Any
+from collections import deque
+from typing import Any, Final
 
 import structlog
-from attrs import frozen
+from attrs import define, field, frozen
 
 from dledger_py.broker.context import BrokerContext
 from dledger_py.broker.errors import InvalidParameter, UpgradeIncomplete
@@ -33,40 +34,61 @@ from dledger_py.remoting.wire.frame import Frame
 
 log = structlog.get_logger()
 
+CHANGE_IDS_MAX: Final = 1_000
+"""How many changes are remembered. A late copy follows its original within seconds."""
 
-def serve_name_server(broker: BrokerContext, connection: Connection, frame: Frame) -> None:
-    """Handle a request from a name server, and respond once the name servers have the result."""
-    if frame.code not in (WipeWritePerm.code, AddWritePerm.code):
-        connection.respond_nowait(frame, ResponseCode.REQUEST_CODE_NOT_SUPPORTED)
-        return
-    is_closed = frame.code == WipeWritePerm.code
 
-    def on_applied(reply: Reply) -> None:
-        if reply == Done(changed=True):
-            log.info("write_perm.changed", group=broker.config.broker_name, closed=is_closed)
-        count = len(broker.state.topics)
-        header = (
-            WipePermReply(wipe_topic_count=count, ledger_recorded=True)
-            if is_closed
-            else AddPermReply(add_topic_count=count, ledger_recorded=True)
-        )
-        connection.respond_nowait(frame, fields=schema.encode(header))
+@define(eq=False)
+class ClosingHandler:
+    """Handles the requests of name servers, which pass on codes 205 and 327.
 
-    def on_failed(error: Exception) -> None:
-        response = refusal(error)
-        connection.respond_nowait(frame, response.code, remark=response.remark)
+    Each name server passes on its own copy of a change. A copy that the network has delayed must
+    not undo a later change, so the leader remembers the changes that it has recorded.
+    """
 
-    if not is_closed and broker.state.closure.stage != Stage.OPEN:
-        name = broker.config.broker_name
-        remark = (
-            f"broker group {name} is being retired, so reopening it moves keys; to do that, run: "
-            f"dledger admin retireBrokerGroup -b {name} --reopen"
-        )
-        connection.respond_nowait(frame, ResponseCode.INVALID_PARAMETER, remark=remark)
-        return
-    command = SetClosed(stamped_ms=broker.now_ms(), is_closed=is_closed)
-    broker.proposer.propose(command, on_applied, on_failed)
-    broker.flush()
+    broker: BrokerContext
+    _recorded: deque[str] = field(factory=lambda: deque(maxlen=CHANGE_IDS_MAX), init=False)
+
+    def serve(self, connection: Connection, frame: Frame) -> None:
+        """Handle a request, and respond once the name servers have the result."""
+        if frame.code not in (WipeWritePerm.code, AddWritePerm.code):
+            connection.respond_nowait(frame, ResponseCode.REQUEST_CODE_NOT_SUPPORTED)
+            return
+        broker, name = self.broker, self.broker.config.broker_name
+        is_closed, change_id = frame.code == WipeWritePerm.code, frame.fields.get("ledgerChangeId")
+
+        def confirm() -> None:
+            count = len(broker.state.topics)
+            header = (
+                WipePermReply(wipe_topic_count=count, ledger_recorded=True)
+                if is_closed
+                else AddPermReply(add_topic_count=count, ledger_recorded=True)
+            )
+            connection.respond_nowait(frame, fields=schema.encode(header))
+
+        def on_applied(reply: Reply) -> None:
+            if reply == Done(changed=True):
+                log.info("write_perm.changed", group=name, closed=is_closed)
+            if change_id is not None:
+                self._recorded.append(change_id)
+            confirm()
+
+        def on_failed(error: Exception) -> None:
+            response = refusal(error)
+            connection.respond_nowait(frame, response.code, remark=response.remark)
+
+        if change_id in self._recorded:
+            confirm()
+        elif not is_closed and broker.state.closure.stage != Stage.OPEN:
+            remark = (
+                f"broker group {name} is being retired, so reopening it moves keys; to do that, "
+                f"run: dledger admin retireBrokerGroup -b {name} --reopen"
+            )
+            connection.respond_nowait(frame, ResponseCode.INVALID_PARAMETER, remark=remark)
+        else:
+            command = SetClosed(stamped_ms=broker.now_ms(), is_closed=is_closed)
+            broker.proposer.propose(command, on_applied, on_failed)
+            broker.flush()
 
 
 @frozen

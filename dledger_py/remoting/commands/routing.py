@@ -271,6 +271,8 @@ class WipeWritePerm(Request[WipePermReply]):
 
     code = RequestCode.WIPE_WRITE_PERM_OF_BROKER
     broker_name: str
+    ledger_change_id: str | None = None
+    """A random id that the copies for all name servers share, so that only one is carried out."""
 
 
 @frozen(kw_only=True)
@@ -286,6 +288,8 @@ class AddWritePerm(Request[AddPermReply]):
 
     code = RequestCode.ADD_WRITE_PERM_OF_BROKER
     broker_name: str
+    ledger_change_id: str | None = None
+    """See `WipeWritePerm`."""
 
 
 @frozen(kw_only=True)

@@ -93,6 +93,34 @@ async def test_closing_and_reopening_wait_for_the_next_leader(tmp_path, monkeypa
             assert writable == cluster.writable("orders")
 
 
+@pytest.mark.parametrize(
+    ("first", "second", "writable"),
+    [
+        (Admin.wipe_write_perm, Admin.add_write_perm, [A, B]),
+        (Admin.add_write_perm, Admin.wipe_write_perm, [A]),
+    ],
+)
+async def test_a_late_copy_of_a_change_does_not_undo_the_next_change(
+    tmp_path, monkeypatch, first, second, writable
+):
+    async with open_cluster(tmp_path) as cluster:
+        await cluster.create_topic("orders")
+        requests = []
+        ask = Admin.ask
+
+        async def ask_and_record(admin, address, request):
+            requests.append(request)
+            return await ask(admin, address, request)
+
+        monkeypatch.setattr(Admin, "ask", ask_and_record)
+        await first(cluster.admin, B)
+        await second(cluster.admin, B)
+
+        await cluster.admin.ask(cluster.address, requests[0])
+
+        assert writable == cluster.writable("orders")
+
+
 async def test_a_group_that_is_down_cannot_be_closed(tmp_path, monkeypatch):
     monkeypatch.setattr(requester, "ELECTION_WAIT_S", 0.3)
     async with open_cluster(tmp_path) as cluster:
