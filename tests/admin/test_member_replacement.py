@@ -4,8 +4,16 @@ import pytest
 
 from dledger_py.admin import Admin
 from dledger_py.admin.broker_groups import members
-from dledger_py.client.errors import TlsFailed, Unreachable
+from dledger_py.client.errors import (
+    ClientError,
+    ConnectionLost,
+    InvalidAddress,
+    ResponseError,
+    TlsFailed,
+    Unreachable,
+)
 from dledger_py.remoting.commands.operations import ChangeMembers
+from dledger_py.remoting.wire.codes import OUTCOME_UNKNOWN, ResponseCode
 from tests.broker.peers.growing_cluster import growing_cluster
 from tests.polling import wait_until
 
@@ -42,17 +50,17 @@ async def permanent_learner(cluster, group, leader):
     return node
 
 
-def fail_additions(monkeypatch, error):
-    """Make every addition fail, and return a list that receives the attempts."""
+def fail_changes(monkeypatch, change, error):
+    """Make every change of one kind fail, and return a list that receives the attempts."""
     ask, attempts = Admin.ask, []
 
-    async def ask_unless_addition(admin, address, request, *arguments, **options):
-        if isinstance(request, ChangeMembers) and request.change == "add":
+    async def ask_or_fail(admin, address, request, *arguments, **options):
+        if isinstance(request, ChangeMembers) and request.change == change:
             attempts.append(request)
             raise error
         return await ask(admin, address, request, *arguments, **options)
 
-    monkeypatch.setattr(Admin, "ask", ask_unless_addition)
+    monkeypatch.setattr(Admin, "ask", ask_or_fail)
     return attempts
 
 
@@ -70,7 +78,7 @@ async def test_a_failed_addition_says_how_to_complete_the_replacement(tmp_path, 
     async with growing_cluster(tmp_path, monkeypatch) as cluster:
         group, leader = await settled_group(cluster)
         node = await permanent_learner(cluster, group, leader)
-        fail_additions(monkeypatch, Unreachable("the leader", "it has stopped"))
+        fail_changes(monkeypatch, "add", Unreachable("the leader", "it has stopped"))
         monkeypatch.setattr(members, "LEADER_WAIT_S", 0)
 
         with pytest.raises(Unreachable) as failure:
@@ -87,9 +95,40 @@ async def test_a_rejected_certificate_is_reported_immediately_with_its_hint(tmp_
         group, leader = await settled_group(cluster)
         node = next(name for name in group.names if name != leader.node)
         error = TlsFailed("the leader", "its certificate has expired", hint="renew it")
-        attempts = fail_additions(monkeypatch, error)
+        attempts = fail_changes(monkeypatch, "add", error)
 
         with pytest.raises(TlsFailed, match=f"renew it; {node} has been removed.* --site main`"):
             await cluster.admin.replace_member(node, broker_name="broker-b", force=True)
 
         assert 1 == len(attempts)
+
+
+async def test_only_a_removal_that_may_have_happened_advises_an_addition(tmp_path, monkeypatch):
+    advised = {
+        ConnectionLost("it has closed the connection"): True,
+        ResponseError(ResponseCode.SYSTEM_ERROR, OUTCOME_UNKNOWN): True,
+        ResponseError(ResponseCode.SERVICE_NOT_AVAILABLE, "there is no leader"): False,
+    }
+    async with growing_cluster(tmp_path, monkeypatch) as cluster:
+        await settled_group(cluster)
+        for error, is_advised in advised.items():
+            fail_changes(monkeypatch, "remove", error)
+
+            with pytest.raises(ClientError):
+                await cluster.admin.replace_member("n1", broker_name="broker-b", force=True)
+
+            assert is_advised == ("n1 may have been removed" in error.hint)
+            assert is_advised == ("addMember -b broker-b -m n1" in error.hint)
+
+
+async def test_an_invalid_address_removes_no_member(tmp_path, monkeypatch):
+    async with growing_cluster(tmp_path, monkeypatch) as cluster:
+        group, leader = await settled_group(cluster)
+        node = next(name for name in group.names if name != leader.node)
+
+        with pytest.raises(InvalidAddress):
+            await cluster.admin.replace_member(
+                node, address="127.0.0.1", broker_name="broker-b", force=True
+            )
+
+        assert node in leader.broker.context.ledger.members.voters

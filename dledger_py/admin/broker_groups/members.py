@@ -13,6 +13,7 @@ from typing import Final
 from attrs import evolve, frozen
 
 from dledger_py.admin.access.users import AccessAdmin
+from dledger_py.admin.broker_groups.replacement import advise_addition, plan_addition
 from dledger_py.admin.health import stable_addresses
 from dledger_py.admin.health.definition_health import definition_findings
 from dledger_py.admin.health.health import Health, evaluate_health
@@ -27,15 +28,13 @@ from dledger_py.admin.records import (
     raft_states,
 )
 from dledger_py.admin.requests.addresses import expand_names
-from dledger_py.admin.requests.leader_changes import retry
+from dledger_py.admin.requests.leader_changes import is_outcome_unknown, retry
 from dledger_py.admin.requests.membership import (
     at_active_site,
     by_group,
     identify_members,
     leader_among,
     merge_cluster_info,
-    parse_pairs,
-    permanent_learners,
     unregistered_members,
 )
 from dledger_py.admin.requests.missing_groups import (
@@ -272,26 +271,22 @@ class MemberAdmin(AccessAdmin):
         only after it has received the complete log. The member keeps its site, and a permanent
         learner remains one.
 
-        **Raises** UnknownName if the group or the peer address is unknown, or ResponseError if the
-        member could not be removed or re-added. If only the addition failed, the error's hint has
-        the command that completes the replacement.
+        **Raises** UnknownName if the group or the peer address is unknown, Refused if the address
+        is invalid or the member is part of a move, and ResponseError if the member could not be
+        removed or re-added. If it may have been removed, the error's hint has the command that
+        completes the replacement.
         """
         async with self._group(broker_name) as group:
             leader = leader_of(group)
-            table = (await self._broker_state(leader)).table
-            site = parse_pairs(table.get("raftSites", ""), "=").get(node)
-            if address is None:
-                address = parse_pairs(table.get("raftAddresses", ""), "=").get(node)
-            if address is None:
-                raise UnknownName(
-                    f"the broker group has no peer address for {node!r}; specify the address"
-                )
+            addition = plan_addition(node, address, (await self._broker_state(leader)).table)
             removal = ChangeMembers(change="remove", node=node, only_silent=not force)
-            await self.ask(leader, removal)
-        stays_learner = node in permanent_learners(table)
-        addition = ChangeMembers(
-            change="add", node=node, address=address, stays_learner=stays_learner, site=site
-        )
+            try:
+                await self.ask(leader, removal)
+            except ClientError as error:
+                if is_outcome_unknown(error):
+                    situation = f"{node} may have been removed, which raftStatus shows"
+                    advise_addition(error, situation, group.broker_name, addition)
+                raise
         await self._add_again(group.broker_name, addition)
         return group.broker_name
 
@@ -305,9 +300,7 @@ class MemberAdmin(AccessAdmin):
         try:
             await retry(add, when=_found_no_leader, for_s=LEADER_WAIT_S)
         except ClientError as error:
-            command = _command_for(broker_name, addition)
-            advice = f"{addition.node} has been removed; to add it again, run `{command}`"
-            error.hint = f"{error.hint}; {advice}" if error.hint else advice
+            advise_addition(error, f"{addition.node} has been removed", broker_name, addition)
             raise
 
     async def _check_knows_sites(self, leader: str) -> None:
@@ -487,13 +480,6 @@ def _found_no_leader(error: ClientError) -> bool:
     if isinstance(error, ResponseError):
         return error.code == ResponseCode.SERVICE_NOT_AVAILABLE
     return isinstance(error, (UnknownName, Unreachable)) and not isinstance(error, AUTH_ERRORS)
-
-
-def _command_for(broker_name: str, addition: ChangeMembers) -> str:
-    """Return the command with which an operator makes this addition."""
-    command = f"dledger admin addMember -b {broker_name} -m {addition.node} -a {addition.address}"
-    command += f" --site {addition.site}" if addition.site else ""
-    return command + " --learner" if addition.stays_learner else command
 
 
 def _only_group(info: ClusterInfo, broker_name: str | None) -> BrokerData:

@@ -5,7 +5,7 @@ from typing import Final, TypeVar
 
 import anyio
 
-from dledger_py.client.errors import ClientError, ResponseError
+from dledger_py.client.errors import ClientError, Indefinite, ResponseError
 from dledger_py.remoting.wire.codes import OUTCOME_UNKNOWN, ResponseCode
 
 RETRY_PAUSE_S: Final = 0.1  # An election takes a fraction of a second.
@@ -16,8 +16,15 @@ ResultT = TypeVar("ResultT")
 def is_leader_change(error: ClientError) -> bool:
     """Check whether a server had no leader for a request, or lost it before the outcome."""
     return isinstance(error, ResponseError) and (
-        error.code == ResponseCode.SERVICE_NOT_AVAILABLE or OUTCOME_UNKNOWN in (error.remark or "")
+        error.code == ResponseCode.SERVICE_NOT_AVAILABLE or is_outcome_unknown(error)
     )
+
+
+def is_outcome_unknown(error: ClientError) -> bool:
+    """Check whether a request that failed may have been carried out."""
+    if isinstance(error, ResponseError):
+        return OUTCOME_UNKNOWN in (error.remark or "")
+    return isinstance(error, Indefinite)
 
 
 async def retry(

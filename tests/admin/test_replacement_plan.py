@@ -1,0 +1,18 @@
+"""Tests that a replacement does not interfere with a move."""
+
+import pytest
+
+from dledger_py.admin.broker_groups.replacement import plan_addition
+from dledger_py.client.errors import Refused
+
+MOVING = {"raftReplaces": "n3=n2", "raftAddresses": "n1=b:1,n2=c:1,n3=d:1"}
+
+
+@pytest.mark.parametrize("node", ["n2", "n3"])
+def test_neither_member_of_a_move_can_be_replaced(node):
+    with pytest.raises(Refused, match="while n3 is taking the place of n2"):
+        plan_addition(node, None, MOVING)
+
+
+def test_another_member_can_be_replaced_during_a_move():
+    assert "b:1" == plan_addition("n1", None, MOVING).address
