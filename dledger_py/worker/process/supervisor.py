@@ -117,7 +117,7 @@ class Supervisor:
         for slot in self.slots:
             child, now_s = slot.child, time.monotonic()
             if child is None:
-                if now_s >= slot.start_at_s:
+                if now_s >= slot.start_at_s and not self._stop.is_requested:
                     slot.child, slot.start_at_s = Child(self._options, slot.number), now_s
                     logger.info("process %d has the pid %s", slot.number, slot.child.process.pid)
                 continue
