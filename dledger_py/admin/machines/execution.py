@@ -168,7 +168,7 @@ class Execution:
                 break
             await anyio.sleep(POLL_INTERVAL_S)
         address = min(self.layout.by_node[node].processes.items())[1].address
-        command = f"remove {address}" if node in self.plan.leaving else "balance"
+        command = f"remove {address or 'ADDRESS'}" if node in self.plan.leaving else "balance"
         self.on_note(
             f"{node} may still have data of {name} ({problem}); `dledger machine {command}` "
             "deletes it later"
