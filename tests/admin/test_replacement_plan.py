@@ -1,9 +1,9 @@
-"""Tests that a replacement does not interfere with a move."""
+"""Tests that a replacement checks its address, and does not interfere with a move."""
 
 import pytest
 
 from dledger_py.admin.broker_groups.replacement import plan_addition
-from dledger_py.client.errors import Refused
+from dledger_py.client.errors import InvalidAddress, Refused
 
 MOVING = {"raftReplaces": "n3=n2", "raftAddresses": "n1=b:1,n2=c:1,n3=d:1"}
 
@@ -16,3 +16,18 @@ def test_neither_member_of_a_move_can_be_replaced(node):
 
 def test_another_member_can_be_replaced_during_a_move():
     assert "b:1" == plan_addition("n1", None, MOVING).address
+
+
+def test_the_new_member_of_a_move_can_be_replaced_once_the_old_one_has_been_removed():
+    runtime = MOVING | {"raftAddresses": "n1=b:1,n3=d:1"}
+
+    assert "d:1" == plan_addition("n3", None, runtime).address
+
+
+def test_whitespace_around_an_address_is_not_sent_to_the_leader():
+    assert "e:1" == plan_addition("n1", " e:1\r", {}).address
+
+
+def test_the_advice_for_an_invalid_address_is_about_peers():
+    with pytest.raises(InvalidAddress, match="accepts its peers"):
+        plan_addition("n1", "localhost", {})
