@@ -50,7 +50,7 @@ the effects of applied entries, and `node` for running several members in one pr
 """
 
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from functools import partial
 from typing import Never
 
@@ -334,6 +334,9 @@ class Broker:
         self.effects.perform(committed, applied)
         if committed.position >= self.retention.due_position:
             self.retention.check_soon()
+        if committed.position >= self.context.disk.due_position:
+            with suppress(OSError):  # The periodic check reports the error.
+                self.context.disk.update_refusal()
 
     def _ledger_role_changed(self, view: RoleView) -> None:
         if self.context.deduplication_loader is not None:

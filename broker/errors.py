@@ -70,16 +70,13 @@ class TooBusy(Refused):
 
 
 class DiskLow(Refused):
-    """The leader's disk is nearly full."""
+    """A disk is nearly full."""
 
     code = ResponseCode.SERVICE_NOT_AVAILABLE
     fields: ClassVar[Mapping[str, str]] = {PERMANENT_FIELD: "true"}
 
-    def __init__(self, free_bytes: int, floor_bytes: int) -> None:
-        super().__init__(
-            f"the broker's disk is nearly full ({free_bytes >> 20} MiB free, more than "
-            f"{floor_bytes >> 20} MiB required); nothing was stored"
-        )
+    def __init__(self, reason: str) -> None:
+        super().__init__(f"{reason}; nothing was stored")
 
 
 class ArchiveShareUsed(Refused):
@@ -91,7 +88,7 @@ class ArchiveShareUsed(Refused):
     def __init__(self, topic: str) -> None:
         super().__init__(
             f"topic {topic!r} has used up its share of the archive's table; nothing was stored, so "
-            "try again after shortening its retention rule"
+            "try again after consuming or purging its backlog, or shortening its retention rule"
         )
 
 

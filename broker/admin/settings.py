@@ -67,9 +67,9 @@ class SettingsHandler:
     def show_files(
         self, request: GetMemberFiles, context: RequestContext
     ) -> Response[GetMemberFilesReply]:
-        """Return what this member's files say about the group's settings, and its capacity."""
+        """Return what this member's files say about the group's settings, and its disk's room."""
         files = self.broker.settings.own_files()
-        header = GetMemberFilesReply(capacity_bytes=self.broker.disk.capacity_bytes())
+        header = GetMemberFilesReply(room_bytes=self.broker.disk.own_room_bytes())
         return Response(header, body=cbor.encode(MEMBER_FILES.to_primitives(files)))
 
     @handles(ChangeGroupSettings)

@@ -25,6 +25,8 @@ def settings_report(broker: BrokerContext) -> dict[str, str]:
     if broker.leadership.leads:
         problems += _unknown_limits(broker)
         notes += _differences(broker)
+        if warning := broker.settings.unfinished_warning():
+            notes.append(warning)
     return {
         "settingsProblems": " | ".join(problems),
         "settingsNotes": " | ".join(notes),

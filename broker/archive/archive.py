@@ -309,8 +309,7 @@ class MemberArchive:
         return writer, failures
 
     def _write(self, files: dict[str, list[bytes]], size_bytes: int) -> None:
-        # With less free space than this reserve, the member would give up its leadership.
-        self.folder.create(size_bytes, self._broker.disk.floor_bytes // 2)
+        self.folder.create(size_bytes, self._broker.disk.reserved_bytes)
         for name, parts in files.items():
             self.folder.write(name, parts)
 

@@ -2,7 +2,7 @@
 
 from collections import deque
 from heapq import nsmallest
-from typing import Final, NamedTuple
+from typing import Final
 
 from attrs import define, field
 
@@ -13,14 +13,6 @@ FAILURE_EXPIRY_S: Final = 120.0
 """How long a failure counts if the operation is not tried again. Retries are more frequent."""
 
 REPORTS_MAX: Final = 100  # The number of events that a member keeps for each key.
-
-
-class Backlog(NamedTuple):
-    """The old unfinished messages of a topic, and the consumer group that is furthest behind."""
-
-    size_bytes: int
-    topic: str
-    group: str
 
 
 @define(eq=False)
@@ -46,8 +38,8 @@ class ArchiveHealth:
     copied_files: int = field(default=0, init=False)
     trimming_delay: str | None = field(default=None, init=False)
     """The reason why a trim that is due has not happened."""
-    backlogs: list[Backlog] = field(factory=list, init=False)
-    """The largest backlogs, while the leader is running out of room for them."""
+    lacks_room: bool = field(default=False, init=False)
+    """Whether the leader is running out of room for backlogs."""
     _failing: dict[str, tuple[float, str]] = field(factory=dict, init=False)
 
     @property

@@ -143,7 +143,7 @@ class Rewriter:
         self._topics.extend(sorted(topics - self._settled.keys() - self._retry_at.keys()))
 
     def _policy(self) -> Policy:
-        """Choose the policy. Merging must do its utmost before unfinished messages are given up."""
+        """Choose the policy. Merging must do its utmost before abandoned backlogs are given up."""
         margin = archive_table.ROWS_MAX // 5 if self.broker.keeps_unfinished else 0
         return choose_policy(self.broker.state.archive, self.needed_rows + margin)
 

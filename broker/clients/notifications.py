@@ -3,6 +3,7 @@
 from collections.abc import Iterable
 
 from dledger_py.broker.clients.client_table import ConsumerGroup
+from dledger_py.broker.clients.group_use import record_use
 from dledger_py.broker.context import BrokerContext
 from dledger_py.remoting.commands.clients import NotifyConsumersChanged
 from dledger_py.remoting.commands.heartbeats import MessageModel
@@ -10,11 +11,12 @@ from dledger_py.remoting.commands.pop import ANY_QUEUE
 
 
 def notify_consumers(broker: BrokerContext, groups: Iterable[ConsumerGroup]) -> None:
-    """Notify the groups' consumers that are connected to this member, and record their tags.
+    """Notify the groups' consumers that are connected to this member, and record the change.
 
     The other members notify the remaining consumers.
     """
     for group in groups:
+        record_use(broker, group.name)
         broker.tags_in_force.update((group.name,))
         for topic in group.subscriptions:
             if group.consumer_subscriptions.differing_expressions(topic):

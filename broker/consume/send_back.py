@@ -156,7 +156,7 @@ class SendBackHandler:
         broker = self.broker
         if not broker.leadership.leads:
             return broker.leadership.relay(context, repeatable=_is_sent_once(request, context))
-        broker.disk.admit()
+        broker.disk.admit(is_retry=True)
         group = broker.state.groups.get(request.group)
         if group is None:
             raise GroupNotFound(request.group, names.group_name_error(request.group) or "")

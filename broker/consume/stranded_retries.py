@@ -218,7 +218,7 @@ class StrandedRetries(SupervisedTask):
             replies.extend(stored)
             finished.set()
 
-        self.broker.disk.admit()
+        self.broker.disk.admit(is_retry=True)
         self.broker.put_batch.add(copies, on_stored, lambda _error: finished.set())
         self.broker.put_batch.propose()
         await finished.wait()

@@ -2,7 +2,7 @@
 
 From feature level 8, the responses are recorded in the log, so the next leader knows them even if a
 member is down. Below that level, they are kept only in the leader's memory. The responses
-also give the capacity of each member's disk, which is never recorded.
+also give the room on each member's disk, which is never recorded.
 
 See also: `settings.agreement` decides which values apply.
 """
@@ -35,11 +35,8 @@ log = structlog.get_logger()
 
 INTERVAL_S: Final = 5.0  # Half the interval between retention checks.
 QUIET_INTERVAL_S: Final = 20.0
-"""The interval while nothing depends on the next round.
-
-It is long enough for a member that has just started to measure its capacity.
-"""
-QUIET_SHARE_MAX: Final = 0.5  # Retention starts to depend on the capacities at a share of 0.7.
+"""The interval while nothing depends on the next round."""
+QUIET_SHARE_MAX: Final = 0.5  # The warning about room starts at a share of 0.7.
 RETRY_INTERVAL_S: Final = 0.1  # Members start one by one, so the first rounds may miss some.
 RETRIES_MAX: Final = 20
 TIMEOUT_S: Final = 2.0
@@ -81,7 +78,7 @@ class SettingsSurvey(SupervisedTask):
             self._wakeup = trio.Event()
             if not broker.leadership.leads:
                 settings.surveyed, settings.is_survey_late, retries = {}, False, 0
-                broker.disk.other_capacities = {}
+                broker.disk.set_other_rooms({})
                 settings.refresh()
                 await self._wakeup.wait()
                 continue
@@ -104,19 +101,19 @@ class SettingsSurvey(SupervisedTask):
         """Query the connected members, and return whether all other members have responded."""
         broker = self.broker
         responses: dict[str, MemberFiles] = {}
-        capacities: dict[str, int] = {}
+        rooms: dict[str, int] = {}
 
         async def query(node: str, address: str) -> None:
             host, port = split_address(address, owner=node)
             try:
                 async with broker.dialer.open_as_server(host, port) as connection:
-                    files, capacity_bytes = await _request_files(connection, node)
+                    files, room_bytes = await _request_files(connection, node)
             except (ClientError, InvalidParameter, MalformedBody, MalformedCommand) as error:
                 log.debug("settings.not_surveyed", member=node, reason=str(error))
             else:
                 responses[files.node] = files
-                if capacity_bytes is not None:
-                    capacities[files.node] = capacity_bytes
+                if room_bytes is not None:
+                    rooms[files.node] = room_bytes
 
         with trio.move_on_after(TIMEOUT_S):
             async with trio.open_nursery() as nursery:
@@ -126,7 +123,7 @@ class SettingsSurvey(SupervisedTask):
         names = broker.ledger.members.names
         known = {**broker.settings.surveyed, **responses}
         broker.settings.surveyed = {node: known[node] for node in names if node in known}
-        broker.disk.other_capacities = capacities
+        broker.disk.set_other_rooms(rooms)
         broker.settings.refresh()
         return responses.keys() >= {*names} - {broker.config.node}
 
@@ -162,4 +159,4 @@ async def _request_files(connection: Connection, node: str) -> tuple[MemberFiles
         # An earlier release shows only the values that apply.
         shown = await connection.call(GetBrokerConfig())
         return files_from_shown_settings(node, decode_settings(shown.body)), None
-    return MEMBER_FILES.from_primitives(cbor.decode(reply.body)), reply.header.capacity_bytes
+    return MEMBER_FILES.from_primitives(cbor.decode(reply.body)), reply.header.room_bytes

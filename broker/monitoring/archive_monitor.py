@@ -6,32 +6,29 @@ from attrs import define, field
 
 from dledger_py.broker.context import BrokerContext
 from dledger_py.broker.monitoring.events import Events
-from dledger_py.broker.state.archive import FULL_SHARE, WARNING_SHARE
+from dledger_py.broker.state.archive import WARNING_SHARE
+from dledger_py.broker.store.disk_monitor import NAMED_BACKLOGS_MAX
 from dledger_py.monitoring.samples import Samples
-from dledger_py.values.sizes import format_size
 
 RECOVERY_SHARE: Final = WARNING_SHARE - 0.1
-"""The share of the table's rows below which a warning ends. Trims and merges make it fluctuate."""
+"""The share below which a warning ends. Trims and merges make it fluctuate."""
 
 
 def room_warning(broker: BrokerContext) -> str:
     """Describe the lack of room for unfinished messages. The text is empty if there is enough."""
-    if not (backlogs := broker.archive.health.backlogs):
+    if not broker.archive.health.lacks_room or not broker.disk.backlogs:
         return ""
-    disk = f"the disk space of {broker.disk.smallest_capacity().node}"
+    rooms = broker.disk.rooms()
+    disk = f"the disk space of {min(rooms, key=rooms.__getitem__)}"
     if broker.config.group_count > 1:
         disk += " together with the other broker groups"
     share, place = max(
         (broker.disk.used_share(), disk),
         (broker.state.archive.used_share, "its archive table"),
     )
-    largest = ", ".join(
-        f"{format_size(size_bytes)} of {topic} for {group}" for size_bytes, topic, group in backlogs
-    )
     return (
-        f"{broker.config.broker_name} uses {share:.0%} of {place}, and deletes old unfinished "
-        f"messages above {FULL_SHARE:.0%}; it keeps {largest}; consume or purge them, unsubscribe "
-        "unused groups, or add space"
+        f"{broker.config.broker_name} uses {share:.0%} of {place}, and refuses sends when that is "
+        f"full; {broker.disk.describe_backlogs()}"
     )
 
 
@@ -45,7 +42,6 @@ class ArchiveMonitor:
     _is_delayed: bool = field(default=False, init=False)
     _is_damaged: bool = field(default=False, init=False)
     _is_filling: bool = field(default=False, init=False)
-    _lacks_room: bool = field(default=False, init=False)
 
     def check(self) -> None:
         health, node, report = (
@@ -55,7 +51,7 @@ class ArchiveMonitor:
         )
         if not self.broker.leadership.leads:
             health.trimming_resumed()
-            health.backlogs, self._lacks_room = [], False
+            self.broker.disk.backlogs, health.lacks_room = (), False
         failure, delay = health.failure(), health.trimming_delay
         if failure is not None and not self._is_failing:
             report("archive.store_failed", node, f"the archive of {node} is failing: {failure}")
@@ -73,11 +69,19 @@ class ArchiveMonitor:
             self._is_damaged = False
             report("archive.repaired", node, f"{node} has no damaged chunks left")
         self._check_table()
-        if health.backlogs and not self._lacks_room:
-            report("retention.room_running_out", node, room_warning(self.broker))
-        elif self._lacks_room and not health.backlogs:
-            report("retention.room_recovered", node, "no old unfinished messages lack room")
-        self._lacks_room = bool(health.backlogs)
+        self._check_room()
+
+    def _check_room(self) -> None:
+        broker, health, node = self.broker, self.broker.archive.health, self.broker.config.node
+        share = 0.0
+        if broker.disk.backlogs:
+            share = max(broker.disk.used_share(), broker.state.archive.used_share)
+        if share >= WARNING_SHARE and not health.lacks_room:
+            health.lacks_room = True
+            self.events.report("retention.room_running_out", node, room_warning(broker))
+        elif share < RECOVERY_SHARE and health.lacks_room:
+            health.lacks_room = False
+            self.events.report("retention.room_recovered", node, "no backlog lacks room")
 
     def _check_table(self) -> None:
         node, share = self.broker.config.node, self.broker.state.archive.used_share
@@ -123,7 +127,8 @@ class ArchiveMonitor:
             "1 if the log cannot be trimmed until its messages have been archived.",
             health.trimming_delay is not None,
         )
-        for size_bytes, topic, group in health.backlogs:
+        backlogs = self.broker.disk.backlogs if health.lacks_room else ()
+        for size_bytes, topic, group in backlogs[:NAMED_BACKLOGS_MAX]:
             gauge(
                 "dledger_unfinished_at_risk_bytes",
                 "The largest old backlogs, while the room for them is running out.",

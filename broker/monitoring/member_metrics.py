@@ -126,7 +126,7 @@ def collect_storage(
 
 def collect_requests(out: Samples, broker: BrokerContext, ledger: LedgerStatistics) -> None:
     gauge, counter, rates = out.gauge, out.counter, broker.rates
-    permission = PERM_READ if broker.disk.low_on_space else PERM_READ | PERM_WRITE
+    permission = PERM_READ if broker.disk.refuses_sends else PERM_READ | PERM_WRITE
     gauge(
         "rocketmq_broker_permission",
         "4 if the broker is read-only, 6 if it also accepts writes.",

@@ -257,7 +257,7 @@ class FastSends:
             return self._leadership.relay_sends(
                 connection, received, requests_max, publisher_secret, self._is_repeatable
             )
-        if not compiled or len(born_host) != 8 or self._disk.low_on_space:
+        if not compiled or len(born_host) != 8 or self._disk.refuses_sends:
             return 0, 0
         if len(received) > _PART_BYTES and not is_part and broker.proposer.pacer.waits_for_disks:
             return self._handle_in_parts(connection, received, requests_max)

@@ -79,12 +79,13 @@ class SendHandler:
                 self.duplicates is not None and self.duplicates.covers(request)
             )
             return broker.leadership.relay(context, repeatable=repeatable)
-        broker.disk.admit()
+        is_retry = names.is_retry_topic(request.topic)
+        broker.disk.admit(is_retry=is_retry)
         request = without_inherited_transaction(request)
         key = self.idempotent_sends.key_of(request) if has_key else None
         target = self.topic_checks.find_target(request, context)
         body_bytes_max = broker.config.max_message_bytes
-        if names.is_retry_topic(request.topic):
+        if is_retry:
             body_bytes_max = RESENT_BODY_BYTES_MAX
         if len(body) > body_bytes_max:
             raise IllegalMessage(

@@ -40,6 +40,7 @@ from attrs import Factory, define, field, frozen
 from dledger_py.actors import SupervisedTask
 from dledger_py.broker.archive.errors import StoreFailed
 from dledger_py.broker.archive.rewriter import Rewriter
+from dledger_py.broker.clients.group_use import record_idle_groups
 from dledger_py.broker.clock.group_clock import SKEW_MAX_MS
 from dledger_py.broker.context import BrokerContext
 from dledger_py.broker.delay.deliveries import Deliveries
@@ -244,9 +245,10 @@ class Retention(SupervisedTask):
     ) -> End | None:
         """Enforce the topics' rules, and trim the log at the latest boundary that is allowed."""
         async with self._checking:
+            trim_point = None
             try:
                 if self._has_archive:
-                    await self.unfinished.report_backlogs()
+                    await record_idle_groups(self.broker)
                     await self._archiver.expire()
                 trim_point = self._choose(boundaries, timestamps)
                 if trim_point is not None:
@@ -254,11 +256,13 @@ class Retention(SupervisedTask):
             except (StoreFailed, TrimDelayed) as error:
                 log.warning("retention.put_off", reason=str(error))
                 self._set_delay(error)
+                self.broker.disk.backlogs = await self.unfinished.backlogs(delayed_trim=trim_point)
                 return None
             except LedgerError as error:
                 log.info("retention.put_off", reason=str(error))  # The next check tries again.
                 return None
             self._set_delay(None)
+            self.broker.disk.backlogs = await self.unfinished.backlogs(delayed_trim=None)
             if trim_point is not None:
                 self._trimmed_position = max(self._trimmed_position, trim_point.position)
                 log.info("retention.trimmed", index=trim_point.index, position=trim_point.position)

@@ -232,7 +232,7 @@ class Rules:
         broker = self.broker
         low, high = broker.ledger.log.start.position, broker.ledger.committed_position
         ends, chunks = broker.state.queues.ends(topic), broker.state.archive.of_topic(topic)
-        kept_bytes = await self._log_bytes(topic, {}, ends)
+        kept_bytes = await self.log_bytes(topic, {}, ends)
         if kept_bytes < limit_bytes:
             count, yielder = len(chunks), Yielder()
             while count and kept_bytes < limit_bytes:
@@ -244,13 +244,14 @@ class Rules:
         while high - low > max(1, limit_bytes // SIZE_PRECISION):
             middle = (low + high) // 2
             candidate = await self.offsets_at(topic, middle)
-            if await self._log_bytes(topic, candidate, ends) >= limit_bytes:
+            if await self.log_bytes(topic, candidate, ends) >= limit_bytes:
                 low, offsets = middle, candidate
             else:
                 high = middle
         return highest(ends_of(chunks), offsets)
 
-    async def _log_bytes(self, topic: str, starts: Offsets, ends: Offsets) -> int:
+    async def log_bytes(self, topic: str, starts: Offsets, ends: Offsets) -> int:
+        """Return the size of a topic's messages in the log, between these offsets."""
         total = 0
         for queue_id, end in ends.items():
             total += await self.sizes.size_bytes(topic, queue_id, (starts.get(queue_id, 0), end))

@@ -18,7 +18,7 @@ from attrs import frozen
 from dledger_py.broker.state.recorded_settings import MemberFiles, Values
 
 CAUTIOUS_SETTINGS: Final = (
-    *("retention_hours", "retention_bytes", "archive.keep_unused_s"),
+    *("retention_hours", "retention_bytes", "abandoned_after_s", "archive.keep_unused_s"),
     *("transaction_check_max", "transaction_hours_max"),
     *("transaction_timeout_ms", "transaction_check_interval_ms"),
 )

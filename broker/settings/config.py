@@ -316,10 +316,14 @@ class BrokerConfig:
     )
     keep_unfinished: bool | str = setting(
         "",
-        doc="whether unconsumed messages and dead letters outlive these two limits while the disks "
-        "have room; with 'auto', they outlive only the default age limit, and only if release 0.10 "
-        "or later created the broker group; the default is 'auto', or false if retention_hours is "
-        "set",
+        doc="whether unconsumed messages and dead letters outlive these two limits; with 'auto', "
+        "they outlive only the default age limit, and only if release 0.10 or later created the "
+        "broker group; the default is 'auto', or false if retention_hours is set",
+    )
+    abandoned_after_s: int = setting(
+        7 * 86_400,
+        doc="how long a consumer group must have had no consumer before its backlog may be deleted "
+        "to make room on a nearly full disk; 0 means never",
     )
     transaction_timeout_ms: int = setting(
         6_000,
@@ -361,6 +365,8 @@ class BrokerConfig:
     """Which of the `group_count` processes this is, from 0, if there are several."""
     machine_groups: tuple[tuple[str, str], ...] = derived(())
     """The name and the client address of each broker group on this machine, if it has several."""
+    omits_keep_unfinished: bool = derived(False, eq=False)
+    """Whether `keep_unfinished` was derived from `retention_hours`, instead of being written."""
 
     def __attrs_post_init__(self) -> None:
         if self.flush not in {"sync", "async"}:
@@ -372,6 +378,7 @@ class BrokerConfig:
         if self.keep_unfinished == "":
             default = "auto" if isinstance(self.retention_hours, Unwritten) else False
             object.__setattr__(self, "keep_unfinished", default)
+            object.__setattr__(self, "omits_keep_unfinished", True)
         self._check_values()
         if self.groups:
             self._check_groups()

@@ -19,6 +19,7 @@ from attrs import define, evolve, field
 from dledger_py.broker.errors import InvalidParameter, NotPermitted
 from dledger_py.broker.settings.agreement import (
     CAUTIOUS_SETTINGS,
+    KEEP_UNFINISHED,
     UNDECIDED,
     Agreement,
     merge_files,
@@ -192,6 +193,22 @@ class LiveSettings:
         """Return the limit beyond which data is deleted. If it is unknown, nothing reaches it."""
         value: int = attrgetter(name)(self.config)
         return RANGES[name][1] if name in self.unknown_limits else value
+
+    def unfinished_warning(self) -> str:
+        """Return a warning if `retention_hours` turns `keep_unfinished` off, or an empty string."""
+        changes = self._saved | self.recorded.changes
+        is_default = self.start.omits_keep_unfinished or self.start.keep_unfinished == "auto"
+        if not is_default or changes.get(KEEP_UNFINISHED) is not None:
+            return ""
+        is_off_by_file = _configured(self.start, KEEP_UNFINISHED) == 0
+        has_age_limit = is_off_by_file or changes.get("retention_hours") is not None
+        if self.config.keep_unfinished or not has_age_limit:
+            return ""
+        return (
+            "keep_unfinished is off because retention_hours is set, so the log's limits also "
+            "delete unconsumed messages and dead letters; set keep_unfinished to true to keep "
+            "them, or to false to confirm this"
+        )
 
     def of_group(self) -> dict[str, str]:
         """Return the broker group's changeable settings, as `validate` accepts them."""

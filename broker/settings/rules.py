@@ -37,6 +37,7 @@ MESSAGE_BYTES_LIMIT: Final = 7 * 1024 * 1024
 """The limit for `max_message_bytes`. A message and its properties must fit in an 8 MiB entry."""
 
 RANGES: Final[Mapping[str, tuple[int, int]]] = {
+    "abandoned_after_s": (0, 100 * 366 * 86_400),
     "archive.keep_unused_s": (1, 100 * 366 * 86_400),
     "archive.timeout_s": (1, 3600),
     "archive.upload_timeout_s": (1, 3600),

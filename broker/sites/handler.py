@@ -124,7 +124,7 @@ class SiteHandler:
             rejoining=ledger.sites.is_rejoining,
             leads=broker.leadership.leads,
             electable=broker.disk.statistics().electable,
-            refuses_sends=broker.disk.low_on_space,
+            refuses_sends=broker.disk.refuses_sends,
             clock_skew_ms=broker.clock.skew_ms() if broker.clock.is_wrong() else 0,
             term=ledger.view.term,
             commit_index=summary.commit,

@@ -40,9 +40,7 @@ WARNING_SHARE: Final = 0.7
 """The share of the rows from which operators are warned. Merging tries to stay below half."""
 
 FULL_SHARE: Final = 0.9
-"""The share of the rows, or of the disk space, above which the leader gives up unfinished messages.
-The rest is for copying, and for the sends that arrive until room has been made.
-"""
+"""The share of the rows above which the leader gives up abandoned backlogs."""
 
 
 class Span(NamedTuple):

@@ -30,6 +30,7 @@ from dledger_py.broker.state.commands.delays import (
     RecallMessage,
     decode_move,
 )
+from dledger_py.broker.state.commands.idle_groups import RecordGroupUse
 from dledger_py.broker.state.commands.jobs import MarkDeadLetters, PurgeMessages
 from dledger_py.broker.state.commands.lite import (
     ChangeLiteSubscription,
@@ -171,6 +172,7 @@ COMMANDS: Final[Mapping[int, type[Command]]] = {
     84: RecordResize,
     90: RecordTags,
     91: PopSortedMessages,
+    92: RecordGroupUse,
 }
 """The commands that are encoded as CBOR, keyed by tag. All of them have version 1."""
 

@@ -33,12 +33,12 @@ from dledger_py.broker.state.snapshot_rows import check_pops
 from dledger_py.broker.state.snapshot_sections import SECTIONS, SectionKind
 
 MAGIC: Final = b"DLEDGMS\0"
-VERSION: Final = 10
-VERSIONS: Final = (1, 2, 3, 4, 5, 6, 7, 8, 9, 10)
+VERSION: Final = 11
+VERSIONS: Final = (1, 2, 3, 4, 5, 6, 7, 8, 9, 10, 11)
 # Version 2 added locks. Version 3 added moves, resets and transactions. Version 4 added pops,
 # version 5 added feature levels above 1, and version 6 added released messages. Version 7 added
 # the keys of popped messages, and lite topics. Version 8 added the archive and users' quotas.
-# Version 9 added the tables of feature level 7, and version 10 those of level 8.
+# Versions 9 to 11 added the tables of feature levels 7 to 9.
 
 _FORMAT_BY_FEATURE_LEVEL: Final = {
     1: (4, SectionKind.REQUEST_MODES),
@@ -48,7 +48,8 @@ _FORMAT_BY_FEATURE_LEVEL: Final = {
     5: (7, SectionKind.LITE_SUBSCRIPTIONS),
     6: (8, SectionKind.USER_QUOTAS),
     7: (9, SectionKind.POP_MARKS),
-    8: (10, max(SectionKind)),
+    8: (10, SectionKind.GROUP_TAGS),
+    9: (11, max(SectionKind)),
 }
 """The snapshot version and last section kind to write at each feature level."""
 

@@ -108,6 +108,7 @@ class SectionKind(IntEnum):
     RESIZES = 52
     PURGED_POPS = 53
     GROUP_TAGS = 58
+    IDLE_GROUPS = 59
 
 
 @frozen(kw_only=True)
@@ -489,6 +490,12 @@ SECTIONS: Final[dict[SectionKind, Section]] = {
         lambda tables: tables.group_tags.rows(),
         lambda tables, row: tables.group_tags.put(row),
         key=itemgetter(0, 1, 2),
+    ),
+    SectionKind.IDLE_GROUPS: _table_section(
+        tuple[str, int],  # group, time since which it is idle
+        lambda tables: tables.idle_groups.rows(),
+        lambda tables, row: tables.idle_groups.since_ms.update([row]),
+        key=itemgetter(0),
     ),
 }
 """The definition of each kind of section, in the order in which the sections are written."""

@@ -35,6 +35,7 @@ from dledger_py.broker.state.feature_level import (
 from dledger_py.broker.state.group_tags import GroupTags
 from dledger_py.broker.state.groups import GroupConfig, Groups
 from dledger_py.broker.state.idempotency_keys import IdempotencyKeys, keyed_message
+from dledger_py.broker.state.idle_groups import IdleGroups
 from dledger_py.broker.state.lite_subscriptions import LiteSubscriptions
 from dledger_py.broker.state.lite_topics import LiteTopics, lite_messages
 from dledger_py.broker.state.locks import Locks
@@ -101,6 +102,7 @@ class Tables:
     dead_letter_marks: DeadLetterMarks = field(factory=DeadLetterMarks)
     group_tags: GroupTags = field(factory=GroupTags)
     resizes: Resizes = field(factory=Resizes)
+    idle_groups: IdleGroups = field(factory=IdleGroups)
     feature_level: FeatureLevel = field(factory=FeatureLevel)
     topic_teams: Teams = field(factory=lambda: Teams(Prefixes("Topic")))
     group_teams: Teams = field(factory=lambda: Teams(Prefixes("Group")))
@@ -268,6 +270,7 @@ class Tables:
             *self.dead_letter_marks.rows(),
             *map(list, self.resizes.rows()),
             *map(list, self.group_tags.rows()),
+            *map(list, self.idle_groups.rows()),
             *filter(None, self.settings.rows()),
             *([self.closure.row()] if self.closure.is_closed else []),
             *([list(self.adoption.row())] if self.adoption.founded_ms is not None else []),

@@ -1,10 +1,11 @@
 """Rejects messages while the disk is nearly full, because a failed write would stop the process.
 
-There are two thresholds. Both are expressed in bytes of free space, because a fixed percentage
+The thresholds are expressed in bytes of free space, because a fixed percentage
 would reserve too much on a large disk and too little on a small one.
 
+- Below twice `disk_floor_bytes`, the leader gives up abandoned backlogs (`retention.abandoned`).
 - Below `disk_floor_bytes`, the member rejects sends with an explanatory remark. It still serves
-  reads, offset commits and administrative changes, so that consumers can catch up.
+  reads, offset commits, retries and administrative changes, so that consumers can catch up.
 - Below half that value, the member also gives up leadership and does not stand for election.
 
 The member recovers automatically once the free space exceeds the threshold by a small margin. If
@@ -12,15 +13,16 @@ the disk fills up anyway, the member stops at the first failed write.
 
 The monitor also measures how fast the disk has been filling, over at most the last hour.
 
-A member's *capacity* is the space that the log and the archive may take on its disk: what they use,
-plus what is free above twice the floor. Writing or deleting their files does not change it, so the
-leader can compare a reported capacity with the current sizes (see `retention.unfinished`).
+A member's *room* is its free space above its floor. The leader also knows the other members' room.
+It rejects sends if backlogs have used up a voter's room, because they cannot be consumed once a
+majority has stopped. A follower's disk that something else has filled affects only that follower.
 """
 
 import shutil
 from collections import deque
 from collections.abc import Mapping, Sequence
 from contextlib import suppress
+from math import inf
 from typing import Final, NamedTuple
 
 import structlog
@@ -31,28 +33,29 @@ from dledger_py.broker.settings.live import LiveSettings
 from dledger_py.broker.state.archive import Archive
 from dledger_py.ledger.ledger import Ledger
 from dledger_py.storage import FileSystem
+from dledger_py.values.sizes import format_size
 
 log = structlog.get_logger()
 
-# To prevent flapping, sends resume only when free space reaches this percentage of the floor.
-RECOVERY_PERCENT: Final = 110
+# To prevent flapping, sends resume only when the room reaches this percentage of the floor.
+RECOVERY_PERCENT: Final = 10
 
 SAMPLE_INTERVAL_S: Final = 10
 SAMPLES_MAX: Final = 360  # One hour
 SAMPLES_MIN: Final = 12  # A shorter trend mostly shows the files that a member creates at startup.
 
-CAPACITY_CHECKS: Final = 15
-"""The capacity is the highest of this many checks, which outlast the file of a dropped chunk."""
+CHECKS_PER_FLOOR: Final = 16
+"""How often the space is checked while the log grows by the floor, so that no burst can skip it."""
+
+NAMED_BACKLOGS_MAX: Final = 5
 
 
-class Capacity(NamedTuple):
-    """The space that the log and the archive may take on a member's disk."""
+class Backlog(NamedTuple):
+    """The disk space that a topic's unfinished messages hold, and the group furthest behind."""
 
     size_bytes: int
-    node: str
-
-
-UNKNOWN_CAPACITY: Final = Capacity(1 << 62, "")
+    topic: str
+    group: str
 
 
 @frozen(kw_only=True)
@@ -86,11 +89,16 @@ class DiskMonitor:
     files: FileSystem
     ledger: Ledger
     archive: Archive
-    other_capacities: Mapping[str, int] = field(factory=dict)
-    """The capacities of the members that responded to the leader's last survey."""
-    _capacities: deque[int] = field(factory=lambda: deque(maxlen=CAPACITY_CHECKS))
+    backlogs: Sequence[Backlog] = ()
+    """The backlogs that the leader found in its last retention check, largest first."""
+    refuses_sends: bool = False
+    due_position: float = inf
+    """Call `update_refusal` when the log has reached this position."""
+    _other_capacities: Mapping[str, int] = field(factory=dict)
+    """For each member that responded to the last survey, the `used_bytes` that end its room."""
+    _filled_voters: Sequence[str] = ()
     _free_bytes: int = 0
-    low_on_space: bool = False
+    _low_on_space: bool = False
     _electable: bool = True
     _checks: int = 0
     _samples: deque[int] = field(factory=lambda: deque(maxlen=SAMPLES_MAX))
@@ -100,16 +108,45 @@ class DiskMonitor:
         """The free space, in bytes, below which sends are rejected."""
         return self.settings.config.disk_floor_bytes
 
-    def admit(self) -> None:
-        """Check that messages may be stored. **Raises** `DiskLow` if the disk is nearly full."""
-        if self.low_on_space:
-            raise DiskLow(self._free_bytes, self.floor_bytes)
+    @property
+    def reserved_bytes(self) -> int:
+        """The free space that retries and archiving leave, so that the member can still lead."""
+        return self.floor_bytes * 5 // 8
+
+    def admit(self, *, is_retry: bool = False) -> None:
+        """Check that messages may be stored. **Raises** `DiskLow` if a disk is nearly full.
+
+        Retries and dead letters are accepted for longer, because a consumer that cannot return a
+        failed message cannot finish its backlog.
+        """
+        if not self.refuses_sends or (is_retry and self._free_bytes > self.reserved_bytes):
+            return
+        if self._low_on_space:
+            reason = (
+                f"the broker's disk is nearly full ({self._free_bytes >> 20} MiB free, more than "
+                f"{self.floor_bytes >> 20} MiB required)"
+            )
+        else:
+            reason = f"the broker's disk is nearly full on {', '.join(self._filled_voters)}"
+        if self.backlogs and self.settings.config.access.enforces:  # They may be another team's.
+            reason += "; `dledger health` names the backlogs that hold the room"
+        elif self.backlogs:
+            reason += f"; {self.describe_backlogs()}"
+        raise DiskLow(reason)
+
+    def describe_backlogs(self) -> str:
+        """Name the largest backlogs, and say how to free their room."""
+        largest = ", ".join(
+            f"{format_size(size_bytes)} of {topic} for {group}"
+            for size_bytes, topic, group in self.backlogs[:NAMED_BACKLOGS_MAX]
+        )
+        return f"it keeps {largest}; consume or purge them, unsubscribe unused groups, or add space"
 
     def statistics(self) -> DiskStatistics:
         return DiskStatistics(
             free_bytes=self._free_bytes,
             floor_bytes=self.floor_bytes,
-            low_on_space=self.low_on_space,
+            low_on_space=self._low_on_space,
             electable=self._electable,
         )
 
@@ -121,18 +158,37 @@ class DiskMonitor:
         """Return the size of the log and of the archive's files."""
         return self.ledger.committed_position - self.ledger.first_position + self.archive.disk_bytes
 
-    def capacity_bytes(self) -> int | None:
-        """Return this member's capacity, or None if it has only just started."""
-        return max(self._capacities) if len(self._capacities) == CAPACITY_CHECKS else None
+    def own_room_bytes(self) -> int | None:
+        """Return this member's room, or None before the first check."""
+        return self._free_bytes - self.floor_bytes if self._checks else None
 
-    def smallest_capacity(self) -> Capacity:
-        """Return the capacity of the member with the least room. Only the leader knows them all."""
-        sizes = {**self.other_capacities, self.settings.config.node: self.capacity_bytes()}
-        known = (Capacity(size, node) for node, size in sizes.items() if size is not None)
-        return min(known, default=UNKNOWN_CAPACITY)
+    def set_other_rooms(self, rooms: Mapping[str, int]) -> None:
+        """Store the room that the other members have just reported."""
+        self._other_capacities = {node: self.used_bytes() + room for node, room in rooms.items()}
+
+    def rooms(self) -> dict[str, int]:
+        """Return each known member's room, allowing for what was stored since its report."""
+        rooms = {node: size - self.used_bytes() for node, size in self._other_capacities.items()}
+        if (own_bytes := self.own_room_bytes()) is not None:
+            rooms[self.settings.config.node] = own_bytes
+        return rooms
+
+    def bytes_to_free(self, *, available_bytes: int) -> int:
+        """Return how much of `available_bytes` is worth deleting to make room.
+
+        Each member should have twice the floor free. Less than that is worth a deletion only if it
+        ends the rejection of sends.
+        """
+        amounts = [0]
+        for room_bytes in self.rooms().values():
+            if room_bytes + available_bytes >= self.floor_bytes:
+                amounts.append(self.floor_bytes - room_bytes)
+            elif room_bytes < self._recovery_bytes <= room_bytes + available_bytes:
+                amounts.append(available_bytes)
+        return max(amounts)
 
     def used_share(self) -> float:
-        """Return the share of the smallest capacity that is in use, at most 1.
+        """Return how much of the space before the first threshold is used on the fullest disk.
 
         With `group_count`, it includes the other groups, or many small ones would warn too late.
         """
@@ -141,29 +197,52 @@ class DiskMonitor:
             with suppress(OSError):
                 rest_bytes = max(0, shutil.disk_usage(config.data_dir).used - used_bytes)
                 others_bytes = min(rest_bytes, (config.group_count - 1) * used_bytes)
-        capacity_bytes = self.smallest_capacity().size_bytes + others_bytes
-        return min(1.0, (used_bytes + others_bytes) / max(1, capacity_bytes))
+        used_bytes += others_bytes
+        left_bytes = max(0, min(self.rooms().values(), default=inf) - self.floor_bytes)
+        return used_bytes / max(1, used_bytes + left_bytes)
 
     def check(self) -> None:
         """Check the free space and update the state. Call this about once per second.
 
         **Raises** `OSError` if the free space cannot be determined.
         """
-        free_bytes = self._free_bytes = self.files.free_bytes(str(self.settings.config.data_dir))
+        self.update_refusal()
         if self._checks % SAMPLE_INTERVAL_S == 0:
-            self._samples.append(free_bytes)
+            self._samples.append(self._free_bytes)
         self._checks += 1
         floor_bytes = self.floor_bytes
-        self._capacities.append(self.used_bytes() + free_bytes - 2 * floor_bytes)
-        percent = RECOVERY_PERCENT if self.low_on_space else 100
-        low_on_space = free_bytes * 100 < floor_bytes * percent
-        if low_on_space != self.low_on_space:
-            self.low_on_space = low_on_space
+        electable = self._free_bytes >= (floor_bytes // 2 if self._electable else floor_bytes)
+        if electable != self._electable:
+            self._electable = electable
+            self.ledger.set_electable(electable)
+
+    def update_refusal(self) -> None:
+        """Measure the free space, and decide whether to reject sends. **Raises** like `check`."""
+        free_bytes = self._free_bytes = self.files.free_bytes(str(self.settings.config.data_dir))
+        floor_bytes = self.floor_bytes
+        step_bytes = floor_bytes // CHECKS_PER_FLOOR
+        self.due_position = self.ledger.committed_position + step_bytes if step_bytes else inf
+        low_on_space = free_bytes - floor_bytes < (
+            self._recovery_bytes if self._low_on_space else 0
+        )
+        self._filled_voters = self._voters_filled_by_backlogs()
+        self.refuses_sends = low_on_space or bool(self._filled_voters)
+        if low_on_space != self._low_on_space:
+            self._low_on_space = low_on_space
             if low_on_space:
                 log.warning("disk.ran_low", free_bytes=free_bytes, floor_bytes=floor_bytes)
             else:
                 log.info("disk.recovered", free_bytes=free_bytes, floor_bytes=floor_bytes)
-        electable = free_bytes >= (floor_bytes // 2 if self._electable else floor_bytes)
-        if electable != self._electable:
-            self._electable = electable
-            self.ledger.set_electable(electable)
+
+    @property
+    def _recovery_bytes(self) -> int:
+        return self.floor_bytes * RECOVERY_PERCENT // 100
+
+    def _voters_filled_by_backlogs(self) -> list[str]:
+        """Return the voters that have no room, but would have some without the backlogs."""
+        backlog_bytes = sum(backlog.size_bytes for backlog in self.backlogs)
+        return sorted(
+            node
+            for node, room_bytes in self.rooms().items()
+            if room_bytes < 0 < room_bytes + backlog_bytes and node in self.ledger.members.voters
+        )

@@ -192,7 +192,7 @@ class CheckBack(SupervisedTask):
         async with self._scan_lock:
             if not self.broker.leadership.leads:
                 self._forget()
-            elif not self.broker.disk.low_on_space:
+            elif not self.broker.disk.refuses_sends:
                 await self.check()
 
     def _forget(self) -> None:

@@ -1,5 +1,5 @@
 # One group of three brokers, and two name servers: see docs/guide/operations/kubernetes.md.
-# `make manifest` generates this file from deploy/helm/dledger (digest cf00bd350b2a).
+# `make manifest` generates this file from deploy/helm/dledger (digest c67c4276f971).
 apiVersion: v1
 kind: Namespace
 metadata: {name: dledger}
@@ -53,6 +53,7 @@ data:
     namesrv = ["namesrv-0.namesrvs.dledger.svc:9876","namesrv-1.namesrvs.dledger.svc:9876"]
     ledger.listen = "0.0.0.0:10912"
     metrics.listen = "0.0.0.0:5557"
+    keep_unfinished = "auto"
     [members]
     n0 = "broker-0.brokers.dledger.svc:10911"
     n1 = "broker-1.brokers.dledger.svc:10911"
@@ -135,7 +136,7 @@ spec:
         app.kubernetes.io/name: dledger
         app.kubernetes.io/component: broker
       annotations:
-        checksum/settings: 2ba159ceaf2460f027df597812c95ac977dcc819807bddbc383f966bf5643ce0
+        checksum/settings: b3453a2f3ebcee3eb273a0bb92cd19fe7f09f75247232f8179a5cdcae2469288
         prometheus.io/port: "5557"
         prometheus.io/scrape: "true"
     spec:
@@ -163,7 +164,7 @@ spec:
             matchLabels: {app: broker}
       containers:
         - name: broker
-          image: "localhost/dledger-py:0.10.1.dev0"
+          image: "localhost/dledger-py:0.11.0.dev0"
           imagePullPolicy: IfNotPresent
           terminationMessagePolicy: FallbackToLogsOnError
           securityContext:
@@ -262,7 +263,7 @@ spec:
             matchLabels: {app: namesrv}
       containers:
         - name: namesrv
-          image: "localhost/dledger-py:0.10.1.dev0"
+          image: "localhost/dledger-py:0.11.0.dev0"
           imagePullPolicy: IfNotPresent
           terminationMessagePolicy: FallbackToLogsOnError
           securityContext:

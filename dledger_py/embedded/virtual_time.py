@@ -139,7 +139,7 @@ class SteppedCheckBack(CheckBack):
         Return None if no check is pending. The result assumes that no more producers will connect.
         """
         pending, times = list(self.broker.state.transactions.newest_first()), self.times
-        if not pending or not self._due or self.broker.disk.low_on_space:
+        if not pending or not self._due or self.broker.disk.refuses_sends:
             return None
         first_ms = self._due.first()[0]
         for position, half in pending:

@@ -101,9 +101,9 @@ def setting(default: T, *, doc: str, reloadable: bool = False) -> T:
     return field(default=default, metadata={"doc": doc, "reloadable": reloadable})
 
 
-def derived(default: T) -> T:
+def derived(default: T, *, eq: bool = True) -> T:
     """Declare a field of a settings class that only the program sets."""
-    return field(default=default, metadata={"derived": True})
+    return field(default=default, eq=eq, metadata={"derived": True})
 
 
 @frozen(kw_only=True)

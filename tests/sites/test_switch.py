@@ -137,7 +137,7 @@ async def test_a_switch_is_refused_if_a_member_below_its_disk_floor_could_be_ele
     async with two_sites(tmp_path, 1, west) as sites:
         await sites.stop("n1")
         await sites.start("n1", disk_floor_bytes=shutil.disk_usage(tmp_path).free * 3 // 2)
-        await wait_until(lambda: sites.context("n1").disk.low_on_space)
+        await wait_until(lambda: sites.context("n1").disk.refuses_sends)
         await sites.wait_registered("n1")
         group = await sites.wait_state("standby", "n1")
         with pytest.raises(ResponseError, match=r"n1.* disk"):

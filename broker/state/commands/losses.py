@@ -21,6 +21,7 @@ def note_loss(tables: Tables) -> Applied:
     group have the command in their logs, and an earlier release stops there.
     """
     tables.log_losses.is_gap_due = True
+    tables.idle_groups.since_ms.clear()  # The lost entries may have shown that a group is in use.
     stamped_ms = tables.topics.data_version.timestamp_ms
     return RaiseFeatureLevel(stamped_ms=stamped_ms, level=GAPS).apply(tables, 0)
 

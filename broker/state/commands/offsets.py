@@ -4,6 +4,7 @@ from attrs import frozen
 
 from dledger_py.broker.state import topics as topic_settings
 from dledger_py.broker.state.change_times import BACKLOG_SKIP, SUBSCRIPTION, subscription_name
+from dledger_py.broker.state.commands.idle_groups import end_idleness
 from dledger_py.broker.state.effects import (
     Effect,
     LimitReached,
@@ -11,7 +12,7 @@ from dledger_py.broker.state.effects import (
     QueueFreed,
     SubscribersAdded,
 )
-from dledger_py.broker.state.feature_level import LIFECYCLES, MODE_CHANGES
+from dledger_py.broker.state.feature_level import IDLE_GROUPS, LIFECYCLES, MODE_CHANGES
 from dledger_py.broker.state.pop_resets import reset_pops
 from dledger_py.broker.state.pops import GroupQueue
 from dledger_py.broker.state.positions import (
@@ -109,6 +110,8 @@ class CommitOffsets:
     def apply(self, tables: Tables, position: int) -> Applied:
         effects: list[Effect] = []
         for group, topic, queue_id, offset in self.commits:
+            if group in tables.idle_groups.since_ms:
+                end_idleness(tables, group)
             if not _accepts_commit(tables, group, topic, queue_id, offset):
                 continue
             if tables.pops.rows.total and tables.pops.get((group, topic, queue_id)) is not None:
@@ -225,7 +228,7 @@ class ResetOffsets:
             tables.resets.put(group, topic, queue_id, (offset, self.stamped_ms))
         self._record_skip(tables)
         rule = tables.retention_rule(topic)
-        if rule is not None and rule.until_consumed:
+        if tables.feature_level.has(IDLE_GROUPS) or (rule is not None and rule.until_consumed):
             record_rule_change(tables, topic)  # The group may need consumed messages again.
         return [OffsetsReset(group, topic)]
 

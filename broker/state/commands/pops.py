@@ -13,6 +13,7 @@ from typing import Final, NamedTuple
 from attrs import frozen
 
 from dledger_py.broker.state.cbor import converter
+from dledger_py.broker.state.commands.idle_groups import end_idleness
 from dledger_py.broker.state.conditional_puts import encode_conditional_put, split_conditional_put
 from dledger_py.broker.state.effects import DueTimeAdvanced, Effect, LimitReached, QueueFreed
 from dledger_py.broker.state.errors import MalformedCommand
@@ -124,6 +125,9 @@ class PopMessages:
     pops: tuple[Pop, ...]
 
     def apply(self, tables: Tables, position: int) -> Applied:
+        if tables.idle_groups.since_ms:
+            for pop in self.pops:
+                end_idleness(tables, pop.group)
         effects: list[Effect] = []
         outcomes = [
             tuple(

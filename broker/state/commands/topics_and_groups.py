@@ -225,6 +225,7 @@ class DeleteGroup:
         else:
             tables.locks.drop_group(self.name)
         tables.resets.drop_group(self.name)
+        tables.idle_groups.since_ms.pop(self.name, None)
         for key in tables.pops.queues_of_group(self.name):
             offset = None if self.clean_offsets else tables.progress(key)
             reset_pops(tables, key, offset or 0, self.stamped_ms)

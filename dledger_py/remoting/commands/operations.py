@@ -33,7 +33,7 @@ class UpdateBrokerConfig(Request[None]):
 
 @frozen(kw_only=True)
 class GetMemberFilesReply(Reply):
-    capacity_bytes: int | None = None  # The disk space that the log and the archive may take.
+    room_bytes: int | None = None  # The free disk space above the floor, which can be negative.
 
 
 @frozen(kw_only=True)

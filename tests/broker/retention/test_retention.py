@@ -122,6 +122,8 @@ class FakeDependencies:
         )
         broker = SimpleNamespace(
             config=config,
+            keeps_unfinished=False,
+            disk=SimpleNamespace(),
             settings=SimpleNamespace(limit=lambda name: getattr(config, name)),
             ledger=SimpleNamespace(
                 log=self.log, furthest_behind=lambda: self.behind, applied_index=99

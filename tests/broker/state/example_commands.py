@@ -18,6 +18,7 @@ from dledger_py.broker.state.commands.archive import (
 from dledger_py.broker.state.commands.closing import AdvanceRetirement, SetClosed
 from dledger_py.broker.state.commands.copies import AdoptDefinitions, ReplaceUsers, UserCopy
 from dledger_py.broker.state.commands.delays import RecallMessage, encode_move
+from dledger_py.broker.state.commands.idle_groups import RecordGroupUse
 from dledger_py.broker.state.commands.jobs import MarkDeadLetters, PurgeMessages
 from dledger_py.broker.state.commands.lite import (
     ChangeLiteSubscription,
@@ -444,6 +445,9 @@ EXAMPLES: dict[str, Command] = {
     "90-record-tags": RecordTags(
         stamped_ms=1_700_000_010_090, rows=(TagRow("shop", "orders", "paid", 1_700_000_310_090),)
     ),
+    "92-record-group-use": RecordGroupUse(
+        stamped_ms=1_700_000_010_092, idle=("shop",), used=("billing",)
+    ),
     "91-pop-sorted-messages": PopSortedMessages(
         stamped_ms=1_700_000_003_000,
         pops=(
@@ -802,6 +806,7 @@ _subscribing = st.one_of(
         stamped_ms=_times,
         rows=st.tuples(st.builds(TagRow, _groups, _names, st.sampled_from("ab*"), _small)),
     ),
+    st.builds(RecordGroupUse, stamped_ms=_times, idle=st.tuples(_groups), used=st.tuples(_groups)),
     st.builds(PurgeMessages, stamped_ms=_times, group=_groups, topic=_names),
     st.builds(
         MarkDeadLetters,

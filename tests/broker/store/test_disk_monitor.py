@@ -6,7 +6,7 @@ import pytest
 from attrs import evolve
 
 from dledger_py.broker.errors import PERMANENT_FIELD
-from dledger_py.broker.store.disk_monitor import CAPACITY_CHECKS
+from dledger_py.broker.store.disk_monitor import Backlog
 from dledger_py.remoting.commands.offsets import UpdateConsumerOffset
 from dledger_py.remoting.commands.pull import CARRIES_SUBSCRIPTION, PullMessage
 from dledger_py.remoting.commands.send import SendMessage
@@ -46,8 +46,7 @@ def test_the_used_share_includes_the_other_groups_on_the_disk(
 ) -> None:
     disk, used_bytes = harness.disk, 1000
     monkeypatch.setattr(type(disk), "used_bytes", lambda _disk: used_bytes)
-    for _ in range(CAPACITY_CHECKS):
-        with_free(harness, used_bytes + 2 * disk.floor_bytes)
+    with_free(harness, used_bytes + 2 * disk.floor_bytes)
     usage = SimpleNamespace(used=sizes_on_disk * used_bytes)
     monkeypatch.setattr("shutil.disk_usage", lambda _path: usage)
     assert disk.used_share() == 0.5
@@ -115,11 +114,45 @@ def test_a_member_measures_how_fast_its_disk_fills(harness) -> None:
     assert 7 == harness.disk.growth_per_s()
 
 
-def test_the_capacity_ignores_a_short_dip_in_the_free_space(harness) -> None:
-    assert with_free(harness, 1000).disk.capacity_bytes() is None
-    for _ in range(CAPACITY_CHECKS - 1):
-        with_free(harness, 500)
-    used_bytes = harness.disk.used_bytes()
+@pytest.mark.parametrize(("free_bytes", "code"), [(70, 0), (60, 14)])
+def test_a_failed_message_can_be_returned_while_sends_are_rejected(harness, free_bytes, code):
+    topic = "%RETRY%DEFAULT_CONSUMER"
+    harness.ask(CreateTopic(topic=topic, read_queue_nums=1, write_queue_nums=1, perm=6))
 
-    assert used_bytes + 800 == harness.disk.capacity_bytes()
-    assert used_bytes + 300 == with_free(harness, 500).disk.capacity_bytes()
+    assert code == with_free(harness, free_bytes).ask(evolve(SEND, topic=topic), b"x").code
+
+
+@pytest.mark.parametrize(
+    ("node", "room_bytes", "code"), [("n1", -10, 14), ("n1", 0, 0), ("n1", -60, 0), ("n7", -10, 0)]
+)
+def test_another_disk_rejects_sends_only_if_backlogs_have_filled_a_voter(
+    harness, node, room_bytes, code
+) -> None:
+    members = SimpleNamespace(voters=("n0", "n1"))
+    harness.disk.ledger = SimpleNamespace(members=members, committed_position=0, first_position=0)
+    harness.disk.backlogs = [Backlog(50, "orders", "shop")]
+    harness.disk.set_other_rooms({node: room_bytes})
+
+    assert code == with_free(harness, 1000).ask(SEND, b"x").code
+
+
+@pytest.mark.parametrize(("enforces", "is_named"), [(False, True), (True, False)])
+def test_a_rejection_does_not_name_another_teams_backlog(harness, enforces, is_named) -> None:
+    disk = with_free(harness, 99).disk
+    disk.backlogs = [Backlog(50, "salaries", "payroll")]
+    config = SimpleNamespace(disk_floor_bytes=100, access=SimpleNamespace(enforces=enforces))
+    disk.settings = SimpleNamespace(config=config)
+
+    assert is_named == ("of salaries for payroll" in harness.ask(SEND, b"x").remark)
+
+
+@pytest.mark.parametrize(
+    ("free_bytes", "available_bytes", "freed_bytes"),
+    [(200, 500, 0), (190, 500, 10), (150, 20, 0), (95, 20, 20), (60, 20, 0)],
+)
+def test_a_deletion_must_restore_twice_the_floor_or_end_the_rejection(
+    harness, free_bytes, available_bytes, freed_bytes
+) -> None:
+    disk = with_free(harness, free_bytes).disk
+
+    assert freed_bytes == disk.bytes_to_free(available_bytes=available_bytes)

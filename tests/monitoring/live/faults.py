@@ -186,8 +186,9 @@ class Faults:
 
     async def room_running_out(self) -> None:
         admin, leader = self.cluster.admin(), await self.cluster.wait_leader()
-        # Without an age limit, even a new dead letter counts as an old backlog.
-        changes = {"fileReservedTime": "0", "keepUnfinished": "true"}
+        for _ in range(3):  # The dead letter holds room once the log has been trimmed.
+            await self.mq.send("Filler", random.randbytes(SEGMENT_BYTES // 2))
+        changes = {"retentionBytes": "1", "keepUnfinished": "true"}
         await settings.update(admin, changes, cluster="DefaultCluster")
         self.disks[leader].fill_until(2 * FLOOR_BYTES)
         await self.prometheus.fires("UnfinishedAtRisk", consumer_group="billing")
