@@ -10,6 +10,7 @@ from attrs import evolve, frozen
 
 from chaos.sim.mutants.mutant import Patch
 from chaos.sim.nodes.archive_history import POPPED
+from chaos.sim.nodes.members import DISK_FLOOR_BYTES
 from chaos.sim.nodes.mix import Feature, Mix, Workload
 from chaos.sim.nodes.mutants import Mutant
 from chaos.sim.nodes.plan import LEADER, Fault
@@ -24,11 +25,12 @@ from dledger_py.broker.archive.compaction import NewestOffsets
 from dledger_py.broker.archive.repair import Repair
 from dledger_py.broker.archive.rewriter import Rewriter
 from dledger_py.broker.clients.current_readers import current_readers
-from dledger_py.broker.retention import rules
+from dledger_py.broker.retention import rules, unfinished
 from dledger_py.broker.retention.archiver import Archiver
 from dledger_py.broker.retention.copier import Copier
 from dledger_py.broker.state import needs, positions
 from dledger_py.broker.state.archive import Archive, Chunk
+from dledger_py.broker.state.commands import offsets
 from dledger_py.broker.state.commands.archive import RecordChunk
 from dledger_py.broker.state.names import HALF_TOPIC
 from dledger_py.broker.state.rule_changes import RuleChanges
@@ -37,6 +39,7 @@ from dledger_py.broker.state.timer_wheel import DELAY_TOPICS
 
 FOLDER = Mix.of(Workload.ARCHIVE)
 BUCKET = Mix.of(Workload.ARCHIVE, Feature.BUCKET)
+BACKLOGS = Mix.of(Feature.UNFINISHED)
 
 
 @frozen(kw_only=True)
@@ -125,15 +128,27 @@ def _mutant(
     *patches: Patch,
     faults: tuple[Fault, ...] = (),
     mix: Mix = FOLDER,
+    seconds: float = 12.0,
 ) -> ArchiveMutant:
     return ArchiveMutant(
         name=name,
         invariant=invariant,
         patches=patches,
         mix=mix,
-        seconds=12.0,
+        seconds=seconds,
         faults=faults,
     )
+
+
+SHRINKING_DISKS = tuple(
+    _fault("shrinking disk", name, at_s=at_s, for_s=2.9, size=2 * DISK_FLOOR_BYTES - 15_000)
+    for at_s in (13, 16, 19, 22)
+    for name in ("n0", "n1", "n2")
+)
+
+
+def _backlog_mutant(name: str, patch: Patch) -> ArchiveMutant:
+    return _mutant(name, "W51", patch, faults=SHRINKING_DISKS, mix=BACKLOGS, seconds=25.0)
 
 
 MUTANTS = (
@@ -225,4 +240,14 @@ MUTANTS = (
         mix=BUCKET,
     ),
     _mutant("nothing is ever compacted", "W24", (Rewriter, "run", do_nothing)),
+    _backlog_mutant(
+        "every consumer group counts as abandoned",
+        (unfinished, "abandoned_groups", lambda broker: set(broker.state.groups.names())),
+    ),
+    _backlog_mutant(
+        "a commit does not count as use", (offsets, "end_idleness", lambda *_args: None)
+    ),
+    _backlog_mutant(
+        "dead letters are not kept", (unfinished.Unfinished, "_dead_letters", lambda *_args: None)
+    ),
 )

@@ -1,14 +1,16 @@
-"""Counts the runs in which each pair of features was exercised together."""
+"""Finds the features that a run has exercised, and counts the runs with each pair of them."""
 
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Collection
+from collections.abc import Collection, Iterator
 from itertools import combinations_with_replacement
 
 from attrs import define, field
 
 from chaos.sim.nodes.mix import Feature
+from dledger_py.broker.context import BrokerContext
+from dledger_py.terms import epoch_of
 
 Pair = tuple[Feature, Feature]
 
@@ -35,3 +37,19 @@ class Coverage:
             counts = (self.runs[column, row] or "." for column in features[:number])
             lines.append(f"{number:2} {row:16}" + "".join(f"{count:>4}" for count in counts))
         return "\n".join(lines)
+
+
+def features_in_use(leader: BrokerContext) -> Iterator[Feature]:
+    """Yield the features that have left a trace in a leader's state."""
+    if epoch_of(leader.ledger.view.term):
+        yield Feature.PROMOTION
+    if leader.ledger.first_position:
+        yield Feature.TRIMMING
+    for chunk in leader.state.archive.chunks.values():
+        rule = leader.state.retention_rule(chunk.topic)
+        if rule is not None and not rule.compacted:
+            yield Feature.RULES
+        if rule is None and leader.keeps_unfinished and not chunk.pending_only:
+            yield Feature.UNFINISHED
+        if chunk.in_bucket:
+            yield Feature.BUCKET

@@ -20,6 +20,8 @@ from dledger_py.ledger.errors import Reopen
 from dledger_py.ledger.ledger import Ledger
 from dledger_py.terms import MAIN_SITE
 
+DISK_FLOOR_BYTES = 1 << 20
+
 CLIENT_PORT = 10911
 PEER_PORT = 10912
 STANDBY_SITE = "west"
@@ -124,7 +126,7 @@ def config_of(
         data_dir=folder / name,
         vip=False,
         ledger=settings,
-        disk_floor_bytes=1 << 20,
+        disk_floor_bytes=DISK_FLOOR_BYTES,
     )
 
 

@@ -469,6 +469,7 @@ _INJECTORS: dict[str, Callable[[World, Fault, Member, Member], Awaitable[None]]]
     "pause": _pause,
     "clock jump": _clock_jump,
     "full disk": _full_disk,
+    "shrinking disk": _full_disk,
     "write error": _write_error,
     "sync error": _sync_error,
     "corruption": _corrupt,

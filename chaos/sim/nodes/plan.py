@@ -11,7 +11,7 @@ from random import Random
 
 from attrs import evolve, frozen
 
-from chaos.sim.nodes.members import FIRST_GROUP, SECOND_GROUP
+from chaos.sim.nodes.members import DISK_FLOOR_BYTES, FIRST_GROUP, SECOND_GROUP
 from chaos.sim.nodes.mix import Feature, Mix, Workload
 from chaos.sim.nodes.site_outages import Outage, draw_outage
 
@@ -190,6 +190,13 @@ def _disaster(random: Random, at_s: float, target: str, other: str) -> Fault:
     return evolve(fault, outage=draw_outage(random))
 
 
+def _shrinking_disk(random: Random, at_s: float, target: str, other: str) -> Fault:
+    """Leave about as much free space as one of the thresholds for deleting and for refusing."""
+    free_bytes = random.choice((1, 2, 2)) * DISK_FLOOR_BYTES
+    draw_fault = _uniform_fault("shrinking disk", (4.0, 12.0), (free_bytes - 20_000, free_bytes))
+    return draw_fault(random, at_s, random.choice((LEADER, target)), other)
+
+
 _FEATURE_FAULTS = {
     # Each feature has a function that draws its fault, and the most times that it occurs.
     Feature.ASYNC_FLUSH: (KINDS["power cut of all"][1], 3),
@@ -203,6 +210,7 @@ _FEATURE_FAULTS = {
     Feature.PROMOTION: (_disaster, 2),
     Feature.RESIZES: (_uniform_fault("resize", (2.0, 10.0)), 2),
     Feature.RETIREMENT: (_uniform_fault("retirement", (4.0, 12.0), (0, 1)), 1),
+    Feature.UNFINISHED: (_shrinking_disk, 4),
 }
 FEATURE_FAULTS_FROM_S = 6.0
 """The applications need about this long to define their topics and start."""

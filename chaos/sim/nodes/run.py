@@ -73,6 +73,8 @@ class Result:
     pending_chunks: int
     """The number of those that were written only for delayed, half or popped messages."""
     compactions: int
+    given_up: int
+    """How often a queue of an abandoned consumer group lost messages."""
     bucket_failures: int
     crash_points: dict[CrashPoint, int]
     """For each kind of file operation, the `crash_at` that interrupts the first one."""
@@ -229,6 +231,7 @@ async def _run(
         trims=sum(event.key is None for event in history.of(Discarded)),
         chunks=len(chunks),
         pending_chunks=sum(chunk.pending_only for chunk in chunks.values()),
+        given_up=len(world.backlogs.given_up) if world.backlogs else 0,
         compactions=archive.checks.compactions if archive else 0,
         bucket_failures=world.bucket.failures,
         crash_points=archive.crash_points.first_numbers(chunks, seconds) if archive else {},

@@ -20,9 +20,8 @@ from dledger_py.access.settings import AccessSettings
 from dledger_py.archive.settings import ArchiveSettings
 from dledger_py.broker.archive import garbage, repair, rewriter
 from dledger_py.broker.leadership import move_guard
-from dledger_py.broker.retention import retention
+from dledger_py.broker.retention import retention, unfinished
 from dledger_py.broker.state import archive
-from dledger_py.broker.store import disk_monitor
 from dledger_py.remoting.secret_files import create_secret_file
 
 T = TypeVar("T")
@@ -35,10 +34,12 @@ LAGGING_MEMBER_BYTES = 128 << 10
 """How much of the log is kept for a member that is down."""
 
 RETENTION_INTERVAL_S = 2.0
+ABANDONED_AFTER_S = 8
 
 SHORT_INTERVALS: tuple[Patch, ...] = (
     (retention, "CHECK_INTERVAL_S", RETENTION_INTERVAL_S),
     (retention, "LAGGING_MEMBER_BYTES_MAX", LAGGING_MEMBER_BYTES),
+    (unfinished, "SETTLING_MS", 3_000),
     (garbage, "CHECK_INTERVAL_S", 1.0),
     (garbage, "FILE_GRACE_S", 1.0),
     (repair, "SCRUB_INTERVAL_S", 15.0),
@@ -71,10 +72,7 @@ def patches_of(mix: Mix, random: Random) -> tuple[Patch, ...]:
     if Feature.TRIMMING in mix:
         rows = sum(count for part, count in ARCHIVE_ROWS.items() if part in mix) or 24
         if Feature.UNFINISHED in mix:
-            # The archive's clients excuse no loss, so they need room. Other runs run out of it.
-            has_room = Workload.ARCHIVE in mix
-            rows *= 10 if has_room else 1
-            patches.append((disk_monitor, "CAPACITY_CHECKS", 10**6 if has_room else 4))
+            rows *= 10  # Otherwise the backlogs would fill the table, and sends would never resume.
         patches += [*SHORT_INTERVALS, (archive, "ROWS_MAX", rows * 4 // 5)]  # The rest is reserve.
     return tuple(patches)
 
@@ -90,6 +88,8 @@ def settings_of(mix: Mix, folder: Path) -> dict[str, Any]:
         settings["retention_bytes"] = TRIMMED_LOG_BYTES
     if Feature.UNFINISHED in mix:
         settings["keep_unfinished"] = True
+        # The archive's clients excuse no loss, even if faults keep them away for long.
+        settings["abandoned_after_s"] = 0 if Workload.ARCHIVE in mix else ABANDONED_AFTER_S
     if Feature.BUCKET in mix:
         settings["archive"] = ArchiveSettings(keep_unused_s=KEEP_UNUSED_S)
     if Feature.ASYNC_FLUSH in mix:

@@ -18,7 +18,7 @@ from chaos.checkers.delivery_events import Reported
 from chaos.doubles.fault_injection import PowerCut
 from chaos.sim.nodes.event_log import Violation
 
-_DISK_FAULTS = frozenset({"full disk", "write error", "sync error"})
+_DISK_FAULTS = frozenset({"full disk", "shrinking disk", "write error", "sync error"})
 _DAMAGE = frozenset({"corruption", "corruption while running"})
 
 EXPLANATIONS: Mapping[str, frozenset[str]] = {

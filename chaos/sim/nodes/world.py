@@ -28,9 +28,11 @@ from chaos.sim.nodes.applications.context import Context
 from chaos.sim.nodes.applications.model import values_in
 from chaos.sim.nodes.applications.run import Applications
 from chaos.sim.nodes.archive_run import ArchiveRun
+from chaos.sim.nodes.backlogs import Backlogs
 from chaos.sim.nodes.bucket import UPLOADS_S, Bucket
 from chaos.sim.nodes.checks import Checks
 from chaos.sim.nodes.clients import Clients
+from chaos.sim.nodes.coverage import features_in_use
 from chaos.sim.nodes.event_log import EventLog, Violation
 from chaos.sim.nodes.folder import DataDirectories
 from chaos.sim.nodes.host import Machine
@@ -103,6 +105,7 @@ class World:
     lease_clients: LeaseClients | None = None
     transaction_client: TransactionClient | None = None
     archive: ArchiveRun | None = None
+    backlogs: Backlogs | None = None
     tagged_group: TaggedGroup | None = None
     redeployed_group: RedeployedGroup | None = None
     members: dict[str, Member] = field(factory=dict)
@@ -267,6 +270,9 @@ class World:
                 self.members, self.clients[1], self.seed, self.fail, self.bucket
             )
             self.archive.clients.keeps_unfinished = Feature.UNFINISHED in self.mix
+        if Feature.UNFINISHED in self.mix:
+            rng = random_source(self.seed, "backlogs")
+            self.backlogs = Backlogs(self.clients[1], self.members, rng, self.fail)
         if Workload.TAGS in self.mix:
             self.tagged_group = TaggedGroup(
                 machines=self.clients,
@@ -328,6 +334,7 @@ class World:
             *bad_jobs.observers(self.mix, self.exercised),
             *greedy_tenant.patches_of(self.mix, self.exercised),
             *(self.site_checks.observers() if self.standbys else ()),
+            *((self.backlogs.observer(),) if self.backlogs else ()),
             *(TAG_PATCHES if self.tagged_group else ()),
             *((self.redeployed_group.observer(),) if self.redeployed_group else ()),
         )
@@ -377,6 +384,8 @@ class World:
             self.nursery.start_soon(self.archive.clients.run)
         if self.applications is not None:
             self.nursery.start_soon(self.applications.run)
+        if self.backlogs is not None:
+            self.nursery.start_soon(self.backlogs.run)
         if self.tagged_group is not None:
             self.nursery.start_soon(self.tagged_group.run)
         if self.redeployed_group is not None:
@@ -571,18 +580,7 @@ class World:
                     self.exercised.add(Feature.STANDBY)
             if (leader := self.leader()) is not None and leader.broker is not None:
                 context = leader.broker.context
-                if epoch_of(context.ledger.view.term):
-                    self.exercised.add(Feature.PROMOTION)
-                if context.ledger.first_position:
-                    self.exercised.add(Feature.TRIMMING)
-                for chunk in context.state.archive.chunks.values():
-                    rule = context.state.retention_rule(chunk.topic)
-                    if rule is not None and not rule.compacted:
-                        self.exercised.add(Feature.RULES)
-                    if rule is None and context.keeps_unfinished and not chunk.pending_only:
-                        self.exercised.add(Feature.UNFINISHED)
-                    if chunk.in_bucket:
-                        self.exercised.add(Feature.BUCKET)
+                self.exercised.update(features_in_use(context))
                 if context.ledger.committed_position == len(self.checks.committed):
                     self.bucket.check_objects(context.state.archive.chunks.values())
 
