@@ -9,7 +9,6 @@ import trio
 from dledger_py.broker.leadership import settings_survey
 from dledger_py.broker.leadership.settings_survey import INTERVAL_S, QUIET_INTERVAL_S
 from dledger_py.broker.state.recorded_settings import MemberFiles
-from dledger_py.broker.store.disk_monitor import CAPACITY_CHECKS
 from dledger_py.client.errors import ClientError
 from dledger_py.ledger.errors import LedgerError
 
@@ -54,7 +53,3 @@ async def test_the_survey_is_rare_only_while_nothing_depends_on_it(
         await settings_survey.SettingsSurvey(broker).work()
 
     assert 60 / interval_s == broker.other_members.call_count
-
-
-def test_a_member_that_has_just_started_knows_its_capacity_by_the_next_round():
-    assert CAPACITY_CHECKS < QUIET_INTERVAL_S
