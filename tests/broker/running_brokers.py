@@ -105,6 +105,13 @@ class BrokerGroup:
             "ledger": evolve(ledger, peers={name: self._peers[name] for name in founders}),
         }
 
+    def swap_addresses(self, first: str, second: str) -> None:
+        """Exchange the addresses of two stopped members. Running members keep their settings."""
+        self._addresses, self._peers = (
+            table | {first: table[second], second: table[first]}
+            for table in (self._addresses, self._peers)
+        )
+
     def config(self, name: str, **settings: Any) -> BrokerConfig:
         ledger = LedgerSettings(peers=self._peers, **self.ledger_settings)
         defaults = {

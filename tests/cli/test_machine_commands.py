@@ -165,6 +165,31 @@ async def test_a_dead_machine_is_replaced_and_loses_its_data_when_it_returns(ope
     assert "n0 may still have data of broker-a (it is not responding)" in replaced.err
 
 
+async def test_no_advice_harms_a_machine_that_was_rebuilt_at_a_dead_ones_address(open_machines):
+    async with open_machines() as machines:
+        await machines.stop("n0")
+        await machines.stop("n3")
+        for processes in machines.groups.values():
+            processes.group.swap_addresses("n0", "n3")
+            shutil.rmtree(processes.group.config("n3").data_dir)
+        await machines.start("n3")
+        replaced = await machines.run(f"replace n0 {machines.address('n3')}")
+
+        assert "machine remove" not in replaced.err
+        assert replaced.out.endswith("Done.\nThe machines are n1, n2, n3.\n")
+        assert await machines.members() == dict.fromkeys(("n1", "n2", "n3"), voters("a", "b"))
+
+
+async def test_removing_an_address_never_moves_the_members_that_are_there(open_machines):
+    async with open_machines() as machines:
+        await machines.run(f"add {machines.address('n3')}")
+        before = await machines.members()
+        refusal = await machines.run(f"remove {machines.address('n3')}", code=1)
+
+        assert "belongs to n3, which is in use" in refusal.err
+        assert await machines.members() == before
+
+
 async def test_a_machine_that_lost_its_disk_is_filled_again(open_machines):
     async with open_machines() as machines:
         for processes in machines.groups.values():

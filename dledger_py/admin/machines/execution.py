@@ -150,7 +150,10 @@ class Execution:
 
     async def _discard(self, name: str, node: str) -> None:
         """Delete the data of a former member, which is safe once its removal is committed."""
-        process = self.layout.by_node[node].processes[name]
+        machine = self.layout.by_node[node]
+        if self.layout.is_rebuilt(machine):
+            return
+        process = machine.processes[name]
         deadline = anyio.current_time() + (0 if process.failure else OPTIONAL_STEP_S)
         while True:
             process = await query(self.admin, process)
@@ -167,7 +170,7 @@ class Execution:
             if anyio.current_time() >= deadline:
                 break
             await anyio.sleep(POLL_INTERVAL_S)
-        address = min(self.layout.by_node[node].processes.items())[1].address
+        address = min(machine.processes.items())[1].address
         command = f"remove {address or 'ADDRESS'}" if node in self.plan.leaving else "balance"
         self.on_note(
             f"{node} may still have data of {name} ({problem}); `dledger machine {command}` "

@@ -47,6 +47,10 @@ class Machine:
         return next((member.site for member in self.members), "")
 
     @property
+    def addresses(self) -> set[str]:
+        return {process.address for process in self.processes.values()} - {""}
+
+    @property
     def is_down(self) -> bool:
         return all(process.failure for process in self.processes.values())
 
@@ -201,6 +205,11 @@ class Layout:
         """Return those of *nodes* whose process for *group* responded."""
         processes = (self.process(group, node) for node in nodes)
         return {process.node for process in processes if process and not process.failure}
+
+    def is_rebuilt(self, machine: Machine) -> bool:
+        """Check whether a machine is gone, and one with another name runs at its address."""
+        running = (other for other in self.machines if not other.is_down)
+        return machine.is_down and any(other.addresses & machine.addresses for other in running)
 
     def has_lost_data(self, group: str, node: str) -> bool:
         return self.groups[group].has_lost_data(self.by_node[node].processes[group])

@@ -72,6 +72,27 @@ def plan_cancellation(layout: Layout) -> Plan:
     )
 
 
+def plan_cleanup(layout: Layout, node: str) -> Plan:
+    """Return the steps that delete the old data on a machine that was named by its address.
+
+    Its members stay, because the address may have passed to a new machine since it was advised.
+    """
+    change = Change(leaving=frozenset({node}))
+    machine = layout.by_node.get(node)
+    removal = plan(layout, change)
+    if machine is None or not machine.members:
+        return removal
+    unused = [name for name, process in machine.processes.items() if not process.membership]
+    if steps := tuple(step for name in unused if (step := Discard(name, node)) in removal.steps):
+        note = f"{node} keeps its members, so it is still in use"
+        return Plan(steps=steps, notes=(note,), leaving=change.leaving)
+    obstacle = (
+        f"that address belongs to {node}, which is in use and has no old data that can be deleted "
+        "now; a machine's members move only if you give its node name"
+    )
+    return Plan(obstacles=(obstacle,))
+
+
 @define(eq=False)
 class _Planner:
     layout: Layout
@@ -238,7 +259,8 @@ def _unchecked_machines(layout: Layout, change: Change) -> Iterator[str]:
         silent = [name for name, process in machine.processes.items() if process.failure]
         if silent and node not in change.leaving:
             yield f"{node} is not responding for {listing(silent)}, so it gets no copy of these"
-        elif silent:  # The moves report the groups of which it is still a member.
+        elif silent and not layout.is_rebuilt(machine):
+            # The moves report the groups of which it is still a member.
             address = machine.processes[silent[0]].address or "ADDRESS"
             for name, group in layout.groups.items():
                 if node not in group.memberships and not layout.responding(name, [node]):

@@ -127,9 +127,13 @@ def replace(node: str, address: str, **options: Any) -> None:
 def remove(node: str, **options: Any) -> None:
     """Move all members of a running or dead MACHINE, such as n0, to the other machines.
 
-    If a machine returns after its removal, pass its address to delete its old data.
+    If a machine returns after its removal, pass its address to delete its old data. The members
+    of a machine that is in use at that address stay.
     """
-    _change(old=node, **options)
+    if ":" in node:
+        _clean_up(address=node, **options)
+    else:
+        _change(old=node, **options)
 
 
 @machine.command()
@@ -150,6 +154,18 @@ def cancel(name_servers: str, as_json: bool, cluster: str | None, dry_run: bool)
     layout = run_admin(name_servers, lambda admin: survey(admin, cluster))
     report_missing(dict.fromkeys(layout.leaderless, NO_LEADER))
     _perform(name_servers, layout, plan_cancellation(layout), as_json=as_json, dry_run=dry_run)
+
+
+def _clean_up(
+    *, name_servers: str, as_json: bool, cluster: str | None, dry_run: bool, address: str
+) -> None:
+    from dledger_py.admin.machines.planning import plan_cleanup
+    from dledger_py.admin.machines.survey import identify, survey
+
+    process = run_admin(name_servers, lambda admin: identify(admin, address))
+    layout = run_admin(name_servers, lambda admin: survey(admin, cluster, [process]))
+    cleanup = plan_cleanup(layout, process.node)
+    _perform(name_servers, layout, cleanup, as_json=as_json, dry_run=dry_run)
 
 
 def _change(
@@ -187,7 +203,8 @@ def _change(
         fail(f"another command has moved members to {node} in the meantime; run this one again")
     if not as_json:
         others = listing(machine.node for machine in remaining if machine.members)
-        verdict = f"{node} has no members, and can be turned off. " * (node in layout.by_node)
+        is_running = node in layout.by_node and not layout.by_node[node].is_down
+        verdict = f"{node} has no members, so its broker can be stopped. " if is_running else ""
         say(printable(f"{verdict}The machines are {others}."))
 
 
