@@ -8,6 +8,7 @@ import click
 from click.core import ParameterSource
 
 from dledger_py.cli.admin.command_group import common_options
+from dledger_py.cli.options.broker_settings import broker_admin
 from dledger_py.cli.options.connection import security_options
 from dledger_py.cli.options.durations import Duration
 from dledger_py.cli.terminal.exits import DONE, FAILED
@@ -15,10 +16,7 @@ from dledger_py.cli.terminal.output import print_json, printable, say
 from dledger_py.runtime.group_layout import group_address
 
 if TYPE_CHECKING:
-    import ssl
-
     from dledger_py.admin import Admin, GroupHealth, Health, StandbyHealth
-    from dledger_py.runtime.client_tls import TlsSettings
 
 POLL_INTERVAL_S = 0.5
 """The interval between checks while `--wait` is in effect."""
@@ -145,16 +143,11 @@ def _connect_as_broker(settings: dict[str, Any], name_servers: str) -> "Admin":
     Command-line options take precedence over the file. **Raises** ValueError if the settings are
     invalid.
     """
-    from dledger_py.admin import Admin
     from dledger_py.runtime.client_tls import TlsSettings
 
     source = click.get_current_context().get_parameter_source("name_servers")
     addresses = name_servers if source is ParameterSource.COMMANDLINE else settings["namesrv"]
-    options, key_file = security_options(), settings["access"]["key_file"]
-    tls = options["tls"] or _tls_context(TlsSettings(**settings["tls"]))
-    if key_file and not options["credentials_file"]:
-        return Admin.with_cluster_key(addresses, key_file, tls=tls)
-    return Admin(addresses, credentials_file=options["credentials_file"], tls=tls)
+    return broker_admin(addresses, settings["access"]["key_file"], TlsSettings(**settings["tls"]))
 
 
 def _broker_settings(file: Path) -> dict[str, Any]:
@@ -170,25 +163,6 @@ def _broker_settings(file: Path) -> dict[str, Any]:
     if result.returncode:
         raise ValueError(result.stderr.strip())
     return tomllib.loads(result.stdout)
-
-
-def _tls_context(settings: "TlsSettings") -> "ssl.SSLContext | None":
-    """Return a TLS context for these settings, or None if they do not require TLS.
-
-    **Raises** ValueError if the TLS files are invalid.
-    """
-    import ssl
-
-    from dledger_py.runtime.client_tls import make_context
-    from dledger_py.runtime.tls import TlsFiles
-
-    if not settings.connect and settings.mode != "enforcing":
-        return None
-    files = TlsFiles(settings.certificate, settings.key, settings.ca, prefix="tls.")
-    context = make_context(files, ssl.PROTOCOL_TLS_CLIENT)
-    if not settings.ca:
-        context.load_default_certs()
-    return context
 
 
 def _show(report: "Health") -> None:

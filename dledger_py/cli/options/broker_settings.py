@@ -1,15 +1,21 @@
 """Reads a broker's configuration file for the commands that run on its machine."""
 
 import os
+from collections.abc import Sequence
 from pathlib import Path
 from typing import TYPE_CHECKING, Final
 
 import click
 
+from dledger_py.cli.options.connection import security_options
 from dledger_py.cli.terminal.exits import USAGE, fail
 
 if TYPE_CHECKING:
+    import ssl
+
+    from dledger_py.admin import Admin
     from dledger_py.broker.settings.config import BrokerConfig
+    from dledger_py.runtime.client_tls import TlsSettings
 
 machine_config_option: Final = click.option(
     "--config",
@@ -29,3 +35,36 @@ def load_broker_config(file: Path) -> "BrokerConfig":
         return load(BrokerConfig, file, os.environ)
     except SettingsError as error:
         fail(str(error), USAGE)
+
+
+def broker_admin(name_servers: Sequence[str], key_file: str, settings: "TlsSettings") -> "Admin":
+    """Return an `Admin` that connects with a broker's cluster key and certificates.
+
+    Command-line options take precedence. **Raises** ValueError if the settings are invalid.
+    """
+    from dledger_py.admin import Admin
+
+    options = security_options()
+    tls = options["tls"] or _tls_context(settings)
+    if key_file and not options["credentials_file"]:
+        return Admin.with_cluster_key(name_servers, key_file, tls=tls)
+    return Admin(name_servers, credentials_file=options["credentials_file"], tls=tls)
+
+
+def _tls_context(settings: "TlsSettings") -> "ssl.SSLContext | None":
+    """Return a TLS context for these settings, or None if they do not require TLS.
+
+    **Raises** ValueError if the TLS files are invalid.
+    """
+    import ssl
+
+    from dledger_py.runtime.client_tls import make_context
+    from dledger_py.runtime.tls import TlsFiles
+
+    if not settings.connect and settings.mode != "enforcing":
+        return None
+    files = TlsFiles(settings.certificate, settings.key, settings.ca, prefix="tls.")
+    context = make_context(files, ssl.PROTOCOL_TLS_CLIENT)
+    if not settings.ca:
+        context.load_default_certs()
+    return context
