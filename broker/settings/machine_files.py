@@ -1,7 +1,7 @@
 """Generates the files for HAProxy, keepalived and Prometheus from one machine's settings.
 
 Invariants: Every machine is listed for every broker group, so moving a member changes no file. All
-machines use the same ports. The machines in `proxy_protocol_from` run the load balancer.
+machines use the same ports. Only those in `proxy_protocol_from` can run the load balancer.
 
 See also: `deploy/` has the result for the settings in docs/guide/operations/install.md.
 """
@@ -40,9 +40,8 @@ def generate_files(
 ) -> dict[str, str]:
     """Return the content of each file by name. `hosts` maps node names to hosts.
 
-    If `hosts` is empty, the machines are those in `members`. `BALANCER_FILES` are omitted if this
-    machine runs no load balancer. **Blocks** on DNS. **Raises** ValueError if a setting is
-    unsuitable.
+    `BALANCER_FILES` are omitted if this machine runs no load balancer. **Blocks** on DNS.
+    **Raises** ValueError if a setting is unsuitable.
     """
     configs = config.by_group()
     listeners = config.metrics.configured_addresses()
@@ -50,7 +49,10 @@ def generate_files(
         raise ValueError(
             'other machines must reach the probes and metrics; set metrics.listen = "0.0.0.0:5557"'
         )
-    machines = {node: _resolve(host) for node, host in (hosts or _member_hosts(configs)).items()}
+    for node, host in hosts.items():
+        if not host:
+            raise ValueError(f"the address of {node} is not known; give it with --add {node}=HOST")
+    machines = {node: _resolve(host)[0] for node, host in hosts.items()}
     if config.node not in machines or len(set(machines.values())) < len(machines):
         raise ValueError(
             f"the machines ({', '.join(f'{node}={host}' for node, host in machines.items())}) must "
@@ -60,7 +62,7 @@ def generate_files(
     values: dict[str, Any] = {
         "machines": machines,
         "groups": [_group(group) for group in configs],
-        "name_servers": [(_resolve(host), port) for host, port in name_servers],
+        "name_servers": [(ip, port) for host, port in name_servers for ip in _resolve(host)],
         "namesrv_metrics_port": NAMESRV_METRICS_PORT,
     }
     names = ["prometheus.yml"]
@@ -78,7 +80,9 @@ def generate_files(
     return {name: templates.get_template(f"{name}.j2").render(values) for name in names}
 
 
-def _member_hosts(configs: Sequence[BrokerConfig]) -> dict[str, str]:
+def member_hosts(machine: BrokerConfig) -> dict[str, str]:
+    """Return the hosts in `members` by node name. **Raises** ValueError if it is unsuitable."""
+    configs = machine.by_group()
     if configs[0].ledger.join:
         raise ValueError(
             "with ledger.join, members is not a list of this site's machines; name them all with "
@@ -128,7 +132,7 @@ def _balancer_values(config: BrokerConfig, groups: Sequence[_Group]) -> dict[str
             )
     return {
         "node": config.node,
-        "virtual_address": _resolve(hosts.pop()),
+        "virtual_address": _resolve(hosts.pop())[0],
         "priority": _priority(int(config.node[1:])),
         "grpc_port": grpc_port,
         "grpc_frontend": grpc_frontend,
@@ -147,11 +151,12 @@ def _priority(node_number: int) -> int:
     return 1 + (149 - 50 * node_number) % 176
 
 
-def _resolve(host: str) -> str:
+def _resolve(host: str) -> list[str]:
     try:
-        return socket.gethostbyname(host)
+        results = socket.getaddrinfo(host, None, socket.AF_INET, socket.SOCK_STREAM)
     except (OSError, UnicodeError) as error:
         raise ValueError(f"cannot find an IPv4 address for {host!r}: {error}") from error
+    return [str(address[0]) for *_, address in results]
 
 
 def _port(address: str) -> int:

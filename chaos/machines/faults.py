@@ -1,14 +1,14 @@
 """The faults that can be injected into the three machines, and the pauses that they may cause."""
 
-from collections.abc import Awaitable, Callable, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Mapping
 from typing import Final, Literal
 
 import trio
 from attrs import frozen
 
 from chaos.apache.load import Load
-from chaos.machines.guide import DIRECT_NAMESRV
 from chaos.machines.network import Machine
+from chaos.machines.replacement import Replacement
 from dledger_py.admin import Admin
 
 HEALTHY_TIMEOUT_S: Final = 90.0
@@ -19,12 +19,18 @@ RESTART_DELAY_S: Final = 0.1
 OUTAGE_MIN_S: Final = 4.0
 """The minimum duration of a fault, which is long enough for every health check to detect it."""
 
+RELOAD_S: Final = 11.0
+"""How long it takes until HAProxy has closed its old connections after a reload."""
+
 
 @frozen(kw_only=True)
 class Site:
     """The three machines, as an operator sees them."""
 
-    machines: Sequence[Machine]
+    machines: list[Machine]
+
+    def admin(self) -> Admin:
+        return Admin([f"{machine.address}:9876" for machine in self.machines])
 
     async def holders(self) -> list[Machine]:
         """Return the machines that have the virtual address."""
@@ -41,7 +47,7 @@ class Site:
         while True:
             for machine in self.machines:
                 machine.check_services()
-            health, holders = await Admin(DIRECT_NAMESRV).health(), await self.holders()
+            health, holders = await self.admin().health(), await self.holders()
             if health.healthy and len(holders) == 1:
                 nodes = {machine.node: machine for machine in self.machines}
                 return nodes[health.groups[0].leader], holders[0]
@@ -66,7 +72,7 @@ class Site:
         others = [machine for machine in self.machines if machine is not holder]
         candidates = [holder] if is_leader == has_address else others
         if leader not in candidates:
-            await Admin(DIRECT_NAMESRV).transfer_leader(candidates[0].node)
+            await self.admin().transfer_leader(candidates[0].node)
             leader, holder = await self.wait_healthy()
         return leader if is_leader else holder
 
@@ -127,6 +133,19 @@ async def _upgrade(site: Site, _load: Load, first: Machine) -> None:
             await site.wait_healthy()
 
 
+def _replace_action(*order: int, is_rebuilt: bool = False) -> "Action":
+    """Return an action that performs the steps of "Replace a machine" in the given order."""
+
+    async def replace(site: Site, load: Load, old: Machine) -> None:
+        replacement = await Replacement.create(site.machines, old, is_rebuilt=is_rebuilt)
+        for number in order:
+            await replacement.perform(number)
+            await trio.sleep(RELOAD_S if number in (1, 4) else OUTAGE_MIN_S)
+            await load.wait_recovered()
+
+    return replace
+
+
 Action = Callable[[Site, Load, Machine], Awaitable[None]]
 
 
@@ -143,6 +162,8 @@ class Fault:
     limit_kind: Literal["stop", "kill", "silent"]
     is_leader: bool | None = None
     has_address: bool | None = None
+    is_sudden: bool = True
+    """Whether the machine loses its connections as soon as the action starts."""
 
 
 FAULTS: Final[Mapping[str, Fault]] = {
@@ -208,5 +229,29 @@ FAULTS: Final[Mapping[str, Fault]] = {
         action=_stop_action("keepalived"),
         limit_kind="silent",
         has_address=True,
+    ),
+    "replace": Fault(
+        description="the running machine that has the leader and the virtual address is replaced",
+        action=_replace_action(1, 2, 3, 4),
+        limit_kind="silent",
+        is_leader=True,
+        has_address=True,
+        is_sudden=False,
+    ),
+    "replace-reordered": Fault(
+        description="a machine is replaced, and holds the virtual address until the last step",
+        action=_replace_action(1, 2, 4, 3),
+        limit_kind="silent",
+        is_leader=True,
+        has_address=True,
+        is_sudden=False,
+    ),
+    "rebuild": Fault(
+        description="a machine dies, and is rebuilt at its address under a new name",
+        action=_replace_action(1, 2, 4, is_rebuilt=True),
+        limit_kind="silent",
+        is_leader=True,
+        has_address=True,
+        is_sudden=False,
     ),
 }

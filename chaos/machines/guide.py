@@ -5,7 +5,10 @@ import shutil
 from collections.abc import Mapping
 from pathlib import Path
 from tempfile import TemporaryDirectory
+from textwrap import dedent
 from typing import Final
+
+from attrs import evolve
 
 from dledger_py.broker.settings.config import BrokerConfig
 from dledger_py.broker.settings.machine_files import generate_files
@@ -18,7 +21,8 @@ STABLE_PORT: Final = 10901
 NAMESRV: Final = f"{VIRTUAL_ADDRESS}:9866"
 """The name server address for applications, as given in the guide."""
 
-DIRECT_NAMESRV: Final = ";".join(f"{address}:9876" for address in ADDRESSES.values())
+NAMES: Final = {f"ns{n}.example.com": host for n, host in enumerate(ADDRESSES.values(), 1)}
+"""The DNS names of the name servers, with the addresses that they have at first."""
 
 FOLDERS: Final = {
     "haproxy.cfg": "haproxy",
@@ -31,22 +35,51 @@ FOLDERS: Final = {
 
 def write_configuration(node: str, etc: Path) -> None:
     """Write the configuration files for `node` to `etc`, which stands in for /etc."""
-    guide = (ROOT / "docs/guide/operations/install.md").read_text()
-    broker, namesrv, *_ = re.findall(r"^```toml\n(.*?)^```$", guide, re.MULTILINE | re.DOTALL)
+    broker, namesrv = _blocks("install.md", "Configure the servers", "toml")
     (etc / "dledger").mkdir(parents=True)
     (etc / "dledger/broker.toml").write_text(broker)
     (etc / "dledger/namesrv.toml").write_text(namesrv)
     _edit(etc / "dledger/broker.toml", 'node = "n0"', f'node = "{node}"')
-    write_balancer_files(etc, {})
+    write_balancer_files(etc, ADDRESSES)
+
+
+def write_newcomer_configuration(node: str, address: str, etc: Path) -> None:
+    """Write the servers' files as "Prepare a new machine" describes."""
+    broker, namesrv = _blocks("install.md", "Configure the servers", "toml")
+    (changes,) = _blocks("growing.md", "Prepare a new machine", "toml")
+    name, tables = changes.replace("n3", node).replace("10.0.0.4", address).split("\n", 1)
+    broker = re.sub(r"\n\[members\]\n(.+\n)+", tables, broker.replace('node = "n0"', name))
+    (etc / "dledger").mkdir(parents=True)
+    (etc / "dledger/broker.toml").write_text(broker)
+    (etc / "dledger/namesrv.toml").write_text(namesrv)
+
+
+def commands(page: str, heading: str) -> list[list[str]]:
+    """Return the commands of each example in a section of the operations guide."""
+    return [
+        re.findall(r"^[#$] (.*)", block.replace(" && ", "\n# "), re.MULTILINE)
+        for block in _blocks(page, heading, "console")
+    ]
 
 
 def write_balancer_files(etc: Path, hosts: Mapping[str, str]) -> None:
     """Install what `dledger machine files --machines HOSTS` generates from the broker's file."""
-    contents = generate_files(load(BrokerConfig, etc / "dledger/broker.toml"), hosts)
+    config = load(BrokerConfig, etc / "dledger/broker.toml")
+    entries = (entry.split(":") for entry in config.namesrv)
+    resolved = tuple(f"{NAMES.get(host, host)}:{port}" for host, port in entries)
+    contents = generate_files(evolve(config, namesrv=resolved), hosts)
     for name, folder in FOLDERS.items():
         (etc / folder).mkdir(exist_ok=True)
         (etc / folder / name).write_text(contents[name])
     shutil.copy(ROOT / "deploy/keepalived/reset-connections.py", etc / "keepalived")
+
+
+def _blocks(page: str, heading: str, language: str) -> list[str]:
+    text = (ROOT / "docs/guide/operations" / page).read_text()
+    section = text.split(f"\n## {heading}\n")[1].partition("\n## ")[0]
+    return [
+        dedent(block) for block in re.findall(rf"```{language}\n(.*?) *```", section, re.DOTALL)
+    ]
 
 
 def _edit(path: Path, old: str, new: str) -> None:

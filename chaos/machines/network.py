@@ -19,7 +19,7 @@ from typing import Final, NoReturn
 import trio
 from attrs import define, field
 
-from chaos.machines.guide import ADDRESSES, VIRTUAL_ADDRESS, write_configuration
+from chaos.machines.guide import ADDRESSES, NAMES, VIRTUAL_ADDRESS, write_configuration
 
 CLIENT_ADDRESS: Final = "10.0.0.100"
 BRIDGE: Final = "switch"
@@ -32,6 +32,7 @@ mount -t tmpfs tmpfs /run
 mkdir -p /run/haproxy etc/haproxy etc/keepalived
 mount --bind etc/haproxy /etc/haproxy
 mount --bind etc/keepalived /etc/keepalived
+if [ -e ../hosts ]; then mount --bind ../hosts /etc/hosts; fi
 echo prepared
 exec sleep infinity
 """
@@ -75,8 +76,6 @@ class Machine:
 
     async def start(self, service: str) -> None:
         """Start a service as its systemd unit does, without waiting until it is ready."""
-        # The servers would mistake the variables of this process's clients for their own settings.
-        env = {name: text for name, text in os.environ.items() if not name.startswith("DLEDGER_")}
         with (self.folder / f"{service}.log").open("ab") as log:
             self._services[service] = await trio.lowlevel.open_process(
                 self._inside(self._command(service)),
@@ -84,8 +83,26 @@ class Machine:
                 stdout=log,
                 stderr=log,
                 start_new_session=True,
-                env=env,
+                env=_environment(),
             )
+
+    async def run(self, line: str) -> None:
+        """Run a command from the guide. **Raises** CalledProcessError if it fails."""
+        match line.replace("/etc/dledger/", "etc/dledger/").split():
+            case ["systemctl", "disable", "--now", *units]:
+                async with trio.open_nursery() as nursery:
+                    for unit in units:
+                        nursery.start_soon(self.stop, unit.removeprefix("dledger-"))
+            case ["systemctl", "restart", *services]:
+                for service in services:
+                    await self.start(service)
+            case ["systemctl", "reload", "haproxy"]:
+                self._services["haproxy"].send_signal(signal.SIGUSR2)
+            case ["dledger", *arguments]:
+                await self._run_program([sys.executable, "-m", "dledger_py.cli", *arguments])
+            case command:
+                assert command[0] in ("cp", "nft"), f"the scenario cannot run {line!r}"
+                await self._run_program(command)
 
     def pid(self, service: str) -> int | None:
         """Return the id of a service's main process, or None if the service is not running."""
@@ -155,6 +172,12 @@ class Machine:
         options = ["--config", str(config), "--set", f"data_dir={self.folder / service}"]
         return [sys.executable, "-m", "dledger_py.cli", service, *options]
 
+    async def _run_program(self, command: Sequence[str]) -> None:
+        with (self.folder.parent / "commands.txt").open("a") as log:
+            print(f"{self.node}#", *command, file=log, flush=True)
+            inside = self._inside(["env", f"--chdir={self.folder.absolute()}", *command])
+            await trio.run_process(inside, stdout=log, stderr=log, env=_environment())
+
     def _inside(self, command: Sequence[str]) -> list[str]:
         return ["nsenter", "--net", "--mount", f"--target={self._namespaces.pid}", *command]
 
@@ -169,6 +192,9 @@ class Machine:
 async def open_machines(directory: Path) -> AsyncIterator[list[Machine]]:
     """Create the three machines and start their services. Call `isolate` first."""
     await create_bridge()
+    await trio.Path(directory).mkdir(parents=True, exist_ok=True)
+    # All machines share this file as /etc/hosts, which stands in for DNS.
+    (directory / "hosts").write_text("".join(f"{host} {name}\n" for name, host in NAMES.items()))
     machines = []
     for node, address in ADDRESSES.items():
         write_configuration(node, directory / node / "etc")
@@ -204,6 +230,11 @@ async def create_machine(node: str, address: str, folder: Path, services: Sequen
     return Machine(
         node=node, address=address, folder=folder, services=services, namespaces=namespaces
     )
+
+
+def _environment() -> dict[str, str]:
+    # The servers would mistake the variables of this process's clients for their own settings.
+    return {name: text for name, text in os.environ.items() if not name.startswith("DLEDGER_")}
 
 
 async def _ip(arguments: str) -> None:

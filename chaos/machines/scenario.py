@@ -58,7 +58,7 @@ async def _run_fault(directory: Path, plan: Plan, fault: Fault, say: Say) -> Rep
                     break
                 say(f"{fault.description}, {number} of {plan.times}: {machine.node}")
                 async with trio.open_nursery() as nursery:
-                    if fault.has_address:
+                    if fault.has_address and fault.is_sudden:
                         await nursery.start(_time_idle_connection, idle_s)
                     load.fault(fault.description)
                     await fault.action(site, load, machine)

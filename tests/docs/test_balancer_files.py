@@ -14,6 +14,7 @@ from chaos.machines import guide
 from dledger_py.broker.settings.config import BrokerConfig
 from dledger_py.monitoring.endpoint import Endpoint
 from dledger_py.namesrv.config import NamesrvConfig
+from dledger_py.remoting.proxy_protocol import TrustedBalancers
 from dledger_py.runtime.settings import load
 from tests.docs.pages import ROOT, read
 
@@ -77,10 +78,27 @@ def test_haproxy_connects_to_the_addresses_that_the_servers_listen_on(
 
 def test_the_servers_trust_the_proxy_header_and_always_receive_it(tmp_path: Path) -> None:
     for server in configured("n0", tmp_path):
-        assert tuple(guide.ADDRESSES.values()) == server.proxy_protocol_from
+        trusted = TrustedBalancers(server.proxy_protocol_from)
+        assert all(host in trusted for host in guide.ADDRESSES.values())
     for backend in re.findall(r"default_backend (\S+)", HAPROXY):
         text = section(f"backend {backend}")
         assert text.count("    server ") == text.count(" send-proxy-v2")
+
+
+def test_the_documented_settings_need_no_change_for_a_new_machine(tmp_path: Path) -> None:
+    broker, namesrv = configured("n1", tmp_path)
+
+    assert "10.0.0.4" in TrustedBalancers(broker.proxy_protocol_from)
+    assert "10.0.0.4" in TrustedBalancers(namesrv.proxy_protocol_from)
+    assert tuple(f"{name}:9876" for name in guide.NAMES) == broker.namesrv
+
+
+def test_a_replacement_stops_the_old_load_balancer_instead_of_distrusting_it() -> None:
+    page = read("docs/guide/operations/growing.md").text
+    runbooks = page[page.index("## Replace a machine") :].partition("## If the settings list")[0]
+
+    assert "proxy_protocol_from" not in runbooks
+    assert "systemctl disable --now haproxy keepalived" in runbooks
 
 
 def test_the_stable_address_is_haproxy_at_the_virtual_address(tmp_path: Path) -> None:

@@ -206,6 +206,35 @@ class Layout:
         processes = (self.process(group, node) for node in nodes)
         return {process.node for process in processes if process and not process.failure}
 
+    def hosts_at_site_of(self, node: str, added: Mapping[str, str]) -> dict[str, str]:
+        """Return the hosts that a load balancer on *node* must know, by node name.
+
+        A dead machine is included, unless a running or *added* one has taken over its host.
+        **Raises** ValueError if *node* has no members, or if the machines use different ports.
+        """
+        if node not in self.by_node or not self.by_node[node].members:
+            raise ValueError(
+                f"{node} has no members, so its site is unknown; add it to the cluster first, or "
+                "name the site's machines with --machines"
+            )
+        hosts: dict[str, str] = {}
+        ports: dict[str, str] = {}
+        for machine in self.machines:
+            is_gone = self.is_rebuilt(machine) or (
+                machine.is_down and machine.host in added.values()
+            )
+            if is_gone or machine.site != self.by_node[node].site:
+                continue
+            hosts[machine.node] = machine.host
+            for name, process in machine.processes.items():
+                port = process.address.rpartition(":")[2]
+                if port and ports.setdefault(name, port) != port:
+                    raise ValueError(
+                        f"all machines must use the same port for {name}, but {machine.node} uses "
+                        f"{port} instead of {ports[name]}"
+                    )
+        return hosts
+
     def is_rebuilt(self, machine: Machine) -> bool:
         """Check whether a machine is gone, and one with another name runs at its address."""
         running = (other for other in self.machines if not other.is_down)

@@ -129,8 +129,9 @@ def _voter_obstacles(layout: Layout, group: Group, moves: Sequence[Move]) -> Ite
             yield f"{move.node} must have the same stable_address as the other machines"
         elif leader.stable_address and _is_probed(leader) and not _is_probed(process):
             yield (
-                f"the load balancer does not probe {move.node}; add the machine to its files "
-                "(`dledger machine files`), and reload it"
+                f"the load balancer does not probe {move.node}; generate every load balancer's "
+                f"files with `dledger machine files --add {move.node}="
+                f"{layout.by_node[move.node].host}`, and reload it"
             )
 
 

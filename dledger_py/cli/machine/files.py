@@ -2,12 +2,20 @@
 
 import re
 from pathlib import Path
+from typing import TYPE_CHECKING
 
 import click
 
-from dledger_py.cli.options.broker_settings import load_broker_config, machine_config_option
+from dledger_py.cli.options.broker_settings import (
+    broker_admin,
+    load_broker_config,
+    machine_config_option,
+)
 from dledger_py.cli.terminal.exits import USAGE, fail
 from dledger_py.cli.terminal.output import hint, say
+
+if TYPE_CHECKING:
+    from dledger_py.broker.settings.config import BrokerConfig
 
 
 def _parse_machines(_context: click.Context, _option: click.Parameter, text: str) -> dict[str, str]:
@@ -37,8 +45,15 @@ def _parse_machines(_context: click.Context, _option: click.Parameter, text: str
     default="",
     metavar="NODE=HOST,…",
     callback=_parse_machines,
-    help="All machines of this site, including those that you are about to add. Defaults to the "
-    "members setting.",
+    help="All machines of this site. By default, the command asks the cluster for them.",
+)
+@click.option(
+    "--add",
+    "added",
+    default="",
+    metavar="NODE=HOST,…",
+    callback=_parse_machines,
+    help="Also include these machines, which you are about to add to the cluster.",
 )
 @click.option(
     "--interface",
@@ -46,7 +61,9 @@ def _parse_machines(_context: click.Context, _option: click.Parameter, text: str
     show_default=True,
     help="The network interface for the virtual address.",
 )
-def files(config_file: Path, out: Path, hosts: dict[str, str], interface: str) -> None:
+def files(
+    config_file: Path, out: Path, hosts: dict[str, str], added: dict[str, str], interface: str
+) -> None:
     """Generate the files for HAProxy, keepalived and Prometheus.
 
     The files cover every broker group on every machine. Run the command on each machine that runs
@@ -56,6 +73,7 @@ def files(config_file: Path, out: Path, hosts: dict[str, str], interface: str) -
 
     config = load_broker_config(config_file)
     try:
+        hosts = (hosts or _current_hosts(config, added)) | added
         contents = generate_files(config, hosts, interface=interface)
     except ValueError as error:
         fail(f"{config_file}: {error}", USAGE)
@@ -63,8 +81,33 @@ def files(config_file: Path, out: Path, hosts: dict[str, str], interface: str) -
     for name, content in contents.items():
         (out / name).write_text(content, encoding="utf-8")
         say(f"wrote {out / name}")
+    hint(f"the files list {', '.join(f'{node}={host}' for node, host in hosts.items())}")
     if BALANCER_FILES[0] not in contents:
         hint(
             f"{config.node} gets no files for a load balancer. That requires stable_address, and "
             "this machine's address in every server's proxy_protocol_from."
         )
+
+
+def _current_hosts(config: "BrokerConfig", added: dict[str, str]) -> dict[str, str]:
+    """Return the site's machines from the cluster, or from `members` if it is not running.
+
+    **Raises** ValueError if they are not known.
+    """
+    import trio
+
+    from dledger_py.admin.machines.survey import survey
+    from dledger_py.broker.settings.machine_files import member_hosts
+    from dledger_py.client.errors import ClientError
+
+    try:
+        admin = broker_admin(config.namesrv, config.access.key_file, config.tls)
+        layout = trio.run(survey, admin, config.cluster_name)
+    except (ClientError, ValueError) as error:
+        hint(f"cannot ask the cluster for its machines: {error}")
+        hosts = member_hosts(config)
+        hint("using the members setting, which is outdated if the machines have ever changed")
+        return hosts
+    for name in layout.leaderless:
+        hint(f"{name} has no leader, so check that none of its machines is missing")
+    return layout.hosts_at_site_of(config.node, added)
