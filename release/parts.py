@@ -111,7 +111,7 @@ PARTS: Final = (
     _chaos("group-outages", 5, needs=(needs.JAVA, needs.GO), lane=ALONE),
     _chaos(
         "machines",
-        6,
+        10,
         "TIMES=1 BUILD=0",
         needs=(*_NETWORKS, needs.HAPROXY, needs.KEEPALIVED, *_CLIENTS),
         lane=ALONE,

@@ -180,16 +180,6 @@ async def test_no_advice_harms_a_machine_that_was_rebuilt_at_a_dead_ones_address
         assert await machines.members() == dict.fromkeys(("n1", "n2", "n3"), voters("a", "b"))
 
 
-async def test_removing_an_address_never_moves_the_members_that_are_there(open_machines):
-    async with open_machines() as machines:
-        await machines.run(f"add {machines.address('n3')}")
-        before = await machines.members()
-        refusal = await machines.run(f"remove {machines.address('n3')}", code=1)
-
-        assert "belongs to n3, which is in use" in refusal.err
-        assert await machines.members() == before
-
-
 async def test_a_machine_that_lost_its_disk_is_filled_again(open_machines):
     async with open_machines() as machines:
         for processes in machines.groups.values():

@@ -174,7 +174,7 @@ class Execution:
         command = f"remove {address or 'ADDRESS'}" if node in self.plan.leaving else "balance"
         self.on_note(
             f"{node} may still have data of {name} ({problem}); `dledger machine {command}` "
-            "deletes it later"
+            f"deletes it later, if {node} itself runs there"
         )
 
     async def _request_discard(self, group: Group, process: MemberState) -> None:

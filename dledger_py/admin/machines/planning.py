@@ -72,27 +72,6 @@ def plan_cancellation(layout: Layout) -> Plan:
     )
 
 
-def plan_cleanup(layout: Layout, node: str) -> Plan:
-    """Return the steps that delete the old data on a machine that was named by its address.
-
-    Its members stay, because the address may have passed to a new machine since it was advised.
-    """
-    change = Change(leaving=frozenset({node}))
-    machine = layout.by_node.get(node)
-    removal = plan(layout, change)
-    if machine is None or not machine.members:
-        return removal
-    unused = [name for name, process in machine.processes.items() if not process.membership]
-    if steps := tuple(step for name in unused if (step := Discard(name, node)) in removal.steps):
-        note = f"{node} keeps its members, so it is still in use"
-        return Plan(steps=steps, notes=(note,), leaving=change.leaving)
-    obstacle = (
-        f"that address belongs to {node}, which is in use and has no old data that can be deleted "
-        "now; a machine's members move only if you give its node name"
-    )
-    return Plan(obstacles=(obstacle,))
-
-
 @define(eq=False)
 class _Planner:
     layout: Layout
@@ -253,7 +232,8 @@ def _unchecked_machines(layout: Layout, change: Change) -> Iterator[str]:
     for node in sorted(change.leaving - layout.by_node.keys()):
         yield (
             f"there is no machine {node}. If an interrupted command has removed it and left data "
-            "there, `dledger machine remove ADDRESS` deletes that"
+            "there, `dledger machine remove ADDRESS` deletes that. Do not give it the address of "
+            "a machine that is in use"
         )
     for node, machine in layout.by_node.items():
         silent = [name for name, process in machine.processes.items() if process.failure]
@@ -266,7 +246,8 @@ def _unchecked_machines(layout: Layout, change: Change) -> Iterator[str]:
                 if node not in group.memberships and not layout.responding(name, [node]):
                     yield (
                         f"{node} may still have data of {name} (it is not responding); "
-                        f"`dledger machine remove {address}` deletes it later"
+                        f"`dledger machine remove {address}` deletes it later, if {node} itself "
+                        "runs there"
                     )
 
 

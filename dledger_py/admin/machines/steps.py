@@ -75,7 +75,7 @@ class Plan:
     """The reasons why the plan must not start."""
     notes: tuple[str, ...] = ()
     leaving: frozenset[str] = frozenset()
-    """The machines that the operator has given up, or that will have no members."""
+    """The machines that will have no members."""
 
     @property
     def moves(self) -> list[Move]:

@@ -127,13 +127,9 @@ def replace(node: str, address: str, **options: Any) -> None:
 def remove(node: str, **options: Any) -> None:
     """Move all members of a running or dead MACHINE, such as n0, to the other machines.
 
-    If a machine returns after its removal, pass its address to delete its old data. The members
-    of a machine that is in use at that address stay.
+    If a machine returns after its removal, pass its address to delete its old data.
     """
-    if ":" in node:
-        _clean_up(address=node, **options)
-    else:
-        _change(old=node, **options)
+    _change(old=node, **options)
 
 
 @machine.command()
@@ -154,18 +150,6 @@ def cancel(name_servers: str, as_json: bool, cluster: str | None, dry_run: bool)
     layout = run_admin(name_servers, lambda admin: survey(admin, cluster))
     report_missing(dict.fromkeys(layout.leaderless, NO_LEADER))
     _perform(name_servers, layout, plan_cancellation(layout), as_json=as_json, dry_run=dry_run)
-
-
-def _clean_up(
-    *, name_servers: str, as_json: bool, cluster: str | None, dry_run: bool, address: str
-) -> None:
-    from dledger_py.admin.machines.planning import plan_cleanup
-    from dledger_py.admin.machines.survey import identify, survey
-
-    process = run_admin(name_servers, lambda admin: identify(admin, address))
-    layout = run_admin(name_servers, lambda admin: survey(admin, cluster, [process]))
-    cleanup = plan_cleanup(layout, process.node)
-    _perform(name_servers, layout, cleanup, as_json=as_json, dry_run=dry_run)
 
 
 def _change(

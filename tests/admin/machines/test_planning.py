@@ -6,7 +6,7 @@ import random
 import pytest
 from attrs import evolve
 
-from dledger_py.admin.machines.planning import plan, plan_cancellation, plan_cleanup
+from dledger_py.admin.machines.planning import plan, plan_cancellation
 from dledger_py.admin.machines.steps import Change, Move
 from tests.admin.machines.model import GIB, Model
 
@@ -101,14 +101,6 @@ def test_no_old_data_is_suspected_at_an_address_that_a_new_machine_has_taken_ove
     members = {"g00": ["n1", "n2", "n3"], "g01": ["n1", "n2", "n0"]}
     model = Model(members, ["n0", "n1", "n2", "n3"], down={"n0"}, hosts={"n3": "host-n0"})
     assert model.plan(add="n3", remove="n0").notes == ()
-
-
-def test_a_cleanup_deletes_one_machines_old_data_and_leaves_its_members():
-    members = {"g00": ["n1", "n2", "n3"], "g01": ["n1", "n2", "n0"]}
-    model = Model(members, ["n0", "n1", "n2", "n3"], leftovers={("g00", "n0"), ("g01", "n3")})
-    cleanup = plan_cleanup(model.layout(), "n0")
-    assert [str(step) for step in cleanup.steps] == ["g00: delete the old data on n0"]
-    assert not cleanup.obstacles
 
 
 def test_a_removed_member_is_added_again_only_on_request():
