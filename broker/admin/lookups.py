@@ -32,6 +32,7 @@ from dledger_py.remoting.router import Refused, RequestContext, Response, handle
 from dledger_py.remoting.wire.message import decode_record
 
 UNIQUE_ID_RESULTS_MAX: Final = 32  # Results per unique id; RocketMQ's defaultQueryMaxNum.
+PREFIXES_MAX: Final = 16  # Each prefix is compared with the name of every archived topic.
 
 
 @define(eq=False)
@@ -52,6 +53,11 @@ class LookupHandler:
             )
         if request.index_type == BY_TAG:
             raise NotSupported("querying messages by tag (QUERY_MESSAGE with indexType T)")
+        prefixes = tuple((request.archive_prefixes or "").split())
+        if len(prefixes) > PREFIXES_MAX:
+            raise InvalidParameter(
+                f"too many archivePrefixes: {len(prefixes)} (the limit is {PREFIXES_MAX})"
+            )
         accepts = self._visibility_check(request.topic, context)
         unique = request.by_unique_key or request.index_type == BY_UNIQUE_KEY
         # The Java admin tools derive an open-ended time range from the timestamp embedded in the
@@ -65,6 +71,7 @@ class LookupHandler:
             end_ms=request.end_timestamp,
             unique=unique,
             before=LOG_POSITION_MAX if request.before_offset is None else request.before_offset,
+            archive_prefixes=prefixes,
         )
         result = await self.search.find(
             query,

@@ -60,10 +60,16 @@ class ArchivedKeySearch:
 
     def __attrs_post_init__(self) -> None:
         table, query = self.broker.state.archive, self.query
-        chunks = table.chunks.values() if query.topic == ANY_TOPIC else table.of_topic(query.topic)
+        topics = [query.topic]
+        if query.topic == ANY_TOPIC:
+            prefixes = query.archive_prefixes
+            topics = [
+                topic for topic in table.topics() if not prefixes or topic.startswith(prefixes)
+            ]
         self._chunks = [
             chunk
-            for chunk in chunks
+            for topic in topics
+            for chunk in table.of_topic(topic)
             if chunk.first_position < query.before
             and chunk.oldest_ms <= query.end_ms
             and query.begin_ms <= chunk.newest_ms

@@ -53,6 +53,8 @@ class KeyQuery:
     """Whether to match only the unique key, and not the words in the KEYS property."""
     before: int = LOG_POSITION_MAX
     """The search covers only log positions below this one."""
+    archive_prefixes: tuple[str, ...] = ()
+    """If there are any, a search of all topics skips the chunks of topics with other prefixes."""
 
     def covers(self, topic: str) -> bool:
         return self.topic in (topic, ANY_TOPIC)

@@ -111,13 +111,15 @@ async def search(
     begin_ms: int = 0,
     end_ms: int = TIMESTAMP_MS_MAX,
     most: int = MESSAGES_MAX,
+    archive_prefixes: Iterable[str] = (),
 ) -> KeyedMessages:
     """Find the messages in *topic* that have this key, or this unique id if *unique* is true.
 
     *begin_ms* and *end_ms* are inclusive limits on the store time. An empty result is not an error.
 
-    If *topic* is empty, all topics that the user may read are searched. This costs no more than
-    searching one topic, but RocketMQ's brokers and releases up to 0.7.0 find nothing.
+    If *topic* is empty, all topics that the user may read are searched. RocketMQ's brokers and
+    releases up to 0.7.0 then find nothing. In the log, this costs no more than searching one topic,
+    but every chunk of the archive is opened, unless *archive_prefixes* selects some topics.
     """
     request = QueryMessage(
         topic=topic,
@@ -126,6 +128,7 @@ async def search(
         begin_timestamp=begin_ms,
         end_timestamp=end_ms,
         by_unique_key=unique,
+        archive_prefixes=" ".join(archive_prefixes) or None,
     )
     groups: Iterable[BrokerData]
     if topic == ANY_TOPIC:

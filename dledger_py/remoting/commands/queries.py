@@ -43,6 +43,10 @@ class QueryMessage(Request[QueryReply]):
     oldest message on the previous page. RocketMQ's brokers ignore this field, and RocketMQ's tools
     do not send it.
     """
+    archive_prefixes: str | None = None
+    """Our extension. With `ANY_TOPIC`, search the archive only for the topics that start with one
+    of these prefixes, which are separated by spaces.
+    """
 
 
 @frozen(kw_only=True)
