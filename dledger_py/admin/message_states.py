@@ -159,7 +159,7 @@ async def locate(admin: Admin, id_or_key: str, *, topic: str | None = None) -> L
     if (await lookups.locate_message(admin, id_or_key))[0] is not None:
         found = await lookups.by_id(admin, ANY_TOPIC, id_or_key)
         id_or_key = found[0].message_id if found else id_or_key
-    result = await lookups.search(admin, ANY_TOPIC, id_or_key, most=COPIES_MAX)
+    result = await _find_records(admin, topic, id_or_key)
     found = result.messages
     if topic is not None and result.more:  # Other topics may have used up the limit.
         found = await _with_messages_of_topic(admin, found, topic, id_or_key)
@@ -182,15 +182,24 @@ async def locate(admin: Admin, id_or_key: str, *, topic: str | None = None) -> L
     return Locations(messages=tuple(messages), is_incomplete=is_incomplete)
 
 
+async def _find_records(
+    admin: Admin, topic: str | None, key: str, *, unique: bool = False
+) -> lookups.KeyedMessages:
+    """Search by key, without the archived topics that cannot hold a message sent to *topic*."""
+    for_copies = (RETRY_PREFIX, DEAD_LETTER_PREFIX, *STAGING_TOPICS)
+    prefixes = (topic, *for_copies) if topic and not topic.startswith(for_copies) else ()
+    return await lookups.search(
+        admin, ANY_TOPIC, key, unique=unique, most=COPIES_MAX, archive_prefixes=prefixes
+    )
+
+
 async def _with_messages_of_topic(
     admin: Admin, records: tuple[Message, ...], topic: str, key: str
 ) -> tuple[Message, ...]:
     """Replace or add the records of the newest messages with this key in one topic."""
     newest = await lookups.search(admin, topic, key, most=MESSAGES_MAX)
     ids = {message.message_id for message in newest.messages}
-    results = await map_concurrently(
-        sorted(ids), partial(lookups.search, admin, ANY_TOPIC, unique=True, most=COPIES_MAX)
-    )
+    results = await map_concurrently(sorted(ids), partial(_find_records, admin, topic, unique=True))
     others = (record for record in records if record.message_id not in ids)
     return (*others, *(record for result in results for record in result.messages))
 
@@ -207,10 +216,11 @@ async def _with_resent_copies(
         if not record.queue.topic.startswith(DEAD_LETTER_PREFIX) or searches == RESENDS_MAX:
             continue
         searches += 1
-        resent = await resent_copies(admin, record.queue, [record.queue_offset])
+        topic = _original_topic(record)
+        resent = await resent_copies(admin, record.queue, [record.queue_offset], to=topic)
         for copy in resent.by_offset.get(record.queue_offset, ()):
             if _is_copy(copy):
-                found = await lookups.search(admin, ANY_TOPIC, copy.message_id, unique=True)
+                found = await _find_records(admin, topic, copy.message_id, unique=True)
                 records += found.messages
             else:
                 notes[_owner(record)] = f"resent to {copy.queue.topic} as {copy.message_id}"

@@ -79,11 +79,13 @@ class Shop:
     async def advance(self, seconds):
         await trio.to_thread.run_sync(self.cluster.clock.advance, timedelta(seconds=seconds))
 
-    async def resend(self, **options):
-        letters = [letter async for letter in dead_letters.dead_letters(self.client, self.name)]
-        results = await dead_letters.resend_dead_letters(
-            self.admin, self.client, self.name, letters, **options
+    async def resend(self, letters=None, **options):
+        stored = [letter async for letter in dead_letters.dead_letters(self.client, self.name)]
+        results = []
+        resender = dead_letters.Resender(
+            self.admin, self.client, self.name, results.append, **options
         )
+        await resender.resend(letters or stored)
         return sorted(result.skipped for result in results)
 
 
@@ -333,10 +335,7 @@ async def test_discarded_dead_letters_vanish_and_cannot_be_resent(shop):
     await shop.send("d", queue=evolve(letters[0].queue, topic=shop.name))
     await shop.receive(1, lambda message: message.reject("broken"))
     assert 2 == (await job_actions.discard_all_dead_letters(*arguments, preview=preview)).dead
-    results = await dead_letters.resend_dead_letters(
-        shop.admin, shop.client, shop.name, letters, again=True
-    )
-    assert ["discarded"] * 3 == [result.skipped for result in results]
+    assert ["discarded"] * 3 == await shop.resend(letters, again=True)
     assert (["d"], {"dead": 1}) == (list(await shop.ids("dead")), await shop.counts())
 
 

@@ -40,6 +40,8 @@ async def test_dead_letters_on_both_sides_of_a_gap_are_counted_and_resent():
         assert "4 dead letters" in preview.text
         found = await run(admin, f"queryMsgById -t Orders -i {receipt.offset_message_id}")
         assert "3 messages ahead of it" in found
+        assert "4 sent" in await run(admin, "resendDeadLetters -g billing --all")
+        assert "dledger: 4 skipped" in await run(admin, "resendDeadLetters -g billing --all")
 
 
 @asynccontextmanager

@@ -16,17 +16,21 @@ keys. A search finds the copies for which there is no mark and no key, such as t
 Any producer can set that property, so a copy counts only if its sender had access to the group or
 to the dead letter. It must have been sent to the group's retry topic, or have a valid
 `RESEND_PROOF`.
+
+The cost of a search grows with the log. Blocks of dead letters are sent and marked in order, so an
+interrupted resend leaves copies only of its first unmarked ones. If a queue has marks, a resend
+therefore stops searching at the first block without such copies.
 """
 
 import hashlib
 import logging
-from collections.abc import AsyncIterator, Callable, Iterable, Sequence
+from collections.abc import AsyncGenerator, AsyncIterator, Callable, Collection, Iterable, Sequence
 from contextlib import aclosing, suppress
 from itertools import groupby
 from typing import Final
 
 import anyio
-from attrs import frozen
+from attrs import define, field, frozen
 
 from dledger_py.admin.admin import Admin
 from dledger_py.admin.messages import lookups, queue_browser
@@ -36,8 +40,9 @@ from dledger_py.admin.requests.missing_groups import partial_results
 from dledger_py.admin.requests.requester import decode_response
 from dledger_py.client import Client, Message, Queue, Receipt, job_requests
 from dledger_py.client.errors import AccessDenied, ClientError, NoRoute, ResponseError
+from dledger_py.remoting.commands.gaps import Range
 from dledger_py.remoting.commands.job_actions import GetDeadLetterMarks, QueueMarks
-from dledger_py.remoting.commands.offset_ranges import contains, outside
+from dledger_py.remoting.commands.offset_ranges import Ranges, contains, joined, outside
 from dledger_py.remoting.commands.queries import ANY_TOPIC
 from dledger_py.remoting.commands.topic_prefixes import DEAD_LETTER_PREFIX, RETRY_PREFIX
 from dledger_py.remoting.consumed_topics import consumed_topic
@@ -107,7 +112,7 @@ class ResentCopies:
 
 @frozen(kw_only=True)
 class Resend:
-    """What `resend_dead_letters` did with one dead letter."""
+    """What a `Resender` did with one dead letter."""
 
     dead_letter: Message
     skipped: str = ""
@@ -116,72 +121,126 @@ class Resend:
     """The copy's receipt, or None if the dead letter was skipped or this was a dry run."""
 
 
-async def dead_letters(client: Client, group: str) -> AsyncIterator[Message]:
-    """Yield the group's dead letters, queue by queue and oldest first.
+async def dead_letters(
+    client: Client, group: str, offsets: Collection[int] | None = None
+) -> AsyncIterator[Message]:
+    """Yield the group's dead letters, or those at some *offsets*, queue by queue and oldest first.
 
     Discarded dead letters, and those that arrive during the iteration, are not included.
     """
-    topic = DEAD_LETTER_PREFIX + group
+    for queue, stored, marks in await _queues(client, group):
+        ranges = outside(marks.discarded, stored)
+        if offsets is not None:
+            ranges = joined((offset, offset + 1) for offset in offsets if contains(ranges, offset))
+        async with aclosing(_read(client, queue, ranges)) as letters:
+            async for letter in letters:
+                yield letter
+
+
+async def _queues(client: Client, group: str) -> list[tuple[Queue, Range, QueueMarks]]:
+    """Return each of the group's dead-letter queues, with its stored offsets and its marks."""
+    topic, found = DEAD_LETTER_PREFIX + group, []
     try:
         queues = await available_queues(client, topic)
     except NoRoute:
-        return
+        return []
     for queue in queues:
         begin = await client.min_offset(topic, queue.queue_id, broker=queue.broker)
         end = await client.max_offset(topic, queue.queue_id, broker=queue.broker)
         marks = await job_requests.dead_letter_marks(client, queue) or QueueMarks()
-        for offsets in outside(marks.discarded, (begin, end)):
-            async with aclosing(read_range(client, queue, *offsets)) as messages:
-                async for message in messages:
-                    yield message
+        found.append((queue, (begin, end), marks))
+    return found
 
 
-async def resend_dead_letters(
-    admin: Admin,
-    client: Client,
-    group: str,
-    letters: Iterable[Message],
-    *,
-    to: str | None = None,
-    again: bool = False,
-    dry_run: bool = False,
-    on_result: Callable[[Resend], object] = lambda _result: None,
-) -> list[Resend]:
-    """Resend those of *letters* that have not been resent or discarded, and mark them as resent.
+async def _read(client: Client, queue: Queue, ranges: Ranges) -> AsyncGenerator[Message, None]:
+    for offsets in ranges:
+        async with aclosing(read_range(client, queue, *offsets)) as letters:
+            async for letter in letters:
+                yield letter
 
-    With *again*, those that have been resent are sent once more. *on_result* receives each result
-    as soon as it is known. After an error, repeating the call sends only the remaining ones. See
-    `resend_dead_letter` for *to* and the errors.
+
+@define(eq=False)
+class Resender:
+    """Resends dead letters that have not been resent or discarded, and marks them as resent.
+
+    An instance serves one command. After an error, repeating the command sends only the remaining
+    dead letters. See `resend_dead_letter` for `to` and the errors.
     """
-    results: list[Resend] = []
-    blocks = groupby(letters, lambda letter: (letter.queue, letter.queue_offset // BLOCK_OFFSETS))
-    for (queue, _number), members in blocks:
-        block = {letter.queue_offset: letter for letter in members}
+
+    admin: Admin
+    client: Client
+    group: str
+    on_result: Callable[[Resend], object]
+    """Receives each result as soon as it is known."""
+    to: str | None = field(default=None, kw_only=True)
+    again: bool = field(default=False, kw_only=True)
+    """Whether those that have been resent are sent once more."""
+    dry_run: bool = field(default=False, kw_only=True)
+    _searched: set[Queue] = field(factory=set, init=False)
+    """The queues in which the search for unmarked copies has ended."""
+
+    async def resend_all(self, on_total: Callable[[int], object]) -> int:
+        """Resend the current dead letters, with one block of them in memory at a time.
+
+        *on_total* first receives their number. Return how many others were not read, because they
+        are marked as resent.
+        """
+        wanted: dict[Queue, Ranges] = {}
+        total = listed = 0
+        for queue, stored, marks in await _queues(self.client, self.group):
+            wanted[queue] = outside(marks.discarded if self.again else marks.handled, stored)
+            gaps = await queue_browser.gaps_of(self.admin, queue)
+            total += sum(gaps.count(*offsets) for offsets in wanted[queue])
+            listed += sum(gaps.count(*offsets) for offsets in outside(marks.discarded, stored))
+        on_total(total)
+        for queue, ranges in wanted.items():
+            block: list[Message] = []
+            async with aclosing(_read(self.client, queue, ranges)) as letters:
+                async for letter in letters:
+                    if block and _block_of(letter) != _block_of(block[0]):
+                        await self.resend(block)
+                        block = []
+                    block.append(letter)
+            await self.resend(block)
+        return listed - total
+
+    async def resend(self, letters: Iterable[Message]) -> None:
+        """Resend these dead letters."""
+        for (queue, _number), block in groupby(letters, _block_of):
+            await self._resend_block(queue, {letter.queue_offset: letter for letter in block})
+
+    async def _resend_block(self, queue: Queue, block: dict[int, Message]) -> None:
+        client, group, again = self.client, self.group, self.again
         marks = await job_requests.dead_letter_marks(client, queue)
         known = marks or QueueMarks()
         unmarked = [offset for offset in block if not contains(known.handled, offset)]
-        with partial_results():  # A missing broker group matters only if the copy goes there.
-            copies = (await find_copies(admin, queue, () if again else unmarked)).by_offset
-        resent = list(copies)
+        resent: list[int] = []
+        if unmarked and not again and queue not in self._searched:
+            with partial_results():  # A missing broker group matters only if the copy goes there.
+                resent += (await find_copies(self.admin, queue, unmarked, to=self.to)).by_offset
+            if marks is not None and not resent:
+                self._searched.add(queue)
         try:
             for offset, letter in block.items():
                 result = Resend(dead_letter=letter)
                 if contains(known.discarded, offset):
                     result = Resend(dead_letter=letter, skipped="discarded")
-                elif not again and (offset in copies or offset not in unmarked):
+                elif not again and (offset in resent or offset not in unmarked):
                     result = Resend(dead_letter=letter, skipped="resent")
-                elif not dry_run:
+                elif not self.dry_run:
                     once = marks is not None and not again
-                    receipt = await resend_dead_letter(client, letter, group, to, once=once)
+                    receipt = await resend_dead_letter(client, letter, group, self.to, once=once)
                     result = Resend(dead_letter=letter, receipt=receipt)
                     resent.append(offset)
-                results.append(result)
-                on_result(result)
+                self.on_result(result)
         finally:
-            must_mark = marks is not None and resent and not dry_run
+            must_mark = marks is not None and resent and not self.dry_run
             if must_mark and not await job_requests.mark_resent(client, group, queue, resent):
                 logger.warning("resent dead letters still count as dead without Sub on %r", group)
-    return results
+
+
+def _block_of(letter: Message) -> tuple[Queue, int]:
+    return letter.queue, letter.queue_offset // BLOCK_OFFSETS
 
 
 async def resend_dead_letter(
@@ -190,7 +249,7 @@ async def resend_dead_letter(
     """Send a copy of a dead letter to the topic `to`, or to the group's retry topic.
 
     With *once*, the copy has an idempotency key if possible. This function neither checks nor sets
-    the dead letter's mark, as `resend_dead_letters` does.
+    the dead letter's mark, as a `Resender` does.
 
     A copy in the original topic keeps its message group, priority or lite topic. A lite group has
     no retry topic, so for its dead letters, `to` must name a topic.
@@ -270,7 +329,9 @@ async def find_marks(admin: Admin, queue: Queue, offsets: Iterable[int]) -> dict
     return None
 
 
-async def find_copies(admin: Admin, queue: Queue, offsets: Iterable[int]) -> ResentCopies:
+async def find_copies(
+    admin: Admin, queue: Queue, offsets: Iterable[int], *, to: str | None = None
+) -> ResentCopies:
     """Like `resent_copies`, but a search that fails or takes too long is only incomplete.
 
     The result is empty for a queue that does not hold dead letters.
@@ -278,12 +339,19 @@ async def find_copies(admin: Admin, queue: Queue, offsets: Iterable[int]) -> Res
     if not queue.topic.startswith(DEAD_LETTER_PREFIX):
         return ResentCopies(by_offset={})
     with anyio.move_on_after(SEARCH_TIMEOUT_S), suppress(ClientError):
-        return await resent_copies(admin, queue, offsets)
+        return await resent_copies(admin, queue, offsets, to=to)
     return ResentCopies(by_offset={}, is_incomplete=True)
 
 
-async def resent_copies(admin: Admin, queue: Queue, offsets: Iterable[int]) -> ResentCopies:
-    """Find the copies of these dead letters, in all topics that the user may read."""
+async def resent_copies(
+    admin: Admin, queue: Queue, offsets: Iterable[int], *, to: str | None = None
+) -> ResentCopies:
+    """Find the copies of these dead letters, in all topics that the user may read.
+
+    In the archive, only the group's retry topics and the topic *to* are searched.
+    """
+    retry_topic = RETRY_PREFIX + queue.topic.removeprefix(DEAD_LETTER_PREFIX)
+    prefixes = (retry_topic, to) if to else (retry_topic,)
     blocks: dict[str, dict[str, int]] = {}
     for offset in offsets:
         block_key, own_key = _resend_keys(queue, offset)
@@ -292,7 +360,9 @@ async def resent_copies(admin: Admin, queue: Queue, offsets: Iterable[int]) -> R
     is_incomplete = False
     for block_key, block in blocks.items():
         key = block_key if len(block) > 1 else next(iter(block))
-        result = await lookups.search(admin, ANY_TOPIC, key, most=BLOCK_COPIES_MAX)
+        result = await lookups.search(
+            admin, ANY_TOPIC, key, most=BLOCK_COPIES_MAX, archive_prefixes=prefixes
+        )
         is_incomplete |= result.more or result.is_incomplete
         for copy in reversed(result.messages):
             own_key = copy.properties.get(props.RESEND_KEYS, "").rpartition(props.KEY_SEPARATOR)[2]

@@ -77,13 +77,18 @@ async def read_before(
     )
 
 
+async def gaps_of(admin: Admin, queue: Queue) -> Gaps:
+    """Return the offsets that a queue has skipped after losses."""
+    states = {(q.broker_name, q.queue_id): q for q in await admin.topic_status(queue.topic)}
+    return Gaps(state.gaps if (state := states.get((queue.broker, queue.queue_id))) else ())
+
+
 async def without_gaps(admin: Admin, queue: Queue, offsets: range) -> list[int]:
     """Return the consecutive *offsets*, except for those that compaction has removed.
 
     If they reach the gap after a loss, they continue at its end.
     """
-    states = {(q.broker_name, q.queue_id): q for q in await admin.topic_status(queue.topic)}
-    gaps = Gaps(state.gaps if (state := states.get((queue.broker, queue.queue_id))) else ())
+    gaps = await gaps_of(admin, queue)
     usable = [gaps.at_rank(gaps.rank(offsets.start) + number) for number in range(len(offsets))]
     address = await address_of(admin, queue.broker)
     entries = await _list_entries(admin, address, queue, offsets.start, len(offsets))

@@ -3,6 +3,7 @@
 Dead letters are messages that a consumer group failed to process.
 """
 
+from collections import Counter
 from typing import TYPE_CHECKING, Final
 
 import click
@@ -44,50 +45,46 @@ def dead_letters(name_servers: str, as_json: bool, group: str, body: bool) -> No
     from dledger_py.client.job_requests import dead_letter_marks
     from dledger_py.remoting.commands.offset_ranges import contains
 
-    marks = {}
+    documents: list[dict[str, object]] = []
+    rows: list[tuple[object, ...]] = []
 
-    async def read(client: "Client") -> "list[Message]":
-        messages = [message async for message in letters.dead_letters(client, group)]
-        for queue in {message.queue for message in messages}:
-            marks[queue] = await dead_letter_marks(client, queue)
-        return messages
-
-    def is_resent(message: "Message") -> bool:
-        found = marks[message.queue]
-        return found is not None and contains(found.handled, message.queue_offset)
+    async def read(client: "Client") -> None:
+        queue = marks = None
+        async for letter in letters.dead_letters(client, group):
+            if letter.queue != queue:
+                queue, marks = letter.queue, await dead_letter_marks(client, letter.queue)
+            is_resent = marks is not None and contains(marks.handled, letter.queue_offset)
+            if as_json:
+                documents.append(_as_json(letter) | {"resent": is_resent})
+            else:
+                rows.append(_as_row(letter, is_resent=is_resent, in_full=body))
 
     report_missing_hosts(name_servers, DEAD_LETTER_PREFIX + group)
-    messages = run_client(name_servers, read)
-    if as_json:
-        print_json([_as_json(letter) | {"resent": is_resent(letter)} for letter in messages])
-    if not messages:
+    run_client(name_servers, read)
+    if not (documents or rows):
         warn_if_unknown(name_servers, group)
     if as_json:
-        return
-    if not messages:
+        print_json(documents)
+    elif rows:
+        headings = ("Broker Name", ">Offset", "Stored", "Topic", "Tag", "Keys", ">Tries", "Id")
+        print_table(columns(*headings, "Resent", "Reason", "Body"), rows)
+    else:
         say(qualified(f"consumer group {group} has no dead letters"))
-        return
-    print_table(
-        columns(
-            *("Broker Name", ">Offset", "Stored", "Topic", "Tag", "Keys", ">Tries", "Id"),
-            *("Resent", "Reason", "Body"),
-        ),
-        [
-            (
-                dead_letter.queue.broker,
-                dead_letter.queue_offset,
-                format_timestamp(round(dead_letter.stored_at.timestamp() * 1000)),
-                dead_letter.topic,
-                dead_letter.tag,
-                " ".join(dead_letter.keys),
-                dead_letter.reconsume_times,
-                dead_letter.message_id,
-                "yes" if is_resent(dead_letter) else "",
-                _reason_text(dead_letter, None if body else REASON_SHOWN_CHARACTERS),
-                body_text(dead_letter, None if body else BODY_SHOWN_CHARACTERS),
-            )
-            for dead_letter in messages
-        ],
+
+
+def _as_row(dead_letter: "Message", *, is_resent: bool, in_full: bool) -> tuple[object, ...]:
+    return (
+        dead_letter.queue.broker,
+        dead_letter.queue_offset,
+        format_timestamp(round(dead_letter.stored_at.timestamp() * 1000)),
+        dead_letter.topic,
+        dead_letter.tag,
+        " ".join(dead_letter.keys),
+        dead_letter.reconsume_times,
+        dead_letter.message_id,
+        "yes" if is_resent else "",
+        _reason_text(dead_letter, None if in_full else REASON_SHOWN_CHARACTERS),
+        body_text(dead_letter, None if in_full else BODY_SHOWN_CHARACTERS),
     )
 
 
@@ -138,44 +135,49 @@ def resend_dead_letters(
     if resend_all == bool(offsets or jobs):
         raise click.UsageError("specify either --offset, --id or --all")
     requester = new_admin(name_servers)
+    counts = Counter[str]()
+    documents: list[dict[str, object]] = []
+
+    def begin(total: int) -> None:
+        progress.begin("sending", total, "messages")
 
     def report(result: "Resend") -> None:
         progress.advance(1)
+        counts[result.skipped or "sent"] += 1
         offset, receipt = result.dead_letter.queue_offset, result.receipt
-        if receipt is not None and not as_json:
+        if as_json and not result.skipped:
+            documents.append(_resend_as_json(result))
+        elif receipt is not None:
             say(f"offset {offset} sent to {receipt.topic} as {receipt.message_id}")
 
-    async def send(client: "Client") -> "list[Resend]":
+    async def send(client: "Client") -> None:
+        resender = letters.Resender(
+            requester, client, group, report, to=to, again=again, dry_run=dry_run
+        )
+        if resend_all:
+            counts.update(resent=await resender.resend_all(begin))
+            return
+        candidates = {*offsets, *(job.offset for job in jobs)}
         messages = [
             message
-            async for message in letters.dead_letters(client, group)
-            if resend_all or message.queue_offset in offsets or _job_id(message) in jobs
+            async for message in letters.dead_letters(client, group, candidates)
+            if message.queue_offset in offsets or _job_id(message) in jobs
         ]
         _check_selection(group, messages, offsets, jobs)
-        progress.begin("sending", len(messages), "messages")
-        return await letters.resend_dead_letters(
-            requester,
-            client,
-            group,
-            messages,
-            to=to,
-            again=again,
-            dry_run=dry_run,
-            on_result=report,
-        )
+        begin(len(messages))
+        await resender.resend(messages)
 
     report_missing_hosts(name_servers, DEAD_LETTER_PREFIX + group)
     with progress_reporter(as_json=as_json) as progress:
-        results = run_client(name_servers, send)
-    sent = [result for result in results if not result.skipped]
+        run_client(name_servers, send)
     if as_json:
-        print_json([_resend_as_json(result) for result in sent])
-    if not results:
+        print_json(documents)
+    if not counts.total():
         warn_if_unknown(name_servers, group)
-    if count := sum(result.skipped == "resent" for result in results):
+    if count := counts["resent"]:
         hint(f"{count:,} skipped because they were resent before; --again sends them once more")
     if not as_json:
-        say(f"{len(sent)} {'would be sent' if dry_run else 'sent'}")
+        say(f"{counts['sent']} {'would be sent' if dry_run else 'sent'}")
 
 
 def _job_id(dead_letter: "Message") -> "JobId":
@@ -191,7 +193,7 @@ def _check_selection(
     """Exit unless each offset and each id names exactly one of the dead letters."""
     from dledger_py.admin.requests.missing_groups import qualified
 
-    ids = [_job_id(letter) for letter in found] if offsets or jobs else []
+    ids = [_job_id(letter) for letter in found]
     matches = {
         f"at offset {offset}": [job for job in ids if job.offset == offset]
         for offset in sorted(offsets)

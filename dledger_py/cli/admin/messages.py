@@ -418,10 +418,10 @@ def message_as_json(message: "Message") -> dict[str, Any]:
 
 def body_text(message: "Message", characters: int | None) -> str:
     """Return the body as printable text, shortened to *characters*."""
-    text = printable(body_bytes(message).decode("utf-8", "backslashreplace"))
+    text = body_bytes(message).decode("utf-8", "backslashreplace")
     if characters is not None and len(text) > characters:
-        return text[:characters] + "…"
-    return text
+        text = text[:characters] + "…"
+    return printable(text)
 
 
 def body_bytes(message: "Message") -> bytes:

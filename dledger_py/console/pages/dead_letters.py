@@ -15,9 +15,9 @@ from dledger_py.admin.messages import queue_browser
 from dledger_py.admin.messages.dead_letters import (
     BLOCK_OFFSETS,
     Resend,
+    Resender,
     find_copies,
     find_marks,
-    resend_dead_letters,
 )
 from dledger_py.client import Client, Queue
 from dledger_py.client.errors import AccessDenied, ClientError, Refused, SendRefused
@@ -155,9 +155,13 @@ async def _count_handled(ctx: PageRequest, selection: _Selection) -> tuple[int, 
     states: list[str] = []
     is_incomplete = False
     for queue, offsets in selection.offsets.items():
-        copies = await find_copies(ctx.viewer.reader, queue, offsets)
-        marks = await find_marks(ctx.viewer.reader, queue, offsets) or {}
-        states += (dict.fromkeys(copies.by_offset, "resent") | marks).values()
+        marks = await find_marks(ctx.viewer.reader, queue, offsets)
+        unmarked = [offset for offset in offsets if offset not in (marks or {})]
+        # Like the resend, search further only if the marks do not account for all copies.
+        copies = await find_copies(ctx.viewer.reader, queue, unmarked[:BLOCK_OFFSETS])
+        if len(unmarked) > BLOCK_OFFSETS and (marks is None or copies.by_offset):
+            copies = await find_copies(ctx.viewer.reader, queue, unmarked)
+        states += (dict.fromkeys(copies.by_offset, "resent") | (marks or {})).values()
         is_incomplete |= copies.is_incomplete
     return states.count("resent"), states.count("discarded"), is_incomplete
 
@@ -176,15 +180,15 @@ async def _resend_from(
         if result.receipt is not None:
             sent_offsets.append(result.dead_letter.queue_offset)
 
+    resender = Resender(reader, client, group, record, to=parent, again=again)
+
     async def resend_block(block: Sequence[int]) -> None:
         letters = []
         try:
             for offset in block:
                 letters.append(await queue_browser.message_at(reader, queue, offset))  # noqa: PERF401
         finally:  # Those before an unreadable one are still resent.
-            await resend_dead_letters(
-                reader, client, group, letters, to=parent, again=again, on_result=record
-            )
+            await resender.resend(letters)
 
     with ctx.audit_change(
         "resend_dead_letters", group=group, broker_name=queue.broker, sent=sent_offsets

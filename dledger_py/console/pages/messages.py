@@ -58,7 +58,7 @@ async def message(ctx: PageRequest) -> Response:
         "message",
         groups=groups if any(row.state is not MessageState.UNKNOWN for row in groups) else (),
         message=stored_message,
-        resent=await find_copies(ctx.viewer.reader, queue, offsets),
+        resent=await find_copies(ctx.viewer.reader, queue, offsets, to=stored_message.topic),
         marks=await find_marks(ctx.viewer.reader, queue, offsets),
         body=bodies.format_body(stored_message, view),
         lifecycle=await lifecycle.follow(ctx.viewer.reader, stored_message),
