@@ -253,7 +253,7 @@ bench-cpu: $(READY)  ## bench: The members' CPU time and memory at 500 lone send
 	$(BENCH) cpu $(BENCH_WITH) $(BENCH_OPTIONS)
 
 RUN ?= queues
-bench-scale: $(READY)  ## bench: The cost of many queues, many connections and a large log
+bench-scale: $(READY)  ## bench: The cost of many queues, many connections, a large log and large tables
 	$(BENCH) scale $(RUN) $(BENCH_OPTIONS)
 
 bench-versus: $(READY)  ## bench: This checkout against another, which WITH names

@@ -51,8 +51,12 @@ _PREFIX = struct.Struct(">II")
 class Template:
     """An encoded request whose id can be changed in place."""
 
-    def __init__(self, request: schema.Request[Any], body: bytes = b"") -> None:
-        frame = encode_request(request.code, FIRST_OPAQUE, schema.encode(request), body)
+    def __init__(
+        self, request: schema.Request[Any], body: bytes = b"", code: int | None = None
+    ) -> None:
+        frame = encode_request(
+            code or request.code, FIRST_OPAQUE, schema.encode(request, code), body
+        )
         self._parts = frame.split(b"%d" % FIRST_OPAQUE)
 
     def with_id(self, opaque: int) -> bytes:

@@ -1,4 +1,4 @@
-"""Measure the cost of many queues, many connections and a large log.
+"""Measure the cost of many queues, many connections, a large log and large tables.
 
 The loads use three members, 1 KiB messages, and the C load generator on the same machine. The cost
 is the total CPU time of the three members per message. The default load is `queues`.
@@ -10,6 +10,10 @@ paused, so each cluster's background work counts towards its own rounds.
 The cost of each round is divided by the mean cost of the reference rounds before and after it. Each
 row shows the median, the range and the mean of these ratios. The mean includes rare work such as
 snapshots.
+
+The loads `dead-letters`, `consumer-groups` and `idempotency-keys` have no reference load and need
+no generator. Run them with `--scale 0.1` too, to see how each step grows. Their memory figures
+exclude mapped files, and a member's memory is measured at the end of the step.
 """
 
 import argparse
@@ -23,6 +27,7 @@ import trio
 from attrs import define, field
 
 from bench.cluster import QUEUES_PER_TOPIC, Bench, Row, open_bench
+from bench.large_tables import consumer_groups, dead_letters, idempotency_keys
 from bench.report import print_progress
 from bench.runner import Benchmark, Run, positive, positive_int
 from dledger_py.broker.settings.config import LedgerSettings
@@ -225,7 +230,11 @@ async def soak(run: Run, bench: Bench) -> None:
         table.show_progress()
 
 
-LOADS: Final = {load.__name__: load for load in (queues, snapshot, connections, log, soak)}
+LOADS: Final = {load.__name__: load for load in (queues, snapshot, connections, log, soak)} | {
+    "dead-letters": dead_letters,
+    "consumer-groups": consumer_groups,
+    "idempotency-keys": idempotency_keys,
+}
 
 
 async def measure(run: Run) -> None:
