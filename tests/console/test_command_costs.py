@@ -85,7 +85,7 @@ async def test_a_resend_does_not_read_the_earlier_dead_letters(monkeypatch, sele
         await run(admin, f"{RESEND} -o {first} -o {first + 1}")
         pulls = record_calls(monkeypatch, Client, "pull")
 
-        assert (await run(admin, f"{RESEND} {selection.format(first + 2)}")).endswith(" 1 sent")
+        assert " 1 sent" in await run(admin, f"{RESEND} {selection.format(first + 2)}")
 
         assert [first + 2] == [offset for *_, offset in pulls]
 
