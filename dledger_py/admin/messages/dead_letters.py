@@ -217,8 +217,9 @@ class Resender:
         resent: list[int] = []
         if unmarked and not again and queue not in self._searched:
             with partial_results():  # A missing broker group matters only if the copy goes there.
-                resent += (await find_copies(self.admin, queue, unmarked, to=self.to)).by_offset
-            if marks is not None and not resent:
+                copies = await find_copies(self.admin, queue, unmarked, to=self.to)
+            resent += copies.by_offset
+            if marks is not None and not resent and not copies.is_incomplete:
                 self._searched.add(queue)
         try:
             for offset, letter in block.items():
