@@ -18,7 +18,7 @@ docs/decisions/order-per-message-group.md explains the design.
 """
 
 import math
-from collections import Counter
+from collections import Counter, defaultdict
 from collections.abc import Callable, Iterable, Sequence
 from itertools import chain, islice, takewhile, zip_longest
 from typing import Final
@@ -41,7 +41,6 @@ from dledger_py.broker.pop.selected import (
 from dledger_py.broker.state.feature_level import POP_FAILURES
 from dledger_py.broker.state.lease_requests import DeferringLeaseRequest, offsets_to_runs
 from dledger_py.broker.state.ordered_pops import (
-    NEVER_POPPED,
     OrderedMessage,
     OrderedQueue,
     OrderedState,
@@ -54,7 +53,8 @@ from dledger_py.limits import room
 KEYED_MESSAGES_TOTAL_MAX: Final = 100_000
 """The limit on admitted messages, which the groups share. Beyond it, the look-ahead shrinks.
 
-Each message takes about 300 bytes of memory, and a snapshot copies all of them in one step.
+Each message takes about 300 bytes of memory, and each key about 1 kB with its indexes. A snapshot
+copies all of them in one step.
 """
 
 KEYED_MESSAGES_MIN: Final = 32
@@ -163,36 +163,39 @@ class KeyedSelection:
 
     def _find_free_keys(self) -> None:
         """Take the keys of a repeated pop first, and then those with the oldest messages."""
-        now_ms, attempt_id = self.broker.now_ms(), self.query.attempt_id
-        candidates, by_key, held = [], self.order.by_key, self.order.held
-        first_offsets = [next(iter(sequence.held)) for sequence in by_key.values()]
-        others = self._for_others(first_offsets) if self.query.other_tags else ()
-        enough_at = math.inf  # The pop has enough candidates up to this offset.
-        for key, offset in zip(by_key, first_offsets, strict=True):
-            if offset in others or (offset > enough_at and held[offset].pop_ms == NEVER_POPPED):
+        by_key, held = self.order.by_key, self.order.held
+        if not by_key:
+            return
+        now_ms, indexes = self.broker.now_ms(), self.order.indexes()
+        if (until_ms := indexes.unblock_ms.lowest_above(now_ms)) is not None:
+            self._blocked_ms.append(until_ms)
+        repeated = set(indexes.attempt_id.keys_with(self.query.attempt_id))
+        unblocked = set(indexes.unblock_ms.keys_up_to(now_ms)) - repeated
+        offsets = self._first_offsets(repeated) + self._first_offsets(unblocked)
+        others = self._for_others(offsets) if self.query.other_tags else ()
+        room = self._keys_max
+        for offset in offsets:
+            first = held[offset]
+            if offset in others or not (room or first.is_suspect):
                 continue
-            if key in self._reserved:
+            assert first.key is not None
+            if self._runs_elsewhere(first.key):
                 continue
-            sequence, first = by_key[key], held[offset]
-            is_retry = sequence.is_retry(attempt_id)
-            # Most blocked keys are blocked by their first message, which is quicker to check.
-            until_ms = first.until_ms if first.until_ms > now_ms else sequence.blocked_until_ms()
-            if not is_retry and until_ms > now_ms:
-                self._blocked_ms.append(until_ms)
-            elif self._runs_elsewhere(key):
-                continue
-            elif not first.deaths or not first.is_suspect:
-                candidates.append((not is_retry, offset, key))
-                if len(candidates) == self._keys_max:
-                    enough_at = max(candidate[1] for candidate in candidates)
+            if not first.is_suspect:
+                sequence = by_key[first.key]
+                leading = list(islice(sequence.held, self.limit))
+                self._free[first.key] = deliverable_prefix(sequence, leading)
+                room -= 1
             elif first.deaths > self.query.deaths_max:
                 self._blocked_ms.append(now_ms + RECHECK_MS)
             else:
-                self._free[key], self._suspect = [offset], first
+                self._free, self._suspect = {first.key: [offset]}, first
                 return
-        for _is_new, _offset, key in sorted(candidates)[: self._keys_max]:
-            sequence = self.order.by_key[key]
-            self._free[key] = deliverable_prefix(sequence, list(islice(sequence.held, self.limit)))
+
+    def _first_offsets(self, keys: set[int]) -> list[int]:
+        """Return the first offset of each key that is not reserved, in ascending order."""
+        by_key = self.order.by_key
+        return sorted([next(iter(by_key[key].held)) for key in keys - self._reserved])
 
     def _for_others(self, offsets: Iterable[int]) -> set[int]:
         """Return the offsets that have other consumers' tags, and arrange to check them again."""
@@ -239,15 +242,11 @@ class KeyedSelection:
         queue = self.broker.state.pops.get(self.query.group_queue)
         assert queue is not None
         deferred, by_key = self.order.deferred, self.order.by_key
-        found: dict[int, list[int]] = {
-            key: []
-            for key, offset in deferred.items()
-            if offset >= first and key not in self._reserved
-        }
+        found = defaultdict[int, list[int]](list)
         stopped_at: dict[int, int] = {}
         room, scan = self._room(), self._scan(first, queue.next_offset)
         for offset, key, properties in scan:
-            if key not in found or key in stopped_at:
+            if deferred.get(key, -1) < first or key in self._reserved or key in stopped_at:
                 scan.pass_over(properties)
             elif offset >= deferred[key] and matches(self.query.message_filter, properties):
                 count = len(found[key]) + (len(by_key[key].held) if key in by_key else 0)
@@ -259,9 +258,10 @@ class KeyedSelection:
                     found[key].append(offset)
                     room -= 1
         self._refills = tuple(
-            Refill(key, deferred[key], next_offset, tuple(offsets))
-            for key, offsets in found.items()
-            if (next_offset := stopped_at.get(key, scan.next_offset)) > deferred[key]
+            Refill(key, deferred[key], next_offset, tuple(found[key]))
+            for key in self.order.indexes().deferred_offset.keys_between(first, scan.next_offset)
+            if key not in self._reserved
+            and (next_offset := stopped_at.get(key, scan.next_offset)) > deferred[key]
         )
         for refill in self._refills:
             is_free = refill.key not in by_key and not self._runs_elsewhere(refill.key)
@@ -272,16 +272,17 @@ class KeyedSelection:
         """Admit the following messages until the pop has enough."""
         if self._is_satisfied() or (room := self._room()) <= 0:
             return
-        by_key, deferred, counts = self.order.by_key, set(self.order.deferred), Counter[int]()
+        by_key, being_deferred, counts = self.order.by_key, set[int](), Counter[int]()
         for part in self.proposed:
             if isinstance(part.lease_request, DeferringLeaseRequest):
-                deferred.update(key for _offset, key in part.lease_request.passed)
+                being_deferred.update(key for _offset, key in part.lease_request.passed)
                 counts.update(key for _offset, key in part.lease_request.admitted)
         share, scan = self._share(room), self._scan(self.first_offset)
         others = self._for_others(scan.window().offsets) if self.query.other_tags else ()
         for offset, key, properties in scan:
             is_known = key in by_key
-            if key in deferred or counts[key] + (len(by_key[key].held) if is_known else 0) >= share:
+            is_deferred = key in self.order.deferred or key in being_deferred
+            if is_deferred or counts[key] + (len(by_key[key].held) if is_known else 0) >= share:
                 self._passed.setdefault(key, offset)
                 scan.pass_over(properties)
             elif matches(self.query.message_filter, properties):

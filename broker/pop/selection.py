@@ -214,12 +214,10 @@ class PopSelection:
         if not self._is_keyed(query, queue):
             is_retry = query.ordered and order.is_retry(query.attempt_id)
             return 0 if is_retry else order.blocked_until_ms()
-        if order.drained_keys():
+        indexes = order.indexes()
+        if indexes.drained or indexes.attempt_id.keys_with(query.attempt_id):
             return 0
-        return min(
-            0 if sequence.is_retry(query.attempt_id) else sequence.blocked_until_ms()
-            for sequence in order.by_key.values()
-        )
+        return indexes.unblock_ms.lowest()
 
     def loader_for(
         self, query: QueueQuery, reader: MessageReader, limit: int
@@ -401,6 +399,12 @@ class PopSelection:
         offset, end = self._remaining(query)
         if offset > end:
             return self._skip_to(query, end, end)
+        now_ms = self.broker.now_ms()
+        if offset == end and (until_ms := self.blocked_until_ms(query)) > now_ms:
+            # Each change wakes every waiting pop, and most find no new message and no free key.
+            if self._is_in_flight(query.group_queue):
+                until_ms = min(until_ms, now_ms + RECHECK_MS)
+            return QueueBlocked(int(until_ms)) if until_ms < math.inf else None
         return self._keyed_selection(query, queue, limit).select(bytes_max)
 
     def _keyed_selection(

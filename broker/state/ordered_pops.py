@@ -13,19 +13,22 @@ A key with a long backlog is *deferred*: pops pass its later messages, and only 
 first one is recorded. A *refill* reads the queue again from that offset, and admits more of them.
 
 Invariants: Messages are kept in offset order. Each pop takes a prefix of a sequence, so the popped
-messages of a key precede its waiting messages, and those precede its deferred messages.
+messages of a key precede its waiting messages, and those precede its deferred messages. Code that
+changes what `KeyIndexes` records about a key calls `OrderedQueue.mark_changed`.
 
 See also: `pops` contains the table of all queues, and `pop.keyed_selection` chooses the messages.
 """
 
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence, Set
 from itertools import chain, islice, takewhile
+from math import inf
 from operator import attrgetter
 from typing import Final, NamedTuple
 
 from attrs import define, field
 
 from dledger_py.broker.state.handles import PopId, StoredError
+from dledger_py.broker.state.sorted_index import SortedIndex
 from dledger_py.remoting.commands.pop import SUSPECT_DEATHS
 
 NEVER_POPPED: Final = -1
@@ -129,6 +132,34 @@ class OrderedState:
             message.released = True
 
 
+@define(eq=False)
+class KeyIndexes:
+    """Finds keys without examining the blocked ones. The indexes are derived, and never stored."""
+
+    outdated: set[int]
+    """The keys that have changed since they were indexed."""
+    unblock_ms: SortedIndex[int] = field(factory=SortedIndex)
+    pop_ms: SortedIndex[int] = field(factory=SortedIndex)
+    attempt_id: SortedIndex[str] = field(factory=SortedIndex)
+    deferred_offset: SortedIndex[int] = field(factory=SortedIndex)
+    drained: set[int] = field(factory=set)
+
+    def update(self, key: int, sequence: OrderedState | None, deferred_offset: int | None) -> None:
+        """Replace what the indexes record about a key."""
+        for index in (self.unblock_ms, self.pop_ms, self.attempt_id, self.deferred_offset):
+            index.discard(key)
+        self.drained.discard(key)
+        if sequence is not None:
+            self.unblock_ms.put(key, sequence.blocked_until_ms())
+            self.pop_ms.put(key, *{message.pop_ms for message in sequence.popped()})
+            if sequence.attempt_id:
+                self.attempt_id.put(key, sequence.attempt_id)
+        if deferred_offset is not None:
+            self.deferred_offset.put(key, deferred_offset)
+            if sequence is None:
+                self.drained.add(key)
+
+
 @define
 class OrderedQueue(OrderedState):
     """The unacknowledged messages of a whole queue."""
@@ -137,6 +168,24 @@ class OrderedQueue(OrderedState):
     """The same messages, grouped by key. This is empty unless keyed pops admitted the messages."""
     deferred: dict[int, int] = field(factory=dict)
     """For each deferred key, the offset from which its messages have not been admitted."""
+    _indexes: KeyIndexes | None = field(default=None, init=False, eq=False, repr=False)
+
+    def indexes(self) -> KeyIndexes:
+        """Return the current indexes. Do not keep the result across a change."""
+        if self._indexes is None:
+            self._indexes = KeyIndexes({*self.by_key, *self.deferred})
+        indexes = self._indexes
+        for key in indexes.outdated:
+            indexes.update(key, self.by_key.get(key), self.deferred.get(key))
+        indexes.outdated.clear()
+        return indexes
+
+    def mark_changed(self, key: int | None) -> None:
+        """Record that a key must be indexed again. Drop the indexes if rebuilding is cheaper."""
+        if self._indexes is not None and key is not None:
+            self._indexes.outdated.add(key)
+            if len(self._indexes.outdated) > len(self.by_key) + len(self.deferred):
+                self._indexes = None
 
     @property
     def is_active(self) -> bool:
@@ -148,14 +197,16 @@ class OrderedQueue(OrderedState):
         """The number of messages, plus one for each key that needs room for its refill."""
         return len(self.held) + len(self.drained_keys())
 
-    def drained_keys(self) -> set[int]:
+    def drained_keys(self) -> Set[int]:
         """Return the deferred keys that have no admitted messages left."""
-        return self.deferred.keys() - self.by_key.keys()
+        return self.indexes().drained if self.deferred else frozenset()
 
     def first_offset(self, default: int) -> int:
         """Return the offset of the first unacknowledged or deferred message."""
         first_held = next(iter(self.held), default)
-        return min(first_held, *self.deferred.values()) if self.deferred else first_held
+        if not self.deferred:
+            return first_held
+        return min(first_held, self.indexes().deferred_offset.lowest())
 
     def has_lease(self, now_ms: int) -> bool:
         """Check whether a consumer may still be handling any of the messages."""
@@ -163,7 +214,7 @@ class OrderedQueue(OrderedState):
 
     def precedes_deferred(self, offset: int) -> bool:
         """Check whether no deferred message can come before this offset."""
-        return not self.deferred or offset < min(self.deferred.values())
+        return not self.deferred or offset < self.indexes().deferred_offset.lowest()
 
     @property
     def allows_keyed_pops(self) -> bool:
@@ -174,6 +225,16 @@ class OrderedQueue(OrderedState):
         if self.by_key:
             return chain.from_iterable(sequence.popped() for sequence in self.by_key.values())
         return iter(self.held.values())
+
+    def delivered_by(self, pop_id: PopId) -> Iterator[tuple[int, OrderedMessage]]:
+        """Yield the messages that are in flight under this handle, with their offsets."""
+        sequences: list[OrderedState] = [self]
+        if self.by_key:
+            sequences = [self.by_key[key] for key in self.indexes().pop_ms.keys_with(pop_id.pop_ms)]
+        for sequence in sequences:
+            for offset, message in zip(sequence.held, sequence.popped(), strict=False):
+                if message.is_from(pop_id):
+                    yield offset, message
 
     def wholly_blocked_until_ms(self) -> int | None:
         """Return until when no pop can succeed, or None if the queue is not consumed in order.
@@ -194,15 +255,30 @@ class OrderedQueue(OrderedState):
         self.held[offset] = OrderedMessage(NEVER_POPPED, 0, 0, released=True)
         self.assign_key(offset, key)
 
+    def defer(self, key: int, offset: int, end: float = inf) -> None:
+        """Defer a key from this offset on, or stop deferring it if the offset has reached `end`."""
+        self.deferred[key] = offset
+        if offset >= end:
+            del self.deferred[key]
+        self.mark_changed(key)
+
+    def forget_attempts_and_deferrals(self) -> None:
+        """Prepare for a reset, after which a repeated pop must not receive its messages again."""
+        self.deferred.clear()
+        for sequence in (self, *self.by_key.values()):
+            sequence.attempt_id = ""
+        self._indexes = None
+
     def refill(self, refills: Sequence[Refill], end: int) -> None:
         """Admit deferred messages. `end` is the offset that the look-ahead has reached."""
         for refill in refills:
             for offset in refill.offsets:
                 self.admit(offset, refill.key)
-            self.deferred[refill.key] = refill.next_offset
-            if refill.next_offset >= end:
-                del self.deferred[refill.key]
-        self.held = dict(sorted(self.held.items()))
+            self.defer(refill.key, refill.next_offset, end)
+        # Only the messages from the first refilled offset on can be out of order.
+        first = min(refill.first_offset for refill in refills)
+        for offset in sorted(takewhile(first.__le__, reversed(self.held))):
+            self.held[offset] = self.held.pop(offset)
 
     def may_refill(self, refill: Refill, end: int) -> bool:
         """Check that a refill continues where its key was deferred."""
@@ -219,6 +295,7 @@ class OrderedQueue(OrderedState):
         if key not in self.by_key:
             self.by_key[key] = OrderedState()
         self.by_key[key].held[offset] = message
+        self.mark_changed(key)
 
     def remove(self, offset: int) -> None:
         """Remove a message."""
@@ -227,6 +304,7 @@ class OrderedQueue(OrderedState):
             del self.by_key[key].held[offset]
             if not self.by_key[key].held:
                 del self.by_key[key]
+            self.mark_changed(key)
 
     def excuse_successors(self, offset: int) -> None:
         """Keep a message's failure from being counted for the next one, before it is trimmed."""
@@ -273,6 +351,7 @@ class OrderedQueue(OrderedState):
                 for message in sequence.popped():
                     message.until_ms, message.released = min(message.until_ms, stamped_ms), True
             sequence.attempt_id = attempt_id
+            self.mark_changed(key)
         self.attempt_id = ""
         for message in messages:
             message.deliver(stamped_ms, invisible_ms, offsets[0])

@@ -31,9 +31,7 @@ def reset_pops(
     kept = PopQueue(offset, order=queue.order, in_flight=len(held), purged_end=end)
     if keeps_later and offset >= queue.purged_end:
         kept.next_offset, kept.purged_end = end, offset
-    kept.order.deferred.clear()
-    for sequence in (kept.order, *kept.order.by_key.values()):
-        sequence.attempt_id = ""  # A repeated pop must not receive the messages again.
+    kept.order.forget_attempts_and_deferrals()
     pops.restore(group_queue, kept)
     pops.drop_purged(group_queue[0], kept, stamped_ms)
     if next(reversed(held), -1) < offset:  # No running message will be repeated.

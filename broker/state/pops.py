@@ -203,15 +203,13 @@ class PopQueue:
 
     def has(self, pop_id: PopId) -> bool:
         """Check whether any message is in flight under this handle."""
-        return pop_id in self.checkpoints or any(
-            message.is_from(pop_id) for message in self.order.popped()
-        )
+        return pop_id in self.checkpoints or any(self.order.delivered_by(pop_id))
 
     def offsets_in_flight(self, pop_id: PopId) -> Sequence[int]:
         """Return the offsets of the messages that are in flight under this handle."""
         if pop_id in self.checkpoints:
             return self.checkpoints[pop_id].in_flight()
-        return [offset for offset, message in self.order.held.items() if message.is_from(pop_id)]
+        return sorted(offset for offset, _message in self.order.delivered_by(pop_id))
 
     def leases(self, pop_id: PopId) -> Sequence[Checkpoint | OrderedMessage]:
         """Return the deliveries under this handle that their consumer has not returned."""
@@ -219,8 +217,8 @@ class PopQueue:
             return () if checkpoint.released or pop_id in self.failed else (checkpoint,)
         return [
             message
-            for message in self.order.popped()
-            if message.is_from(pop_id) and not (message.released or message.failed)
+            for _offset, message in self.order.delivered_by(pop_id)
+            if not (message.released or message.failed)
         ]
 
     def delivery(self, pop_id: PopId) -> Checkpoint | OrderedMessage | None:
@@ -234,6 +232,8 @@ class PopQueue:
                 lease.until_ms = until_ms
                 if isinstance(lease, Checkpoint):
                     heapq.heappush(self._by_time, (until_ms, pop_id))
+                else:
+                    self.order.mark_changed(lease.key)
 
     def expire(self, pop_id: PopId, stamped_ms: int) -> None:
         """Mark the messages that are in flight under this handle as due."""
@@ -241,9 +241,10 @@ class PopQueue:
         if checkpoint is not None and checkpoint.until_ms > stamped_ms:
             checkpoint.until_ms = stamped_ms
             heapq.heappush(self._by_time, (stamped_ms, pop_id))
-        for message in self.order.popped():
-            if message.is_from(pop_id) and not message.failed:  # A retry keeps its delay.
+        for _offset, message in self.order.delivered_by(pop_id):
+            if not message.failed:  # A retry keeps its delay.
                 message.until_ms = min(message.until_ms, stamped_ms)
+                self.order.mark_changed(message.key)
 
     def add(self, pop_id: PopId, checkpoint: Checkpoint) -> None:
         """Add a checkpoint, which puts its messages in flight."""
@@ -394,6 +395,7 @@ class Pops:
         for offset in offsets:  # A repeated keyed pop must not take these messages back.
             if (key := messages[offset].key) is not None:
                 queue.order.by_key[key].attempt_id = ""
+                queue.order.mark_changed(key)
         self._index_attempt(group_queue, queue)
         return tuple(messages[offset].count for offset in offsets)
 
@@ -437,7 +439,8 @@ class Pops:
         for offset, key in request.admitted:
             order.admit(offset, key)
         for offset, key in passed:
-            order.deferred.setdefault(key, offset)
+            if key not in order.deferred:
+                order.defer(key, offset)
         self.rows.add(group_queue[0], order.is_active - was_active)
         queue.in_flight += len(added)
         queue.next_offset = request.next_offset
@@ -483,20 +486,23 @@ class Pops:
         the message's offset as its first offset.
         """
         queue = self._queues.get(group_queue)
+        if queue is None:
+            return Reason.NOT_PENDING
         released, failed = outcome is Outcome.RELEASE, outcome is Outcome.FAIL
-        message = queue.order.held.get(offset) if queue is not None else None
+        message = queue.order.held.get(offset)
         if message is not None and message.pop_ms == pop_id.pop_ms != NEVER_POPPED:
             message.until_ms, message.changed = stamped_ms + invisible_ms, True
+            queue.order.mark_changed(message.key)
             if failed and not message.failed:  # Otherwise, only the delay changes.
                 message.error = None
             message.released, message.failed = released, failed
             if failed:  # The consumer has survived the message.
                 message.deaths = 0
-            if queue is not None and offset < queue.purged_end and (released or failed):
+            if offset < queue.purged_end and (released or failed):
                 self.drop_purged(group_queue[0], queue, stamped_ms)
             return message.pop_ms
-        checkpoint = queue.checkpoints.get(pop_id) if queue is not None else None
-        if queue is None or checkpoint is None or not checkpoint.bit(offset):
+        checkpoint = queue.checkpoints.get(pop_id)
+        if checkpoint is None or not checkpoint.bit(offset):
             return Reason.NOT_PENDING
         needs_split = checkpoint.pending.bit_count() > 1
         if needs_split and not self.has_room(group_queue[0], shares):
@@ -621,11 +627,9 @@ class Pops:
             queue.order.remove(offset)
             queue.in_flight -= 1
         queue.next_offset = max(queue.next_offset, first)
-        queue.order.deferred = {
-            key: max(offset, first)
-            for key, offset in queue.order.deferred.items()
-            if first < queue.next_offset
-        }
+        for key, offset in list(queue.order.deferred.items()):
+            if offset < first or first == queue.next_offset:
+                queue.order.defer(key, first, queue.next_offset)
         self.rows.add(group_queue[0], queue.rows)
 
     def queues_of_group(self, group: str) -> list[GroupQueue]:

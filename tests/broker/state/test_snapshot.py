@@ -444,7 +444,8 @@ def test_every_field_of_the_state_is_in_the_snapshot() -> None:
             "key",
             "first_offset",
         },
-        OrderedQueue: {"attempt_id", "held", "by_key", "deferred"},
+        # `_indexes` is derived.
+        OrderedQueue: {"attempt_id", "held", "by_key", "deferred", "_indexes"},
         LiteTopics: {"count", "parents", "rows", "marks"},
         Parent: {"id", "topics", "messages", "next_group_id", "groups"},
         GroupProgress: {"id", "consumed"},
