@@ -3,17 +3,13 @@
 The cost is measured in executed lines of the broker, name server and client, not in time.
 """
 
-import sys
-from collections import Counter
-from contextlib import AsyncExitStack, contextmanager
+from contextlib import AsyncExitStack
 from functools import partial
 from math import inf
-from pathlib import Path
 
 import pytest
 import trio
 
-import dledger_py
 from dledger_py.admin import Admin
 from dledger_py.client import connect
 from dledger_py.client.transport import heartbeats, routes
@@ -25,50 +21,15 @@ from dledger_py.remoting.commands.groups import DeleteGroup
 from dledger_py.remoting.commands.heartbeats import ConsumerData, HeartbeatData, encode_heartbeat
 from dledger_py.remoting.commands.offsets import UpdateConsumerOffset
 from dledger_py.remoting.commands.pop import ANY_QUEUE, PopMessage
+from tests.broker.line_counts import counted_lines
 
-SOURCES = tuple(
-    str(Path(dledger_py.__file__).parent / folder)
-    for folder in ("admin", "broker", "client", "namesrv", "remoting/commands")
-)
 MANY = 200
 REPEATS = 3
 """Periodic tasks run in some repetitions, so each function's lowest line count is used."""
-PERIODIC_TASKS = {"Ticker._tick", "Connection._sweep", "Retention.check", "StrandedRetries.check"}
-"""These tasks run so often that they may appear in every repetition on a slow machine."""
 POLLING_LINES_PER_S = 100
 """Other tasks poll with timers. They add at most this many lines to a function in each second."""
 TIMEOUT_S = 60
 HOUR_MS = 3_600_000
-
-
-def in_periodic_task(frame):
-    while frame is not None and frame.f_code.co_qualname not in PERIODIC_TASKS:
-        frame = frame.f_back
-    return frame is not None
-
-
-@contextmanager
-def counted_lines():
-    """Yield a counter that holds the executed lines per function once the block exits."""
-    lines, by_code = Counter(), Counter()
-
-    def on_line(frame, _event, _argument):
-        by_code[frame.f_code] += 1
-        return on_line
-
-    def on_call(frame, _event, _argument):
-        if not frame.f_code.co_filename.startswith(SOURCES) or in_periodic_task(frame):
-            return None
-        return on_line
-
-    before = sys.gettrace()
-    sys.settrace(on_call)
-    try:
-        yield lines
-    finally:
-        sys.settrace(before)
-    for code, count in by_code.items():
-        lines[f"{Path(code.co_filename).stem}.{code.co_qualname}"] += count
 
 
 def heartbeat(group):

@@ -16,9 +16,9 @@ from dledger_py.broker.state.handles import PopHandle
 from dledger_py.broker.state.ordered_pops import OrderedQueue
 from dledger_py.broker.state.pop_resets import reset_pops
 from dledger_py.remoting.commands.pop import PopMessage
+from tests.broker.line_counts import counted_lines
 from tests.broker.pop.ordering_harness import OrderingHarness
 from tests.broker.pop.pop_harness import GROUP, INVISIBLE_MS, pop, waiting
-from tests.broker.test_many_topics import counted_lines
 
 QUEUE = (GROUP, "orders", 0)
 KEYED = {"order": True, "by_message_group": True}
