@@ -93,7 +93,27 @@ async def test_nobody_is_asked_unless_order_may_matter(tmp_path, terminal):
         await site.create("Plain", "a")
         await site.client.send("Plain", b"x")
         result = await site.run("updateTopic -b {a} -t Plain -w 2")
-        assert result.stderr.endswith("shows no sign of keys or of ordered consumers.\n")
+        assert result.stderr.endswith("a sample of the newest messages has no message groups.\n")
+
+
+@pytest.mark.slow
+async def test_idempotency_keys_get_no_all_clear_for_a_move_between_groups(tmp_path, terminal):
+    async with open_groups(tmp_path) as site:
+        await site.wait_adopted()
+        await site.create("T", "a")
+        await site.client.send("T", b"x")
+        # A sample without keys proves nothing about the other messages.
+        assert "stored twice" in (await site.run("spreadTopics -t T --dry-run")).stderr
+
+        await site.client.send("T", b"x", idempotency_key="order-1")
+        assert "stored twice" not in (await site.run("updateTopic -b {a} -t T -w 6 -r 6")).stderr
+        spread = await site.run("spreadTopics -t T", text="y\n")
+        await site.wait_listed("T", "a:6;b:6")
+        retired = await site.run("retireBrokerGroup -b b --route-wait 1s", 1, text="n\n")
+
+        for result in (spread, retired):
+            assert "messages have idempotency keys" in result.stderr
+            assert "Move these keys?" in result.stderr
 
 
 @pytest.mark.slow

@@ -9,12 +9,18 @@ See also: `resizing` collects the facts for a `KeyMove` from a cluster.
 from collections.abc import Iterator, Mapping
 from itertools import accumulate
 from math import gcd, lcm
+from typing import Final
 
 from attrs import Factory, frozen
 
 from dledger_py.admin.wording import listing
 
 QueueList = Mapping[str, int]
+
+REPEATED_SENDS: Final = (
+    "Keys can move to another broker group, so a send that is repeated across the change can be "
+    "stored twice, even with an idempotency key."
+)
 
 
 @frozen(kw_only=True)
@@ -46,7 +52,9 @@ class KeyMove:
     """The current list. It is empty if the route could not be read."""
     after: QueueList = Factory(dict)
     reason: str | None = None
-    """Why the topic is believed to have keys, or None if there is no sign of any."""
+    """Why the topic is believed to be ordered, or None if there is no sign of that."""
+    has_idempotency_keys: bool = False
+    """Whether a sampled message has one. False does not prove that no message has one."""
     is_compacted: bool = False
     backlogs: tuple[Backlog, ...] = ()
     """The backlogs of the consumer groups that consume in order, or may do so."""
@@ -59,8 +67,16 @@ class KeyMove:
 
     @property
     def needs_consent(self) -> bool:
-        """False if everything was checked, and nothing suggests that order matters."""
+        """False if all checks ran, and none suggests that order or deduplication is at risk."""
+        return self._may_be_ordered or (self.has_idempotency_keys and self._spans_groups)
+
+    @property
+    def _may_be_ordered(self) -> bool:
         return bool(self.reason or self.backlogs or self.unknown)
+
+    @property
+    def _spans_groups(self) -> bool:
+        return len({*self.before, *self.after}) > 1
 
     def __str__(self) -> str:
         return " ".join((*self._sentences(), *self.unknown))
@@ -75,8 +91,15 @@ class KeyMove:
             f"{_format(self.after)} moves {_percent(share.remoting)} of its keys to other queues "
             f"({_percent(share.grpc)} for gRPC producers)."
         )
-        if not self.needs_consent:
-            yield "The topic shows no sign of keys or of ordered consumers."
+        if self._spans_groups:
+            yield REPEATED_SENDS
+            if self.has_idempotency_keys:
+                yield "The topic's messages have idempotency keys."
+        if not self._may_be_ordered:
+            yield (
+                "No ordered consumer was found, and a sample of the newest messages has no "
+                "message groups."
+            )
             return
         if self.reason:
             yield f"Order matters because {self.reason}."

@@ -41,6 +41,7 @@ from dledger_py.remoting.commands.statistics import (
     TopicStats,
 )
 from dledger_py.remoting.commands.topics import PERM_WRITE
+from dledger_py.remoting.wire.properties import IDEMPOTENCY_KEY
 
 SAMPLED_QUEUES: Final = 4
 SAMPLED_MESSAGES: Final = 4
@@ -218,6 +219,7 @@ class _Survey:
     admin: Admin
     topic: str
     has_messages: bool = False
+    has_idempotency_keys: bool = False
     is_compacted: bool = False
     reasons: list[str] = field(factory=list)
     lags: Counter[str] = field(factory=Counter)
@@ -240,6 +242,7 @@ class _Survey:
         return KeyMove(
             topic=self.topic,
             reason=next(iter(reasons), None),
+            has_idempotency_keys=self.has_idempotency_keys,
             is_compacted=self.is_compacted,
             backlogs=tuple(
                 Backlog(group=group, messages=self.lags[group], is_certain=group in ordered)
@@ -263,14 +266,17 @@ class _Survey:
         stored = [item for item in stored if item[0] < config.read_queue_nums]
         stored.sort(key=lambda item: -item[1].last_update_timestamp)
         for queue_id, offsets in stored[:SAMPLED_QUEUES]:
-            queue = Queue(self.topic, name, queue_id)
-            if not self.reasons and await self._has_message_groups(queue, offsets):
-                self.reasons.append("its messages have message groups")
+            if not self.reasons:
+                await self._read_sample(Queue(self.topic, name, queue_id), offsets)
 
-    async def _has_message_groups(self, queue: Queue, offsets: QueueOffsets) -> bool:
+    async def _read_sample(self, queue: Queue, offsets: QueueOffsets) -> None:
         first, end, gaps = offsets.min_offset, offsets.max_offset, Gaps(offsets.gaps or ())
         sample = await read_before(self.admin, queue, first, end, SAMPLED_MESSAGES, gaps)
-        return any(entry.message and entry.message.group for entry in sample)
+        messages = [entry.message for entry in sample if entry.message]
+        if any(message.group for message in messages):
+            self.reasons.append("its messages have message groups")
+        if any(IDEMPOTENCY_KEY in message.properties for message in messages):
+            self.has_idempotency_keys = True
 
     async def _read_consumer_groups(self, address: str) -> None:
         reply = await self.admin.ask(address, QueryTopicGroups(topic=self.topic))

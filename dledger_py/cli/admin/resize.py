@@ -94,7 +94,7 @@ def resize_topic(
     """
     import trio
 
-    from dledger_py.admin.queues import ordered_resize
+    from dledger_py.admin.queues import key_moves, ordered_resize
     from dledger_py.remoting.commands.queue_lists import parse_queue_list
 
     if abort == bool(queues or add or remove) or {*add} & {*remove}:
@@ -114,10 +114,7 @@ def resize_topic(
             f"wait for {'; '.join(waits) or 'no messages'}. {LIMITS}"
         )
         if len(parse_queue_list(f"{resize.before};{resize.after}")) > 1:
-            hint(
-                "Keys can move to another broker group, so a send that is repeated across the "
-                "resize can be stored twice, even with an idempotency key."
-            )
+            hint(key_moves.REPEATED_SENDS)
         if levels := trio.run(ordered_resize.remaining_priorities, found, resize):
             hint(f"Each queue is a priority level, so priorities from {levels - 1} up will merge.")
         is_asked = not (force or dry_run or found.is_paused) and sys.stdin.isatty()

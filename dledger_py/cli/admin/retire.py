@@ -76,6 +76,7 @@ def retire_broker_group(
     from attrs import asdict
 
     from dledger_py.admin.broker_groups import retirement
+    from dledger_py.admin.queues.key_moves import REPEATED_SENDS
     from dledger_py.remoting.commands.peers import Stage
 
     if remove and reopen:
@@ -90,6 +91,7 @@ def retire_broker_group(
         state, kept = "retired", {}
         if reopen:
             hint(f"keys move back to {name}, so new messages may be consumed before older ones")
+            hint(REPEATED_SENDS)
             if not dry_run:
                 await group.set_stage(Stage.OPEN)
             state = "open"
