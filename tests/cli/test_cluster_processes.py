@@ -3,6 +3,7 @@
 import json
 import os
 import re
+import shutil
 import signal
 import socket
 import subprocess
@@ -152,6 +153,30 @@ def test_a_foreground_cluster_shuts_down_cleanly(tmp_path: Path, number: signal.
     assert not any(process.alive for process in alive)
     exits = [(tmp_path / "logs" / f"{name}.log").read_text() for name in ("namesrv", "n0")]
     assert not any("Traceback" in text for text in exits)
+
+
+def test_a_full_disk_is_named_before_anything_is_written(dledger, tmp_path, monkeypatch):
+    full = shutil.disk_usage(tmp_path)._replace(free=0)
+    monkeypatch.setattr(shutil, "disk_usage", lambda path: full)
+    monkeypatch.setattr(subprocess, "Popen", lambda *_, **__: pytest.fail("a process was started"))
+    directory = tmp_path / "new" / "cluster"
+
+    ended = dledger("cluster", "up", "--detach", "--ports", "free", "--data", str(directory))
+
+    assert ended.code == 1
+    assert f"the disk of {directory} is full" in ended.err
+    assert not directory.parent.exists()
+
+
+@pytest.mark.slow
+def test_a_disk_that_is_too_full_for_an_election_is_named(tmp_path):
+    ended = in_shell(
+        *("cluster", "up", "--detach", "--data", str(tmp_path), "--ports", "free", "--nodes", "1"),
+        *("--set", f"disk_floor_bytes={4 * shutil.disk_usage(tmp_path).total}"),
+    )
+
+    assert ended.code == 1
+    assert f"the disk of {tmp_path} is too full for a broker to become the leader" in ended.err
 
 
 @pytest.mark.slow

@@ -121,9 +121,12 @@ def cluster() -> None:
 @click.option("--ready-fd", type=int, hidden=True)
 def up(**options: Any) -> None:
     """Start a cluster and run it until Ctrl-C is pressed."""
+    from dledger_py.cluster.disk import check_room_to_start
+
     for setting in options["settings"]:
         if "=" not in setting:
             raise click.BadParameter(f"expected KEY=VALUE, got {setting!r}", param_hint="--set")
+    check_room_to_start(options["directory"])
     if options["detach"]:
         _detach(options)
     else:

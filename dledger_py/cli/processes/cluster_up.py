@@ -17,6 +17,7 @@ from dledger_py.cli.options.connection import DATA, NAMESRV
 from dledger_py.cli.terminal.exits import DONE
 from dledger_py.cli.terminal.output import columns, print_table, program, say, short_path
 from dledger_py.cluster import control
+from dledger_py.cluster.disk import check_room_to_lead
 from dledger_py.cluster.errors import ClusterError
 from dledger_py.cluster.local import FixedPorts, FreePorts, LocalCluster
 from dledger_py.cluster.security import SecurityFiles
@@ -230,6 +231,8 @@ async def _run_cluster(cluster: LocalCluster, ready_fd: int | None) -> None:
     started_s = time.monotonic()
     descriptors.reserve(RESERVED_DESCRIPTORS)
     async with cluster.running():
+        first_broker = cluster.layout.members[0].address
+        await check_room_to_lead(cluster.directory, cluster.admin(), first_broker)
         await cluster.wait_leaders(timeout_s=FIRST_LEADER_TIMEOUT_S)
         await cluster.wait_preferred(timeout_s=PREFERRED_LEADER_TIMEOUT_S)
         await cluster.wait_peers(timeout_s=PEERS_TIMEOUT_S)
