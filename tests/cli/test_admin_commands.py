@@ -373,24 +373,11 @@ def test_a_broker_error_prints_one_line_and_exits_with_1(dledger: Any, fake: Fak
     )
 
 
-@pytest.mark.parametrize(
-    "arguments",
-    [
-        ["brokerStatus", "-b", "h:1", "-c", "c"],
-        ["updateTopic", "-t", "T"],
-        ["updateTopicPerm", "-t", "T", "-p", "6"],
-        ["getBrokerConfig"],
-        ["updateSubGroup", "-g", "billing"],
-        ["producer"],
-    ],
-)
-def test_a_broker_group_name_is_not_accepted_as_an_address(
-    dledger: Any, arguments: list[str]
-) -> None:
-    ended = dledger("admin", *arguments, "-b", "broker-a")
+def test_a_malformed_broker_address_is_a_usage_error(dledger: Any) -> None:
+    ended = dledger("admin", "brokerStatus", "-b", "broker-a:port")
 
     assert ended.code == 2
-    assert "'--brokerAddr': address 'broker-a' is not in the form host:port" in ended.err
+    assert "address 'broker-a:port' is not in the form host:port" in ended.err
 
 
 @pytest.mark.parametrize(

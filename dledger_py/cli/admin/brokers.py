@@ -9,7 +9,6 @@ import click
 from dledger_py.cli.admin.command_group import (
     TOPIC,
     admin,
-    check_single_target,
     common_options,
     run_admin,
     target_options,
@@ -38,8 +37,6 @@ def broker_config(
     """
     from dledger_py.admin.broker_groups import settings
     from dledger_py.client.errors import ConnectionLost
-
-    check_single_target(broker, cluster)
 
     async def read(admin: "Admin") -> "tuple[tuple[str, Mapping[str, str]], ...]":
         with suppress(ConnectionLost):  # The second attempt finds the new leader, or its absence.
@@ -77,7 +74,6 @@ def update_broker_config(
     later. It needs a majority of the members, but a change of diskFloorBytes needs all of them. If
     the change fails, the command prints the reason and exits with code 1.
     """
-    check_single_target(broker, cluster)
     if "\n" in key + value or "=" in key:
         raise click.UsageError(
             "the key must not contain '=', and neither the key nor the value may contain a newline"
@@ -153,7 +149,6 @@ def update_topic_perm(
             topic, int(perm), cluster=cluster, broker_address=broker
         )
 
-    check_single_target(broker, cluster)
     confirm_changes(moves=run_admin(name_servers, preview), ask=not (force or dry_run))
     addresses = run_admin(name_servers, change)
     if not addresses:

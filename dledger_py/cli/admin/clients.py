@@ -6,9 +6,9 @@ from typing import TYPE_CHECKING, Any
 import click
 
 from dledger_py.cli.admin.command_group import (
-    BROKER_ADDRESS,
     GROUP,
     admin,
+    broker_option,
     common_options,
     run_admin,
 )
@@ -136,9 +136,7 @@ def producer_connection(name_servers: str, as_json: bool, group: str, topic: str
 
 @admin.command("producer")
 @common_options
-@click.option(
-    "-b", "--brokerAddr", "broker", type=BROKER_ADDRESS, required=True, help="Broker address."
-)
+@broker_option("Broker group name or broker address.", required=True)
 def list_producers(name_servers: str, as_json: bool, broker: str) -> None:
     """List all producers that are connected to a broker."""
     from dledger_py.admin import groups

@@ -7,6 +7,7 @@ The functions in this module import Trio and `Admin` when they run, so that `--h
 """
 
 from collections.abc import Awaitable, Callable
+from functools import wraps
 from typing import TYPE_CHECKING, Any, TypeVar
 
 import click
@@ -82,11 +83,7 @@ def report_missing_hosts(name_servers: str, topic: str, broker_name: str | None 
 
 
 class BrokerAddress(click.ParamType):  # type: ignore[type-arg]  # generic only from click 8.3
-    """A broker's client address.
-
-    Most commands use this type for `-b`. In the remaining commands, `-b` is the name of a broker
-    group.
-    """
+    """A broker's client address."""
 
     name = "host:port"
 
@@ -103,21 +100,54 @@ class BrokerAddress(click.ParamType):  # type: ignore[type-arg]  # generic only 
 BROKER_ADDRESS = BrokerAddress()
 
 
+def broker_option(
+    help_text: str, *, required: bool = False
+) -> Callable[[Callable[..., None]], Callable[..., None]]:
+    """Add -b, which accepts a broker group's name or an address. The command gets an address."""
+
+    def add_option(command: Callable[..., None]) -> Callable[..., None]:
+        @wraps(command)
+        def run(*, name_servers: str, broker: str | None, **options: Any) -> None:
+            if broker is not None:
+                if options.get("cluster") is not None:
+                    raise click.UsageError("-b and -c cannot be used together")
+                broker = _broker_address(name_servers, broker)
+            command(name_servers=name_servers, broker=broker, **options)
+
+        return click.option(
+            "-b",
+            "--brokerAddr",
+            "broker",
+            metavar="NAME|HOST:PORT",
+            required=required,
+            help=help_text,
+        )(run)
+
+    return add_option
+
+
+def _broker_address(name_servers: str, broker: str) -> str:
+    """Return *broker* if it is an address, or else the address that clients use for that group."""
+    from dledger_py.admin import GroupsMissing
+    from dledger_py.admin.requests.requester import absent_groups, preferred_address
+
+    if ":" in broker:
+        return BROKER_ADDRESS.convert(broker, None, None)
+    info = run_admin(name_servers, lambda admin: admin.cluster_routes())
+    if group := info.broker_addr_table.get(broker):
+        return preferred_address(group)
+    if reason := absent_groups(info, None).get(broker):
+        raise GroupsMissing({broker: reason})
+    names = ", ".join(sorted(info.broker_addr_table)) or "none"
+    raise click.BadParameter(
+        f"{broker!r} is neither host:port nor a broker group (registered groups: {names})",
+        param_hint="-b",
+    )
+
+
 def target_options(command: Callable[..., None]) -> Callable[..., None]:
     """Add the options -b and -c. If neither is given, the command applies to the only cluster."""
     command = click.option(
         "-c", "--clusterName", "cluster", help="Apply to every broker group of this cluster."
     )(command)
-    return click.option(
-        "-b",
-        "--brokerAddr",
-        "broker",
-        type=BROKER_ADDRESS,
-        help="Apply to the broker group that contains this broker address.",
-    )(command)
-
-
-def check_single_target(broker: str | None, cluster: str | None) -> None:
-    """Check the options -b and -c. **Raises** UsageError if both are given."""
-    if broker is not None and cluster is not None:
-        raise click.UsageError("-b and -c cannot be used together")
+    return broker_option("Apply to this broker group, or to the one at this address.")(command)

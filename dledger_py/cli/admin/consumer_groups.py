@@ -9,7 +9,6 @@ import click
 from dledger_py.cli.admin.command_group import (
     GROUP,
     admin,
-    check_single_target,
     common_options,
     run_admin,
     target_options,
@@ -147,7 +146,6 @@ def update_group(
 
     Settings that you do not specify keep their current values.
     """
-    check_single_target(broker, cluster)
     changes = {name: value for name, value in options.items() if value is not None}
 
     from dledger_py.admin import groups
@@ -229,7 +227,6 @@ def delete_group(
     """
     from dledger_py.admin import groups
 
-    check_single_target(broker, cluster)
     addresses = run_admin(
         name_servers,
         lambda admin: groups.delete(

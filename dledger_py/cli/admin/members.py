@@ -6,9 +6,8 @@ from typing import TYPE_CHECKING, Any
 import click
 
 from dledger_py.cli.admin.command_group import (
-    BROKER_ADDRESS,
     admin,
-    check_single_target,
+    broker_option,
     common_options,
     run_admin,
 )
@@ -299,15 +298,12 @@ def _report_change(as_json: bool, group: str, node: str, change: str, text: str)
 
 @admin.command("brokerStatus")
 @common_options
-@click.option(
-    "-b", "--brokerAddr", "broker", type=BROKER_ADDRESS, help="Show the broker at this address."
-)
+@broker_option("Show a broker of this broker group, or the broker at this address.")
 @click.option("-c", "--clusterName", "cluster", help="Show the leaders of this cluster.")
 def broker_status(
     name_servers: str, as_json: bool, broker: str | None, cluster: str | None
 ) -> None:
     """Show the runtime statistics of brokers."""
-    check_single_target(broker, cluster)
     states = run_admin(
         name_servers,
         lambda admin: admin.broker_status(broker_address=broker, cluster=cluster),

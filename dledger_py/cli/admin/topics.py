@@ -8,13 +8,12 @@ from typing import TYPE_CHECKING, Any, Final
 import click
 
 from dledger_py.cli.admin.command_group import (
-    BROKER_ADDRESS,
     TOPIC,
     admin,
-    check_single_target,
     common_options,
     report_missing_hosts,
     run_admin,
+    target_options,
 )
 from dledger_py.cli.admin.message_states import warn_if_incomplete
 from dledger_py.cli.options.quantities import Attributes, Integer
@@ -149,14 +148,7 @@ def topic_status(name_servers: str, as_json: bool, topic: str) -> None:
 
 @admin.command("updateTopic")
 @common_options
-@click.option(
-    "-b",
-    "--brokerAddr",
-    "broker",
-    type=BROKER_ADDRESS,
-    help="Apply only to the broker at this address.",
-)
-@click.option("-c", "--clusterName", "cluster", help="Apply to every broker group of this cluster.")
+@target_options
 @TOPIC
 @click.option(
     "-r",
@@ -217,7 +209,6 @@ def update_topic(
     from dledger_py.admin.requests.missing_groups import missing_so_far
     from dledger_py.admin.requests.requester import map_concurrently
 
-    check_single_target(broker, cluster)
     perm = None if settings["perm"] is None else int(settings["perm"])
     queues = {"read_queues": settings["read"], "write_queues": settings["write"]}
 
