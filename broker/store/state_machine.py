@@ -16,7 +16,6 @@ from attrs import define, field
 from dledger_py.actors import FailStop
 from dledger_py.broker.state.errors import SnapshotRefused
 from dledger_py.broker.state.machine import ReplicatedState
-from dledger_py.broker.state.names import LITE_INDEX
 from dledger_py.broker.state.snapshot import SnapshotPoint, capture, restore_snapshot
 from dledger_py.broker.store.checkpoints import CannotResume, OffsetRange, QueueCheckpoint
 from dledger_py.broker.store.consume_queues import ConsumeQueues
@@ -25,11 +24,6 @@ from dledger_py.broker.store.rebuild import rebuild_queues
 from dledger_py.ledger.machine import Applied, AppliedPoint, Committed
 
 log = structlog.get_logger()
-
-LITE_MESSAGE_REPLAY_BYTES: Final = 4096
-"""The weight of a lite message when deciding whether a snapshot is due. Replaying one takes about
-20 µs, so by default a member takes a snapshot after about a second's worth of them.
-"""
 
 SLICE_BYTES: Final = 4096
 """The minimum number of snapshot bytes to encode per step. A step covers either several small
@@ -50,9 +44,6 @@ class BrokerStateMachine:
 
     def __attrs_post_init__(self) -> None:
         self.apply = self._apply_first
-
-    def extra_replay_bytes(self) -> int:
-        return self.machine.queues.next_offset(LITE_INDEX, 0) * LITE_MESSAGE_REPLAY_BYTES
 
     def capture(self, point: AppliedPoint) -> "PendingSnapshot":
         self._ensure_started()  # A member may be stopped before it has applied any entry.

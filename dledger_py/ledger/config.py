@@ -112,10 +112,9 @@ class LedgerConfig:
     """
 
     snapshot_every_bytes: int = 256 << 20
-    """How much the log grows between snapshots, if the state machine supports snapshots.
+    """The most that the log grows before a snapshot is due, if the state machine supports them.
 
-    This limits how much of the log is replayed at startup. Replaying the default amount takes a few
-    seconds.
+    A snapshot is due earlier if the entries are slow to apply. Both limit the replay at startup.
     """
 
     payload_max_bytes: int = 8 << 20

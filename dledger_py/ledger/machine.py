@@ -141,15 +141,6 @@ class Snapshot(Protocol):
 class SnapshottingMachine(Machine, Protocol):
     """A state machine that supports snapshots, so that startup need not replay the entire log."""
 
-    def extra_replay_bytes(self) -> int:
-        """Return the extra cost of replaying the applied commands, as an equivalent number of
-        bytes.
-
-        Snapshots are due when the log has grown by a given size. Some commands take much longer to
-        apply than their size suggests, and this running total makes their snapshots due earlier.
-        """
-        ...
-
     def capture(self, place: AppliedPoint) -> Snapshot:
         """Capture the current state. `place` identifies the last entry that has been applied.
 

@@ -45,9 +45,6 @@ class SnapshotRecorder(Recorder):
     """The number of commands that were restored from the snapshot."""
     calls: list[str] = field(factory=list)
 
-    def extra_replay_bytes(self):
-        return 1_000_000 * self.commands.count(b"slow")
-
     def capture(self, place):
         texts = [command.decode() for command in self.commands]
         return CapturedState(json.dumps([texts, self.positions]).encode(), self.calls)

@@ -12,6 +12,7 @@ from chaos.doubles.fault_injection import FaultyFiles
 from dledger_py.actors import fail_stop_in
 from dledger_py.ledger.errors import Reopen
 from dledger_py.ledger.persistence import snapshotter
+from dledger_py.runtime.host import RealHost
 from dledger_py.storage import Corrupt, Log
 from tests.ledger.proposals import commands, commit_all
 from tests.ledger.snapshot_recorder import CapturedState, SnapshotRecorder, failed_start
@@ -95,16 +96,36 @@ async def test_whole_group_restarts_from_its_snapshots(open_group):
                 await group.stop(name)
 
 
-async def test_a_command_that_is_slow_to_replay_makes_a_snapshot_due(open_group):
-    async with open_group(1, machine=SnapshotRecorder, snapshot_every_bytes=1_000_000) as group:
+@pytest.mark.parametrize("applied", ["when committed", "in a replay"])
+async def test_time_spent_on_applying_makes_a_snapshot_due(
+    open_group, tmp_path, monkeypatch, applied
+):
+    now_s = 0.0
+
+    class SlowRecorder(SnapshotRecorder):
+        def apply(self, committed):
+            nonlocal now_s
+            now_s += 0.4
+            return super().apply(committed)
+
+    monkeypatch.setattr(RealHost, "monotonic_s", staticmethod(lambda: now_s))
+    async with open_group(1, machine=SlowRecorder) as group:
         await group.start()
         leader = await group.wait_leader()
-        await leader.ledger.commit(b"slow")
-        with trio.fail_after(10):
-            while "end" not in leader.machine.calls:
-                await trio.lowlevel.checkpoint()
+        await commit_all(leader, commands(2))
+        if applied == "in a replay":
+            await group.stop("n0")
+            shutil.rmtree(tmp_path / "n0" / "snapshots")
+            await group.start()
+            leader = await group.wait_leader()
+        taker = leader.ledger.parts.snapshotter
+        now_s += 5  # Idle time does not count.
+        assert (0, False) == (taker.taken, taker._is_snapshot_due())
 
-        assert 1 == leader.machine.calls.count("end")
+        await leader.ledger.commit(b"third")
+        await group.wait_until(lambda: taker.taken)
+
+        assert not taker._is_snapshot_due()
 
 
 async def test_growing_log_is_snapshotted_repeatedly_and_snapshots_survive_a_kill(
@@ -258,7 +279,7 @@ async def test_a_failed_sync_stops_a_member_whose_snapshot_waits_for_it(open_gro
 
 @pytest.mark.parametrize(
     "slice_s, intervals, pause_s",
-    [(0.001, 0, 0.03), (0.001, 2, 0.015), (0.001, 4, 0), (0.001, 9, 0), (5, 0, 0.1)],
+    [(0.001, 0, 0.03), (0.001, 0.5, 0.015), (0.001, 1, 0), (0.001, 9, 0), (5, 0, 0.1)],
 )
 def test_pauses_between_slices_shrink_as_the_log_grows(slice_s, intervals, pause_s):
     assert pytest.approx(pause_s) == snapshotter.pause_s(slice_s, intervals=intervals)

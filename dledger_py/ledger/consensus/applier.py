@@ -16,7 +16,7 @@ Invariants:
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 
 import trio
 
@@ -81,6 +81,8 @@ class Applier(SupervisedTask):
         self.applied_index = start.index
         self.applied_term = start.term
         self.applied_position = start.position
+        self.busy_s = 0.0
+        """The total time spent on applying entries, which predicts how long their replay takes."""
 
     def advance(self, target: int) -> None:
         """Apply the entries up to `target`, which must be committed.
@@ -118,11 +120,7 @@ class Applier(SupervisedTask):
         if (found := self._tail.get(self.applied_index + 1, self.target)) is None:
             return False
         self.applied_position, entries = found
-        deadline = self._monotonic() + SLICE_S
-        for entry in entries:
-            self._apply(entry)
-            if self._monotonic() > deadline:
-                break
+        self._apply_some(entries)
         return self.applied_index == self.target
 
     async def _apply_from_disk(self) -> None:
@@ -134,16 +132,24 @@ class Applier(SupervisedTask):
             self._log.read, self.applied_index + 1, READ_BYTES, abandon_on_cancel=True
         )
         assert entries, f"committed entry {self.applied_index + 1} has not been written to disk"
-        committed = [entry for entry in entries if entry.index <= target]
-        deadline = self._monotonic() + SLICE_S
+        last_index = min(target, entries[-1].index)
+        committed = (entry for entry in entries if entry.index <= last_index)
         self.applied_position = entries[0].position
-        for entry in committed:
-            self._apply(entry)
-            if self._monotonic() > deadline:
-                self._on_slice()
-                await trio.lowlevel.checkpoint()
-                deadline = self._monotonic() + SLICE_S
+        self._apply_some(committed)
+        while self.applied_index < last_index:
+            self._on_slice()
+            await trio.lowlevel.checkpoint()
+            self._apply_some(committed)
         self._on_slice()
+
+    def _apply_some(self, entries: Iterable[EntryLike]) -> None:
+        """Apply entries until none is left or the time slice is over."""
+        started_s, elapsed_s = self._monotonic(), 0.0
+        for entry in entries:
+            self._apply(entry)
+            if (elapsed_s := self._monotonic() - started_s) > SLICE_S:
+                break
+        self.busy_s += elapsed_s
 
     def _apply(self, entry: EntryLike) -> None:
         assert entry.index == self.applied_index + 1

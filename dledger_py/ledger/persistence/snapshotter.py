@@ -57,6 +57,13 @@ SNAPSHOTS_DIRECTORY = "snapshots"
 CHECK_INTERVAL_S = 0.25
 """How often to poll the log's size and durable index."""
 
+APPLY_INTERVAL_S = 1.0
+"""How much time the member may spend on applying entries before a snapshot is due.
+
+A replay repeats that work, and the size of the entries says little about it. A crash just before a
+snapshot is saved replays two intervals: the one that made it due, and the one in which it is taken.
+"""
+
 SLICE_S = 0.002
 """How long snapshot preparation may run on the event loop at a time."""
 
@@ -68,13 +75,6 @@ With this factor, a snapshot of thousands of queues uses 3% of the event loop's 
 
 PAUSE_S_MAX = 0.1
 """A cap on the pause, so that one stalled slice does not delay the snapshot or shutdown."""
-
-LOG_GROWTH_FACTOR_MAX = 4
-"""How much the log may grow during a snapshot before the preparation runs without pauses.
-
-The value is a multiple of `snapshot_every_bytes`. The pauses get shorter as the log grows, because
-a crash before the snapshot is saved would force all new entries to be replayed.
-"""
 
 
 @frozen(kw_only=True)
@@ -178,8 +178,19 @@ class _Trim:
     requested_at: int
 
 
+@frozen
+class _Mark:
+    """The applier's position in the log and its `busy_s` at one moment."""
+
+    position: int
+    busy_s: float
+
+
 class Snapshotter:
-    """Takes a snapshot when the log has grown enough, before a trim, and at shutdown."""
+    """Takes a snapshot after each interval, before a trim, and at shutdown.
+
+    An interval ends after `APPLY_INTERVAL_S` or `snapshot_every_bytes`, whichever comes first.
+    """
 
     def __init__(
         self,
@@ -198,7 +209,7 @@ class Snapshotter:
         self._log = raft_log
         self._every_bytes = config.snapshot_every_bytes
         self._run_in_thread = host.run_in_thread
-        self._last_replay_bytes = self._replay_bytes()
+        self._saved = self._mark()
         self._stopping = False
         self.taken = 0
 
@@ -221,19 +232,23 @@ class Snapshotter:
             finally:
                 self._stopping = True
             nursery.cancel_scope.cancel()
-        if self._replay_bytes() > self._last_replay_bytes:
+        if self._applier.applied_position > self._saved.position:
             await self._take_snapshot()
 
-    def _replay_bytes(self) -> int:
-        """Return the size of the applied log, with extra weight for commands that are slow."""
-        return self._applier.applied_position + self._machine.extra_replay_bytes()
+    def _mark(self) -> _Mark:
+        return _Mark(self._applier.applied_position, self._applier.busy_s)
+
+    def _intervals_since(self, mark: _Mark) -> float:
+        return max(
+            (self._applier.applied_position - mark.position) / self._every_bytes,
+            (self._applier.busy_s - mark.busy_s) / APPLY_INTERVAL_S,
+        )
 
     def _is_trim_due(self) -> bool:
         return self._trim is not None and self._applier.applied_index >= self._trim.requested_at
 
     def _is_snapshot_due(self) -> bool:
-        grown_bytes = self._replay_bytes() - self._last_replay_bytes
-        return grown_bytes >= self._every_bytes or self._is_trim_due()
+        return self._intervals_since(self._saved) >= 1 or self._is_trim_due()
 
     async def _take_periodically(self) -> None:
         while True:
@@ -254,10 +269,10 @@ class Snapshotter:
         )
         if point.index <= self._snapshots.newest_index:
             return  # The replay has not yet advanced beyond the latest snapshot.
-        snapshot, replay_bytes = self._machine.capture(point), self._replay_bytes()
+        snapshot, captured = self._machine.capture(point), self._mark()
         try:
             with trio.CancelScope(shield=shield):
-                await self._prepare(snapshot, replay_bytes)
+                await self._prepare(snapshot, captured)
             # With asynchronous flush, the log may not be durable yet. The writer thread does not
             # notify the event loop of its background syncs, so poll. This wait is never shielded,
             # because it does not end if the sync fails.
@@ -269,11 +284,11 @@ class Snapshotter:
             raise FailStop(f"cannot write the snapshot at index {point.index}: {error}") from error
         finally:
             snapshot.end()
-        self._last_replay_bytes = replay_bytes
+        self._saved = captured
         self.taken += 1
         log.info("snapshot.taken", index=point.index, term=point.term, size_bytes=size)
 
-    async def _prepare(self, snapshot: Snapshot, replay_bytes: int) -> None:
+    async def _prepare(self, snapshot: Snapshot, captured: _Mark) -> None:
         # Yield, because capturing the state counts as a time slice.
         await trio.lowlevel.checkpoint()
         started_s = trio.current_time()
@@ -282,7 +297,7 @@ class Snapshotter:
                 await self._run_in_thread(step)
             if (slice_s := trio.current_time() - started_s) < SLICE_S:
                 continue
-            intervals = (self._replay_bytes() - replay_bytes) / self._every_bytes
+            intervals = self._intervals_since(captured)
             await trio.sleep(0 if self._stopping else pause_s(slice_s, intervals=intervals))
             started_s = trio.current_time()
 
@@ -314,9 +329,7 @@ class Snapshotter:
 def pause_s(slice_s: float, *, intervals: float) -> float:
     """Return the length of the pause after a time slice of `slice_s` seconds.
 
-    `intervals` is the growth of the log since the snapshot was captured, in multiples of
-    `snapshot_every_bytes`.
+    `intervals` is how much has been applied since the snapshot was captured. A crash would force
+    all of it to be replayed, so the pauses get shorter, and end when the next snapshot is due.
     """
-    return min(slice_s * PAUSE_FACTOR, PAUSE_S_MAX) * max(
-        0.0, 1 - intervals / LOG_GROWTH_FACTOR_MAX
-    )
+    return min(slice_s * PAUSE_FACTOR, PAUSE_S_MAX) * max(0.0, 1 - intervals)
