@@ -42,10 +42,10 @@ from dledger_py.remoting.commands.topics import CreateTopic
 GONE, STALLED = "sim-gone", "sim-stalled"
 """The first group never returns. The second keeps committing an offset that does not advance."""
 OWN_TOPIC, SHARED_TOPIC = "SimAbandoned", "SimStalled"
-TOPICS = (OWN_TOPIC, SHARED_TOPIC, names.dead_letter_topic_name(GONE))
+BODY_BYTES = {OWN_TOPIC: 12_000, SHARED_TOPIC: 4000, names.dead_letter_topic_name(GONE): 500}
+"""The message size of each topic. A backlog is given up only if it is large enough to help."""
 
 INTERVAL_S = 0.3
-BODY_BYTES = 2000
 EVERY_GROUP = ""
 
 Need = tuple[str | None, str, int, int]
@@ -70,7 +70,7 @@ class Backlogs:
             await self.clients.keep_trying(work, tuple(self.members), self.random)
 
     async def _set_up(self, connection: Connection) -> None:
-        for topic in TOPICS:
+        for topic in BODY_BYTES:
             request = CreateTopic(topic=topic, read_queue_nums=1, write_queue_nums=1, perm=6)
             await connection.call(request)
         for group, topic in ((GONE, OWN_TOPIC), (GONE, SHARED_TOPIC), (STALLED, SHARED_TOPIC)):
@@ -82,8 +82,9 @@ class Backlogs:
             await trio.sleep(self.random.expovariate(1 / INTERVAL_S))
             if self.random.random() < INTERVAL_S:  # This happens about once per second.
                 await connection.call(_commit(STALLED, SHARED_TOPIC))
-            request = SendMessage(producer_group=GONE, topic=self.random.choice(TOPICS), queue_id=0)
-            await connection.call(request, bytes(BODY_BYTES))
+            topic = self.random.choice(list(BODY_BYTES))
+            request = SendMessage(producer_group=GONE, topic=topic, queue_id=0)
+            await connection.call(request, bytes(BODY_BYTES[topic]))
 
     def observer(self) -> Patch:
         """Return a patch that checks the entries as the members apply them."""

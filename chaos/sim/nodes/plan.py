@@ -210,7 +210,7 @@ _FEATURE_FAULTS = {
     Feature.PROMOTION: (_disaster, 2),
     Feature.RESIZES: (_uniform_fault("resize", (2.0, 10.0)), 2),
     Feature.RETIREMENT: (_uniform_fault("retirement", (4.0, 12.0), (0, 1)), 1),
-    Feature.UNFINISHED: (_shrinking_disk, 4),
+    Feature.UNFINISHED: (_shrinking_disk, 6),
 }
 FEATURE_FAULTS_FROM_S = 6.0
 """The applications need about this long to define their topics and start."""

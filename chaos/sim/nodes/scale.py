@@ -34,7 +34,7 @@ LAGGING_MEMBER_BYTES = 128 << 10
 """How much of the log is kept for a member that is down."""
 
 RETENTION_INTERVAL_S = 2.0
-ABANDONED_AFTER_S = 8
+ABANDONED_AFTER_S = 4
 
 SHORT_INTERVALS: tuple[Patch, ...] = (
     (retention, "CHECK_INTERVAL_S", RETENTION_INTERVAL_S),
