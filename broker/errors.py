@@ -79,6 +79,18 @@ class DiskLow(Refused):
         super().__init__(f"{reason}; nothing was stored")
 
 
+class NoRoomForPops(Refused):
+    """Consumers have used up the disk space that was left for them. They keep trying."""
+
+    code = ResponseCode.SERVICE_NOT_AVAILABLE
+
+    def __init__(self) -> None:
+        super().__init__(
+            "the broker's disk is too full to record a pop; purge a backlog, add space, or lower "
+            "diskFloorBytes"
+        )
+
+
 class ArchiveShareUsed(Refused):
     """A topic has filled the archive's table."""
 

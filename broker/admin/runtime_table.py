@@ -233,6 +233,7 @@ class RuntimeTable:
             "diskFloorBytes": str(disk.floor_bytes),
             "diskGrowthBytesPerSecond": "" if growth is None else str(round(growth)),
             "diskRefusesSends": str(disk.low_on_space).lower(),
+            "diskFilledVoters": ", ".join(self.broker.disk.filled_voters),
             "diskLetsLead": str(disk.electable).lower(),
         }
 

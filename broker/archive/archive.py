@@ -49,6 +49,7 @@ from dledger_py.broker.errors import ArchiveUnavailable
 from dledger_py.broker.state.archive import Chunk, ChunkId
 from dledger_py.broker.state.effects import ChunksChanged
 from dledger_py.broker.store.cold_reads import THREADS, ColdReads
+from dledger_py.broker.store.disk_monitor import COPIES_SHARE
 from dledger_py.runtime.host import Host
 
 if TYPE_CHECKING:
@@ -309,7 +310,7 @@ class MemberArchive:
         return writer, failures
 
     def _write(self, files: dict[str, list[bytes]], size_bytes: int) -> None:
-        self.folder.create(size_bytes, self._broker.disk.reserved_bytes)
+        self.folder.create(size_bytes, int(self._broker.disk.floor_bytes * COPIES_SHARE))
         for name, parts in files.items():
             self.folder.write(name, parts)
 

@@ -157,6 +157,11 @@ class Rewriter:
             return False
         policy = self._policy()
         if group := choose_merge(archive, topic, policy, self._unreadable):
+            # Each member needs room for a second copy, which must not cause a shortage.
+            disk = self.broker.disk
+            needed_bytes = disk.floor_bytes + sum(chunk.disk_bytes for chunk in group)
+            if any(room_bytes < needed_bytes for room_bytes in disk.rooms().values()):
+                return True
             await self._replace(group, None)
         elif topic not in self._compacted:  # A compaction may have left keys for the next one.
             self._settled[topic] = archive.size_bytes(topic), policy

@@ -55,6 +55,7 @@ from dledger_py.broker.state.timer_wheel import (
     longest_wait_ms,
     queue_for_time,
 )
+from dledger_py.broker.store.disk_monitor import COPIES_SHARE
 from dledger_py.broker.store.passed_over import PassedOver
 from dledger_py.broker.store.units import Units
 from dledger_py.native.interface import MessageTuple
@@ -186,7 +187,11 @@ class Deliveries(Scheduler[Queue]):
         )
 
     def may_start(self) -> bool:
-        return super().may_start() and not self._pause_left_ms()
+        return (
+            super().may_start()
+            and not self._pause_left_ms()
+            and not self.broker.disk.is_below(COPIES_SHARE)
+        )
 
     def pop_next(self, now_ms: int) -> Queue | None:
         """Choose among the lanes in turn, so that one with a backlog does not starve the others."""

@@ -26,9 +26,12 @@ def room_warning(broker: BrokerContext) -> str:
         (broker.disk.used_share(), disk),
         (broker.state.archive.used_share, "its archive table"),
     )
+    effect = (
+        "refuses sends" if broker.disk.refuses_sends else "will refuse sends if it keeps growing"
+    )
     return (
-        f"{broker.config.broker_name} uses {share:.0%} of {place}, and refuses sends when that is "
-        f"full; {broker.disk.describe_backlogs()}"
+        f"{broker.config.broker_name} uses {share:.0%} of {place}, and {effect}; "
+        f"{broker.disk.describe_backlogs()}"
     )
 
 

@@ -23,6 +23,7 @@ from attrs import define, field
 
 from dledger_py.access.forwarding import FORWARDED_BY
 from dledger_py.broker.context import BrokerContext
+from dledger_py.broker.errors import NoRoomForPops
 from dledger_py.broker.message_access import filter_for_pop
 from dledger_py.broker.pop.lite_queues import LiteQueues
 from dledger_py.broker.pop.lite_requests import as_lite_pop
@@ -32,6 +33,7 @@ from dledger_py.broker.pop.queues import PopQueues
 from dledger_py.broker.pop.relayed_connections import RelayedConnections
 from dledger_py.broker.pop.sequences import PopSequences
 from dledger_py.broker.pop.suspects import gate_of
+from dledger_py.broker.store.disk_monitor import POPS_SHARE
 from dledger_py.remoting.commands.lite import PopLiteMessage
 from dledger_py.remoting.commands.pop import PopMessage, PopReply
 from dledger_py.remoting.router import DeferredResponse, RequestContext, Response, handles
@@ -81,6 +83,8 @@ class PopHandler:
             self.relayed.offer(context, request)
             if request.unanswered or not queues.knows(request):
                 return broker.leadership.relay(context)  # The leader may know more.
+        elif broker.disk.is_below(POPS_SHARE):
+            raise NoRoomForPops
         consumer = self.relayed.of(context)
         if is_forwarded := FORWARDED_BY in context.frame.fields:
             wait_ms = min(wait_ms, FORWARDED_WAIT_MS)

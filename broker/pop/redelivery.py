@@ -55,6 +55,7 @@ from dledger_py.broker.state.topics import (
     dead_letter_topic,
 )
 from dledger_py.broker.store.cold_reads import BucketReadNeeded
+from dledger_py.broker.store.disk_monitor import COPIES_SHARE
 from dledger_py.broker.store.passed_over import PassedOver
 from dledger_py.remoting.commands.lite import QUEUE_NAME_PREFIX
 from dledger_py.remoting.wire import properties as props
@@ -137,6 +138,9 @@ class Redelivery(Scheduler[GroupQueue]):
         if group_queue in self._moving_early or self.broker.state.pops.has_too_many_failed(queue):
             return min(self.broker.now_ms(), queue.due_ms or 0)
         return queue.due_ms
+
+    def may_start(self) -> bool:
+        return super().may_start() and not self.broker.disk.is_below(COPIES_SHARE)
 
     def role_changed(self) -> None:
         self._unreadable.clear()

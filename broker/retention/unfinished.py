@@ -218,6 +218,9 @@ class Unfinished:
             return topic.removeprefix(names.DEAD_LETTER_PREFIX)
         return min(
             current_readers(self.broker, topic),
-            key=lambda group: sum(self.rules.until_consumed(topic, [group]).unneeded.values()),
+            key=lambda group: (
+                sum(self.rules.until_consumed(topic, [group]).unneeded.values()),
+                group in self.broker.state.idle_groups.since_ms,  # Prefer a group that is in use.
+            ),
             default="",
         )

@@ -46,6 +46,7 @@ def rocketmq_settings(config: BrokerConfig, *, leads: bool) -> dict[str, str]:
         "fileReservedTime": config.retention_hours,
         "retentionBytes": config.retention_bytes,
         "keepUnfinished": config.keep_unfinished is True,
+        "abandonedAfterSeconds": config.abandoned_after_s,
         "diskFloorBytes": config.disk_floor_bytes,
         "flushDiskType": "SYNC_FLUSH" if config.flush == "sync" else "ASYNC_FLUSH",
         "mappedFileSizeCommitLog": config.ledger.segment_size_bytes,

@@ -6,7 +6,10 @@ would reserve too much on a large disk and too little on a small one.
 - Below twice `disk_floor_bytes`, the leader gives up abandoned backlogs (`retention.abandoned`).
 - Below `disk_floor_bytes`, the member rejects sends with an explanatory remark. It still serves
   reads, offset commits, retries and administrative changes, so that consumers can catch up.
-- Below half that value, the member also gives up leadership and does not stand for election.
+- Consuming also writes to the log, so it has limits too. Below `COPIES_SHARE` of the floor, no
+  retry, delayed message or chunk is copied, and below `POPS_SHARE`, nothing is popped. The group
+  thus keeps a leader, without which an operator could not purge anything.
+- Below half the floor, the member also gives up leadership and does not stand for election.
 
 The member recovers automatically once the free space exceeds the threshold by a small margin. If
 the disk fills up anyway, the member stops at the first failed write.
@@ -44,7 +47,10 @@ SAMPLE_INTERVAL_S: Final = 10
 SAMPLES_MAX: Final = 360  # One hour
 SAMPLES_MIN: Final = 12  # A shorter trend mostly shows the files that a member creates at startup.
 
-CHECKS_PER_FLOOR: Final = 16
+COPIES_SHARE: Final = 5 / 8  # With the defaults, a whole chunk fits between this and the floor.
+POPS_SHARE: Final = 9 / 16
+
+CHECKS_PER_FLOOR: Final = 64
 """How often the space is checked while the log grows by the floor, so that no burst can skip it."""
 
 NAMED_BACKLOGS_MAX: Final = 5
@@ -92,11 +98,14 @@ class DiskMonitor:
     backlogs: Sequence[Backlog] = ()
     """The backlogs that the leader found in its last retention check, largest first."""
     refuses_sends: bool = False
+    filled_voters: Sequence[str] = ()
+    """The voters that have no room, but would have some without the backlogs."""
     due_position: float = inf
     """Call `update_refusal` when the log has reached this position."""
     _other_capacities: Mapping[str, int] = field(factory=dict)
     """For each member that responded to the last survey, the `used_bytes` that end its room."""
-    _filled_voters: Sequence[str] = ()
+    _lowest_room_bytes: int = 0
+    """The least room of this member and `filled_voters`."""
     _free_bytes: int = 0
     _low_on_space: bool = False
     _electable: bool = True
@@ -108,10 +117,9 @@ class DiskMonitor:
         """The free space, in bytes, below which sends are rejected."""
         return self.settings.config.disk_floor_bytes
 
-    @property
-    def reserved_bytes(self) -> int:
-        """The free space that retries and archiving leave, so that the member can still lead."""
-        return self.floor_bytes * 5 // 8
+    def is_below(self, share: float) -> bool:
+        """Check whether a disk that causes sends to be rejected is below a share of the floor."""
+        return self.refuses_sends and self._lowest_room_bytes < (share - 1) * self.floor_bytes
 
     def admit(self, *, is_retry: bool = False) -> None:
         """Check that messages may be stored. **Raises** `DiskLow` if a disk is nearly full.
@@ -119,15 +127,15 @@ class DiskMonitor:
         Retries and dead letters are accepted for longer, because a consumer that cannot return a
         failed message cannot finish its backlog.
         """
-        if not self.refuses_sends or (is_retry and self._free_bytes > self.reserved_bytes):
+        if not self.refuses_sends or (is_retry and not self.is_below(COPIES_SHARE)):
             return
         if self._low_on_space:
             reason = (
                 f"the broker's disk is nearly full ({self._free_bytes >> 20} MiB free, more than "
-                f"{self.floor_bytes >> 20} MiB required)"
+                f"{(self.floor_bytes + self._recovery_bytes) >> 20} MiB required)"
             )
         else:
-            reason = f"the broker's disk is nearly full on {', '.join(self._filled_voters)}"
+            reason = f"the broker's disk is nearly full on {', '.join(self.filled_voters)}"
         if self.backlogs and self.settings.config.access.enforces:  # They may be another team's.
             reason += "; `dledger health` names the backlogs that hold the room"
         elif self.backlogs:
@@ -140,7 +148,10 @@ class DiskMonitor:
             f"{format_size(size_bytes)} of {topic} for {group}"
             for size_bytes, topic, group in self.backlogs[:NAMED_BACKLOGS_MAX]
         )
-        return f"it keeps {largest}; consume or purge them, unsubscribe unused groups, or add space"
+        return (
+            f"it keeps {largest}; consume or purge backlogs, discard dead letters, unsubscribe "
+            "unused groups, or add space"
+        )
 
     def statistics(self) -> DiskStatistics:
         return DiskStatistics(
@@ -210,8 +221,7 @@ class DiskMonitor:
         if self._checks % SAMPLE_INTERVAL_S == 0:
             self._samples.append(self._free_bytes)
         self._checks += 1
-        floor_bytes = self.floor_bytes
-        electable = self._free_bytes >= (floor_bytes // 2 if self._electable else floor_bytes)
+        electable = self._free_bytes >= self.floor_bytes * (0.5 if self._electable else POPS_SHARE)
         if electable != self._electable:
             self._electable = electable
             self.ledger.set_electable(electable)
@@ -225,8 +235,10 @@ class DiskMonitor:
         low_on_space = free_bytes - floor_bytes < (
             self._recovery_bytes if self._low_on_space else 0
         )
-        self._filled_voters = self._voters_filled_by_backlogs()
-        self.refuses_sends = low_on_space or bool(self._filled_voters)
+        filled = self._rooms_of_filled_voters()
+        self.filled_voters = sorted(filled)
+        self._lowest_room_bytes = min([free_bytes - floor_bytes, *filled.values()])
+        self.refuses_sends = low_on_space or bool(filled)
         if low_on_space != self._low_on_space:
             self._low_on_space = low_on_space
             if low_on_space:
@@ -238,11 +250,10 @@ class DiskMonitor:
     def _recovery_bytes(self) -> int:
         return self.floor_bytes * RECOVERY_PERCENT // 100
 
-    def _voters_filled_by_backlogs(self) -> list[str]:
-        """Return the voters that have no room, but would have some without the backlogs."""
+    def _rooms_of_filled_voters(self) -> dict[str, int]:
         backlog_bytes = sum(backlog.size_bytes for backlog in self.backlogs)
-        return sorted(
-            node
+        return {
+            node: room_bytes
             for node, room_bytes in self.rooms().items()
             if room_bytes < 0 < room_bytes + backlog_bytes and node in self.ledger.members.voters
-        )
+        }

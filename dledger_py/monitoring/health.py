@@ -81,6 +81,8 @@ class MemberReport:
     """The reason why the member's archive is failing or delays trimming, or empty."""
     archive_table_percent: int = 0
     """How full the archive's table is, or 0 if it has enough room."""
+    filled_voters: str = ""
+    """The voters because of whose full disks this leader rejects sends."""
     room_warning: str = ""
     """The leader's warning that unfinished messages may be deleted, or empty."""
     belongs_in_routes: bool = True
@@ -143,6 +145,8 @@ def _check_quorum_and_leader(
             )
     if leader is None:
         reason = "its members are holding an election or cannot reach each other"
+        if all(voter.disk_low for voter in voters if voter.is_active):
+            reason = "its disks are nearly full; add space, or lower diskFloorBytes"
         return Finding(
             severity=Severity.UNAVAILABLE,
             about="leader",
@@ -264,7 +268,7 @@ def _check_room(leader: MemberReport) -> Finding | None:
     if not leader.room_warning:
         return None
     return Finding(
-        severity=Severity.DEGRADED,
+        severity=Severity.UNAVAILABLE if leader.filled_voters else Severity.DEGRADED,
         about="disk",
         text=leader.room_warning,
         broker_name=leader.broker_name,

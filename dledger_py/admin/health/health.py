@@ -356,6 +356,7 @@ def _member_report(
         is_of_other_group=is_of_other_group,
         lag=_lag(member, leader),
         disk_low=member.runtime.get("diskRefusesSends") == "true",
+        filled_voters=member.runtime.get("diskFilledVoters", ""),
         disk_free_bytes=member.index("diskFreeBytes") or 0,
         disk_floor_bytes=member.index("diskFloorBytes") or 0,
         clock_skew_ms=int(member.runtime["clockSkewMs"]) if wrong_clock else 0,

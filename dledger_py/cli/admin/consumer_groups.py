@@ -277,8 +277,8 @@ def unsubscribe_group(
     if run_admin(name_servers, is_only_reader):
         say(f"{verb} {group} from {topic}, leaving {count:,} unconsumed {noun}")
         hint(
-            f"no other consumer group reads {topic}, so even under 'until consumed', its messages "
-            "stay until they reach the limit of age or size"
+            f"no other consumer group reads {topic}, so its messages are deleted at the limit of "
+            "age or size, and immediately if they are already beyond it"
         )
     else:
         say(f"{verb} {group} from {topic}, releasing {count:,} unconsumed {noun}")

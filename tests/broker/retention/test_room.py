@@ -7,6 +7,7 @@ import pytest
 from dledger_py.admin import Admin
 from dledger_py.broker.archive.archive import MemberArchive
 from dledger_py.broker.archive.errors import StoreFailed
+from dledger_py.broker.archive.rewriter import Rewriter
 from dledger_py.broker.retention.unread_losses import UnreadLosses
 from dledger_py.broker.state import archive
 from dledger_py.broker.state.commands.idle_groups import RecordGroupUse
@@ -26,6 +27,7 @@ from tests.broker.retention.backlogs import (
     open_session,
     push_out,
 )
+from tests.broker.running_brokers import send
 from tests.monitoring.scraping import scrape
 from tests.polling import wait_until
 
@@ -239,17 +241,21 @@ async def test_a_consumer_that_finds_nothing_between_two_checks_counts_as_use():
             assert not idle
 
 
-async def test_health_names_the_backlogs_before_the_disk_is_full(monkeypatch):
+@pytest.mark.parametrize(("filled", "severity"), [({}, "DEGRADED"), ({"n1": -1}, "UNAVAILABLE")])
+async def test_health_names_the_backlogs_that_fill_a_disk(monkeypatch, filled, severity):
     async with open_cluster() as cluster, connect(cluster.address) as mq:
         await abandon_a_job(cluster, mq)
         broker = (await cluster.group.wait_leader()).broker
         await cluster.clock.advance(days=4)
         monkeypatch.setattr(DiskMonitor, "used_share", lambda _disk: 0.8)
+        monkeypatch.setattr(DiskMonitor, "_rooms_of_filled_voters", lambda _disk: filled)
+        broker.context.disk.check()
         broker.monitor._archive.check()
 
         findings = (await Admin(cluster.address).health()).findings
 
-    assert sum("of Jobs for workers" in finding.text for finding in findings) == 1
+    (finding,) = (finding for finding in findings if "of Jobs for workers" in finding.text)
+    assert finding.severity.name == severity
 
 
 async def test_only_an_abandoned_backlog_makes_room_in_the_archive_table(tmp_path, monkeypatch):
@@ -274,3 +280,33 @@ async def test_a_burst_is_refused_without_waiting_for_the_periodic_check(tmp_pat
 
         with pytest.raises(ResponseError, match="nearly full"):
             await session.flood(FLOOR_BYTES // 4)
+
+
+async def test_consumers_stop_writing_before_the_group_loses_its_leader(tmp_path, check_with):
+    async with open_session(tmp_path) as session:
+        broker = session.leader.broker
+        await session.send("Jobs", range(3))
+        await send(session.client, "Jobs", b"3", properties="DELAY\x0118\x02")
+        schedulers = broker.retention.redelivery, broker.retention.deliveries
+        for percent, may_copy in ((70, True), (60, False)):
+            await check_with(session, FLOOR_BYTES * percent // 100)
+            await session.pop("Jobs")
+            assert [scheduler.may_start() for scheduler in schedulers] == [may_copy, may_copy]
+
+        await check_with(session, FLOOR_BYTES * 55 // 100)
+        with pytest.raises(ResponseError, match="too full to record a pop"):
+            await session.pop("Jobs")
+        assert broker.context.disk.statistics().electable
+
+
+async def test_chunks_are_merged_only_if_a_second_copy_fits(tmp_path, check_with):
+    async with open_session(tmp_path) as session:
+        await archive_jobs(session, 8)
+        chunks, rewriter = (
+            set(session.state.archive.chunks),
+            Rewriter(session.leader.broker.context),
+        )
+        for free_bytes, is_merged in ((2 * FLOOR_BYTES + JOB_BYTES, False), (1 << 40, True)):
+            await check_with(session, free_bytes)
+            await rewriter._step("Jobs")
+            assert (set(session.state.archive.chunks) != chunks) is is_merged

@@ -88,7 +88,7 @@ def test_sends_are_accepted_again_once_there_is_space(harness, free_bytes: int, 
 
 
 def test_a_member_gives_up_leadership_below_half_the_minimum_free_space(harness) -> None:
-    for free_bytes in (1000, 60, 50, 49, 30, 99, 100, 60):
+    for free_bytes in (1000, 60, 50, 49, 30, 56, 57, 52):
         with_free(harness, free_bytes)
 
     assert [False, True] == harness.electable
