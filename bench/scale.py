@@ -123,8 +123,7 @@ async def queues(run: Run, bench: Bench) -> None:
     await bench.on_all_members(bench.cluster.start)
     await bench.load("send", "Many", *_spread_args(total), "--prepared", "--count", total)
     async with _open_comparison(run, bench) as comparison:
-        # The first two runs stop just short of a snapshot, so the snapshot happens during the
-        # third.
+        # The third run writes enough to include a snapshot, however quickly its entries apply.
         for count, rounds, sends in (
             (min(100, total), 5, 18_000),
             (min(1_000, total), 5, 18_000),

@@ -94,7 +94,7 @@ class LedgerSettings:
     )
     snapshot_every_bytes: int = setting(
         256 * 1024 * 1024,
-        doc="the number of log bytes between snapshots, which limits how much is replayed at "
+        doc="the most log bytes between snapshots, which limits how much is replayed at "
         "startup",
     )
     scrub_max_bytes_per_s: int = setting(
