@@ -192,7 +192,7 @@ def _disaster(random: Random, at_s: float, target: str, other: str) -> Fault:
 
 def _shrinking_disk(random: Random, at_s: float, target: str, other: str) -> Fault:
     """Leave about as much free space as one of the thresholds for deleting and for refusing."""
-    free_bytes = random.choice((1, 2, 2)) * DISK_FLOOR_BYTES
+    free_bytes = random.choice((1, 1.1, 2, 2)) * DISK_FLOOR_BYTES
     draw_fault = _uniform_fault("shrinking disk", (4.0, 12.0), (free_bytes - 20_000, free_bytes))
     return draw_fault(random, at_s, random.choice((LEADER, target)), other)
 
