@@ -94,8 +94,7 @@ class LedgerSettings:
     )
     snapshot_every_bytes: int = setting(
         256 * 1024 * 1024,
-        doc="the most log bytes between snapshots, which limits how much is replayed at "
-        "startup",
+        doc="the most log bytes between snapshots, which limits how much is replayed at startup",
     )
     scrub_max_bytes_per_s: int = setting(
         5 * 1024 * 1024,
