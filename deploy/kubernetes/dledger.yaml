@@ -1,5 +1,5 @@
 # One group of three brokers, and two name servers: see docs/guide/operations/kubernetes.md.
-# `make manifest` generates this file from deploy/helm/dledger (digest c67c4276f971).
+# `make manifest` generates this file from deploy/helm/dledger (digest 28e9f441bf30).
 apiVersion: v1
 kind: Namespace
 metadata: {name: dledger}
@@ -53,7 +53,6 @@ data:
     namesrv = ["namesrv-0.namesrvs.dledger.svc:9876","namesrv-1.namesrvs.dledger.svc:9876"]
     ledger.listen = "0.0.0.0:10912"
     metrics.listen = "0.0.0.0:5557"
-    keep_unfinished = "auto"
     [members]
     n0 = "broker-0.brokers.dledger.svc:10911"
     n1 = "broker-1.brokers.dledger.svc:10911"
@@ -136,7 +135,7 @@ spec:
         app.kubernetes.io/name: dledger
         app.kubernetes.io/component: broker
       annotations:
-        checksum/settings: b3453a2f3ebcee3eb273a0bb92cd19fe7f09f75247232f8179a5cdcae2469288
+        checksum/settings: 2ba159ceaf2460f027df597812c95ac977dcc819807bddbc383f966bf5643ce0
         prometheus.io/port: "5557"
         prometheus.io/scrape: "true"
     spec:

@@ -223,7 +223,6 @@ class Layout:
             "data_dir": str(self.data_path(member.node)),
             "namesrv": [self.namesrv_at(site) for site in self.sites],
             "flush": self.flush,
-            "keep_unfinished": "auto",
             **({"drain_ms": 0} if self.stable_addresses else {}),  # There is no load balancer.
             "ledger": ledger,
             "grpc": {"listen": member.grpc_address},

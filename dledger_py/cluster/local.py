@@ -451,9 +451,7 @@ class LocalCluster:
 
     def _create_servers(self, layout: Layout) -> dict[str, ServerProcess]:
         assert self._reservations is not None, "the cluster must be running"
-        # An age limit changes the default of keep_unfinished, so the files' value must not apply.
-        defaults = {"keep_unfinished": ""} if "retention_hours" in self.settings else {}
-        options = _options({**defaults, **self.settings})
+        options = _options(self.settings)
         name_servers = [NAMESRV_OF_SITE[site] for site in layout.sites]
         plans = dict.fromkeys(
             name_servers, (self.modules["namesrv"], _options(self._namesrv_settings()))

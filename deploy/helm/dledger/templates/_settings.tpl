@@ -68,10 +68,6 @@ ledger.join = true
 {{- if and (ne (include "dledger.groupCount" .root) "1") (not (hasKey $values.broker.settings "preferred_leader")) }}
 preferred_leader = "{{ $site.prefix }}0"
 {{- end }}
-{{- /* Beside retention_hours, writing the default would change the meaning of existing values. */}}
-{{- if not (or (hasKey $values.broker.settings "keep_unfinished") (hasKey $values.broker.settings "retention_hours")) }}
-keep_unfinished = "auto"
-{{- end }}
 {{ include "dledger.toml" (dict "table" $values.broker.settings "prefix" "") }}
 [members]
 {{- range until (int .group.members) }}
