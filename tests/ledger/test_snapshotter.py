@@ -122,10 +122,14 @@ async def test_time_spent_on_applying_makes_a_snapshot_due(
         now_s += 5  # Idle time does not count.
         assert (0, False) == (taker.taken, taker._is_snapshot_due())
 
+        monkeypatch.setattr(snapshotter, "STATE_BYTES_PER_INTERVAL", 1)
         await leader.ledger.commit(b"third")
         await group.wait_until(lambda: taker.taken)
 
         assert not taker._is_snapshot_due()
+
+        await commit_all(leader, commands(3))  # A large state is saved less often.
+        assert (1, False) == (taker.taken, taker._is_snapshot_due())
 
 
 async def test_growing_log_is_snapshotted_repeatedly_and_snapshots_survive_a_kill(

@@ -64,6 +64,11 @@ A replay repeats that work, and the size of the entries says little about it. A 
 snapshot is saved replays two intervals: the one that made it due, and the one in which it is taken.
 """
 
+STATE_BYTES_PER_INTERVAL = 16 << 20
+"""A larger state lengthens that interval in proportion. Otherwise, each entry's share of the cost
+of snapshots would grow with the state.
+"""
+
 SLICE_S = 0.002
 """How long snapshot preparation may run on the event loop at a time."""
 
@@ -210,6 +215,7 @@ class Snapshotter:
         self._every_bytes = config.snapshot_every_bytes
         self._run_in_thread = host.run_in_thread
         self._saved = self._mark()
+        self._every_s = APPLY_INTERVAL_S
         self._stopping = False
         self.taken = 0
 
@@ -241,7 +247,7 @@ class Snapshotter:
     def _intervals_since(self, mark: _Mark) -> float:
         return max(
             (self._applier.applied_position - mark.position) / self._every_bytes,
-            (self._applier.busy_s - mark.busy_s) / APPLY_INTERVAL_S,
+            (self._applier.busy_s - mark.busy_s) / self._every_s,
         )
 
     def _is_trim_due(self) -> bool:
@@ -285,6 +291,7 @@ class Snapshotter:
         finally:
             snapshot.end()
         self._saved = captured
+        self._every_s = APPLY_INTERVAL_S * max(1, size / STATE_BYTES_PER_INTERVAL)
         self.taken += 1
         log.info("snapshot.taken", index=point.index, term=point.term, size_bytes=size)
 
