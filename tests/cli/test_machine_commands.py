@@ -173,6 +173,8 @@ async def test_no_advice_harms_a_machine_that_was_rebuilt_at_a_dead_ones_address
             processes.group.swap_addresses("n0", "n3")
             shutil.rmtree(processes.group.config("n3").data_dir)
         await machines.start("n3")
+        findings = str((await Admin(machines.name_server).health()).findings)
+        assert "n0 of broker-a is down: n3 of broker-a responds at" in findings
         replaced = await machines.run(f"replace n0 {machines.address('n3')}")
 
         assert "machine remove" not in replaced.err

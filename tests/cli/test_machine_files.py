@@ -131,6 +131,7 @@ def test_the_files_list_the_machines_that_the_cluster_has_at_this_site(
     ("node", "address", "options", "message"),
     [
         ("n2", "10.0.0.4:1", [], "n2 has no members"),
+        ("n0", "10.0.0.4:1", ["--add=n3=10.0.0.5"], "n3 is already running at 10.0.0.4"),
         ("n0", "", [], "give it with --add n3=HOST"),
         ("n0", "10.0.0.4:2", [], "must use the same port"),
         ("n0", "10.0.0.4:1", ["--add=n4=10.0.0.4"], "must have different addresses"),

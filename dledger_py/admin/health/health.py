@@ -19,7 +19,7 @@ from dledger_py.admin.health.stable_addresses import (
     members_unreachable_error,
     standby_addresses,
 )
-from dledger_py.admin.machines.layout import Group
+from dledger_py.admin.machines.layout import Group, down_if_displaced
 from dledger_py.admin.records import MemberState, NameServerState, StableAddressState
 from dledger_py.admin.requests.membership import (
     at_active_site,
@@ -336,6 +336,8 @@ def _member_report(
     own: Sequence[MemberState],
     gaps: Mapping[str, str],
 ) -> MemberReport:
+    if member.node:
+        member = down_if_displaced(member)
     # A new member's log may still name only former directories, but the group knows its directory.
     is_of_other_group = (
         member not in own

@@ -210,7 +210,8 @@ class Layout:
         """Return the hosts that a load balancer on *node* must know, by node name.
 
         A dead machine is included, unless a running or *added* one has taken over its host.
-        **Raises** ValueError if *node* has no members, or if the machines use different ports.
+        **Raises** ValueError if *node* has no members, if an added name is taken, or if the
+        machines use different ports.
         """
         if node not in self.by_node or not self.by_node[node].members:
             raise ValueError(
@@ -225,6 +226,8 @@ class Layout:
             )
             if is_gone or machine.site != self.by_node[node].site:
                 continue
+            if not machine.is_down and added.get(machine.node, machine.host) != machine.host:
+                raise ValueError(f"{machine.node} is already running at {machine.host}")
             hosts[machine.node] = machine.host
             for name, process in machine.processes.items():
                 port = process.address.rpartition(":")[2]
@@ -300,3 +303,12 @@ def has_data(process: MemberState) -> bool:
 def is_rejoining(process: MemberState) -> bool:
     """Check whether an operator has given up the log of a superseded process."""
     return process.runtime.get("isRejoining") == "true"
+
+
+def down_if_displaced(process: MemberState) -> MemberState:
+    """Treat a process as down if another one has taken over its address."""
+    node = process.runtime.get("raftNode", process.node)
+    group = process.runtime.get("brokerName", process.broker_name)
+    if (node, group) == (process.node, process.broker_name):
+        return process
+    return evolve(process, runtime={}, failure=f"{node} of {group} responds at {process.address}")

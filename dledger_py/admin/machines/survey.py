@@ -8,7 +8,7 @@ import anyio
 from attrs import evolve
 
 from dledger_py.admin.admin import Admin
-from dledger_py.admin.machines.layout import Group, Layout, machines_of
+from dledger_py.admin.machines.layout import Group, Layout, down_if_displaced, machines_of
 from dledger_py.admin.records import NOT_REGISTERED_ID, MemberState, UnknownName
 from dledger_py.admin.requests.membership import by_group, leader_among, parse_pairs
 from dledger_py.admin.requests.requester import map_concurrently
@@ -28,7 +28,9 @@ async def survey(admin: Admin, cluster: str | None, more: Sequence[MemberState] 
     cluster = cluster or await admin.only_cluster()
     deadline = inf
     while True:
-        members = [_checked(member) for member in await admin.cluster_list(cluster=cluster)]
+        members = [
+            down_if_displaced(member) for member in await admin.cluster_list(cluster=cluster)
+        ]
         leaders = {name: leader_among(group) for name, group in by_group(members).items()}
         # The wait starts after the first pass, which takes long if a member does not respond.
         deadline = min(deadline, anyio.current_time() + ELECTION_WAIT_S)
@@ -76,7 +78,7 @@ async def query(admin: Admin, process: MemberState) -> MemberState:
         (state,) = await admin.broker_status(broker_address=process.address)
     except ClientError as error:
         return evolve(process, runtime={}, failure=str(error))
-    return _checked(evolve(process, runtime=state.table, failure=None))
+    return down_if_displaced(evolve(process, runtime=state.table, failure=None))
 
 
 async def query_all(admin: Admin, processes: Iterable[MemberState]) -> tuple[MemberState, ...]:
@@ -92,12 +94,3 @@ def _waiting(group: str, node: str) -> MemberState:
         node=node,
         runtime={},
     )
-
-
-def _checked(process: MemberState) -> MemberState:
-    """Treat a process as down if another one has taken over its address."""
-    node = process.runtime.get("raftNode", process.node)
-    group = process.runtime.get("brokerName", process.broker_name)
-    if (node, group) == (process.node, process.broker_name):
-        return process
-    return evolve(process, runtime={}, failure=f"{node} of {group} responds at {process.address}")

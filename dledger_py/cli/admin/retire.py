@@ -121,7 +121,10 @@ def retire_broker_group(
         for address, reason in kept.items():
             hint(f"repeat the command for {address}, which still has data because {reason}")
         if remove and blocking:
-            fail(f"{name} was not removed; wait, or give up what is left with --abandon NAME")
+            fail(
+                f"{name} was not removed; wait for its consumers, resend or discard its dead "
+                "letters, or give up what is left with --abandon NAME"
+            )
 
     run_admin(name_servers, run)
 

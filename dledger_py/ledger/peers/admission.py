@@ -89,7 +89,8 @@ class Admission:
             advice=f"{peer} expects a different data directory for {node}, so this one must have "
             "been wiped or swapped. Restore the original directory, or replace the member "
             f"(dledger admin replaceMember -m {node}). If both have left the group, delete the "
-            f"old data of {peer} instead (dledger machine remove ADDRESS)",
+            f"old data of {peer} instead (dledger machine remove ADDRESS), provided that its "
+            "machine has no member of any other group",
         )
 
     def on_rejected_by_peer(self, peer: str, reason: str) -> None:
