@@ -6,6 +6,7 @@ from attrs import define
 
 from dledger_py.broker.state.codec import encode_command
 from dledger_py.broker.state.commands.log import TrimLog
+from dledger_py.broker.state.rule_changes import RuleChanges
 from dledger_py.broker.state.snapshot import SnapshotPoint, encode_snapshot, restore_snapshot
 from dledger_py.remoting.commands.groups import CreateGroup, GroupConfig
 from dledger_py.remoting.commands.json_bodies import encode_body
@@ -83,6 +84,8 @@ class OrderingHarness(PopHarness):
     def trim(self, topic: str, first_offset: int) -> None:
         """Trim queue 0 of a topic, or the lite index."""
         starts = ((topic, 0, first_offset),)
+        # TrimLog needs no plan, but is declined once a reset has counted as a change of the rules.
+        self.machine.archive.rules_version, self.machine.archive.rule_changes = 0, RuleChanges()
         self.apply(TrimLog(stamped_ms=self.now_ms, index=0, position=0, queues=starts))
 
     def restore_own_snapshot(self) -> None:
