@@ -16,25 +16,21 @@ INSTALL := $(BIN)/python -m pip install --disable-pip-version-check --editable
 # Tests start hundreds of processes. Without cached bytecode, each process would compile every module.
 unexport PYTHONDONTWRITEBYTECODE
 
-# The comment after a target is its line in `make help`. With the prefix "suite:" or "bench:", it is instead a line in
-# the list of `make suite` or `make bench`, which select the target by its name without "test-" or "bench-".
-described  = sed -n 's/^\([a-z-]*\):[^\#]*\#\# $1/\1\t/p' Makefile
-SUITES     := $(shell $(call described,suite: ) | cut -f 1)
-BENCHMARKS := $(shell $(call described,bench: ) | cut -f 1)
+# The comment after a target is its line in `make help`. With the prefix "suite:", it is instead a line in the list of
+# `make suite`, which selects the target by its name without "test-".
+described = sed -n 's/^\([a-z-]*\):[^\#]*\#\# $1/\1\t/p' Makefile
+SUITES   := $(shell $(call described,suite: ) | cut -f 1)
 
 .PHONY: help setup dev cluster check pytest pytest-pure pytest-sim test test-slow suite sim chaos bench docs
-.PHONY: clean release-check freeze dist image base-image manifest deploy-files bench-work-queues $(SUITES) $(BENCHMARKS)
+.PHONY: clean release-check freeze dist image base-image manifest deploy-files $(SUITES)
 
 help:            ## List the main targets
-	@$(call described,) | grep -Ev '\s(suite|bench): ' | expand -t 15
+	@$(call described,) | grep -v '\ssuite: ' | expand -t 15
 	@echo
 	@echo "docs/internals/testing.md and benchmarks.md describe all options, and what each target needs."
 
 # NAME counts only on the command line, because some systems set it in the environment.
 CHOSEN := $(if $(filter command,$(origin NAME)),$(NAME))
-select  = $(if $(word 2,$(CHOSEN)),,$(filter $1,$2))
-refuse  = @{ echo "Usage: make $@ NAME=..., with one of these names:"; \
-	$(call described,$@: ) | sed -E 's/^(test-|bench-)?/  /' | sort | expand -t 18; } >&2; exit 2
 
 BUILD_INPUTS := pyproject.toml $(wildcard dledger_py/native/*.[ch])
 $(BIN)/pip:
@@ -98,8 +94,12 @@ test: $(READY)   ## Run the checks and the first tier of tests
 test-slow: $(READY)  ## Run the second tier of tests, which `make test` leaves out
 	@$(MAKE) --no-print-directory --jobs 2 pytest pytest-sim TIER=second IGNORED=tests/sim
 
-suite: $(call select,$(SUITES),test-$(CHOSEN) $(CHOSEN))  ## Run a long test suite, such as NAME=celery. Without NAME, list the suites
-	$(if $^,,$(refuse))
+CHOSEN_SUITE := $(if $(word 2,$(CHOSEN)),,$(filter $(SUITES),test-$(CHOSEN) $(CHOSEN)))
+suite: $(CHOSEN_SUITE)  ## Run a long test suite, such as NAME=celery. Without NAME, list the suites
+ifeq ($(CHOSEN_SUITE),)
+	@{ echo "Usage: make suite NAME=..., with one of these names:"; \
+		$(call described,suite: ) | sed -E 's/^(test-)?/  /' | sort | expand -t 18; } >&2; exit 2
+endif
 
 test-all:        ## suite: The checks and both tiers of tests, with every crash point and simulation seed
 	@$(MAKE) --no-print-directory test test-slow PYTEST_OPTIONS=--exhaustive
@@ -234,93 +234,18 @@ chaos: $(READY)  ## Inject faults into a real cluster under load. Options: SCENA
 	$(BIN)/python -m chaos $(SCENARIO) $(CHAOS)
 	$(if $(strip $(CHAOS) $(filter-out file,$(origin SCENARIO))),,$(BIN)/python -m chaos group-outages)
 
-# The options that the benchmarks share. docs/internals/benchmarks.md says which benchmark accepts which.
-BENCH = $(BIN)/python -m bench
-BENCH_OPTIONS = $(if $(SCALE),--scale $(SCALE)) $(if $(FLUSH),--flush $(FLUSH)) $(if $(ROUNDS),--rounds $(ROUNDS)) \
-	$(if $(OUT),--out $(OUT))
-BENCH_WITH = $(if $(WITH),--with $(WITH))
-
-bench: $(call select,$(BENCHMARKS) bench-work-queues,bench-$(or $(CHOSEN),throughput))  ## Measure throughput, or run a benchmark such as NAME=calls. NAME=help lists them
-	$(if $^,,$(refuse))
-
-bench-throughput: $(READY)  ## bench: The throughput and latency of a local cluster (the default)
-	$(BENCH) throughput $(BENCH_OPTIONS)
-
-bench-calls: $(READY)  ## bench: The Python calls and bytecodes of a lone request
-	$(BENCH) calls $(LOAD) $(if $(TOP),--top $(TOP)) $(BENCH_WITH) $(BENCH_OPTIONS)
-
-bench-cpu: $(READY)  ## bench: The members' CPU time and memory at 500 lone sends per second
-	$(BENCH) cpu $(BENCH_WITH) $(BENCH_OPTIONS)
-
-RUN ?= queues
-bench-scale: $(READY)  ## bench: The cost of many queues, many connections, a large log and large tables
-	$(BENCH) scale $(RUN) $(BENCH_OPTIONS)
-
-bench-versus: $(READY)  ## bench: This checkout against another, which WITH names
-	$(BENCH) versus $(WITH) $(if $(SIGNED),--signed) $(if $(POPS),--loads pops) $(BENCH_OPTIONS)
-
-bench-pop-modes: $(READY)  ## bench: Order per key, priorities and lite topics
-	$(BENCH) pop-modes $(LOAD) $(BENCH_WITH) $(BENCH_OPTIONS)
-
-bench-work-queues: bench-pop-modes
-
-bench-archive: $(READY)  ## bench: The cost of the archive
-	$(BENCH) archive $(LOAD) $(if $(GB),--gb $(GB)) $(BENCH_WITH) $(BENCH_OPTIONS)
-
-bench-worker: $(READY)  ## bench: The worker against a plain consumer loop, Celery and Dramatiq
-	$(INSTALL) '.[bench-worker]' --quiet
-	$(BENCH) worker $(SYSTEMS) $(BENCH_OPTIONS)
-
-bench-quotas: $(READY)  ## bench: The effect of a client with a quota on a neighbour
-	$(BENCH) quotas $(BENCH_OPTIONS)
-
-bench-bad-jobs: $(READY)  ## bench: The wait of healthy messages behind a hot key and behind retries
-	$(BENCH) bad-jobs $(LOAD) $(BENCH_OPTIONS)
-
-bench-timers: $(READY)  ## bench: The effect of a flood of timers on other topics
-	$(BENCH) timers $(LOAD) $(BENCH_OPTIONS)
-
-bench-standby: $(READY)  ## bench: The cost, lag, switch and promotion of a standby site
-	$(BENCH) standby $(LOAD) $(BENCH_OPTIONS)
-
-bench-groups: $(READY)  ## bench: Several groups on a machine, idle members, and moving a member
-	$(BENCH) groups $(LOAD) $(BENCH_OPTIONS)
-
-bench-forwarding: $(READY)  ## bench: Sends through a follower, with access control and TLS
-	$(BENCH) forwarding $(LOAD) $(BENCH_OPTIONS)
-
-bench-client: $(READY)  ## bench: The client's CPU time per send under Trio and asyncio
-	$(BENCH) client $(BENCH_OPTIONS)
-
-bench-migration: $(READY)  ## bench: The offline import against a plain copy
-	$(BENCH) migration $(if $(MEGABYTES),--megabytes $(MEGABYTES)) $(if $(MEMBERS),--members $(MEMBERS)) $(BENCH_OPTIONS)
-
-bench-dev: $(READY)  ## bench: The startup time of `dledger dev`
-	$(BENCH) dev $(BENCH_OPTIONS)
-
-bench-console: $(READY)  ## bench: The console with 10,000 topics, and its effect on a loaded cluster
-	$(BENCH) console $(BENCH_OPTIONS)
-
-bench-grpc: $(READY)  ## bench: The CPU time and memory of our gRPC proxy and Apache's
-	$(BENCH) grpc $(BENCH_OPTIONS)
-
-bench-tls: $(READY)  ## bench: The cost of TLS
-	$(BENCH) tls $(BENCH_OPTIONS)
-
-bench-scrape: $(READY)  ## bench: The cost of a metrics scrape
-	$(BENCH) scrape $(BENCH_OPTIONS)
-
-bench-ledger-path: $(READY)  ## bench: The ledger alone
-	$(BENCH) ledger-path $(BENCH_OPTIONS)
-
-bench-fixtures: $(READY)  ## bench: The cost of the pytest fixtures
-	$(BENCH) fixtures $(BENCH_OPTIONS)
-
-BENCH_PEERS = $(if $(PEERS),--peers $(PEERS)) \
-	$(if $(WORKLOADS),--workloads $(WORKLOADS)) \
+# A benchmark refuses an option that does not apply to it. See docs/internals/benchmarks.md.
+BENCH = $(LOAD) $(RUN) $(SYSTEMS) $(if $(SCALE),--scale $(SCALE)) $(if $(FLUSH),--flush $(FLUSH)) \
+	$(if $(ROUNDS),--rounds $(ROUNDS)) $(if $(OUT),--out $(OUT)) $(if $(WITH),--with $(WITH)) \
+	$(if $(TOP),--top $(TOP)) $(if $(SIGNED),--signed) $(if $(POPS),--loads pops) $(if $(GB),--gb $(GB)) \
+	$(if $(MEGABYTES),--megabytes $(MEGABYTES)) $(if $(MEMBERS),--members $(MEMBERS)) \
+	$(if $(PEERS),--peers $(PEERS)) $(if $(WORKLOADS),--workloads $(WORKLOADS)) \
 	$(if $(CACHE),--cache $(CACHE)) $(if $(WARM_UP),--warm-up $(WARM_UP))
-bench-peers: $(READY)  ## bench: A comparison with RocketMQ, Kafka, RabbitMQ and NATS
-	$(BENCH) peers $(BENCH_PEERS) $(BENCH_WITH) $(BENCH_OPTIONS)
+bench: bench-$(or $(firstword $(CHOSEN)),throughput)  ## Measure throughput, or run a benchmark such as NAME=calls. NAME=help lists them
+
+bench-%: $(READY)
+	$(if $(filter worker,$*),$(INSTALL) '.[bench-worker]' --quiet)
+	$(BIN)/python -m bench $* $(strip $(BENCH))
 
 INTEROP = $(if $(CLIENTS),--clients $(CLIENTS)) $(if $(SCENARIOS),--scenarios $(SCENARIOS)) \
 	$(if $(CHECKS),--checks $(CHECKS)) $(if $(filter-out 0,$(SECURE)),--secure) \

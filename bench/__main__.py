@@ -1,6 +1,6 @@
 """`python -m bench [NAME] [OPTIONS]` runs a benchmark. The default is `throughput`.
 
-`python -m bench NAME --help` describes its method and its options.
+`python -m bench help` lists them, and `python -m bench NAME --help` describes one and its options.
 """
 
 import sys
@@ -27,7 +27,7 @@ def find(name: str) -> Benchmark:
 
 
 def main(arguments: list[str]) -> int:
-    if arguments[:1] in (["-h"], ["--help"]):
+    if arguments[:1] in (["help"], ["-h"], ["--help"]):
         print(
             __doc__, *(f"  {n:12} {find(n).description.splitlines()[0]}" for n in NAMES), sep="\n"
         )

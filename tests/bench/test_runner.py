@@ -120,4 +120,3 @@ def test_every_benchmark_parses_its_defaults_and_is_in_the_manual():
         assert name == find(name).name
         assert 1 == find(name).parse([]).scale
         assert f"| `{name}` |" in manual
-    assert set(re.findall(r"\$\(BENCH\) (\S+)", (ROOT / "Makefile").read_text())) == set(NAMES)

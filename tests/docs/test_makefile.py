@@ -44,27 +44,13 @@ def test_the_help_fits_on_one_screen() -> None:
     assert [] == [line for line in lines if len(line) > 100]
 
 
-@pytest.mark.parametrize(
-    ("selector", "name", "target"),
-    [
-        ("bench", "calls", "bench-calls"),
-        ("bench", "pop-modes", "bench-work-queues"),
-        ("bench", "work-queues", "bench-work-queues"),
-        ("bench", "archive", "bench-archive"),
-        ("suite", "archive", "test-archive"),
-        ("suite", "celery", "test-celery"),
-        ("suite", "awkward", "test-awkward"),
-        ("suite", "interop", "interop"),
-    ],
-)
-def test_a_name_runs_the_same_commands_as_its_target(selector: str, name: str, target: str) -> None:
-    assert commands(target) == commands(selector, f"NAME={name}")
+def test_a_benchmark_gets_its_options_by_either_spelling() -> None:
+    assert commands("bench", "NAME=calls").endswith(" -m bench calls a --scale 2 --with b\n")
+    assert commands("bench", "NAME=calls") == commands("bench-calls")
 
 
 @pytest.mark.slow
 def test_every_name_runs_the_same_commands_as_its_target() -> None:
-    for name in BENCHMARKS:
-        assert commands(f"bench-{name}") == commands("bench", f"NAME={name}")
     for name, target in SUITES.items():
         assert commands(target) == commands("suite", f"NAME={name}")
 
@@ -75,7 +61,7 @@ def test_a_name_in_the_environment_is_ignored() -> None:
 
 @pytest.mark.parametrize(
     "arguments",
-    [["suite"], ["suite", "NAME=clean"], ["suite", "NAME=no fuzz"], ["bench", "NAME=%"]],
+    [["suite"], ["suite", "NAME=clean"], ["suite", "NAME=no fuzz"]],
     ids=" ".join,
 )
 def test_a_missing_or_unknown_name_lists_the_names_and_fails(arguments: list[str]) -> None:
@@ -83,7 +69,7 @@ def test_a_missing_or_unknown_name_lists_the_names_and_fails(arguments: list[str
 
     assert (2, "") == (done.returncode, done.stdout)
     listed = re.findall(r"^  (\S+) +\w", done.stderr, re.MULTILINE)
-    assert sorted(SUITES if arguments[0] == "suite" else BENCHMARKS) == sorted(listed)
+    assert sorted(SUITES) == sorted(listed)
 
 
 def test_the_manual_describes_every_suite_and_uses_only_existing_names() -> None:
