@@ -130,7 +130,10 @@ class ClientTls:
             check_dates(settings.certificate)
             expires = first_expiry(settings.certificate, settings.ca)
         if settings.connect and settings.mode != "disabled":
-            files.do_tls_handshake(outgoing, listening)  # Simulate a peer with the same settings.
+            # Simulate a peer with the same settings. The name that it would dial is unknown.
+            peer = make_context(files, ssl.PROTOCOL_TLS_CLIENT)
+            peer.check_hostname = False
+            files.do_tls_handshake(peer, listening)
         return _Contexts(listening=listening, outgoing=outgoing, expires=expires)
 
 

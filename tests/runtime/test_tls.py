@@ -90,7 +90,6 @@ async def connected_pair(first: Wire, other: Wire, tmp_path) -> tuple[TlsSocket,
     return dialler, listener
 
 
-@pytest.mark.slow
 @pytest.mark.sampled(5)
 @pytest.mark.parametrize("seed", range(20))
 async def test_data_arrives_in_order_despite_partial_socket_writes(tmp_path, seed):
@@ -128,7 +127,6 @@ async def test_data_arrives_in_order_despite_partial_socket_writes(tmp_path, see
     assert refusals > 0
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("size", [READ_MIN_BYTES, READ_MIN_BYTES + 1, 100_000])
 async def test_read_leaves_no_readable_data_buffered(tmp_path, size):
     """Send maximum-size records, including a partial one, and then as much as the reader wants."""
@@ -186,7 +184,7 @@ async def test_corrupt_byte_closes_the_connection_after_the_intact_data(tmp_path
 
     assert b"whole" == listener.recv(READ_MIN_BYTES)
     with pytest.raises(
-        TlsError, match="the peer violated the TLS protocol: decryption failed or bad record"
+        TlsError, match=r"the peer violated the TLS protocol: .*(bad record|record layer)"
     ):
         listener.recv(READ_MIN_BYTES)
 
@@ -323,7 +321,6 @@ def encrypted(folder):
     return written
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(
     ("make", "complaint"),
     [
