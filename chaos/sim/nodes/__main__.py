@@ -24,8 +24,11 @@ SHRINK_RUNS = 60
 
 RUNS_PER_REPORT = 20
 
-EXTRA_RUNS_MAX = 30
+EXTRA_RUNS_MAX = 50
 """How many more seeds `--all-pairs` may run for the pairs that are still missing."""
+
+CANDIDATE_SEEDS = 1000
+"""The number of seeds from which those runs are chosen."""
 
 SUMS = (
     "acknowledged",
@@ -155,12 +158,15 @@ def _results(options: argparse.Namespace) -> Iterator[Result]:
 
 
 def _results_for_missing_pairs(options: argparse.Namespace, totals: Totals) -> Iterator[Result]:
-    """Run those of the following seeds that draw a pair which no run has exercised yet."""
-    seeds = count(options.seed + totals.runs)
+    """Run those of the following seeds that draw the most pairs which no run has exercised yet."""
+    first = options.seed + totals.runs
+    drawn = {seed: mix_of(seed).features for seed in range(first, first + CANDIDATE_SEEDS)}
     for _ in range(EXTRA_RUNS_MAX):
         if not (missing := totals.coverage.missing()):
             return
-        seed = next(seed for seed in seeds if mix_of(seed).features.issuperset(missing[0]))
+        gains = {seed: sum(map(features.issuperset, missing)) for seed, features in drawn.items()}
+        seed = max(gains, key=gains.__getitem__)
+        del drawn[seed]
         yield run(seed, members_of(seed), options.seconds)
 
 

@@ -3,8 +3,7 @@
 None of them has a workload, a plan or a check of its own. They are hunted with the same random runs
 as any other seed. `python -m chaos.sim.nodes.delivery_mutants` runs the seeds that are known to
 find them, without a second site or an awkward situation. If a change in the code has altered such a
-run, it tries other task orders, and then other seeds with the same features. It also hunts
-`site_mutants` and `group_mutants`.
+run, it tries other task orders, and then other seeds with the same features.
 """
 
 from __future__ import annotations
@@ -16,7 +15,6 @@ from typing import Any
 
 from chaos.doubles.memory_store import MemoryStore
 from chaos.sim.mutants.mutant import Patch
-from chaos.sim.nodes import group_mutants, site_mutants
 from chaos.sim.nodes.archive_mutants import keep_for_no_time
 from chaos.sim.nodes.mix import SITES, SITUATIONS, Feature, Mix, Workload
 from chaos.sim.nodes.mutants import Mutant, hunt
@@ -135,7 +133,7 @@ MUTANTS = (
 def main() -> int:
     """Hunt each mutant. Return 1 if any survives."""
     survivors = 0
-    for mutant in (*MUTANTS, *site_mutants.MUTANTS, *group_mutants.MUTANTS):
+    for mutant in MUTANTS:
         result = hunt(mutant)
         survivors += result is None
         print(f"{'caught' if result else 'SURVIVED':9} {mutant.name}", flush=True)

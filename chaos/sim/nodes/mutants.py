@@ -64,6 +64,8 @@ def hunt(mutant: Mutant) -> Result | None:
                 schedule=schedule,
             )
             if result.violation and result.violation.startswith(mutant.finding):
+                if seed != mutant.first_seed:
+                    print(f"To shorten the hunt for {mutant.name!r}, start it at seed {seed}.")
                 return result
     return None
 
@@ -206,7 +208,7 @@ MUTANTS = (
         ),
         faults=POWER_CUTS,
         seeds=60,  # About one seed in fifteen catches it.
-        first_seed=29,
+        first_seed=30,
     ),
     Mutant(
         name="messages from before a member was replaced still count",

@@ -33,15 +33,15 @@ def _mutant(name: str, finding: str, first_seed: int, *patches: Patch) -> Mutant
 
 
 MUTANTS = (
-    _mutant("a reset ends ordered leases", "W44", 0, (pop_resets, "KEPT_LEASES", HIGHEST + 1)),
+    _mutant("a reset ends ordered leases", "W44", 9, (pop_resets, "KEPT_LEASES", HIGHEST + 1)),
     _mutant(
         "a lock ignores ordered leases",
         "W44",
-        3,
+        4,
         (locks, "may_lock", lambda *_args: True),
         (redeployed_group, "KINDS", {"ordered_push": 1, "message_group": 1}),
     ),
-    _mutant("an ordered pop ignores locks", "W44", 0, (Locks, "get", lambda *_args: None)),
+    _mutant("an ordered pop ignores locks", "W44", 1, (Locks, "get", lambda *_args: None)),
     _mutant(
         "a resent dead letter runs beside its key",
         "W44",
@@ -51,14 +51,14 @@ MUTANTS = (
     _mutant(
         "a waiting retry blocks another kind of pop",
         "W45",
-        0,
+        1,
         (handovers, "MODE_CHANGES", HIGHEST + 1),
         (redeployed_group, "KINDS", {"queue": 1, "pop": 1}),  # Few other changes show the bug.
     ),
     _mutant(
         "retries stay in the retry topic of the other kind of consumer",
         "W45",
-        0,
+        1,
         (StrandedRetries, "_stranded_queues", lambda _self: ()),
     ),
     _mutant(

@@ -105,6 +105,7 @@ MUTANTS = (
         (rebuild, "_replay", replay_without_links),
         mix=Mix.of(Workload.SEQUENCES, Feature.TRIMMING),
         faults=LOST_QUEUES,
+        first_seed=10,
         seeds=80,  # About one seed in ten catches this mutant.
         seconds=10.0,
     ),

@@ -183,11 +183,14 @@ MUTANTS = (
         (_disaster(_ONLY_NAME_SERVER_REACHED, for_s=20.0),),
         (SiteControl, "learn_of_promotion", lambda *_args: None),
     ),
-    _mutant(
-        "the old site ignores the promoted leader",
-        "W33",
-        (_disaster(EXAMPLES["isolated site"]),),
-        (Driver, "_learn_term", lambda *_args: None),
+    evolve(
+        _mutant(
+            "the old site ignores the promoted leader",
+            "W33",
+            (_disaster(EXAMPLES["isolated site"]),),
+            (Driver, "_learn_term", lambda *_args: None),
+        ),
+        first_seed=9,
     ),
     evolve(
         _mutant(
