@@ -11,7 +11,11 @@ BIN    := $(VENV)/bin
 DLEDGER := $(BIN)/dledger
 READY   := $(BIN)/ruff
 SPHINX  := $(BIN)/sphinx-build
-INSTALL := $(BIN)/python -m pip install --disable-pip-version-check --editable
+PIP     := $(BIN)/python -m pip install --disable-pip-version-check
+# This installs an extra without building the C extension again. Python compiles the few modules that it imports.
+INSTALL := $(PIP) --no-compile --only-deps
+# One run reports the failures of all its steps.
+KEEP_GOING := --no-print-directory --keep-going
 
 # Tests start hundreds of processes. Without cached bytecode, each process would compile every module.
 unexport PYTHONDONTWRITEBYTECODE
@@ -22,6 +26,7 @@ described = sed -n 's/^\([a-z-]*\):[^\#]*\#\# $1/\1\t/p' Makefile
 SUITES   := $(shell $(call described,suite: ) | cut -f 1)
 
 .PHONY: help setup dev cluster check pytest pytest-pure pytest-sim test test-slow suite sim chaos bench docs
+.PHONY: check-format check-lint check-imports check-types quick costs
 .PHONY: clean release-check freeze dist image base-image manifest deploy-files $(SUITES)
 
 help:            ## List the main targets
@@ -38,20 +43,20 @@ $(BIN)/pip:
 
 $(DLEDGER): $(BUILD_INPUTS) | $(BIN)/pip
 	@echo "Installing dledger-py and its dependencies into $(VENV) (about 95 MB, once)"
-	$(INSTALL) .
+	$(PIP) --editable .
 	@touch $@
 
-# One call of pip builds the C extension only once. Python compiles the few modules that are used on first import.
-# The pip that comes with Python 3.11 takes twice as long to install these packages as a current one.
+# The C extension is built while the packages are downloaded. What the two installations use is upgraded first.
 $(READY): $(BUILD_INPUTS) | $(BIN)/pip
 	@echo "Installing dledger-py and the tools for checks, tests and benchmarks into $(VENV) (about 400 MB, once)"
-	$(BIN)/python -m pip install --disable-pip-version-check --quiet --no-compile 'pip>=26'
-	$(INSTALL) '.[dev]' --no-compile
+	$(PIP) --quiet --no-compile 'pip>=26.3' 'setuptools>=77'
+	$(PIP) --quiet --no-deps --editable . & $(INSTALL) '.[dev]'; status=$$?; wait $$! && exit $$status
 	@touch $(DLEDGER) $@
 
 $(SPHINX): pyproject.toml | $(DLEDGER)
 	@echo "Installing the documentation tools into $(VENV)"
-	$(INSTALL) '.[docs]' --no-compile
+	$(PIP) --quiet --no-compile 'pip>=26.3'
+	$(INSTALL) '.[docs]'
 	@touch $@
 
 setup: $(READY)  ## Create .venv and install the project with its development tools
@@ -66,22 +71,35 @@ cluster: $(DLEDGER)  ## Run three brokers and a name server until Ctrl-C. Option
 # Parallel type checking uses a quarter more CPU time, so `make test`, which keeps the cores busy, turns it off.
 MYPY_OPTIONS := --num-workers auto
 check: $(READY)  ## Check formatting, lint rules, types and import contracts
+	@$(MAKE) $(KEEP_GOING) check-format check-lint check-imports check-types
+check-format: $(READY)
 	$(BIN)/ruff format --check .
+check-lint: $(READY)
 	$(BIN)/ruff check .
-	$(BIN)/mypy $(MYPY_OPTIONS)
+check-imports: $(READY)
 	$(BIN)/lint-imports
+check-types: $(READY)
+	$(BIN)/mypy $(MYPY_OPTIONS)
 
-# Use more workers than cores, because tests spend part of their time waiting, especially on an awkward cluster.
-# Each worker costs about 9 s of CPU time, because it collects all the tests.
+SINCE ?= HEAD
+quick: $(READY)  ## Check and test only the files that differ from a commit. Options: SINCE
+	@$(BIN)/python -m tests.budget.quick '$(SINCE)'
+
+costs: $(READY)  ## Measure new and changed tests, which decides their tier. Options: TESTS
+	@$(BIN)/python -m tests.budget $(TESTS)
+
+# Use more workers than cores, because tests spend part of their time waiting, especially the expensive ones.
+# Each worker takes its own share of the files (see tests/budget/plugin.py).
 TIER    := all
-WORKERS ?= $(shell expr $$(nproc) + $(if $(filter all,$(TIER)),5,2))
+TESTS   :=
+WORKERS ?= $(shell expr $$(nproc) + $(if $(filter first,$(TIER)),1,3))
 pytest: $(READY)
-	$(BIN)/python -m pytest --numprocesses $(WORKERS) --dist loadfile --no-loadscope-reorder \
-		--tier $(TIER) $(addprefix --ignore=,$(IGNORED)) --durations 10 $(PYTEST_OPTIONS)
+	$(BIN)/python -m pytest --numprocesses $(WORKERS) --dist each --tier $(TIER) \
+		$(addprefix --ignore=,$(IGNORED)) --durations 10 $(PYTEST_OPTIONS) $(TESTS)
 
 # Simulations do not depend on real time, so they get the CPU time that the other tests leave unused.
 pytest-sim: $(READY)
-	nice -n 15 $(BIN)/python -m pytest --numprocesses $$(nproc) --dist loadfile -m slow --durations 10 \
+	nice -n 15 $(BIN)/python -m pytest --numprocesses $$(nproc) --dist worksteal --tier $(TIER) --durations 10 \
 		$(PYTEST_OPTIONS) tests/sim
 
 pytest-pure: $(READY)
@@ -89,10 +107,10 @@ pytest-pure: $(READY)
 		tests/broker/consume/test_pull_handler.py tests/ledger/test_peer_frames.py
 
 test: $(READY)   ## Run the checks and the first tier of tests
-	@$(MAKE) --no-print-directory --jobs 2 check pytest pytest-pure MYPY_OPTIONS= TIER=first
+	@$(MAKE) $(KEEP_GOING) --jobs 2 check pytest pytest-pure MYPY_OPTIONS= TIER=first
 
 test-slow: $(READY)  ## Run the second tier of tests, which `make test` leaves out
-	@$(MAKE) --no-print-directory --jobs 2 pytest pytest-sim TIER=second IGNORED=tests/sim
+	@$(MAKE) $(KEEP_GOING) --jobs 2 pytest pytest-sim TIER=second IGNORED=tests/sim
 
 CHOSEN_SUITE := $(if $(word 2,$(CHOSEN)),,$(filter $(SUITES),test-$(CHOSEN) $(CHOSEN)))
 suite: $(CHOSEN_SUITE)  ## Run a long test suite, such as NAME=celery. Without NAME, list the suites
@@ -102,7 +120,7 @@ ifeq ($(CHOSEN_SUITE),)
 endif
 
 test-all:        ## suite: The checks and both tiers of tests, with every crash point and simulation seed
-	@$(MAKE) --no-print-directory test test-slow PYTEST_OPTIONS=--exhaustive
+	@$(MAKE) $(KEEP_GOING) test test-slow PYTEST_OPTIONS=--exhaustive
 
 SITUATIONS ?= follower,gap
 test-awkward: $(READY)  ## suite: A sample of the tests of clients and tools, on an awkward cluster

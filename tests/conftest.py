@@ -1,13 +1,10 @@
-"""The tiers and samples of the tests, and a shared cluster for tests that do not stop servers.
-
-`make test` runs the first tier, and `make test-slow` runs the tests that are marked `slow`.
+"""The samples of the tests, and a shared cluster for tests that do not stop servers.
 
 `make test` runs a different sample of the crash points and simulation seeds each time. To repeat a
 sample, pass the seed from the report header, as in `pytest --sample-seed 42`. `make suite NAME=all`
 runs all of them.
 """
 
-import fcntl
 import gc
 import os
 import socket
@@ -16,7 +13,7 @@ from collections.abc import Callable, Iterable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing
 from itertools import groupby
-from math import inf
+from math import ceil, inf
 from random import Random, SystemRandom
 from typing import Any
 
@@ -35,33 +32,26 @@ from dledger_py.runtime import freezes
 from dledger_py.runtime.process import freeze_heap
 from dledger_py.storage.files import RealFile, RealFiles
 from tests import log_lines
+from tests.budget import plugin as budget
 from tests.forked_servers import ForkServer
 from tests.polling import PATIENCE_S
 
-pytest_plugins = ["tests.awkward.plugin"]
+pytest_plugins = ["tests.awkward.plugin", "tests.budget.plugin"]
 
 CLUSTER_SETTINGS = {"transaction_timeout_ms": "500"}
 """The check-back for an unfinished transaction comes soon."""
 
-SLOW_DIRECTORIES = ("tests/e2e/", "tests/integrations/", "tests/released/", "tests/sim/")
-"""Their files run first, so that no worker starts a long file when the others are about to end."""
-
-AWKWARD_SAMPLE_DIVISOR = 6
-"""An awkward run uses a sixth of its files, unless it is exhaustive or names some."""
+AWKWARD_SAMPLE_DIVISOR = 10
+"""By default, an awkward run uses a tenth of its files, unless it is exhaustive or names some."""
 
 
 def pytest_addoption(parser: pytest.Parser) -> None:
     parser.addoption(
         "--exhaustive", action="store_true", help="run every crash point and seed, at full size"
     )
+    parser.addoption("--sample-files", type=int, metavar="N", help="run one test file in N")
     parser.addoption(
         "--sample-seed", type=int, help="run the sample of the run that printed this seed"
-    )
-    parser.addoption(
-        "--tier",
-        choices=("first", "second", "all"),
-        default="all",
-        help="run only this tier, unless paths are given; the second has the tests marked `slow`",
     )
 
 
@@ -94,18 +84,6 @@ def pytest_report_header(config: pytest.Config) -> str:
 def pytest_terminal_summary(terminalreporter: Any, config: pytest.Config) -> None:
     if terminalreporter.stats.get("failed"):
         terminalreporter.write_line(f"These tests ran with {_sample_of(config)}.")
-    if _tier_of(config) == "first":
-        line = "The second tier (the tests marked `slow`) did not run. `make test-slow` runs it."
-        terminalreporter.write_line(line, yellow=True)
-
-
-def _tier_of(config: pytest.Config) -> str:
-    """Return the tier to run. Whoever names a path gets all of its tests."""
-    return "all" if config.option.file_or_dir else config.option.tier
-
-
-def _is_in_tier(item: pytest.Item, tier: str) -> bool:
-    return tier in ("all", "second" if item.get_closest_marker("slow") else "first")
 
 
 def _sample_of(config: pytest.Config) -> str:
@@ -135,34 +113,29 @@ def exhaustive(pytestconfig: pytest.Config) -> bool:
     return pytestconfig.option.exhaustive
 
 
+@pytest.hookimpl(wrapper=True)
+def pytest_collection(session: pytest.Session) -> Any:
+    """Choose the files before any of them is imported."""
+    config = session.config
+    files = budget.requested_files(config)
+    is_awkward_suite = config.option.awkward and not config.option.file_or_dir
+    divisor = config.option.sample_files or (AWKWARD_SAMPLE_DIVISOR if is_awkward_suite else 1)
+    budget.collect_only(config, some(config, "files", files, ceil(len(files) / divisor)))
+    return (yield)
+
+
 def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:
     """Keep only this run's tier, and `count` parameter sets of a test marked `sampled(count)`."""
-    items.sort(key=lambda item: not item.nodeid.startswith(SLOW_DIRECTORIES))
     kept: list[pytest.Item] = []
     for name, group in groupby(items, key=lambda item: item.nodeid.partition("[")[0]):
         cases = list(group)
         marker = cases[0].get_closest_marker("sampled")
         kept += some(config, name, cases, *marker.args) if marker else cases
-    # Sampling comes first, so that the tiers divide the same sample between them.
-    kept = [item for item in kept if _is_in_tier(item, _tier_of(config))]
-    if config.option.awkward and not config.option.file_or_dir:
-        files = sorted({item.path for item in kept})
-        sampled_files = some(config, "awkward", files, len(files) // AWKWARD_SAMPLE_DIVISOR)
-        kept = [item for item in kept if item.path in sampled_files]
+    kept = list(filter(budget.is_in_tier, kept))
     if len(kept) < len(items):
         chosen = set(kept)
         config.hook.pytest_deselected(items=[item for item in items if item not in chosen])
         items[:] = kept
-
-
-@pytest.hookimpl(wrapper=True)
-def pytest_make_collect_report(collector: pytest.Collector) -> Any:
-    """Let one worker rewrite a file's assertions, while the others wait for its bytecode."""
-    if isinstance(collector, pytest.Module):
-        with collector.path.open() as file:
-            fcntl.flock(file, fcntl.LOCK_EX)
-            return (yield)
-    return (yield)
 
 
 def pytest_runtest_setup() -> None:

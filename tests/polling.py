@@ -89,6 +89,6 @@ def block_until(
     return outcome
 
 
-async def wait_next_poll() -> None:
+async def wait_next_poll(interval_s: float = POLL_S) -> None:
     """Pause in a loop that does more than wait for one condition."""
-    await anyio.sleep(POLL_S)
+    await anyio.sleep(interval_s)

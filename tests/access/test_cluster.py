@@ -1,6 +1,5 @@
 """Tests for denied topics and actions, as users see them in the client and the console."""
 
-import pytest
 import trio
 
 from dledger_py.access.cluster_keys import ClusterKeys
@@ -8,7 +7,6 @@ from dledger_py.client import connect
 from tests.console.scenes import open_orders, signed_in
 
 
-@pytest.mark.slow
 async def test_user_denied_pub_or_sub_keeps_the_other_and_sees_only_allowed_dead_letters(tmp_path):
     ClusterKeys.create(tmp_path / "key")
     async with open_orders(tmp_path / "key") as (visitor, admin):

@@ -187,7 +187,6 @@ async def wait_for_policies(admin):
     await wait_until(marker.cluster_routes, f"the name server knows {name}", retry_on=AccessDenied)
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(
     ("page", "title", "text"),
     [
@@ -211,7 +210,6 @@ def test_every_task_is_in_its_table():
     assert all(len(TASKS[page]) == len(rows_of(page)) for page in TASKS)
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(
     ("page", "start", "task"),
     [
@@ -227,7 +225,6 @@ async def test_the_permissions_in_a_sentence_are_sufficient(admin, page, start, 
         await task(scene)
 
 
-@pytest.mark.slow
 async def test_the_commands_on_the_teams_page_set_up_a_team(admin):
     other = await new_scene(admin)
     scene = await new_scene(admin, names=("shop", "shop-orders", "shop-billing"))
@@ -265,7 +262,6 @@ async def test_the_commands_on_the_teams_page_set_up_a_team(admin):
     assert not {scene.topic, f"%DLQ%{scene.group}"} & set(await admin.topic_list())
 
 
-@pytest.mark.slow
 async def test_a_pull_without_a_group_counts_against_the_quota_of_its_user(admin):
     scene = await new_scene(admin)
     await grant(scene, {f"Topic:{scene.topic}": ["Get"]})
@@ -301,7 +297,6 @@ async def test_a_deletion_that_is_partly_denied_reports_what_remains(admin, monk
     assert "was deleted, but its route may remain" in caplog.text
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("is_lite", [False, True])
 async def test_the_console_reports_a_denial_that_prevents_a_resend(admin, monkeypatch, is_lite):
     scene = await new_scene(admin, is_lite=is_lite)

@@ -24,7 +24,6 @@ from tests.polling import PATIENCE_S
 SHOP = Credentials("shop", "secret")
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("anonymous_routes", [False, True])
 async def test_all_servers_make_the_same_access_decisions_before_and_after_failover(
     tmp_path, nursery, anonymous_routes

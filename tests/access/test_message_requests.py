@@ -89,7 +89,6 @@ async def responses(broker, by):
                 yield spelling.code, topic, by.answers.pop().body
 
 
-@pytest.mark.slow
 async def test_no_request_shows_a_message_of_a_denied_topic(broker, monkeypatch):
     async def scan(search, wanted, found):  # The harness has no key index.
         places = payroll.stored_places(broker)
@@ -171,7 +170,6 @@ async def test_a_reply_does_not_go_to_another_user_that_announces_the_same_clien
     assert broker.context.guard.may_receive_replies(requester, "c1")
 
 
-@pytest.mark.slow
 async def test_a_grpc_consumer_receives_only_the_dead_letters_of_allowed_topics(tmp_path):
     async with open_site(tmp_path, secured=True) as site:
         await site.add_user("eve", "Allow All *", "Deny Sub Topic:Payroll")

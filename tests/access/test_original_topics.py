@@ -136,7 +136,6 @@ def delivery_trace(group):
     return f"SubBefore\x011\x01region\x01{group}\x01request\x01id\x010\x01key\x02".encode()
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(
     "is_shown, body",
     [

@@ -57,7 +57,6 @@ async def add_shop(site):
     await site.add_user("shop", f"Allow Pub Topic:orders {sources}")
 
 
-@pytest.mark.slow
 async def test_leader_and_follower_use_the_real_client_address(tmp_path, monkeypatch):
     async with open_site(tmp_path, 3, secured=True, proxy_protocol_from=TRUSTED) as site:
         await add_shop(site)
@@ -79,7 +78,6 @@ async def test_leader_and_follower_use_the_real_client_address(tmp_path, monkeyp
         assert any(compiled) or not native.compiled
 
 
-@pytest.mark.slow
 async def test_every_member_lists_a_consumer_with_its_real_address(tmp_path, reserved_port):
     stable_address = f"127.0.0.1:{reserved_port}"
     heartbeat = HeartbeatData(client_id="c", consumer_data_set=(ConsumerData(group_name="shop"),))
@@ -119,7 +117,6 @@ def count_compiled_sends(monkeypatch):
     return counts
 
 
-@pytest.mark.slow
 async def test_wrong_signatures_lock_out_only_the_client_that_sent_them(tmp_path):
     async with open_site(tmp_path, secured=True, proxy_protocol_from=TRUSTED) as site:
         await add_shop(site)

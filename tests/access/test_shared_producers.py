@@ -22,7 +22,6 @@ HEARTBEAT = encode_heartbeat(
 )
 
 
-@pytest.mark.slow
 async def test_no_member_delivers_a_reply_to_a_client_id_that_two_users_claim(tmp_path) -> None:
     server = Credentials(SERVER_USER, ClusterKeys.create(tmp_path / "key").server_secrets[0])
     access = AccessSettings(mode="enforcing", key_file=str(tmp_path / "key"))

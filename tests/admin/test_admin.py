@@ -51,7 +51,6 @@ async def test_a_broker_group_without_running_members_is_listed_as_unhealthy(
     assert not health.serves
 
 
-@pytest.mark.slow
 async def test_a_hung_broker_is_reported_as_failed(tmp_path: Path) -> None:
     async with fake_cluster(tmp_path) as fake:
         fake.broker.answers = False

@@ -2,15 +2,12 @@
 
 import json
 
-import pytest
-
 from tests.admin.broker_groups import open_groups
 from tests.console.visitor import Visitor, open_console
 
 REOPEN = "b is closed to producers; to reopen it, run dledger admin addWritePerm -b b"
 
 
-@pytest.mark.slow
 async def test_every_tool_shows_a_closed_group(tmp_path, monkeypatch):
     monkeypatch.setattr("dledger_py.console.viewer.STATUS_TIMEOUT_S", 30)
     async with open_groups(tmp_path) as site, open_console(site.admin.name_servers[0]) as port:
@@ -30,7 +27,6 @@ async def test_every_tool_shows_a_closed_group(tmp_path, monkeypatch):
             assert "closed" not in (await site.run(command)).output.lower()
 
 
-@pytest.mark.slow
 async def test_closing_names_the_ordered_topics_and_how_to_move_their_keys(tmp_path):
     async with open_groups(tmp_path) as site:
         await site.create("Alone", "b", order=True)
@@ -46,7 +42,6 @@ async def test_closing_names_the_ordered_topics_and_how_to_move_their_keys(tmp_p
         assert "is open with a:4\n" in (await site.run(f"{command} --route-wait 0")).stdout
 
 
-@pytest.mark.slow
 async def test_no_topic_is_spread_to_a_closed_group(tmp_path):
     async with open_groups(tmp_path) as site:
         await site.create("T", "a")

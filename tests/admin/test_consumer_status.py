@@ -6,8 +6,6 @@ import pytest
 
 from tests.admin.broker_groups import open_groups
 
-pytestmark = pytest.mark.slow
-
 
 @pytest.mark.parametrize(
     "kind, consume_type", [("consumer", "CONSUME_PASSIVELY"), ("pop_consumer", "CONSUME_POP")]

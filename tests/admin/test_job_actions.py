@@ -139,7 +139,6 @@ async def scheduled(shop, monkeypatch):
 PLACES = pytest.mark.parametrize("wait", [in_table, in_wheel, in_order, in_level, scheduled])
 
 
-@pytest.mark.slow
 @PLACES
 async def test_a_job_that_is_run_now_arrives_once_and_a_cancelled_one_never(
     shop, monkeypatch, wait
@@ -165,7 +164,6 @@ async def test_a_job_that_is_run_now_arrives_once_and_a_cancelled_one_never(
         assert ["a", "c"] == await shop.receive(2, **(ORDERED if wait is in_order else {}))
 
 
-@pytest.mark.slow
 @PLACES
 async def test_a_purge_drops_waiting_jobs_but_not_later_ones(shop, monkeypatch, wait):
     state, _place = await wait(shop, monkeypatch)
@@ -181,7 +179,6 @@ async def test_a_purge_drops_waiting_jobs_but_not_later_ones(shop, monkeypatch, 
     assert {"ready": 1} == await shop.counts()
 
 
-@pytest.mark.slow
 async def test_a_purge_spares_other_groups_and_scheduled_messages(shop, monkeypatch):
     await in_wheel(shop, monkeypatch)
     await shop.fail(3, group=f"other-{shop.name}")
@@ -205,7 +202,6 @@ async def test_a_message_that_fails_after_its_purge_is_not_retried(shop):
     assert {} == await shop.counts()
 
 
-@pytest.mark.slow
 async def test_skipping_the_backlog_drops_the_failed_messages_in_the_wheel(shop, monkeypatch):
     await in_wheel(shop, monkeypatch)
 
@@ -215,7 +211,6 @@ async def test_skipping_the_backlog_drops_the_failed_messages_in_the_wheel(shop,
     assert {} == await shop.counts()
 
 
-@pytest.mark.slow
 async def test_an_id_follows_its_job_into_the_wheel_and_through_its_rings(shop, monkeypatch):
     await shop.send("retry")
     await shop.fail(1)
@@ -240,7 +235,6 @@ async def test_an_id_follows_its_job_into_the_wheel_and_through_its_rings(shop, 
     assert {} == await shop.counts()
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("wait", [in_table, in_wheel, in_level])
 async def test_an_id_does_not_reach_the_job_of_another_group_or_topic(shop, monkeypatch, wait):
     await wait(shop, monkeypatch)
@@ -258,7 +252,6 @@ async def test_an_id_does_not_reach_the_job_of_another_group_or_topic(shop, monk
     assert {"retrying": 3} == await shop.counts()
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("action, expected", [("run_now", [2, 1]), ("cancel", [1])])
 async def test_an_action_frees_the_messages_behind_an_ordered_job(shop, action, expected):
     await shop.send("a", "b", group="key")
@@ -276,7 +269,6 @@ async def test_an_action_frees_the_messages_behind_an_ordered_job(shop, action, 
     assert expected == attempts
 
 
-@pytest.mark.slow
 async def test_the_next_leader_does_not_deliver_the_jobs_again(monkeypatch):
     async with open_cluster(Options(nodes=3)) as cluster, connect(cluster.address) as client:
         shop = Shop(cluster, Admin(cluster.address), client, "shop")
@@ -320,7 +312,6 @@ async def with_dead_letters(shop):
     return await shop.ids("dead")
 
 
-@pytest.mark.slow
 async def test_discarded_dead_letters_vanish_and_cannot_be_resent(shop):
     ids, arguments = await with_dead_letters(shop), (shop.admin, shop.name)
     letters = [letter async for letter in dead_letters.dead_letters(shop.client, shop.name)]
@@ -339,7 +330,6 @@ async def test_discarded_dead_letters_vanish_and_cannot_be_resent(shop):
     assert (["d"], {"dead": 1}) == (list(await shop.ids("dead")), await shop.counts())
 
 
-@pytest.mark.slow
 async def test_two_operators_resend_each_dead_letter_once_unless_they_ask(shop):
     await with_dead_letters(shop)
 
@@ -354,7 +344,6 @@ async def test_two_operators_resend_each_dead_letter_once_unless_they_ask(shop):
     assert {"ready": 6} == await shop.counts()
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("pause_s", [0, 2 * HOUR_S], ids=["by its key", "by its copy"])
 async def test_a_resend_that_stopped_before_its_mark_is_recognised(shop, monkeypatch, pause_s):
     async def crash(*_arguments):
@@ -374,7 +363,6 @@ async def test_a_resend_that_stopped_before_its_mark_is_recognised(shop, monkeyp
     assert {"ready": 3} == await shop.counts()
 
 
-@pytest.mark.slow
 async def test_a_copy_that_dies_too_is_a_new_dead_letter(shop):
     await shop.send("a", idempotency_key="order-1")
     for again in (False, False, True):
@@ -383,7 +371,6 @@ async def test_a_copy_that_dies_too_is_a_new_dead_letter(shop):
     assert {"ready": 3} == await shop.counts()
 
 
-@pytest.mark.slow
 async def test_dead_letters_whose_copies_cannot_have_a_key_are_resent(shop):
     for size in range(32_767, 32_000, -4):
         with suppress(ValueError, ClientError):
@@ -395,7 +382,6 @@ async def test_dead_letters_whose_copies_cannot_have_a_key_are_resent(shop):
     assert (["", ""], ["resent", "resent"]) == (await shop.resend(), await shop.resend())
 
 
-@pytest.mark.slow
 async def test_a_lite_group_s_retry_can_be_cancelled_and_its_queue_purged(shop):
     shop = evolve(shop, name=f"{shop.name}-lite")
     await shop.client.create_topic(shop.name, message_type="LITE")
@@ -412,7 +398,6 @@ async def test_a_lite_group_s_retry_can_be_cancelled_and_its_queue_purged(shop):
     assert {} == await shop.counts()
 
 
-@pytest.mark.slow
 @pytest.mark.not_awkward("groups", reason="the fixture waits for reports, which need level 8")
 async def test_below_level_8_a_purge_is_refused_and_a_resend_finds_earlier_copies(monkeypatch):
     monkeypatch.setattr(feature_levels, "HIGHEST", 7)
@@ -429,7 +414,6 @@ async def test_below_level_8_a_purge_is_refused_and_a_resend_finds_earlier_copie
         assert await groups.reset(shop.admin, shop.name, shop.name)
 
 
-@pytest.mark.slow
 async def test_a_push_consumer_drops_what_it_had_prefetched_before_a_purge(shop, caplog):
     await shop.send(*"abcdef", queue=0)
     async with shop.client.consumer(shop.name, shop.name, from_="first") as consumer:
@@ -442,7 +426,6 @@ async def test_a_push_consumer_drops_what_it_had_prefetched_before_a_purge(shop,
         assert b"later" == (await anext(consumer)).body
 
 
-@pytest.mark.slow
 async def test_only_a_topic_that_the_group_reads_can_be_purged(shop):
     await in_level(shop, None)
     await shop.client.create_topic(other := f"{shop.name}-other", queues=1)
@@ -454,7 +437,6 @@ async def test_only_a_topic_that_the_group_reads_can_be_purged(shop):
     assert () == await shop.admin.topic_readers(other)
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("option", [{"group": "ada"}, {"priority": 2}])
 @pytest.mark.parametrize("is_to_topic", [True, False])
 async def test_a_resent_dead_letter_keeps_its_message_group_and_priority(shop, option, is_to_topic):
@@ -474,7 +456,6 @@ def consumer_of(shop, **options):
 
 
 @pytest.mark.parametrize("end", ["ack", "nack"])
-@pytest.mark.slow
 async def test_a_purged_job_blocks_its_key_until_it_ends_and_is_not_retried(shop, end):
     await shop.send("running", group="k")
     async with consumer_of(shop, **ORDERED) as consumer:
@@ -495,7 +476,6 @@ async def test_a_purged_job_blocks_its_key_until_it_ends_and_is_not_retried(shop
 
 
 @pytest.mark.parametrize("end", ["ack", "nack"])
-@pytest.mark.slow
 async def test_a_purged_job_blocks_its_lite_topic_until_it_ends_and_is_not_retried(shop, end):
     shop = evolve(shop, name=f"{shop.name}-lite")
     await shop.client.create_topic(shop.name, message_type="LITE")
@@ -523,7 +503,6 @@ async def test_a_purged_job_blocks_its_lite_topic_until_it_ends_and_is_not_retri
 @pytest.mark.parametrize(
     ("before", "after"), [({}, ORDERED), ({}, BY_QUEUE), (ORDERED, {}), (BY_QUEUE, {})]
 )
-@pytest.mark.slow
 async def test_a_retry_does_not_stall_its_queue_when_order_is_switched_on_or_off(
     shop, before, after
 ):
@@ -537,7 +516,6 @@ async def test_a_retry_does_not_stall_its_queue_when_order_is_switched_on_or_off
     await shop.wait_for()
 
 
-@pytest.mark.slow
 async def test_a_retry_does_not_stall_a_deferred_backlog_when_order_is_switched_off(
     shop, monkeypatch
 ):
@@ -549,7 +527,6 @@ async def test_a_retry_does_not_stall_a_deferred_backlog_when_order_is_switched_
     await shop.wait_for(retrying=1)
 
 
-@pytest.mark.slow
 async def test_a_retry_blocks_only_its_key_after_a_switch_to_order_per_key(shop):
     await shop.send("failed", "successor", group="k")
     await shop.send("prefetched", group="other")
@@ -563,7 +540,6 @@ async def test_a_retry_blocks_only_its_key_after_a_switch_to_order_per_key(shop)
 
 @pytest.mark.parametrize("order", [ORDERED, BY_QUEUE])
 @pytest.mark.parametrize("first", ["resent", "later"])
-@pytest.mark.slow
 async def test_a_resent_dead_letter_does_not_run_beside_another_job_of_its_key(shop, order, first):
     await shop.send("resent", group="k")
     await shop.receive(1, lambda message: message.reject("no"), **order)

@@ -49,7 +49,6 @@ async def test_the_short_pages_of_several_broker_groups_are_merged_in_order(stat
     assert [1, 2, 3, 4, 4, 5, 6, 7] == listed
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("ordered", [False, True])
 async def test_a_last_error_survives_a_leader_change(ordered):
     async with open_cluster(Options(nodes=3)) as cluster:

@@ -17,8 +17,6 @@ from dledger_py.remoting.wire.codes import OUTCOME_UNKNOWN, ResponseCode
 from tests.broker.peers.growing_cluster import growing_cluster
 from tests.polling import wait_until
 
-pytestmark = pytest.mark.slow
-
 
 async def settled_group(cluster):
     """Start a group of three, and return it and its leader once that knows all its members."""

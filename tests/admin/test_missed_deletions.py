@@ -14,8 +14,6 @@ from tests.admin.broker_groups import open_groups
 from tests.broker.peers.cluster import A, B, C, open_cluster
 from tests.polling import wait_until
 
-pytestmark = pytest.mark.slow
-
 
 def age(broker):
     """Make a broker group's changes so far a minute older."""

@@ -38,7 +38,6 @@ async def test_a_call_omits_a_lost_group_only_if_the_caller_accepts_that(tmp_pat
     assert ["broker-b"] == list(missing)
 
 
-@pytest.mark.slow
 async def test_a_disk_floor_that_removed_the_leaders_can_be_undone(tmp_path):
     async with open_two_groups(tmp_path) as scene:
 
@@ -77,7 +76,6 @@ async def test_a_lost_group_without_addresses_is_still_listed(tmp_path):
     assert "broker-b has no leader: none of its members responds" == finding.text
 
 
-@pytest.mark.slow
 async def test_a_stopped_group_matters_only_to_its_topics_even_if_they_are_read_only(tmp_path):
     async with open_cluster(tmp_path) as cluster:
         await cluster.create_topic("elsewhere", A)
@@ -95,7 +93,6 @@ async def test_a_stopped_group_matters_only_to_its_topics_even_if_they_are_read_
                 await cluster.admin.topic_status(topic)
 
 
-@pytest.mark.slow
 async def test_a_client_does_not_reset_only_a_part_of_a_topic(tmp_path):
     async with open_cluster(tmp_path) as cluster:
         await cluster.create_topic("orders")

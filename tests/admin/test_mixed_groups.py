@@ -11,8 +11,6 @@ from dledger_py.client import connect
 from tests.admin.broker_groups import open_groups
 from tests.polling import wait_until
 
-pytestmark = pytest.mark.slow
-
 
 async def backlogs(site):
     """Return what a resize of topic T, and the removal of broker group `a`, would wait for."""

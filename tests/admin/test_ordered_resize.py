@@ -25,15 +25,13 @@ from tests.broker.peers.cluster import A, B, open_cluster
 from tests.polling import PATIENCE_S, wait_until
 from tests.sites.two_sites import two_sites
 
-pytestmark = pytest.mark.slow
-
 OLD, NEW = "broker-a:4;broker-b:4", "broker-a:6;broker-b:6"
 STEP = StepResize(topic="T", read_queue_nums=4, write_queue_nums=4)
 
 
 @pytest.fixture(autouse=True)
 def quick_polls(monkeypatch):
-    monkeypatch.setattr(ordered_resize, "POLL_S", 0.02)
+    monkeypatch.setattr(ordered_resize, "POLL_S", 0.06)
 
 
 async def resizer_for(admin, queues=6, *, add=(), remove=(), **options):

@@ -34,7 +34,6 @@ async def move_of(site, topic="T"):
     return move
 
 
-@pytest.mark.slow
 async def test_each_command_asks_on_a_terminal_and_obeys_the_answer(tmp_path, terminal):
     (file := tmp_path / "file.json").write_text(
         json.dumps({"topicConfigTable": {"T": {"writeQueueNums": 2}}})
@@ -64,7 +63,6 @@ async def test_each_command_asks_on_a_terminal_and_obeys_the_answer(tmp_path, te
         assert 4 == (await site.config("b", "T")).perm
 
 
-@pytest.mark.slow
 async def test_a_script_gets_the_warning_on_standard_error_only(tmp_path):
     async with open_groups(tmp_path) as site:
         await site.create("T", "a")
@@ -81,7 +79,6 @@ async def test_a_script_gets_the_warning_on_standard_error_only(tmp_path):
         ]
 
 
-@pytest.mark.slow
 async def test_nobody_is_asked_unless_order_may_matter(tmp_path, terminal):
     async with open_groups(tmp_path) as site:
         assert "" == (await site.run("updateTopic -t T -o true")).stderr
@@ -96,7 +93,6 @@ async def test_nobody_is_asked_unless_order_may_matter(tmp_path, terminal):
         assert result.stderr.endswith("a sample of the newest messages has no message groups.\n")
 
 
-@pytest.mark.slow
 async def test_idempotency_keys_get_no_all_clear_for_a_move_between_groups(tmp_path, terminal):
     async with open_groups(tmp_path) as site:
         await site.wait_adopted()
@@ -116,7 +112,6 @@ async def test_idempotency_keys_get_no_all_clear_for_a_move_between_groups(tmp_p
             assert "Move these keys?" in result.stderr
 
 
-@pytest.mark.slow
 async def test_a_change_of_a_read_only_topic_is_compared_with_its_backlog(tmp_path):
     async with open_groups(tmp_path) as site:
         await site.create("T", "a", attributes="+cleanup.policy=COMPACTION")
@@ -126,7 +121,6 @@ async def test_a_change_of_a_read_only_topic_is_compared_with_its_backlog(tmp_pa
         assert "compaction keeps two values" in str(await move_of(site))
 
 
-@pytest.mark.slow
 async def test_ordered_and_stopped_groups_are_named_with_their_backlogs(tmp_path):
     async with open_groups(tmp_path) as site:
         await site.create("T", "a", queues=1)
@@ -172,7 +166,6 @@ async def test_the_consumers_of_another_kind_of_broker_are_asked(report, expecte
     assert expected == await ordering.consumes_in_order(requester, "", "G", GroupList())
 
 
-@pytest.mark.slow
 async def test_a_change_without_a_name_server_says_so_and_succeeds(tmp_path):
     async with open_groups(tmp_path) as site:
         await site.create("T", "a")
@@ -183,7 +176,6 @@ async def test_a_change_without_a_name_server_says_so_and_succeeds(tmp_path):
         assert "may move its keys to other queues. Its current queues are unknown" in result.stderr
 
 
-@pytest.mark.slow
 async def test_the_console_shows_the_same_warning(tmp_path, monkeypatch):
     monkeypatch.setattr("dledger_py.console.viewer.READ_TIMEOUT_S", 30)
     async with open_groups(tmp_path) as site, open_console(site.admin.name_servers[0]) as port:
@@ -197,7 +189,6 @@ async def test_the_console_shows_the_same_warning(tmp_path, monkeypatch):
         assert "from a:4 to a:4 + b:8 moves 67%" in creation.text
 
 
-@pytest.mark.slow
 async def test_a_change_says_that_one_of_the_broker_groups_is_unreachable(tmp_path):
     async with open_groups(tmp_path) as site:
         await site.create("T", "a", "b")

@@ -3,7 +3,6 @@
 import json
 from types import SimpleNamespace
 
-import pytest
 import trio
 
 from dledger_py.admin import groups
@@ -36,7 +35,6 @@ async def receive(consumer, count):
     return bodies
 
 
-@pytest.mark.slow
 async def test_a_topic_is_spread_with_what_its_consumers_need(tmp_path):
     async with open_groups(tmp_path) as site:
         await site.create("T", "a", queues=3, attributes=ATTRIBUTES)
@@ -70,7 +68,6 @@ async def test_a_topic_is_spread_with_what_its_consumers_need(tmp_path):
         assert await site.config("a", "Other") == await site.config("b", "Other")
 
 
-@pytest.mark.slow
 async def test_what_a_broker_group_has_is_not_overwritten(tmp_path):
     async with open_groups(tmp_path) as site:
         await site.create("T", "a", queues=8)
@@ -89,7 +86,6 @@ async def test_what_a_broker_group_has_is_not_overwritten(tmp_path):
             assert text in f"{result.stderr}{result.exception}"
 
 
-@pytest.mark.slow
 async def test_consumers_receive_what_the_new_queues_stored_before_they_saw_them(
     tmp_path, monkeypatch
 ):
@@ -109,7 +105,6 @@ async def test_consumers_receive_what_the_new_queues_stored_before_they_saw_them
             assert 4 == len(await receive(running, 4))
 
 
-@pytest.mark.slow
 async def test_sends_wait_for_broadcasting_consumers_even_after_an_interruption(
     tmp_path, monkeypatch
 ):
@@ -138,7 +133,6 @@ async def test_sends_wait_for_broadcasting_consumers_even_after_an_interruption(
         assert await site.config("a", "T") == await site.config("b", "T")
 
 
-@pytest.mark.slow
 async def test_a_spread_names_a_broker_group_that_it_could_not_reach(tmp_path):
     async with open_groups(tmp_path) as site:
         await site.create("T", "a", "b")
@@ -150,7 +144,6 @@ async def test_a_spread_names_a_broker_group_that_it_could_not_reach(tmp_path):
             assert "broker group b is not registered" in result.stderr
 
 
-@pytest.mark.slow
 async def test_a_shorter_retention_is_reported_and_warned_about(tmp_path):
     async with open_groups(tmp_path) as site:
         await site.create("T", "a")

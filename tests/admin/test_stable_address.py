@@ -68,7 +68,6 @@ def _no_server_counts_as_silent(monkeypatch):
     monkeypatch.setattr(viewer, "STATUS_TIMEOUT_S", PATIENCE_S)
 
 
-@pytest.mark.slow
 async def test_members_are_shown_and_the_stable_address_is_checked(tmp_path):
     async with open_group(tmp_path) as (group, balancer, admin):
         leader, (follower, _) = await group.wait_leader(), await group.wait_followers()
@@ -92,7 +91,6 @@ async def test_members_are_shown_and_the_stable_address_is_checked(tmp_path):
         assert "not a member of this group" in finding.text
 
 
-@pytest.mark.slow
 async def test_a_client_that_reaches_only_a_follower_gets_up_to_date_results(tmp_path, monkeypatch):
     async with open_group(tmp_path) as (group, balancer, inside):
         admin = OutsideAdmin(inside.name_servers, PATIENCE_S, stable_address=balancer.address)

@@ -39,7 +39,6 @@ async def open_processes(folder):
         yield cluster.namesrv_address
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(
     "open_name_server",
     [open_embedded, open_in_process, pytest.param(open_processes, marks=pytest.mark.e2e)],

@@ -58,12 +58,12 @@ def test_counts_are_added_up_by_member_and_package_and_compared_with_the_baselin
     ]
 
 
-@pytest.mark.slow
 @pytest.mark.e2e
 @pytest.mark.sampled(1)
 @pytest.mark.parametrize("load", ["grpc-fifo", "send", "pop", "grpc-send", "grpc-receive"])
 def test_a_lone_request_is_counted_on_three_real_members(load, capsys):
-    assert 0 == calls.BENCHMARK.run([load, "--flush=async", "--scale=0.02", "--json"])
+    # With fewer requests, a follower's periodic work could outweigh the leader's.
+    assert 0 == calls.BENCHMARK.run([load, "--flush=async", "--scale=0.2", "--json"])
 
     (row,) = json.loads(capsys.readouterr().out)["tables"][0]["rows"]
     leader, *followers = row[6]

@@ -87,7 +87,6 @@ async def stored_count(mq: Client, topic: str) -> int:
     return sum([await mq.max_offset(topic, queue.queue_id) for queue in queues])
 
 
-@pytest.mark.slow
 @pytest.mark.e2e
 async def test_a_stall_counts_towards_the_latency_of_every_message_that_was_due(
     generator: Path, tmp_path: Path
@@ -118,7 +117,6 @@ async def test_a_stall_counts_towards_the_latency_of_every_message_that_was_due(
     assert figures["p99_ms"] > 300
 
 
-@pytest.mark.slow
 @pytest.mark.e2e
 async def test_the_gap_ends_when_a_new_leader_is_elected(generator: Path, tmp_path: Path) -> None:
     with trio.fail_after(DEADLINE_S):
@@ -144,7 +142,6 @@ async def test_the_gap_ends_when_a_new_leader_is_elected(generator: Path, tmp_pa
     assert 0 < figures["count"] <= count
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("dialect", DIALECTS)
 @pytest.mark.parametrize("load", ("send", "drain", "e2e", "gap", "prepare"))
 async def test_a_silent_server_is_reported(generator: Path, load: str, dialect: str) -> None:
@@ -167,7 +164,6 @@ async def test_a_silent_server_is_reported(generator: Path, load: str, dialect: 
     assert "no response" in error or "no progress for 0.3 s" in error
 
 
-@pytest.mark.slow
 async def test_sends_are_signed(generator: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """This covers every length within a SHA-1 block.
 
@@ -201,7 +197,6 @@ async def test_sends_are_signed(generator: Path, monkeypatch: pytest.MonkeyPatch
         assert compute_signature(b"secret", frame.fields, frame.body) == frame.fields["Signature"]
 
 
-@pytest.mark.slow
 async def test_a_server_that_falls_silent_is_reported(generator: Path) -> None:
     async def answer_first(stream: trio.SocketStream) -> None:
         request = await stream.receive_some()
@@ -296,7 +291,6 @@ async def test_sigterm_stops_the_generator(generator: Path) -> None:
 # These tests are last, because the shared cluster runs until the end of the module.
 
 
-@pytest.mark.slow
 @pytest.mark.e2e
 async def test_sent_messages_are_stored_and_drained(
     generator: Path, shared_cluster: LocalCluster
@@ -320,7 +314,6 @@ async def test_sent_messages_are_stored_and_drained(
     assert 0 < sent["p50_ms"] <= sent["p99_ms"] <= sent["p999_ms"] <= sent["max_ms"]
 
 
-@pytest.mark.slow
 @pytest.mark.e2e
 async def test_batches_and_topics_are_counted_by_message(
     generator: Path, shared_cluster: LocalCluster
@@ -341,7 +334,6 @@ async def test_batches_and_topics_are_counted_by_message(
     assert len(bodies) == len(ids)
 
 
-@pytest.mark.slow
 @pytest.mark.e2e
 async def test_each_group_gets_each_message_once(
     generator: Path, shared_cluster: LocalCluster

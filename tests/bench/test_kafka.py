@@ -171,7 +171,6 @@ async def run(generator, broker, args):
     return done.stderr.decode() if done.returncode else json.loads(done.stdout)
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(
     "count, options, requests",
     [
@@ -190,7 +189,6 @@ async def test_all_ready_sends_go_into_one_request(generator, count, options, re
     assert requests == broker.requests
 
 
-@pytest.mark.slow
 async def test_at_most_five_requests_are_in_flight(generator):
     async with open_broker() as broker:
         broker.answers_sends = False

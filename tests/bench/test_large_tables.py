@@ -8,7 +8,6 @@ from bench.runner import Run
 from bench.scale import LOADS
 
 
-@pytest.mark.slow
 @pytest.mark.e2e
 async def test_small_loads_pass_their_own_checks(tmp_path):
     run = Run(report=Report(benchmark="test"), scratch=tmp_path, scale=0.0001)

@@ -37,7 +37,6 @@ def burnt(threads: int) -> Iterator[tuple[int, float]]:
         process.communicate("")
 
 
-@pytest.mark.slow
 def test_cpu_time_includes_threads_that_have_exited() -> None:
     with burnt(2) as (pid, used_s):
         counted_s = measure.cpu_seconds(pid)
@@ -93,7 +92,6 @@ def test_the_setup_phase_of_a_load_is_excluded() -> None:
     assert 0.0 == measure.start_sample(samples, seconds=100).at_s
 
 
-@pytest.mark.slow
 def test_a_sample_covers_each_process_and_the_machine() -> None:
     before = measure.sample_usage([])
     with burnt(1) as (pid, used_s):

@@ -163,7 +163,6 @@ def test_a_second_file_adds_more_rounds(tmp_path: Path) -> None:
     assert 4 == report.read(paths)[-1]["round"]
 
 
-@pytest.mark.slow
 def test_the_chart_is_drawn(tmp_path: Path) -> None:
     pytest.importorskip("matplotlib", reason="comes with the extra `bench`")
     from bench.peers import picture

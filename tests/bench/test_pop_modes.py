@@ -61,7 +61,6 @@ def test_only_the_stalls_of_the_period_count_on_any_member(
     assert (longest, above_goal) == (delays.longest(), delays.count_above(0.05))
 
 
-@pytest.mark.slow
 @pytest.mark.e2e
 async def test_small_loads_run_against_a_real_broker(tmp_path: Path) -> None:
     run = Run(report=Report(benchmark="test"), scratch=tmp_path, scale=0.001)

@@ -40,7 +40,6 @@ async def _prepare(client: Connection) -> None:
     await send(client, "orders")
 
 
-@pytest.mark.slow
 @pytest.mark.sampled(1)
 @pytest.mark.parametrize("seed, size", [(1, 1), (2, 3)])
 async def test_requests_with_random_field_values_get_a_response(
@@ -75,7 +74,6 @@ async def test_requests_with_random_field_values_get_a_response(
     assert len([code for code in codes_seen if 0 in codes_seen[code]]) > 25
 
 
-@pytest.mark.slow
 async def test_one_way_requests_get_no_response_and_do_not_close_the_connection(
     tmp_path: Path,
 ) -> None:

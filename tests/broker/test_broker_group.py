@@ -31,7 +31,6 @@ def commit(offset: int) -> UpdateConsumerOffset:
     )
 
 
-@pytest.mark.slow
 async def test_any_member_accepts_writes_and_serves_reads(tmp_path) -> None:
     async with brokers(tmp_path, 3) as group:
         await group.start()
@@ -85,7 +84,6 @@ async def test_a_long_poll_on_a_follower_receives_a_message_sent_to_the_leader(t
     assert [[b"second"]] == [bodies(answer) for answer in answers]
 
 
-@pytest.mark.slow
 async def test_a_follower_applies_sql_filters_to_messages_sent_to_the_leader(tmp_path) -> None:
     async with brokers(tmp_path, 3) as group:
         await group.start()
@@ -131,7 +129,6 @@ async def test_a_forwarded_write_is_not_forwarded_again(tmp_path) -> None:
     assert (14, 0) == (answer.code, relayed)
 
 
-@pytest.mark.slow
 async def test_a_stopped_leader_is_replaced_without_losing_acknowledged_messages(tmp_path) -> None:
     async with brokers(tmp_path, 3) as group:
         await group.start()
@@ -168,7 +165,6 @@ async def test_a_stopped_leader_is_replaced_without_losing_acknowledged_messages
     assert pulled.body == again.body
 
 
-@pytest.mark.slow
 async def test_an_operator_can_transfer_leadership(tmp_path) -> None:
     async with brokers(tmp_path, 3) as group:
         await group.start()
@@ -190,7 +186,6 @@ async def test_an_operator_can_transfer_leadership(tmp_path) -> None:
     assert [b"before", b"after"] == bodies(copy)
 
 
-@pytest.mark.slow
 async def test_a_leader_transfers_leadership_before_it_shuts_down(tmp_path) -> None:
     async with brokers(tmp_path, 3) as group:
         await group.start()
@@ -204,7 +199,6 @@ async def test_a_leader_transfers_leadership_before_it_shuts_down(tmp_path) -> N
     assert successor.node in [view.leader for view in views if view.role == "follower"]
 
 
-@pytest.mark.slow
 @pytest.mark.usefixtures("instant_syncs")
 async def test_without_a_majority_writes_fail_or_are_indefinite_but_reads_continue(
     tmp_path,
@@ -231,7 +225,6 @@ async def test_without_a_majority_writes_fail_or_are_indefinite_but_reads_contin
     assert [b"x"] == bodies(pulled)
 
 
-@pytest.mark.slow
 async def test_a_fourth_member_joins_becomes_leader_and_is_discovered_by_the_others(
     tmp_path,
 ) -> None:
@@ -273,7 +266,6 @@ async def test_a_fourth_member_joins_becomes_leader_and_is_discovered_by_the_oth
     assert [b"before", b"handed on to the newcomer", b"after"] == bodies(copy)
 
 
-@pytest.mark.slow
 async def test_a_follower_applies_postponed_entries_before_it_serves_a_pull(tmp_path) -> None:
     async with brokers(tmp_path, 3) as group:
         await group.start()
@@ -307,7 +299,6 @@ def postponing(driver):
     return receive_and_postpone
 
 
-@pytest.mark.slow
 async def test_a_follower_forwards_again_after_its_leadership_actor_has_crashed(tmp_path) -> None:
     async def crash() -> None:
         raise ValueError("a bug")

@@ -99,7 +99,6 @@ def shop(request, tmp_path) -> LargeMessageHarness:
     return LargeMessageHarness(tmp_path, request.param)
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("kind", KINDS)
 def test_the_largest_properties_survive_a_retry_and_become_a_dead_letter(shop, kind) -> None:
     shop.send_back(shop.send_largest(kind))

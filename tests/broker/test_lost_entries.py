@@ -75,7 +75,6 @@ def rescue(folder, name):
     rescue_member(RealFiles(), f"{folder}/{name}", Random(1).getrandbits)
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("go_back", [restore, rescue, lose_power])
 async def test_a_running_consumer_receives_everything_sent_after_a_loss(tmp_path, go_back):
     async with brokers(tmp_path, 1) as group:
@@ -111,7 +110,6 @@ async def test_a_running_consumer_receives_everything_sent_after_a_loss(tmp_path
                     await client.call(ViewMessage(offset=position))
 
 
-@pytest.mark.slow
 async def test_a_second_restore_of_a_backup_clears_the_offsets_of_the_first(tmp_path):
     async with brokers(tmp_path, 1) as group:
         await send_all(await start(group), range(3))
@@ -147,7 +145,6 @@ async def test_restoring_a_backup_of_an_earlier_release_leaves_a_gap(tmp_path, m
             assert list(range(100, 115)) == (await read_from(leader, 10))[0]
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("damage", ["none", "consumequeue"])
 async def test_gaps_survive_a_restart_and_a_rebuild(tmp_path, damage):
     async with brokers(tmp_path, 1) as group:
@@ -167,7 +164,6 @@ async def test_gaps_survive_a_restart_and_a_rebuild(tmp_path, damage):
         assert before == [await read_from(leader, 0, name) for name in ("orders", "created-later")]
 
 
-@pytest.mark.slow
 async def test_a_clean_stop_and_the_crash_of_a_minority_leave_no_gap(tmp_path):
     async with brokers(tmp_path, 3) as group:
         leader = await start(group)
@@ -186,7 +182,6 @@ async def test_a_clean_stop_and_the_crash_of_a_minority_leave_no_gap(tmp_path):
         assert (list(range(6)), 6) == await read_from(leader, 0)
 
 
-@pytest.mark.slow
 async def test_a_member_that_kept_what_the_majority_lost_follows_the_majority(tmp_path):
     async with brokers(tmp_path, 3) as group:
         leader = await start(group)

@@ -37,7 +37,6 @@ def heartbeat(group):
     return encode_heartbeat(data)
 
 
-@pytest.mark.slow
 @pytest.mark.usefixtures("full_responses")
 async def test_one_more_topic_or_group_costs_the_same_among_many(monkeypatch):
     # The client refreshes its routes one at a time, which can outlast all the repetitions.

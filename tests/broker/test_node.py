@@ -117,7 +117,6 @@ async def store(cluster: Cluster, group: str, body: bytes) -> int:
         return (await send(client, "orders", body)).code
 
 
-@pytest.mark.slow
 async def test_each_group_has_its_own_log_and_all_groups_share_one_peer_port(tmp_path) -> None:
     async with cluster(tmp_path) as running:
         running.start()
@@ -148,7 +147,6 @@ async def test_each_group_has_its_own_log_and_all_groups_share_one_peer_port(tmp
     assert all((tmp_path / node / group / "LOCK").exists() for node in NODES for group in GROUPS)
 
 
-@pytest.mark.slow
 async def test_leadership_goes_to_preferred_nodes_and_is_transferred_at_shutdown(
     tmp_path,
 ) -> None:
@@ -169,7 +167,6 @@ async def test_leadership_goes_to_preferred_nodes_and_is_transferred_at_shutdown
     assert {"broker-a": 1, "broker-b": 1} == steps
 
 
-@pytest.mark.slow
 async def test_a_fatal_member_error_stops_the_process_and_other_nodes_take_over(
     tmp_path,
 ) -> None:

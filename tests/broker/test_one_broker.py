@@ -134,7 +134,6 @@ async def test_a_long_poll_returns_on_timeout_and_on_broker_shutdown(
     assert [19] == [answer.code for answer in answers]
 
 
-@pytest.mark.slow
 async def test_all_data_survives_a_restart(tmp_path) -> None:
     async with brokers(tmp_path, 1) as group:
         await group.start()
@@ -368,7 +367,6 @@ async def test_a_cold_read_that_finds_corruption_stops_the_process(tmp_path, mon
     assert isinstance(member.error, FailStop)
 
 
-@pytest.mark.slow
 async def test_a_crashed_actor_is_restarted_together_with_its_dependants(
     tmp_path, monkeypatch
 ) -> None:
@@ -418,7 +416,6 @@ async def test_a_port_in_use_is_reported(tmp_path) -> None:
     assert "is in use" in str(second.error)
 
 
-@pytest.mark.slow
 async def test_the_vip_port_also_serves_requests(tmp_path) -> None:
     async with brokers(tmp_path, 1) as group:
         port = group.ports.reserve_any_with_vip()

@@ -132,7 +132,6 @@ def _messages(harness: BrokerHarness, topic: str) -> bytes:
     return harness.ask(request).body
 
 
-@pytest.mark.slow
 async def test_a_group_without_write_permission_gets_no_more_sends(tmp_path: Path) -> None:
     """After `wipeWritePerm`, name servers route no sends to the broker group.
 

@@ -24,7 +24,6 @@ def short_tails(monkeypatch):
     monkeypatch.setattr(sparse_index, "INDEX_INTERVAL_BYTES", 500)
 
 
-@pytest.mark.slow
 async def test_a_member_with_a_corrupt_log_repairs_it_and_serves_all_messages(
     tmp_path, monkeypatch
 ) -> None:
@@ -39,7 +38,6 @@ async def test_a_member_with_a_corrupt_log_repairs_it_and_serves_all_messages(
         group.nursery.cancel_scope.cancel()
 
 
-@pytest.mark.slow
 async def test_a_corrupt_message_is_served_once_it_is_repaired(tmp_path) -> None:
     async with brokers(tmp_path, 3) as group:
         nodes = Nodes(group)

@@ -66,7 +66,6 @@ async def test_both_directions_are_forwarded_until_each_side_closes() -> None:
         assert b"" == await ends.server.receive_some()
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("deaf", [False, True])
 async def test_blocking_one_direction_does_not_affect_the_other(deaf: bool) -> None:
     async with connected() as ends:

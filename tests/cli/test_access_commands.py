@@ -63,7 +63,6 @@ def user(access, name):
     )
 
 
-@pytest.mark.slow
 def test_init_prints_the_secret_once_and_replaces_it_only_on_request(access, dledger):
     assert access("init --save old").out == Path("old").read_text()
     assert "--replace" in access("init", 1).err
@@ -75,7 +74,6 @@ def test_init_prints_the_secret_once_and_replaces_it_only_on_request(access, dle
     assert "access denied" in dledger("health", "--credentials-file", "old").err
 
 
-@pytest.mark.slow
 def test_policies_determine_which_commands_are_allowed(access, dledger):
     assert access("add-user shop --secret-stdin --save shop", stdin=b"hunter2\r\n").out == ""
     assert tomllib.loads(Path("shop").read_text())["secret_key"] == "hunter2"
@@ -115,7 +113,6 @@ def test_a_partial_failure_is_reported_and_a_rerun_completes_the_change(access, 
     assert user(access, "half")["missingIn"] == []
 
 
-@pytest.mark.slow
 def test_every_change_prints_one_json_document(access, dledger):
     def run(line, stdin=b""):
         return json.loads(access(f"{line} --json", stdin=stdin).out)
@@ -138,7 +135,6 @@ def test_every_change_prints_one_json_document(access, dledger):
     assert result == run("delete-user script")
 
 
-@pytest.mark.slow
 def test_import_applies_a_valid_file_completely_or_changes_nothing(access, cluster):
     text = "accounts:\n- {accessKey: old, secretKey: 01234567, topicPerms: [legacy=PUB]}\n"
     Path("good").write_text(text)
@@ -159,7 +155,6 @@ def test_import_applies_a_valid_file_completely_or_changes_nothing(access, clust
         mq.send("legacy", b"x")
 
 
-@pytest.mark.slow
 async def test_pub_and_sub_suffice_for_transactions_ordering_pop_and_replies(cluster):
     admin = cluster.admin()
     for name, resources in (("Pub", ["Topic:t"]), ("Sub", ["Topic:t", "Group:g*"])):

@@ -291,7 +291,6 @@ WRITTEN = (
 )
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(
     "command, warnings",
     [

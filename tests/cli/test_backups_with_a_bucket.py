@@ -52,7 +52,6 @@ async def back_up(world, folder, *contents, local=False):
     return chunks, result
 
 
-@pytest.mark.slow
 async def test_a_restored_group_stays_readable_while_the_original_runs(world, tmp_path):
     (chunk,), result = await back_up(world, tmp_path, b"kept")
     assert (0, True) == (result.exit_code, "kept at least until" in result.stdout)
@@ -72,7 +71,6 @@ async def test_a_restored_group_stays_readable_while_the_original_runs(world, tm
         assert not world.chunks()
 
 
-@pytest.mark.slow
 async def test_a_restored_group_leaves_a_stopped_original_intact(world, tmp_path):
     (chunk,), _ = await back_up(world, tmp_path, b"kept")
     run_restore()
@@ -90,7 +88,6 @@ async def test_a_backup_from_before_the_first_upload_needs_no_bucket(world, tmp_
     assert not world.bucket.requests
 
 
-@pytest.mark.slow
 async def test_verify_states_the_time_at_which_the_first_object_can_be_deleted(world, tmp_path):
     (chunk, _other), _ = await back_up(world, tmp_path, b"dropped", b"kept")
     assert 7 == days_kept()
@@ -104,7 +101,6 @@ async def test_verify_states_the_time_at_which_the_first_object_can_be_deleted(w
     assert 7 == days_kept()
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("loss", ["deleted", "replaced"])
 async def test_a_missing_object_is_named_before_anything_is_restored(world, tmp_path, loss):
     (lost, kept), _ = await back_up(world, tmp_path, b"lost", b"kept")
@@ -126,7 +122,6 @@ async def test_a_missing_object_is_named_before_anything_is_restored(world, tmp_
         assert b"kept" == await restored.read(kept)
 
 
-@pytest.mark.slow
 async def test_a_local_chunk_that_the_member_has_not_missed_yet_is_named(world, tmp_path):
     (chunk,), _ = await back_up(world, tmp_path, b"local", local=True)
     shutil.rmtree(tmp_path / "backup")
@@ -154,7 +149,6 @@ async def test_an_unreachable_bucket_fails_verify_and_restore_but_not_backup(wor
     assert all("cannot check the 1 objects" in result.output for result in results)
 
 
-@pytest.mark.slow
 async def test_a_restore_fails_if_it_cannot_keep_the_objects(world, tmp_path):
     await back_up(world, tmp_path, b"kept")
     world.bucket.fail_next("put", Fault.DENIED)
@@ -164,7 +158,6 @@ async def test_a_restore_fails_if_it_cannot_keep_the_objects(world, tmp_path):
     assert (1, True) == (result.exit_code, "cannot keep the backup's objects" in result.output)
 
 
-@pytest.mark.slow
 async def test_a_renamed_group_gets_its_own_objects(world, buckets, tmp_path):
     (chunk,), _ = await back_up(world, tmp_path, b"kept")
     assert 0 == run_restore("--group=broker-b").exit_code
@@ -177,7 +170,6 @@ async def test_a_renamed_group_gets_its_own_objects(world, buckets, tmp_path):
     assert not world.chunks()
 
 
-@pytest.mark.slow
 async def test_a_backup_that_does_not_name_its_bucket_is_checked_with_config(world, tmp_path):
     (chunk,), _ = await back_up(world, tmp_path, b"lost")
     path = tmp_path / "backup/manifest.json"
@@ -194,7 +186,6 @@ async def test_a_backup_that_does_not_name_its_bucket_is_checked_with_config(wor
         assert (0, True) == (result.exit_code, "does not name their bucket" in result.stderr)
 
 
-@pytest.mark.slow
 async def test_an_empty_listing_does_not_make_objects_missing(world, tmp_path, monkeypatch):
     await back_up(world, tmp_path, b"kept")
     monkeypatch.setattr(MemoryStore, "list", lambda _: [])

@@ -1,7 +1,6 @@
 """Tests that every -b that selects brokers accepts the name of a broker group."""
 
 import click
-import pytest
 
 from dledger_py.cli.main import cli
 from tests.admin.broker_groups import open_groups
@@ -35,7 +34,6 @@ def test_every_command_parses_a_group_name():
     assert ADDRESS_COMMANDS.keys() == others
 
 
-@pytest.mark.slow
 async def test_a_group_name_selects_only_that_group(tmp_path):
     async with open_groups(tmp_path) as site:
         for command, options in ADDRESS_COMMANDS.items():

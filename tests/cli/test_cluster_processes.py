@@ -42,7 +42,6 @@ def status(dledger: Dledger, data: list[str]) -> tuple[int, dict[str, Any]]:
     return ended.code, json.loads(ended.out)
 
 
-@pytest.mark.slow
 def test_a_detached_cluster_shows_its_status_restarts_a_killed_broker_and_stops(
     dledger: Dledger, tmp_path: Path
 ) -> None:
@@ -90,7 +89,6 @@ def test_a_detached_cluster_shows_its_status_restarts_a_killed_broker_and_stops(
     assert dledger("cluster", "status", *data).code == 3
 
 
-@pytest.mark.slow
 def test_two_broker_groups_have_leaders_on_different_nodes_until_one_dies(
     dledger: Dledger, tmp_path: Path
 ) -> None:
@@ -168,7 +166,6 @@ def test_a_full_disk_is_named_before_anything_is_written(dledger, tmp_path, monk
     assert not directory.parent.exists()
 
 
-@pytest.mark.slow
 def test_a_disk_that_is_too_full_for_an_election_is_named(tmp_path):
     ended = in_shell(
         *("cluster", "up", "--detach", "--data", str(tmp_path), "--ports", "free", "--nodes", "1"),
@@ -179,7 +176,6 @@ def test_a_disk_that_is_too_full_for_an_election_is_named(tmp_path):
     assert f"the disk of {tmp_path} is too full for a broker to become the leader" in ended.err
 
 
-@pytest.mark.slow
 def test_a_port_in_use_is_explained(tmp_path: Path) -> None:
     with socket.create_server(("127.0.0.1", 0)) as other:
         port = other.getsockname()[1]

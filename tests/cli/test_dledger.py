@@ -12,7 +12,6 @@ import pytest
 from dledger_py.cli.terminal.output import columns, print_table
 
 
-@pytest.mark.slow
 def test_help_loads_neither_servers_nor_trio() -> None:
     program = (
         "import sys\n"

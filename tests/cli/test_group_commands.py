@@ -92,7 +92,6 @@ def _named(text: str, fake: FakeCluster) -> str:
     return text.replace("BROKER", fake.broker_address).replace("ID", place)
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("command", CHANGES)
 def test_a_change_reaches_the_broker_and_is_reported(
     dledger: Any, fake: FakeCluster, command: str
@@ -112,7 +111,6 @@ def test_a_change_reaches_the_broker_and_is_reported(
     assert parsed(again.out)
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("command", CHANGES)
 def test_a_rejected_change_reports_the_reason(
     dledger: Any, fake: FakeCluster, command: str
@@ -183,7 +181,6 @@ FAILURES = {
 }
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("command", FAILURES)
 def test_an_invalid_group_command_reports_the_reason(
     dledger: Any, fake: FakeCluster, command: str

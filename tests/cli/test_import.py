@@ -25,7 +25,6 @@ def run_import(rocketmq, dledger, monkeypatch, tmp_path):
     return run
 
 
-@pytest.mark.slow
 def test_old_and_new_values_are_shown_and_other_settings_are_kept(run_import, dledger):
     topics = {"Invoices": {"readQueueNums": 2, "attributes": {"reserve.time": -1}}, "TBW102": {}}
     groups = {"billing": {"consumeEnable": False}}
@@ -63,7 +62,6 @@ def test_a_dry_run_shows_the_settings_of_new_topics_and_groups(run_import):
     ] == [" ".join(line.split()) for line in ended.out.splitlines()[1:]]
 
 
-@pytest.mark.slow
 def test_import_and_export_print_json(run_import, dledger, tmp_path):
     topics = {"Invoices": {"perm": 4}, "Refunds": {}, "TBW102": {}}
 
@@ -82,7 +80,6 @@ def test_import_and_export_print_json(run_import, dledger, tmp_path):
     assert dledger("export").out == dledger("export", "--json").out
 
 
-@pytest.mark.slow
 def test_a_part_of_a_retry_policy_can_be_changed(run_import, dledger):
     policy = {"type": "EXPONENTIAL", "exponentialRetryPolicy": {"initial": 1000, "max": 9000}}
     run_import(groups={"billing": {"groupRetryPolicy": policy}})
@@ -93,14 +90,12 @@ def test_a_part_of_a_retry_policy_can_be_changed(run_import, dledger):
     assert policy == groups["billing"]["groupRetryPolicy"]
 
 
-@pytest.mark.slow
 def test_writable_queues_that_are_not_readable_cause_a_warning(run_import):
     ended = run_import(topics={"Refunds": {"readQueueNums": 4}})
 
     assert "will not receive some messages in these topics: Refunds" in ended.err
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("topics", [{"Refunds": None}, {"comments": 8}])
 def test_an_entry_without_settings_is_rejected(run_import, topics):
     ended = run_import(topics=topics | {"Orders": {}})
@@ -108,7 +103,6 @@ def test_an_entry_without_settings_is_rejected(run_import, topics):
     assert "expected an object" in ended.err
 
 
-@pytest.mark.slow
 def test_nothing_is_changed_if_a_topic_is_rejected(run_import, dledger, monkeypatch):
     monkeypatch.setattr(definitions, "BATCH_SIZE", 1)
     before = dledger("export").out
@@ -137,7 +131,6 @@ def test_nothing_is_changed_if_a_topic_is_rejected(run_import, dledger, monkeypa
     assert before == dledger("export").out
 
 
-@pytest.mark.slow
 def test_nothing_is_changed_if_the_topics_exceed_a_limit(run_import, dledger, monkeypatch):
     monkeypatch.setattr(definitions, "BATCH_SIZE", 10)
     monkeypatch.setattr(dry_run, "TOPICS_MAX", 50)
@@ -159,7 +152,6 @@ def test_an_error_from_a_broker_without_validation_warns_of_partial_changes(
     assert "other changes may have been applied" in ended.err
 
 
-@pytest.mark.slow
 def test_nothing_is_changed_if_a_group_is_rejected(run_import, dledger):
     before = dledger("export").out
     for groups, complaint in [
@@ -177,7 +169,6 @@ async def export_file(site, folder):
     return path
 
 
-@pytest.mark.slow
 async def test_a_fresh_export_changes_no_topic_that_differs_between_broker_groups(tmp_path):
     async with open_groups(tmp_path) as site:
         await site.create("Alone", "a")
@@ -193,7 +184,6 @@ async def test_a_fresh_export_changes_no_topic_that_differs_between_broker_group
         assert "between broker groups: Alone, ReadOnly, Resized." in result.stderr
 
 
-@pytest.mark.slow
 async def test_only_an_edited_queue_count_applies_to_every_broker_group(tmp_path):
     async def import_topic(**settings):
         path.write_text(json.dumps({"topicConfigTable": {"T": settings, "Alone": {}}}))

@@ -11,8 +11,6 @@ from tests.broker.peers.cluster import open_cluster
 from tests.cli.output import counts
 from tests.polling import wait_until
 
-pytestmark = pytest.mark.slow
-
 
 @pytest.fixture(scope="module")
 def cluster():

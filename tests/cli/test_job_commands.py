@@ -31,7 +31,6 @@ def listed(run, arguments):
     return jobs
 
 
-@pytest.mark.slow
 def test_pages_of_scheduled_jobs_are_in_time_order(run, client):
     hours = [30, 2, 50, 14, 1, 40, 3]
     client.create_topic("Reminders", queues=1)
@@ -51,7 +50,6 @@ def test_pages_of_scheduled_jobs_are_in_time_order(run, client):
     assert "does not exist" in run("admin jobs -g mall dead").err
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("kind", ["consumer", "pop_consumer"])
 def test_a_retry_has_its_error_and_a_dead_letter_its_traceback(run, cluster, client, kind):
     client.send(kind, "\x1b[2Jbody", tag="shop.charge", keys=kind)

@@ -165,7 +165,6 @@ def test_dump_exits_with_1_at_damage_but_ignores_damage_after_the_range(
     assert 0 == dledger("log", "dump", str(data), "--to", "3").code
 
 
-@pytest.mark.slow
 def test_a_closed_output_pipe_is_not_an_error(data: Path) -> None:
     read, write = os.pipe()
     os.close(read)

@@ -39,7 +39,6 @@ def machine(tmp_path):
     return install
 
 
-@pytest.mark.slow
 def test_machines_that_each_lack_a_group_complete_one_backup_together(dledger, machine, tmp_path):
     root = str(tmp_path / "backup")
     first, second = machine("first", "n0", GROUPS[1:]), machine("second", "n1", GROUPS[:2])
@@ -85,7 +84,6 @@ def test_a_restore_creates_each_group_where_the_settings_expect_it(dledger, mach
     assert {("n0", "n1", "n2")} == {log.members for log in logs}
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("group", ["new", "broker-b"])
 def test_an_interrupted_restore_can_be_repeated(dledger, machine, tmp_path, monkeypatch, group):
     def interrupt(_files, directory, _directory_id):
@@ -104,7 +102,6 @@ def test_an_interrupted_restore_can_be_repeated(dledger, machine, tmp_path, monk
     assert {7} == {log_extent(RealFiles(), f"{new}/{n}").last_index for n in ("", *GROUPS[1:])}
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("change", ["has run", "lost its hard state", "other member", "other log"])
 def test_a_repeated_restore_refuses_any_other_data(dledger, machine, tmp_path, change):
     root, new = str(tmp_path / "backup"), tmp_path / "new"

@@ -25,8 +25,6 @@ from tests.broker.running_brokers import bodies, brokers, pull, send
 from tests.broker.waiting.processes import Processes, open_processes
 from tests.polling import PATIENCE_S, wait_until
 
-pytestmark = pytest.mark.slow
-
 FOUNDERS = ("n0", "n1", "n2")
 
 
@@ -34,7 +32,7 @@ FOUNDERS = ("n0", "n1", "n2")
 def short_pauses(monkeypatch):
     monkeypatch.setattr(watch, "PAUSE_MAX_S", 0.1)
     monkeypatch.setattr(move_guard, "FORWARDING_S", 0)
-    monkeypatch.setattr(execution, "POLL_INTERVAL_S", 0.05)
+    monkeypatch.setattr(execution, "POLL_INTERVAL_S", 0.15)
     monkeypatch.setattr(execution, "EXPLAIN_AFTER_S", 0.2)
 
 

@@ -14,7 +14,6 @@ from dledger_py.client.errors import ConnectionLost
 from tests.admin.two_groups import OUTAGES, SECRET, USER, without_broker_b
 
 pytestmark = [
-    pytest.mark.slow,
     pytest.mark.not_awkward("groups", "follower", "gap", "slow-link", reason="it builds a cluster"),
 ]
 

@@ -12,7 +12,6 @@ from tests.cli.data_directories import made
 from tests.runtime.recorded_progress import Recorded
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("terminal", [False, True])
 @pytest.mark.parametrize(
     ("command", "steps"),

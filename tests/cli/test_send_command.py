@@ -3,8 +3,6 @@
 import subprocess
 import sys
 
-import pytest
-
 from dledger_py.cli.main import cli
 from dledger_py.cli.terminal.exits import INTERRUPTED
 
@@ -22,7 +20,6 @@ trio.run(main)
 """
 
 
-@pytest.mark.slow
 def test_the_command_can_exit_without_waiting_for_the_next_input_line() -> None:
     with subprocess.Popen(
         [sys.executable, "-c", ENDS_WHILE_IT_WAITS],

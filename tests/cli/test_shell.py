@@ -15,7 +15,6 @@ def piped(*arguments: str, stdin: bytes = b"") -> bytes:
     return subprocess.check_output(command, input=stdin, timeout=120)
 
 
-@pytest.mark.slow
 def test_send_consume_export_and_import_work_from_a_shell(rocketmq, dledger, monkeypatch, tmp_path):
     def run(*arguments: str) -> bytes:
         ended = dledger(*arguments)

@@ -87,7 +87,6 @@ def sites(dledger, tmp_path, monkeypatch):
     AttachedCluster.find(sites.data).down()
 
 
-@pytest.mark.slow
 def test_a_local_cluster_rehearses_a_switch_a_promotion_and_the_way_back(sites):
     run = sites.run
     sites.wait_states(main="leader", west="standby")

@@ -30,7 +30,6 @@ def located(run, id_or_key):
     return {row["group"]: (row["state"], row["failedAttempts"]) for row in message["groups"]}
 
 
-@pytest.mark.slow
 def test_retries_are_counted_while_they_wait_and_when_they_are_due(run, cluster, client):
     run("admin updateTopic -t Orders -r 1 -w 1")
     for number in range(20):
@@ -49,7 +48,6 @@ def test_retries_are_counted_while_they_wait_and_when_they_are_due(run, cluster,
     assert "Orders 20 0 0 0 0 0" in " ".join(table.split())
 
 
-@pytest.mark.slow
 def test_a_dead_letter_has_its_error_and_is_ready_again_when_it_is_resent(run, client):
     receipt = client.send("Parcels", b"x")
     with client.pop_consumer("shipping", "Parcels", from_="first") as consumer:
@@ -75,7 +73,6 @@ def test_a_topic_with_only_delayed_messages_does_not_look_empty(run, client):
             assert {"mail": ("uncommitted", 0)} == located(run, "open")
 
 
-@pytest.mark.slow
 def test_a_dry_run_counts_what_a_pop_group_has_finished_and_mentions_retries(run, cluster, client):
     run("admin updateTopic -t Jobs -r 1 -w 1")
     offsets = [client.send("Jobs", b"x").queue_offset for _ in range(10)]
@@ -133,7 +130,6 @@ def test_an_unknown_id_is_reported(run):
     assert "has the id or key 'nothing'" in run("admin locateMessage nothing", code=1).err
 
 
-@pytest.mark.slow
 def test_the_progress_of_a_topic_lists_only_the_groups_that_read_it(run):
     run("admin updateTopic -t Visits")
     run("admin updateSubGroup -g visits")
@@ -194,7 +190,6 @@ def test_a_message_is_found_in_its_dead_letter_topic(run, client):
     run("admin locateMessage refund -t %DLQ%others", code=1)
 
 
-@pytest.mark.slow
 def test_the_progress_of_a_misspelt_topic_names_the_similar_topic(run):
     run("admin updateTopic -t Invoices")
     run("admin updateSubGroup -g invoices")
@@ -207,7 +202,6 @@ def test_the_progress_of_a_misspelt_topic_names_the_similar_topic(run):
     assert "" == run("admin consumerProgress -t Invoices").err
 
 
-@pytest.mark.slow
 def test_a_topic_that_the_consumers_have_left_is_shown_until_it_is_released(run, client):
     run("admin updateTopic -t Old")
     run("admin updateTopic -t New")
@@ -229,7 +223,6 @@ def test_a_topic_that_the_consumers_have_left_is_shown_until_it_is_released(run,
         assert "not subscribed" in run("admin unsubscribeGroup -g movers -t Old", code=1).err
 
 
-@pytest.mark.slow
 def test_a_stopped_group_is_not_advised_to_unsubscribe_but_can_release_messages(run, client):
     run("admin updateTopic -t Shared")
     for group in ("resting", "others"):

@@ -15,7 +15,6 @@ from tests.docs.pages import read
 COMMANDS = dict(suggestions._walk(cli))
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(
     "typed, first",
     [
@@ -60,7 +59,6 @@ def test_the_first_suggestion_is_what_the_user_means(dledger, typed, first):
     assert f"Did you mean:\n  dledger {first}  " in ended.err
 
 
-@pytest.mark.slow
 def test_a_harmless_verb_never_leads_to_a_destructive_command():
     verbs = ("create", "list", "describe", "show", "resume", "select", "rename", "resend")
     for path in suggestions.DESTRUCTIVE:
@@ -87,7 +85,6 @@ def test_the_tables_name_existing_commands_and_all_that_delete():
     assert deleting <= suggestions.DESTRUCTIVE
 
 
-@pytest.mark.slow
 def test_the_documented_commands_set_up_shell_completion():
     page = read("docs/reference/command-line.md").text
     bash = re.search(r'`(eval "[^`]*bash_source[^`]*)`', page)[1]

@@ -102,7 +102,6 @@ def check_previews(run, cases):
         assert expected[1] in (None, row["offset"]), line
 
 
-@pytest.mark.slow
 def test_a_dry_run_predicts_a_reset_and_changes_nothing(run, cluster, create_topic):
     create_topic("Bills")
     for group in ("billing", "audit"):
@@ -137,7 +136,6 @@ def test_a_dry_run_predicts_a_reset_and_changes_nothing(run, cluster, create_top
     assert "" == run(f"consume Bills --from {in_an_hour_s} --stored").out
 
 
-@pytest.mark.slow
 def test_a_dry_run_covers_lite_groups(run, create_topic):
     create_topic("Sessions", 8, "+message.type=LITE")
     run("admin updateSubGroup -g chat --attributes +lite.bind.topic=Sessions")
@@ -164,7 +162,6 @@ def test_a_dry_run_rejects_a_topic_that_the_broker_would_reject(run):
         assert cause in run(f"admin updateTopic {options} --dry-run", code=1).err
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("name", ["x.toml", "x.YAML"])
 def test_a_file_name_that_suggests_another_format_is_reported(run, tmp_path, name):
     file, expected = tmp_path / name, "definitions are always JSON"

@@ -147,7 +147,6 @@ async def test_a_send_is_repeated_once_at_the_master_after_a_lost_connection(los
         assert not cluster.slave.requests_of(SEND)
 
 
-@pytest.mark.slow
 @pytest.mark.usefixtures("short_attempts")
 @pytest.mark.parametrize("is_first_contact", [False, True])
 async def test_a_send_is_not_repeated_while_the_master_is_silent(is_first_contact):
@@ -163,7 +162,6 @@ async def test_a_send_is_not_repeated_while_the_master_is_silent(is_first_contac
         assert not cluster.slave.requests_of(SEND)
 
 
-@pytest.mark.slow
 @pytest.mark.usefixtures("short_attempts")
 async def test_a_slow_first_send_and_its_connection_outlast_other_timeouts():
     async with apache() as (cluster, mq), anyio.create_task_group() as tasks:
@@ -182,7 +180,6 @@ async def test_a_slow_first_send_and_its_connection_outlast_other_timeouts():
         assert (await mq.send("t", b"x")).queue_offset == 0
 
 
-@pytest.mark.slow
 @pytest.mark.usefixtures("short_attempts")
 @pytest.mark.parametrize("has_slave", [False, True])
 async def test_the_first_send_waits_for_a_master_that_has_never_responded(monkeypatch, has_slave):

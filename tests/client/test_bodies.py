@@ -72,7 +72,6 @@ def test_compression_is_skipped_if_it_saves_nothing():
     assert (bodies, 0) == compress_bodies(bodies, "zlib")
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("compression", [None, "zlib", "lz4", "zstd"])
 async def test_every_kind_of_send_carries_text_and_json(rocketmq, compression):
     await create_in_one_group(rocketmq.address, "t")

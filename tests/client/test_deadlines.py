@@ -40,7 +40,6 @@ def seconds_until(error, call):
     return time.monotonic() - started_at
 
 
-@pytest.mark.slow
 def test_threads_do_not_take_turns_to_start_a_shared_client(servers: Servers) -> None:
     servers.cluster.names.handlers[ROUTE] = ignore
     mq = SharedClient(servers.address, timeout_s=0.5)
@@ -50,7 +49,6 @@ def test_threads_do_not_take_turns_to_start_a_shared_client(servers: Servers) ->
     assert max(waits) < 3
 
 
-@pytest.mark.slow
 def test_a_short_timeout_ends_the_wait_for_a_shared_client(servers: Servers) -> None:
     names = servers.cluster.names
     respond, names.handlers[ROUTE] = names.handlers[ROUTE], ignore
@@ -63,7 +61,6 @@ def test_a_short_timeout_ends_the_wait_for_a_shared_client(servers: Servers) -> 
     mq.close()
 
 
-@pytest.mark.slow
 def test_the_calls_in_a_time_limit_share_it(servers: Servers) -> None:
     with sync.connect(servers.address, timeout_s=LONG_S) as mq:
         mq.send("t", b"x")

@@ -60,7 +60,6 @@ mq.send("t", b"parent again")
 """
 
 
-@pytest.mark.slow
 def test_a_forked_child_reconnects_and_both_processes_exit_cleanly(servers: Servers) -> None:
     done = subprocess.run(
         [sys.executable, "-W", "ignore", "-c", FORKS, servers.address],
@@ -88,7 +87,6 @@ def test_a_stopped_consumer_finishes_its_current_message(servers: Servers) -> No
     assert servers.cluster.store.committed["g", "t", 0] == 1
 
 
-@pytest.mark.slow
 def test_a_forked_process_uses_recent_shared_routes_while_the_name_server_is_silent(
     servers: Servers, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -1,7 +1,6 @@
 """A client finds the name server that is left when those of a whole site stop responding."""
 
 import anyio
-import pytest
 
 from dledger_py.client import connect
 from dledger_py.client.environment import ClientEnvironment, dial
@@ -27,7 +26,6 @@ async def test_a_new_client_does_not_wait_out_the_connection_to_a_silent_server(
             assert "t" == (await mq.send("t", b"body")).topic
 
 
-@pytest.mark.slow
 @on_both_loops
 async def test_lookups_that_fail_together_all_reach_the_next_server():
     first, second, broker = FakeNameServer(), FakeNameServer(), FakeBroker()

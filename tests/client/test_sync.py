@@ -157,7 +157,6 @@ def test_transactions_and_check_backs(servers: Servers, backend: Any) -> None:
     assert [unique_id for unique_id, _ in checked] == ["u"]
 
 
-@pytest.mark.slow
 def test_errors_match_the_async_client(servers: Servers) -> None:
     with (
         sync.connect(servers.address) as mq,
@@ -252,7 +251,6 @@ if child == 0:
 """
 
 
-@pytest.mark.slow
 @pytest.mark.skipif(not hasattr(os, "fork"), reason="there is no fork")
 def test_a_forked_child_gets_client_forked_and_does_not_affect_its_parent(servers: Servers) -> None:
     done = subprocess.run(
@@ -285,7 +283,6 @@ with connect(sys.argv[1]) as mq:
 """
 
 
-@pytest.mark.slow
 def test_ctrl_c_interrupts_the_wait_and_commits(servers: Servers) -> None:
     servers.fill(1)
     done = subprocess.run(

@@ -108,7 +108,6 @@ CALLS = {
 }
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("text", CALLS)
 async def test_an_invalid_argument_is_named(rocketmq, text) -> None:
     await rocketmq.create_topic("T")

@@ -58,7 +58,6 @@ async def test_a_killed_broker_exits_and_the_parent_process_reports_it(tmp_path:
     assert (pid, ended) == (before, ["n0"])
 
 
-@pytest.mark.slow
 async def test_a_copy_of_a_running_cluster_directory_is_a_separate_stopped_cluster(
     tmp_path: Path,
 ) -> None:

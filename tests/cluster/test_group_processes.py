@@ -17,7 +17,7 @@ from dledger_py.cluster.local import LocalCluster
 from dledger_py.cluster.processes import ProcessId
 from tests.polling import wait_until
 
-pytestmark = [pytest.mark.e2e, pytest.mark.slow]
+pytestmark = pytest.mark.e2e
 
 
 async def dledger(*arguments):

@@ -110,7 +110,6 @@ async def test_members_can_be_reached_through_proxies(tmp_path: Path) -> None:
     assert written["ledger"]["peers"] == {"n0": f"n1-to-n0:{n0.peer_port}", "n1": n1.peer_address}
 
 
-@pytest.mark.slow
 async def test_a_broker_added_later_joins_the_broker_group(tmp_path: Path) -> None:
     with trio.fail_after(60):
         async with cluster(tmp_path, nodes=2).running() as running:
@@ -180,7 +179,6 @@ async def test_a_killed_server_restarts_on_the_same_port(tmp_path: Path) -> None
     assert before.pid != after.pid
 
 
-@pytest.mark.slow
 async def test_a_restarted_cluster_keeps_its_addresses(tmp_path: Path) -> None:
     addresses = []
     with trio.fail_after(60):
@@ -308,7 +306,6 @@ async def test_the_error_for_an_unknown_node_lists_the_known_nodes(tmp_path: Pat
                 await running.kill("n7")
 
 
-@pytest.mark.slow
 def test_no_server_outlives_a_killed_parent_process(tmp_path: Path) -> None:
     keeper = (
         "import sys, trio\n"

@@ -81,7 +81,6 @@ async def test_a_server_that_exits_immediately_shows_the_tail_of_its_log(
     assert not server.running
 
 
-@pytest.mark.slow
 async def test_a_server_that_never_becomes_ready_is_killed(
     make: Make, nursery: trio.Nursery
 ) -> None:

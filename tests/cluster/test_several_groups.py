@@ -68,7 +68,6 @@ async def test_each_node_runs_a_member_of_each_group_on_a_separate_port(tmp_path
     assert len({port for place in places for port in place.ports}) == 6
 
 
-@pytest.mark.slow
 async def test_each_group_has_its_own_leader(tmp_path: Path) -> None:
     with trio.fail_after(60):
         async with cluster(tmp_path).running() as running:
@@ -98,7 +97,6 @@ async def test_each_group_has_its_own_leader(tmp_path: Path) -> None:
     assert (preferred, waited, have_reported) == (True, False, False)
 
 
-@pytest.mark.slow
 async def test_a_cluster_restarts_without_waiting_for_a_removed_group(tmp_path: Path) -> None:
     async def run(*words: str) -> str:
         command = [sys.executable, "-m", "dledger_py.cli", *words]
@@ -129,7 +127,6 @@ async def test_the_error_for_an_unknown_group_lists_the_known_groups(tmp_path: P
                 await running.leader(group="x")
 
 
-@pytest.mark.slow
 async def test_a_restarted_cluster_keeps_its_addresses_and_requires_the_same_groups(
     tmp_path: Path,
 ) -> None:

@@ -32,7 +32,6 @@ def log(request):
     return request.getfixturevalue("changes")
 
 
-@pytest.mark.slow
 async def test_a_topic_is_created_edited_and_deleted_after_previews(log):
     async with open_orders() as (visitor, admin):
         address = (await admin.masters(None, None))[-1]
@@ -114,7 +113,6 @@ async def test_group_settings_are_shown_and_changed_but_not_by_a_read_only_conso
         assert [] == log
 
 
-@pytest.mark.slow
 async def test_dead_letters_show_their_reasons_and_resends_from_any_tool():
     async with (
         open_orders(one_group=True) as (visitor, admin),
@@ -161,7 +159,6 @@ def test_the_key_index_includes_the_keys_of_a_resent_copy():
     assert hash_of("resent-1") == hashes_in(props.encode({props.RESEND_KEYS: "resent-1"}).encode())
 
 
-@pytest.mark.slow
 async def test_users_and_policies_are_managed_without_leaks_or_lockouts(tmp_path, log):
     ClusterKeys.create(tmp_path / "key")
     async with open_orders(tmp_path / "key") as (visitor, admin):

@@ -17,7 +17,7 @@ from tests.console.visitor import Visitor, confirm, open_console
 from tests.placement import create_in_one_group
 from tests.polling import wait_until
 
-pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("patient_console")]
+pytestmark = pytest.mark.usefixtures("patient_console")
 
 LETTERS = "topic=%25DLQ%25billing&broker=broker-a&queue=0"
 RESEND = "resendDeadLetters -g billing"

@@ -2,8 +2,6 @@
 
 from contextlib import asynccontextmanager
 
-import pytest
-
 from dledger_py.admin import Admin, groups
 from dledger_py.admin.messages import queue_browser
 from dledger_py.client import connect
@@ -16,7 +14,6 @@ from tests.placement import create_in_one_group
 LETTERS = "topic=%25DLQ%25billing&broker=broker-a&queue=0"
 
 
-@pytest.mark.slow
 async def test_dead_letters_on_both_sides_of_a_gap_are_counted_and_resent():
     async with (
         open_cluster(Options()) as cluster,
@@ -97,7 +94,6 @@ async def test_the_offsets_of_a_group_that_has_consumed_nothing_are_not_cloned()
         assert "copied the offsets" in await run(admin, clone)
 
 
-@pytest.mark.slow
 async def test_an_offset_is_not_reported_as_the_number_of_messages_ahead():
     async with open_orders(0, queues=2) as (cluster, client, admin):
         await groups.update(admin, "billing", {})

@@ -16,7 +16,7 @@ from tests.admin.two_groups import USER, open_two_groups
 from tests.console.scenes import MARKUP, open_orders, signed_in
 from tests.console.visitor import Visitor, confirm, open_console, preview
 
-pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("patient_console")]
+pytestmark = pytest.mark.usefixtures("patient_console")
 
 GROUP = "/group?name=billing"
 RETRYING, SCHEDULED, DEAD = (

@@ -9,7 +9,6 @@ from tests.console.scenes import signed_in
 from tests.console.visitor import open_console
 
 pytestmark = [
-    pytest.mark.slow,
     pytest.mark.not_awkward("groups", "follower", "gap", "slow-link", reason="it builds a cluster"),
     pytest.mark.usefixtures("patient_console"),
 ]

@@ -55,7 +55,6 @@ async def open_populated_console():
         yield visitor, admin
 
 
-@pytest.mark.slow
 async def test_pages_and_commands_show_lag_subscribers_and_blocked_groups():
     async with open_populated_console() as (visitor, admin):
         first = await first_offset(admin)

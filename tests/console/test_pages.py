@@ -17,7 +17,6 @@ pytestmark = pytest.mark.usefixtures("patient_console")
 QUEUE = "topic=Orders&broker=broker-a&queue=0"
 
 
-@pytest.mark.slow
 async def test_a_sent_message_is_logged_found_and_shown_as_text(changes):
     async with open_orders(one_group=True) as (visitor, admin):
         fields = {"body": MARKUP, "tag": MARKUP, "keys": "o-1", "properties": f"{MARKUP}={MARKUP}"}
@@ -38,7 +37,6 @@ async def test_a_sent_message_is_logged_found_and_shown_as_text(changes):
         assert "application/octet-stream" == download.headers["Content-Type"]
 
 
-@pytest.mark.slow
 async def test_a_dead_letter_can_be_traced_and_resent_to_its_group():
     async with (
         open_orders(one_group=True) as (visitor, admin),
@@ -57,7 +55,6 @@ async def test_a_dead_letter_can_be_traced_and_resent_to_its_group():
         await visitor.wait_for("/topic?name=%25RETRY%25billing", "unpaid")
 
 
-@pytest.mark.slow
 async def test_an_offset_reset_matches_its_preview():
     async with open_orders() as (visitor, _):
         await visitor.submit("/topic/send", topic="Orders", body="one")
@@ -71,7 +68,6 @@ async def test_an_offset_reset_matches_its_preview():
             assert f"Ready {lag} In flight" in (await visitor.get("/group?name=billing")).text
 
 
-@pytest.mark.slow
 async def test_lists_are_paged_and_filtered(monkeypatch):
     monkeypatch.setattr(page_request, "ROWS_MAX", 1)
     async with open_orders() as (visitor, admin):
@@ -82,7 +78,6 @@ async def test_lists_are_paged_and_filtered(monkeypatch):
         assert "Application 1 " in (await visitor.get("/groups")).text
 
 
-@pytest.mark.slow
 async def test_invalid_form_fields_are_explained():
     good = {"topic": "Orders", "group": "billing", "broker": "broker-a", "queue": 0, "to": "time"}
     bad = [
@@ -105,7 +100,6 @@ async def test_the_only_voter_cannot_be_removed():
         await visitor.wait_for("/consensus/remove?broker=broker-a&node=n0", "the only voter")
 
 
-@pytest.mark.slow
 async def test_foreign_hosts_and_cross_site_forms_are_rejected(changes):
     async with open_orders() as (visitor, _):
         for host, status in [("other.test", 421), ("console.test:1", 200), ("[::1]:1", 200)]:
@@ -120,7 +114,6 @@ async def test_foreign_hosts_and_cross_site_forms_are_rejected(changes):
         assert [] == changes
 
 
-@pytest.mark.slow
 async def test_each_user_can_view_and_change_only_what_its_policies_allow(
     tmp_path, monkeypatch, changes
 ):

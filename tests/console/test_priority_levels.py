@@ -28,7 +28,6 @@ def last_cells(lines, start):
     return [line.split()[-1] for line in lines if line.startswith(start)]
 
 
-@pytest.mark.slow
 async def test_only_levels_with_messages_are_listed_with_the_application_s_numbers():
     async with open_orders(one_group=True) as (visitor, admin):
         attributes = "+message.type=PRIORITY,+priority.lowest=-100"

@@ -63,7 +63,6 @@ async def invoke(admin, command, *arguments, text=None):
     return await trio.to_thread.run_sync(partial(CliRunner().invoke, command, arguments, text))
 
 
-@pytest.mark.slow
 async def test_no_tool_shortens_a_rule_without_consent():
     async with open_history() as (_, admin):
         with pytest.raises(retention.WouldDelete) as refusal:
@@ -126,7 +125,6 @@ async def test_export_and_import_carry_rules_and_quotas():
         }
 
 
-@pytest.mark.slow
 async def test_the_console_previews_rules_and_edits_quotas():
     async with open_history() as (visitor, admin):
         path = "/topic/settings"
@@ -152,7 +150,6 @@ async def test_the_console_previews_rules_and_edits_quotas():
         )
 
 
-@pytest.mark.slow
 async def test_a_compacted_topic_is_browsed_and_printed_across_its_gaps(monkeypatch):
     monkeypatch.setattr(trimming, "CHECK_INTERVAL_S", 0.05)
     monkeypatch.setattr("dledger_py.console.pages.topics.QUEUE_MESSAGES", 2)

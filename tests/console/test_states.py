@@ -23,7 +23,6 @@ def _patient_states(monkeypatch):
         monkeypatch.setattr(states, name, 30)
 
 
-@pytest.mark.slow
 async def test_every_page_shows_the_states_that_the_brokers_report(monkeypatch):
     async with (
         open_orders(one_group=True) as (visitor, admin),
@@ -71,7 +70,6 @@ async def test_every_page_shows_the_states_that_the_brokers_report(monkeypatch):
         assert "Messages of 1 of 2 consumer groups" in (await visitor.get("/")).text
 
 
-@pytest.mark.slow
 async def test_pages_show_offsets_if_the_brokers_cannot_count_states(monkeypatch):
     for request in (message_states.GetMessageCounts, message_states.GetRecordStates):
         unknown = type(request.__name__, (request,), {"code": 59_999, "__slots__": ()})
@@ -93,7 +91,6 @@ async def test_pages_show_offsets_if_the_brokers_cannot_count_states(monkeypatch
             assert (True, False) == (text in page.text, "Ready" in page.text), page.text
 
 
-@pytest.mark.slow
 async def test_a_user_sees_only_the_states_of_the_groups_that_it_may_view(tmp_path):
     ClusterKeys.create(tmp_path / "key")
     async with open_orders(tmp_path / "key") as (visitor, admin):

@@ -20,7 +20,6 @@ pytestmark = pytest.mark.usefixtures("patient_console")
 MESSAGES, BYTES = "quota.messages.per.second", "quota.bytes.per.second"
 
 
-@pytest.mark.slow
 async def test_typed_values_are_shown_as_they_were_understood():
     async with open_orders() as (visitor, admin):
         path = "/topic/settings"
@@ -98,7 +97,6 @@ def test_the_advice_for_delays_without_units_does_not_turn_them_into_one_decimal
         retry_policies.parse_policy("10,60")
 
 
-@pytest.mark.slow
 async def test_pages_show_sizes_disks_and_how_long_the_default_retention_is():
     async with open_orders(one_group=True) as (visitor, admin):
         async with connect(admin.name_servers, timeout_s=30) as client:

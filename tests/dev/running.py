@@ -19,6 +19,7 @@ from tests.polling import block_until
 
 WAIT_S = 120
 DLEDGER = (sys.executable, "-m", "dledger_py.cli")
+_OPENER = build_opener(ProxyHandler({}))
 
 FREE_PORTS = Arguments(
     **{field.name: None for field in fields(Arguments)}
@@ -91,5 +92,5 @@ def wait_page(url, part):
 
 
 def fetch(url, method="GET"):
-    with build_opener(ProxyHandler({})).open(Request(url, method=method), timeout=WAIT_S) as answer:
+    with _OPENER.open(Request(url, method=method), timeout=WAIT_S) as answer:
         return answer.read().decode()

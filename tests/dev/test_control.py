@@ -79,7 +79,6 @@ async def stored_count(cluster, topic):
     return sum(end - queues.min_offset(topic, key) for key, end in queues.ends(topic).items())
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("nodes", [1, 3])
 async def test_delays_work_through_a_remapped_port_after_an_earlier_advance(nodes):
     async with controlled(nodes=nodes) as (cluster, control):
@@ -138,7 +137,6 @@ async def test_requests_from_browsers_and_invalid_requests_change_nothing():
         assert (0, 1) == (cluster.clock.ahead_ms, await stored_count(cluster, "T"))
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("kind", ["consumer", "pop_consumer"])
 async def test_connected_clients_keep_working_across_resets(kind):
     async with controlled() as (cluster, control), connect(control) as mq:
@@ -204,7 +202,6 @@ async def test_a_full_reset_deletes_topics_and_groups():
             assert b"new" == (await anext(messages)).body
 
 
-@pytest.mark.slow
 async def test_the_clock_and_a_reset_survive_a_restart(tmp_path):
     async with controlled(data_dir=tmp_path) as (cluster, _), connect(cluster.address) as mq:
         await cluster.clock.advance(hours=5)

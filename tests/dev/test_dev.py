@@ -31,7 +31,6 @@ async def route_by_grpc_over_tls(address):
         return rpc.QueryRouteResponse.FromString(client.data[1][5:])
 
 
-@pytest.mark.slow
 @pytest.mark.e2e
 async def test_three_nodes_work_without_linux_system_calls_and_keep_their_data(tmp_path):
     options = ("--port", "0", "--nodes", "3", "--data", str(tmp_path))

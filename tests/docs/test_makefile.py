@@ -49,10 +49,11 @@ def test_a_benchmark_gets_its_options_by_either_spelling() -> None:
     assert commands("bench", "NAME=calls") == commands("bench-calls")
 
 
-@pytest.mark.slow
 def test_every_name_runs_the_same_commands_as_its_target() -> None:
     for name, target in SUITES.items():
-        assert commands(target) == commands("suite", f"NAME={name}")
+        direct, named = commands(target), commands("suite", f"NAME={name}")
+        # Some steps run in parallel, so their order varies.
+        assert sorted(direct.splitlines()) == sorted(named.splitlines())
 
 
 def test_a_name_in_the_environment_is_ignored() -> None:

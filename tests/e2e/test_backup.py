@@ -47,7 +47,6 @@ def logs_of(directory: Path, nodes: Iterable[str]) -> list[list[bytes]]:
     return [[p.read_bytes()[4096:] for p in sorted((directory / n).glob("*.log"))] for n in nodes]
 
 
-@pytest.mark.slow
 async def test_a_live_backup_restores_a_destroyed_cluster(tmp_path: Path) -> None:
     old, new, backup = tmp_path / "old", tmp_path / "new", tmp_path / "backup"
     nodes = node_names(3)
@@ -97,7 +96,6 @@ async def consumed_lite(mq: Client, name: str, count: int) -> list[int]:
     return numbers
 
 
-@pytest.mark.slow
 @pytest.mark.sampled(1)
 @pytest.mark.parametrize("trimmed", [False, True], ids=["whole", "trimmed"])
 async def test_a_backup_restores_lite_topics_and_their_offsets(
@@ -135,7 +133,6 @@ async def test_a_backup_restores_lite_topics_and_their_offsets(
     assert trimmed == ("broker.queues_rebuilt" in (new / "logs" / "n0.log").read_text())
 
 
-@pytest.mark.slow
 async def test_the_last_of_three_members_is_rescued_and_a_new_member_joins(tmp_path: Path) -> None:
     old, new = tmp_path / "old", tmp_path / "new"
     with trio.fail_after(DEADLINE_S):

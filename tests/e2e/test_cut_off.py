@@ -12,7 +12,6 @@ GAP_MAX_S = 10
 """A generous limit that allows for a busy machine. The full chaos run checks the timing."""
 
 
-@pytest.mark.slow
 @pytest.mark.sampled(1)
 @pytest.mark.parametrize(
     "plan",

@@ -11,8 +11,6 @@ from dledger_py.admin.message_states import counts
 from dledger_py.admin.messages.dead_letters import resend_dead_letter
 from dledger_py.client import connect
 
-pytestmark = pytest.mark.slow
-
 DEADLINE_S = 120
 DEAD = "%DLQ%shop"
 KINDS = ["consumer", "pop_consumer"]

@@ -11,7 +11,6 @@ from tests.admin.broker_groups import open_groups
 DEADLINE_S = 120
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("ordered", [False, True])
 @pytest.mark.parametrize("kind", ["consumer", "pop_consumer"])
 async def test_a_resent_dead_letter_is_delivered(rocketmq: AsyncRocketMQ, kind, ordered) -> None:
@@ -50,7 +49,6 @@ async def test_an_ordered_consumer_counts_a_failure_against_the_failed_message(
     assert [(b"bad", 0), (b"bad", 1), (b"bad", 2), (b"good", 0)] == seen
 
 
-@pytest.mark.slow
 async def test_an_ordered_consumer_counts_the_failures_of_a_resent_dead_letter(rocketmq) -> None:
     attempts = []
     with trio.fail_after(DEADLINE_S):
@@ -123,7 +121,6 @@ async def test_a_dead_letter_that_its_group_would_never_pop_is_not_resent(rocket
                 await resend_dead_letter(mq, letter, "audit", None)
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("kind", ["consumer", "pop_consumer"])
 async def test_a_dead_letter_is_not_resent_to_a_group_that_was_unsubscribed(tmp_path, kind) -> None:
     with trio.fail_after(DEADLINE_S):

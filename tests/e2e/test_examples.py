@@ -32,7 +32,6 @@ async def run(
         failures[example.name] = f"exit {done.returncode}\n{output}{done.stderr.decode()}"
 
 
-@pytest.mark.slow
 async def test_every_example_runs_to_completion(shared_cluster: LocalCluster) -> None:
     failures: dict[str, str] = {}
     limiter = trio.CapacityLimiter(2)  # Some examples have one-second deadlines.

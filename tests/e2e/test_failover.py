@@ -35,7 +35,6 @@ async def test_acknowledged_messages_survive_a_leader_kill_and_a_restart(tmp_pat
     assert_all_there(receipts, found)
 
 
-@pytest.mark.slow
 async def test_nothing_is_acknowledged_without_a_majority(tmp_path: Path) -> None:
     with trio.fail_after(DEADLINE_S):
         async with LocalCluster(tmp_path).running() as cluster:
@@ -57,7 +56,6 @@ async def test_nothing_is_acknowledged_without_a_majority(tmp_path: Path) -> Non
     assert_all_there(receipts, found)
 
 
-@pytest.mark.slow
 async def test_a_paused_leader_is_replaced_and_rejoins_as_a_follower(tmp_path: Path) -> None:
     with trio.fail_after(DEADLINE_S):
         async with LocalCluster(tmp_path).running() as cluster:

@@ -15,7 +15,7 @@ from tests.broker.leadership.waiting_requests import commit, encoded, send_nowai
 from tests.broker.running_brokers import GROUP, send
 from tests.polling import PATIENCE_S, wait_until
 
-pytestmark = [pytest.mark.e2e, pytest.mark.slow]
+pytestmark = pytest.mark.e2e
 
 CONNECTIONS = 100
 COMMITS = 100

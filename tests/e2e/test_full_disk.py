@@ -20,7 +20,6 @@ def directory(tmp_path: Path) -> Path:
         pytest.skip(str(error))
 
 
-@pytest.mark.slow
 @pytest.mark.usefixtures("sends_between_faults")
 async def test_a_leader_with_a_full_disk_rejects_writes_steps_down_exits_and_rejoins(
     directory: Path,

@@ -10,7 +10,6 @@ from chaos.load import SENDS_AT_LEAST
 pytestmark = pytest.mark.e2e
 
 
-@pytest.mark.slow
 @pytest.mark.sampled(1)
 @pytest.mark.parametrize(
     "plan",

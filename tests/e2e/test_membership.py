@@ -9,7 +9,6 @@ from chaos import membership
 pytestmark = pytest.mark.e2e
 
 
-@pytest.mark.slow
 @pytest.mark.usefixtures("sends_between_faults")
 async def test_membership_changes_under_load_lose_no_messages(tmp_path: Path) -> None:
     plan = membership.Plan(gap_max_s=10, moves_leader=False)  # The full run checks the timing.

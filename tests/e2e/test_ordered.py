@@ -5,7 +5,6 @@ The leader holds the queue locks.
 
 from collections import defaultdict
 
-import pytest
 import trio
 
 from dledger_py.client import connect
@@ -17,7 +16,6 @@ KEYS = 8
 EVENTS = 30
 
 
-@pytest.mark.slow
 async def test_order_is_preserved_across_leader_and_consumer_changes(
     rocketmq_cluster: AsyncRocketMQ,
 ) -> None:

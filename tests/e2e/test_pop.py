@@ -2,7 +2,6 @@
 
 from collections import Counter
 
-import pytest
 import trio
 
 from dledger_py.client import Message, Sql, connect
@@ -13,7 +12,6 @@ TOPIC = "Jobs"
 JOBS = 40
 
 
-@pytest.mark.slow
 async def test_consumers_pop_only_as_many_messages_as_they_can_handle(
     rocketmq_cluster: AsyncRocketMQ,
 ) -> None:
@@ -68,7 +66,6 @@ async def test_consumers_pop_only_as_many_messages_as_they_can_handle(
     assert b"7" == letter.body
 
 
-@pytest.mark.slow
 async def test_consumers_pop_in_order(rocketmq_cluster: AsyncRocketMQ) -> None:
     """Each queue is handled in order, although some messages fail at first and the leader dies.
 

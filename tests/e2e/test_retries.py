@@ -2,7 +2,6 @@
 
 from collections import Counter
 
-import pytest
 import trio
 
 from dledger_py.client import Consumer, connect
@@ -13,7 +12,6 @@ TOPIC = "Payments"
 MESSAGES = 60
 
 
-@pytest.mark.slow
 async def test_failed_messages_survive_leader_changes(rocketmq_cluster: AsyncRocketMQ) -> None:
     handled: Counter[bytes] = Counter()
     failed: Counter[bytes] = Counter()

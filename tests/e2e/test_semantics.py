@@ -12,7 +12,6 @@ from chaos import semantics
 pytestmark = pytest.mark.e2e
 
 
-@pytest.mark.slow
 @pytest.mark.usefixtures("sends_between_faults")
 async def test_the_next_leader_delivers_delayed_retried_and_transactional_messages(
     tmp_path: Path,

@@ -23,7 +23,6 @@ pytestmark = pytest.mark.e2e
 DEADLINE_S = 180
 
 
-@pytest.mark.slow
 async def test_a_client_that_never_refreshes_its_route_survives_a_killed_leader(
     tmp_path: Path,
 ) -> None:
@@ -62,7 +61,6 @@ async def test_a_client_that_never_refreshes_its_route_survives_a_killed_leader(
     assert {"broker-a": port} == known_stable_ports(tmp_path)
 
 
-@pytest.mark.slow
 async def test_a_stopping_member_responds_to_probes_until_it_has_drained(tmp_path: Path) -> None:
     async def status_of(path: str) -> int:
         address = split_address(cluster.layout.metrics["n0"], owner="the test")

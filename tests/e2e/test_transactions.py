@@ -39,7 +39,6 @@ async def take(messages: Consumer, count: int) -> list[bytes]:
     return found
 
 
-@pytest.mark.slow
 async def test_transactions_survive_leader_and_producer_failures(
     rocketmq_cluster: AsyncRocketMQ,
 ) -> None:

@@ -15,7 +15,6 @@ from dledger_py.embedded.memory_files import MemoryFile
 from dledger_py.embedded.network import Network
 
 
-@pytest.mark.slow
 @pytest.mark.rocketmq(**{"ledger.election_timeout_ms": 300})
 @pytest.mark.parametrize("fault", ["pause", "partition"])
 def test_an_unresponsive_leader_is_replaced(rocketmq_cluster, fault):
@@ -33,7 +32,6 @@ def test_an_unresponsive_leader_is_replaced(rocketmq_cluster, fault):
     cluster.assert_delivered("Orders", b"x")
 
 
-@pytest.mark.slow
 async def test_a_data_directory_keeps_messages_and_is_exclusive_to_one_cluster(tmp_path):
     options = Options(data_dir=tmp_path)
     for expected in range(2):

@@ -31,7 +31,6 @@ from tests.grpc.wire import (
 )
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("tls", [False, True])
 async def test_h2_exchanges_messages_of_all_sizes_on_parallel_streams(tls, tmp_path):
     sizes = (0, 1, 65_530, 65_531, 1 << 20, 40_000, 40_000, 2 << 20, 7)

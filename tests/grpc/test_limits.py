@@ -97,7 +97,6 @@ BROKEN = {
 }
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("code, case", [(code, case) for code in BROKEN for case in BROKEN[code]])
 async def test_protocol_violation_closes_only_that_connection(code, case):
     async with serving(control_frames_max=100, control_frames_per_s=0, calls_max=10) as running:

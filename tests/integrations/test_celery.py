@@ -136,20 +136,17 @@ def wait_active(app, name):
     block_until(lambda: app.control.inspect([name], timeout=WAIT_S).active()[name])
 
 
-@pytest.mark.slow
 def test_rpc_returns_results_while_pool_processes_are_replaced(app):
     results = [app.send_task("add", (number, 1)) for number in range(20)]
     assert list(range(1, 21)) == [result.get(WAIT_S) for result in results]
 
 
-@pytest.mark.slow
 def test_a_result_can_be_polled_and_a_task_can_send_another(app):
     result = app.send_task("forward", (1, 2))
     block_until(result.ready)
     assert "SUCCESS" == result.state
 
 
-@pytest.mark.slow
 def test_a_countdown_waits_in_the_broker_and_retries_work(app):
     app.control.revoke(app.send_task("now", countdown=3600).id)
     sent_at = time.time()
@@ -158,7 +155,6 @@ def test_a_countdown_waits_in_the_broker_and_retries_work(app):
     assert {"main@test": []} == app.control.inspect(["main@test"], timeout=WAIT_S).scheduled()
 
 
-@pytest.mark.slow
 def test_a_task_that_an_operator_runs_now_ignores_its_countdown(app, address):
     admin, group = Admin(address), formats.worker_group(formats.queue_topic("", "celery"))
     app.send_task("now").get(WAIT_S)  # The worker has subscribed.
@@ -170,7 +166,6 @@ def test_a_task_that_an_operator_runs_now_ignores_its_countdown(app, address):
     assert result.get(WAIT_S)
 
 
-@pytest.mark.slow
 def test_beat_sends_an_interval_and_a_crontab_that_is_due(address, tmp_path):
     url = f"dledger://{address}/beat"
     runs, words = tmp_path / "runs", f"beat --schedule {tmp_path / 'schedule'}"
@@ -184,7 +179,6 @@ def test_beat_sends_an_interval_and_a_crontab_that_is_due(address, tmp_path):
     assert 1 == lines(runs).count("crontab")
 
 
-@pytest.mark.slow
 def test_the_command_line_needs_only_the_url(app, url):
     assert "pong" in command(url, f"inspect ping --destination main@test --timeout {WAIT_S}")
 
@@ -200,7 +194,6 @@ def test_a_revoked_task_is_terminated(app, tmp_path, lock):
     block_until(lambda: "REVOKED" == result.state)
 
 
-@pytest.mark.slow
 def test_a_task_that_outlasts_the_invisible_time_runs_once(app, tmp_path, lock):
     result = app.send_task("hold", (str(tmp_path / "runs"),))
     block_until(lambda: lines(tmp_path / "runs"))
@@ -264,7 +257,6 @@ def test_rejected_tasks_and_foreign_messages_become_dead_letters(app, address):
     assert "the body is not a Kombu message" == found[()].dead_letter_reason
 
 
-@pytest.mark.slow
 def test_an_unknown_task_waits_for_a_worker_that_knows_it(url, address, tmp_path):
     url, old_log = url.replace("?", "/deploy?"), tmp_path / "old.log"
     words = "--pool solo --queues celery --without-mingle --without-gossip"
@@ -284,7 +276,6 @@ def test_an_unknown_task_waits_for_a_worker_that_knows_it(url, address, tmp_path
     assert "the Celery worker has not registered the task" == letter.dead_letter_reason
 
 
-@pytest.mark.slow
 @pytest.mark.not_awkward("groups", reason="priorities apply only within one broker group")
 def test_priorities_order_a_backlog_also_after_a_countdown(app, address, tmp_path):
     path = tmp_path / "order"
@@ -303,7 +294,6 @@ def test_priorities_order_a_backlog_also_after_a_countdown(app, address, tmp_pat
     assert ["9", "5", "3", "1", "None"] == lines(path)
 
 
-@pytest.mark.slow
 def test_a_second_worker_mingles_gossips_gets_broadcasts_and_stops_warmly(app, url, tmp_path, lock):
     log, runs = tmp_path / "second.log", tmp_path / "runs"
     app.control.revoke("revoked-earlier", destination=["main@test"], reply=True, timeout=WAIT_S)
@@ -386,14 +376,12 @@ def outage_app(address, tmp_path, words, **environment):
         yield app
 
 
-@pytest.mark.slow
 @pytest.mark.skipif(find_spec("gevent") is None, reason="gevent is not installed")
 def test_a_gevent_worker_reports_in_the_background(address, tmp_path):
     with outage_app(address, tmp_path, "--pool gevent") as app:
         assert app.send_task("has_outbox").get(WAIT_S)
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(("pool", "exchange"), [("prefork", "celeryev"), ("threads", "events")])
 def test_a_worker_does_not_wait_for_its_reports(address, tmp_path, lock, pool, exchange):
     runs, events = Path(lock.name), []
@@ -427,7 +415,6 @@ def test_a_worker_does_not_wait_for_its_reports(address, tmp_path, lock, pool, e
                 break
 
 
-@pytest.mark.slow
 @pytest.mark.skipif(find_spec("gevent") is None, reason="gevent is not installed")
 def test_a_time_limit_of_gevent_requeues_a_task_whose_publish_has_stalled(address, tmp_path):
     with outage_app(address, tmp_path, "--pool gevent") as app:
@@ -435,7 +422,6 @@ def test_a_time_limit_of_gevent_requeues_a_task_whose_publish_has_stalled(addres
         block_until(lambda: "next" in lines(tmp_path / "runs"))
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("limit", ["soft", "hard"])
 def test_a_time_limit_requeues_a_task_only_if_its_publish_has_stalled(address, tmp_path, limit):
     def reach_hard_limit():
@@ -456,7 +442,6 @@ def test_a_time_limit_requeues_a_task_only_if_its_publish_has_stalled(address, t
     assert ["waiting"] == lines(tmp_path / "FAILURE")
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("pool", ["prefork", "threads"])
 def test_only_a_temporary_failure_to_publish_requeues_the_task(address, tmp_path, pool):
     with outage_app(address, tmp_path, f"--pool {pool} --without-heartbeat") as app:
@@ -485,7 +470,6 @@ def test_a_broadcast_needs_no_listener(address):
     assert "now" in message.body.decode()
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(("queue", "key"), [("feeds", "feed.import"), ("images", "image.compress")])
 def test_a_task_that_was_routed_through_an_exchange_is_retried(app, queue, key):
     exchange = app.amqp.queues[queue].exchange.name
@@ -512,7 +496,6 @@ def test_processes_share_bindings_and_their_removal(address):
         assert [] == second.default_channel._process.bindings.current("work")
 
 
-@pytest.mark.slow
 def test_a_binding_is_stored_again_after_its_record_is_gone(address):
     binding = bindings.StoredBinding(exchange="work", exchange_type="direct", queue="jobs")
     anyio.run(create_in_one_group, address, "kept-bindings")
@@ -582,7 +565,6 @@ def test_tasks_that_wait_in_the_worker_do_not_use_up_its_prefetch(app):
     assert app.send_task("eta", countdown=0.01).get(WAIT_S)
 
 
-@pytest.mark.slow
 def test_a_worker_receives_only_what_it_can_start_and_its_pool_can_grow(url, tmp_path, lock):
     runs, words = tmp_path / "runs", "-c 1 --prefetch-multiplier 4 -Q one,two --without-mingle"
     with create_app(url) as app, worker(url, tmp_path / "busy.log", words):
@@ -596,7 +578,6 @@ def test_a_worker_receives_only_what_it_can_start_and_its_pool_can_grow(url, tmp
         block_until(lambda: 6 == len(lines(runs)))
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(
     ("pool", "endings"), [("threads", "exit interrupt shutdown"), ("gevent", "exit interrupt")]
 )
@@ -611,7 +592,6 @@ def test_a_task_that_exits_fails_and_frees_its_slot(address, tmp_path, pool, end
         assert 3 == app.send_task("add", (1, 2)).get(WAIT_S)
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("kind", ["durable", "auto_delete", "exclusive"])
 @pytest.mark.parametrize("form", ["{}", "{.hex}", "reply.{}"])
 def test_the_default_exchange_reaches_a_queue_whatever_its_name(address, kind, form):
@@ -624,7 +604,6 @@ def test_the_default_exchange_reaches_a_queue_whatever_its_name(address, kind, f
         assert "hello" == block_until(lambda: queue.get(no_ack=True), timeout_s=WAIT_S).payload
 
 
-@pytest.mark.slow
 def test_a_work_queue_can_take_the_name_of_an_abandoned_exclusive_queue(address):
     old, new, other = (Connection(f"dledger://{address}/reused?timeout_s={s}") for s in (9, 10, 11))
     with old, new, other:
@@ -634,7 +613,6 @@ def test_a_work_queue_can_take_the_name_of_an_abandoned_exclusive_queue(address)
             assert "hello" == queue.get(timeout=WAIT_S).payload
 
 
-@pytest.mark.slow
 def test_a_task_waits_in_an_undeclared_queue_that_is_named_with_a_uuid(url):
     queue, received = Queue(str(uuid4()), no_declare=True), []
     with create_app(url) as app:
@@ -648,7 +626,6 @@ def pool_pids(app, name):
     return set(app.control.inspect([name], timeout=WAIT_S).stats()[name]["pool"]["processes"])
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("cause", ["killed", "scaled-down", "recycled"])
 def test_replaced_pool_processes_run_tasks_and_stop_warmly(
     address, tmp_path, lock, monkeypatch, cause
@@ -676,7 +653,6 @@ def test_replaced_pool_processes_run_tasks_and_stop_warmly(
         assert 0 == process.wait(WAIT_S)
 
 
-@pytest.mark.slow
 def test_a_task_that_starts_during_a_warm_shutdown_is_acknowledged(address, tmp_path):
     url, log = f"dledger://{address}/starting", tmp_path / "starting.log"
     words = "-c 1 -Q celery --without-mingle --loglevel debug"
@@ -698,7 +674,6 @@ def test_a_task_that_starts_during_a_warm_shutdown_is_acknowledged(address, tmp_
             block_until(lambda: 0 == channel.queue_declare("celery", True).message_count)
 
 
-@pytest.mark.slow
 def test_a_task_is_redelivered_after_sigterm_to_the_whole_process_group(address, tmp_path, lock):
     url, runs = f"dledger://{address}/group", tmp_path / "runs"
     words = "-c 2 -Q celery --without-mingle"
@@ -712,7 +687,6 @@ def test_a_task_is_redelivered_after_sigterm_to_the_whole_process_group(address,
             assert result.id == queue.get(timeout=WAIT_S).headers["id"]
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("pool", ["prefork", "solo"])
 def test_an_early_acknowledgement_does_not_wait_for_its_task(address, tmp_path, lock, pool):
     url, runs = f"dledger://{address}/early-{pool}", tmp_path / "runs"
@@ -725,7 +699,6 @@ def test_an_early_acknowledgement_does_not_wait_for_its_task(address, tmp_path, 
             block_until(lambda: 0 == channel.queue_declare("celery", True).message_count)
 
 
-@pytest.mark.slow
 def test_a_busy_prefork_worker_exits_cleanly_after_sigquit(address, tmp_path, lock):
     url, log, runs = f"dledger://{address}/cold", tmp_path / "cold.log", tmp_path / "runs"
     with create_app(url) as app, worker(url, log, "-c 1 -Q celery --without-mingle") as process:
@@ -738,7 +711,6 @@ def test_a_busy_prefork_worker_exits_cleanly_after_sigquit(address, tmp_path, lo
         assert 0 == process.returncode
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("name", ["订" * 13, "q" * 127, "q" * 300], ids=len)
 def test_a_queue_may_have_a_long_name(url, name):
     with Connection(url) as connection, connection.SimpleQueue(name) as queue:
@@ -759,7 +731,6 @@ def test_a_broadcast_queue_with_priorities_has_no_topic(url, address):
     assert [] == [name for name in anyio.run(Admin(address).topic_list) if "bcast" in name]
 
 
-@pytest.mark.slow
 @pytest.mark.not_awkward("groups", reason="priorities apply only within one broker group")
 @pytest.mark.parametrize("highest", [3, 9])
 def test_a_maximum_priority_takes_effect_on_an_existing_queue(url, highest):
@@ -774,7 +745,6 @@ def test_a_maximum_priority_takes_effect_on_an_existing_queue(url, highest):
     assert sorted(priorities * 4, reverse=True) == [body["priority"] for body in bodies]
 
 
-@pytest.mark.slow
 def test_a_deleted_priority_queue_is_created_again_with_its_levels(url, address):
     queue = Queue("deleted", routing_key="deleted", max_priority=9)
     with Connection(url) as connection, Connection(url) as other:
@@ -788,7 +758,6 @@ def test_a_deleted_priority_queue_is_created_again_with_its_levels(url, address)
     assert {(10, "PRIORITY")} == shapes(address, "deleted")
 
 
-@pytest.mark.slow
 def test_a_temporary_queue_continues_after_its_broker_has_restarted_empty(url, address):
     exchange = Exchange("restarted", "fanout")
     with Connection(url) as connection:
@@ -819,7 +788,6 @@ print(os.waitstatus_to_exitcode(os.wait()[1]), add.delay(4, 4).get(20))
 """
 
 
-@pytest.mark.slow
 def test_a_forked_child_reads_rpc_results_after_its_parent_has(app, url):
     program = (sys.executable, "-c", FORKING_CLIENT)
     assert b"7 8\n" == subprocess.check_output(program, **process_options(url))
@@ -844,7 +812,6 @@ async def relay(port, target, *, task_status):
         await listener.serve(serve)
 
 
-@pytest.mark.slow
 def test_new_pool_processes_continue_a_chain_without_a_name_server(address, tmp_path):
     ports = PortReservations()
     port = ports.reserve_any()
@@ -873,7 +840,6 @@ def test_an_expired_message_is_discarded(url):
             queue.get_nowait()
 
 
-@pytest.mark.slow
 def test_stored_messages_keep_their_topic_group_and_format(url, address):
     def stored(text):
         properties = {
@@ -901,7 +867,6 @@ def test_stored_messages_keep_their_topic_group_and_format(url, address):
         assert queue.get(timeout=WAIT_S).delivery_info["redelivered"]
 
 
-@pytest.mark.slow
 def test_a_message_whose_consumer_was_killed_is_marked_as_redelivered(url):
     program = (
         "import os, sys, kombu, dledger_py.integrations.kombu\n"
@@ -924,7 +889,6 @@ def test_namespaces_separate_applications(address):
         assert ("hello", None) == (queues[0].get().payload, queues[1].get())
 
 
-@pytest.mark.slow
 def test_no_task_is_lost_when_the_leader_and_a_worker_are_killed(tmp_path, lock):
     done, runs = tmp_path / "done", tmp_path / "runs"
     with ThreadedCluster(Options(nodes=3)) as cluster:
@@ -945,7 +909,6 @@ def test_no_task_is_lost_when_the_leader_and_a_worker_are_killed(tmp_path, lock)
                 assert "released" == held.get(WAIT_S)
 
 
-@pytest.mark.slow
 def test_a_url_carries_credentials_and_tls_and_its_secret_is_never_shown(tmp_path):
     ca, key_file, secret = tmp_path / "ca.pem", tmp_path / "cluster.key", "hunter2/@:;?+ secret"
     ClusterKeys.create(key_file)
@@ -1023,7 +986,6 @@ def test_an_invalid_url_is_rejected_without_its_secret(url, complaint):
     assert "hunter2" not in str(caught.value)
 
 
-@pytest.mark.slow
 def test_a_message_stays_invisible_while_its_consumer_holds_the_gil(address):
     url = f"dledger://{address}?invisible_s=1"
     with Connection(url) as connection, connection.SimpleQueue("frozen") as queue:

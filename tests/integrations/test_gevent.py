@@ -57,7 +57,6 @@ def gunicorn(rocketmq, mode, workers, tmp_path):
         assert not re.search("Traceback|SIGKILL|TIMEOUT", output)
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("mode", MODES)
 def test_a_shared_client_stores_the_messages_of_concurrent_requests(rocketmq, mode, tmp_path):
     with gunicorn(rocketmq, mode, 2, tmp_path) as url, ThreadPoolExecutor(12) as threads:
@@ -67,7 +66,6 @@ def test_a_shared_client_stores_the_messages_of_concurrent_requests(rocketmq, mo
     assert list(range(120)) == sorted(orders.values())
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("mode", ["loaded in the worker", "preloaded"])
 def test_the_sync_client_consumes_answers_checks_and_reports_errors(rocketmq, mode, tmp_path):
     for topic in ("Jobs", "Payments"):

@@ -30,8 +30,6 @@ from dledger_py.integrations.kombu.process_state import _states
 from dledger_py.integrations.kombu.recalls import Recalls
 from tests.polling import PATIENCE_S, block_until
 
-pytestmark = pytest.mark.slow
-
 HOUR_S = 3600
 TASK = {"task": "bill", "id": "1"}
 

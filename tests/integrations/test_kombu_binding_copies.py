@@ -9,8 +9,6 @@ from dledger_py.integrations.kombu.bindings import BindingTable, StoredBinding
 from tests.admin.broker_groups import open_groups
 from tests.polling import wait_until
 
-pytestmark = pytest.mark.slow
-
 JOBS = StoredBinding(exchange="work", exchange_type="direct", queue="jobs")
 MAILS = StoredBinding(exchange="work", exchange_type="direct", queue="mails")
 

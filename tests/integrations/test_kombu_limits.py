@@ -15,7 +15,6 @@ from tests.client.conftest import servers  # noqa: F401
 from tests.client.fake_broker import PULL, SEND
 
 
-@pytest.mark.slow
 def test_publishers_do_not_take_turns_to_wait_for_the_bindings(servers):  # noqa: F811
     names, broker = servers.cluster.names, servers.cluster.broker
 

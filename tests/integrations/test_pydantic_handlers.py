@@ -33,7 +33,6 @@ class Envelope:
 Event = Annotated[Paid | Cancelled, pydantic.Field(discriminator="kind")]
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(
     ("annotation", "value", "invalid"),
     [

@@ -15,8 +15,6 @@ from dledger_py.remoting.commands.pop import Outcome
 from dledger_py.worker import Worker
 from tests.polling import PATIENCE_S, block_until, wait_until
 
-pytestmark = pytest.mark.slow
-
 
 @pytest.fixture
 def wait_renewed(monkeypatch):

@@ -19,8 +19,6 @@ from tests.client.conftest import servers  # noqa: F401
 from tests.client.fake_broker import SEARCH, SEND, FakeBroker, route_body, running
 from tests.polling import block_until
 
-pytestmark = pytest.mark.slow
-
 
 @pytest.fixture(params=["broker-0", "broker-b"])
 def silent(servers, request):  # noqa: F811

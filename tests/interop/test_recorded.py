@@ -58,7 +58,6 @@ class Peer:
         return taken
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("path", RECORDED, ids=lambda path: path.stem)
 async def test_recorded_requests_get_the_recorded_responses(path: Path, tmp_path: Path) -> None:
     recording = json.loads(path.read_text())  # noqa: ASYNC240

@@ -236,5 +236,5 @@ def open_group(tmp_path: Path, instant_syncs: None) -> Callable[..., Any]:
 
 @pytest.fixture
 def frequent_checks(monkeypatch):
-    """Make the snapshotter check the log's growth continuously."""
-    monkeypatch.setattr(snapshotter, "CHECK_INTERVAL_S", 0.0)
+    """Make the snapshotter check the log's growth often."""
+    monkeypatch.setattr(snapshotter, "CHECK_INTERVAL_S", 0.005)

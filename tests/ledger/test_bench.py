@@ -12,7 +12,6 @@ import pytest
 from bench import ledger_path
 
 
-@pytest.mark.slow
 @pytest.mark.e2e
 @pytest.mark.sampled(1)
 @pytest.mark.parametrize("how", [[], ["--tls"]])

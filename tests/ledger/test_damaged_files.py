@@ -91,7 +91,6 @@ async def check_can_lead(group, name, count=COUNT):
     assert commands(count + 1) == group.members[name].machine.commands
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("how", DAMAGES)
 async def test_a_snapshot_is_fetched_from_a_peer_without_copying_the_log(trimmed_group, how):
     async with trimmed_group() as (group, directory):
@@ -118,7 +117,6 @@ async def test_an_older_snapshot_replaces_a_damaged_one_even_without_peers(trimm
     assert not list(directory.glob("snapshots/*.damaged"))  # A newer snapshot has been written.
 
 
-@pytest.mark.slow
 async def test_the_log_is_copied_if_the_peers_snapshots_are_beyond_its_end(trimmed_group):
     async with trimmed_group() as (group, directory):
         flip(newest(directory, "snapshots/*"))
@@ -175,7 +173,6 @@ async def test_a_group_of_one_keeps_its_files_and_says_what_to_do(trimmed_group,
     assert "restore a backup (dledger log restore)" in message
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(
     "damage",
     [
@@ -196,7 +193,6 @@ async def test_a_log_whose_end_is_known_is_replaced_in_the_same_term(trimmed_gro
     assert events(logs, "log.installed")
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(
     "damage",
     [
@@ -223,7 +219,6 @@ async def test_a_log_whose_end_is_lost_is_replaced_only_in_a_later_term(trimmed_
         await check_can_lead(group, directory.name)
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(
     ("name", "how"), [("hard-state", "truncated"), ("hard-state", "removed"), ("birth", "emptied")]
 )

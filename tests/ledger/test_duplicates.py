@@ -2,7 +2,6 @@
 
 import shutil
 
-import pytest
 import trio
 
 from dledger_py.actors import fail_stop_in
@@ -43,7 +42,6 @@ async def start_and_write(group):
     return leader
 
 
-@pytest.mark.slow
 async def test_copied_group_at_other_addresses_does_not_affect_the_original(open_group, tmp_path):
     async with open_group(3) as group:
         await start_and_write(group)

@@ -263,7 +263,6 @@ async def test_commit_index_is_persisted_under_load(open_group, monkeypatch, tmp
     recovered.close()
 
 
-@pytest.mark.slow
 async def test_commit_index_is_persisted_when_the_group_becomes_idle(open_group, monkeypatch):
     monkeypatch.setattr("dledger_py.ledger.persistence.log_writer.COMMIT_HINT_INTERVAL_S", 0.3)
     async with open_group(3) as group:
@@ -300,7 +299,6 @@ async def test_lagging_follower_is_served_from_disk(open_group):
         assert payloads == group.members[name].machine.commands
 
 
-@pytest.mark.slow
 async def test_entries_evicted_from_the_tail_before_the_core_trims_are_read_immediately(open_group):
     async with open_group(3) as group:
         await group.start()
@@ -663,7 +661,6 @@ async def open_stream(group, name):
     return await trio.open_tcp_stream(host, int(port))
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(
     "garbage",
     [

@@ -114,7 +114,6 @@ def test_a_rescue_keeps_the_log_and_makes_its_member_the_only_one():
     )
 
 
-@pytest.mark.slow
 def test_interrupted_rescue_can_be_repeated():
     """After a power failure at any point, the member is unchanged, unable to vote, or rescued."""
     whole, directory_id = disk_with_a_log()
@@ -236,7 +235,6 @@ async def test_lost_members_that_return_with_old_data_are_rejected(open_group, t
 # -- restore
 
 
-@pytest.mark.slow
 async def test_restored_group_has_the_committed_entries(open_group, tmp_path):
     async with open_group(3) as group:
         await group.start()

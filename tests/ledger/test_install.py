@@ -111,7 +111,6 @@ async def check_caught_up(group, disks, name, number):
     assert theirs.read_bytes(first, size) == mine.read_bytes(first, size)
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("used", [True, False])
 async def test_member_that_fell_behind_installs_a_log_copy_and_rejoins(open_group, used):
     disks = TrimmableDisks()
@@ -149,7 +148,6 @@ async def test_member_that_cannot_record_that_it_fell_behind_stops(open_group, m
         assert not isinstance(stop, Reopen)
 
 
-@pytest.mark.slow
 async def test_new_member_of_a_trimmed_group_copies_the_log_though_the_member_it_lists_is_dead(
     open_group,
 ):
@@ -175,7 +173,6 @@ async def test_new_member_of_a_trimmed_group_copies_the_log_though_the_member_it
         await check_caught_up(group, disks, "n3", 60)
 
 
-@pytest.mark.slow
 async def test_install_preserves_term_and_vote(open_group):
     disks = TrimmableDisks()
     async with open_group(3, files=disks, **SETTINGS) as group:
@@ -192,7 +189,6 @@ async def test_install_preserves_term_and_vote(open_group):
         assert 60 <= hard.commit
 
 
-@pytest.mark.slow
 async def test_member_that_no_peer_can_repair_installs_a_log_copy(open_group):
     """The log may be replaced whether it ended before or after the other members' first entry."""
     for after in (40, 0):
@@ -209,7 +205,6 @@ async def test_member_that_no_peer_can_repair_installs_a_log_copy(open_group):
             assert expected == [e["event"] for e in logs if e["event"] in expected]
 
 
-@pytest.mark.slow
 async def test_corrupt_log_is_not_replaced_by_a_copy_that_may_miss_its_entries(
     open_group, monkeypatch
 ):
@@ -251,7 +246,6 @@ async def test_member_that_is_up_to_date_copies_nothing(open_group):
         assert "install" not in disks(name).list(disks.folder(group, name))
 
 
-@pytest.mark.slow
 async def test_install_resumes_from_another_member_when_the_first_source_fails(
     open_group, monkeypatch
 ):
@@ -292,7 +286,6 @@ async def test_install_resumes_from_another_member_when_the_first_source_fails(
         assert leader.machine.commands == group.members[name].machine.commands
 
 
-@pytest.mark.slow
 async def test_install_resumes_after_a_power_failure_at_any_point(open_group, monkeypatch):
     monkeypatch.setattr(fault_injection, "PowerCut", PowerFailure)
     disks = TrimmableDisks()
@@ -320,7 +313,6 @@ async def test_install_resumes_after_a_power_failure_at_any_point(open_group, mo
         assert changes > 30
 
 
-@pytest.mark.slow
 async def test_install_restarts_if_the_source_trims_the_remaining_bytes(open_group, monkeypatch):
     disks = TrimmableDisks()
     async with open_group(3, files=disks, **SETTINGS) as group:
@@ -355,7 +347,6 @@ async def test_install_restarts_if_the_source_trims_the_remaining_bytes(open_gro
         assert group.members[name].ledger.log.first_position > asked[0]
 
 
-@pytest.mark.slow
 async def test_outdated_install_restarts_although_another_member_lags_too(open_group, monkeypatch):
     disks = TrimmableDisks()
     async with open_group(3, files=disks, **SETTINGS) as group:
@@ -379,7 +370,6 @@ async def test_outdated_install_restarts_although_another_member_lags_too(open_g
         assert 2 == len(copies)
 
 
-@pytest.mark.slow
 async def test_corrupt_snapshot_is_not_installed(open_group, monkeypatch):
     disks = TrimmableDisks()
     async with open_group(3, files=disks, **SETTINGS) as group:
@@ -405,7 +395,6 @@ def non_restoring_machine():
     return SnapshotRecorder(willing=False)
 
 
-@pytest.mark.slow
 async def test_derived_state_is_rebuilt_from_the_installed_log(
     open_group,
 ):
@@ -423,7 +412,6 @@ async def test_derived_state_is_rebuilt_from_the_installed_log(
         assert "b'command 20'" not in rebuilt
 
 
-@pytest.mark.slow
 async def test_delayed_install_is_logged_and_can_be_stopped(open_group, monkeypatch):
     monkeypatch.setattr(log_installer, "WARNING_INTERVAL_S", 0.0)
     disks = TrimmableDisks()

@@ -154,7 +154,6 @@ async def test_permanent_learner_receives_the_log_but_never_becomes_a_voter(open
             await leader.ledger.commit(b"one of three")
 
 
-@pytest.mark.slow
 async def test_removed_leader_transfers_leadership_and_does_not_disrupt_the_group(open_group):
     async with open_group(3, election_timeout_ms=400) as group:
         await group.start()
@@ -204,7 +203,6 @@ async def test_invalid_membership_changes_are_rejected_with_a_reason(open_group)
             await leader.ledger.add_member("n7", "nowhere")
 
 
-@pytest.mark.slow
 async def test_removal_that_would_leave_no_reachable_majority_is_rejected(open_group):
     async with open_group(3, election_timeout_ms=400) as group:
         await group.start()
@@ -220,7 +218,6 @@ async def test_removal_that_would_leave_no_reachable_majority_is_rejected(open_g
         assert {leader.name, running} == set(members_of(leader).voters)
 
 
-@pytest.mark.slow
 async def test_member_that_still_has_its_data_directory_is_not_replaced(open_group):
     async with open_group(3, election_timeout_ms=400) as group:
         await group.start()
@@ -241,7 +238,6 @@ async def test_member_that_still_has_its_data_directory_is_not_replaced(open_gro
         assert {leader.name, running} == set(members_of(leader).voters)
 
 
-@pytest.mark.slow
 async def test_member_that_pauses_briefly_is_not_considered_silent(open_group, monkeypatch):
     async with open_group(3) as group:
         await group.start()
@@ -260,7 +256,6 @@ async def test_member_that_pauses_briefly_is_not_considered_silent(open_group, m
             await leader.ledger.remove_member(running, only_silent=True)
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("before", ["recorded", "unrecorded", "removed"])
 async def test_a_waiting_removal_spares_a_member_that_was_added_again(
     open_group, monkeypatch, before
@@ -291,7 +286,6 @@ async def test_a_waiting_removal_spares_a_member_that_was_added_again(
         assert lost in leader.ledger.members.names
 
 
-@pytest.mark.slow
 async def test_a_new_leader_does_not_count_on_members_it_has_not_heard_from(open_group):
     async with open_group(3, election_timeout_ms=400) as group:
         await group.start()
@@ -334,7 +328,6 @@ async def test_member_with_a_wiped_directory_is_rejected_and_rejoins_as_a_new_me
         assert commands(10) == group.members[wiped].machine.commands
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("restarted", [True, False], ids=["restarted", "connected"])
 async def test_member_that_was_down_while_the_leader_was_replaced_follows_the_new_leader(
     open_group, tmp_path, restarted
@@ -383,7 +376,6 @@ def cut(member, other):
     driver.receive = receive_from
 
 
-@pytest.mark.slow
 async def test_member_with_a_wiped_directory_does_not_elect_a_leader_with_a_shorter_log(
     open_group, tmp_path
 ):
@@ -412,7 +404,6 @@ async def test_member_with_a_wiped_directory_does_not_elect_a_leader_with_a_shor
         assert 11 == await back.ledger.commit(b"nothing is lost")
 
 
-@pytest.mark.slow
 async def test_a_member_without_a_vote_neither_elects_nor_is_elected(open_group):
     async with open_group(3, election_timeout_ms=400) as group:
         await group.start()

@@ -39,7 +39,6 @@ def preferred(member, configured=""):
     return moves.preferred_leader(members_of(member), "main", configured)
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("old_is", ["alive", "dead", "the leader"])
 async def test_a_move_is_one_joint_change(open_group, old_is):
     async with open_group(4) as group:
@@ -113,7 +112,6 @@ async def test_removing_the_replaced_voter_leaves_no_extra_voter(open_group, mon
         await wait_finished(group, [leader.name, other, "n3"])
 
 
-@pytest.mark.slow
 async def test_a_swap_counts_the_new_member_towards_the_majority(open_group):
     async with open_group(4, election_timeout_ms=400) as group:
         leader, old, dead = await start_group(group)

@@ -53,7 +53,6 @@ def append_of(sent: tuple[Entry, ...], before: End = EMPTY) -> tuple[AppendEntri
     return message, raw
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("kind", [kind for kind in MESSAGES if kind is not AppendEntries])
 @given(numbers=st.lists(NUMBERS, min_size=5, max_size=5))
 def test_message_round_trips(kind, numbers):

@@ -37,7 +37,6 @@ def short_retry_delays(monkeypatch):
     monkeypatch.setattr(log_repairer, "RETRY_DELAY_S", 0.01)
 
 
-@pytest.mark.slow
 async def test_flipped_bit_in_any_field_of_a_middle_entry_is_repaired(open_group, tmp_path):
     disks = Disks()
     async with open_group(3, files=disks, segment_size_bytes=SEGMENT_BYTES) as group:
@@ -121,7 +120,6 @@ async def test_member_that_lost_acknowledged_entries_gets_them_again_from_the_sa
         assert leader is await group.wait_leader()
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("damaged", [0, 10, 19])
 @pytest.mark.parametrize("segment_bytes", [SEGMENT_BYTES, 1 << 20], ids=["files", "one file"])
 async def test_corrupt_uncommitted_entries_do_not_prevent_a_member_from_rejoining(
@@ -289,7 +287,6 @@ async def test_wrong_bytes_from_a_peer_are_rejected_and_another_peer_is_tried(
         assert commands(40) == group.members[name].machine.commands
 
 
-@pytest.mark.slow
 async def test_repair_restarts_after_a_power_failure_at_any_point(
     open_group, tmp_path, monkeypatch
 ):

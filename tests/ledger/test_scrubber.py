@@ -41,7 +41,6 @@ async def corrupt_leader(group, disks, folder):
     return leader
 
 
-@pytest.mark.slow
 async def test_leader_that_finds_corruption_steps_down_and_is_repaired_on_reopening(
     open_group, tmp_path
 ):

@@ -80,7 +80,6 @@ async def test_shutdown_writes_a_snapshot_and_startup_applies_only_later_entries
         assert 1 == len(snapshots_of(tmp_path / name))
 
 
-@pytest.mark.slow
 async def test_whole_group_restarts_from_its_snapshots(open_group):
     async with open_group(3, machine=SnapshotRecorder) as group:
         for life in range(3):

@@ -52,7 +52,6 @@ def credentials(name, settings):
 # ---- members with the same CA
 
 
-@pytest.mark.slow
 async def test_a_group_over_tls_elects_commits_and_fails_over(open_group, certified):
     async with open_group(3, own_settings=certified) as group:
         await group.start()
@@ -73,7 +72,6 @@ async def test_a_group_over_tls_elects_commits_and_fails_over(open_group, certif
             assert [*commands(20), *large, *commands(5, first=20)] == member.machine.commands
 
 
-@pytest.mark.slow
 async def test_a_member_repairs_itself_over_tls(open_group, certified, tmp_path, monkeypatch):
     monkeypatch.setattr(log_repairer, "RETRY_DELAY_S", 0.01)
     disks = Disks()
@@ -168,7 +166,6 @@ async def test_member_with_a_foreign_ca_is_rejected_and_both_sides_log_the_reaso
         assert {"n0": foreign, "n1": foreign} == dials
 
 
-@pytest.mark.slow
 async def test_member_at_another_members_address_is_not_mistaken_for_it(open_group, certified):
     async with open_group(3, own_settings=certified, redial_max_ms=20) as group:
         await group.start("n1", "n2")

@@ -67,7 +67,6 @@ def trimming_group(open_group):
     )
 
 
-@pytest.mark.slow
 async def test_all_members_trim_the_same_entries_and_keep_working(trimming_group, tmp_path):
     async with trimming_group(3) as group:
         await group.start()
@@ -137,7 +136,6 @@ async def test_trimmed_log_without_a_snapshot_stops_the_member(trimming_group, t
     assert "replaceMember -m n0" in message
 
 
-@pytest.mark.slow
 async def test_membership_changes_survive_trimming(trimming_group):
     async with trimming_group(4) as group:
         initial_members = {name: group.peers[name] for name in ("n0", "n1", "n2")}

@@ -35,7 +35,6 @@ from tests.polling import wait_until
 FILE_LIMIT = 512
 
 
-@pytest.mark.slow
 async def test_broker_opens_files_and_serves_probes_at_its_connection_limit(tmp_path):
     process.raise_file_limit()
     with closing(PortReservations()) as ports, ExitStack() as stack:

@@ -132,7 +132,6 @@ async def test_all_ports_bind_to_the_same_address_of_a_host_name(hosts, found, b
         assert {bound} == {for_clients[0], for_peers.getsockname()[0], for_grpc.getsockname()[0]}
 
 
-@pytest.mark.slow
 async def test_broker_registers_with_every_address_of_a_host_name_and_follows_changes(
     hosts, tmp_path, reserved_port
 ):
@@ -165,7 +164,6 @@ async def test_broker_registers_with_every_address_of_a_host_name_and_follows_ch
             assert settings["namesrv"] == registrar.statistics().known_by
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("listen", ["127.0.0.1", "[::]"])
 async def test_a_name_server_with_both_address_families_counts_once(
     hosts, tmp_path, reserved_port, listen

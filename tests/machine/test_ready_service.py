@@ -40,7 +40,6 @@ def test_server_is_restarted_after_every_exit_except_a_configuration_error(name)
     assert ("always", "78") == (service(name)["Restart"], service(name)["RestartPreventExitStatus"])
 
 
-@pytest.mark.slow
 async def test_the_ready_service_passes_under_access_control_and_tls(tmp_path, reserved_port):
     files = write_files(tmp_path, "127.0.0.1")
     (tmp_path / files["key"]).chmod(0o600)

@@ -8,7 +8,6 @@ import ssl
 import subprocess
 import sys
 
-import pytest
 import trustme
 
 from tests.dev.running import DLEDGER, WAIT_S, running, stop, wait_line
@@ -33,7 +32,6 @@ sys.exit(process.run(main))
 """
 
 
-@pytest.mark.slow
 def test_a_server_survives_other_signals_and_the_exit_of_its_log_reader():
     server, _ = start()
     with server:
@@ -67,7 +65,6 @@ def test_server_stops_gracefully_when_its_terminal_closes():
             server.kill()
 
 
-@pytest.mark.slow
 def test_sighup_reloads_the_console_certificate(tmp_path, reserved_port):
     files = write_files(tmp_path, "127.0.0.1")
     options = ["--certificate", files["certificate"], "--key", files["key"]]

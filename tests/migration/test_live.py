@@ -155,7 +155,6 @@ def send_while_waiting(monkeypatch, site, name, *, wait_number=1):
     monkeypatch.setattr("anyio.sleep", sleep)
 
 
-@pytest.mark.slow
 async def test_prepare_copies_definitions_and_offsets_but_moves_no_writes(tmp_path):
     async with open_site(tmp_path) as site:
         mode = RequestMode(topic="T", consumer_group="G", mode="POP")
@@ -181,7 +180,6 @@ async def test_prepare_copies_definitions_and_offsets_but_moves_no_writes(tmp_pa
         assert committed == (await target.reread()).offsets["T"]["G"][0]
 
 
-@pytest.mark.slow
 async def test_a_broadcasting_group_gets_no_offsets_that_would_lag_forever(tmp_path):
     async with (
         open_site(tmp_path) as site,
@@ -197,7 +195,6 @@ async def test_a_broadcasting_group_gets_no_offsets_that_would_lag_forever(tmp_p
         assert ["G"] == list((await read_cluster(site.migration)).target.offsets["T"])
 
 
-@pytest.mark.slow
 async def test_status_lists_everything_that_would_be_lost(tmp_path, monkeypatch):
     async with open_site(tmp_path) as site:
         await site.create_topic("old", "%DLQ%G")
@@ -220,7 +217,6 @@ async def test_status_lists_everything_that_would_be_lost(tmp_path, monkeypatch)
         assert ["delayed messages (1)", "half messages (1)", "timers (1)"] == await site.left()
 
 
-@pytest.mark.slow
 async def test_status_does_not_count_the_gap_after_a_loss(tmp_path, monkeypatch):
     async with open_site(tmp_path) as site:
         await site.run(steps.switch, is_paused=False)
@@ -238,7 +234,6 @@ async def test_status_does_not_count_the_gap_after_a_loss(tmp_path, monkeypatch)
         assert ["history in T (3)"] == await site.left(abandoned=frozenset({"G"}))
 
 
-@pytest.mark.slow
 async def test_a_gap_between_two_inspections_is_not_an_arrival(tmp_path):
     async with open_site(tmp_path) as site:
 
@@ -255,7 +250,6 @@ async def test_a_gap_between_two_inspections_is_not_an_arrival(tmp_path):
         assert [] == (await inspect()).arrivals_since(used)
 
 
-@pytest.mark.slow
 async def test_a_count_that_the_broker_does_not_report_is_unknown(tmp_path):
     async with open_site(tmp_path) as site:
         source = (await read_cluster(site.migration)).source
@@ -266,7 +260,6 @@ async def test_a_count_that_the_broker_does_not_report_is_unknown(tmp_path):
         ]
 
 
-@pytest.mark.slow
 async def test_an_ordered_topic_moves_only_while_it_is_idle_and_consumed(tmp_path, monkeypatch):
     async with open_site(tmp_path, ("old", "new", "other")) as site:
         await site.create_topic("other", "T")
@@ -300,7 +293,6 @@ async def test_an_ordered_topic_moves_only_while_it_is_idle_and_consumed(tmp_pat
         assert "new:2;other:2" == reply.header.value
 
 
-@pytest.mark.slow
 async def test_an_ordered_topic_does_not_move_while_another_of_its_hosts_is_down(tmp_path):
     async with open_site(tmp_path, ("old", "new", "other")) as site:
         await site.create_topic("other", "T")
@@ -319,7 +311,6 @@ async def test_an_ordered_topic_does_not_move_while_another_of_its_hosts_is_down
             await site.run(steps.switch, is_paused=True)
 
 
-@pytest.mark.slow
 async def test_each_step_can_be_undone(tmp_path):
     async with open_site(tmp_path) as site:
         await site.run(steps.switch, is_paused=False)
@@ -341,7 +332,6 @@ async def test_each_step_can_be_undone(tmp_path):
         assert ["new"] == await site.writers()
 
 
-@pytest.mark.slow
 async def test_users_are_copied_with_the_cluster_key_and_checked_before_writes_move(
     tmp_path, monkeypatch
 ):
@@ -381,7 +371,6 @@ async def test_users_are_copied_with_the_cluster_key_and_checked_before_writes_m
         assert ["new"] == await site.writers()
 
 
-@pytest.mark.slow
 async def test_the_commands_lead_from_step_to_step(tmp_path, capsys):
     def run_in_thread(command):
         with pytest.raises(SystemExit) as exit_info:
@@ -435,7 +424,6 @@ async def test_the_commands_lead_from_step_to_step(tmp_path, capsys):
             assert message in output
 
 
-@pytest.mark.slow
 async def test_rules_are_copied_and_the_history_that_they_keep_must_be_abandoned(tmp_path):
     async with open_site(tmp_path) as site:
         await site.create_topic("old", "T", attributes="+reserve.time=720")
@@ -450,7 +438,6 @@ async def test_rules_are_copied_and_the_history_that_they_keep_must_be_abandoned
         assert [] == await site.left(abandoned=frozenset({"T"}))
 
 
-@pytest.mark.slow
 async def test_attributes_that_mean_something_else_to_apache_are_left_out_with_a_note(tmp_path):
     async with open_site(tmp_path) as site:
         ours = (await read_cluster(site.migration)).target

@@ -595,7 +595,6 @@ def test_invalid_arguments_are_usage_errors(arguments) -> None:
     assert CliRunner().invoke(cli, f"migrate import store {arguments}".split()).exit_code == 2
 
 
-@pytest.mark.slow
 async def test_an_imported_group_starts_rebuilds_its_queues_and_fills_an_empty_member(
     store, tmp_path
 ) -> None:

@@ -48,7 +48,6 @@ def allowed(entries):
     }
 
 
-@pytest.mark.slow
 def test_a_difference_is_found_exactly_if_some_request_shows_one(pytestconfig):
     seed = pytestconfig.option.sample_seed
     print(f"seed: {seed}")

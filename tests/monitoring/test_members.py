@@ -74,7 +74,6 @@ async def test_client_activity_is_exported_under_rocketmq_metric_names(
     assert ("leader.elected", "n0") == (events[0].key, events[0].subject)
 
 
-@pytest.mark.slow
 async def test_a_member_is_ready_as_long_as_its_group_has_a_quorum(tmp_path) -> None:
     async with brokers(tmp_path, 3) as group:
         await group.start("n0", "n1", "n2")
@@ -92,7 +91,6 @@ async def test_a_member_is_ready_as_long_as_its_group_has_a_quorum(tmp_path) -> 
         assert ["n2 of broker-a is starting or stopping"] == monitors[2].why_not_ready()
 
 
-@pytest.mark.slow
 async def test_missing_route_fails_readiness_and_low_disk_space_raises_an_event(
     tmp_path, reserved_port
 ) -> None:

@@ -102,7 +102,6 @@ def test_an_unreadable_kv_file_aborts_startup(tmp_path: Path) -> None:
         KvFile(tmp_path).load()
 
 
-@pytest.mark.slow
 def test_the_process_announces_readiness_and_stops_on_a_signal(tmp_path: Path) -> None:
     read_end, write_end = os.pipe()
     command = [sys.executable, "-m", "namesrv", "--set", "listen=127.0.0.1:0"]

@@ -9,7 +9,6 @@ from dledger_py.cluster.local import LocalCluster
 from dledger_py.runtime.interpreter import describe_interpreter
 
 
-@pytest.mark.slow
 @pytest.mark.e2e
 @pytest.mark.parametrize("pure, logged", [("0", "compiled"), ("1", "Python (DLEDGER_PURE is set)")])
 async def test_group_stores_and_delivers_with_and_without_the_extension(

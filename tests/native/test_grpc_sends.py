@@ -65,7 +65,6 @@ def test_special_properties_and_fields_have_the_same_outcome(both):
         both.agree(translate, data, "NORMAL")
 
 
-@pytest.mark.slow
 @seeds
 def test_corrupt_requests_have_the_same_outcome(both, seed):
     random = Random(seed)

@@ -3,7 +3,6 @@
 from random import Random
 
 import hpack
-import pytest
 
 from dledger_py.grpc import frames
 from dledger_py.grpc.frames import encode_frame
@@ -19,7 +18,6 @@ def test_headers_of_java_calls_are_decoded_in_c_across_evictions(both):
     assert 100 == both.taken["decode_headers"]
 
 
-@pytest.mark.slow
 @seeds
 def test_random_header_blocks_are_decoded_the_same(both, seed):
     random, encoder, blocks = Random(seed), hpack.Encoder(), []

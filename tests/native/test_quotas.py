@@ -36,7 +36,6 @@ def pair(tmp_path, both):
     return pair
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(3))
 def test_c_and_python_store_delay_and_reject_the_same_sends(pair, seed) -> None:
     frames = [

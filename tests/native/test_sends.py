@@ -40,7 +40,6 @@ def test_captured_java_send_is_handled_in_c(pair) -> None:
     assert 1 == pair.both.taken["render_answers"]
 
 
-@pytest.mark.slow
 @pytest.mark.sampled(2)
 @seeds
 def test_c_and_python_agree_on_a_captured_go_send_and_its_mutations(pair, seed) -> None:
@@ -86,7 +85,6 @@ def test_c_code_handles_exactly_the_valid_escapes_and_encodings(pair, is_valid) 
         assert is_valid == pair.receive(framed(header, b"body")), text
 
 
-@pytest.mark.slow
 @pytest.mark.sampled(2)
 @seeds
 def test_c_and_python_agree_on_mutated_delayed_half_and_chinese_sends(pair, seed) -> None:
@@ -189,7 +187,6 @@ def test_c_code_does_not_consume_an_incomplete_frame(pair) -> None:
     assert 0 == sum(pair.receive(whole[:end]) for end in range(len(whole)))
 
 
-@pytest.mark.slow
 @pytest.mark.sampled(2)
 @seeds
 def test_c_and_python_agree_on_mutated_frames(pair, seed) -> None:
@@ -201,7 +198,6 @@ def test_c_and_python_agree_on_mutated_frames(pair, seed) -> None:
     assert 100 < taken < 1000
 
 
-@pytest.mark.slow
 def test_sends_do_not_leak_objects(pair) -> None:
     harness = pair.brokers[1]
     special = send(1, b"1", **COMMON["timed"]) + send(2, b"2", b="other", **COMMON["half message"])

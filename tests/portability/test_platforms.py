@@ -6,7 +6,6 @@ from dledger_py.client.transport.streams import describe_os_error
 from tests.portability.platforms import check_worker
 
 
-@pytest.mark.slow
 @pytest.mark.e2e
 def test_the_clients_and_a_worker_run_without_unix_features(rocketmq):
     """This hides everything that macOS lacks too. `make suite NAME=integrations` does more."""

@@ -129,7 +129,6 @@ def test_follower_keeps_a_forwarded_address_only_if_the_cluster_key_confirms_it(
         assert source == verified_client_address(fields, keys)
 
 
-@pytest.mark.slow
 async def test_only_a_consumer_subscribes_by_querying_an_offset_through_a_follower(tmp_path):
     async with open_site(tmp_path, 3, secured=True) as site:
         await site.create_topic()

@@ -117,7 +117,6 @@ async def send(port, tls=None):
     return rpc.SendMessageResponse.FromString(client.data[1][5:]).status.code
 
 
-@pytest.mark.slow
 @pytest.mark.e2e
 async def test_a_broker_and_a_separate_proxy_store_messages(tmp_path, reserved_port, nursery):
     async with LocalCluster(tmp_path, nodes=1).running() as cluster:

@@ -13,7 +13,6 @@ from tests.proxy.consumers import GROUP, TOPIC, ack, change, forward, handles, r
 from tests.proxy.harness import subscribing
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("queues", [1, 4])
 @pytest.mark.parametrize("auto_renew", [False, True])
 async def test_only_the_failing_message_becomes_a_dead_letter(site, queues, auto_renew):
@@ -42,7 +41,6 @@ async def test_only_the_failing_message_becomes_a_dead_letter(site, queues, auto
     assert [b"bad"] == [record.body for record in await site.stored("%DLQ%shop")]
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("is_fifo", [False, True])
 async def test_suspend_does_not_count_as_an_attempt(site, is_fifo):
     await site.create_topic()
@@ -79,7 +77,6 @@ async def test_new_consumer_group_for_fifo_topics_preserves_order(site):
     assert [] == await receive(site.client("second"))
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("has_stream", [True, False])
 async def test_the_first_receive_orders_a_group_whose_settings_name_no_topics(site, has_stream):
     """The Rust client sends such settings, and may send its calls to another proxy."""
@@ -106,7 +103,6 @@ async def test_the_first_receive_orders_a_group_whose_settings_name_no_topics(si
         assert ["orders"] == list(json.loads(shown.body)["subscriptionTable"])
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("is_fifo", [False, True])
 @pytest.mark.parametrize("is_connected", [False, True])
 async def test_resent_dead_letter_reaches_its_consumer_group(site, is_fifo, is_connected):

@@ -97,7 +97,6 @@ async def test_a_wrong_clock_is_logged_once_and_the_median_of_the_groups_is_used
     assert pytest.approx(now_ms - 60_000, abs=10_000) == clocks.now_ms("b")
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("is_fifo", [False, True])
 async def test_handles_expire_by_the_brokers_clock(site, shift_proxy_clock, monkeypatch, is_fifo):
     await site.create_topic(one_group=True)

@@ -31,7 +31,6 @@ async def die(site, client):
     await broker.proposer.commit(ExpirePops(stamped_ms=broker.now_ms(), pops=(handle,)))
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(
     ("size", "secured"), [(1, False), (3, False), (3, True)], ids=["leader", "follower", "secured"]
 )
@@ -90,7 +89,6 @@ async def test_a_consumer_that_shuts_down_has_not_died(site):
     assert [0] == [lease.deaths for _handle, lease in await leases(site)]
 
 
-@pytest.mark.slow
 async def test_a_consumer_that_holds_a_suspect_does_not_keep_the_others_waiting(site):
     await site.create_topic(one_group=True)
     await send(site.client(), b"suspect")

@@ -34,7 +34,6 @@ async def owners_at(site, limit):
     return {owner for member in site.members for owner in member.limits.counts.get(limit, ())}
 
 
-@pytest.mark.slow
 @pytest.mark.not_awkward("follower", "groups", reason="all brokers share one descriptor limit")
 async def test_a_user_who_leaks_connections_does_not_lock_out_other_users_or_servers(tmp_path):
     async with open_site(tmp_path, secured=True) as site, AsyncExitStack() as stack:

@@ -62,7 +62,6 @@ async def expect(client, expected):
     assert expected == seen(await receive(client, 20))
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("auto_renew", [False, True])
 async def test_a_client_receives_its_own_lite_topics_in_order(site, auto_renew):
     await create_parent(site)
@@ -95,7 +94,6 @@ async def test_a_client_receives_its_own_lite_topics_in_order(site, auto_renew):
     assert [(b"other", 1)] == seen(await receive(client))
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(("language", "body"), [("PYTHON", b"ab"), ("JAVA", b"a")])
 async def test_the_name_that_the_python_client_splits_is_joined(site, language, body):
     await create_parent(site)
@@ -186,7 +184,6 @@ async def test_an_evicted_client_is_notified_on_its_telemetry_stream(site):
     assert ([], [(b"a", 1)]) == (await receive(old), seen(await receive(new)))
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(
     ("option", "bodies"),
     [({"policy": "MAX"}, []), ({"policy": "MIN"}, [b"a", b"b"]), ({"offset": 1}, [b"b"])],
@@ -198,7 +195,6 @@ async def test_the_offset_option_sets_where_a_subscription_starts(site, option, 
     assert bodies == [got.body for got in await receive(client)]
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(("quota", "expected"), [(None, 2000), ("5", 5), ("-1", 2**31 - 1)])
 async def test_settings_routes_and_assignments_suit_lite_consumers(site, quota, expected):
     attributes = {"+lite.sub.client.quota": quota} if quota else {}
@@ -281,7 +277,6 @@ async def test_a_late_attempt_of_the_proxy_evicts_nobody(site, monkeypatch):
     assert [(b"a", 1)] == seen(await receive(second))
 
 
-@pytest.mark.slow
 async def test_a_subscription_covers_every_broker_group(site):
     async with open_other_group(site, "broker-b") as other:
         for group in (site, other):
@@ -300,7 +295,6 @@ async def test_a_subscription_covers_every_broker_group(site):
         }
 
 
-@pytest.mark.slow
 async def test_consumption_continues_on_another_proxy_and_another_leader(tmp_path):
     async with open_site(tmp_path, size=3) as site, trio.open_nursery() as nursery:
         await create_parent(site)
@@ -315,7 +309,6 @@ async def test_consumption_continues_on_another_proxy_and_another_leader(tmp_pat
         assert pb.OK == (await ack(moved, *handles(got))).status.code
 
 
-@pytest.mark.slow
 async def test_lite_consumers_need_sub_on_the_parent_and_the_group(tmp_path):
     async with open_site(tmp_path, secured=True) as site:
         await create_parent(site)

@@ -16,7 +16,6 @@ async def create_keyed_group(site, **fields):
     return site.client()
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("auto_renew", [False, True])
 @pytest.mark.usefixtures("full_responses")
 async def test_the_next_receive_returns_the_highest_priority(site, auto_renew):
@@ -36,7 +35,6 @@ async def test_the_next_receive_returns_the_highest_priority(site, auto_renew):
     assert {pb.PRIORITY} == {received.system_properties.message_type for received in got}
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("auto_renew", [False, True])
 async def test_all_receives_on_one_queue_are_woken(site, monkeypatch, auto_renew):
     monkeypatch.setattr(long_polls, "SUSPEND_TIMEOUT_S", 60)  # The test must not pass by polling.

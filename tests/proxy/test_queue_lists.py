@@ -13,8 +13,6 @@ from tests.broker.peers.cluster import A, B, open_cluster
 from tests.polling import PATIENCE_S
 from tests.proxy.harness import Client, message
 
-pytestmark = pytest.mark.slow
-
 KEYS = [f"key-{number}" for number in range(12)]
 
 

@@ -104,7 +104,6 @@ async def test_changed_handle_expires_and_the_message_is_redelivered(site, clien
     assert 0 == await in_flight(site)
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("is_fifo", [False, True])
 async def test_one_retry_means_two_deliveries_and_a_dead_letter(site, client, is_fifo):
     await site.create_group("shop", retry_max_times=1, consume_message_orderly=is_fifo)
@@ -152,7 +151,6 @@ async def test_a_forwarded_message_is_acknowledged_only_once_it_is_stored(site):
     assert [b"a"] == [record.body for record in await site.stored("%DLQ%shop")]
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("is_recreated", [False, True])
 async def test_forwarding_a_message_of_a_deleted_topic_succeeds(site, is_recreated):
     await site.create_topic(one_group=True)
@@ -177,7 +175,6 @@ async def test_filters_select_by_exact_tags_and_by_sql(site, client):
     await expect(client, [(b"other", 1)], filter_expression=sql, group={"name": "sql"})
 
 
-@pytest.mark.slow
 async def test_invalid_requests_get_the_same_status_codes_as_in_apache(client):
     for fields, code in [
         ({"group": {"name": "a b"}}, pb.ILLEGAL_CONSUMER_GROUP),
@@ -264,7 +261,6 @@ async def test_termination_ends_only_that_clients_long_polls(site, client):
         await send(client, b"a")
 
 
-@pytest.mark.slow
 async def test_long_poll_and_receipt_handle_survive_a_leader_change(tmp_path):
     async with open_site(tmp_path, size=3) as site, trio.open_nursery() as nursery:
         await site.create_topic(one_group=True)

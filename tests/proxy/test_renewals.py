@@ -29,7 +29,6 @@ async def pushed(site, *bodies, client_id="client"):
     return handles(await receive(site.client(client_id), auto_renew=True))
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("is_fifo", [False, True])
 async def test_original_handle_stays_valid_after_renewals_at_any_proxy(site, monkeypatch, is_fifo):
     monkeypatch.setattr(limits, "HEARTBEAT_TIMEOUT_S", inf)
@@ -66,7 +65,6 @@ async def test_leases_are_limited_and_expire_when_old_or_when_the_client_is_sile
     assert 2 == await in_flight(site)
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("sign_of_life", ["heartbeat", "stream"])
 async def test_leases_outlive_the_telemetry_stream_of_a_live_client(
     site, monkeypatch, sign_of_life

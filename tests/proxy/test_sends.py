@@ -191,7 +191,6 @@ async def test_a_delayed_message_waits_and_can_be_recalled(site):
         assert "recall handle is invalid" == (await client.call(recall)).status.message
 
 
-@pytest.mark.slow
 async def test_sends_and_transactions_continue_in_order_when_the_leader_stops(tmp_path):
     async with open_site(tmp_path, 3) as site:
         await site.create_topic(one_group=True)

@@ -106,7 +106,6 @@ async def expecting(client, body, **fields):
         yield
 
 
-@pytest.mark.slow
 async def test_handles_name_the_group_that_served_the_receive(site, other):
     client = site.client()
     await store(other, b"acknowledged", b"retried", b"dead")
@@ -123,7 +122,6 @@ async def test_handles_name_the_group_that_served_the_receive(site, other):
     assert [b"dead"] == [record.body for record in await other.stored("%DLQ%shop")]
 
 
-@pytest.mark.slow
 async def test_waiting_receives_share_one_notification_in_each_group(site, other, network, patient):
     for number in range(5):
         async with expecting(site.client(), b"%d" % number):
@@ -146,7 +144,6 @@ async def test_waiting_receives_share_one_notification_in_each_group(site, other
     assert 5 == await in_flight(other)
 
 
-@pytest.mark.slow
 async def test_backlogs_are_served_evenly_with_one_pop_per_receive(site, other, network, patient):
     await store(site, *[b"a"] * 30)
     await store(other, *[b"b"] * 30)
@@ -177,7 +174,6 @@ async def test_a_topic_that_is_registered_during_the_lookup_keeps_its_own_queues
     assert not unregistered
 
 
-@pytest.mark.slow
 async def test_a_blocked_fifo_queue_does_not_block_another_group(site, other, patient):
     client = site.client()
     for group in (site, other):
@@ -194,7 +190,6 @@ async def test_a_blocked_fifo_queue_does_not_block_another_group(site, other, pa
         await ack(client, *handles(first))
 
 
-@pytest.mark.slow
 async def test_a_new_group_is_also_ordered_where_its_fifo_topic_has_no_queues_yet(site, other):
     await site.create_topic("steps", message_type="FIFO", one_group=True)
     metadata = site.service.proxy.metadata
@@ -205,7 +200,6 @@ async def test_a_new_group_is_also_ordered_where_its_fifo_topic_has_no_queues_ye
     assert (await metadata.current_group("steppers", "broker-b")).consume_message_orderly
 
 
-@pytest.mark.slow
 async def test_new_clients_start_beside_a_silent_group_which_then_learns_the_order(
     site, other, network, monkeypatch
 ):
@@ -224,7 +218,6 @@ async def test_new_clients_start_beside_a_silent_group_which_then_learns_the_ord
         assert (await proxy.metadata.current_group("steppers", broker)).consume_message_orderly
 
 
-@pytest.mark.slow
 async def test_a_push_consumer_receives_only_from_the_assigned_group(site, other, network):
     client = site.client()
     await store(other, b"b")
@@ -236,7 +229,6 @@ async def test_a_push_consumer_receives_only_from_the_assigned_group(site, other
     assert [(b"b", 1)] == seen(await receive(client, auto_renew=True, message_queue=b))
 
 
-@pytest.mark.slow
 async def test_silent_group_gets_one_pop_and_its_late_messages_are_released(
     site, other, network, monkeypatch
 ):
@@ -267,7 +259,6 @@ async def test_silent_group_gets_one_pop_and_its_late_messages_are_released(
         responses.set()
 
 
-@pytest.mark.slow
 async def test_a_consumer_can_start_while_the_first_group_is_silent(site, other, network):
     for group in (site, other):
         await group.create_topic("news")
@@ -283,7 +274,6 @@ async def test_a_consumer_can_start_while_the_first_group_is_silent(site, other,
     assert ([(b"b", 1)], pb.OK) == (seen(got), assigned.status.code)
 
 
-@pytest.mark.slow
 async def test_receive_fails_only_if_all_broker_groups_are_down(site, other, network):
     client = site.client()
     network.errors["broker-a"] = Transient("no leader")
@@ -301,7 +291,6 @@ async def test_receive_fails_only_if_all_broker_groups_are_down(site, other, net
         del network.errors["broker-a"]
 
 
-@pytest.mark.slow
 async def test_a_denial_in_one_group_is_reported_when_no_other_has_messages(site, other, network):
     network.errors["broker-a"] = ProxyError(pb.UNAUTHORIZED, "access denied", 16)
     await store(other, b"b")
@@ -310,7 +299,6 @@ async def test_a_denial_in_one_group_is_reported_when_no_other_has_messages(site
     assert pb.UNAUTHORIZED == (await site.client().stream(receiving()))[0].status.code
 
 
-@pytest.mark.slow
 async def test_long_poll_follows_groups_that_gain_and_lose_read_permission(
     site, other, monkeypatch
 ):
@@ -328,7 +316,6 @@ async def test_long_poll_follows_groups_that_gain_and_lose_read_permission(
         await store(site, b"a")
 
 
-@pytest.mark.slow
 async def test_receive_fails_only_if_an_operator_has_closed_all_broker_groups(site, other):
     await site.create_group("shop", consume_enable=False)
     assert [] == await receive(site.client())

@@ -39,7 +39,6 @@ async def intercept_sends(site, on_send):
     broker.server.use_routes(evolve(broker.routes, admit=admit, bulk=None))
 
 
-@pytest.mark.slow
 @pytest.mark.not_awkward("follower", reason="only a leader has a fast path for sends")
 @pytest.mark.parametrize("is_local", [True, False])
 async def test_sends_and_acknowledgements_need_no_task(site, is_local):

@@ -32,7 +32,6 @@ async def test_a_transaction_ends_once_through_any_proxy(site):
     assert "cannot found transaction data" == (await here.end("unknown")).message
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("asked", ["sender", "producer at another proxy"])
 async def test_an_orphaned_transaction_is_checked_back(tmp_path, monkeypatch, asked):
     monkeypatch.setattr("dledger_py.broker.transaction.check_back.SCAN_INTERVAL_S", 0.01)
@@ -52,7 +51,6 @@ async def test_an_orphaned_transaction_is_checked_back(tmp_path, monkeypatch, as
         assert [b"orphan"] == [record.body for record in await site.stored()]
 
 
-@pytest.mark.slow
 async def test_a_check_waits_until_its_producer_reopens_the_stream(tmp_path, monkeypatch):
     """Go reopens its stream after up to five minutes, and C++ lists only its initial topics."""
     monkeypatch.setattr("dledger_py.broker.transaction.check_back.SCAN_INTERVAL_S", 0.01)

@@ -79,7 +79,6 @@ class Run:
         self.acknowledged |= present
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("first_seed", [0, 10])
 def test_every_loss_is_reported_and_the_members_agree_again(harness, first_seed):
     losses = 0

@@ -2,6 +2,7 @@
 
 import io
 import subprocess
+import sys
 import tarfile
 from pathlib import Path
 
@@ -18,3 +19,5 @@ def extract_sources(commit, folder):
     with tarfile.open(fileobj=io.BytesIO(archive.stdout)) as tar:
         tar.extraction_filter = getattr(tarfile, "data_filter", None)  # since Python 3.11.4
         tar.extractall(folder)
+    # Otherwise, all servers of a cluster would compile the same modules at the same time.
+    subprocess.run([sys.executable, "-c", "import dledger_py.broker.app"], cwd=folder, check=True)

@@ -13,7 +13,6 @@ ROOT = Path(__file__).resolve().parents[2]
 FOLDERS = ("dledger_py", "broker", "namesrv")
 
 
-@pytest.mark.slow
 @pytest.mark.sampled(1)
 @pytest.mark.parametrize("compiler", ["cc", "no-such-compiler"])
 def test_a_wheel_contains_the_servers_under_one_top_level_package(

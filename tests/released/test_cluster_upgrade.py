@@ -12,10 +12,10 @@ from dledger_py.broker.state.feature_level import HIGHEST
 from dledger_py.client import ClientError, connect
 from dledger_py.cluster.local import LocalCluster
 from dledger_py.remoting.commands.operations import GetFeatureLevel
-from tests.polling import PATIENCE_S, wait_until
+from tests.polling import PATIENCE_S, wait_next_poll, wait_until
 from tests.released.sources import extract_sources
 
-pytestmark = [pytest.mark.e2e, pytest.mark.slow]
+pytestmark = pytest.mark.e2e
 
 COMMIT, VERSION, LEVEL = "e632c2ab", "0.9.0", 7
 SERVERS = ("namesrv-west", "n3", "namesrv", "n0", "n1", "n2")
@@ -23,12 +23,15 @@ SERVERS = ("namesrv-west", "n3", "namesrv", "n0", "n1", "n2")
 TOPIC = "Orders"
 CONSUMERS = ("push", "pop")
 IN_FLIGHT_MAX = 20
+SEND_INTERVAL_S = 0.05
+"""Without a pause, the load takes the cores that the restarting servers need."""
 
 
 @define
 class Load:
     """Sends increasing numbers to each queue, and records what each consumer group receives."""
 
+    interval_s: float
     sent: Counter = field(factory=Counter)
     received: dict = field(factory=lambda: defaultdict(dict))
     is_stopping: bool = False
@@ -39,6 +42,7 @@ class Load:
             await mq.send(TOPIC, str(self.sent[key]), keys=[key], queue=queue)
             self.sent[key] += 1
             await self.wait_received({key: self.sent[key] - IN_FLIGHT_MAX})
+            await wait_next_poll(self.interval_s)
 
     async def consume(self, group, consumer):
         async with consumer as messages:
@@ -82,7 +86,7 @@ async def wait_all_members_at(cluster, version, level):
         assert version in cluster.layout.log_path(server).read_text()
 
 
-async def test_an_upgrade_and_a_site_switch_lose_and_reorder_nothing(tmp_path) -> None:
+async def test_an_upgrade_and_a_site_switch_lose_and_reorder_nothing(tmp_path, exhaustive) -> None:
     extract_sources(COMMIT, tmp_path / VERSION)
     for server in SERVERS:
         set_release(tmp_path, server, tmp_path / VERSION)
@@ -92,7 +96,7 @@ async def test_an_upgrade_and_a_site_switch_lose_and_reorder_nothing(tmp_path) -
         connect(cluster.namesrv_address, timeout_s=PATIENCE_S) as mq,
         trio.open_nursery() as consumers,
     ):
-        admin, load = cluster.admin(), Load()
+        admin, load = cluster.admin(), Load(0 if exhaustive else SEND_INTERVAL_S)
         await wait_all_members_at(cluster, VERSION, LEVEL)
         await wait_healthy(admin)
         await admin.update_topic(TOPIC, read_queues=2, write_queues=2)

@@ -26,11 +26,6 @@ pytestmark = pytest.mark.e2e
 
 DEADLINE_S = 120
 ARCHIVES = sorted(Path(__file__).parent.glob("*.tar.xz"))
-ARCHIVES_IN_TIERS = [
-    pytest.param(path, marks=pytest.mark.slow) if number else path
-    for number, path in enumerate(ARCHIVES)
-]
-"""One release is enough for the first tier."""
 AS_OLD_AS_IT_IS = {
     "retention_hours": "0",
     "transaction_hours_max": "1000000",
@@ -161,9 +156,7 @@ def unpack(archive, folder):
 
 
 @pytest.mark.parametrize("ended", ["killed", "stopped"])
-@pytest.mark.parametrize(
-    "archive", ARCHIVES_IN_TIERS, ids=lambda path: path.name.removesuffix(".tar.xz")
-)
+@pytest.mark.parametrize("archive", ARCHIVES, ids=lambda path: path.name.removesuffix(".tar.xz"))
 async def test_all_data_stored_by_a_release_is_preserved(archive, ended, tmp_path) -> None:
     folder = unpack(archive, tmp_path) / ended
     expected = json.loads((folder / "expected.json").read_text())
@@ -221,7 +214,6 @@ async def test_all_data_stored_by_a_release_is_preserved(archive, ended, tmp_pat
     assert 5 == group.config.retry_max_times
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("archive", archives_since(0, 9), ids=lambda path: path.name)
 async def test_both_sides_of_a_promotion_are_preserved(archive, tmp_path) -> None:
     folder, export = unpack(archive, tmp_path) / level_7.FOLDER, tmp_path / "lost.jsonl"
@@ -238,7 +230,6 @@ async def test_both_sides_of_a_promotion_are_preserved(archive, tmp_path) -> Non
     assert [b"lost"] == [line.body for _, line in list(read_export(export))[:-1]]
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("ended", ["killed", "stopped"])
 @pytest.mark.parametrize("archive", archives_since(0, 10), ids=lambda path: path.name)
 async def test_the_decisions_of_several_groups_are_preserved(archive, ended, tmp_path) -> None:

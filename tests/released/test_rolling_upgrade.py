@@ -158,7 +158,6 @@ async def check_rules_and_quotas(cluster, admin):
         assert dict([attribute.split("=")]) == json.loads(reply.body)["attributes"]
 
 
-@pytest.mark.slow
 @pytest.mark.sampled(1)
 @pytest.mark.parametrize("release", RELEASES)
 async def test_new_features_start_only_after_the_last_member_is_upgraded(release, tmp_path) -> None:
@@ -207,7 +206,6 @@ async def test_new_features_start_only_after_the_last_member_is_upgraded(release
             await check_rules_and_quotas(cluster, admin)
 
 
-@pytest.mark.slow
 async def test_the_archive_is_used_only_after_the_last_member_is_upgraded(tmp_path) -> None:
     extract_sources(BEFORE_ARCHIVE, tmp_path / "old")
     release_link(tmp_path / "n0.toml").symlink_to(tmp_path / "old")

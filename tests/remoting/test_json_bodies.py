@@ -283,7 +283,6 @@ def test_object_as_a_key_within_a_key_is_rejected() -> None:
     assert {'{"a":{"b":1}}': 1} == parse(b'{{"a":{"b":1}}:1}')
 
 
-@pytest.mark.slow
 def test_long_invalid_body_is_rejected_quickly() -> None:
     body = b'{"t":{0:"%b"}}' % (b"x" * DIALECT_BYTES_MAX)
     with pytest.raises(MalformedBody, match="body is not JSON"):
@@ -292,7 +291,6 @@ def test_long_invalid_body_is_rejected_quickly() -> None:
     assert ["0"] == list(parse(b'{"t":{0:"x"}}')["t"])
 
 
-@pytest.mark.slow
 @pytest.mark.sampled(11)
 @pytest.mark.parametrize(
     "piece",

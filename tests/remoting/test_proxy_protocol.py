@@ -79,7 +79,6 @@ async def starting_with(served, *packets, source="127.0.0.1"):
     return client
 
 
-@pytest.mark.slow
 async def test_handlers_see_the_addresses_in_the_header(serve, identify):
     async with serve() as served:
         for header in (v1(), v2(), v2(extensions=CLOUD_EXTENSIONS)):

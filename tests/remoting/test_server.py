@@ -336,7 +336,6 @@ async def test_incomplete_frames_of_all_connections_are_bounded() -> None:
         await other.works()
 
 
-@pytest.mark.slow
 async def test_clients_that_read_nothing_leave_memory_for_the_others() -> None:
     """Together they request nineteen times the budget, while each stays below its own limit.
 
@@ -451,7 +450,6 @@ def descriptors(limit: int) -> Iterator[None]:
         resource.setrlimit(resource.RLIMIT_NOFILE, (soft, hard))
 
 
-@pytest.mark.slow
 async def test_thousand_idle_connections_do_not_slow_down_an_active_connection() -> None:
     gc.collect()
     with descriptors(4096):

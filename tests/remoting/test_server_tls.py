@@ -236,7 +236,6 @@ async def test_handshake_flood_evicts_its_own_connections_even_from_the_worker_t
         await encrypted(early).works()
 
 
-@pytest.mark.slow
 async def test_a_handshake_has_a_deadline_and_a_silent_plain_client_has_none(serve, host):
     async with serve(mode="permissive") as served:
         silent, late, done = [await plain(served) for _ in range(3)]

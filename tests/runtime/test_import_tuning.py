@@ -6,7 +6,6 @@ import sys
 import pytest
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("server", ["broker", "namesrv"])
 def test_server_imports_neither_grpc_nor_rich_but_rich_stays_importable(server: str) -> None:
     program = (

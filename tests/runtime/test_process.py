@@ -16,7 +16,6 @@ from dledger_py.runtime.settings import SettingsError
 from tests.runtime.server_program import start
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("number", [signal.SIGTERM, signal.SIGINT])
 def test_signal_causes_a_graceful_shutdown(number: signal.Signals) -> None:
     server, ready = start()
@@ -132,7 +131,6 @@ print(before - resident_bytes())
 """
 
 
-@pytest.mark.slow
 def test_large_blocks_go_back_to_the_kernel_when_freed() -> None:
     def returned_mib(*arguments: str) -> float:
         command = [sys.executable, "-c", RETURNED, *arguments]

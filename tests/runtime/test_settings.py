@@ -255,7 +255,6 @@ def test_no_setting_collides_with_a_kubernetes_variable(config: type) -> None:
     assert [] == [name for name in names if KUBERNETES_VARIABLES.fullmatch(name)]
 
 
-@pytest.mark.slow
 def test_text_is_utf8_whatever_the_locale(tmp_path: Path) -> None:
     path = tmp_path / "Größe.toml"
     path.write_text('cluster_name = "Café"\ndata_dir = "data/Café"\n', encoding="utf-8")

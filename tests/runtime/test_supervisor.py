@@ -12,8 +12,6 @@ import pytest
 from dledger_py.cluster.processes import ProcessId
 from tests.polling import block_until
 
-pytestmark = pytest.mark.slow
-
 PROGRAM = """
 import functools, os, sys, structlog, trio
 from dledger_py.runtime import logs, process, supervisor

@@ -36,7 +36,6 @@ def crash_points(store: str) -> dict[CrashPoint, int]:
     return result.crash_points
 
 
-@pytest.mark.slow
 @pytest.mark.sampled(1)
 @pytest.mark.parametrize("activity", OPERATIONS)
 @pytest.mark.parametrize("store", MIXES)

@@ -11,7 +11,6 @@ from chaos.sim.nodes.run import run
 SECONDS = 12.0
 
 
-@pytest.mark.slow
 @pytest.mark.sampled(1)
 @pytest.mark.parametrize("seed", (8, 9, 24, 25))
 def test_kept_and_pending_messages_survive_faults(seed: int) -> None:
@@ -26,7 +25,6 @@ def test_kept_and_pending_messages_survive_faults(seed: int) -> None:
     assert result.compactions
 
 
-@pytest.mark.slow
 @pytest.mark.sampled(1)
 @pytest.mark.parametrize("mutant", MUTANTS, ids=lambda mutant: mutant.name)
 def test_a_bug_in_the_archive_is_caught(mutant: ArchiveMutant) -> None:

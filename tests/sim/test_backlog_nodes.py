@@ -7,7 +7,6 @@ from chaos.sim.nodes.plan import Fault
 from chaos.sim.nodes.run import run
 
 
-@pytest.mark.slow
 @pytest.mark.sampled(1)
 @pytest.mark.parametrize("seed", (1, 2, 3))
 def test_only_an_abandoned_backlog_is_given_up_while_members_change(seed: int) -> None:

@@ -25,7 +25,6 @@ PLANTED_BUGS = {
 }
 
 
-@pytest.mark.slow
 def test_applications_skip_nothing_despite_bad_jobs() -> None:
     result = run(2, 3, 20.0, (), mix=APPLICATIONS)  # Not every seed has time to isolate a suspect.
 
@@ -33,7 +32,6 @@ def test_applications_skip_nothing_despite_bad_jobs() -> None:
     assert set(BAD_JOBS) <= result.exercised
 
 
-@pytest.mark.slow
 def test_a_failing_hot_key_that_blocks_the_other_keys_is_caught(monkeypatch) -> None:
     monkeypatch.setattr(applications, "DRAIN_TIMEOUT_S", 15.0)
     mix = Mix.of(Workload.APPLICATIONS, Feature.HOT_KEY, Feature.FAILING_KEY)
@@ -42,7 +40,6 @@ def test_a_failing_hot_key_that_blocks_the_other_keys_is_caught(monkeypatch) -> 
         assert run(SEED, 3, 25.0, (), mix=mix).violation.startswith("skipped: AppKeyed")
 
 
-@pytest.mark.slow
 @pytest.mark.sampled(1)
 @pytest.mark.parametrize("invariant", PLANTED_BUGS)
 def test_a_broken_promise_about_leases_is_caught(invariant: str) -> None:

@@ -17,7 +17,6 @@ MIX = Mix.of(
 )
 
 
-@pytest.mark.slow
 def test_applications_skip_nothing_beside_a_greedy_tenant() -> None:
     result = run(1, 3, 15.0, (), mix=MIX)
 
@@ -25,7 +24,6 @@ def test_applications_skip_nothing_beside_a_greedy_tenant() -> None:
     assert MIX.features <= result.exercised
 
 
-@pytest.mark.slow
 def test_tables_without_a_reserve_are_caught(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(applications, "DRAIN_TIMEOUT_S", 15.0)
     monkeypatch.setattr(limits, "capacity", lambda limit: limit)

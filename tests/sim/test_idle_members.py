@@ -15,8 +15,6 @@ from tests.sim.simulated_group import simulated
 
 TICK_S = 0.02
 
-pytestmark = pytest.mark.slow
-
 
 class WakeUps(trio.abc.Instrument):
     """Records the instants at which each process runs a task."""

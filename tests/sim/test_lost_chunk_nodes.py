@@ -2,8 +2,6 @@
 
 from collections import Counter
 
-import pytest
-
 from chaos.sim.nodes.archive_mutants import FOLDER
 from chaos.sim.nodes.plan import LEADER, Fault
 from chaos.sim.nodes.run import run
@@ -13,7 +11,6 @@ from dledger_py.broker.state.moves import Moves
 SEED = 3
 
 
-@pytest.mark.slow
 def test_pending_messages_overtake_lost_chunks_and_survive_their_removal(monkeypatch) -> None:
     seen, apply, mark_moved = Counter[str](), GiveUpChunk.apply, Moves.mark_moved
 

@@ -20,7 +20,7 @@ def forget_moves_ahead(moves, topic, queue_id, first, end):
         mark_moved(moves, topic, queue_id, first, end)
 
 
-@pytest.mark.slow
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize(
     "mutant, purge_probability",
     [((Moves, "mark_moved", forget_moves_ahead), 0), ((Purges, "put", lambda *_args: None), 0.3)],

@@ -5,10 +5,10 @@ import sys
 
 import pytest
 
-from chaos.sim.nodes.mix import PLAIN
+from chaos.sim.nodes.mix import PLAIN, SITES, Feature, Mix
 from chaos.sim.nodes.mutants import MUTANTS, Mutant, hunt
 from chaos.sim.nodes.plan import Fault, shrink
-from chaos.sim.nodes.run import plan_of, run
+from chaos.sim.nodes.run import mix_of, plan_of, run
 
 SECONDS = 20.0
 
@@ -29,28 +29,29 @@ def test_complete_brokers_satisfy_every_invariant(members: int, seed: int) -> No
     assert sum(times for _, times in result.faults) >= 1
 
 
-@pytest.mark.slow
 @pytest.mark.sampled(1)
 @pytest.mark.parametrize("seed,hash_seed", ((77, "1"), (6, "77")))
-def test_a_run_is_identical_in_another_process(seed: int, hash_seed: str) -> None:
+def test_a_run_is_identical_in_another_process(seed: int, hash_seed: str, exhaustive: bool) -> None:
     """The other process has a different hash seed, and therefore a different order in every set."""
+    mix = mix_of(seed)
+    if not exhaustive:  # These features make a run several times as long.
+        mix = Mix(mix.workloads, mix.features - {Feature.TWO_GROUPS, *SITES})
+    options = ["--seconds", "6", "--seed", str(seed), "--mix", *str(mix).split()]
     figures = subprocess.run(
-        [sys.executable, "-m", "chaos.sim.nodes", "--seconds", "6", "--seed", str(seed)],
+        [sys.executable, "-m", "chaos.sim.nodes", *options],
         capture_output=True,
         text=True,
         check=True,
         env={"PYTHONHASHSEED": hash_seed},
     ).stdout
 
-    assert f"{run(seed, 3, 6.0).trace:08x}" == figures.split("last trace ")[1].strip()
+    assert f"{run(seed, 3, 6.0, mix=mix).trace:08x}" == figures.split("last trace ")[1].strip()
 
 
-@pytest.mark.slow
 def test_different_seeds_give_different_runs() -> None:
     assert run(1, 3, 2.0, mix=PLAIN).trace != run(2, 3, 2.0, mix=PLAIN).trace
 
 
-@pytest.mark.slow
 @pytest.mark.sampled(1)
 @pytest.mark.parametrize("mutant", MUTANTS, ids=lambda mutant: mutant.name)
 def test_a_bug_outside_the_raft_core_is_caught(mutant: Mutant) -> None:

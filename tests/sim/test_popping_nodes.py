@@ -14,7 +14,6 @@ SEED = 3
 POPS = Mix.of(Workload.ATTEMPTS)
 
 
-@pytest.mark.slow
 @pytest.mark.sampled(1)
 @pytest.mark.parametrize("seed", [SEED, SEED + 4])
 def test_attempts_are_counted_exactly_despite_faults(seed: int) -> None:
@@ -41,7 +40,6 @@ def charge_all_messages(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(OrderedState, "count_failure", count_failure)
 
 
-@pytest.mark.slow
 @pytest.mark.sampled(1)
 @pytest.mark.parametrize("plant_bug", [forget_releases, charge_all_messages])
 def test_a_wrong_count_of_attempts_is_caught(monkeypatch, plant_bug) -> None:
@@ -50,15 +48,13 @@ def test_a_wrong_count_of_attempts_is_caught(monkeypatch, plant_bug) -> None:
     assert "W13" in run(SEED, 3, 6.0, faults=(), mix=POPS).violation
 
 
-@pytest.mark.slow
-def test_a_group_survives_purges_resets_and_redeployments_despite_faults() -> None:
-    result = run(1, 3, 30.0, mix=Mix.of(Workload.REDEPLOYMENTS))
+def test_a_group_survives_purges_resets_and_redeployments_despite_faults(exhaustive) -> None:
+    result = run(1, 3, 30.0 if exhaustive else 12.0, mix=Mix.of(Workload.REDEPLOYMENTS))
 
     assert not result.violation, result.event_log
     assert len(result.group_actions) > 2
 
 
-@pytest.mark.slow
 @pytest.mark.sampled(1)
 @pytest.mark.parametrize("mutant", MUTANTS, ids=lambda mutant: mutant.name)
 def test_a_bug_in_a_redeployed_group_is_caught(mutant) -> None:

@@ -10,7 +10,6 @@ from dledger_py.broker.state.idempotency_keys import IdempotencyKeys
 MIX = Mix.of(Workload.APPLICATIONS, Feature.IDEMPOTENCY)
 
 
-@pytest.mark.slow
 def test_a_table_that_forgets_keys_is_caught(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(applications, "DRAIN_TIMEOUT_S", 1.0)
     find = IdempotencyKeys.find

@@ -73,7 +73,6 @@ def test_the_invariants_hold_for_a_single_member() -> None:
         assert not run(seed, "hell", 1, 8.0).violation
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("profile", ("swarm", "hell"))
 def test_the_same_seed_gives_the_same_run(profile: str) -> None:
     for seed in (3, 4):
@@ -81,7 +80,6 @@ def test_the_same_seed_gives_the_same_run(profile: str) -> None:
     assert run(5, profile, 3, 8.0).trace != run(6, profile, 3, 8.0).trace
 
 
-@pytest.mark.slow
 def test_the_same_seed_gives_the_same_run_in_another_process() -> None:
     command = [sys.executable, "-m", "chaos.sim", "--seed", "7", "--runs", "1"]
     command += ["--profile", "hell", "--seconds", "8"]
@@ -95,7 +93,6 @@ def test_the_same_seed_gives_the_same_run_in_another_process() -> None:
     assert f"{run(7, 'hell', 3, 8.0).trace:08x}" == traces[0].strip() == traces[1].strip()
 
 
-@pytest.mark.slow
 def test_a_timed_campaign_cycles_through_the_profiles_and_counts_faults() -> None:
     totals = Totals()
     settings = (("swarm", 3), ("hell", 5))

@@ -10,7 +10,6 @@ from chaos.sim.nodes.sequence_mutants import LOST_QUEUES, MUTANTS
 TRIMMED_SEED = 6
 
 
-@pytest.mark.slow
 def test_sequences_survive_trimming_expiry_and_a_rebuilt_index() -> None:
     result = run(
         TRIMMED_SEED, 3, 10.0, LOST_QUEUES, mix=Mix.of(Workload.SEQUENCES, Feature.TRIMMING)
@@ -22,7 +21,6 @@ def test_sequences_survive_trimming_expiry_and_a_rebuilt_index() -> None:
     assert result.trims
 
 
-@pytest.mark.slow
 @pytest.mark.sampled(1)
 @pytest.mark.parametrize("mutant", MUTANTS, ids=lambda mutant: mutant.name)
 def test_a_bug_in_message_groups_or_lite_topics_is_caught(mutant: Mutant) -> None:

@@ -18,7 +18,6 @@ def disaster(name: str) -> Fault:
     )
 
 
-@pytest.mark.slow
 def test_a_group_is_promoted_and_switches_back() -> None:
     switch = Fault(at_s=5, kind="switch", target="n0", other="n1", size=1.0)
 
@@ -29,7 +28,6 @@ def test_a_group_is_promoted_and_switches_back() -> None:
     assert result.losses == 1
 
 
-@pytest.mark.slow
 @pytest.mark.sampled(1)
 @pytest.mark.parametrize("name", EXAMPLES)
 def test_a_group_survives_a_typical_outage(name: str) -> None:
@@ -39,7 +37,6 @@ def test_a_group_survives_a_typical_outage(name: str) -> None:
     assert result.losses == (2 if EXAMPLES[name].sequel is Sequel.RELAPSE else 1)
 
 
-@pytest.mark.slow
 @pytest.mark.sampled(1)
 @pytest.mark.parametrize("mutant", MUTANTS, ids=lambda mutant: mutant.name)
 def test_a_bug_in_the_handling_of_sites_is_caught(mutant: Mutant) -> None:

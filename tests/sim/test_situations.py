@@ -22,7 +22,6 @@ def test_the_seeds_draw_every_combination_of_situations() -> None:
     assert set(product((False, True), repeat=len(SITUATIONS))) == drawn
 
 
-@pytest.mark.slow
 def test_applications_skip_nothing_in_all_situations_together() -> None:
     kill = Fault(at_s=6, kind="kill", target=LEADER, other="n0", for_s=1.0)
 
@@ -33,7 +32,6 @@ def test_applications_skip_nothing_in_all_situations_together() -> None:
     assert result.deliveries > 5
 
 
-@pytest.mark.slow
 @pytest.mark.sampled(1)
 @pytest.mark.parametrize("group", [FIRST_GROUP, SECOND_GROUP])
 def test_keys_stay_while_a_group_is_down_or_closed(group) -> None:
@@ -45,7 +43,6 @@ def test_keys_stay_while_a_group_is_down_or_closed(group) -> None:
     assert result.deliveries > 50
 
 
-@pytest.mark.slow
 @pytest.mark.sampled(1)
 @pytest.mark.parametrize(
     ("fault", "feature"),
@@ -59,7 +56,6 @@ def test_sends_stay_rejected_after_a_restart(fault, feature) -> None:
     assert feature in result.exercised
 
 
-@pytest.mark.slow
 @pytest.mark.sampled(1)
 @pytest.mark.parametrize("mutant", MUTANTS, ids=lambda mutant: mutant.name)
 def test_a_bug_between_broker_groups_is_caught(mutant) -> None:
@@ -74,7 +70,6 @@ async def leave_no_gap(_leader_of) -> int:
     return 0
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(
     ("situation", "patch"),
     [

@@ -19,8 +19,6 @@ from tests.sim.simulated_group import NAME_SERVER_IP, simulated
 LARGE_BODY = random.Random(0).randbytes(4_000_000)
 MBIT_PER_S = 125_000
 
-pytestmark = pytest.mark.slow
-
 
 @pytest.mark.parametrize("mbit_per_s", [8, 1])
 @simulated

@@ -18,7 +18,6 @@ MIXES = {
 }
 
 
-@pytest.mark.slow
 @pytest.mark.sampled(1)
 @pytest.mark.parametrize("name", MIXES)
 def test_applications_skip_nothing_after_a_loss(name: str) -> None:

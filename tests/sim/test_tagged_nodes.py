@@ -10,7 +10,6 @@ from dledger_py.broker.clients.tags_in_force import TagsInForce
 TAGS = Mix.of(Workload.TAGS)
 
 
-@pytest.mark.slow
 @pytest.mark.sampled(1)
 @pytest.mark.parametrize("seed", range(4))
 def test_no_tag_is_skipped_despite_faults(seed: int) -> None:
@@ -19,7 +18,6 @@ def test_no_tag_is_skipped_despite_faults(seed: int) -> None:
     assert not result.violation, result.event_log
 
 
-@pytest.mark.slow
 def test_a_forgotten_tag_is_caught(monkeypatch) -> None:
     monkeypatch.setattr(TagsInForce, "of", lambda *_args: {})
     monkeypatch.setattr(tagged_group, "DRAIN_TIMEOUT_S", 20.0)

@@ -10,7 +10,6 @@ from chaos.sim.nodes.transaction_mutants import MUTANTS
 SEED = 12
 
 
-@pytest.mark.slow
 def test_transactions_end_once_despite_faults() -> None:
     result = run(SEED, 3, 10.0, mix=Mix.of(Workload.VERDICTS))
 
@@ -18,7 +17,6 @@ def test_transactions_end_once_despite_faults() -> None:
     assert result.transactions
 
 
-@pytest.mark.slow
 @pytest.mark.sampled(1)
 @pytest.mark.parametrize("mutant", MUTANTS, ids=lambda mutant: mutant.name)
 def test_a_bug_in_verdict_batches_is_caught(mutant: Mutant) -> None:

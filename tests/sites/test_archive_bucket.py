@@ -40,7 +40,6 @@ async def collect_until(active, condition):
     await wait_until(is_reached, interval_s=0.05)
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("returns", [True, False], ids=["returns", "is removed"])
 async def test_objects_stay_while_a_standby_is_down(tmp_path, world, returns):
     async with sites_with_buckets(tmp_path, world.bucket, world.bucket) as (sites, active):
@@ -55,7 +54,6 @@ async def test_objects_stay_while_a_standby_is_down(tmp_path, world, returns):
         await collect_until(active, lambda: not world.chunks())
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("keeps_running", [True, False])
 async def test_both_sites_keep_their_objects_and_claims_until_the_rejoin(
     tmp_path, world, keeps_running
@@ -94,7 +92,6 @@ async def test_both_sites_keep_their_objects_and_claims_until_the_rejoin(
         assert await active.read(for_west) == b"west"
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("lookups_max", [0, 8], ids=["listing", "lookups"])
 async def test_a_switch_waits_for_the_replica_of_the_bucket(
     tmp_path, world, monkeypatch, lookups_max
@@ -119,7 +116,6 @@ async def test_a_switch_waits_for_the_replica_of_the_bucket(
         await wait_missing_chunks(sites, "n0", 1)
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("has_settings", [True, False])
 async def test_objects_that_the_standby_cannot_reach_are_missing(
     tmp_path, world, monkeypatch, has_settings
@@ -135,7 +131,6 @@ async def test_objects_that_the_standby_cannot_reach_are_missing(
         await wait_missing_chunks(sites, "n1", 1)
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("has_objects", [True, False])
 @pytest.mark.parametrize("event", ["repair", "outage for all"])
 async def test_a_new_voter_must_reach_the_bucket_unless_no_voter_can(

@@ -16,8 +16,6 @@ from tests.sites.exports import HALF, end, exported, only_at, put
 from tests.sites.site_archives import SMALL_LOG, trim_log
 from tests.sites.two_sites import TOPIC, two_sites
 
-pytestmark = pytest.mark.slow
-
 FOREVER = "+reserve.mode=forever"
 IN_AN_HOUR = {"TIMER_DELAY_SEC": "3600"}
 

@@ -58,7 +58,6 @@ def link(monkeypatch):
     return link
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("is_outrun", [False, True], ids=["append", "copy of the log"])
 @pytest.mark.parametrize("recovers", [False, True])
 async def test_a_standby_keeps_a_message_in_its_log_until_it_has_the_chunk(
@@ -89,7 +88,6 @@ async def test_a_standby_keeps_a_message_in_its_log_until_it_has_the_chunk(
         assert await sites.read("n1") == [b"old"]
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("move", ["promotion", "switch"])
 async def test_a_new_leader_supplies_the_copy_that_its_majority_needs(tmp_path, monkeypatch, move):
     monkeypatch.setattr(retention, "LAGGING_MEMBER_BYTES_MAX", 0)
@@ -126,7 +124,6 @@ async def test_a_leader_lists_its_chunks_for_a_standby_only_once_it_is_ready(tmp
                 await leader.recorded_after(ChunkId(0, 0))
 
 
-@pytest.mark.slow
 async def test_a_chunk_that_no_member_has_does_not_stop_the_log_and_is_reported(tmp_path):
     async with two_sites(tmp_path) as sites:
         await sites.stop("n1")
@@ -137,7 +134,6 @@ async def test_a_chunk_that_no_member_has_does_not_stop_the_log_and_is_reported(
         await wait_missing_chunks(sites, "n1", 1)
 
 
-@pytest.mark.slow
 async def test_a_new_chunk_waits_for_a_standby_which_then_supplies_its_site(tmp_path):
     async with two_sites(tmp_path, 1, 2) as sites:
         await sites.stop("n2")
@@ -148,7 +144,6 @@ async def test_a_new_chunk_waits_for_a_standby_which_then_supplies_its_site(tmp_
         assert copying.sources(sites.context("n2"))[0] == "n1"
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("limit", ["time", "growth of the log"])
 async def test_the_wait_for_a_slow_standby_is_limited(tmp_path, monkeypatch, link, limit):
     monkeypatch.setattr(copying, "STANDBY_WAIT_S", 0.1 if limit == "time" else 3600)
@@ -161,7 +156,6 @@ async def test_the_wait_for_a_slow_standby_is_limited(tmp_path, monkeypatch, lin
         await wait_until(lambda: sites.context("n0").state.archive.chunks)
 
 
-@pytest.mark.slow
 async def test_files_are_listed_in_pages_and_streamed_after_one_request(tmp_path, monkeypatch):
     monkeypatch.setattr(peer_server, "NAMES_MAX", 2)
     monkeypatch.setattr(peer_server, "RESPONSE_BYTES", 1000)
@@ -178,7 +172,6 @@ async def test_files_are_listed_in_pages_and_streamed_after_one_request(tmp_path
         assert [call.args[0].kind.name for call in sent.call_args_list[:2]] == ["STREAM", "VERIFY"]
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("move", ["switch", "promotion", "way back"])
 async def test_pending_messages_in_chunks_are_delivered_at_the_new_site(tmp_path, move):
     async with two_sites(tmp_path, **SMALL_LOG) as sites:
@@ -226,7 +219,6 @@ async def test_pending_messages_in_chunks_are_delivered_at_the_new_site(tmp_path
             assert await wait_until(pop_again, interval_s=0.05) == [b"popped"]
 
 
-@pytest.mark.slow
 async def test_a_standby_fetches_chunks_under_a_leader_that_joined_during_its_outage(
     tmp_path, monkeypatch
 ):
@@ -247,7 +239,6 @@ async def test_a_standby_fetches_chunks_under_a_leader_that_joined_during_its_ou
         await wait_until(lambda: sites.context("n1").archive.held)
 
 
-@pytest.mark.slow
 async def test_a_promotion_reports_the_files_that_were_deleted_while_the_standby_ran(tmp_path):
     async with two_sites(tmp_path) as sites:
         chunk = await ActiveSite(sites).archive(b"deleted", local=True)
@@ -259,7 +250,6 @@ async def test_a_promotion_reports_the_files_that_were_deleted_while_the_standby
         assert 1 == promotion.lag.missing_chunks
 
 
-@pytest.mark.slow
 async def test_a_deleted_file_is_fetched_again_although_nobody_reads_it(tmp_path, monkeypatch):
     monkeypatch.setattr("dledger_py.broker.archive.repair.LIST_INTERVAL_S", 0)
     async with two_sites(tmp_path) as sites:

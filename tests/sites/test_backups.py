@@ -18,8 +18,6 @@ from dledger_py.terms import first_term_of
 from tests.sites.site_states import stall_a_copy, supersede_main
 from tests.sites.two_sites import two_sites
 
-pytestmark = pytest.mark.slow
-
 
 @pytest.fixture
 def run(capsys):

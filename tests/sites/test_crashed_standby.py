@@ -39,7 +39,6 @@ async def crash_and_start_west(sites, commit=0):
     assert {sites.context(name).ledger.applied_index for name in sites.west} == {commit}
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(("west", "flush"), [(1, "sync"), (3, "async")])
 async def test_a_member_without_a_saved_commit_index_is_promoted_with_its_whole_log(
     tmp_path, west, flush
@@ -54,7 +53,6 @@ async def test_a_member_without_a_saved_commit_index_is_promoted_with_its_whole_
         assert await sites.read(await sites.leader()) == [b"kept", b"new"]
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("is_partly_applied", [False, True])
 async def test_the_users_at_the_end_of_the_log_decide_who_may_promote(tmp_path, is_partly_applied):
     ClusterKeys.create(tmp_path / "key")
@@ -83,7 +81,6 @@ async def test_the_users_at_the_end_of_the_log_decide_who_may_promote(tmp_path, 
         assert [user.name for user in sites.context("n1").users] == ["shop"]
 
 
-@pytest.mark.slow
 async def test_a_member_is_joining_until_a_power_failure_cannot_undo_its_admission(
     tmp_path, monkeypatch
 ):

@@ -13,8 +13,6 @@ from tests.broker.running_brokers import send
 from tests.polling import wait_until
 from tests.sites.two_sites import TOPIC, two_sites
 
-pytestmark = pytest.mark.slow
-
 
 def is_reserved(sites):
     return all(server.table.owners.is_owned("broker-a") for server in sites.name_servers.values())

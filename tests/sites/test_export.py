@@ -25,7 +25,6 @@ from tests.sites.exports import END, HALF, LINE, contents, end, exported, only_a
 from tests.sites.two_sites import TOPIC, two_sites
 
 
-@pytest.mark.slow
 async def test_messages_arrive_as_their_producers_sent_them(tmp_path, run, file):
     queues = [(TOPIC, 1), (TOPIC, 3), ("lite", 0), ("new", 5)]
     async with two_sites(tmp_path) as sites:
@@ -52,7 +51,6 @@ async def test_messages_arrive_as_their_producers_sent_them(tmp_path, run, file)
         assert "the file exists" in (await run(sites, "export", "main", file, code=1))[1]
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("unapplied", [False, True])
 async def test_timers_and_transactions_are_exported_once(
     tmp_path, run, file, monkeypatch, unapplied
@@ -90,7 +88,6 @@ async def test_timers_and_transactions_are_exported_once(
         assert await sites.read("n1") == [b"shared", b"fired", b"committed", b"early"]
 
 
-@pytest.mark.slow
 async def test_verdicts_find_their_half_messages_after_an_earlier_promotion(tmp_path, run, file):
     async with two_sites(tmp_path) as sites:
         async with only_at(sites):
@@ -103,7 +100,6 @@ async def test_verdicts_find_their_half_messages_after_an_earlier_promotion(tmp_
         assert [message.transaction for message in exported(file)] == ["committed"]
 
 
-@pytest.mark.slow
 async def test_a_second_promotion_does_not_hide_the_first_fork(tmp_path, run, file):
     async with two_sites(tmp_path) as sites:
         async with only_at(sites):
@@ -116,7 +112,6 @@ async def test_a_second_promotion_does_not_hide_the_first_fork(tmp_path, run, fi
         assert [message.body for message in exported(file)] == [b"lost"]
 
 
-@pytest.mark.slow
 async def test_the_best_old_log_is_read_and_a_minority_causes_a_warning(tmp_path, run, file):
     async with two_sites(tmp_path, 3, 1) as sites:
         await sites.stop("n3", "n0")
@@ -133,7 +128,6 @@ async def test_the_best_old_log_is_read_and_a_minority_causes_a_warning(tmp_path
             assert (result["messages"], "majority" in err) == (count, not count)
 
 
-@pytest.mark.slow
 async def test_trimmed_entries_are_reported_as_missing(tmp_path, run, file, monkeypatch):
     monkeypatch.setattr("dledger_py.broker.retention.retention.LAGGING_MEMBER_BYTES_MAX", 0)
     small_log = {"ledger": {"segment_size_bytes": 4096}, "retention_bytes": 8192}
@@ -150,7 +144,6 @@ async def test_trimmed_entries_are_reported_as_missing(tmp_path, run, file, monk
         assert exported(file)[-1].body == b"last"
 
 
-@pytest.mark.slow
 async def test_a_failed_export_leaves_no_file(tmp_path, run, file, monkeypatch):
     def fail(*arguments):
         raise OSError("bad sector")
@@ -169,7 +162,6 @@ async def test_a_failed_export_leaves_no_file(tmp_path, run, file, monkeypatch):
         assert not list(tmp_path.glob("lost*"))
 
 
-@pytest.mark.slow
 async def test_resend_checks_the_file_first_and_says_where_it_stopped(tmp_path, run, file):
     async with two_sites(tmp_path) as sites:
         await sites.send(b"first")
@@ -204,7 +196,6 @@ def test_an_export_needs_access_to_the_cluster_and_to_every_topic():
     assert needed == [("Cluster:c", UPDATE), (EVERY_TOPIC, SUB)]
 
 
-@pytest.mark.slow
 async def test_the_way_back_works_after_the_operators_secret_has_changed(tmp_path, file, run):
     ClusterKeys.create(key := tmp_path / "key")
     access = AccessSettings(mode="enforcing", key_file=str(key))

@@ -26,7 +26,6 @@ async def outrun_west(sites):
     await trim_log(sites)
 
 
-@pytest.mark.slow
 async def test_a_partial_copy_of_the_old_site_does_not_block_a_promotion(tmp_path, monkeypatch):
     copying = trio.Event()
 
@@ -50,7 +49,6 @@ async def test_a_partial_copy_of_the_old_site_does_not_block_a_promotion(tmp_pat
         assert await sites.read("n3") == [b"new"]
 
 
-@pytest.mark.slow
 async def test_the_old_site_is_not_copied_when_a_fetch_from_the_leader_fails(tmp_path, monkeypatch):
     sources, begin = [], LogInstaller._begin
 

@@ -15,8 +15,6 @@ from dledger_py.terms import epoch_of
 from tests.polling import wait_until
 from tests.sites.two_sites import two_sites
 
-pytestmark = pytest.mark.slow
-
 
 @pytest.fixture
 def stalls(monkeypatch):

@@ -16,8 +16,6 @@ from tests.addresses import name_server_address
 from tests.polling import wait_until
 from tests.sites.two_sites import TOPIC, two_sites
 
-pytestmark = pytest.mark.slow
-
 
 @asynccontextmanager
 async def after_disaster(folder, name_server: str):

@@ -43,7 +43,6 @@ async def event_keys(admin):
     return [event.key for event in events if event.key.startswith(("site.", "leader.lost"))]
 
 
-@pytest.mark.slow
 async def test_two_sites_are_healthy_and_ready_and_a_switch_raises_no_alarm(tmp_path):
     async with two_sites(tmp_path, 2, 2) as sites:
         group = await wait_health(sites.admin, Severity.NOTE)
@@ -66,7 +65,6 @@ async def test_two_sites_are_healthy_and_ready_and_a_switch_raises_no_alarm(tmp_
         assert "down standby" in await run(sites.admin, "raftStatus")
 
 
-@pytest.mark.slow
 async def test_a_disaster_and_the_return_of_the_old_site_are_reported(tmp_path):
     async with two_sites(tmp_path) as sites:
         west = Admin(sites.addresses["west"])
@@ -90,7 +88,6 @@ async def test_a_disaster_and_the_return_of_the_old_site_are_reported(tmp_path):
         await wait_health(west, Severity.NOTE)
 
 
-@pytest.mark.slow
 async def test_the_console_adds_a_standby_member_and_works_with_it_alone(tmp_path, patient_console):  # noqa: F811
     async with (
         two_sites(tmp_path, set_up=False) as sites,
@@ -142,7 +139,6 @@ async def test_a_user_reads_the_loss_after_the_standby_restarted_alone(tmp_path,
             await visitor.wait_for("/", "a failover would lose")
 
 
-@pytest.mark.slow
 async def test_a_standby_that_only_the_other_sites_name_server_lists_is_not_ready(tmp_path):
     async with two_sites(tmp_path) as sites:
         config = NamesrvConfig(listen=name_server_address(), data_dir=tmp_path / "new")
@@ -159,7 +155,6 @@ async def test_a_standby_that_only_the_other_sites_name_server_lists_is_not_read
         assert f"n1 {text}" in (await sites.status()).warnings_about("west")[0]
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("role", ["leader", "candidate"])
 async def test_a_standby_whose_data_directory_was_replaced_is_not_ready(tmp_path, role):
     async with two_sites(tmp_path) as sites:

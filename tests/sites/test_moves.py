@@ -10,7 +10,6 @@ from tests.polling import wait_until
 from tests.sites.two_sites import two_sites
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(
     ("old", "event"), [("n0", "switch"), ("n1", "none"), ("n1", "switch"), ("n1", "promotion")]
 )
@@ -53,7 +52,6 @@ async def test_a_move_finishes_at_the_site_of_the_replaced_member(
         assert [b"kept"] == await sites.read(await sites.leader(members.voters))
 
 
-@pytest.mark.slow
 async def test_a_switch_is_refused_if_the_standby_members_change_meanwhile(tmp_path, monkeypatch):
     ready_members = switch._ready_members
 

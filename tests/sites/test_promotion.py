@@ -22,7 +22,6 @@ from tests.sites.site_states import lose_main
 from tests.sites.two_sites import TOPIC, interrupt_promotion, two_sites
 
 
-@pytest.mark.slow
 async def test_a_consumer_that_has_read_lost_messages_skips_no_new_one(tmp_path):
     async with two_sites(tmp_path) as sites:
         await lose_main(sites)
@@ -33,7 +32,6 @@ async def test_a_consumer_that_has_read_lost_messages_skips_no_new_one(tmp_path)
         assert await sites.read("n1") == [b"shared", *new]
 
 
-@pytest.mark.slow
 async def test_a_dry_run_changes_nothing_and_a_repetition_does_nothing(tmp_path):
     async with two_sites(tmp_path) as sites:
         await lose_main(sites)
@@ -45,7 +43,6 @@ async def test_a_dry_run_changes_nothing_and_a_repetition_does_nothing(tmp_path)
         assert ledger.view.term == first_term_of(1)
 
 
-@pytest.mark.slow
 async def test_a_promotion_needs_a_lost_main_site_and_a_majority_of_the_standby(tmp_path):
     async with two_sites(tmp_path, 1, 3) as sites:
         with pytest.raises(ResponseError, match="dledger site switch west"):
@@ -56,7 +53,6 @@ async def test_a_promotion_needs_a_lost_main_site_and_a_majority_of_the_standby(
         assert not sites.context("n1").ledger.sites.is_fenced
 
 
-@pytest.mark.slow
 async def test_the_most_complete_log_is_kept_and_the_others_need_no_copy(tmp_path):
     async with two_sites(tmp_path, 1, 3) as sites:
         await lose_main(sites, running=["n3"])
@@ -68,7 +64,6 @@ async def test_the_most_complete_log_is_kept_and_the_others_need_no_copy(tmp_pat
         assert sites.nodes == nodes
 
 
-@pytest.mark.slow
 async def test_a_standby_member_that_missed_the_promotion_gives_up_its_longer_log(tmp_path):
     async with two_sites(tmp_path, 1, 3) as sites:
         await lose_main(sites, running=["n3"])
@@ -80,7 +75,6 @@ async def test_a_standby_member_that_missed_the_promotion_gives_up_its_longer_lo
         assert await sites.read("n3") == [b"shared", b"new"]
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("took_over", [False, True])
 async def test_an_interrupted_promotion_is_completed_by_repeating_it(tmp_path, took_over):
     async with two_sites(tmp_path, 1, 3) as sites:
@@ -104,7 +98,6 @@ async def test_an_interrupted_promotion_is_completed_by_repeating_it(tmp_path, t
         assert await sites.read("n3") == [b"shared", b"new"]
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("took_over_before", [False, True])
 async def test_a_member_with_lost_entries_completes_the_majority_of_a_promotion(
     tmp_path, took_over_before
@@ -125,7 +118,6 @@ async def test_a_member_with_lost_entries_completes_the_majority_of_a_promotion(
         assert await sites.read("n3") == [b"shared", b"new"]
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("informant", ["member", "name server"])
 async def test_the_old_site_stops_serving_when_it_learns_of_the_promotion(tmp_path, informant):
     async with two_sites(tmp_path) as sites:
@@ -145,7 +137,6 @@ async def test_the_old_site_stops_serving_when_it_learns_of_the_promotion(tmp_pa
                     await request(connection, TOPIC)
 
 
-@pytest.mark.slow
 async def test_the_old_site_keeps_its_log_until_it_rejoins_and_can_then_take_over(tmp_path):
     async with two_sites(tmp_path, 3, 1) as sites:
         await lose_main(sites)
@@ -163,7 +154,6 @@ async def test_the_old_site_keeps_its_log_until_it_rejoins_and_can_then_take_ove
         assert await sites.read(leader.node) == [b"shared", b"new", b"back"]
 
 
-@pytest.mark.slow
 async def test_a_promotion_takes_the_routes_from_a_running_old_site_and_stops_it(
     tmp_path, monkeypatch
 ):
@@ -178,7 +168,6 @@ async def test_a_promotion_takes_the_routes_from_a_running_old_site_and_stops_it
         assert sites.name_servers["main"].table.topic_route(TOPIC) is None
 
 
-@pytest.mark.slow
 async def test_a_promotion_undoes_later_commits_recalls_and_verdicts_together(tmp_path):
     async def check(message):
         return TransactionState.COMMIT
@@ -214,7 +203,6 @@ async def test_a_promotion_undoes_later_commits_recalls_and_verdicts_together(tm
         assert received == [b"consumed", b"recalled", b"committed"]
 
 
-@pytest.mark.slow
 async def test_a_member_that_was_down_until_after_the_way_back_can_still_rejoin(tmp_path):
     async with two_sites(tmp_path, 3, 1) as sites:
         await lose_main(sites)

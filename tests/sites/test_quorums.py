@@ -162,7 +162,6 @@ class Group:
                             yield frozenset(names)
 
 
-@pytest.mark.slow
 def test_promotion_quorums_intersect_while_members_are_added_removed_and_replaced():
     sizes = set()
     for seed in range(400):
@@ -177,7 +176,6 @@ def test_promotion_quorums_intersect_while_members_are_added_removed_and_replace
     assert set(range(STANDBYS_MAX + 1)) == sizes
 
 
-@pytest.mark.slow
 def test_promotion_quorums_with_removed_members_intersect_if_the_roster_is_known():
     for seed in range(300):
         group = Group(seed)

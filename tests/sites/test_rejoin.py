@@ -25,8 +25,6 @@ from tests.sites.site_archives import SMALL_LOG, trim_log
 from tests.sites.site_states import supersede_main
 from tests.sites.two_sites import TOPIC, two_sites
 
-pytestmark = pytest.mark.slow
-
 OLD = [b"shared", b"lost 1", b"lost 2"]
 NEW = [b"shared", b"new"]
 

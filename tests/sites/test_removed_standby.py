@@ -17,8 +17,6 @@ from tests.addresses import name_server_address
 from tests.polling import wait_until
 from tests.sites.two_sites import two_sites
 
-pytestmark = pytest.mark.slow
-
 
 @asynccontextmanager
 async def replaced_standby(folder):

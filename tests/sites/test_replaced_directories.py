@@ -14,8 +14,6 @@ from tests.polling import wait_until
 from tests.sites.site_archives import rejoin_main
 from tests.sites.two_sites import two_sites
 
-pytestmark = pytest.mark.slow
-
 
 async def replace_only_voter(sites, old, new):
     await sites.start(new)

@@ -30,7 +30,6 @@ def restore(directory):
     restore_member(files, backup, str(directory), random_bits=randbits, **names)
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("recover", [rescue, restore])
 @pytest.mark.parametrize("state", ["fenced", "copying", "marked"])
 async def test_a_standby_member_becomes_a_new_group(tmp_path, monkeypatch, recover, state):
@@ -59,7 +58,6 @@ async def test_a_standby_member_becomes_a_new_group(tmp_path, monkeypatch, recov
         await wait_until(lambda: sites.routed("west") == {0: "n1"})
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("recover", [rescue, restore])
 async def test_health_judges_the_serving_site_and_not_a_new_group_at_the_other(tmp_path, recover):
     async with two_sites(tmp_path) as sites:

@@ -35,8 +35,6 @@ from tests.sites.exports import END, HALF, LINE, end, only_at, put, write
 from tests.sites.site_archives import SMALL_LOG, trim_log
 from tests.sites.two_sites import TOPIC, two_sites
 
-pytestmark = pytest.mark.slow
-
 COMPACTED = "+cleanup.policy=COMPACTION"
 HOUR_MS = 3_600_000
 

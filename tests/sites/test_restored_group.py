@@ -21,7 +21,6 @@ def run_log_command(*arguments):
     assert not end.value.code
 
 
-@pytest.mark.slow
 async def test_a_superseded_machine_is_emptied_once_its_log_is_given_up(tmp_path, run, file):
     data, backup = tmp_path / "n0", tmp_path / "backup"
     async with two_sites(tmp_path) as sites:

@@ -21,8 +21,6 @@ from tests.polling import wait_until
 from tests.sites.exports import only_at, put
 from tests.sites.two_sites import TOPIC, TwoSites, two_sites
 
-pytestmark = pytest.mark.slow
-
 
 @asynccontextmanager
 async def second_group(sites, folder, founder):

@@ -80,7 +80,6 @@ async def superseded_groups(folder, host):
         yield sites, await wait_state(sites, "n0", "superseded")
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(
     "stalled_function",
     [remove_all_summaries, is_marked_for_replacement],

@@ -25,8 +25,6 @@ from tests.broker.running_brokers import send
 from tests.polling import wait_until
 from tests.sites.two_sites import TOPIC, two_sites
 
-pytestmark = pytest.mark.slow
-
 
 @asynccontextmanager
 async def cut_sites(folder, monkeypatch, west=1):

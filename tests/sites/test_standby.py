@@ -25,7 +25,6 @@ async def test_a_standby_member_is_in_no_route_and_cannot_be_made_the_leader(tmp
             await sites.admin.transfer_leader("n1")
 
 
-@pytest.mark.slow
 async def test_a_replaced_standby_member_stays_at_its_site(tmp_path):
     async with two_sites(tmp_path, ledger={"election_timeout_ms": 2000}) as sites:
         await sites.stop("n1")
@@ -35,7 +34,6 @@ async def test_a_replaced_standby_member_stays_at_its_site(tmp_path):
         assert (await sites.wait_state("standby", "n1")).statuses["n1"].site == "west"
 
 
-@pytest.mark.slow
 async def test_an_invalid_or_third_site_is_refused(tmp_path):
     async with two_sites(tmp_path) as sites:
         for site, reason in (("east", "at most two sites"), ("West", "invalid"), ("", "invalid")):
@@ -43,7 +41,6 @@ async def test_an_invalid_or_third_site_is_refused(tmp_path):
                 await sites.admin.add_member("n7", sites.group.peer("n1"), site=site)
 
 
-@pytest.mark.slow
 async def test_the_standby_site_alone_reports_what_it_lacks(tmp_path, monkeypatch):
     async with two_sites(tmp_path) as sites:
         west = Admin(sites.addresses["west"])
@@ -66,7 +63,6 @@ async def test_the_standby_site_alone_reports_what_it_lacks(tmp_path, monkeypatc
         assert lag.behind_ms >= 1000 * elapsed_s
 
 
-@pytest.mark.slow
 async def test_a_setting_that_changed_while_the_standby_was_down_survives_a_promotion(tmp_path):
     async with two_sites(tmp_path) as sites:
         await sites.stop("n1")
@@ -81,7 +77,6 @@ async def test_a_setting_that_changed_while_the_standby_was_down_survives_a_prom
         assert 500 == sites.context(await sites.leader()).config.retention_hours
 
 
-@pytest.mark.slow
 async def test_a_standby_that_is_down_does_not_hold_back_the_feature_level(tmp_path, monkeypatch):
     async with two_sites(tmp_path) as sites:
         leader, proposed = sites.nodes["n0"].brokers[0], []
@@ -99,7 +94,6 @@ async def test_a_standby_that_is_down_does_not_hold_back_the_feature_level(tmp_p
         assert set(proposed) == {feature_levels.HIGHEST}
 
 
-@pytest.mark.slow
 async def test_a_standby_catches_up_by_itself_after_the_log_was_trimmed(tmp_path, monkeypatch):
     async with two_sites(tmp_path, **SMALL_LOG) as sites:
         await outrun_the_standby(sites, monkeypatch)
@@ -109,7 +103,6 @@ async def test_a_standby_catches_up_by_itself_after_the_log_was_trimmed(tmp_path
         assert (await sites.read("n1"))[-1] == b"last"
 
 
-@pytest.mark.slow
 async def test_a_standby_can_be_promoted_with_its_old_log_during_a_copy(tmp_path, monkeypatch):
     async with two_sites(tmp_path, **SMALL_LOG) as sites:
         await sites.send(b"old")
@@ -123,7 +116,6 @@ async def test_a_standby_can_be_promoted_with_its_old_log_during_a_copy(tmp_path
         await wait_until(lambda: not list((tmp_path / "n1/incoming").glob("*.log")))
 
 
-@pytest.mark.slow
 async def test_a_copy_during_a_promotion_does_not_come_from_the_old_site(tmp_path, monkeypatch):
     monkeypatch.setattr("dledger_py.broker.retention.retention.LAGGING_MEMBER_BYTES_MAX", 0)
     async with two_sites(tmp_path, 2, 2, **SMALL_LOG) as sites:

@@ -19,7 +19,6 @@ from tests.polling import wait_until
 from tests.sites.two_sites import TOPIC, two_sites
 
 
-@pytest.mark.slow
 @pytest.mark.usefixtures("patient_handovers")
 async def test_a_switch_and_the_way_back_fail_no_send_and_need_no_copy(tmp_path):
     async with two_sites(tmp_path, 3, 3) as sites:
@@ -49,7 +48,6 @@ async def test_a_switch_and_the_way_back_fail_no_send_and_need_no_copy(tmp_path)
         assert sites.nodes == nodes
 
 
-@pytest.mark.slow
 async def test_a_switch_that_cannot_work_is_refused_with_the_reason(tmp_path):
     async with two_sites(tmp_path, 1, 3) as sites:
         with pytest.raises(UnknownName, match=r"no site 'east' \(the sites are main, west\)"):
@@ -63,7 +61,6 @@ async def test_a_switch_that_cannot_work_is_refused_with_the_reason(tmp_path):
             await sites.admin.switch_site(await sites.status(), "west")
 
 
-@pytest.mark.slow
 async def test_an_offset_message_id_from_the_other_site_finds_its_message(tmp_path):
     async with two_sites(tmp_path) as sites:
         async with sites.dial("n0") as connection:
@@ -81,7 +78,6 @@ async def test_a_producers_id_is_recognised_without_a_request():
     assert await lookups.locate_message(admin, "7F00000136805C134C3D680DCEDE2DDC") == (None, 0)
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(
     ("settings", "reason"),
     [
@@ -113,7 +109,6 @@ async def test_a_standby_that_could_not_serve_clients_is_not_ready(
             assert health.has_healthy_voters_at("main")
 
 
-@pytest.mark.slow
 async def test_a_standby_with_a_working_stable_address_is_switched_to(tmp_path):
     async with two_sites(tmp_path) as sites:
         (listener,) = await trio.open_tcp_listeners(0, host="127.0.0.1")
@@ -129,7 +124,6 @@ async def test_a_standby_with_a_working_stable_address_is_switched_to(tmp_path):
         assert "n1" == (await sites.admin.switch_site(await sites.status(), "west")).node
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("west", [1, 3])
 async def test_a_switch_is_refused_if_a_member_below_its_disk_floor_could_be_elected(
     tmp_path, west
@@ -146,7 +140,6 @@ async def test_a_switch_is_refused_if_a_member_below_its_disk_floor_could_be_ele
         assert west - 1 == (await sites.admin.health()).groups[0].standby.members_ready
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("error_ms", [FOUR_DAYS_MS, -FOUR_DAYS_MS])
 @pytest.mark.parametrize("from_start", [False, True])
 async def test_a_switch_is_refused_until_the_clocks_are_correct(tmp_path, error_ms, from_start):
@@ -166,7 +159,6 @@ async def test_a_switch_is_refused_until_the_clocks_are_correct(tmp_path, error_
             assert "n1" == (await sites.admin.switch_site(group, "west")).node
 
 
-@pytest.mark.slow
 async def test_a_load_balancer_is_not_blamed_while_the_standby_has_no_leader(tmp_path):
     with trio.socket.socket() as no_backend:
         await no_backend.bind(("127.0.0.1", 0))

@@ -131,7 +131,7 @@ class TwoSites:
             assert all(states.get(name) == state for name in names), states
             return group
 
-        return await wait_until(reached, state, interval_s=0.05, retry_on=AssertionError)
+        return await wait_until(reached, state, interval_s=0.15, retry_on=AssertionError)
 
     async def wait_replicated(self) -> None:
         """Wait until all running members have applied what the leader has applied now."""

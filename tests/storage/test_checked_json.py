@@ -15,7 +15,6 @@ def test_the_checksum_is_an_optional_member_of_the_object(content):
     assert json.loads(content).items() < json.loads(add_checksum(content)).items()
 
 
-@pytest.mark.slow
 def test_no_flipped_bit_changes_the_saved_time(tmp_path, instant_syncs):
     saved, path = SavedTime(time_ms=1_800_000_000_000, uptime_ms=12), tmp_path / FILE_NAME
     save_time(RealFiles(), str(tmp_path), saved)

@@ -109,7 +109,6 @@ def test_a_chunk_has_the_golden_bytes() -> None:
     assert reader_of(golden).read(2, 11, 2) == b"secondfourth"
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(3))
 def test_every_lookup_agrees_with_a_list_of_the_messages(seed: int) -> None:
     runs = random_runs(seed)

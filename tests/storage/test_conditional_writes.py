@@ -79,7 +79,6 @@ def server(monkeypatch: pytest.MonkeyPatch) -> Iterator[Server]:
         thread.join()
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("conditions", ["honoured", "ignored", "rejected"])
 def test_an_object_is_not_replaced(server: Server, conditions: str) -> None:
     server.conditions = conditions

@@ -99,7 +99,6 @@ def test_a_power_cut_anywhere_loses_nothing_that_was_synced(
         model.reopen()
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("killed", [False, True])
 @pytest.mark.parametrize("name", SCRIPTS)
 def test_a_power_cut_during_recovery_changes_nothing(
@@ -127,7 +126,6 @@ def test_a_power_cut_during_recovery_changes_nothing(
         assert nested > 3
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(SEEDS))
 @pytest.mark.parametrize("name", SCRIPTS)
 def test_entries_recovered_after_a_kill_survive_a_later_power_cut(
@@ -146,7 +144,6 @@ def test_entries_recovered_after_a_kill_survive_a_later_power_cut(
         assert found == all_entries(model.opened.log)
 
 
-@pytest.mark.slow
 @pytest.mark.sampled(5)
 @pytest.mark.parametrize("operation", ["fdatasync", "fsync", "fsync_directory", "pwrite", "remove"])
 @pytest.mark.parametrize("name", SCRIPTS)

@@ -81,7 +81,6 @@ def check_verdict(files: FaultyFiles, what: object) -> Severity | None:
     return Severity.NOTE if found.findings else None
 
 
-@pytest.mark.slow
 @pytest.mark.sampled(1)
 @pytest.mark.parametrize("dropped", [False, True])
 @pytest.mark.parametrize("persisted", [False, True])
@@ -114,7 +113,6 @@ def interesting_offsets(path: str, size: int) -> list[int]:
     return [*range(SEGMENT_HEADER_BYTES), *slots, 4000, *range(HEADER_BLOCK_BYTES, size, 5)]
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("persisted", [False, True])
 def test_inspect_agrees_with_startup_on_a_file_truncated_anywhere(persisted: bool, sample) -> None:
     model = create_model(persisted=persisted)

@@ -149,7 +149,6 @@ def test_a_vote_in_the_term_of_the_copy_or_a_later_one_is_kept() -> None:
         assert (term, "n1", 30) == (state.term, state.vote, state.commit)
 
 
-@pytest.mark.slow
 @pytest.mark.sampled(1)
 @pytest.mark.parametrize("seed", range(3))
 def test_a_power_cut_anywhere_leaves_the_old_log_or_the_copy(

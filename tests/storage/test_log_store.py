@@ -150,7 +150,6 @@ def test_read_descriptors_are_bounded(tmp_path: Path, monkeypatch: pytest.Monkey
     opened.close()
 
 
-@pytest.mark.slow
 def test_threads_read_while_the_writer_appends_and_truncates(
     tmp_path: Path, exhaustive: bool
 ) -> None:

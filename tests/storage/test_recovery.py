@@ -57,7 +57,6 @@ def test_small_life_has_three_segments_and_a_group_above_the_watermark() -> None
     assert statistics.watermark_position < statistics.durable_position
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("persisted", [False, True])
 def test_a_flipped_bit_never_silently_loses_entries_below_the_watermark(
     persisted: bool, sample, exhaustive: bool
@@ -94,7 +93,6 @@ def interesting_offsets(path: str, size: int) -> list[int]:
     return [*header, *slots, 300, 4000, *range(HEADER_BLOCK_BYTES, size)]
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("persisted", [False, True])
 def test_a_truncated_file_never_silently_loses_entries_below_the_watermark(
     persisted: bool, sample

@@ -63,7 +63,6 @@ def refuses(files: FaultyFiles) -> Corrupt | None:
     return None
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("persisted", [False, True])
 def test_flipped_bit_in_any_entry_is_repaired_exactly(persisted: bool) -> None:
     model = small_model(persisted=persisted)
@@ -127,7 +126,6 @@ def test_lost_middle_file_is_repaired_by_extending_the_previous_file(what: str) 
     assert kept == segments_of(model)
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("damage", ["entry", "header"])
 def test_repair_can_be_repeated_after_a_power_cut_at_any_point(damage: str) -> None:
     model = small_model(persisted=True)

@@ -108,7 +108,6 @@ def check_recovery_is_durable(model: LogModel) -> None:
     assert found == all_entries(model.opened.log)
 
 
-@pytest.mark.slow
 @pytest.mark.sampled(2)
 @pytest.mark.parametrize("seed", range(8))
 @pytest.mark.parametrize("end", [FaultyFiles.crash, FaultyFiles.kill])
@@ -125,7 +124,6 @@ def test_a_crash_anywhere_loses_nothing_and_is_never_corruption(
     assert changes > 100
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("operation", ["fdatasync", "pwrite", "truncate"])
 def test_a_failed_write_anywhere_loses_nothing(operation: str) -> None:
     for count in itertools.count():
@@ -215,7 +213,6 @@ def test_the_trailer_reveals_corruption_after_a_power_cut(group: int) -> None:
     assert GROUPS == open_log(files).log.last_index
 
 
-@pytest.mark.slow
 def test_no_flipped_bit_silently_loses_more_than_the_last_group(sample) -> None:
     intact = after_power_cut()
     whole = all_entries(open_log(intact.copy(0)).log)

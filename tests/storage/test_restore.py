@@ -118,7 +118,6 @@ def test_restore_into_a_directory_in_use_is_rejected() -> None:
     assert before == {name: files.content(f"{FOLDER}/{name}") for name in files.list(FOLDER)}
 
 
-@pytest.mark.slow
 def test_an_interrupted_restore_is_never_opened_and_can_be_repeated() -> None:
     """Whenever the power fails, the directory is either rejected, still empty, or complete."""
     whole, _manifest, entries = backed_up(snapshot=8)

@@ -189,7 +189,6 @@ def test_the_sparse_index_forgets_trimmed_entries_and_keeps_the_first() -> None:
         assert index == log.read(index, 1)[0].index
 
 
-@pytest.mark.slow
 def test_trim_is_atomic_across_a_power_cut() -> None:
     """Try every crash point with many seeds. The next startup completes a trim that has begun."""
     outcomes = set()
@@ -211,7 +210,6 @@ def test_trim_is_atomic_across_a_power_cut() -> None:
     assert {1, 4} == outcomes
 
 
-@pytest.mark.slow
 def test_threads_read_while_the_log_is_trimmed(tmp_path: Path, exhaustive: bool) -> None:
     groups = 60 if exhaustive else 15
     opened = open_log(RealFiles(), str(tmp_path), 5_000)

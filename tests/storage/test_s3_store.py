@@ -119,7 +119,6 @@ def test_a_large_object_is_one_signed_request_below_the_prefix(server: Server) -
     assert not re.search("chunked|streaming|checksum", headers, re.IGNORECASE)  # OSS refuses these.
 
 
-@pytest.mark.slow
 def test_server_errors_are_retried_a_few_times(server: Server) -> None:
     store, server.is_empty = server.open(), True
     server.script = [(500, "InternalError"), (503, "SlowDown")]
@@ -203,7 +202,6 @@ def test_the_bucket_is_named_in_the_host_if_the_server_or_a_setting_requires_it(
     assert [path for _method, path, _headers in server.requests] == expected
 
 
-@pytest.mark.slow
 def test_a_server_that_does_not_respond_causes_a_timeout(server: Server) -> None:
     server.script = [HANG] * (RETRIES_MAX + 1)
 

@@ -79,12 +79,10 @@ def server(monkeypatch: pytest.MonkeyPatch) -> Iterator[Server]:
         thread.join()
 
 
-@pytest.mark.slow
 def test_a_download_that_makes_progress_does_not_time_out(server: Server) -> None:
     assert (b"x" * 15, 1) == (server.store.read("old", 0, 15), server.transfers)
 
 
-@pytest.mark.slow
 def test_a_larger_upload_has_more_time(server: Server, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(s3_store, "CHUNK_BYTES_TARGET", 1)
 

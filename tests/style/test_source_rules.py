@@ -7,6 +7,7 @@ a bad example to each rule to prove that the rule works.
 import ast
 import gc
 import re
+from collections import defaultdict
 from collections.abc import Callable, Iterator
 from functools import cache
 from pathlib import Path
@@ -94,6 +95,7 @@ def sources(*folders: str) -> list[Path]:
     return sorted(path for path in found if "/." not in f"/{name_of(path)}")
 
 
+@cache
 def name_of(path: Path) -> str:
     return path.relative_to(ROOT).as_posix()
 
@@ -104,8 +106,21 @@ def tree_of(path: Path) -> ast.Module:
 
 
 @cache
-def nodes_of(tree: ast.Module) -> list[ast.AST]:
-    return list(ast.walk(tree))
+def nodes_by_type(tree: ast.Module) -> dict[type, list[ast.AST]]:
+    """Index the nodes, so that no rule has to visit all of them."""
+    found, waiting = defaultdict(list), [tree]
+    for node in waiting:
+        if isinstance(node, list):
+            waiting += node
+        elif isinstance(node, ast.AST) and not isinstance(node, (ast.Name, ast.Constant)):
+            found[type(node)].append(node)
+            waiting += [getattr(node, name) for name in node._fields]
+    return found
+
+
+def nodes_of(tree: ast.Module, first: type, *others: type) -> list[ast.AST]:
+    """Return the nodes of these types. Names and constants are not indexed."""
+    return [node for kind in (first, *others) for node in nodes_by_type(tree)[kind]]
 
 
 @pytest.fixture(scope="module", autouse=True)
@@ -117,7 +132,7 @@ def _without_garbage_collection() -> Iterator[None]:
     gc.disable()
     yield
     tree_of.cache_clear()
-    nodes_of.cache_clear()
+    nodes_by_type.cache_clear()
     gc.enable()
 
 
@@ -133,7 +148,7 @@ def every_module_has_a_docstring(tree: ast.Module, _name: str) -> Iterator[str]:
 
 
 def events_are_literal_names(tree: ast.Module, _name: str) -> Iterator[str]:
-    for call in (node for node in nodes_of(tree) if isinstance(node, ast.Call)):
+    for call in nodes_of(tree, ast.Call):
         function = call.func
         if not (isinstance(function, ast.Attribute) and function.attr in LOG_METHODS):
             continue
@@ -162,21 +177,17 @@ def code_lines(path: Path) -> int:
 
 
 def functions_fit_on_a_screen(tree: ast.Module, _name: str) -> Iterator[str]:
-    for node in nodes_of(tree):
-        if isinstance(node, ast.FunctionDef | ast.AsyncFunctionDef):
-            lines = (node.end_lineno or node.lineno) - node.lineno + 1
-            if (
-                lines > FUNCTION_LINES_MAX
-                and lines - documentation_lines(node) > FUNCTION_LINES_MAX
-            ):
-                yield f"{node.lineno}: {node.name} has {lines} lines, {FUNCTION_LINES_MAX} allowed"
+    for node in nodes_of(tree, ast.FunctionDef, ast.AsyncFunctionDef):
+        lines = (node.end_lineno or node.lineno) - node.lineno + 1
+        if lines > FUNCTION_LINES_MAX and lines - documentation_lines(node) > FUNCTION_LINES_MAX:
+            yield f"{node.lineno}: {node.name} has {lines} lines, {FUNCTION_LINES_MAX} allowed"
 
 
 def broad_excepts_stand_at_edges(tree: ast.Module, name: str) -> Iterator[str]:
     if name in BROAD_EXCEPT_ALLOWED or name.startswith(("chaos/", "bench/")):
         return
-    for node in nodes_of(tree):
-        if not isinstance(node, ast.ExceptHandler) or _reraises(node):
+    for node in nodes_of(tree, ast.ExceptHandler):
+        if _reraises(node):
             continue
         kinds = node.type.elts if isinstance(node.type, ast.Tuple) else [node.type]
         if any(
@@ -195,8 +206,8 @@ def _reraises(handler: ast.ExceptHandler) -> bool:
 def the_broker_proposes_through_its_proposer(tree: ast.Module, name: str) -> Iterator[str]:
     if not name.startswith("broker/") or name == "broker/proposing/proposer.py":
         return
-    for node in nodes_of(tree):
-        is_proposal = isinstance(node, ast.Attribute) and node.attr in {"propose", "commit"}
+    for node in nodes_of(tree, ast.Attribute):
+        is_proposal = node.attr in {"propose", "commit"}
         if is_proposal and ast.unparse(node.value).endswith("ledger"):
             yield f"{node.lineno}: use BrokerContext.proposer instead of the ledger"
 
@@ -210,12 +221,12 @@ def offsets_are_not_subtracted(tree: ast.Module, name: str) -> Iterator[str]:
         return
     variables = {
         target.id
-        for node in nodes_of(tree)
-        if isinstance(node, ast.Assign) and _is_queue_end(node.value, set())
+        for node in nodes_of(tree, ast.Assign)
+        if _is_queue_end(node.value, set())
         for target in node.targets
         if isinstance(target, ast.Name)
     }
-    for node in nodes_of(tree):
+    for node in nodes_of(tree, ast.BinOp):
         match node:
             case ast.BinOp(op=ast.Sub(), left=left) if _is_queue_end(left, variables):
                 yield f"{node.lineno}: offsets have gaps, so use Gaps.count or Gaps.previous"
@@ -285,10 +296,10 @@ def test_every_module_is_used() -> None:
     imported.add("dledger_py.integrations.kombu.transport")  # Kombu imports this.
     imported.add("bench.tracer.sitecustomize")  # The interpreter imports this.
     for path in sources(*PACKAGES, "tests", "examples"):
-        for node in nodes_of(tree_of(path)):
+        for node in nodes_of(tree_of(path), ast.Import, ast.ImportFrom):
             if isinstance(node, ast.Import):
                 imported.update(alias.name for alias in node.names)
-            elif isinstance(node, ast.ImportFrom) and node.module:
+            elif node.module:
                 imported.add(node.module)
                 imported.update(f"{node.module}.{alias.name}" for alias in node.names)
     modules = {
@@ -302,9 +313,7 @@ def test_every_module_is_used() -> None:
 
 
 def no_test_file_is_imported(tree: ast.Module, name: str) -> Iterator[str]:
-    for node in nodes_of(tree):
-        if not isinstance(node, ast.Import | ast.ImportFrom):
-            continue
+    for node in nodes_of(tree, ast.Import, ast.ImportFrom):
         package = getattr(node, "module", None) or ""
         for module in {package, *(f"{package}.{alias.name}".lstrip(".") for alias in node.names)}:
             file = module.replace(".", "/") + ".py"
@@ -317,8 +326,8 @@ def no_test_file_is_imported(tree: ast.Module, name: str) -> Iterator[str]:
 
 def maven_has_one_caller(tree: ast.Module, name: str) -> Iterator[str]:
     """Find command lines that start with Maven's name. Other lists may name it as a requirement."""
-    for node in nodes_of(tree):
-        if not isinstance(node, ast.List | ast.Tuple) or len(node.elts) < 2:
+    for node in nodes_of(tree, ast.List, ast.Tuple):
+        if len(node.elts) < 2:
             continue
         program, argument = (getattr(word, "value", None) for word in node.elts[:2])
         if program == "mvn" and argument != "java" and name != "toolchain/maven.py":
@@ -327,9 +336,7 @@ def maven_has_one_caller(tree: ast.Module, name: str) -> Iterator[str]:
 
 def polling_has_one_helper(tree: ast.Module, name: str) -> Iterator[str]:
     """Find functions that are given a condition, and call it in a loop of their own."""
-    for node in nodes_of(tree):
-        if not isinstance(node, ast.FunctionDef | ast.AsyncFunctionDef):
-            continue
+    for node in nodes_of(tree, ast.FunctionDef, ast.AsyncFunctionDef):
         if name in POLLING_ALLOWED or not name.startswith("tests/"):
             return
         given = {argument.arg for argument in node.args.args}
@@ -373,9 +380,8 @@ def test_tests_wait_for_conditions_and_do_not_sleep() -> None:
         f"{name_of(path)}:{node.lineno}"
         for path in sources("tests")
         if name_of(path) not in POLLING_ALLOWED
-        for node in nodes_of(tree_of(path))
-        if isinstance(node, ast.Call)
-        and isinstance(node.func, ast.Attribute)
+        for node in nodes_of(tree_of(path), ast.Call)
+        if isinstance(node.func, ast.Attribute)
         and isinstance(node.func.value, ast.Name)
         and (node.func.value.id, node.func.attr) == ("time", "sleep")
     ]

@@ -49,7 +49,6 @@ async def flood_while_b_works(cluster, request):
     return len(successes), codes
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(
     ("topic", "body", "properties"),
     [("a-orders", LARGE, {}), ("%RETRY%a-billing", LARGE, {}), ("a-orders", "x", {"p": LARGE})],
@@ -72,7 +71,6 @@ async def test_a_flood_of_sends_is_throttled(cluster, a, protocol, topic, body, 
     assert 1 == await cluster.count("%DLQ%a-billing")
 
 
-@pytest.mark.slow
 async def test_a_flood_of_pulls_is_throttled(cluster, a, protocol):
     await a.send("a-orders", LARGE.encode())
     await cluster.admin.set_quota("user", "a", "receive", bytes_per_second=QUOTA_BYTES_PER_S)
@@ -82,7 +80,6 @@ async def test_a_flood_of_pulls_is_throttled(cluster, a, protocol):
     assert (1, {{"remoting": "FLOW_CONTROL", "grpc": "TOO_MANY_REQUESTS"}[protocol]}) == outcome
 
 
-@pytest.mark.slow
 async def test_an_update_cannot_remove_a_quota(cluster):
     """gRPC has no calls that change topics, consumer groups or quotas."""
     a, removal = cluster.admin_of("a"), "-quota.messages.per.second"
@@ -113,7 +110,6 @@ async def dead_letter_of_b(cluster):
     return letter
 
 
-@pytest.mark.slow
 async def test_the_default_consumer_group_is_protected_and_not_needed(cluster):
     """gRPC has no call that changes a consumer group."""
     disabled = {"consume_enable": False}
@@ -127,7 +123,6 @@ async def test_the_default_consumer_group_is_protected_and_not_needed(cluster):
     await check_b_works(cluster)
 
 
-@pytest.mark.slow
 async def test_a_group_cannot_be_bound_to_the_lite_parent_of_another_team(cluster):
     """gRPC has no call that binds a group, so team A tries to subscribe without a binding."""
     a = cluster.admin_of("a")
@@ -149,7 +144,6 @@ async def test_a_group_cannot_be_bound_to_the_lite_parent_of_another_team(cluste
     await check_b_works(cluster)
 
 
-@pytest.mark.slow
 async def test_forged_resend_keys_do_not_mark_a_dead_letter_as_resent(cluster, a):
     letter = await dead_letter_of_b(cluster)
     async with cluster.client_of("b") as client:
@@ -189,7 +183,6 @@ async def test_the_offsets_of_another_team_cannot_be_cloned(cluster):
     await check_b_works(cluster)
 
 
-@pytest.mark.slow
 async def test_a_team_can_delete_only_its_own_topic(cluster):
     """gRPC has no call that deletes a topic."""
     a = cluster.admin_of("a")

@@ -35,7 +35,6 @@ async def fill_while_b_works(cluster, take, taken_min=LIMIT):
     return refusal.code
 
 
-@pytest.mark.slow
 async def test_nacks_with_a_long_delay(cluster, a, protocol, monkeypatch):
     monkeypatch.setattr(pops, "CHECKPOINTS_MAX", LIMIT)
 
@@ -49,7 +48,6 @@ async def test_nacks_with_a_long_delay(cluster, a, protocol, monkeypatch):
     await cluster.check_reported("pops_in_flight", "group a-billing")
 
 
-@pytest.mark.slow
 async def test_nacks_that_are_marked_as_retries_wait_outside_the_table(cluster, monkeypatch):
     """The Python client marks its nacks in this way. gRPC has no such field."""
     monkeypatch.setattr(pops, "CHECKPOINTS_MAX", LIMIT)
@@ -64,7 +62,6 @@ async def test_nacks_that_are_marked_as_retries_wait_outside_the_table(cluster, 
     assert {} == cluster.context.limits.counts
 
 
-@pytest.mark.slow
 async def test_open_transactions(cluster, a, protocol):
     code = await fill_while_b_works(cluster, lambda _number: a.begin_transaction("a-orders"))
 
@@ -72,7 +69,6 @@ async def test_open_transactions(cluster, a, protocol):
     await cluster.check_reported("half_messages", "topic a-orders")
 
 
-@pytest.mark.slow
 async def test_queue_locks(cluster, monkeypatch):
     """gRPC has no call that locks a queue."""
     monkeypatch.setattr(locks, "LOCKS_MAX", LIMIT)
@@ -91,7 +87,6 @@ async def test_queue_locks(cluster, monkeypatch):
     await cluster.check_reported("queue_locks", "group a-billing")
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(("call", "limit"), [("pull", "held_pulls"), ("pop", "held_pops")])
 async def test_long_polls(cluster, a, protocol, monkeypatch, call, limit):
     """Each poll has its own consumer group. The proxy hides a refusal by polling repeatedly."""
@@ -117,7 +112,6 @@ async def test_long_polls(cluster, a, protocol, monkeypatch, call, limit):
     await cluster.check_reported(limit, "user a")
 
 
-@pytest.mark.slow
 async def test_connections(cluster, protocol):
     async def connect(_number):
         await (await cluster.dial("a", protocol)).send("a-orders")
@@ -129,7 +123,6 @@ async def test_connections(cluster, protocol):
     await cluster.check_reported(limit, "user a")
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(
     ("protocol", "constant", "size", "limit", "code"),
     [
@@ -151,7 +144,6 @@ async def test_sessions(cluster, a, monkeypatch, constant, size, limit, code):
     await cluster.check_reported(limit, "user a")
 
 
-@pytest.mark.slow
 async def test_topics(cluster, a, protocol, monkeypatch):
     """A send creates its topic."""
     monkeypatch.setattr(topics, "TOPICS_MAX", 2 * LIMIT)
@@ -162,7 +154,6 @@ async def test_topics(cluster, a, protocol, monkeypatch):
     await cluster.check_reported("topics", "prefix a-*")
 
 
-@pytest.mark.slow
 async def test_consumer_groups(cluster, a, monkeypatch):
     """A pop creates its consumer group, but does not fail if there is no room for the group."""
     monkeypatch.setattr(groups, "GROUPS_MAX", LIMIT)

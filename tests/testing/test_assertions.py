@@ -60,7 +60,6 @@ def test_a_failure_names_the_likely_mistake(rocketmq, mq):
         rocketmq.assert_not_delivered("Orders", key=["o-1"])
 
 
-@pytest.mark.slow
 def test_an_external_cluster_shows_only_the_messages_of_the_current_test(rocketmq, mq):
     mq.send("Orders", b"earlier", group="0")
     with running(open_external(rocketmq.address, None), timeout_s=30) as given:

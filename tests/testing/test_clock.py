@@ -27,7 +27,6 @@ async def fail_all(messages):
         message.nack()
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("kind", ["consumer", "pop_consumer"])
 @pytest.mark.parametrize("watched", [True, False], ids=["here", "as another process"])
 async def test_one_advance_takes_a_worker_through_all_retries(rocketmq, monkeypatch, kind, watched):
@@ -45,7 +44,6 @@ async def test_one_advance_takes_a_worker_through_all_retries(rocketmq, monkeypa
             messages.stop()
 
 
-@pytest.mark.slow
 async def test_advance_waits_for_a_retry_that_becomes_due_between_two_steps(rocketmq, monkeypatch):
     step = Clock._step
 
@@ -98,7 +96,6 @@ def test_a_nack_and_a_one_way_send_arrive_before_the_clock_advances(rocketmq):
             assert 1 == len(rocketmq.messages("%RETRY%billing"))
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("ordered", [False, True])
 async def test_a_popped_message_is_redelivered_once_if_only_the_test_receives(rocketmq, ordered):
     async with client(rocketmq) as mq:
@@ -153,7 +150,6 @@ def test_a_transaction_without_a_producer_expires(rocketmq):
     assert "stopped waiting for a producer of group shop" in rocketmq.report()
 
 
-@pytest.mark.slow
 @pytest.mark.rocketmq(retention_hours=3)
 async def test_retention_deletes_only_old_messages(rocketmq_cluster):
     async with client(rocketmq_cluster) as mq:

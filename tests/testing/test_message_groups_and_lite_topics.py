@@ -25,7 +25,6 @@ async def consumer(rocketmq, kind, **attributes):
                 yield lambda body: mq.send("t", body.encode(), **{kind: body[0]}), messages
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("kind", ["group", "lite_topic"])
 async def test_the_clock_stops_when_each_key_is_unblocked(rocketmq, kind):
     attempts = []
@@ -53,7 +52,6 @@ async def test_the_clock_stops_when_each_key_is_unblocked(rocketmq, kind):
     assert "stopped waiting" not in rocketmq.blocking.report()
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("kind", ["group", "lite_topic"])
 async def test_assertions_see_the_acknowledgements_of_each_key(rocketmq, kind):
     async with consumer(rocketmq, kind) as (send, messages):

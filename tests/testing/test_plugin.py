@@ -3,8 +3,6 @@
 import subprocess
 import sys
 
-import pytest
-
 from bench.fixtures import example_tests_from_docs
 
 MISTAKES = """
@@ -71,7 +69,6 @@ async def test_a_module_scoped_fixture(shared, order):
 """
 
 
-@pytest.mark.slow
 def test_the_example_tests_pass_in_each_style_and_mistakes_are_explained(tmp_path):
     plain, with_async, ordering, worker, own_fixture = example_tests_from_docs()
     (tmp_path / "pytest.ini").write_text("[pytest]\nrocketmq_timeout = 30\n")

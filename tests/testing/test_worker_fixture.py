@@ -10,7 +10,6 @@ from dledger_py.client import Client, Message, Sql, sync
 from dledger_py.worker import Worker
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("options", [{}, {"ordered": True}, {"from_": "last"}], ids=str)
 @pytest.mark.parametrize("backend", ["asyncio", "trio"])
 @pytest.mark.sampled(3)
@@ -35,7 +34,6 @@ def test_one_advance_runs_every_retry(rocketmq, rocketmq_worker, backend, option
         ]
 
 
-@pytest.mark.slow
 async def test_idleness_includes_messages_that_handlers_send(rocketmq_cluster, rocketmq_worker):
     app, batches = Worker(), []
 
@@ -99,7 +97,6 @@ def test_a_stuck_handler_fails_the_advance(rocketmq, rocketmq_worker):
     rocketmq.assert_delivered("Orders", "o-1", to="billing")
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("tags", ["paid", Sql("TAGS = 'paid'")], ids=["tags", "sql"])
 def test_filtered_messages_do_not_keep_the_worker_busy(rocketmq_worker, tags, monkeypatch):
     monkeypatch.setattr("dledger_py.testing.workers.REACTION_TIMEOUT_S", 0)
@@ -126,7 +123,6 @@ def test_mistakes_are_explained(rocketmq_worker):
         rocketmq_worker(app).wait_idle()
 
 
-@pytest.mark.slow
 def test_a_start_up_hook_decides_how_its_topic_is_created(rocketmq_worker):
     app = Worker()
 

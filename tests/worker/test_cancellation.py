@@ -15,8 +15,6 @@ from dledger_py.worker.abandoned import AbandonedThreads, watch_executors
 from tests.polling import PATIENCE_S, block_until
 from tests.worker.programs import open_programs
 
-pytestmark = pytest.mark.slow
-
 
 @pytest.fixture(params=["time limit", "drain"])
 def cancel(request, rocketmq, rocketmq_worker, monkeypatch):

@@ -26,7 +26,6 @@ def start(rocketmq, tmp_path):
         yield start_program
 
 
-@pytest.mark.slow
 @pytest.mark.sampled(1)
 @pytest.mark.parametrize("backend", ["asyncio", "trio"])
 def test_sigterm_finishes_the_work_in_progress(start, rocketmq, tmp_path, backend):
@@ -68,7 +67,6 @@ def test_a_crashed_process_is_restarted_and_none_outlives_the_supervisor(start, 
     assert 2 == program.output.count("closed")
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("number", [signal.SIGINT, signal.SIGTERM], ids=lambda number: number.name)
 def test_a_signal_stops_a_process_that_is_still_importing(start, tmp_path, number):
     (tmp_path / "sitecustomize.py").write_text(SLOW_START)

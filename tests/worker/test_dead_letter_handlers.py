@@ -7,8 +7,6 @@ from dledger_py.admin import Admin, jobs
 from dledger_py.client import Message, connect
 from dledger_py.worker import Worker
 
-pytestmark = pytest.mark.slow
-
 DEAD = "%DLQ%billing"
 
 

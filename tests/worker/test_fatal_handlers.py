@@ -40,7 +40,6 @@ def start(rocketmq, tmp_path):
         yield start_shop
 
 
-@pytest.mark.slow
 @pytest.mark.sampled(1)
 @pytest.mark.parametrize("ordered", [False, True])
 def test_only_the_message_that_kills_the_process_becomes_a_dead_letter(start, rocketmq, ordered):
@@ -88,7 +87,6 @@ async def run_second():
 """
 
 
-@pytest.mark.slow
 def test_a_fatal_message_does_not_harm_a_suspect_on_another_connection(rocketmq, tmp_path):
     with connect(rocketmq.address) as mq, open_programs(rocketmq, tmp_path) as start:
         (tmp_path / "shop.py").write_text(TWO_CONNECTIONS.format(address=rocketmq.address))
@@ -103,7 +101,6 @@ def test_a_fatal_message_does_not_harm_a_suspect_on_another_connection(rocketmq,
     assert not rocketmq.messages("%DLQ%mail")
 
 
-@pytest.mark.slow
 def test_a_handler_that_holds_the_gil_beyond_its_lease_runs_once(start, rocketmq):
     program = start("attempts=1")
     send(rocketmq, "3")
@@ -120,7 +117,6 @@ def test_a_handler_that_holds_the_gil_beyond_its_lease_runs_once(start, rocketmq
     assert "shop: log\n  | FORGED\\x1b\n" in program.output
 
 
-@pytest.mark.slow
 def test_a_process_that_is_frozen_past_the_time_limit_exits_with_a_traceback(start, rocketmq):
     program = start("timeout_s=0.1")
     send(rocketmq, "600")

@@ -22,7 +22,6 @@ def test_the_example_in_the_manual_passes(name, request, monkeypatch):
     tests[name](*map(request.getfixturevalue, inspect.signature(tests[name]).parameters))
 
 
-@pytest.mark.slow
 def test_the_periodic_jobs_in_the_manual_run(rocketmq, rocketmq_worker):
     names = {}
     exec("\n".join(read("docs/guide/applications/periodic.md").blocks("python")), names)

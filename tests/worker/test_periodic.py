@@ -43,7 +43,6 @@ def set_clock(rocketmq, minute):
     rocketmq.clock.advance((now.replace(minute=minute, second=20) - now) % timedelta(hours=1))
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("loop", ["asyncio", "trio"])
 def test_several_workers_run_each_tick_once_and_none_from_before_their_start(
     rocketmq, rocketmq_worker, loop
@@ -57,7 +56,6 @@ def test_several_workers_run_each_tick_once_and_none_from_before_their_start(
     assert [20, 40, 0] == minutes(ticks)
 
 
-@pytest.mark.slow
 def test_a_daily_job_runs_once_although_workers_started_hours_apart(rocketmq, rocketmq_worker):
     ticks, hour = [], (rocketmq.clock.now().hour + 12) % 24
     app = job(ticks, cron=f"0 {hour} * * *", timezone="Asia/Kolkata")
@@ -70,7 +68,6 @@ def test_a_daily_job_runs_once_although_workers_started_hours_apart(rocketmq, ro
     assert timedelta(days=1) == ticks[1] - ticks[0]
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(
     ("every", "outage", "count", "skips"),
     [("10m", 25, 2, False), ("10m", 124, 5, True), ("2h", 60 * 48, None, True), (1, 5, 60, True)],
@@ -95,7 +92,6 @@ def test_recent_missed_ticks_are_run_and_older_ones_are_skipped(
     assert skips == ("skips the ticks that were missed" in caplog.text)
 
 
-@pytest.mark.slow
 def test_a_new_schedule_replaces_the_old_one_from_its_deployment(rocketmq, rocketmq_worker):
     ticks = []
     set_clock(rocketmq, 1)
@@ -107,7 +103,6 @@ def test_a_new_schedule_replaces_the_old_one_from_its_deployment(rocketmq, rocke
     assert [10, 40, 5, 30] == minutes(ticks)
 
 
-@pytest.mark.slow
 def test_a_timer_that_went_to_an_old_worker_is_replaced(rocketmq, rocketmq_worker, monkeypatch):
     ticks, send = [], periodic.Scheduler._send_timer
 
@@ -125,7 +120,6 @@ def test_a_timer_that_went_to_an_old_worker_is_replaced(rocketmq, rocketmq_worke
     assert [10] == minutes(ticks)
 
 
-@pytest.mark.slow
 def test_a_new_job_catches_up_if_its_broker_group_was_down(rocketmq, rocketmq_worker, monkeypatch):
     ticks, failures, send = [], [], periodic.Scheduler._send_timer
 
@@ -148,7 +142,6 @@ def test_a_new_job_catches_up_if_its_broker_group_was_down(rocketmq, rocketmq_wo
     assert {timedelta(seconds=1)} == {later - earlier for earlier, later in pairwise(ticks)}
 
 
-@pytest.mark.slow
 def test_the_jobs_of_a_starting_worker_wait_for_their_broker_group_together(
     rocketmq_worker, monkeypatch
 ):
@@ -169,7 +162,6 @@ def test_the_jobs_of_a_starting_worker_wait_for_their_broker_group_together(
         assert [3, 3, 3] == counts[:3]
 
 
-@pytest.mark.slow
 def test_a_repair_does_not_send_a_tick_again(rocketmq_worker, monkeypatch):
     """A broker group to which the job has moved would not know the tick's key."""
     ticks, timers, causes = [], [], []
@@ -193,7 +185,6 @@ def test_a_repair_does_not_send_a_tick_again(rocketmq_worker, monkeypatch):
     assert sorted(set(ticks)) == ticks
 
 
-@pytest.mark.slow
 def test_a_tick_is_sent_with_a_current_route(rocketmq, rocketmq_worker, monkeypatch):
     # A worker keeps the old route if the lookup is slow, which it is in a stalled test process.
     monkeypatch.setattr("dledger_py.client.worker_consumer.ROUTE_TIMEOUT_S", PATIENCE_S)
@@ -208,7 +199,6 @@ def test_a_tick_is_sent_with_a_current_route(rocketmq, rocketmq_worker, monkeypa
         assert old_route is not routes.get_cached("periodic-report")
 
 
-@pytest.mark.slow
 def test_a_cancelled_timer_is_replaced(rocketmq, rocketmq_worker, monkeypatch):
     async def list_timers():
         return (await jobs.list_jobs(Admin(rocketmq.address), "periodic-report", "scheduled")).jobs
@@ -226,7 +216,6 @@ def test_a_cancelled_timer_is_replaced(rocketmq, rocketmq_worker, monkeypatch):
     assert [20] == minutes(ticks)[-1:]
 
 
-@pytest.mark.slow
 def test_a_worker_whose_clock_is_two_days_behind_runs_a_tick_on_time(rocketmq, rocketmq_worker):
     ticks = []
     rocketmq.clock.advance(days=2)
@@ -238,7 +227,6 @@ def test_a_worker_whose_clock_is_two_days_behind_runs_a_tick_on_time(rocketmq, r
     assert [rocketmq.clock.now().replace(minute=0, second=0, microsecond=0)] == ticks
 
 
-@pytest.mark.slow
 def test_ticks_are_enqueued_during_a_long_run_and_wait_for_it(rocketmq, rocketmq_worker):
     apps, calls, finish = (Worker(), Worker()), [], threading.Event()
     for app in apps:
@@ -259,7 +247,6 @@ def test_ticks_are_enqueued_during_a_long_run_and_wait_for_it(rocketmq, rocketmq
     assert [False, True, True, True, True] == calls[:5]
 
 
-@pytest.mark.slow
 def test_a_failed_run_becomes_a_dead_letter_and_the_job_continues(rocketmq, rocketmq_worker):
     app, calls = Worker(), []
 
@@ -274,7 +261,6 @@ def test_a_failed_run_becomes_a_dead_letter_and_the_job_continues(rocketmq, rock
     assert (2, 1) == (len(calls), len(rocketmq.dead_letters("periodic-report")))
 
 
-@pytest.mark.slow
 def test_each_tick_runs_once_through_a_failover(rocketmq_cluster, rocketmq_worker):
     cluster, ticks = rocketmq_cluster, []
     set_clock(cluster, 1)
@@ -345,7 +331,6 @@ def test_a_mistake_in_a_declaration_raises_immediately(arguments, complaint):
         app.periodic(**{"name": "other", **arguments})(lambda: None)
 
 
-@pytest.mark.slow
 def test_running_the_timer_by_hand_adds_one_run_and_keeps_the_schedule(rocketmq, rocketmq_worker):
     async def run_timer():
         admin = Admin(rocketmq.address)

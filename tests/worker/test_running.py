@@ -59,7 +59,6 @@ async def reasons(rocketmq, *bodies):
     return [letter.dead_letter_reason for letter in letters]
 
 
-@pytest.mark.slow
 @on_both_loops
 async def test_earlier_messages_are_decoded_and_acknowledged(rocketmq):
     app, seen = Worker(), []
@@ -110,7 +109,6 @@ async def test_failures_follow_the_backoff_and_leave_the_last_error(rocketmq, ca
     ]
 
 
-@pytest.mark.slow
 @on_both_loops
 async def test_unusual_exceptions_fail_only_their_message(rocketmq):
     app = Worker()
@@ -127,7 +125,6 @@ async def test_unusual_exceptions_fail_only_their_message(rocketmq):
         )
 
 
-@pytest.mark.slow
 @on_both_loops
 async def test_plain_handlers_exceed_the_default_thread_limit_and_can_send(rocketmq):
     app, barrier = Worker(), threading.Barrier(45)
@@ -157,7 +154,6 @@ async def test_an_async_handler_inside_a_plain_decorator_is_awaited(rocketmq):
         await rocketmq.assert_delivered("Invoices", b"a")
 
 
-@pytest.mark.slow
 @on_asyncio
 async def test_handlers_share_a_group_and_keep_their_own_concurrency(rocketmq):
     app, seen, release = Worker(), [], anyio.Event()
@@ -202,7 +198,6 @@ async def test_a_failing_message_delays_only_its_own_key(rocketmq):
     assert ["retried by the handler"] == await reasons(rocketmq, b"a1")
 
 
-@pytest.mark.slow
 @on_both_loops
 async def test_batches_are_full_omit_invalid_bodies_and_are_flushed_by_a_stop(rocketmq):
     app, batches = Worker(), []
@@ -226,7 +221,6 @@ async def test_batches_are_full_omit_invalid_bodies_and_are_flushed_by_a_stop(ro
     await rocketmq.assert_delivered("Orders", b"7", to="billing")
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("ordered", [True, False])
 @pytest.mark.parametrize("kind", ["batch", "thread", "block"])
 async def test_a_nack_follows_the_attempts_and_the_backoff(rocketmq, kind, ordered):
@@ -322,7 +316,6 @@ async def test_a_time_limit_cancels_a_task_and_keeps_the_slot_of_a_thread(rocket
     assert (1, 0) == (counters(running, "thread").timed_out, counters(running, "thread").succeeded)
 
 
-@pytest.mark.slow
 @on_asyncio
 async def test_a_long_handler_keeps_its_message_invisible(rocketmq):
     app, attempts = Worker(invisible_s=2), []
@@ -342,7 +335,6 @@ async def test_a_long_handler_keeps_its_message_invisible(rocketmq):
     await rocketmq.assert_delivered("Orders", to="billing")
 
 
-@pytest.mark.slow
 @on_both_loops
 async def test_a_stop_finishes_the_handlers_between_the_hooks(rocketmq):
     app, events = Worker(), []
@@ -383,7 +375,6 @@ async def test_a_stop_finishes_the_handlers_between_the_hooks(rocketmq):
     await rocketmq.assert_delivered("Orders", to="billing")
 
 
-@pytest.mark.slow
 @on_both_loops
 async def test_an_interrupted_handler_does_not_use_an_attempt(rocketmq):
     app, attempts, hooks = Worker(drain_timeout_s=0.01), [], []
@@ -537,7 +528,6 @@ async def test_a_message_cannot_forge_a_log_line(rocketmq, caplog):
     assert "\nFORGED" not in caplog.text
 
 
-@pytest.mark.slow
 @on_both_loops
 async def test_a_message_that_waits_for_its_handler_goes_to_an_idle_worker(rocketmq):
     attempts, release = [], anyio.Event()
@@ -613,7 +603,6 @@ async def test_suspects_share_a_batch(rocketmq):
     assert [["a", "b"]] == batches
 
 
-@pytest.mark.slow
 @on_asyncio
 async def test_a_suspect_does_not_wait_for_its_batch_to_fill(rocketmq):
     app = Worker()
@@ -626,7 +615,6 @@ async def test_a_suspect_does_not_wait_for_its_batch_to_fill(rocketmq):
         await rocketmq.assert_delivered("Orders", b"a", to="billing")
 
 
-@pytest.mark.slow
 @on_both_loops
 async def test_no_consumer_group_waits_for_another_to_leave(rocketmq):
     app, leaving, left = Worker(), [], []

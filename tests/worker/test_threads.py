@@ -74,7 +74,6 @@ async def test_a_call_may_use_the_event_loop_or_run_its_own(threads, monkeypatch
     await threads.run(anyio.run, anyio.sleep, 0)
 
 
-@pytest.mark.slow
 @with_threads
 async def test_a_call_is_not_lost_when_an_idle_thread_leaves(threads, monkeypatch):
     monkeypatch.setattr(threads_module, "IDLE_S", 0)

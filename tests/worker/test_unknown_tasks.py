@@ -15,7 +15,6 @@ from dledger_py.worker.outcomes import UnknownTask
 from tests.polling import PATIENCE_S
 
 
-@pytest.mark.slow
 def test_the_hour_of_a_retry_starts_when_it_first_meets_an_old_worker(rocketmq, rocketmq_worker):
     app, calls = Worker(), []
 
@@ -53,7 +52,6 @@ def billing(tags, seen, gate=None, **options):
     return app
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(("new_tags", "ordered"), [("a || b", False), ("*", False), ("b", True)])
 def test_an_old_worker_leaves_a_new_tag_for_the_new_workers(
     rocketmq, rocketmq_worker, new_tags, ordered
@@ -80,7 +78,6 @@ def test_an_old_worker_leaves_a_new_tag_for_the_new_workers(
     assert not ordered or new_seen == sorted(new_seen)
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("ordered", [False, True])
 @pytest.mark.parametrize("absent_minutes", [4, 7], ids=["restarted", "removed"])
 def test_a_tag_stays_in_force_for_five_minutes(
@@ -104,7 +101,6 @@ def test_a_tag_stays_in_force_for_five_minutes(
     assert 1 == caplog.text.count("messages with the tag 'b'")
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("ordered", [False, True])
 def test_a_retry_with_a_tag_that_no_worker_handles_becomes_a_dead_letter(
     rocketmq, rocketmq_worker, ordered
@@ -121,7 +117,6 @@ def test_a_retry_with_a_tag_that_no_worker_handles_becomes_a_dead_letter(
     assert [] == seen
 
 
-@pytest.mark.slow
 def test_unknown_tasks_of_a_higher_priority_do_not_starve_known_ones(rocketmq, monkeypatch):
     monkeypatch.setattr(postponements, "DELAY_S_MIN", 0)  # They return as fast as they leave.
     monkeypatch.setattr(postponements, "DELAY_S_MAX", 0)
@@ -139,7 +134,6 @@ def test_unknown_tasks_of_a_higher_priority_do_not_starve_known_ones(rocketmq, m
     pytest.fail("the known task was not delivered")
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("order", [{}, {"ordered": True, "order_by": "message_group"}], ids=str)
 def test_the_backlog_of_an_absent_tag_does_not_reach_the_consumer(rocketmq, monkeypatch, order):
     release, releases = PopConsumer.release, []
@@ -160,7 +154,6 @@ def test_the_backlog_of_an_absent_tag_does_not_reach_the_consumer(rocketmq, monk
     assert not releases
 
 
-@pytest.mark.slow
 def test_only_the_first_return_of_an_ordered_message_is_brief(rocketmq, monkeypatch):
     monkeypatch.setattr(postponements._Spacing, "next_s", lambda _self: 0)
     release, delays_s = PopConsumer.release, SimpleQueue()

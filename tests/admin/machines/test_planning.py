@@ -40,7 +40,6 @@ def test_the_estimate_includes_the_copy_and_the_time_that_a_leader_keeps_forward
     assert [move.duration_s for move in moves] == [32 + 3 + 30, 32 + 3]
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(12))
 def test_any_change_ends_evenly_although_it_is_interrupted_at_any_point(seed):
     draw = random.Random(seed)

@@ -40,7 +40,6 @@ async def test_a_message_is_found_by_every_kind_of_lookup(tmp_path: Path) -> Non
     assert ([b"one", b"two"], [b"one"], []) == (all_bodies, paid, before)
 
 
-@pytest.mark.slow
 async def test_consumer_groups_can_be_created_reset_and_deleted(tmp_path: Path) -> None:
     async with admin_harness(tmp_path) as at:
         admin = at.admin
@@ -84,7 +83,6 @@ async def test_consumer_groups_can_be_created_reset_and_deleted(tmp_path: Path) 
     assert {"shop": ConsumeStatus.CONSUMED, "audit": ConsumeStatus.CONSUMED} == tracks
 
 
-@pytest.mark.slow
 async def test_connected_clients_are_listed(tmp_path: Path) -> None:
     async with admin_harness(tmp_path) as at:
         await at.client.send("orders", b"x")

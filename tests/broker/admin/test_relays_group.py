@@ -14,7 +14,6 @@ from tests.broker.running_brokers import brokers, dial, send
 from tests.polling import PATIENCE_S
 
 
-@pytest.mark.slow
 async def test_a_reply_reaches_its_requester_through_any_member_under_any_leader(tmp_path) -> None:
     taken: list[Frame] = []
 

@@ -1,6 +1,5 @@
 """Tests of the responses to `haStatus`, `getBrokerEpoch` and the cleanup commands."""
 
-import pytest
 from attrs import evolve
 
 from dledger_py.remoting.commands.json_bodies import decode_body
@@ -17,7 +16,6 @@ from tests.broker.running_brokers import brokers, dial, send
 from tests.polling import wait_until
 
 
-@pytest.mark.slow
 async def test_members_report_their_replication_progress_and_term_boundaries(tmp_path):
     async with brokers(tmp_path, 3, retention_hours=0) as group:
         await group.start()

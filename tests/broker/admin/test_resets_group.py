@@ -18,7 +18,6 @@ def offset_query() -> QueryConsumerOffset:
     return QueryConsumerOffset(consumer_group=GROUP, topic="orders", queue_id=0)
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("taken_up", [False, True])
 async def test_the_next_leader_knows_which_resets_are_still_pending(tmp_path, taken_up) -> None:
     async with brokers(tmp_path, 3) as group:
@@ -57,7 +56,6 @@ async def test_the_next_leader_knows_which_resets_are_still_pending(tmp_path, ta
     assert [queues - 1] * 3 == pending
 
 
-@pytest.mark.slow
 async def test_a_pending_reset_survives_a_restart_of_all_members(tmp_path) -> None:
     async with brokers(tmp_path, 3) as group:
         await group.start()

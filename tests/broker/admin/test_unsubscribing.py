@@ -180,7 +180,6 @@ def test_unsubscribing_needs_its_feature_level(harness):
     assert ResponseCode.VERSION_NOT_SUPPORTED == harness.ask(request("new")).code
 
 
-@pytest.mark.slow
 async def test_every_broker_group_is_changed_unless_one_of_them_refuses(tmp_path):
     async with open_site(tmp_path) as first, open_other_group(first, "broker-b") as second:
         states = [(await site.broker()).state for site in (first, second)]

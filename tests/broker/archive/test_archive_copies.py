@@ -133,7 +133,6 @@ def events(member):
     return [event.key for event in member.broker.monitor.events.all()]
 
 
-@pytest.mark.slow
 async def test_a_store_needs_a_majority_and_a_failed_one_leaves_no_files(tmp_path):
     async with running(tmp_path, 3) as (group, leader):
         first, second = await group.wait_followers()
@@ -162,7 +161,6 @@ async def test_a_store_needs_a_majority_and_a_failed_one_leaves_no_files(tmp_pat
         await group.wait_until(lambda: files(group, second.node) == [chunk_name(chunks[0].id)])
 
 
-@pytest.mark.slow
 async def test_missing_and_damaged_chunks_are_fetched_from_a_member_with_an_intact_copy(tmp_path):
     async with running(tmp_path, 3) as (group, leader):
         first, second = await group.wait_followers()
@@ -187,7 +185,6 @@ async def test_missing_and_damaged_chunks_are_fetched_from_a_member_with_an_inta
                 await connection.call(PeerRequest(Kind.READ, ["../hard-state"]))
 
 
-@pytest.mark.slow
 async def test_a_learner_becomes_a_voter_only_when_it_has_every_chunk(tmp_path):
     async with running(tmp_path, 2, founders=["n0"]) as (group, leader):
         (chunk,) = await record(leader, 1000)
@@ -214,7 +211,6 @@ async def test_the_scrubber_reports_damage_that_nobody_reads(tmp_path, monkeypat
         assert (0, {}) == (health(leader).damaged_chunks, health(leader).missing)
 
 
-@pytest.mark.slow
 async def test_failures_of_the_bucket_are_reported_and_its_orphans_are_deleted(tmp_path):
     bucket = MemoryStore()
     settings = ArchiveSettings(keep_unused_s=1)
@@ -283,7 +279,6 @@ async def test_a_hanging_bucket_takes_no_common_thread_and_does_not_delay_a_shut
         released.set()
 
 
-@pytest.mark.slow
 async def test_a_restored_group_has_the_archive(tmp_path):
     bucket = MemoryStore()
     original, restored, backup = tmp_path / "original", tmp_path / "restored", tmp_path / "backup"

@@ -46,7 +46,6 @@ async def look_up_keys(client):
     return [await client.call(request) for request in requests]
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("read", [pull_with_sql, pop_with_sql, pop_by_message_group, look_up_keys])
 @pytest.mark.usefixtures("full_responses")
 async def test_a_first_read_downloads_little_more_than_it_returns(tmp_path, monkeypatch, read):

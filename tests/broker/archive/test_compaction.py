@@ -91,7 +91,6 @@ async def open_topic(tmp_path, attribute=COMPACTED, name="t"):
             yield Topic(name, broker, connection, Rewriter(broker))
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("keys_max", [1, 100])
 async def test_the_newest_message_of_each_key_and_queue_keeps_its_offset(
     tmp_path, monkeypatch, keys_max
@@ -249,7 +248,6 @@ async def read_all(member, topic):
     return messages
 
 
-@pytest.mark.slow
 async def test_every_member_serves_the_compacted_topic_after_trims_and_a_leader_change(
     tmp_path,
 ) -> None:

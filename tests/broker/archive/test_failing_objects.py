@@ -15,8 +15,6 @@ from tests.broker.archive.bucket_broker import FOREVER, open_bucket_broker
 from tests.broker.running_brokers import pull
 from tests.polling import PATIENCE_S
 
-pytestmark = pytest.mark.slow
-
 
 @pytest.fixture
 async def broker(tmp_path, monkeypatch):

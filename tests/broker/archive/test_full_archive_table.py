@@ -32,7 +32,6 @@ async def wait_trimmed(broker):
     await broker.group.wait_until(lambda: broker.state.queues.min_offset("Clicks", 0) > end)
 
 
-@pytest.mark.slow
 async def test_trimming_continues_after_the_table_has_filled_with_small_chunks(broker, monkeypatch):
     monkeypatch.setattr(archive, "ROWS_MAX", 900)
     topics = [f"Topic{number}" for number in range(10)]
@@ -144,7 +143,6 @@ def test_two_chunks_are_merged_once_half_of_the_table_is_in_use(monkeypatch):
     assert 2 == len(choose_merge(table, "t", choose_policy(table, 0)))
 
 
-@pytest.mark.slow
 async def test_only_the_topic_that_fills_the_table_is_refused(broker, monkeypatch):
     monkeypatch.setattr(archive, "ROWS_MAX", 40)
     for topic in ("Wide", "Narrow"):

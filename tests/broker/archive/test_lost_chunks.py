@@ -150,7 +150,6 @@ def ranges(loss):
     return [(lost.first_offset, lost.last_offset, lost.messages) for lost in loss.lost]
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("new_store", [None, MemoryStore], ids=["local", "bucket"])
 async def test_giving_up_a_chunk_loses_only_its_damaged_messages(tmp_path, new_store):
     store = new_store and new_store()
@@ -187,7 +186,6 @@ async def test_giving_up_a_chunk_loses_only_its_damaged_messages(tmp_path, new_s
                 await session.client.call(GiveUpChunk(chunk=name, lost_messages_max=9))
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("fault", ["index page", "trailer", "empty", "missing"])
 async def test_a_chunk_without_an_index_is_described_by_the_replicated_state(tmp_path, fault):
     async with running(tmp_path) as session:
@@ -228,7 +226,6 @@ async def test_no_message_is_lost_if_only_the_index_is_damaged(tmp_path):
         assert ([*range(MESSAGES)], []) == (await session.read(), session.losses())
 
 
-@pytest.mark.slow
 async def test_a_chunk_is_lost_only_where_the_copies_of_all_members_are_damaged(tmp_path):
     async with running(tmp_path, 3) as session:
         chunk = await session.archive_orders()
@@ -392,7 +389,6 @@ async def test_a_file_that_is_restored_is_used_without_a_restart(tmp_path, monke
         assert [*range(MESSAGES)] == await session.read()
 
 
-@pytest.mark.slow
 async def test_unnoticed_damage_neither_blocks_a_promotion_nor_is_copied_forever(
     tmp_path, monkeypatch
 ):
@@ -448,7 +444,6 @@ async def test_readers_do_not_wait_for_an_object_that_has_been_hanging(tmp_path,
         assert [*range(MESSAGES)] == await session.read()
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("fault", ["damaged", "missing"])
 async def test_retries_do_not_download_a_damaged_range_again(tmp_path, fault):
     async with running(tmp_path, bucket=(store := MemoryStore())) as session:

@@ -32,7 +32,6 @@ def sizes(broker, topic):
     return [chunk.messages for chunk in broker.state.archive.of_topic(topic)]
 
 
-@pytest.mark.slow
 async def test_the_chunks_on_both_sides_of_a_lost_chunk_are_merged(broker):
     chunks = await archive(broker, "Kept", FOREVER, *"abcdefghXijklmnop")
     restore = broker.lose(chunks[merging.CHUNKS_MIN])
@@ -44,7 +43,6 @@ async def test_the_chunks_on_both_sides_of_a_lost_chunk_are_merged(broker):
     assert "abcdefghXijklmnop" == await broker.read_when_repaired("Kept")
 
 
-@pytest.mark.slow
 async def test_compaction_ignores_a_lost_chunk_and_catches_up_when_it_returns(broker):
     chunks = await archive(broker, "Table", COMPACTED, "abc", "ad", "bd", "ee")
     restore = broker.lose(chunks[1])
@@ -124,7 +122,6 @@ async def test_a_size_limit_expires_a_lost_chunk(broker):
     assert "c" == await broker.read("Kept")
 
 
-@pytest.mark.slow
 async def test_a_chunk_that_expires_during_a_merge_wastes_no_upload(broker, monkeypatch):
     chunks = await archive(broker, "Kept", FOREVER, *"abcdefghi")
     read, limit_bytes = Rewriter._read, 8 * chunks[0].spans[0].size_bytes
@@ -141,7 +138,6 @@ async def test_a_chunk_that_expires_during_a_merge_wastes_no_upload(broker, monk
     assert ([8], {"Kept": 10}) == (sizes(broker, "Kept"), broker.bucket.uploads)
 
 
-@pytest.mark.slow
 async def test_a_compacted_topic_without_repeated_keys_is_merged_while_it_grows(broker):
     for key in "abcdefgh":
         await archive(broker, "Table", COMPACTED, key)

@@ -129,7 +129,6 @@ class History:
             nursery.cancel_scope.cancel()
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(
     ("queues", "order", "requests_max"),
     [
@@ -148,7 +147,6 @@ async def test_a_replay_downloads_the_data_about_once(queues, requests_max, orde
     assert history.requests <= requests_max
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(("queues", "batch"), [(4, 32), (256, 12)])
 async def test_groups_at_different_places_do_not_evict_each_other_s_blocks(queues, batch):
     history = History(queues, chunks=4, chunk_bytes=16 * MIB)
@@ -158,7 +156,6 @@ async def test_groups_at_different_places_do_not_evict_each_other_s_blocks(queue
     assert history.ratio <= 1.35
 
 
-@pytest.mark.slow
 async def test_groups_at_the_same_place_share_their_downloads():
     history = History(64)
     await history.replay([history.consumer(n // 3) for n in range(3 * 64)])
@@ -174,7 +171,6 @@ async def test_a_fast_group_does_not_make_a_slow_one_waste_downloads():
     assert history.ratio <= 1.3
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(("queues", "requests_max"), [(1, 50), (16, 200)])
 async def test_a_filter_that_skips_messages_is_read_ahead_too(queues, requests_max):
     history = History(queues)
@@ -183,7 +179,6 @@ async def test_a_filter_that_skips_messages_is_read_ahead_too(queues, requests_m
     assert history.requests <= requests_max
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(
     ("queues", "chunk_bytes", "chunks"), [(16, MIB // 4, 64), (256, 4 * MIB, 8)]
 )
@@ -214,7 +209,6 @@ def test_lookups_download_only_their_own_blocks():
     assert history.store.downloaded_bytes <= 2 * BLOCK_BYTES * (history.length // 100 + 1)
 
 
-@pytest.mark.slow
 def test_a_merge_reads_its_chunks_once_and_in_large_requests():
     history = History(64, MIB, 48)
     for queue_id in range(history.queues):
@@ -224,7 +218,6 @@ def test_a_merge_reads_its_chunks_once_and_in_large_requests():
     assert history.requests <= 12 * history.chunks
 
 
-@pytest.mark.slow
 async def test_memory_is_bounded_however_many_consumers_there_are():
     history = History(2048)
     await history.replay(history.group(batch=12))

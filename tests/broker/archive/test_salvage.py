@@ -55,7 +55,6 @@ def salvage(built, *copies, expired=0):
     return kept, result.lost
 
 
-@pytest.mark.slow
 def test_every_message_is_kept_intact_or_reported_wherever_the_damage_is(built) -> None:
     original, summary = messages_in(copy_of(built)), built.summary
     blocks = range(0, summary.data_bytes, BLOCK_BYTES)

@@ -28,7 +28,6 @@ async def copy_with_history(world, folder):
     return shared
 
 
-@pytest.mark.slow
 async def test_an_unused_object_is_deleted_after_seven_days_despite_a_restart(world, tmp_path):
     async with world.running(tmp_path) as group:
         dropped, kept = await group.archive(b"dropped"), await group.archive(b"kept")
@@ -44,7 +43,6 @@ async def test_an_unused_object_is_deleted_after_seven_days_despite_a_restart(wo
         assert (set(), 1) == (world.chunks(), len(world.claims()))
 
 
-@pytest.mark.slow
 async def test_a_new_leader_deletes_the_objects_and_claims_of_a_lost_one(world, tmp_path):
     async with world.running(tmp_path, 3) as group:
         chunk, old_claims = await group.archive(b"old"), world.claims()
@@ -56,7 +54,6 @@ async def test_a_new_leader_deletes_the_objects_and_claims_of_a_lost_one(world, 
         assert not world.claims() & old_claims
 
 
-@pytest.mark.slow
 async def test_a_restart_before_the_first_chunk_leaves_no_claim_behind(world, tmp_path):
     async with world.running(tmp_path, 3) as group:
         await group.group.wait_until(lambda: len(list(tmp_path.glob("*/*/bucket.json"))) == 3)
@@ -80,7 +77,6 @@ async def test_an_idle_group_writes_nothing(world, tmp_path):
         assert puts == world.bucket.requests["put"]
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("is_rescued", [False, True])
 async def test_a_copy_that_runs_first_leaves_a_stopped_original_intact(world, tmp_path, is_rescued):
     shared = await copy_with_history(world, tmp_path)
@@ -99,7 +95,6 @@ async def test_a_copy_that_runs_first_leaves_a_stopped_original_intact(world, tm
         assert b"shared" == await original.read(shared)
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("files", [RealFiles(), DiskImage()], ids=["files", "image"])
 async def test_a_copy_that_runs_later_neither_overwrites_nor_deletes(world, tmp_path, files):
     world.files = files
@@ -115,7 +110,6 @@ async def test_a_copy_that_runs_later_neither_overwrites_nor_deletes(world, tmp_
         assert [b"shared", b"original"] == [await original.read(c) for c in (shared, later)]
 
 
-@pytest.mark.slow
 async def test_a_former_follower_notices_that_its_group_is_a_copy(world, tmp_path):
     async with world.running(tmp_path / "original", 3) as original:
         shared, leader = await original.archive(b"shared"), (await original.context()).config.node
@@ -129,7 +123,6 @@ async def test_a_former_follower_notices_that_its_group_is_a_copy(world, tmp_pat
     assert names(shared) == world.chunks()
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("member", ["lagging", "new"])
 async def test_a_member_that_missed_the_original_s_last_term_leaves_its_claim_alone(
     world, tmp_path, member
@@ -154,7 +147,6 @@ async def test_a_member_that_missed_the_original_s_last_term_leaves_its_claim_al
     assert names(shared) == world.chunks()
 
 
-@pytest.mark.slow
 async def test_a_shared_object_stays_until_neither_group_needs_it(world, tmp_path):
     world.files = DiskImage()
     shared = await copy_with_history(world, tmp_path)
@@ -173,7 +165,6 @@ async def test_a_shared_object_stays_until_neither_group_needs_it(world, tmp_pat
         assert not world.chunks()
 
 
-@pytest.mark.slow
 async def test_an_image_of_a_running_member_does_not_take_its_claim_away(world, tmp_path):
     world.files = DiskImage()
     async with world.running(tmp_path / "original") as original:
@@ -189,7 +180,6 @@ async def test_an_image_of_a_running_member_does_not_take_its_claim_away(world, 
         assert names(shared, later) == world.chunks()
 
 
-@pytest.mark.slow
 async def test_a_group_created_again_deletes_nothing_of_its_predecessor(world, tmp_path):
     async with world.running(tmp_path / "first") as first:
         old = await first.archive(b"old")
@@ -201,7 +191,6 @@ async def test_a_group_created_again_deletes_nothing_of_its_predecessor(world, t
     assert names(old) == world.chunks()
 
 
-@pytest.mark.slow
 async def test_deleting_the_claims_of_a_group_that_is_gone_frees_its_objects(world, tmp_path):
     shared = await copy_with_history(world, tmp_path)
     async with world.running(tmp_path / "copy") as copy:
@@ -244,7 +233,6 @@ async def test_writers_without_objects_are_forgotten(world, tmp_path, monkeypatc
         assert len(writers) <= 4
 
 
-@pytest.mark.slow
 async def test_only_the_objects_of_the_group_s_own_members_of_0_8_are_deleted(world, tmp_path):
     async with world.running(tmp_path, 2) as group:
         context = await group.context()

@@ -24,7 +24,6 @@ from tests.broker.settings.stable_groups import stable_group
 from tests.polling import PATIENCE_S, wait_until
 
 
-@pytest.mark.slow
 async def test_a_reply_reaches_a_requester_that_reconnects_after_it_was_sent(tmp_path, monkeypatch):
     monkeypatch.setattr(replies, "RECONNECT_TIMEOUT_S", PATIENCE_S)
     pushed = []
@@ -55,7 +54,6 @@ async def test_a_reply_reaches_a_requester_that_reconnects_after_it_was_sent(tmp
     assert [b"late"] == pushed
 
 
-@pytest.mark.slow
 async def test_a_follower_responds_to_a_heartbeat_once_the_group_has_subscribed(
     tmp_path, monkeypatch
 ):
@@ -86,7 +84,6 @@ async def test_a_follower_responds_to_a_heartbeat_even_if_the_leader_does_nothin
             assert 0 == (await consumer.call(Heartbeat(), BEAT, timeout_s=PATIENCE_S)).code
 
 
-@pytest.mark.slow
 async def test_pulls_and_previews_on_a_follower_include_the_newest_message(tmp_path):
     async with stable_group(tmp_path) as group:
         leader, (follower, _) = await group.wait_leader(), await group.wait_followers()
@@ -103,7 +100,6 @@ async def test_pulls_and_previews_on_a_follower_include_the_newest_message(tmp_p
             assert 4 == len(bodies(await reader.call(peek, timeout_s=PATIENCE_S)))
 
 
-@pytest.mark.slow
 async def test_a_new_group_can_commit_an_offset_through_a_follower(tmp_path):
     commit = UpdateConsumerOffset(
         consumer_group="new", topic="orders", queue_id=0, commit_offset=1, by_consumer=False
@@ -116,7 +112,6 @@ async def test_a_new_group_can_commit_an_offset_through_a_follower(tmp_path):
         assert 1 == leader.broker.context.state.offsets.get("new", "orders", 0)
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("is_one_way", [True, False], ids=["consumer", "tool"])
 async def test_the_leader_knows_who_commits_through_a_follower(tmp_path, monkeypatch, is_one_way):
     commit = UpdateConsumerOffset(consumer_group=GROUP, topic="orders", queue_id=0, commit_offset=1)
@@ -132,7 +127,6 @@ async def test_the_leader_knows_who_commits_through_a_follower(tmp_path, monkeyp
             assert [is_one_way] == await wait_until(lambda: senders)
 
 
-@pytest.mark.slow
 async def test_a_consumer_past_the_end_of_a_queue_is_moved_back_on_a_follower(tmp_path):
     async with stable_group(tmp_path) as group:
         follower, _ = await group.wait_followers()

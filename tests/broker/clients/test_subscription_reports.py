@@ -68,7 +68,6 @@ def readers(member):
     return sorted(readers_of(member.broker.context.state, TOPIC))
 
 
-@pytest.mark.slow
 async def test_a_stopped_consumer_subscribes_if_another_member_is_elected(
     tmp_path, only_after_elections
 ):
@@ -81,7 +80,6 @@ async def test_a_stopped_consumer_subscribes_if_another_member_is_elected(
         assert ["brief"] == readers(follower)
 
 
-@pytest.mark.slow
 async def test_an_earlier_release_records_the_groups_that_exist(tmp_path, monkeypatch):
     def reject(_handler):
         raise Refused("unknown request", code=ResponseCode.REQUEST_CODE_NOT_SUPPORTED)
@@ -104,7 +102,6 @@ async def test_an_earlier_release_records_the_groups_that_exist(tmp_path, monkey
         assert ["known", "new"] == readers(follower)
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("is_visited_member_elected", [False, True])
 async def test_the_leader_checks_the_current_permissions_of_the_user(
     tmp_path, monkeypatch, is_visited_member_elected

@@ -45,7 +45,6 @@ def error_s(member):
     return abs(member.broker.context.now_ms() / 1000 - time.time())
 
 
-@pytest.mark.slow
 async def test_a_leader_whose_clock_jumps_deletes_nothing_and_hands_over(tmp_path):
     async with brokers(tmp_path, 3) as group:
         hosts = give_hosts(group)
@@ -67,7 +66,6 @@ async def test_a_leader_whose_clock_jumps_deletes_nothing_and_hands_over(tmp_pat
         await group.wait_until(lambda: events_of(leader, "clock.recovered"))
 
 
-@pytest.mark.slow
 async def test_messages_expire_according_to_a_majority_of_the_clocks(tmp_path):
     async with brokers(tmp_path, 3) as group:
         hosts = give_hosts(group)
@@ -100,7 +98,6 @@ async def test_a_single_node_deletes_nothing_after_a_clock_jump_or_a_wrong_start
         assert await (await group.wait_leader()).broker.retention.check() is None
 
 
-@pytest.mark.slow
 async def test_an_upgraded_member_never_uses_timestamps_earlier_than_its_last_entry(
     tmp_path, monkeypatch
 ):

@@ -51,7 +51,6 @@ async def outcome(member, software, request, *, frozen=False):
     return next(((f.code, f.body or f.fields.get("offset")) for f in frames if f.opaque == 1), None)
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("role", ["leader", "follower"])
 async def test_only_the_rejections_that_a_client_would_misread_are_replaced(tmp_path, role):
     async with brokers(tmp_path, 3) as group:

@@ -10,8 +10,6 @@ from dledger_py.remoting.commands.topics import CreateTopic, DeleteTopic
 from tests.broker.peers.cluster import A, open_cluster
 from tests.polling import PATIENCE_S, wait_until
 
-pytestmark = pytest.mark.slow
-
 
 @pytest.fixture(autouse=True)
 def frequent_checks(monkeypatch):

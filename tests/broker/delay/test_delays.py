@@ -154,7 +154,6 @@ DELAYS = {
 }
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("delay_ms", DELAYS.values(), ids=DELAYS.keys())
 def test_delivery_times_are_exact_to_the_millisecond(
     harness, delay_ms, monkeypatch, exhaustive

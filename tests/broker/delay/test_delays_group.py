@@ -28,7 +28,6 @@ async def bodies(member: Member) -> list[bytes]:
     return found
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("stopped_at", [0, COUNT // 3])
 async def test_a_leader_change_neither_loses_nor_repeats_delayed_messages(tmp_path, stopped_at):
     async with brokers(tmp_path, 3) as group:
@@ -51,7 +50,6 @@ async def test_a_leader_change_neither_loses_nor_repeats_delayed_messages(tmp_pa
     assert [None] * 3 == waiting
 
 
-@pytest.mark.slow
 async def test_delayed_messages_survive_a_restart_from_snapshots(tmp_path):
     async with brokers(tmp_path, 3) as group:
         await group.start()

@@ -168,7 +168,6 @@ def test_compiled_filters_are_cached_and_the_oldest_are_evicted() -> None:
     assert compile_sql(long.format(0)) is not first
 
 
-@pytest.mark.slow
 def test_a_cached_error_does_not_keep_the_parsers_stack() -> None:
     compiles(")")
     tracemalloc.start()
@@ -281,7 +280,6 @@ PIECES = """
 WORDS = st.sampled_from((*PIECES.split(), "\n"))
 
 
-@pytest.mark.slow
 @given(st.text())
 def test_any_text_compiles_or_raises_filter_error(text) -> None:
     compiles(text)
@@ -343,7 +341,6 @@ def larger(trees: st.SearchStrategy) -> st.SearchStrategy:
 TREES = st.recursive(st.one_of(COMPARISONS, OPERANDS), larger, max_leaves=8)
 
 
-@pytest.mark.slow
 @settings(max_examples=5 * settings.default.max_examples)
 @given(TREES, st.dictionaries(NAMES, VALUES))
 def test_a_filter_agrees_with_the_model(tree, properties) -> None:

@@ -89,7 +89,6 @@ async def test_the_feature_level_rises_once_all_members_support_it(
     assert reached == group.level.number
 
 
-@pytest.mark.slow
 async def test_a_new_group_uses_the_highest_feature_level(tmp_path) -> None:
     async with brokers(tmp_path, 3) as group:
         await group.start()

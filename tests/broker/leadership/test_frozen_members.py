@@ -26,7 +26,6 @@ def freeze(member: Member) -> None:
     member.broker.context.freezes.frozen_at_s = 0
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("role", ["follower", "leader"])
 async def test_waiting_requests_that_could_undo_others_are_refused(tmp_path, role) -> None:
     requests = [
@@ -68,7 +67,6 @@ async def test_a_single_member_serves_the_requests_that_waited(tmp_path) -> None
             assert 0 == (await send(client, "orders")).code
 
 
-@pytest.mark.slow
 async def test_a_frozen_leader_does_not_forward_the_sends_that_a_quota_held(tmp_path) -> None:
     quota = SetQuota(kind="topic", name="orders", direction="send", messages_per_second=1)
     async with brokers(tmp_path, 3) as group:

@@ -2,8 +2,6 @@
 
 from collections.abc import Iterable
 
-import pytest
-
 from dledger_py.client.errors import ResponseError
 from dledger_py.client.transport.connection import Connection
 from dledger_py.remoting.commands.groups import CreateGroup, GroupConfig
@@ -57,7 +55,6 @@ async def change(client: Connection, handle: Handle, ms: int) -> int:
         return error.code
 
 
-@pytest.mark.slow
 async def test_a_queue_lock_survives_leader_changes_until_it_is_released(tmp_path) -> None:
     async with brokers(tmp_path, 3) as group:
         await group.start()
@@ -79,7 +76,6 @@ async def test_a_queue_lock_survives_leader_changes_until_it_is_released(tmp_pat
     assert 1 == len(states)
 
 
-@pytest.mark.slow
 async def test_an_ordered_pop_can_be_retried_on_the_next_leader(tmp_path) -> None:
     async with brokers(tmp_path, 3) as group:
         await group.start()
@@ -131,7 +127,6 @@ async def test_a_replaced_handle_is_invalid_on_the_next_leader(tmp_path) -> None
     assert 1 == len(states)
 
 
-@pytest.mark.slow
 async def test_a_timed_message_can_be_recalled_on_the_next_leader(tmp_path) -> None:
     async with brokers(tmp_path, 3) as group:
         await group.start()

@@ -11,8 +11,6 @@ from dledger_py.remoting.wire.schema import encode
 from tests.broker.leadership.waiting_requests import send_nowait
 from tests.broker.running_brokers import bodies, brokers, dial, pull, send
 
-pytestmark = pytest.mark.slow
-
 GROUP = "TOOLS_CONSUMER"
 
 

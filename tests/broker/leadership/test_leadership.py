@@ -260,7 +260,6 @@ async def test_an_error_that_another_leader_would_also_return_is_not_retried() -
     assert 1 == len(leader.requests)
 
 
-@pytest.mark.slow
 async def test_the_last_error_is_returned_on_timeout() -> None:
     async with server() as leader:
         leader.handlers[FORWARD] = responding_with(14)
@@ -288,7 +287,6 @@ async def test_a_request_whose_outcome_is_unknown_is_never_sent_again() -> None:
     assert [] == next_leader.requests
 
 
-@pytest.mark.slow
 async def test_a_leader_that_does_not_respond_gives_an_unknown_outcome(monkeypatch) -> None:
     monkeypatch.setattr(module, "RESPONSE_TIMEOUT_S", 2.0)
     async with server() as leader:
@@ -335,7 +333,6 @@ async def test_a_late_response_from_a_deposed_leader_is_returned(monkeypatch) ->
     assert (0, "it was committed") == (answer.code, answer.remark)
 
 
-@pytest.mark.slow
 async def test_briefly_losing_contact_with_the_leader_does_not_shorten_its_timeout(
     monkeypatch,
 ) -> None:
@@ -549,7 +546,6 @@ async def test_requests_beyond_the_window_follow_in_order(monkeypatch) -> None:
     ]
 
 
-@pytest.mark.slow
 async def test_a_slow_request_does_not_fail_the_others_of_a_responsive_leader(monkeypatch) -> None:
     monkeypatch.setattr(module, "RESPONSE_TIMEOUT_S", 1.0)
     async with server() as leader:
@@ -705,7 +701,6 @@ class FreezingBuffer(list):
         self.member.freeze()
 
 
-@pytest.mark.slow
 async def test_a_write_that_may_still_be_in_transit_is_discarded_when_it_times_out(
     monkeypatch,
 ) -> None:

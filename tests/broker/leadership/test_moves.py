@@ -16,8 +16,6 @@ from dledger_py.remoting.commands.statistics import KeyValueTable
 from tests.broker.running_brokers import bodies, brokers, dial, pull, send
 from tests.polling import wait_until
 
-pytestmark = pytest.mark.slow
-
 
 @pytest.fixture(autouse=True)
 def short_pauses(monkeypatch):

@@ -77,7 +77,6 @@ async def three_members(folder) -> AsyncIterator[tuple[BrokerGroup, Member, list
         yield group, leader, await group.wait_followers()
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("is_local", [False, True])
 async def test_pipelined_sends_keep_their_order_through_every_transfer(tmp_path, is_local) -> None:
     async with three_members(tmp_path) as (group, leader, (member, other)), dial(member) as client:

@@ -246,7 +246,6 @@ class Member:
             await supervisor.serve()
 
 
-@pytest.mark.slow
 async def test_leadership_is_handed_over_only_once(autojump_clock) -> None:
     member = Member([None])
     start_s = trio.current_time()
@@ -264,7 +263,6 @@ async def test_a_member_with_a_wrong_clock_is_not_given_leadership(autojump_cloc
     assert [] == member.transfers
 
 
-@pytest.mark.slow
 async def test_handovers_to_a_member_that_does_not_take_over_back_off(
     autojump_clock,
 ) -> None:
@@ -309,7 +307,6 @@ async def test_a_change_of_preference_resets_the_back_off(autojump_clock) -> Non
 # --- a real group --------------------------------------------------------------------------------
 
 
-@pytest.mark.slow
 async def test_the_preferred_member_eventually_becomes_the_leader(tmp_path) -> None:
     async with brokers(tmp_path, 3, preferred_leader="n2") as group:
         await group.start()
@@ -318,7 +315,6 @@ async def test_the_preferred_member_eventually_becomes_the_leader(tmp_path) -> N
         assert "n2" == (await group.wait_leader()).node
 
 
-@pytest.mark.slow
 async def test_leadership_returns_to_the_preferred_member_after_an_outage(
     tmp_path, monkeypatch
 ) -> None:
@@ -336,7 +332,6 @@ async def test_leadership_returns_to_the_preferred_member_after_an_outage(
     assert failures >= 1
 
 
-@pytest.mark.slow
 @pytest.mark.usefixtures("instant_syncs")
 async def test_a_preferred_member_that_may_not_lead_does_not_stop_the_others(tmp_path) -> None:
     async with brokers(tmp_path, 3, preferred_leader="n1") as group:

@@ -108,7 +108,6 @@ async def check_lists(history: History, total) -> None:
             assert history.failed == {row.preview.encode(): row.time_ms for row in rows}
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(8))
 @pytest.mark.parametrize("kind", KINDS)
 async def test_consumers_receive_what_the_counts_promise(tmp_path, monkeypatch, kind, seed):

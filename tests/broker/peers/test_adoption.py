@@ -18,8 +18,6 @@ from dledger_py.remoting.commands.operations import GetBrokerRuntime
 from tests.broker.peers.growing_cluster import growing_cluster
 from tests.polling import wait_until
 
-pytestmark = pytest.mark.slow
-
 BILLING = GroupConfig(group_name="billing", retry_max_times=3)
 
 

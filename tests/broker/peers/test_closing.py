@@ -12,8 +12,6 @@ from dledger_py.remoting.commands.json_bodies import encode_body
 from tests.broker.peers.cluster import A, B, open_cluster
 from tests.polling import PATIENCE_S, wait_until
 
-pytestmark = pytest.mark.slow
-
 
 async def test_a_closed_group_stays_closed_until_it_is_reopened(tmp_path):
     async with open_cluster(tmp_path) as cluster:

@@ -60,7 +60,6 @@ async def age(cluster):
             times.update({key: changed_ms - 60_000 for key, changed_ms in times.items()})
 
 
-@pytest.mark.slow
 async def test_health_reports_each_difference_and_one_command_repairs_them(tmp_path, monkeypatch):
     async with two_groups(tmp_path, monkeypatch) as cluster:
         await cluster.ask(A, topic("Orders"))
@@ -94,7 +93,6 @@ async def test_health_reports_each_difference_and_one_command_repairs_them(tmp_p
         assert (await cluster.state(B)).users.get("shop") == state.users.get("shop")
 
 
-@pytest.mark.slow
 async def test_placement_and_defaults_are_not_differences(tmp_path, monkeypatch):
     async with two_groups(tmp_path, monkeypatch) as cluster:
         await cluster.ask(A, topic("Orders", 8, "+message.type=NORMAL"))
@@ -111,7 +109,6 @@ async def test_placement_and_defaults_are_not_differences(tmp_path, monkeypatch)
         assert [] == await cluster.notes()
 
 
-@pytest.mark.slow
 async def test_a_missed_deletion_is_repeated_after_confirmation(tmp_path, monkeypatch):
     async with two_groups(tmp_path, monkeypatch) as cluster:
         await cluster.ask(B, CreateGroup(), BILLING)
@@ -128,7 +125,6 @@ async def test_a_missed_deletion_is_repeated_after_confirmation(tmp_path, monkey
         assert (None, None) == (state.users.get("shop"), state.groups.get("billing"))
 
 
-@pytest.mark.slow
 async def test_the_operator_decides_what_the_times_do_not(tmp_path, monkeypatch):
     async with two_groups(tmp_path, monkeypatch) as cluster:
         await cluster.ask(B, *NEW_SECRET)
@@ -145,7 +141,6 @@ async def test_the_operator_decides_what_the_times_do_not(tmp_path, monkeypatch)
         assert (await cluster.state(A)).users.get("monitor")
 
 
-@pytest.mark.slow
 async def test_a_topic_that_cannot_be_repaired_does_not_block_the_rest(tmp_path, monkeypatch):
     async with two_groups(tmp_path, monkeypatch) as cluster:
         await cluster.ask(A, topic("Prices"))
@@ -158,7 +153,6 @@ async def test_a_topic_that_cannot_be_repaired_does_not_block_the_rest(tmp_path,
         assert ["topics"] == [note.split()[0] for note in await cluster.notes()]
 
 
-@pytest.mark.slow
 async def test_an_outdated_plan_or_a_silent_group_stops_a_repair(tmp_path, monkeypatch):
     monkeypatch.setattr(all_groups, "RETRY_TIMEOUT_FACTOR", 0)
     async with two_groups(tmp_path, monkeypatch) as cluster:
@@ -173,7 +167,6 @@ async def test_an_outdated_plan_or_a_silent_group_stops_a_repair(tmp_path, monke
             await definition_repair.plan(cluster.admin)
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("mode", ["enforcing", "disabled"])
 async def test_only_a_super_user_repairs_users_and_sees_no_secrets(tmp_path, monkeypatch, mode):
     async with two_groups(tmp_path, monkeypatch, size=3, mode=mode) as cluster:
@@ -196,7 +189,6 @@ async def test_only_a_super_user_repairs_users_and_sees_no_secrets(tmp_path, mon
         assert [] == await cluster.notes()
 
 
-@pytest.mark.slow
 async def test_a_plan_stays_valid_whichever_equal_copy_seems_newest(tmp_path, monkeypatch):
     async with two_groups(tmp_path, monkeypatch) as cluster:
         await cluster.add("broker-c")

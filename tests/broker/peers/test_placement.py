@@ -13,8 +13,6 @@ from tests.broker.peers.cluster import A, B, C, open_cluster
 from tests.broker.running_brokers import dial, send
 from tests.polling import PATIENCE_S, wait_until
 
-pytestmark = pytest.mark.slow
-
 
 async def create(cluster, how):
     client = await cluster.client()

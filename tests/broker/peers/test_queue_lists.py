@@ -19,8 +19,6 @@ from dledger_py.remoting.wire.codes import ResponseCode
 from tests.broker.peers.cluster import A, B, C, open_cluster
 from tests.polling import wait_until
 
-pytestmark = pytest.mark.slow
-
 KEYS = [f"key-{number}" for number in range(12)]
 
 

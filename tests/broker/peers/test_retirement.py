@@ -26,8 +26,6 @@ from tests.broker.running_brokers import brokers, dial
 from tests.broker.waiting.processes import Processes
 from tests.polling import wait_until
 
-pytestmark = pytest.mark.slow
-
 RETIRE = f"retireBrokerGroup -b {B} --route-wait 0 --json"
 HOUR_S = 3600
 

@@ -9,8 +9,6 @@ from dledger_py.remoting.commands.offsets import QueryConsumerOffset, UpdateCons
 from tests.broker.peers.cluster import A, B, open_cluster
 from tests.polling import wait_until
 
-pytestmark = pytest.mark.slow
-
 QUEUE = {"consumer_group": "workers", "topic": "jobs", "queue_id": 0}
 QUERY, COMMIT = QueryConsumerOffset(**QUEUE), UpdateConsumerOffset(**QUEUE, commit_offset=0)
 

@@ -39,7 +39,6 @@ def lease_on(member):
     return checkpoint
 
 
-@pytest.mark.slow
 async def test_the_delivery_to_a_consumer_that_dies_is_marked_as_interrupted(group):
     leader, (follower, _other) = await group.wait_leader(), await group.wait_followers()
     async with consumer_on(follower) as consumer:
@@ -59,7 +58,6 @@ async def test_the_messages_of_a_consumer_that_leaves_are_available_immediately(
         assert [b"0"] == (await popped(consumer, poll_time=15_000)).bodies
 
 
-@pytest.mark.slow
 async def test_a_worker_keeps_its_lease_while_it_is_silent_and_its_polls_are_heard(group):
     leader, (follower, _other) = await group.wait_leader(), await group.wait_followers()
     async with consumer_on(follower) as worker:
@@ -73,7 +71,6 @@ async def test_a_worker_keeps_its_lease_while_it_is_silent_and_its_polls_are_hea
         assert await group.wait_until(lambda: owned_pops.held_until_ms > held_until_ms)
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("stops", [False, True], ids=["sends them away", "stops"])
 async def test_a_follower_that_closes_its_connections_reports_no_deaths(group, stops):
     leader, (follower, _other) = await group.wait_leader(), await group.wait_followers()
@@ -92,7 +89,6 @@ async def test_a_follower_that_closes_its_connections_reports_no_deaths(group, s
     assert 0 == lease_on(leader).deaths
 
 
-@pytest.mark.slow
 async def test_a_pop_on_a_follower_stops_waiting_when_an_ordered_lease_expires(group):
     leader, (follower, _other) = await group.wait_leader(), await group.wait_followers()
     async with consumer_on(follower) as consumer:
@@ -105,7 +101,6 @@ async def test_a_pop_on_a_follower_stops_waiting_when_an_ordered_lease_expires(g
     assert got.reply.pop_time < started_ms + 15_000
 
 
-@pytest.mark.slow
 async def test_an_ordered_pop_on_a_follower_gets_the_message_that_an_acknowledgement_frees(group):
     follower, _other = await group.wait_followers()
     async with consumer_on(follower) as consumer, trio.open_nursery() as nursery:
@@ -121,7 +116,6 @@ async def test_an_ordered_pop_on_a_follower_gets_the_message_that_an_acknowledge
         assert [b"next"] == (await popped(consumer, order=True, poll_time=15_000)).bodies
 
 
-@pytest.mark.slow
 async def test_a_busy_worker_learns_of_an_idle_one_on_another_member(tmp_path, reserved_port):
     async with (
         brokers(tmp_path, 3, drain_ms=0, stable_address=f"127.0.0.1:{reserved_port}") as group,

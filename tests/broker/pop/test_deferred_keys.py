@@ -83,7 +83,6 @@ def test_no_key_is_deferred_below_level_7(harness):
     assert [] == harness.pop_keyed().bodies
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(12))
 def test_each_key_stays_complete_and_in_order(harness, seed):
     random, sent, done, in_flight = Random(seed), defaultdict(list), defaultdict(list), []

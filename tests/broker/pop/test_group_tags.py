@@ -33,7 +33,6 @@ def heartbeat(tags: str) -> bytes:
     return encode_heartbeat(HeartbeatData(client_id=tags[:20], consumer_data_set=(data,)))
 
 
-@pytest.mark.slow
 async def test_a_tag_survives_a_restart_of_every_member(tmp_path) -> None:
     async with brokers(tmp_path, 3) as group:
         await group.start()
@@ -217,7 +216,6 @@ def test_the_backlog_of_a_connected_consumer_does_not_reach_another_one(harness)
     assert 70 == len(drain(harness, exp="b"))
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("limit", [("PASSED_MAX", 30), ("PASSED_BYTES_MAX", 8_000)], ids=str)
 def test_a_retry_passes_the_backlog_of_a_connected_consumer_gradually(harness, monkeypatch, limit):
     monkeypatch.setattr(setting_aside, *limit)

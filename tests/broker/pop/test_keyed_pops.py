@@ -186,7 +186,6 @@ def reset_to(offset):
     return ResetOffsets(group=GROUP, topic="orders", timestamp=0, queue_id=0, offset=offset)
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("ending", ["ack", "release", "expiry"])
 @pytest.mark.parametrize("is_keyed", [False, True])
 @pytest.mark.parametrize(

@@ -210,7 +210,6 @@ def test_an_acknowledgement_during_a_paused_search_is_noticed(harness, monkeypat
     assert [delivery.body for delivery in lite_deliveries(client.answers[0])] == [b"a2"]
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("first", [1, 63, 64, 65, 128, 139, 140])
 async def test_a_pop_skips_exactly_the_trimmed_messages(harness, first):
     harness.send_lite(" ".join(f"a{number}" for number in range(140)))

@@ -94,7 +94,6 @@ def run_history(harness, rng, *, send, pop, ack, change, trim, reset=None):
             model.remove(body)
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(12))
 def test_keyed_pops_deliver_every_message_group_in_order(tmp_path, monkeypatch, seed):
     harness, rng = OrderingHarness(tmp_path).populate(), random.Random(seed)
@@ -152,7 +151,6 @@ def test_keyed_pops_deliver_every_message_group_in_order(tmp_path, monkeypatch, 
     )
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(12))
 def test_lite_pops_deliver_every_lite_topic_in_order(tmp_path, seed):
     attributes = {"sub_wildcard": "true"} if seed % 2 else {}
@@ -185,7 +183,6 @@ def test_lite_pops_deliver_every_lite_topic_in_order(tmp_path, seed):
     )
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(12))
 def test_waiting_retries_stall_nothing_and_keep_their_delay_when_the_mode_changes(tmp_path, seed):
     harness, rng = OrderingHarness(tmp_path).populate(), random.Random(seed)

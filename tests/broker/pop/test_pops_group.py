@@ -22,7 +22,6 @@ async def redelivered(group: BrokerGroup, leader: Member, count: int) -> None:
     await group.wait_until(lambda: queues.next_offset(RETRIES, 0) == count)
 
 
-@pytest.mark.slow
 @pytest.mark.usefixtures("full_responses")
 async def test_messages_in_flight_survive_a_leader_change(tmp_path) -> None:
     """Messages are acknowledged before the change, after it, or not at all."""
@@ -95,7 +94,6 @@ async def test_a_follower_holds_a_pop_until_a_message_arrives(tmp_path) -> None:
     assert "1" == waiting
 
 
-@pytest.mark.slow
 async def test_messages_in_flight_survive_a_restart_of_all_members(tmp_path) -> None:
     async with brokers(tmp_path, 3) as group:
         await group.start()

@@ -100,7 +100,6 @@ def test_a_pull_is_not_filtered_by_the_tags_of_a_pop_consumer(tmp_path) -> None:
     assert [b"b", b"a"] == [record.body for record in decode_records(harness.ask(pull).body)]
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("order_by", ["queue", "message_group"])
 def test_a_tag_that_only_push_consumers_have_blocks_no_queue(rocketmq, order_by) -> None:
     rocketmq.create_topic("Orders", queues=2)

@@ -33,7 +33,6 @@ def release(handle, after_ms=0, reason="unknown task"):
     )
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("old_member", [0, 2], ids=["leader", "other follower"])
 async def test_a_pop_on_a_follower_receives_what_another_consumer_returns(tmp_path, old_member):
     async with brokers(tmp_path, 3) as group:

@@ -7,8 +7,6 @@ from dledger_py.remoting.commands.topics import CreateTopic
 from tests.broker.pop.pop_requests import LONG_MS, acknowledge, popped, populate
 from tests.broker.running_brokers import brokers, dial, send
 
-pytestmark = pytest.mark.slow
-
 
 @pytest.fixture(params=["leader", "follower"])
 async def member(request, tmp_path):

@@ -57,7 +57,6 @@ def make_suspects(harness, words: str, deaths: int = ALONE_DEATHS, **how) -> Non
 JOBS = " ".join(f"{letter}0" for letter in "abcdefghijklXmnopqrstuvw")
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("mode", ["unordered", "keyed"])
 @pytest.mark.parametrize(("deaths", "size"), [(2, 24), (3, 8)])
 def test_suspects_run_in_cohorts_beside_other_messages(harness, mode, deaths, size):
@@ -90,7 +89,6 @@ def test_a_suspect_whose_record_is_not_cached_is_still_alone(harness):
     assert PopResult(harness.client.answers[-1]).reply.suspect
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("how", MODES.values(), ids=MODES)
 @pytest.mark.parametrize("supply", [0, 12], ids=["one fatal message", "a steady supply"])
 def test_no_innocent_message_loses_an_attempt(harness, how, supply):

@@ -451,7 +451,6 @@ def test_loading_a_log_without_messages_leaves_the_cache_empty(log) -> None:
     assert 0 == len(loaded_from(Log(), 10))
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("small", [0, 2000])
 def test_only_a_few_large_entries_are_loaded_at_a_time(log, small: int) -> None:
     read: list[int] = []

@@ -204,7 +204,6 @@ async def test_an_unreadable_log_stops_the_member(error, kind) -> None:
     assert type(fail_stop_in(raised.value)) is kind
 
 
-@pytest.mark.slow
 async def test_a_new_leader_does_not_respond_to_clients_until_the_cache_is_loaded(
     tmp_path, monkeypatch
 ) -> None:

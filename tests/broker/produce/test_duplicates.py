@@ -275,7 +275,6 @@ def test_a_duplicate_is_rejected_like_its_pending_original(harness) -> None:
     assert (0, 0, 2) == counted(harness)
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("stage", ["gathered", "proposed", "stored", "cold"])
 @pytest.mark.parametrize("changed", ["body", "tag"])
 @pytest.mark.parametrize("contents", ["aba", "aabbaa", "abab", "abcb"])

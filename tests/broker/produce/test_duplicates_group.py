@@ -35,7 +35,6 @@ def pending_halves(group: BrokerGroup) -> set[int]:
     }
 
 
-@pytest.mark.slow
 async def test_a_new_leader_detects_duplicates_of_messages_stored_by_the_old_one(tmp_path) -> None:
     async with brokers(tmp_path, 3) as group:
         await group.start()
@@ -60,7 +59,6 @@ async def test_a_new_leader_detects_duplicates_of_messages_stored_by_the_old_one
     )
 
 
-@pytest.mark.slow
 async def test_a_new_leader_matches_only_the_newest_content_of_an_id(tmp_path) -> None:
     async with brokers(tmp_path, 3) as group:
         await group.start()
@@ -78,7 +76,6 @@ async def test_a_new_leader_matches_only_the_newest_content_of_an_id(tmp_path) -
             assert 5 == await count_stored(client)
 
 
-@pytest.mark.slow
 async def test_leader_changes_do_not_cause_duplicates(tmp_path) -> None:
     async with brokers(tmp_path, 3) as group:
         await group.start()
@@ -98,7 +95,6 @@ async def test_leader_changes_do_not_cause_duplicates(tmp_path) -> None:
     assert 3 == stored
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("size", [1, 3])
 async def test_a_member_started_from_a_snapshot_detects_duplicates(tmp_path, size) -> None:
     async with brokers(tmp_path, size) as group:
@@ -127,7 +123,6 @@ async def test_deduplication_can_be_disabled_in_the_settings(tmp_path) -> None:
     assert member.broker.context.deduplication_cache is None
 
 
-@pytest.mark.slow
 async def test_a_member_that_installed_a_snapshot_detects_duplicates(tmp_path, monkeypatch) -> None:
     """The others have trimmed the entries that the member is missing.
 

@@ -172,7 +172,6 @@ WORDS = st.sampled_from(
 TEXTS = st.lists(WORDS | st.sampled_from([b"\x01", b"\x02"]), max_size=14).map(b"".join)
 
 
-@pytest.mark.slow
 @settings(
     deadline=None,
     max_examples=3 * settings.default.max_examples,

@@ -98,14 +98,12 @@ def test_both_paths_store_and_respond_to_a_common_send_identically(pair) -> None
     assert (3, 100_002) == (pair.fast_path.rates.put.total, pair.fast_path.rates.put_bytes.total)
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("changed", COMMON.values(), ids=COMMON)
 def test_the_fast_path_handles_common_messages(pair, changed) -> None:
     pair.send(common_send() | changed)
     assert 1 == pair.taken
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("changed", SPECIAL.values(), ids=SPECIAL)
 def test_the_fast_path_leaves_special_messages_to_the_handler(pair, changed) -> None:
     pair.send(common_send() | changed)
@@ -293,7 +291,6 @@ WORDS = st.sampled_from(
 TEXTS = st.lists(WORDS | st.sampled_from(["\x01", "\x02"]), max_size=14).map("".join)
 
 
-@pytest.mark.slow
 @settings(
     deadline=None,
     max_examples=3 * settings.default.max_examples,
@@ -305,7 +302,6 @@ def test_both_paths_store_any_properties_identically(pair, text, queue, flags) -
     pair.send(common_send() | {"i": text + "\x02UNIQ_KEY\x01U9\x02"})
 
 
-@pytest.mark.slow
 @settings(
     deadline=None,
     suppress_health_check=[HealthCheck.function_scoped_fixture],

@@ -42,7 +42,6 @@ def harness(tmp_path) -> BrokerHarness:
     return harness
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("code", [10, 310])
 @pytest.mark.parametrize("kind", MESSAGES)
 @pytest.mark.parametrize("wanted", [*MESSAGES, "MIXED", "UNSPECIFIED"])

@@ -97,7 +97,6 @@ def test_a_flood_to_a_retry_topic_is_stored_at_the_quota(broker, how):
     assert any(is_throttled(answer.code, answer.remark) for answer in shop.answers)
 
 
-@pytest.mark.slow
 @returns
 @pytest.mark.parametrize("read", [pull(), pop()], ids=["pull", "pop"])
 @pytest.mark.parametrize("body", [b"x", BODY], ids=["small", "large"])
@@ -134,7 +133,6 @@ def test_a_message_cannot_be_returned_over_and_over(broker, shop, give_back):
     assert Code.SYSTEM_BUSY == shop.answers[-1].code or broker.context.quotas.busy
 
 
-@pytest.mark.slow
 @returns
 @pytest.mark.parametrize("receive_quota", [None, 10**9])
 def test_returns_are_limited_for_a_user_without_a_receive_quota(

@@ -85,7 +85,6 @@ def team(broker):
     return user(broker, *TEAM)
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("name", REQUESTS)
 def test_changing_a_quota_needs_update_on_the_cluster(broker, team, name):
     answer = broker.ask(*REQUESTS[name], by=team)

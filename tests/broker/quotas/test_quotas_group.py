@@ -44,7 +44,6 @@ async def exceed_quota(mq, timeout_s):
     return raised.value
 
 
-@pytest.mark.slow
 async def test_the_command_line_sets_lists_and_clears_the_quotas_that_clients_meet():
     async with open_cluster() as cluster, connect(cluster.address) as mq:
         admin, cli = Admin(cluster.address, PATIENCE_S), partial(run, cluster.address)
@@ -81,7 +80,6 @@ async def test_the_command_line_sets_lists_and_clears_the_quotas_that_clients_me
             assert text in await cli(line, exit_code)
 
 
-@pytest.mark.slow
 async def test_the_quota_of_a_user_survives_a_leader_change(tmp_path):
     ClusterKeys.create(key_file := tmp_path / "key")
     settings = {"access.mode": "enforcing", "access.key_file": str(key_file)}
@@ -102,7 +100,6 @@ async def test_the_quota_of_a_user_survives_a_leader_change(tmp_path):
         assert ("shop", 1, True) == (status.name, status.bytes_per_second, status.is_throttled)
 
 
-@pytest.mark.slow
 async def test_an_import_restores_the_quotas_of_users_and_needs_the_permission(tmp_path):
     ClusterKeys.create(key_file := tmp_path / "key")
     settings = {"access.mode": "enforcing", "access.key_file": str(key_file)}
@@ -135,7 +132,6 @@ async def test_an_import_restores_the_quotas_of_users_and_needs_the_permission(t
             await definitions.plan(admin, from_text(text))
 
 
-@pytest.mark.slow
 async def test_a_query_by_key_counts_against_the_receive_quota_of_its_user(tmp_path):
     async with open_site(tmp_path, secured=True) as site:
         await site.create_topic()
@@ -149,7 +145,6 @@ async def test_a_query_by_key_counts_against_the_receive_quota_of_its_user(tmp_p
                 await query(connection, "orders", "k")
 
 
-@pytest.mark.slow
 async def test_a_grpc_consumer_can_dead_letter_a_message_but_not_fill_the_log(tmp_path):
     async with open_site(tmp_path, secured=True) as site:
         await site.create_topic()

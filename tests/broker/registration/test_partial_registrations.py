@@ -115,7 +115,6 @@ async def test_a_table_that_is_larger_than_a_frame_is_registered_in_parts(
             assert [6] == [queues.perm for queues in (await admin.topic_route(topic)).queue_datas]
 
 
-@pytest.mark.slow
 def test_every_registration_of_a_full_table_with_long_names_fits_in_a_frame():
     topics = Topics()
     topics.put([TopicConfig(name=f"%RETRY%{number:0248}") for number in range(30_000)], 0)

@@ -56,7 +56,6 @@ async def route(port: int, topic: str, wanted) -> dict[str, str]:
                     return broker["brokerAddrs"]
 
 
-@pytest.mark.slow
 async def test_the_leader_registers_as_id_0_and_followers_use_their_own_ids(tmp_path) -> None:
     ports = PortReservations()
     port = ports.reserve_any()
@@ -103,7 +102,6 @@ async def test_a_restarted_name_server_receives_a_full_registration(tmp_path) ->
     assert 1 == registered
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("is_expired", [False, True])
 async def test_a_member_knows_when_it_has_entered_the_routes(tmp_path, monkeypatch, is_expired):
     if is_expired:
@@ -149,7 +147,6 @@ class HeldNameServer(FakeServer):
             await peer.send(encode_response(frame, 0))
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("topic", CREATING)
 async def test_topic_creation_completes_once_the_name_server_knows_the_topic(
     tmp_path, topic, monkeypatch
@@ -232,7 +229,6 @@ async def test_a_follower_never_registers_as_the_leader(tmp_path) -> None:
     assert 9 == table["dataVersion"]["stateVersion"]
 
 
-@pytest.mark.slow
 async def test_a_separately_founded_group_cannot_take_the_name_of_an_existing_one(tmp_path) -> None:
     """Both groups have one member and the same names. Only their data directories differ."""
     ports = PortReservations()
@@ -264,7 +260,6 @@ async def test_a_separately_founded_group_cannot_take_the_name_of_an_existing_on
     assert {"0": second.broker.context.config.advertised} == free
 
 
-@pytest.mark.slow
 async def test_a_copy_of_a_broker_does_not_take_over_the_clients_of_the_original(tmp_path) -> None:
     ports = PortReservations()
     port = ports.reserve_any()
@@ -292,7 +287,6 @@ async def test_a_copy_of_a_broker_does_not_take_over_the_clients_of_the_original
     assert "so one is a copy" in reason
 
 
-@pytest.mark.slow
 async def test_all_members_of_a_group_register_the_same_data_directories(tmp_path) -> None:
     async with brokers(tmp_path, 3) as group:
         await group.start()

@@ -69,7 +69,6 @@ def log_bytes(member, folder):
     return member.broker.context.ledger.log.end_position - first_position(folder)
 
 
-@pytest.mark.slow
 async def test_a_busy_topic_does_not_push_out_unread_orders(tmp_path):
     async with open_group(tmp_path, 3) as (group, session):
         await session.put_topic("Orders", UNTIL_CONSUMED)
@@ -90,7 +89,6 @@ async def test_a_busy_topic_does_not_push_out_unread_orders(tmp_path):
                 assert list(range(20)) == await Session(member, client).read("Orders")
 
 
-@pytest.mark.slow
 async def test_a_reminder_for_tomorrow_does_not_hold_the_log(tmp_path):
     async with open_group(tmp_path) as (group, session):
         tomorrow = properties.encode({"TIMER_DELAY_SEC": "86400", "UNIQ_KEY": "U1"})
@@ -219,7 +217,6 @@ async def test_an_open_transaction_moves_to_the_archive(session):
     assert [1] == [chunk.messages for chunk in session.state.archive.of_topic(HALF_TOPIC)]
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("change", ["rule", "pop", "offset", "deletion"])
 async def test_a_change_during_the_copy_loses_nothing(session, monkeypatch, change):
     await session.put_topic("Kept", FOREVER)
@@ -265,7 +262,6 @@ async def test_a_failing_store_delays_the_trim_and_loses_nothing(session, monkey
     assert ([0, 1, 2], None) == (await session.read("Orders"), health.trimming_delay)
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("limit", ["step", "chunk"])
 async def test_a_long_range_is_copied_in_steps_windows_and_commands(session, monkeypatch, limit):
     if limit == "step":

@@ -146,7 +146,6 @@ def file_with(rules):
     return json.dumps({"topicConfigTable": table})
 
 
-@pytest.mark.slow
 async def test_every_tool_counts_the_retries_that_removing_a_rule_deletes():
     async with open_retries("Orders") as site, open_console(site.admin.name_servers[0]) as port:
         with pytest.raises(retention.WouldDelete, match=r"10 messages .*, including 10 retries"):
@@ -227,7 +226,6 @@ async def test_messages_are_counted_exactly_in_a_chunk_with_gaps(monkeypatch):
         assert [3, 1, 0, 5] == [*map(count, [(0, 3), (3, 19), (4, 19), (0, 20)])]
 
 
-@pytest.mark.slow
 @pytest.mark.sampled(1)
 @pytest.mark.parametrize("seed", range(4))
 async def test_a_preview_matches_what_the_change_deletes(seed):
@@ -271,7 +269,6 @@ async def test_a_preview_matches_what_the_change_deletes(seed):
             assert site.reported() - reported == unread
 
 
-@pytest.mark.slow
 async def test_an_export_restores_every_rule_in_an_empty_cluster():
     rules = {"Orders": "until consumed, 14d", "%DLQ%billing": "30d", "%DLQ%gone": "forever"}
     async with open_site() as site:

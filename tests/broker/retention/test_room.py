@@ -31,8 +31,6 @@ from tests.broker.running_brokers import send
 from tests.monitoring.scraping import scrape
 from tests.polling import wait_until
 
-pytestmark = pytest.mark.slow
-
 DAY_MS = 86_400_000
 SHORT = 2 * FLOOR_BYTES - 100
 FULL = FLOOR_BYTES - 100

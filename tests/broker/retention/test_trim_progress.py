@@ -51,7 +51,6 @@ def during_replication(monkeypatch, action):
     before_each(monkeypatch, Proposer, "commit", action, lambda c: isinstance(c, TrimMessages))
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(
     ("level", "moment"),
     [(TOPIC_GUARDS, during_uploads), (TOPIC_GUARDS, during_replication), (ARCHIVE, during_uploads)],
@@ -64,7 +63,6 @@ async def test_new_topics_with_rules_do_not_repeat_an_upload(broker, monkeypatch
     assert ({"Kept": 1}, "abc") == (broker.bucket.uploads, await broker.read("Kept"))
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("moment", [during_uploads, during_replication])
 @pytest.mark.parametrize("change", ["rule", "reset", "commit"])
 async def test_a_topic_that_keeps_changing_is_copied_whole(broker, monkeypatch, moment, change):
@@ -119,7 +117,6 @@ async def test_pops_in_one_queue_after_another_do_not_starve_a_trim(broker, monk
     assert {"Kept": 1} == broker.bucket.uploads
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("moment", ["copy", "upload"])
 async def test_topics_that_are_re_created_do_not_starve_a_trim(broker, monkeypatch, moment):
     for number in range(1, 7):
@@ -173,7 +170,6 @@ async def test_one_failed_upload_is_repeated_without_the_others(broker):
     assert [1] * 8 + [2] == sorted(broker.bucket.uploads.values())
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("failing", ["A", "Z"])
 async def test_the_other_chunks_are_kept_while_one_upload_always_fails(broker, failing):
     for topic in "ABCDEFGZ":

@@ -38,8 +38,6 @@ from tests.broker.retention.sessions import Session
 from tests.broker.running_brokers import brokers, dial
 from tests.polling import wait_until
 
-pytestmark = pytest.mark.slow
-
 
 @pytest.fixture(autouse=True)
 def checks_on_request(monkeypatch):

@@ -28,8 +28,6 @@ from dledger_py.remoting.commands.statistics import KeyValueTable
 from tests.broker.running_brokers import BrokerGroup, Member, brokers, dial, send
 from tests.polling import PATIENCE_S, wait_until
 
-pytestmark = pytest.mark.slow
-
 LOW, HIGH = 20_000, 1_000_000
 
 

@@ -109,7 +109,6 @@ async def test_allowing_automatic_topics_creates_the_template_topic(tmp_path: Pa
         assert 2 == topics.get("orders").read_queues == topics.get("TBW102").read_queues
 
 
-@pytest.mark.slow
 async def test_a_changed_setting_reaches_every_member_and_survives_a_restart(
     tmp_path: Path,
 ) -> None:
@@ -147,7 +146,6 @@ async def test_automatic_creation_of_groups_can_be_changed(tmp_path: Path) -> No
     assert not broker.context.config.auto_create_groups
 
 
-@pytest.mark.slow
 async def test_a_member_that_missed_a_change_of_the_disk_floor_is_reported(tmp_path: Path) -> None:
     async with brokers(tmp_path, 3) as group:
         leader = await started(group)
@@ -193,7 +191,6 @@ async def test_a_rejected_change_changes_nothing(tmp_path: Path) -> None:
         assert not (tmp_path / "n0" / "settings.json").exists()
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(
     "text", ['{"maxMessageSize":"9","newer":"1","transactionCheckMax":"0"}', "torn {", "[1]", ""]
 )
@@ -209,7 +206,6 @@ async def test_a_missing_or_incompatible_settings_file_does_not_prevent_startup(
     assert "15" == found["transactionCheckMax"]
 
 
-@pytest.mark.slow
 async def test_the_leader_is_the_broker_with_id_0(tmp_path: Path) -> None:
     """As on name servers, this does not depend on which node is the leader."""
     async with brokers(tmp_path, 3) as group:

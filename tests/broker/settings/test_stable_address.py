@@ -169,7 +169,6 @@ async def test_the_leader_probe_checks_one_named_group_or_all_groups(path, statu
     assert 503 == (await Endpoint().respond(path))[0]
 
 
-@pytest.mark.slow
 async def test_a_stopping_leader_fails_its_probes_and_serves_while_it_drains(tmp_path) -> None:
     async with stable_group(tmp_path, drain_ms=400) as group:
         leader = await group.wait_leader()
@@ -202,7 +201,6 @@ async def test_a_member_stays_ready_while_all_name_servers_are_down(tmp_path) ->
 # --- shared clients ------------------------------------------------------------------------------
 
 
-@pytest.mark.slow
 async def test_consumers_on_different_members_see_each_other_join_and_leave(tmp_path) -> None:
     notified = trio.Event()
 
@@ -227,7 +225,6 @@ async def test_consumers_on_different_members_see_each_other_join_and_leave(tmp_
     assert pulled.body
 
 
-@pytest.mark.slow
 async def test_consumers_outlive_their_member_until_they_unregister_elsewhere(tmp_path) -> None:
     async with stable_group(tmp_path) as group:
         leader = await group.wait_leader()
@@ -249,7 +246,6 @@ async def test_consumers_outlive_their_member_until_they_unregister_elsewhere(tm
     assert pulled.body
 
 
-@pytest.mark.slow
 async def test_the_leader_reaches_the_clients_of_a_follower(tmp_path) -> None:
     checks: list[Frame] = []
 
@@ -275,7 +271,6 @@ async def test_the_leader_reaches_the_clients_of_a_follower(tmp_path) -> None:
     assert b"running" == info.body
 
 
-@pytest.mark.slow
 async def test_the_leader_knows_whether_a_followers_producer_ignores_checks(tmp_path) -> None:
     async with stable_group(tmp_path) as group:
         leader, (follower, _) = await group.wait_leader(), await group.wait_followers()
@@ -305,7 +300,6 @@ async def test_a_consumer_pulls_again_after_a_load_balancer_cut_its_connection(t
 # --- lost pulls ----------------------------------------------------------------------------------
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(
     ("language", "has_queried", "restarts"),
     [("GO", False, True), ("CPP", False, False), ("GO", True, False), ("JAVA", False, False)],
@@ -333,7 +327,6 @@ async def test_a_consumer_that_may_have_lost_pulls_is_made_to_rebalance(
     assert ("c1",) == other_ids.consumer_id_list
 
 
-@pytest.mark.slow
 async def test_a_go_consumer_is_not_notified_after_a_planned_shutdown(tmp_path) -> None:
     async with stable_group(tmp_path) as group:
         leader, (follower, _) = await group.wait_leader(), await group.wait_followers()
@@ -353,7 +346,6 @@ async def test_a_go_consumer_is_not_notified_after_a_planned_shutdown(tmp_path) 
 # --- planned shutdowns ----------------------------------------------------------------------------
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(
     ("language", "version", "code"),
     [
@@ -384,7 +376,6 @@ async def test_a_stopping_member_rejects_the_next_pull_and_resets_the_connection
     assert (ResponseCode.PULL_NOT_FOUND, code, code) == (ended.code, refused.code, last.code)
 
 
-@pytest.mark.slow
 async def test_a_member_isolated_from_its_group_disconnects_its_clients(
     tmp_path, monkeypatch
 ) -> None:
@@ -406,7 +397,6 @@ async def test_a_member_isolated_from_its_group_disconnects_its_clients(
             assert ResponseCode.SUCCESS == (await client.call(Heartbeat(), heartbeat_of("c1"))).code
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("connected_to", ["leader", "successor", "third"])
 @pytest.mark.usefixtures("patient_handovers")
 async def test_pipelined_sends_succeed_in_order_during_a_handover(tmp_path, connected_to) -> None:
@@ -447,7 +437,6 @@ async def test_pipelined_sends_succeed_in_order_during_a_handover(tmp_path, conn
     assert [r.opaque for r in responses] == [int(r.fields["queueOffset"]) for r in responses]
 
 
-@pytest.mark.slow
 async def test_a_successor_loads_its_deduplication_cache_before_it_leads(tmp_path) -> None:
     ids = {body: props.encode({props.UNIQ_KEY: body.decode()}) for body in (b"before", b"between")}
     roles_when_loaded = []
@@ -467,7 +456,6 @@ async def test_a_successor_loads_its_deduplication_cache_before_it_leads(tmp_pat
     assert [before.header, between.header] == [reply.header for reply in repeated]
 
 
-@pytest.mark.slow
 async def test_a_prepared_member_drops_its_cache_if_no_handover_follows(tmp_path, monkeypatch):
     monkeypatch.setattr(deduplication_loader, "PREPARE_TIMEOUT_S", 0.05)
     async with stable_group(tmp_path) as group:
@@ -480,7 +468,6 @@ async def test_a_prepared_member_drops_its_cache_if_no_handover_follows(tmp_path
         )
 
 
-@pytest.mark.slow
 async def test_the_leader_knows_what_a_follower_has_delivered(tmp_path, monkeypatch) -> None:
     monkeypatch.setattr(sharing, "LONG_POLL_WAIT_S", 0.02)
     monkeypatch.setattr(sharing, "PULLED_INTERVAL_S", 0)

@@ -17,7 +17,6 @@ from tests.broker.state.example_commands import EXAMPLES, Entry, log_of, payload
 logs = st.lists(payloads, max_size=25)
 
 
-@pytest.mark.slow
 @given(logs)
 def test_equal_logs_give_equal_states(log: list[bytes]) -> None:
     first, other = ReplicatedState(), ReplicatedState()

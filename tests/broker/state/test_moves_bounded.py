@@ -115,7 +115,6 @@ def test_a_recall_is_freed_an_hour_after_its_time(monkeypatch) -> None:
     assert table.recall("orders", "b", 9 * HOUR_MS, LEVEL) is None
 
 
-@pytest.mark.slow
 def test_half_a_million_recalls_use_little_memory() -> None:
     table = Recalls()
     for number in range(500_000):

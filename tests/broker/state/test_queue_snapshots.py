@@ -110,10 +110,9 @@ def check_seed(seed, topic):
         restored, _point = restore_snapshot(encode_snapshot(state, AT))
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("topic", [TOPIC, RETRY_TOPIC])
-def test_a_member_that_restarts_after_every_command_keeps_the_same_state(topic):
-    for seed in range(200):
+def test_a_member_that_restarts_after_every_command_keeps_the_same_state(topic, sample):
+    for seed in sample(range(200), 40):
         check_seed(seed, topic)
 
 

@@ -262,7 +262,6 @@ def test_a_restored_state_behaves_like_the_original(
     assert original.state_digest() == restored.state_digest()
 
 
-@pytest.mark.slow
 @given(logs, logs, logs)
 def test_adopting_a_restored_state_keeps_the_same_table_objects(
     overgrown: list[bytes], before: list[bytes], after: list[bytes]
@@ -533,7 +532,6 @@ def test_a_row_larger_than_a_chunk_gets_its_own_section(
     assert machine.state() == restore_snapshot(data)[0].state()
 
 
-@pytest.mark.slow
 def test_every_flipped_bit_is_detected() -> None:
     data = encode_snapshot(example(), AT)
     for at in range(len(data)):
@@ -543,7 +541,6 @@ def test_every_flipped_bit_is_detected() -> None:
             restore_snapshot(damaged)
 
 
-@pytest.mark.slow
 def test_every_truncation_is_detected() -> None:
     data = encode_snapshot(example(), AT)
     for length in range(len(data)):

@@ -63,7 +63,6 @@ DELETIONS = {
 }
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("topic", ["t", "%RETRY%g", "%RETRY%g+t"])
 @pytest.mark.parametrize("deletion", DELETIONS)
 def test_only_the_rule_that_applies_to_a_topic_invalidates_its_deletion(topic, deletion):

@@ -511,7 +511,6 @@ def test_without_checkpoints_deleted_topics_are_not_set_aside(
 MOMENTS = 26
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("when", ["before writing", "while writing", *range(MOMENTS)])
 @pytest.mark.parametrize("recreated", [0, 1, 9])
 def test_topics_may_be_deleted_at_any_moment_of_a_checkpoint(

@@ -100,7 +100,6 @@ async def test_a_message_is_found_as_soon_as_it_is_acknowledged(tmp_path) -> Non
     } == answers
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(
     "fields,code",
     [
@@ -212,7 +211,6 @@ async def test_a_follower_finds_the_messages_it_has_applied(tmp_path) -> None:
     assert [[b"m"], [b"m"]] == answers
 
 
-@pytest.mark.slow
 async def test_the_index_finds_messages_beyond_the_unindexed_part(
     tmp_path, small_index, monkeypatch
 ) -> None:
@@ -250,7 +248,6 @@ def names_in(folder) -> list[str]:
     return sorted(path.name for path in folder.iterdir())
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("damage", ["none", "body", "header", "missing", "unfinished"])
 async def test_startup_reuses_key_files_and_rebuilds_corrupt_ones(
     tmp_path, small_index, damage
@@ -306,7 +303,6 @@ async def test_a_key_index_that_cannot_be_written_does_not_stop_the_broker(
     assert member.error is None
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("indexed", [False, True])
 async def test_older_messages_are_returned_page_by_page(tmp_path, small_index, indexed) -> None:
     """This includes messages from one batch, which share a timestamp."""

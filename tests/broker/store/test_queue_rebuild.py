@@ -322,7 +322,6 @@ def test_trimmed_queues_start_at_the_offsets_in_the_state(tmp_path) -> None:
     assert (5, 5) == (queues.min_offset("a", 4), queues.next_offset("a", 4))
 
 
-@pytest.mark.slow
 async def test_a_member_that_fell_behind_serves_the_same_messages_as_the_others(tmp_path) -> None:
     """The member stops, copies the log and state from a peer, and rebuilds its queues."""
     ledger = {"election_timeout_ms": 10_000, "heartbeat_ms": 40, "segment_size_bytes": 2000}

@@ -40,7 +40,6 @@ async def bodies_everywhere(group: BrokerGroup) -> list[list[bytes]]:
     return found
 
 
-@pytest.mark.slow
 async def test_a_half_message_survives_a_leader_change(tmp_path) -> None:
     async with brokers(tmp_path, 3) as group:
         await group.start()
@@ -96,7 +95,6 @@ def response_to(check: CheckTransactionState) -> EndTransaction:
     )
 
 
-@pytest.mark.slow
 async def test_the_response_to_a_check_takes_effect_on_the_next_leader(
     tmp_path, monkeypatch
 ) -> None:

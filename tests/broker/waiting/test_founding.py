@@ -35,7 +35,6 @@ def in_groups(config: BrokerConfig, **others: dict[str, str]) -> BrokerConfig:
     return evolve(config, members={}, groups=groups)
 
 
-@pytest.mark.slow
 async def test_founders_found_their_group_once(tmp_path) -> None:
     async with open_processes(tmp_path, 3, join_wait_ms=0) as processes:
         configs = [in_groups(processes.config(name, *FOUNDERS)) for name in FOUNDERS]
@@ -62,7 +61,6 @@ async def test_founders_found_their_group_once(tmp_path) -> None:
         assert [True, True] == [processes[name].context.watch.is_waiting for name in ("n0", "n1")]
 
 
-@pytest.mark.slow
 async def test_a_process_that_has_seen_its_group_waits_even_after_join_is_unset(tmp_path) -> None:
     async with open_processes(tmp_path, 3) as processes:
         await processes.found("n0")
@@ -77,7 +75,6 @@ async def test_a_process_that_has_seen_its_group_waits_even_after_join_is_unset(
         assert FOUNDERS == tuple(sorted(processes["n2"].context.ledger.members.names))
 
 
-@pytest.mark.slow
 async def test_restored_members_elect_a_leader_although_their_machines_know_the_group(
     tmp_path,
 ) -> None:
@@ -97,7 +94,6 @@ async def test_restored_members_elect_a_leader_although_their_machines_know_the_
         assert await wait_until(lambda: processes.leader) in names
 
 
-@pytest.mark.slow
 async def test_discarding_one_of_two_groups_in_a_process_keeps_the_other(tmp_path) -> None:
     async with open_processes(tmp_path, 2) as processes:
         other = {"broker-b": {"n0": processes.group.config("n1").advertised}}
@@ -114,7 +110,6 @@ async def test_discarding_one_of_two_groups_in_a_process_keeps_the_other(tmp_pat
         assert ["broker-a.founded"] == [path.name for path in config.data_dir.glob("*.founded")]
 
 
-@pytest.mark.slow
 async def test_discarding_survives_a_crash_at_any_step_and_keeps_foreign_files(
     tmp_path, monkeypatch
 ) -> None:

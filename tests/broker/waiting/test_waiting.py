@@ -25,8 +25,6 @@ from tests.polling import wait_until
 
 ALERTS = Path(__file__).parents[3] / "deploy/prometheus/alerts.yml"
 
-pytestmark = pytest.mark.slow
-
 
 @pytest.fixture(autouse=True)
 def short_pauses(monkeypatch):

@@ -50,7 +50,6 @@ def test_a_long_traceback_keeps_its_causes_and_its_end():
     assert props.clean_traceback("x" * 50_000 + "end").endswith("xend")
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("ordered", [False, True])
 @pytest.mark.parametrize("kind", ["consumer", "pop_consumer"])
 def test_a_rejected_message_has_its_reason(rocketmq, kind, ordered):
@@ -61,7 +60,6 @@ def test_a_rejected_message_has_its_reason(rocketmq, kind, ordered):
     assert "no\ufffdsuch\ncustomer" == rocketmq.assert_dead_letter("g").dead_letter_reason
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(
     "kind, options, attempts",
     [

@@ -53,7 +53,6 @@ async def assert_acknowledged_without_a_retry(rocketmq, body=b"0"):
     assert [] == await rocketmq.messages("%RETRY%g+t")
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("mode", [*MODES, "lite"])
 async def test_an_extended_message_outlives_its_invisible_time(rocketmq, mode):
     async with popping(rocketmq, mode) as messages:
@@ -65,7 +64,6 @@ async def test_an_extended_message_outlives_its_invisible_time(rocketmq, mode):
         await assert_acknowledged_without_a_retry(rocketmq)
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("mode", ["ordered", "keyed", "lite"])
 async def test_the_successor_of_an_extended_message_waits_for_it(rocketmq, mode):
     async with popping(rocketmq, mode, count=2) as messages:
@@ -108,7 +106,6 @@ async def test_an_ack_works_although_the_extension_before_it_was_cancelled(rocke
         await message.extend()
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("retryable", [True, False])
 async def test_acks_work_after_the_response_to_an_extension_is_lost(
     rocketmq, monkeypatch, retryable
@@ -136,7 +133,6 @@ async def test_acks_work_after_the_response_to_an_extension_is_lost(
             await assert_acknowledged_without_a_retry(rocketmq, message.body)
 
 
-@pytest.mark.slow
 async def test_an_extension_survives_a_change_of_leader(rocketmq_cluster):
     async with popping(rocketmq_cluster) as messages:
         message = await anext(messages)

@@ -102,7 +102,6 @@ async def test_a_consumer_that_takes_over_without_waiting_is_not_rewound() -> No
             assert locks.cluster.store.committed["g", "t", 0] == 4
 
 
-@pytest.mark.slow
 @on_both_loops
 async def test_a_remaining_consumer_releases_the_lock_of_a_vanished_consumer() -> None:
     async with locking(queues=2, group=lock_group("g")) as (locks, mq):

@@ -122,7 +122,6 @@ async def test_a_failure_blocks_its_lite_topic_until_the_message_is_rejected(roc
     await rocketmq.assert_dead_letter("g", b"a1")
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("reason", ["eviction", "unsubscribe", "close"])
 async def test_undelivered_messages_are_released_when_a_subscription_ends(rocketmq, reason):
     attributes = {"lite.sub.model": "Exclusive" if reason == "eviction" else "Shared"}

@@ -189,7 +189,6 @@ async def handle(messages, number: int, durations_s) -> None:
         message.ack()
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("ordered", [False, True])
 @pytest.mark.parametrize("durations_s", [[0.7], [5.5], [0.01, 0.01, 5.6, 0.2, 3]])
 async def test_slow_handlers_get_each_message_once(autojump_clock, durations_s, ordered) -> None:

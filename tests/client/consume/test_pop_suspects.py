@@ -41,7 +41,6 @@ async def test_other_messages_get_a_turn_before_the_next_suspect(offer, autojump
     assert (False, True) == (suspect.accept.called, other.accept.called)
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("deaths", [(ALONE_DEATHS, SUSPECT_DEATHS), (SUSPECT_DEATHS, ALONE_DEATHS)])
 async def test_a_marked_suspect_and_a_cohort_never_overlap(offer, autojump_clock, deaths):
     first = offer(deaths[0])

@@ -109,7 +109,6 @@ async def take(consumer, count, handling_s=0.0):
     return [(message.queue.queue_id, message.queue_offset) for message in taken]
 
 
-@pytest.mark.slow
 async def test_the_limit_covers_all_queues_and_messages_are_rarely_pulled_twice(autojump_clock):
     random = Random(1)
     broker = Broker([[random.randrange(50 * KB, 200 * KB) for _ in range(4)] for _ in range(16)])

@@ -53,7 +53,6 @@ def test_a_client_missing_from_the_consumer_list_keeps_its_queues() -> None:
     assert allocate_evenly(queues_of(4), [], "me") is None
 
 
-@pytest.mark.slow
 @given(
     queue_count=st.integers(0, 40),
     members=st.sets(st.text(min_size=1, max_size=5), min_size=1, max_size=9),

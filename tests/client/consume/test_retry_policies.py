@@ -68,7 +68,6 @@ async def test_a_failed_message_returns_after_the_delay_of_the_policy(rocketmq, 
         assert 5 == (await redelivery_after(rocketmq, messages, 12 * HOUR_S)).delivery_attempt
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("backoff, attempts_per_hour", [((), [1, 2, 2]), ("100m", [1, 1, 2])])
 async def test_a_worker_without_a_backoff_follows_the_policy(
     rocketmq, rocketmq_worker, backoff, attempts_per_hour
@@ -91,7 +90,6 @@ async def test_a_worker_without_a_backoff_follows_the_policy(
     assert attempts_per_hour == counts
 
 
-@pytest.mark.slow
 async def test_the_policy_applies_through_a_follower(tmp_path):
     config = GroupConfig(group_name="g", group_retry_policy=parse_policy("1h"))
     names = FakeNameServer()

@@ -15,7 +15,6 @@ async def send_all(client, topic="Invoices", keys=KEYS, **options):
     return [await client.send(topic, b"x", idempotency_key=key, **options) for key in keys]
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(
     ("topic_type", "options"),
     [
@@ -52,7 +51,6 @@ async def test_an_invalid_key_is_named(rocketmq, key, error):
             await mq.send("Invoices", b"x", idempotency_key=key)
 
 
-@pytest.mark.slow
 async def test_keys_hold_through_a_leader_change_an_outage_and_a_resize(tmp_path):
     async with open_cluster(tmp_path, B) as cluster:
         await cluster.add(A, 3)
@@ -80,7 +78,6 @@ async def test_keys_hold_through_a_leader_change_an_outage_and_a_resize(tmp_path
         assert receipts == await send_all(await cluster.client())
 
 
-@pytest.mark.slow
 async def test_keys_hold_if_the_topic_is_created_while_a_group_is_down(tmp_path):
     async with open_cluster(tmp_path) as cluster:
         await cluster.stop(B)

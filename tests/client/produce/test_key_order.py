@@ -249,7 +249,6 @@ MIXTURES = {
 }
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("gap_s", [0.001, 0.3])
 @pytest.mark.parametrize("name", MIXTURES)
 async def test_mixed_sends_share_batches(autojump_clock, name, gap_s):
@@ -357,7 +356,6 @@ async def test_a_request_without_a_cluster_is_sent_alone():
     assert ("0123456", []) == (stored(cluster), cluster.broker.requests_of(SEND_BATCH))
 
 
-@pytest.mark.slow
 async def test_requests_that_share_a_batch_get_their_replies(rocketmq):
     async def echo():
         async for message in consumer:
@@ -383,7 +381,6 @@ async def test_requests_that_share_a_batch_get_their_replies(rocketmq):
     assert [*burst.outcomes] == [reply.text for reply in burst.outcomes.values()]
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(3))
 @pytest.mark.parametrize("count, kind", [(400, "group"), (400, "lite"), (30, "idempotent")])
 async def test_lost_requests_and_responses_neither_reorder_nor_repeat(

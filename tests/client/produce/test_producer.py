@@ -119,7 +119,6 @@ async def test_a_send_is_retried_with_the_same_id_and_a_new_route_after_a_discon
         assert len(cluster.names.requests_of(ROUTE)) == route_requests + 1
 
 
-@pytest.mark.slow
 @on_both_loops
 async def test_a_send_survives_an_election_and_finds_the_new_leader() -> None:
     names, store = FakeNameServer(), Store()
@@ -172,7 +171,6 @@ async def test_another_member_is_tried_when_leadership_is_lost_during_a_send() -
     assert store.unique_ids == [receipt.message_id]
 
 
-@pytest.mark.slow
 @on_both_loops
 async def test_sends_search_for_the_leader_while_the_route_has_none() -> None:
     names, store = FakeNameServer(), Store()
@@ -194,7 +192,6 @@ async def test_sends_search_for_the_leader_while_the_route_has_none() -> None:
     assert route_requests == len(names.requests_of(ROUTE))
 
 
-@pytest.mark.slow
 @on_both_loops
 async def test_a_send_without_a_response_is_uncertain() -> None:
     async with connected() as (cluster, mq):
@@ -209,7 +206,6 @@ async def test_a_send_without_a_response_is_uncertain() -> None:
     assert caught.value.retryable
 
 
-@pytest.mark.slow
 @pytest.mark.usefixtures("two_attempts")
 @on_both_loops
 async def test_an_error_response_after_a_timeout_leaves_the_send_uncertain() -> None:
@@ -227,7 +223,6 @@ async def test_an_error_response_after_a_timeout_leaves_the_send_uncertain() -> 
             await mq.send("t", b"body", timeout_s=1)
 
 
-@pytest.mark.slow
 @pytest.mark.usefixtures("two_attempts")
 @on_both_loops
 async def test_a_broker_handler_failure_makes_the_send_uncertain() -> None:
@@ -254,7 +249,6 @@ async def test_a_permanent_error_is_not_retried() -> None:
     assert isinstance(caught.value, Refused)
 
 
-@pytest.mark.slow
 @pytest.mark.usefixtures("two_attempts")
 @on_both_loops
 async def test_rejections_until_the_deadline_raise_a_definite_retryable_error() -> None:
@@ -267,7 +261,6 @@ async def test_rejections_until_the_deadline_raise_a_definite_retryable_error() 
     assert caught.value.retryable
 
 
-@pytest.mark.slow
 async def test_no_retry_starts_so_late_that_it_could_time_out(monkeypatch) -> None:
     monkeypatch.setattr(retry, "reserve_s", lambda timeout_s: timeout_s - 0.5)
     async with connected() as (cluster, mq):
@@ -278,7 +271,6 @@ async def test_no_retry_starts_so_late_that_it_could_time_out(monkeypatch) -> No
     assert caught.value.retryable
 
 
-@pytest.mark.slow
 @on_both_loops
 async def test_a_timeout_does_not_hide_the_reason_for_an_earlier_rejection() -> None:
     def reject_once(peer: Peer, frame: Frame) -> bytes:
@@ -335,7 +327,6 @@ async def test_a_topic_that_is_registered_during_the_lookup_keeps_its_own_queues
         assert 0 == (await mq.send("old", b"body", group="key0")).queue_id
 
 
-@pytest.mark.slow
 @on_both_loops
 async def test_an_unknown_topic_is_named_in_the_error() -> None:
     async with connected() as (_, mq):
@@ -343,7 +334,6 @@ async def test_an_unknown_topic_is_named_in_the_error() -> None:
             await mq.send("nope", b"body", timeout_s=1)
 
 
-@pytest.mark.slow
 @on_both_loops
 async def test_a_timeout_of_the_last_request_does_not_hide_the_previous_error() -> None:
     async with connected() as (cluster, mq):
@@ -380,7 +370,6 @@ async def test_a_cancelled_send_leaves_the_connection_usable() -> None:
         assert len(cluster.broker.peers) == 1
 
 
-@pytest.mark.slow
 @on_both_loops
 async def test_the_client_reconnects_after_receiving_garbage() -> None:
     async with connected() as (cluster, mq):
@@ -404,7 +393,6 @@ async def brokers_of_sends(mq, queue: int | None = None) -> set[str]:
     return {(await mq.send("t", b"x", queue=queue)).broker for _ in range(4)}
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("queue", [None, 0], ids=["any queue", "chosen queue"])
 @pytest.mark.parametrize("member_id", ["0", "1"], ids=["leader", "leaderless"])
 async def test_sends_avoid_a_silent_broker_group_for_a_while(member_id, queue) -> None:
@@ -425,7 +413,6 @@ async def test_sends_avoid_a_silent_broker_group_for_a_while(member_id, queue) -
             assert not mq._producer._avoid_until
 
 
-@pytest.mark.slow
 async def test_sends_return_to_a_silent_broker_group_when_it_has_a_new_leader() -> None:
     names, old, new, other = FakeNameServer(), FakeBroker(), FakeBroker(), FakeBroker()
     async with running(names, old, new, other):
@@ -464,7 +451,6 @@ async def test_sends_avoid_a_broker_group_that_waits_for_a_leader_in_vain() -> N
             assert len(first.requests_of(SEND)) == before + 1
 
 
-@pytest.mark.slow
 async def test_a_retry_may_go_to_a_broker_group_that_was_silent() -> None:
     names, first, second = FakeNameServer(), FakeBroker(), FakeBroker()
     async with running(names, first, second):

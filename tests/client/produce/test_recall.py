@@ -67,7 +67,6 @@ async def waiting(cluster, name):
     return (await DelayedMessages(cluster.leader(name)).count(math.inf)).of("Reminders").total()
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("kind", ["duration", "time"])
 async def test_a_recall_covers_a_send_that_was_repeated_elsewhere(tmp_path, monkeypatch, kind):
     delay = 3600 if kind == "duration" else datetime.now(UTC) + timedelta(days=1)
@@ -79,7 +78,6 @@ async def test_a_recall_covers_a_send_that_was_repeated_elsewhere(tmp_path, monk
             assert [0, 0] == [await waiting(cluster, name) for name in (A, B)]
 
 
-@pytest.mark.slow
 async def test_a_recall_fails_while_a_group_that_may_have_a_copy_is_down(tmp_path, monkeypatch):
     async with open_cluster(tmp_path) as cluster:
         receipt = await send_to_both_groups(cluster, monkeypatch, 3600)

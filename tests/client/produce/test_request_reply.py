@@ -149,7 +149,6 @@ async def test_a_request_waits_for_the_reply_with_its_id() -> None:
     assert [producer.group_name for producer in first.producer_data_set] == ["python-producer"]
 
 
-@pytest.mark.slow
 @on_both_loops
 async def test_a_request_without_a_reply_times_out() -> None:
     async with harness(timeout_s=1.5) as (broker, mq):
@@ -172,7 +171,6 @@ async def test_a_rejected_request_does_not_wait_for_a_reply() -> None:
         assert not mq._requests._pending_replies
 
 
-@pytest.mark.slow
 @on_both_loops
 async def test_one_heartbeat_is_sent_per_connection() -> None:
     async with harness(timeout_s=1.5) as (broker, mq):

@@ -24,7 +24,6 @@ def test_invalid_topic_settings_are_rejected(rocketmq):
             mq.create_topic("Jobs", message_type="priority")
 
 
-@pytest.mark.slow
 def test_a_released_message_is_redelivered_without_counting_an_attempt(rocketmq):
     with connect(rocketmq.address) as mq:
         mq.send("Jobs", b"job")

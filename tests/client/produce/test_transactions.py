@@ -107,7 +107,6 @@ async def test_a_block_can_roll_back_without_an_error() -> None:
         assert broker.ended == [(0, ROLLBACK, False)]
 
 
-@pytest.mark.slow
 @on_both_loops
 async def test_an_uncertain_half_message_skips_the_block_and_is_rolled_back() -> None:
     async with harness(timeout_s=1, producer_group="payers") as (broker, mq):
@@ -141,7 +140,6 @@ async def test_a_half_message_stored_with_weak_durability_is_rolled_back() -> No
         assert broker.ended == [(0, ROLLBACK, False)]
 
 
-@pytest.mark.slow
 @on_both_loops
 async def test_an_unconfirmed_commit_is_uncertain_and_is_repeated_on_check_back() -> None:
     async with harness(timeout_s=1) as (broker, mq):
@@ -181,7 +179,6 @@ async def test_a_commit_of_a_missing_half_message_fails_before_the_deadline() ->
         assert broker.verdicts == [COMMIT] * transactions_module.REJECTIONS_MAX
 
 
-@pytest.mark.slow
 @on_both_loops
 async def test_a_commit_whose_response_was_lost_succeeds_if_its_message_is_found() -> None:
     """After a leader change, the broker knows neither the half message nor its outcome."""

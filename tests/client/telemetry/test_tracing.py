@@ -119,7 +119,6 @@ async def test_message_types_batches_transactions_and_recalls_are_traced() -> No
     ]
 
 
-@pytest.mark.slow
 @on_both_loops
 async def test_many_trace_records_are_split_across_messages() -> None:
     async with traced() as (cluster, mq):

@@ -79,7 +79,6 @@ async def test_a_route_lookup_waits_for_a_name_server_that_is_loading_its_users(
         assert not refusals
 
 
-@pytest.mark.slow
 @on_both_loops
 async def test_a_route_lookup_fails_if_the_name_server_never_loads_its_users() -> None:
     names = FakeNameServer()

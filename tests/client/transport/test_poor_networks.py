@@ -105,7 +105,6 @@ def quick_probes(monkeypatch):
     monkeypatch.setattr(connection_module, "SILENCE_TIMEOUT_S", 0.3)
 
 
-@pytest.mark.slow
 @pytest.mark.not_awkward("slow-link", reason="the test has its own slow link")
 @pytest.mark.parametrize(("count", "size"), [(1, 3_000_000), (30, 100_000)])
 async def test_a_slow_transfer_is_transmitted_once(mq, route, count, size):
@@ -119,7 +118,6 @@ async def test_a_slow_transfer_is_transmitted_once(mq, route, count, size):
     assert count * size < route.sent_bytes < count * size + 50_000
 
 
-@pytest.mark.slow
 async def test_a_transfer_that_makes_progress_still_ends_at_the_timeout_of_its_send(mq, route):
     await mq.send("t", "first")
     route.slow_down(200_000)
@@ -128,7 +126,6 @@ async def test_a_transfer_that_makes_progress_still_ends_at_the_timeout_of_its_s
         await mq.send("t", bytes(3_000_000), timeout_s=1)
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("ordered", [False, True])
 async def test_a_message_that_a_forgotten_connection_took_arrives_on_the_next_one(
     site, mq, route, quick_probes, monkeypatch, ordered
@@ -146,7 +143,6 @@ async def test_a_message_that_a_forgotten_connection_took_arrives_on_the_next_on
     assert (b"lost on the way", 0) == (message.body, message.reconsume_times)
 
 
-@pytest.mark.slow
 async def test_a_keyed_pop_on_a_forgotten_connection_takes_no_later_message(
     site, mq, route, quick_probes
 ):
@@ -171,7 +167,6 @@ async def test_a_keyed_pop_on_a_forgotten_connection_takes_no_later_message(
     assert [b"a", b"b", b"c"] == sorted(message.body for message in received)
 
 
-@pytest.mark.slow
 async def test_idle_connections_are_replaced_together_with_a_dead_one(mq, route, quick_probes):
     async with mq.pop_consumer("g", "t"):
         pool = mq._services.pool

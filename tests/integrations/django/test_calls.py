@@ -47,7 +47,6 @@ def read_and_change_state():
     return state
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("loop", ["asyncio", "trio"])
 def test_no_call_sees_the_state_of_another(app, rocketmq_worker, loop):
     states, used_caches = [], []
@@ -73,7 +72,6 @@ def test_no_call_sees_the_state_of_another(app, rocketmq_worker, loop):
     assert 4 * [True] == [cache.is_closed for cache in set(used_caches)]
 
 
-@pytest.mark.slow
 def test_concurrent_async_calls_do_not_share_a_cache_client(app, rocketmq_worker):
     used, both = set(), threading.Barrier(2, timeout=10)
 
@@ -92,7 +90,6 @@ def test_concurrent_async_calls_do_not_share_a_cache_client(app, rocketmq_worker
     assert [True, True] == [cache.is_closed for cache in used]
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("loop", ["asyncio", "trio"])
 def test_a_call_with_its_own_state_can_be_cancelled(app, rocketmq, rocketmq_worker, loop):
     seen = []
@@ -111,7 +108,6 @@ def test_a_call_with_its_own_state_can_be_cancelled(app, rocketmq, rocketmq_work
     assert ["de"] == seen
 
 
-@pytest.mark.slow
 def test_a_key_waits_for_a_query_that_outlives_the_time_limit(app, rocketmq_worker, monkeypatch):
     monkeypatch.setattr("dledger_py.worker.cancellation.CLEAN_UP_S", 0.01)
     written, may_write = [], threading.Event()

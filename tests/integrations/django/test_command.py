@@ -32,7 +32,6 @@ def test_the_handlers_of_all_apps_run_against_the_cluster_on_the_command_line(ex
     assert "handler send_receipt is consuming" in worker.output
 
 
-@pytest.mark.slow
 def test_missing_settings_are_explained(example):
     worker = example.worker("orders.handlers:app", DJANGO_SETTINGS_MODULE="")
 

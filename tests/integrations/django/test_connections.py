@@ -25,7 +25,6 @@ def app(project):
     return prepare_worker(Worker())
 
 
-@pytest.mark.slow
 def test_an_expired_connection_is_closed_even_if_the_handler_fails(app, rocketmq, rocketmq_worker):
     used = []
 
@@ -41,7 +40,6 @@ def test_an_expired_connection_is_closed_even_if_the_handler_fails(app, rocketmq
     block_until(lambda: used[1].connection is None, "the end of the thread to close its connection")
 
 
-@pytest.mark.slow
 def test_a_persistent_connection_is_reused_until_it_breaks(app, rocketmq_worker):
     used = []
 

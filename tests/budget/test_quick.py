@@ -1,0 +1,55 @@
+"""Tests which checks `make quick` chooses, and that it reports all their failures."""
+
+import subprocess
+
+import pytest
+
+from tests.budget import quick
+from tests.budget.record import Cost, Entry, Record
+
+
+@pytest.mark.parametrize(
+    "file, closest",
+    [
+        ("broker/consume/pull_handler.py", "tests/broker/consume/test_pull_handler.py"),
+        ("dledger_py/ledger/peers/peer_frames.py", "tests/ledger/test_peer_frames.py"),
+        ("dledger_py/limits.py", "tests/test_limits.py"),
+        ("tests/raft/test_rules.py", "tests/raft/test_rules.py"),
+    ],
+)
+def test_the_mirrored_test_file_comes_first(file, closest):
+    assert closest == quick.related_tests(file)[0]
+
+
+def test_a_page_is_checked_by_the_tests_that_read_it():
+    related = quick.related_tests("docs/reference/requests.md")
+    assert {"tests/docs/test_links.py", "tests/broker/test_routes.py"} <= set(related)
+
+
+@pytest.mark.parametrize("seconds, chosen", [((99, 1, 1), "a"), ((1, 99, 1), "ac")])
+def test_only_the_closest_file_may_exceed_the_budget(seconds, chosen):
+    costs = zip("abc", seconds, strict=True)
+    record = Record({f: Entry(file=f, total=Cost(s, s), expensive={}) for f, s in costs})
+    assert list(chosen) == quick.within_budget("abc", record)
+
+
+def test_types_are_checked_only_in_existing_source_modules():
+    commands = quick.commands_for(["broker/app.py", "broker/gone.py", "tests/polling.py"], [])
+
+    assert ["--module=dledger_py.broker.app"] == commands["types"][2:]
+    assert ["broker/app.py", "tests/polling.py"] == commands["lint"][-2:]
+    assert "tests" not in commands
+
+
+def test_edited_renamed_and_new_files_count_as_changed(tmp_path):
+    script = "git init -q; touch a b c; git add .; git write-tree; echo >a; git mv b d; touch 'ü x'"
+    tree = subprocess.check_output(script, shell=True, cwd=tmp_path, text=True).strip()
+
+    assert ["a", "b", "d", "ü x"] == quick.changed_files(tmp_path, tree)
+
+
+def test_all_failed_checks_are_named(monkeypatch):
+    monkeypatch.setattr(quick, "changed_files", lambda *_: ["tests/raft/test_rules.py"])
+    monkeypatch.setattr(quick, "run", lambda arguments: "format" in arguments)
+
+    assert "These checks failed: lint, tests." == quick.main("HEAD")

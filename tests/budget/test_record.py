@@ -1,0 +1,55 @@
+"""Tests that the record is current and within its budgets, and that the tiers follow from it."""
+
+import pytest
+
+from tests.budget.record import ALWAYS_FIRST, BUDGETS_CPU_S, Cost, Entry, Record, functions_in
+
+TESTS = {"test_cheap": Cost(0.1, 0.1), "test_busy": Cost(2, 0.5), "test_waiting": Cost(0.1, 3)}
+
+
+@pytest.fixture
+def record(pytestconfig):
+    if pytestconfig.pluginmanager.has_plugin("tests.budget.meter"):
+        pytest.skip("this run is rewriting the record")
+    return Record.read()
+
+
+def test_every_test_has_been_measured(record):
+    assert [] == record.outdated(), "Run `make costs`, and commit the record."
+
+
+@pytest.mark.parametrize("tier", BUDGETS_CPU_S)
+def test_each_tier_is_within_its_budget(record, tier):
+    advice = "Make some tests cheaper. See docs/internals/testing.md."
+    cpu_s = round(record.cpu_s(tier))
+    assert cpu_s <= BUDGETS_CPU_S[tier], advice
+
+
+def test_the_tests_that_are_always_in_the_first_tier_exist(record):
+    tests = [f"{file}::{test}" for file in record for test in functions_in(file)]
+    assert [] == [kept for kept in ALWAYS_FIRST if not any(t.startswith(kept) for t in tests)]
+
+
+def test_a_test_that_computes_or_waits_for_long_is_in_the_second_tier(tmp_path):
+    Record({"a.py": Entry.measured("a.py", TESTS)}).write(tmp_path / "costs")
+    record = Record.read(tmp_path / "costs")
+
+    tiers = [record["a.py"].tier_of(test) for test in (*TESTS, "test_new")]
+    assert ["first", "second", "second", "first"] == tiers
+    assert pytest.approx([0.1, 2.1]) == [record.cpu_s("first"), record.cpu_s("second")]
+    assert "first" == Entry.measured("tests/docs/a.py", TESTS).tier_of("test_busy")
+
+
+def test_an_entry_is_outdated_by_a_new_test_and_by_a_renamed_expensive_one():
+    entry = Entry.measured("a.py", TESTS)
+
+    assert entry.describes({*TESTS})
+    assert not entry.describes({*TESTS, "test_new"})
+    assert not entry.describes({"test_cheap", "test_renamed", "test_waiting"})
+
+
+def test_the_shares_take_equally_long():
+    costs = {"a": 1, "b": 2, "c": 3, "d": 4}
+    record = Record({f: Entry.measured(f, {"test_x": Cost(s, s)}) for f, s in costs.items()})
+
+    assert [["d", "a"], ["c", "b"]] == record.shares(costs, "second", 2)
