@@ -1,1 +1,1 @@
-"""`make release-check`: runs every long check on one commit. See docs/internals/releasing.md."""
+"""`make release-check`: runs every long check. See docs/internals/releasing.md."""

@@ -1,6 +1,6 @@
-"""`python -m release [PART…]`: run the long checks that have not yet passed on this commit.
+"""`python -m release [PART…]`: run the long checks that have not passed with their present inputs.
 
-The exit status is 0 only if every part, selected or not, has passed on this commit.
+The exit status is 0 only if every part, selected or not, has passed, and everything is committed.
 """
 
 import argparse
@@ -12,7 +12,7 @@ from pathlib import Path
 import trio
 
 from release.parts import PARTS, Part
-from release.runner import Runner, TreeChanged
+from release.runner import Runner
 
 
 def main(arguments: Sequence[str], root: Path, parts: Sequence[Part]) -> int:
@@ -24,18 +24,14 @@ def main(arguments: Sequence[str], root: Path, parts: Sequence[Part]) -> int:
         if not _selected(parts, [name]):
             known = ", ".join(part.name for part in parts)
             parser.error(f"there is no part {name!r}; the parts are {known}")
-    runner = Runner.open(root)
-    if runner.tree.dirty:
-        print("The checkout has uncommitted changes, so the results count for no commit.")
+    runner = Runner.open(root, parts)
     wanted = [part for part in _selected(parts, options.names) if not runner.results.passed(part)]
     try:
         ready = runner.install(wanted)
         trio.run(runner.run, [] if options.install_only else ready)
     except* KeyboardInterrupt:
         print("\nThe run was interrupted. Run the same command again to resume.")
-    except* TreeChanged:
-        print("The run was stopped, because the checkout has changed.")
-    return _report(runner, parts)
+    return _report(Runner.open(root, parts), parts)  # The checkout may have changed meanwhile.
 
 
 def _selected(parts: Sequence[Part], names: Sequence[str]) -> list[Part]:

@@ -71,7 +71,7 @@ def _extra(name: str, modules: str) -> Need:
     return Need(
         name=f"the extra `{name}`",
         probe=f"$BIN/python -c 'import {modules}'",
-        install=f"$BIN/python -m pip install --editable '.[{name}]'",
+        install=f"$BIN/python -m pip install --only-deps '.[{name}]'",
     )
 
 

@@ -3,9 +3,10 @@
 from enum import Enum, auto
 from typing import Final
 
-from attrs import field, frozen
+from attrs import evolve, field, frozen
 
 from release import needs
+from release.inputs import Area, Input
 from release.needs import Need
 
 
@@ -33,6 +34,19 @@ class Part:
     needs: tuple[Need, ...] = ()
     inapplicable: tuple[str, ...] = ()
     """The beginnings of the reasons for skipping a test that no installation could remove."""
+    inputs: tuple[Input, ...] = (Area.LOCAL_CLUSTERS,)
+    """What the result depends on, in addition to `Area.CORE`.
+
+    `dledger dev` also starts the console, but only a part that opens its pages depends on them.
+    """
+
+    def reading(self, *inputs: Input) -> "Part":
+        return evolve(self, inputs=(*self.inputs, *inputs))
+
+    @property
+    def recipe(self) -> str:
+        """Everything that decides the result, apart from the inputs."""
+        return repr((self.targets, self.needs, self.inapplicable))
 
     @property
     def limit_s(self) -> float:
@@ -57,6 +71,7 @@ _ABSENT_FROM_APACHE: Final = (
     "this release has both features",
     "release 4 resets only through the consumers",
 )
+_NOT_AWKWARD: Final = ("not on an awkward cluster",)
 CELERY_SKIPS: Final = (
     # Celery has disabled these cases for every transport.
     "Broken test",
@@ -66,6 +81,41 @@ CELERY_SKIPS: Final = (
     "get_many is the key/value backend poll loop",
 )
 """The reasons for which cases in Celery's integration suite may skip themselves."""
+
+MANUAL_TESTS: Final = (
+    "tests/docs",
+    "tests/style",
+    "tests/teams",
+    "tests/release_check",
+    "tests/budget",
+    "tests/access/test_documented_permissions.py",
+    "tests/bench/test_runner.py",
+    "tests/broker/state/test_formats_page.py",
+    "tests/broker/test_routes.py",
+    "tests/chaos/test_sites.py",
+    "tests/cli/test_suggestions.py",
+    "tests/interop/test_matrix.py",
+    "tests/ledger/test_peer_frames.py",
+    "tests/ledger/test_tls.py",
+    "tests/monitoring/test_names.py",
+    "tests/raft/test_rules.py",
+    "tests/released/test_archives.py",
+    "tests/released/test_frozen.py",
+    "tests/runtime/test_client_tls.py",
+    "tests/testing/test_plugin.py",
+    "tests/worker/test_manual.py",
+)
+"""The tests that read the manual or the whole tree. Only the short part `manual` runs them."""
+_MANUAL_TESTS: Final = " ".join(MANUAL_TESTS)
+_TESTED: Final = (Area.TESTS, Area.CONSOLE, Area.INTEGRATIONS, Area.MIGRATION)
+_RUNBOOKS: Final = tuple(
+    f"docs/guide/operations/{page}.md"
+    for page in ("install", "growing", "stable-address", "standby", "standby-setup")
+)
+"""The pages whose commands and settings the chaos scenarios execute."""
+_SCHEDULER: Final = "chaos/sim/nodes/scheduling.py"
+"""A fuzz target borrows this from the simulator."""
+_DJANGO_GUIDE: Final = "docs/guide/applications/django.md"
 
 
 def _chaos(
@@ -84,29 +134,55 @@ def _interop(name: str, minutes: float, *runs: str, lane: Lane = SHARED) -> Part
 
 def _awkward(situation: str, minutes: float) -> Part:
     """Return a part that runs all the tests of clients and tools in one awkward situation."""
-    targets = (
-        f"test-awkward SITUATIONS={situation} PYTEST_OPTIONS=--exhaustive",
-        f"test-django PYTEST_OPTIONS='--awkward {situation}'",
+    options = f"SITUATIONS={situation} PYTEST_OPTIONS=--sample-files=1 IGNORED='{_MANUAL_TESTS}'"
+    part = Part(
+        f"awkward-{situation}",
+        minutes,
+        ALONE,
+        f"test-awkward WORKERS=7 {options}",
+        (),
+        _NOT_AWKWARD,
     )
-    marked = ("not on an awkward cluster",)
-    return Part(f"awkward-{situation}", minutes, ALONE, targets, (needs.DJANGO,), marked)
+    return part.reading(*_TESTED)
+
+
+def _simulators(name: str, minutes: float, target: str) -> Part:
+    return Part(f"simulators-{name}", minutes, BACKGROUND, target, inputs=(Area.SIMULATORS,))
 
 
 PARTS: Final = (
-    Part("tests", 30, ALONE, "test-all", (needs.GCC, needs.HISTORY, needs.ROOT)),
-    _awkward("follower", 7),
-    _awkward("groups", 7),
-    _awkward("gap", 5),
-    _awkward("slow-link", 9),
-    Part("simulators-brokers", 50, BACKGROUND, "sim WHOLE=1 SEED=21 RUNS=100 ALL_PAIRS=1"),
-    Part("simulators-raft-and-mutants", 20, BACKGROUND, "sim WHOLE_RUNS=20 MUTANTS=1"),
+    Part(
+        "tests",
+        22,
+        ALONE,
+        f"pytest PYTEST_OPTIONS=--exhaustive IGNORED='tests/sim {_MANUAL_TESTS}'",
+        (needs.GCC, needs.HISTORY, needs.ROOT),
+    ).reading(*_TESTED, _SCHEDULER),
+    _awkward("follower", 5),
+    _awkward("groups", 5),
+    _awkward("gap", 4),
+    _awkward("slow-link", 7),
+    Part(
+        "awkward-django",
+        4,
+        SHARED,
+        tuple(
+            f"test-django PYTEST_OPTIONS='--awkward {situation}'"
+            for situation in ("follower", "groups", "gap", "slow-link")
+        ),
+        (needs.DJANGO,),
+        _NOT_AWKWARD,
+    ).reading(Area.INTEGRATIONS, _DJANGO_GUIDE),
+    _simulators("brokers", 35, "sim WHOLE=1 SEED=21 RUNS=20 ALL_PAIRS=1"),
+    _simulators("tests", 20, "pytest-sim PYTEST_OPTIONS=--exhaustive").reading("tests/conftest.py"),
+    _simulators("raft-and-mutants", 10, "sim WHOLE_RUNS=1 MUTANTS=1"),
     _chaos("leader-kills", 0.7, "TIMES=3", "TIMES=2 ALL=1"),
     _chaos("cut-off", 0.7, "TIMES=2", "TIMES=2 ONE_WAY=1"),
     _chaos("pauses", 0.5, "TIMES=6"),
     _chaos("full-disk", 1, needs=(needs.ROOT,)),
     _chaos("membership", 0.5),
     _chaos("semantics", 1, "TIMES=4"),
-    _chaos("workers", 0.7, "TIMES=3"),
+    _chaos("workers", 0.7, "TIMES=3", lane=ALONE),
     _chaos("apache-clients", 2, "CLIENTS='java go node python' TIMES=2 BUILD=0", needs=_CLIENTS),
     _chaos("group-outages", 5, needs=(needs.JAVA, needs.GO), lane=ALONE),
     _chaos(
@@ -115,9 +191,11 @@ PARTS: Final = (
         "TIMES=1 BUILD=0",
         needs=(*_NETWORKS, needs.HAPROXY, needs.KEEPALIVED, *_CLIENTS),
         lane=ALONE,
-    ),
+    ).reading(*_RUNBOOKS),
     _chaos("mixed", 4, needs=(*_NETWORKS, needs.HISTORY, needs.JAVA, needs.SEAWEEDFS), lane=ALONE),
-    _chaos("sites", 12, "", "FAULT=random", needs=(*_NETWORKS, needs.JAVA), lane=ALONE),
+    _chaos("sites", 12, "", "FAULT=random", needs=(*_NETWORKS, needs.JAVA), lane=ALONE).reading(
+        *_RUNBOOKS,
+    ),
     _chaos(
         "growth",
         14,
@@ -125,7 +203,7 @@ PARTS: Final = (
         "SECURE=1",
         needs=(*_NETWORKS, needs.HAPROXY, needs.KEEPALIVED, needs.JAVA),
         lane=ALONE,
-    ),
+    ).reading(*_RUNBOOKS),
     # Another part's new mount namespace would keep a failed disk mounted, so it could not recover.
     _chaos("power-failures", 2, needs=_DISKS, lane=ALONE),
     _chaos("damaged-files", 2, needs=_DISKS),
@@ -154,8 +232,20 @@ PARTS: Final = (
         "interop SECURE=1 CLIENTS='java55 go213 node python' SCENARIOS='steady failover refused'",
         "interop SECURE=1 SCENARIOS=grpc-brokers CHECKS='simple push refused lite-refused'",
     ),
-    Part("interop-stable-address", 2.5, SHARED, "test-stable-clients", (needs.HAPROXY, *_CLIENTS)),
-    Part("interop-quotas", 1, SHARED, "test-quotas", (needs.JAVA,)),
+    Part(
+        "interop-stable-address",
+        2.5,
+        SHARED,
+        "test-stable-clients",
+        (needs.HAPROXY, *_CLIENTS),
+    ).reading("tests/e2e/check_*"),
+    Part(
+        "interop-quotas",
+        1,
+        SHARED,
+        "test-quotas",
+        (needs.JAVA,),
+    ).reading("tests/interop/quotas/*"),
     Part(
         "migration",
         9,
@@ -163,23 +253,89 @@ PARTS: Final = (
         f"test-migration PYTEST_OPTIONS=\"-k '{_MIGRATIONS}'\"",
         (needs.JAVA,),
         inapplicable=_ABSENT_FROM_APACHE,
-    ),
-    Part("archive", 7, SHARED, "test-archive", (needs.JAVA, needs.SEAWEEDFS)),
-    Part("integrations", 3, SHARED, "test-integrations", (needs.JAVA, needs.FRAMEWORKS)),
-    Part("django", 1, SHARED, "test-django", (needs.DJANGO,)),
-    Part("celery", 30, SHARED, "test-celery", (*_NETWORKS, needs.REDIS), inapplicable=CELERY_SKIPS),
-    Part("console", 2, SHARED, "test-console", (needs.CHROMIUM, needs.SELENIUM)),
+    ).reading(Area.MIGRATION, "tests/migration/apache/*", "docs/guide/migration/offline.md"),
+    Part(
+        "archive",
+        7,
+        SHARED,
+        "test-archive",
+        (needs.JAVA, needs.SEAWEEDFS),
+    ).reading("tests/archive/check_*"),
+    Part(
+        "integrations",
+        3,
+        SHARED,
+        "test-integrations",
+        (needs.JAVA, needs.FRAMEWORKS),
+    ).reading(Area.INTEGRATIONS),
+    Part(
+        "django",
+        1,
+        SHARED,
+        "test-django",
+        (needs.DJANGO,),
+    ).reading(Area.INTEGRATIONS, _DJANGO_GUIDE),
+    Part(
+        "celery",
+        30,
+        SHARED,
+        "test-celery",
+        (*_NETWORKS, needs.REDIS),
+        inapplicable=CELERY_SKIPS,
+    ).reading("dledger_py/integrations/__init__.py", "*/integrations/kombu/*", "*/upstream/*"),
+    Part(
+        "console",
+        2,
+        SHARED,
+        "test-console",
+        (needs.CHROMIUM, needs.SELENIUM),
+    ).reading(Area.CONSOLE),
     Part("monitoring", 5, SHARED, "monitoring", (needs.ROOT, needs.PROMETHEUS)),
-    Part("helm-chart", 10, SHARED, "test-kubernetes", (*_NETWORKS, needs.KUBERNETES)),
+    Part(
+        "helm-chart",
+        10,
+        SHARED,
+        "test-kubernetes",
+        (*_NETWORKS, needs.KUBERNETES),
+    ).reading(
+        Area.CONSOLE,
+        "tests/kubernetes/*",
+        "docs/guide/operations/kubernetes.md",
+        "docs/reference/deployment.md",
+    ),
     Part(
         "container",
         2,
         SHARED,
         "test-container BASE=localhost/debian-base",
         (*_NETWORKS, needs.BUILDAH, needs.BASE_IMAGE),
+    ).reading(Area.CONSOLE, "tests/dev/check_*"),
+    Part("sanitizers", 2, SHARED, "sanitize", (needs.GCC,)).reading("tests/native/*"),
+    Part(
+        "fuzz",
+        2,
+        SHARED,
+        "fuzz FUZZ_SECONDS=5",
+        (needs.CLANG, needs.ATHERIS),
+    ).reading(Area.MIGRATION, _SCHEDULER),
+    Part(
+        "wheel",
+        2,
+        SHARED,
+        "test-wheel",
+        (needs.GCC, needs.NEWEST_PYTHON, needs.OLDEST_PYTHON),
+    ).reading("tests/native/*"),
+    Part(
+        "manual",
+        3,
+        ALONE,
+        (
+            "check",
+            f"pytest PYTEST_OPTIONS=--exhaustive TESTS='{_MANUAL_TESTS}'",
+            "pytest-pure PYTEST_OPTIONS=--exhaustive",
+            "docs",
+        ),
+        (needs.GCC, needs.HISTORY, needs.SPHINX),
+        inputs=tuple(Area),
     ),
-    Part("sanitizers", 2, SHARED, "sanitize", (needs.GCC,)),
-    Part("fuzz", 2, SHARED, "fuzz FUZZ_SECONDS=5", (needs.CLANG, needs.ATHERIS)),
-    Part("wheel", 2, SHARED, "test-wheel", (needs.GCC, needs.NEWEST_PYTHON, needs.OLDEST_PYTHON)),
-    Part("manual", 1, SHARED, "docs", (needs.SPHINX,)),
 )

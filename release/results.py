@@ -1,13 +1,13 @@
-"""Judges a part's output, stores the results of one commit, and formats them as a table.
+"""Judges a part's output, stores the result under the key of its inputs, and formats the table.
 
 Invariants:
 - A part has passed only if its last attempt exited with 0 and skipped no test that applies.
-- The results of a tree with uncommitted changes are never stored under the name of a commit.
+- A result counts for exactly those trees in which the part has the same commands and inputs.
 """
 
 import json
 import re
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from enum import StrEnum
 from pathlib import Path
 
@@ -26,6 +26,8 @@ class Outcome(StrEnum):
     """No test failed, but some were skipped."""
     MISSING = "MISSING"
     """The part did not start, because something that it needs is missing."""
+    OUTDATED = "OUTDATED"
+    """One of the part's inputs was edited during the run."""
     NOT_RUN = "not run"
 
 
@@ -34,6 +36,8 @@ class Result:
     outcome: Outcome
     duration_s: float = 0
     remark: str = ""
+    commit: str = ""
+    """The commit that was checked out when the part ran."""
 
 
 def judge(part: Part, status: int, output: str, duration_s: float) -> Result:
@@ -57,6 +61,7 @@ class Results:
     """The results and logs of one tree. Each attempt of a part adds a line to the part's file."""
 
     directory: Path
+    keys: Mapping[Part, str]
 
     def attempts(self, part: Part) -> list[Result]:
         path = self._path(part)
@@ -74,25 +79,25 @@ class Results:
             file.write(json.dumps(asdict(result)) + "\n")
 
     def next_log(self, part: Part) -> Path:
-        return self.directory / f"{part.name}.{len(self.attempts(part)) + 1}.log"
+        return self._path(part).with_suffix(f".{len(self.attempts(part)) + 1}.log")
 
     def table(self, parts: Sequence[Part]) -> str:
         """Return a Markdown table. A part that passed only when it was repeated says so."""
-        rows: list[Sequence[str]] = [("Part", "Result", "Duration", "Remarks")]
+        rows: list[Sequence[str]] = [("Part", "Result", "Duration", "Ran on", "Remarks")]
         rows += map(self._row, parts)
-        widths = [max(len(row[column]) for row in rows) for column in range(3)] + [7]
+        widths = [max(len(row[column]) for row in rows) for column in range(4)] + [7]
         rows.insert(1, ["-" * width for width in widths])
         return "\n".join(f"| {' | '.join(map(str.ljust, row, widths))} |" for row in rows)
 
-    def _row(self, part: Part) -> tuple[str, str, str, str]:
+    def _row(self, part: Part) -> Sequence[str]:
         last = self.last(part)
         failures = sum(result.outcome is Outcome.FAILED for result in self.attempts(part)[:-1])
         remarks = [last.remark, f"earlier attempts that failed: {failures}" if failures else ""]
         duration = minutes(last.duration_s) if last.duration_s else ""
-        return part.name, last.outcome, duration, "; ".join(filter(None, remarks))
+        return part.name, last.outcome, duration, last.commit, "; ".join(filter(None, remarks))
 
     def _path(self, part: Part) -> Path:
-        return self.directory / f"{part.name}.jsonl"
+        return self.directory / f"{part.name}.{self.keys[part]}.jsonl"
 
 
 def minutes(duration_s: float) -> str:

@@ -1,13 +1,12 @@
 """Installs what the parts need, and runs them in their lanes.
 
 Invariants:
-- Nothing is installed while a part runs, because pip replaces the C extension.
-- A result is stored only if the tree is still the one with which the run started.
+- Nothing is installed while a part runs, because pip may replace a package that it uses.
+- A part can pass only if its inputs are untouched since the run started.
 """
 
 import os
 import re
-import shutil
 import signal
 import subprocess
 import sys
@@ -19,42 +18,20 @@ from pathlib import Path
 from typing import Final
 
 import trio
-from attrs import frozen
+from attrs import evolve, frozen
 
+from release.inputs import Tree
 from release.needs import Need, provide, tool_directories
 from release.parts import Lane, Part
 from release.results import Outcome, Result, Results, judge, minutes
 
 SHARED_LANES: Final = 2
+BACKGROUND_LANES: Final = 2
 STOP_GRACE_S: Final = 30
 """An interrupted part has this long to stop its servers and to unmount its disks."""
 
 HIDDEN_VARIABLES: Final = "MAKEFLAGS PYTEST_ADDOPTS DLEDGER_PURE APACHE_STORES APACHE_VERSIONS"
 """Like the Makefile's options, these would change what a part checks."""
-
-
-class TreeChanged(Exception):
-    """The checkout was changed during the run, so further results would belong to no commit."""
-
-
-@frozen(kw_only=True)
-class Tree:
-    """The state of a checkout. `dirty` means that it has uncommitted changes or untracked files."""
-
-    commit: str
-    dirty: bool
-
-    @classmethod
-    def read(cls, root: Path, *, untracked_files: str = "normal") -> "Tree":
-        def git(*arguments: str) -> str:
-            return subprocess.check_output(["git", *arguments], cwd=root, text=True).strip()
-
-        changes = git("status", "--porcelain", f"--untracked-files={untracked_files}")
-        return cls(commit=git("rev-parse", "HEAD")[:12], dirty=bool(changes))
-
-    @property
-    def name(self) -> str:
-        return f"{self.commit}-dirty" if self.dirty else self.commit
 
 
 @frozen(kw_only=True)
@@ -64,14 +41,13 @@ class Runner:
     results: Results
 
     @classmethod
-    def open(cls, root: Path) -> "Runner":
-        """Open the results of the checkout. Those of a dirty tree last for only one run."""
+    def open(cls, root: Path, parts: Sequence[Part]) -> "Runner":
+        """Find the results that count for the checkout as it is."""
         tree = Tree.read(root)
-        directory = root / "build" / "release-check" / tree.name
-        if tree.dirty:
-            shutil.rmtree(directory, ignore_errors=True)
+        directory = root / "build" / "release-check"
         directory.mkdir(parents=True, exist_ok=True)
-        return cls(root=root, tree=tree, results=Results(directory))
+        keys = {part: tree.key(part.inputs, part.recipe) for part in parts}
+        return cls(root=root, tree=tree, results=Results(directory, keys))
 
     def install(self, parts: Sequence[Part]) -> list[Part]:
         """Install what the parts need, and return the parts that can run."""
@@ -95,8 +71,6 @@ class Runner:
         return ready
 
     async def run(self, parts: Sequence[Part]) -> None:
-        """Run the parts. **Raises** TreeChanged, in an exception group."""
-
         def waiting_in(lane: Lane) -> Iterator[Part]:
             """The longest parts start first, so that the lanes finish at about the same time."""
             chosen = (part for part in parts if part.lane is lane)
@@ -104,10 +78,13 @@ class Runner:
 
         async def work(waiting: Iterator[Part]) -> None:
             for part in waiting:
-                self._record(part, await self._run_part(part))
+                result = self._outdated(part) or await self._run_part(part)
+                self._record(part, self._outdated(part) or result)
 
         async with trio.open_nursery() as background:
-            background.start_soon(work, waiting_in(Lane.BACKGROUND))
+            simulations = waiting_in(Lane.BACKGROUND)
+            for _ in range(BACKGROUND_LANES):
+                background.start_soon(work, simulations)
             shared = waiting_in(Lane.SHARED)
             async with trio.open_nursery() as lanes:
                 for _ in range(SHARED_LANES):
@@ -140,11 +117,13 @@ class Runner:
             return Result(outcome=Outcome.FAILED, duration_s=duration_s, remark="timed out")
         return judge(part, done.returncode, log_path.read_text(errors="replace"), duration_s)
 
+    def _outdated(self, part: Part) -> Result | None:
+        edited = self.tree.edited(part.inputs)
+        return Result(outcome=Outcome.OUTDATED, remark=f"{edited[0]} changed") if edited else None
+
     def _record(self, part: Part, result: Result) -> None:
-        # A part in another lane may have temporary files in the checkout, as setuptools does.
-        if not self.tree.dirty and Tree.read(self.root, untracked_files="no") != self.tree:
-            raise TreeChanged
-        self.results.add(part, result)
+        commit = self.tree.commit + ("+" if self.tree.dirty else "")
+        self.results.add(part, evolve(result, commit=commit))
         _say(f"{part.name}: {result.outcome} after {minutes(result.duration_s)} {result.remark}")
 
     def _succeeds(self, command: str) -> bool:

@@ -9,6 +9,7 @@ from pathlib import Path
 import pytest
 
 from release.__main__ import main
+from release.inputs import Area
 from release.needs import Need, provide
 from release.parts import PARTS, Lane, Part
 from release.results import Outcome, judge
@@ -22,7 +23,7 @@ mended:
 skips:
 	@echo "SKIPPED [2] tests/test_x.py:3: no compiler"; echo "== 5 passed, 2 skipped in 0.10s =="
 edits:
-	echo more >> .gitignore
+	touch -d tomorrow page.md
 meet:
 	$(if $(WRITE),echo > build/pipe,cat build/pipe)
 """
@@ -37,6 +38,7 @@ class Checkout:
         self.root, self._capsys = root, capsys
         (root / "Makefile").write_text(MAKEFILE)
         (root / ".gitignore").write_text("build\n")
+        (root / "page.md").touch()
         (root / "build").mkdir()
         (root / "build/ran").touch()
         subprocess.run(["git", "init", "--quiet"], cwd=root, check=True)
@@ -74,33 +76,60 @@ def test_a_run_resumes_with_the_parts_that_have_not_passed(checkout) -> None:
     assert "earlier attempts that failed: 1" in checkout.output
 
 
-def test_a_selection_does_not_pass_the_check_and_a_new_commit_starts_again(checkout) -> None:
+def test_a_selection_does_not_pass_the_check(checkout) -> None:
     parts = [part("chaos-a"), part("chaos-b", lane=Lane.BACKGROUND), part("chaoss")]
     assert (1, ["passed", "passed", "not run"]) == checkout.check(parts, "chaos")
-
-    checkout.commit()
-
-    assert (1, ["not run", "not run", "passed"]) == checkout.check(parts, "chaoss")
     with pytest.raises(SystemExit):
         checkout.check(parts, "chao")
 
 
-def test_a_dirty_tree_does_not_count_for_the_commit(checkout) -> None:
+@pytest.mark.parametrize(
+    "change, repeated",
+    [
+        ("true", ""),
+        ("echo typo > page.md", "b"),
+        ("mv page.md other.md", "b"),
+        ("chmod +x page.md", "b"),
+        ("touch server.py", "ab"),
+    ],
+)
+def test_a_result_is_kept_until_its_inputs_change(checkout, change, repeated) -> None:
+    parts = [part("a"), part("b", lane=Lane.ALONE).reading(Area.MANUAL)]
+    checkout.check(parts)
+
+    subprocess.run(change, shell=True, cwd=checkout.root, check=True)
+    checkout.commit()
+
+    assert (0, ["passed", "passed"]) == checkout.check(parts)
+    assert ["a", "b", *repeated] == checkout.ran
+
+
+def test_a_part_with_another_command_runs_again(checkout) -> None:
+    checkout.check([part("a")])
+    checkout.check([part("a", "good SIZE=2")])
+
+    assert ["a", "a2"] == checkout.ran
+
+
+@pytest.mark.parametrize("is_kept, expected", [(True, (0, ["passed"])), (False, (1, ["not run"]))])
+def test_a_dirty_tree_counts_only_once_it_is_committed(checkout, is_kept, expected) -> None:
     (checkout.root / "untracked").touch()
     assert (1, ["passed"]) == checkout.check([part("a")])
     assert "WITH UNCOMMITTED CHANGES" in checkout.output
-    assert (1, ["not run"]) == checkout.check([part("a")], "--install-only")
 
-    (checkout.root / "untracked").unlink()
+    if not is_kept:
+        (checkout.root / "untracked").unlink()
+    checkout.commit()
 
-    assert (1, ["not run"]) == checkout.check([part("a")], "--install-only")
+    assert expected == checkout.check([part("a")], "--install-only")
 
 
-def test_a_change_during_the_run_stops_it(checkout) -> None:
-    parts = [part("a", "edits"), part("b", lane=Lane.ALONE)]
+def test_an_edit_during_the_run_outdates_only_the_parts_that_read_the_file(checkout) -> None:
+    later = [part("b", lane=Lane.ALONE), part("c", lane=Lane.ALONE).reading("page.md")]
+    parts = [part("a", "edits").reading("page.md"), *later]
 
-    assert (1, ["not run", "not run"]) == checkout.check(parts)
-    assert [] == checkout.ran
+    assert (1, ["OUTDATED", "passed", "OUTDATED"]) == checkout.check(parts)
+    assert ["b"] == checkout.ran
 
 
 def test_skipped_tests_and_missing_tools_do_not_pass(checkout) -> None:
@@ -181,12 +210,13 @@ def test_the_parts_cover_every_check_in_the_makefile() -> None:
     checks = {target for target in targets if target.startswith(("test-", "interop"))}
     checks |= set(re.findall(r"^([a-z-]+):.*## suite: ", makefile, re.MULTILINE))
     checks -= {"interop-grpc"}  # It is a selection of the scenarios of `interop`.
-    checks -= {"test-slow"}  # `test-all` runs both tiers.
+    checks -= {"test-slow", "test-all"}  # The next line has their steps.
+    checks |= {"check", "pytest", "pytest-pure", "pytest-sim"}
     checks |= {"sim", "chaos", "docs"}
     commands = [command for part in PARTS for command in part.targets]
 
     assert checks == {command.split()[0] for command in commands}
-    options = set(re.findall(r"(\w+)=", " ".join(commands)))
+    options = set(re.findall(r" ([A-Z_]+)=", " ".join(commands)))
     assert set() == options - set(re.findall(r"\$\((\w+)\)", makefile))
 
 
