@@ -19,7 +19,13 @@ class Area(Enum):
     """A file belongs to the first area with a matching pattern. A `*` also matches slashes."""
 
     MANUAL = ("docs/*", "*.md", "tests/docs/test_*", "tests/style/*")
-    SCHEDULING = ("release/*", "tests/release_check/*", ".ci/*", "tests/budget/costs.txt")
+    SCHEDULING = (
+        "release/inputs.py",
+        "release/parts.py",
+        "tests/release_check/*",
+        ".ci/*",
+        "tests/budget/costs.txt",
+    )
     """These decide when a check runs. Its commands are part of its key."""
     SIMULATORS = ("chaos/sim/*", "tests/sim/*")
     CONSOLE = ("dledger_py/console/*", "tests/console/*")

@@ -124,7 +124,8 @@ class Runner:
     def _record(self, part: Part, result: Result) -> None:
         commit = self.tree.commit + ("+" if self.tree.dirty else "")
         self.results.add(part, evolve(result, commit=commit))
-        _say(f"{part.name}: {result.outcome} after {minutes(result.duration_s)} {result.remark}")
+        duration = f" after {minutes(result.duration_s)}" if result.duration_s else ""
+        _say(f"{part.name}: {result.outcome}{duration} {result.remark}")
 
     def _succeeds(self, command: str) -> bool:
         with (self.results.directory / "install.log").open("a") as log:

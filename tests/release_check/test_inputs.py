@@ -43,7 +43,11 @@ def files():
         ("dledger_py/console/static/new.css", TESTS | {"console", "container", "helm-chart"}),
         ("dledger_py/integrations/django/new.py", TESTS | DJANGO),
         ("dledger_py/integrations/kombu/new.py", TESTS | DJANGO | {"celery"}),
-        ("dledger_py/cluster/local.py", ALL - set(matching(ALL, "simulators-*"))),
+        (
+            "dledger_py/cluster/local.py",
+            ALL - {"simulators-brokers", "simulators-raft-and-mutants"},
+        ),
+        ("release/results.py", ALL),
         ("broker/app.py", ALL),
         ("an/unknown/file", ALL),
     ],
