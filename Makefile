@@ -37,7 +37,9 @@ help:            ## List the main targets
 # NAME counts only on the command line, because some systems set it in the environment.
 CHOSEN := $(if $(filter command,$(origin NAME)),$(NAME))
 
-BUILD_INPUTS := pyproject.toml $(wildcard dledger_py/native/*.[ch])
+EXTENSION      := dledger_py/native/_hot_path.abi3.so
+PYTHON_HEADERS  = -I$$($(BIN)/python -c "import sysconfig; print(sysconfig.get_path('include'))")
+BUILD_INPUTS   := pyproject.toml $(wildcard dledger_py/native/*.[ch])
 $(BIN)/pip:
 	$(PYTHON) -m venv $(VENV)
 
@@ -47,10 +49,14 @@ $(DLEDGER): $(BUILD_INPUTS) | $(BIN)/pip
 	@touch $@
 
 # The C extension is built while the packages are downloaded. What the two installations use is upgraded first.
+# pip ignores the compiler's errors, because the extension is optional.
 $(READY): $(BUILD_INPUTS) | $(BIN)/pip
 	@echo "Installing dledger-py and the tools for checks, tests and benchmarks into $(VENV) (about 400 MB, once)"
 	$(PIP) --quiet --no-compile 'pip>=26.3' 'setuptools>=77'
+	@rm -f $(EXTENSION)
 	$(PIP) --quiet --no-deps --editable . & $(INSTALL) '.[dev]'; status=$$?; wait $$! && exit $$status
+	@test -e $(EXTENSION) || ! command -v $(CC) >/dev/null || { echo "The C extension did not compile."; \
+		$(CC) -fsyntax-only $(PYTHON_HEADERS) dledger_py/native/*.c; exit 1; }
 	@touch $(DLEDGER) $@
 
 $(SPHINX): pyproject.toml | $(DLEDGER)
@@ -85,7 +91,7 @@ SINCE ?= HEAD
 quick: $(READY)  ## Check and test only the files that differ from a commit. Options: SINCE
 	@$(BIN)/python -m tests.budget.quick '$(SINCE)'
 
-costs: $(READY)  ## Measure new and changed tests, which decides their tier. Options: TESTS
+costs: $(READY)  ## Measure new tests, which decides their tier. Options: TESTS
 	@$(BIN)/python -m tests.budget $(TESTS)
 
 # Use more workers than cores, because tests spend part of their time waiting, especially the expensive ones.
@@ -201,8 +207,7 @@ sanitize: $(READY)  ## suite: The C extension, with AddressSanitizer and Undefin
 	rm -rf $(SANITIZED) && mkdir -p $(SANITIZED) && cp -rL dledger_py pyproject.toml $(SANITIZED)
 	tar -c --exclude=interop tests chaos/__init__.py chaos/doubles chaos/nemesis bench/*.py | tar -xC $(SANITIZED)
 	gcc $(SANITIZERS) -O1 -g -Wall -Wextra -Werror -shared -fPIC dledger_py/native/*.c \
-		-I$$($(BIN)/python -c "import sysconfig; print(sysconfig.get_path('include'))") \
-		-o $(SANITIZED)/dledger_py/native/_hot_path.abi3.so
+		$(PYTHON_HEADERS) -o $(SANITIZED)/$(EXTENSION)
 	cd $(SANITIZED) && LD_PRELOAD=$$(gcc -print-file-name=libasan.so) ASAN_OPTIONS=detect_leaks=0 \
 		PYTHONMALLOC=malloc $(abspath $(BIN))/python -m pytest --exhaustive --capture=sys \
 		-m 'not e2e' tests/native

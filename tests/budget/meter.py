@@ -15,7 +15,7 @@ from typing import Any
 import pytest
 from attrs import astuple
 
-from tests.budget.record import Cost, Entry, Record
+from tests.budget.record import Cost, Entry, Record, function_of
 
 REFERENCE_CPU_S = 0.0013
 """The record is scaled to a machine on which `time_reference_work` returns this."""
@@ -96,7 +96,7 @@ def entry_of(file: str, reports: list[Any], speed: float) -> Entry:
     costs: dict[str, Cost] = defaultdict(Cost)
     with_setup = set()
     for report in reports:
-        function = report.nodeid.partition("::")[2].partition("[")[0]
+        function = function_of(report.nodeid)
         costs[function] += scaled(*report.cost)
         for name in report.fixture_names:
             costs[function] += fixtures[name] * (1 / user_counts[name])

@@ -12,7 +12,7 @@ from typing import Any
 
 import pytest
 
-from tests.budget.record import ROOT, Record, files_in
+from tests.budget.record import ROOT, Record, files_in, function_of
 
 _RECORD = pytest.StashKey[Record]()
 _LEFT_OUT = pytest.StashKey[set[Path]]()
@@ -25,10 +25,19 @@ def pytest_addoption(parser: pytest.Parser) -> None:
         default="all",
         help="run only this tier; the second has the tests that are recorded as expensive",
     )
+    parser.addoption(
+        "--whole",
+        action="append",
+        default=[],
+        metavar="FILE",
+        help="count all tests of this file as the first tier",
+    )
 
 
 def pytest_configure(config: pytest.Config) -> None:
     config.stash[_RECORD] = Record.read()
+    for file in config.option.whole:
+        config.stash[_RECORD].pop(file, None)
     if config.getoption("dist", "no") == "each":
         config.pluginmanager.register(Sharing())
 
@@ -86,7 +95,7 @@ def pytest_ignore_collect(collection_path: Path, config: pytest.Config) -> bool 
 
 
 def is_in_tier(item: pytest.Item) -> bool:
-    file, _, test = item.nodeid.partition("[")[0].partition("::")
+    file, test = item.nodeid.partition("::")[0], function_of(item.nodeid)
     return item.config.option.tier in ("all", item.config.stash[_RECORD][file].tier_of(test))
 
 

@@ -11,7 +11,7 @@ from pathlib import Path
 from tests.budget.record import ROOT, Record, files_in
 
 TESTS_PER_CHANGE_S = 8
-"""The recorded time of the tests that one changed file adds. Its closest test file always runs."""
+"""The recorded time of the tests that one changed file adds."""
 
 IMPORT_S = 0.1
 """The approximate time for importing a test file."""
@@ -25,15 +25,13 @@ def main(commit: str) -> int | str:
     if not changed:
         print(f"No file differs from {commit}. Set SINCE to compare with another commit.")
         return 0
-    record, tests = Record.read(), set()
-    for file in changed:
-        related = related_tests(file)
-        chosen = within_budget(related, record)
-        print(f"{file}: running {len(chosen)} of {len(related)} related test files", flush=True)
-        tests.update(chosen)
-    commands = commands_for(changed, sorted(tests))
+    record = Record.read()
+    tests = {file: tests_for(file, record) for file in changed}
+    commands = commands_for(changed, sorted(set().union(*tests.values())))
     with ThreadPoolExecutor() as executor:
         passed = dict(zip(commands, executor.map(run, commands.values()), strict=True))
+    if untested := [file for file in changed if not tests[file]]:
+        print(f"NO TEST RAN for {', '.join(untested)}. Run `make test`.")
     if failed := [name for name in commands if not passed[name]]:
         return f"These checks failed: {', '.join(failed)}."
     print(f"These checks passed: {', '.join(commands)}." if commands else "Nothing was checked.")
@@ -50,14 +48,29 @@ def changed_files(root: Path, commit: str) -> list[str]:
     return sorted(set(names.split("\0")) - {""})
 
 
+def tests_for(file: str, record: Record) -> list[str]:
+    """Return pytest's arguments for one changed file.
+
+    An edited test file runs with its expensive tests. So does the closest one, if it fits.
+    """
+    if file.startswith("tests/") and Path(file).match("test_*.py"):
+        whole = [file, f"--whole={file}"] if (ROOT / file).exists() else []
+        return [*whole, "tests/budget/test_record.py"]
+    related = related_tests(file)
+    if related and (closest_s := record[related[0]].total.elapsed_s) <= TESTS_PER_CHANGE_S:
+        others = within_budget(related[1:], record, TESTS_PER_CHANGE_S - closest_s)
+        return [related[0], f"--whole={related[0]}", *others]
+    return within_budget(related, record, TESTS_PER_CHANGE_S)
+
+
 def related_tests(file: str) -> list[str]:
     """Return the test files that mirror a file or import it, with the closest first."""
     path = Path(file)
-    if file.startswith("tests/") and path.match("test_*.py"):
-        return [file] if (ROOT / file).exists() else []
     mirrored = mirror_of(file)
     package, _, name = map(re.escape, module_of(file).rpartition("."))
     mention = re.compile(rf"{package}(\.| import [\w, ]*| import \([^)]*)\b{name}\b")
+    if not package:
+        mention = re.compile(rf"from {name} import")
     if path.suffix != ".py":
         mention = re.compile(re.escape(file))
     users = {test for test in files_in(ROOT / "tests") if mention.search((ROOT / test).read_text())}
@@ -91,12 +104,11 @@ def module_of(file: str) -> str:
     return f"dledger_py.{name}" if file.startswith(("broker/", "namesrv/")) else name
 
 
-def within_budget(tests: Sequence[str], record: Record) -> list[str]:
-    chosen: list[str] = []
-    left_s = TESTS_PER_CHANGE_S
+def within_budget(tests: Sequence[str], record: Record, left_s: float) -> list[str]:
+    chosen = []
     for test in tests:
         duration_s = record[test].cost_in("first").elapsed_s + IMPORT_S
-        if record[test].has_tests_in("first") and (duration_s <= left_s or not chosen):
+        if record[test].has_tests_in("first") and duration_s <= left_s:
             chosen.append(test)
             left_s -= duration_s
     return chosen

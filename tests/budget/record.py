@@ -165,8 +165,13 @@ def files_in(directory: Path) -> list[str]:
     return sorted(path.relative_to(ROOT).as_posix() for path in found)
 
 
+def function_of(node_id: str) -> str:
+    """Return the name under which `functions_in` lists one of pytest's test cases."""
+    return node_id.partition("[")[0].split("::")[1]
+
+
 def functions_in(file: str) -> set[str]:
-    """Return the names of a file's test functions, without importing it."""
+    """Return the names of a file's test functions, without importing it. A class counts as one."""
     source = (ROOT / file).read_text() if (ROOT / file).exists() else ""
     code = re.sub(r'""".*?"""', "", source, flags=re.DOTALL)  # Some tests write test files.
-    return set(re.findall(r"^(?:async )?def (test\w*)", code, re.MULTILINE))
+    return set(re.findall(r"^(?:async def|def|class) ([Tt]est\w*)", code, re.MULTILINE))

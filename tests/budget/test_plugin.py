@@ -29,7 +29,9 @@ def server():
         yield child.stdout.readline()
 
 def test_busy(server): pass
-def test_cheap(): pass
+
+class TestCheap:
+    def test_cheap(self): pass
 """
 
 
@@ -58,6 +60,7 @@ def test_the_work_of_a_shared_server_moves_its_users_to_the_second_tier(run, tmp
     assert (0, ["test_busy", "test_cheap"]) == run("--tier first -p tests.budget.meter")
 
     assert (0, ["test_cheap"]) == run("--tier first")
+    assert (0, ["test_busy", "test_cheap"]) == run("--tier first --whole=tests/test_a.py")
     busy_line = (tmp_path / "tests/budget/costs.txt").read_text().splitlines()[-1]
     assert float(busy_line.split()[0]) > 0.1
 

@@ -14,7 +14,6 @@ from tests.budget.record import Cost, Entry, Record
         ("broker/consume/pull_handler.py", "tests/broker/consume/test_pull_handler.py"),
         ("dledger_py/ledger/peers/peer_frames.py", "tests/ledger/test_peer_frames.py"),
         ("dledger_py/limits.py", "tests/test_limits.py"),
-        ("tests/raft/test_rules.py", "tests/raft/test_rules.py"),
     ],
 )
 def test_the_mirrored_test_file_comes_first(file, closest):
@@ -24,13 +23,25 @@ def test_the_mirrored_test_file_comes_first(file, closest):
 def test_a_page_is_checked_by_the_tests_that_read_it():
     related = quick.related_tests("docs/reference/requests.md")
     assert {"tests/docs/test_links.py", "tests/broker/test_routes.py"} <= set(related)
+    assert "tests/docs/test_links.py" in quick.related_tests("SECURITY.md")
 
 
-@pytest.mark.parametrize("seconds, chosen", [((99, 1, 1), "a"), ((1, 99, 1), "ac")])
-def test_only_the_closest_file_may_exceed_the_budget(seconds, chosen):
+@pytest.mark.parametrize(
+    "file, seconds, arguments",
+    [
+        ("x.py", (99, 1, 1), "b c"),
+        ("x.py", (5, 5, 1), "a --whole=a c"),
+        ("tests/test_limits.py", (1, 1, 1), "{0} --whole={0} tests/budget/test_record.py"),
+    ],
+)
+def test_an_edited_test_runs_whole_and_others_fill_the_budget(
+    monkeypatch, file, seconds, arguments
+):
+    monkeypatch.setattr(quick, "related_tests", lambda _: ["a", "b", "c"])
     costs = zip("abc", seconds, strict=True)
     record = Record({f: Entry(file=f, total=Cost(s, s), expensive={}) for f, s in costs})
-    assert list(chosen) == quick.within_budget("abc", record)
+
+    assert arguments.format(file).split() == quick.tests_for(file, record)
 
 
 def test_types_are_checked_only_in_existing_source_modules():
@@ -48,8 +59,11 @@ def test_edited_renamed_and_new_files_count_as_changed(tmp_path):
     assert ["a", "b", "d", "ü x"] == quick.changed_files(tmp_path, tree)
 
 
-def test_all_failed_checks_are_named(monkeypatch):
-    monkeypatch.setattr(quick, "changed_files", lambda *_: ["tests/raft/test_rules.py"])
+def test_all_failed_checks_and_untested_files_are_named(monkeypatch, capsys):
+    monkeypatch.setattr(
+        quick, "changed_files", lambda *_: ["tests/raft/test_rules.py", "bin/new.py"]
+    )
     monkeypatch.setattr(quick, "run", lambda arguments: "format" in arguments)
 
     assert "These checks failed: lint, tests." == quick.main("HEAD")
+    assert "NO TEST RAN for bin/new.py." in capsys.readouterr().out
