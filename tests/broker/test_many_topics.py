@@ -16,6 +16,7 @@ from dledger_py.client.transport import heartbeats, routes
 from dledger_py.client.transport.addresses import parse_address
 from dledger_py.client.transport.connection import open_connection
 from dledger_py.embedded import Options, open_cluster
+from dledger_py.ledger.persistence import snapshotter
 from dledger_py.remoting.commands.clients import Heartbeat
 from dledger_py.remoting.commands.groups import DeleteGroup
 from dledger_py.remoting.commands.heartbeats import ConsumerData, HeartbeatData, encode_heartbeat
@@ -41,6 +42,8 @@ def heartbeat(group):
 async def test_one_more_topic_or_group_costs_the_same_among_many(monkeypatch):
     # The client refreshes its routes one at a time, which can outlast all the repetitions.
     monkeypatch.setattr(routes, "REFRESH_INTERVAL_S", inf)
+    # So can a snapshot, which becomes due on a slow machine and writes every new queue.
+    monkeypatch.setattr(snapshotter, "APPLY_INTERVAL_S", inf)
     settings = {"register_period_s": 60}
     async with AsyncExitStack() as stack:
         cluster = await stack.enter_async_context(open_cluster(Options(settings=settings)))
