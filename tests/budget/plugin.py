@@ -39,6 +39,7 @@ def pytest_configure(config: pytest.Config) -> None:
     for file in config.option.whole:
         config.stash[_RECORD].pop(file, None)
     if config.getoption("dist", "no") == "each":
+        config.option.maxworkerrestart = "0"  # A further worker would have no share.
         config.pluginmanager.register(Sharing())
 
 
@@ -51,7 +52,6 @@ class Sharing:
     @pytest.hookimpl(tryfirst=True)
     def pytest_sessionstart(self, session: pytest.Session) -> None:
         self._session = session
-        session.config.option.maxworkerrestart = "0"  # A further worker would have no share.
 
     def pytest_configure_node(self, node: Any) -> None:
         node.workerinput["share"] = int(node.gateway.id.removeprefix("gw"))

@@ -27,11 +27,15 @@ def main(commit: str) -> int | str:
         return 0
     record = Record.read()
     tests = {file: tests_for(file, record) for file in changed}
-    commands = commands_for(changed, sorted(set().union(*tests.values())))
+    arguments = set().union(*tests.values())
+    if any(file.startswith("tests/") for file in changed):
+        arguments.add("tests/budget/test_record.py")  # This also loads `tests/conftest.py`.
+    commands = commands_for(changed, sorted(arguments))
     with ThreadPoolExecutor() as executor:
         passed = dict(zip(commands, executor.map(run, commands.values()), strict=True))
-    if untested := [file for file in changed if not tests[file]]:
-        print(f"NO TEST RAN for {', '.join(untested)}. Run `make test`.")
+    for file in changed:
+        if omission := omission_for(file, tests[file], record):
+            print(omission)
     if failed := [name for name in commands if not passed[name]]:
         return f"These checks failed: {', '.join(failed)}."
     print(f"These checks passed: {', '.join(commands)}." if commands else "Nothing was checked.")
@@ -54,13 +58,34 @@ def tests_for(file: str, record: Record) -> list[str]:
     An edited test file runs with its expensive tests. So does the closest one, if it fits.
     """
     if file.startswith("tests/") and Path(file).match("test_*.py"):
-        whole = [file, f"--whole={file}"] if (ROOT / file).exists() else []
-        return [*whole, "tests/budget/test_record.py"]
+        return [file, f"--whole={file}"] if (ROOT / file).exists() else []
+    if belongs_to_a_suite(file):
+        return []
     related = related_tests(file)
     if related and (closest_s := record[related[0]].total.elapsed_s) <= TESTS_PER_CHANGE_S:
         others = within_budget(related[1:], record, TESTS_PER_CHANGE_S - closest_s)
         return [related[0], f"--whole={related[0]}", *others]
     return within_budget(related, record, TESTS_PER_CHANGE_S)
+
+
+def omission_for(file: str, tests: Sequence[str], record: Record) -> str | None:
+    """Say which of a changed file's closest tests did not run, and how to run them."""
+    if not (ROOT / file).exists():
+        return None
+    if belongs_to_a_suite(file):
+        return f"NO TEST RAN for {file}. Run its suite, which `make suite` lists."
+    if not tests:
+        return f"NO TEST RAN for {file}. Run `make test`."
+    closest = file if file in tests else related_tests(file)[0]
+    is_complete = closest in tests and not record[closest].has_tests_in("second")
+    if is_complete or f"--whole={closest}" in tests:
+        return None
+    return f"The closest tests of {file} take too long. Run `.venv/bin/pytest {closest}`."
+
+
+def belongs_to_a_suite(file: str) -> bool:
+    is_for_mypy = file.endswith("/check_types.py")
+    return file.startswith("tests/") and Path(file).match("check_*.py") and not is_for_mypy
 
 
 def related_tests(file: str) -> list[str]:

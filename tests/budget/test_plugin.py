@@ -73,7 +73,9 @@ def test_every_test_runs_once_even_with_more_workers_than_files(run, tmp_path, p
     assert (0, ["test_a", "test_b"]) == run(f"--dist each -n 3 {paths}")
 
 
-@pytest.mark.parametrize("source", ["import missing", "import os\ndef test_b(): os._exit(0)"])
+@pytest.mark.parametrize(
+    "source", ["import missing", "import os\ndef test_b(): os._exit(0)\ndef test_c(): pass"]
+)
 def test_a_broken_file_or_a_crash_in_one_share_fails_the_run(run, tmp_path, source):
     (tmp_path / "tests/test_a.py").write_text("def test_a(): pass")
     (tmp_path / "tests/test_b.py").write_text(source)

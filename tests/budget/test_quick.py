@@ -31,7 +31,8 @@ def test_a_page_is_checked_by_the_tests_that_read_it():
     [
         ("x.py", (99, 1, 1), "b c"),
         ("x.py", (5, 5, 1), "a --whole=a c"),
-        ("tests/test_limits.py", (1, 1, 1), "{0} --whole={0} tests/budget/test_record.py"),
+        ("tests/test_limits.py", (1, 1, 1), "{0} --whole={0}"),
+        ("tests/dev/check_container.py", (1, 1, 1), ""),
     ],
 )
 def test_an_edited_test_runs_whole_and_others_fill_the_budget(
@@ -59,11 +60,21 @@ def test_edited_renamed_and_new_files_count_as_changed(tmp_path):
     assert ["a", "b", "d", "ü x"] == quick.changed_files(tmp_path, tree)
 
 
-def test_all_failed_checks_and_untested_files_are_named(monkeypatch, capsys):
+def test_all_failed_checks_and_omitted_tests_are_named(monkeypatch, capsys):
+    changed = ["LICENSE", "tests/dev/check_container.py", "broker/consume/pull_handler.py"]
+    closest = "tests/broker/consume/test_pull_handler.py"
+    record = Record.read()
+    record[closest] = Entry(file=closest, total=Cost(99, 99), expensive={})
+    monkeypatch.setattr(Record, "read", lambda: record)
     monkeypatch.setattr(
-        quick, "changed_files", lambda *_: ["tests/raft/test_rules.py", "bin/new.py"]
+        quick, "related_tests", lambda file: [closest, "b"] if ".py" in file else []
     )
-    monkeypatch.setattr(quick, "run", lambda arguments: "format" in arguments)
+    monkeypatch.setattr(quick, "changed_files", lambda *_: changed)
+    monkeypatch.setattr(quick, "run", lambda arguments: "tests/budget/test_record.py" in arguments)
 
-    assert "These checks failed: lint, tests." == quick.main("HEAD")
-    assert "NO TEST RAN for bin/new.py." in capsys.readouterr().out
+    assert "These checks failed: formatting, lint, types." == quick.main("HEAD")
+    assert [
+        "NO TEST RAN for LICENSE. Run `make test`.",
+        f"NO TEST RAN for {changed[1]}. Run its suite, which `make suite` lists.",
+        f"The closest tests of {changed[2]} take too long. Run `.venv/bin/pytest {closest}`.",
+    ] == capsys.readouterr().out.splitlines()
