@@ -222,6 +222,7 @@ class _GreenletExecutor(ThreadPoolExecutor):
 
     def submit(self, fn: Callable[P, T], /, *args: P.args, **kwargs: P.kwargs) -> Future[T]:
         future: Future[T] = Future()
+        loop = asyncio.get_running_loop()
 
         def run() -> None:
             if future.set_running_or_notify_cancel():
@@ -229,6 +230,9 @@ class _GreenletExecutor(ThreadPoolExecutor):
                     future.set_result(fn(*args, **kwargs))
                 except Exception as error:
                     future.set_exception(error)
+                # asyncio may assume that its loop is awake, because this is the loop's thread.
+                with suppress(RuntimeError):  # The loop has closed.
+                    loop.call_soon_threadsafe(lambda: None)
 
         gevent.spawn(run)
         return future
