@@ -18,7 +18,10 @@ HEADER = """\
 """
 
 BUDGETS_CPU_S = {"first": 125, "second": 1400}
-"""These let `make test` finish in 3 minutes on two cores, and `.ci/run` in 18."""
+"""These aim at 3 minutes for `make test` and 18 for `.ci/run`, on two cores of the reference speed.
+
+See also: `meter.REFERENCE_CPU_S`.
+"""
 
 CHEAP_CPU_S = 0.1
 CHEAP_ELAPSED_S = 1.0
