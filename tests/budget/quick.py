@@ -77,8 +77,7 @@ def omission_for(file: str, tests: Sequence[str], record: Record) -> str | None:
     if not tests:
         return f"NO TEST RAN for {file}. Run `make test`."
     closest = file if file in tests else related_tests(file)[0]
-    is_complete = closest in tests and not record[closest].has_tests_in("second")
-    if is_complete or f"--whole={closest}" in tests:
+    if f"--whole={closest}" in tests:
         return None
     return f"The closest tests of {file} take too long. Run `.venv/bin/pytest {closest}`."
 
