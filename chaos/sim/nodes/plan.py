@@ -8,12 +8,15 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from random import Random
+from typing import TypeVar
 
 from attrs import evolve, frozen
 
 from chaos.sim.nodes.members import DISK_FLOOR_BYTES, FIRST_GROUP, SECOND_GROUP
 from chaos.sim.nodes.mix import Feature, Mix, Workload
 from chaos.sim.nodes.site_outages import Outage, draw_outage
+
+T = TypeVar("T")
 
 LEADER = "leader"
 """A target that refers to whichever member is the leader at the time of the fault."""
@@ -252,8 +255,8 @@ def draw_group_faults(random: Random, member: str, seconds: float) -> tuple[Faul
 
 
 def shrink(
-    faults: tuple[Fault, ...], fails: Callable[[tuple[Fault, ...]], bool], runs_max: int
-) -> tuple[Fault, ...]:
+    faults: tuple[T, ...], fails: Callable[[tuple[T, ...]], bool], runs_max: int
+) -> tuple[T, ...]:
     """Return a shorter plan that still `fails`, using at most `runs_max` runs.
 
     This function uses delta debugging, which omits progressively smaller parts of the plan.

@@ -7,6 +7,7 @@ first entries.
 from __future__ import annotations
 
 from contextlib import suppress
+from random import Random
 
 import trio
 from attrs import evolve
@@ -137,27 +138,34 @@ async def _back_up(world: World, preferred: Member) -> FaultyFiles:
 
 def _restore(world: World, backup: FaultyFiles, member: Member, names: tuple[str, ...]) -> None:
     disk, directory = member.machine.disk, str(member.config.data_dir)
-    manifest = read_manifest(backup, BACKUP)
-    for name in ("manifest.json", *(file.name for file in manifest.files)):
+    random = random_source(world.seed, f"restore {member.name} {trio.current_time()}")
+    restore_files(backup, member, names, random)
+    chunks = backup_chunks.final_state(disk, BACKUP, read_manifest(backup, BACKUP)).archive.chunks
+    if objects := [chunk for chunk in chunks.values() if chunk.in_bucket]:
+        directory_id = read_directory_id(disk, directory).number
+        with world.bucket.without_faults() as store:
+            backup_chunks.claim_objects(store, objects, directory_id, "a restore")
+    disk.empty(BACKUP)
+
+
+def restore_files(
+    backup: FaultyFiles, member: Member, names: tuple[str, ...], random: Random
+) -> None:
+    """Copy a backup to `BACKUP` on a member's disk, and restore its data directory from it."""
+    disk = member.machine.disk
+    for name in ("manifest.json", *(file.name for file in read_manifest(backup, BACKUP).files)):
         disk.make_directory(f"{BACKUP}/{name}".rpartition("/")[0])
         disk.put(f"{BACKUP}/{name}", backup.content(f"{BACKUP}/{name}"))
-    random = random_source(world.seed, f"restore {member.name} {trio.current_time()}")
     restore_member(
         disk,
         BACKUP,
-        directory,
-        member=member.name,
+        str(member.config.data_dir),
+        member=member.config.node,
         members=names,
         cluster=None,
         group=None,
         random_bits=random.getrandbits,
     )
-    chunks = backup_chunks.final_state(disk, BACKUP, manifest).archive.chunks.values()
-    if objects := [chunk for chunk in chunks if chunk.in_bucket]:
-        directory_id = read_directory_id(disk, directory).number
-        with world.bucket.without_faults() as store:
-            backup_chunks.claim_objects(store, objects, directory_id, "a restore")
-    disk.empty(BACKUP)
 
 
 async def _stop_all(world: World) -> None:

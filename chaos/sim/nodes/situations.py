@@ -18,6 +18,7 @@ from dledger_py.broker.monitoring.readiness import why_not_ready
 from dledger_py.broker.state.codec import encode_command
 from dledger_py.broker.state.commands.log import RaiseFeatureLevel
 from dledger_py.broker.state.feature_level import GAPS
+from dledger_py.client.transport.addresses import parse_address
 from dledger_py.ledger.machine import LOSS_COMMAND
 from dledger_py.terms import MAIN_SITE
 
@@ -64,7 +65,7 @@ class LoadBalancer:
 
 
 def _client_address(member: Member) -> Address:
-    return member.machine.address, CLIENT_PORT
+    return parse_address(member.config.listen)
 
 
 def _is_ready(member: Member) -> bool:

@@ -90,7 +90,7 @@ class Proxy:
             body=body,
             system_properties=pb.SystemProperties(message_id=value, message_group=key),
         )
-        return bool(await self._call("producer", rpc.SendMessageRequest(messages=[message])))
+        return bool(await self.call("producer", rpc.SendMessageRequest(messages=[message])))
 
     async def receive(self, group: Group) -> list[pb.Message] | None:
         """Wait for messages. Return None if the call fails."""
@@ -104,7 +104,7 @@ class Proxy:
             long_polling_timeout=timedelta(seconds=POLL_S),
             attempt_id=f"attempt-{next(self._attempt_ids)}",
         )
-        responses = await self._call(group.name, request, wait_s=POLL_S)
+        responses = await self.call(group.name, request, wait_s=POLL_S)
         if not responses:
             return None
         return [response.message for response in responses if response.HasField("message")]
@@ -115,7 +115,7 @@ class Proxy:
             topic=pb.Resource(name=group.topic.name),
             entries=[rpc.AckMessageEntry(receipt_handle=handle)],
         )
-        await self._call(group.name, request)
+        await self.call(group.name, request)
 
     async def retry_after(self, group: Group, handle: str, delay_s: float) -> None:
         request = rpc.ChangeInvisibleDurationRequest(
@@ -124,10 +124,10 @@ class Proxy:
             receipt_handle=handle,
             invisible_duration=timedelta(seconds=delay_s),
         )
-        await self._call(group.name, request)
+        await self.call(group.name, request)
 
     # Any: the generated message classes have no common type that names their fields.
-    async def _call(self, client_id: str, request: Any, wait_s: float = 0.0) -> list[Any]:
+    async def call(self, client_id: str, request: Any, wait_s: float = 0.0) -> list[Any]:
         """Return the responses to a call, or none if it fails."""
         name = type(request).__name__.removesuffix("Request")
         call = _Call(
