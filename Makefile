@@ -238,11 +238,13 @@ test-wheel: $(READY)  ## suite: A wheel that is built with one Python version an
 SEED ?= 1
 RUNS ?= 200
 WHOLE_RUNS ?= 10
+MINUTES ?= 2
 SIM_LENGTH = $(if $(HOURS),--hours $(HOURS),--runs $(RUNS))
 sim: $(READY)    ## Simulate clusters with injected faults. Options: SEED, RUNS, HOURS and others
-	$(if $(WHOLE),,$(BIN)/python -m chaos.sim --seed $(SEED) --profile all --members 3 5 $(SIM_LENGTH))
-	$(BIN)/python -m chaos.sim.nodes --seed $(SEED) $(if $(ALL_PAIRS),--all-pairs) \
-		$(if $(WHOLE),$(SIM_LENGTH),--runs $(WHOLE_RUNS))
+	$(if $(WHOLE)$(SEARCH),,$(BIN)/python -m chaos.sim --seed $(SEED) --profile all --members 3 5 $(SIM_LENGTH))
+	$(if $(SEARCH),,$(BIN)/python -m chaos.sim.nodes --seed $(SEED) $(if $(ALL_PAIRS),--all-pairs) \
+		$(if $(WHOLE),$(SIM_LENGTH),--runs $(WHOLE_RUNS)))
+	$(if $(WHOLE)$(MUTANTS),,$(BIN)/python -m chaos.sim.search --seed $(SEED) --minutes $(MINUTES))
 	$(if $(MUTANTS),$(BIN)/python -m chaos.sim.mutants)
 	$(if $(MUTANTS),$(BIN)/python -m chaos.sim.nodes.delivery_mutants)
 

@@ -36,6 +36,7 @@ ALWAYS_FIRST = (
     "tests/released/test_surface.py",
     "tests/sim/test_nodes.py::test_complete_brokers",
     "tests/sim/test_runs.py::test_every_invariant_holds",
+    "tests/sim/test_search.py::test_a_generated_story",
     "tests/storage/test_crashes.py::test_a_power_cut_anywhere",
     "tests/integrations/django/test_command.py::test_the_handlers_of_all_apps",
 )

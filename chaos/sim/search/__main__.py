@@ -1,0 +1,71 @@
+"""Search for faults with generated stories: `python -m chaos.sim.search --seed 0 --minutes 5`.
+
+The exit status is 1 if a story breaks a rule.
+"""
+
+from __future__ import annotations
+
+import argparse
+import sys
+import time
+from collections import Counter
+from itertools import count
+from pathlib import Path
+
+from chaos.sim.search.generator import draw_story
+from chaos.sim.search.run import Result, run
+from chaos.sim.search.shrinker import shrink
+from chaos.sim.search.story import Story
+
+
+def main() -> int:
+    options = _parse_arguments()
+    if options.story is not None:
+        return _report(Story.parse(options.story.read_text()), options)
+    started_s, totals, excused = time.process_time(), Counter[str](), Counter[str]()
+    for seed in count(options.seed):
+        minutes = (time.process_time() - started_s) / 60
+        if minutes >= options.minutes if options.minutes else totals["stories"] >= options.runs:
+            break
+        story = draw_story(seed)
+        result = run(story)
+        totals.update(stories=1, steps=len(story.steps), failures=bool(result.violation))
+        excused += result.excused
+        if result.violation:
+            print(f"seed {seed}: {result.violation[:300]}", flush=True)
+            if not options.keep_going:
+                return _report(story, options, result)
+    print("excuses:", ", ".join(f"{times} {name}" for name, times in excused.most_common()))
+    print(
+        f"{totals['failures']} of {totals['stories']} stories failed; in each minute of CPU time, "
+        f"{totals['stories'] / minutes:.0f} stories with {totals['steps'] / minutes:.0f} steps ran"
+    )
+    return int(totals["failures"] > 0)
+
+
+def _report(story: Story, options: argparse.Namespace, result: Result | None = None) -> int:
+    result = result or run(story)
+    if result.violation and not options.no_shrink:
+        rule = result.rule
+        story = shrink(story, lambda shorter: run(shorter).rule == rule)
+        result = run(story)
+    print(*result.lines[-options.events :], sep="\n")
+    print(f"trace {result.trace:08x}")
+    print(f"\n# {result.violation or 'This story keeps all rules.'}\n{story}", end="")
+    return int(bool(result.violation))
+
+
+def _parse_arguments() -> argparse.Namespace:
+    parser = argparse.ArgumentParser(prog="python -m chaos.sim.search", description=__doc__)
+    parser.add_argument("--seed", type=int, default=0, help="the first seed")
+    parser.add_argument("--runs", type=int, default=1, help="the number of seeds to run")
+    parser.add_argument("--minutes", type=float, help="CPU time to use (overrides --runs)")
+    parser.add_argument("--story", type=Path, help="run the story in this file instead")
+    parser.add_argument("--keep-going", action="store_true", help="only list the seeds that fail")
+    parser.add_argument("--no-shrink", action="store_true", help="do not shorten a failing story")
+    parser.add_argument("--events", type=int, default=60, help="the number of events to print")
+    return parser.parse_args()
+
+
+if __name__ == "__main__":
+    sys.exit(main())

@@ -1,0 +1,1 @@
+"""What producers, consumers, operators and machines can do in a story."""

@@ -1,0 +1,301 @@
+"""Consumers of every kind, whose handlers take time, fail, and forward messages."""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Awaitable, Callable
+from contextlib import AbstractAsyncContextManager
+from datetime import datetime
+from math import inf
+from typing import Any, ClassVar
+from zlib import crc32
+
+import trio
+from attrs import define, field, frozen
+
+from chaos.sim.search.actions.action import Action
+from chaos.sim.search.actions.grpc import SimpleConsumer
+from chaos.sim.search.actions.producers import LITE_TOPIC, send
+from chaos.sim.search.model import history
+from chaos.sim.search.model.history import EPOCH_S, PERIOD_S, PERIODIC_GROUP, Kind, Run
+from chaos.sim.search.programs import Program
+from chaos.sim.search.stage import Stage
+from dledger_py.client import Client, ClientError, Consumer, Message, PopConsumer, Sql, connect
+from dledger_py.worker import Reject, Retry, Worker
+
+KEYS = ("k1", "k2", "k3")
+RESTART_DELAY_S = 2.0
+
+SET_BY_ARGUMENTS = ("UNIQ_KEY", "KEYS", "TAGS", "__SHARDINGKEY", "IDEMPOTENCY_KEY", "WAIT")
+"""A handler that forwards a message passes on all its other properties."""
+
+GROUP_SETTINGS = {
+    Kind.ORDERED_GRPC: "-o true",
+    Kind.LITE: f"--attributes +lite.bind.topic={LITE_TOPIC}",
+}
+"""The options of `updateSubGroup` with which these consumers are deployed."""
+
+
+@frozen(kw_only=True)
+class Consume(Action):
+    """Runs a consumer. A service manager restarts it if it exits with an error."""
+
+    outlives_story: ClassVar[bool] = True
+    identity: ClassVar[tuple[str, ...]] = ("group", "kind", "topics", "attempts")
+
+    name: str
+    group: str = "billing"
+    kind: Kind = Kind.POP
+    topics: str = "Orders"
+    """The topics, like the tags, are separated by commas."""
+    tags: str = ""
+    uses_sql: bool = False
+    for_s: float = inf
+    is_killed: bool = False
+    """Whether it ends with SIGKILL instead of a graceful stop."""
+    concurrency: int = 1
+    lease_s: float = 20.0
+    attempts: int = 0
+    work_s: float = 0.0
+    timeout_s: float = 0.0
+    """The time limit of a worker's handler."""
+    fails: str = ""
+    """Which runs fail: the `first` of each message, those of `some` messages, or `all`."""
+    failure: str = "retry"
+    """What the handler then does: `retry`, `reject` or `release`."""
+    retry_after_s: float = 1.0
+    """With 0, the group's retry policy applies."""
+    forwards_to: str = ""
+
+    async def perform(self, stage: Stage) -> None:
+        stop = trio.Event()
+        stage.kept[f"stop {self.name}"] = stop
+        stage.kept[f"consumer {self.name}"] = self
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(self._keep_running, stage, stop)
+            await stage.sleep(self.for_s)
+            if not stage.ending.is_set():
+                stop.set()
+
+    async def _keep_running(self, stage: Stage, stop: trio.Event) -> None:
+        while not stop.is_set():
+            record = history.Consumer(
+                name=self.name,
+                group=self.group,
+                kind=self.kind,
+                topics=tuple(self.topics.split(",")),
+                tags=frozenset(filter(None, self.tags.split(","))),
+                uses_sql=self.uses_sql and bool(self.tags),
+                attempts=self.attempts,
+                lease_s=self.lease_s,
+                began_s=trio.current_time(),
+            )
+            stage.history.consumers.append(record)
+            await _Application(self, stage, stage.new_program(self.name), record, stop).run()
+            await trio.sleep(RESTART_DELAY_S)
+
+
+@define(eq=False)
+class _Application:
+    """One process of a consumer."""
+
+    action: Consume
+    stage: Stage
+    program: Program
+    record: history.Consumer
+    stop: trio.Event
+    _runs: Counter[str] = field(factory=Counter)
+
+    async def run(self) -> None:
+        self.stage.log(self.action.name, "starts")
+        async with trio.open_nursery() as nursery:
+            if self.action.is_killed:
+                nursery.start_soon(self._kill_when_stopped)
+            await self.program.run(self._main)
+            nursery.cancel_scope.cancel()
+        self._record_end()
+
+    async def _kill_when_stopped(self) -> None:
+        await self.stop.wait()
+        self.record.was_killed = True
+        self._record_end()
+        self.program.kill()
+
+    def _record_end(self) -> None:
+        if self.record.ended_s == inf:
+            self.stage.log(self.action.name, "was killed" if self.record.was_killed else "exited")
+        runs = (run for run in self.stage.history.runs if run.consumer is self.record)
+        for span in (self.record, *runs):
+            span.ended_s = min(span.ended_s, trio.current_time())
+
+    async def _main(self) -> None:
+        kind = self.action.kind
+        if settings := GROUP_SETTINGS.get(kind):
+            line = f"admin updateSubGroup -g {self.action.group} {settings}"
+            if not (await self.stage.run(line)).succeeded:
+                return
+        try:
+            await (
+                self._work if kind.is_worker else self._receive if kind.is_grpc else self._loop
+            )()
+        except* ClientError as errors:
+            self.stage.log(self.action.name, f"failed: {errors.exceptions[0]}")
+
+    async def _wait_for_stop(self) -> None:
+        await (trio.Event() if self.action.is_killed else self.stop).wait()
+
+    def _join(self) -> None:
+        self.record.joined_s = min(self.record.joined_s, trio.current_time())
+
+    @property
+    def _filter(self) -> str | Sql:
+        tags = sorted(self.record.tags)
+        if self.record.uses_sql:
+            return Sql(" OR ".join(f"TAGS = '{tag}'" for tag in tags))
+        return " || ".join(tags) or "*"
+
+    async def _handle(
+        self, name: str, attempt: int, forward: Callable[[], Awaitable[None]] | None = None
+    ) -> Run:
+        """Be the handler of a message, and return its outcome."""
+        action, stage = self.action, self.stage
+        self.program.process.check_alive()
+        run = Run(consumer=self.record, message=name, attempt=attempt, began_s=trio.current_time())
+        stage.history.runs.append(run)
+        stage.log(action.name, f"runs {name}, attempt {attempt}")
+        self._runs[name] += 1
+        try:
+            await stage.sleep(action.work_s)
+            fails = not stage.ending.is_set() and (
+                action.fails == "all"
+                or (action.fails == "first" and self._runs[name] == 1)
+                or (action.fails == "some" and crc32(name.encode()) % 2 == 0)
+            )
+            if forward is not None and not fails and ">" not in name:
+                await forward()
+            self.program.process.check_alive()
+            outcome: Any = action.failure if fails else "ack"
+            if outcome == "release" and (self._runs[name] > 1 or action.kind.is_grpc):
+                outcome = "retry"
+            run.outcome, run.retry_after_s = outcome, action.retry_after_s
+        finally:
+            run.ended_s = min(run.ended_s, trio.current_time())
+            if action.timeout_s and run.ended_s - run.began_s >= action.timeout_s - 1e-3:
+                run.outcome, run.retry_after_s = "retry", action.retry_after_s
+        stage.log(action.name, f"finished {name}: {run.outcome}")
+        return run
+
+    async def _handle_message(self, message: Message, client: Client) -> Run:
+        async def forward() -> None:
+            copy = history.Message(
+                name=f"{message.text}>{self.action.name}.{len(self.stage.history.messages)}",
+                topic=self.action.forwards_to,
+                producer=self.action.name,
+                key=message.group or "",
+                tag=message.tag or "",
+                began_s=trio.current_time(),
+            )
+            properties = {k: v for k, v in message.properties.items() if k not in SET_BY_ARGUMENTS}
+            await send(self.stage, client, copy, properties)
+
+        if self.action.forwards_to and not message.lite_topic:
+            return await self._handle(message.text, message.delivery_attempt, forward)
+        return await self._handle(message.text, message.delivery_attempt)
+
+    # ---- the client library
+
+    async def _loop(self) -> None:
+        async def handle_all(messages: Consumer | PopConsumer) -> None:
+            async for message in messages:
+                run = await self._handle_message(message, client)
+                if run.outcome == "retry":
+                    message.nack(run.retry_after_s or None, reason="the handler failed")
+                else:
+                    getattr(message, run.outcome)()
+
+        addresses, environment = self.stage.cluster.name_server_addresses, self.program.environment
+        async with (
+            connect(addresses, environment=environment) as client,
+            self._open(client) as messages,
+            trio.open_nursery() as nursery,
+        ):
+            self._join()
+            for _ in range(self.action.concurrency):
+                nursery.start_soon(handle_all, messages)
+            await self._wait_for_stop()
+            messages.stop()
+
+    def _open(self, client: Client) -> AbstractAsyncContextManager[Consumer | PopConsumer]:
+        action, kind = self.action, self.action.kind
+        subscriptions = dict.fromkeys(self.record.topics, self._filter)
+        if kind is Kind.LITE:
+            return client.lite_consumer(
+                action.group, action.topics, KEYS, invisible_s=action.lease_s
+            )
+        if kind.pulls:
+            return client.consumer(
+                action.group,
+                subscriptions,
+                ordered=kind.is_ordered,
+                broadcast=kind is Kind.BROADCAST,
+                max_reconsume_times=action.attempts - 1 if action.attempts else None,
+            )
+        return client.pop_consumer(
+            action.group,
+            subscriptions,
+            invisible_s=action.lease_s,
+            ordered=kind.is_ordered,
+            order_by="message_group" if kind is Kind.KEYED_POP else "queue",
+        )
+
+    # ---- the worker
+
+    async def _work(self) -> None:
+        action = self.action
+        app = Worker(invisible_s=action.lease_s, drain_timeout_s=5)
+        options: dict[str, Any] = {
+            "attempts": action.attempts or None,
+            "timeout_s": action.timeout_s or None,
+        }
+        if action.retry_after_s:
+            options["backoff"] = action.retry_after_s
+
+        def report(run: Run, message: Message) -> None:
+            if run.outcome == "release":
+                message.release()
+            elif run.outcome != "ack":
+                raise Reject("it is invalid") if run.outcome == "reject" else Retry("it failed")
+
+        async def handle(message: Message, client: Client) -> None:
+            report(await self._handle_message(message, client), message)
+
+        async def run_tick(tick: datetime, message: Message) -> None:
+            name = f"tick-{tick.timestamp() - EPOCH_S:.0f}"
+            report(await self._handle(name, message.delivery_attempt), message)
+
+        if action.kind is Kind.PERIODIC:
+            app.periodic(PERIODIC_GROUP.removeprefix("periodic-"), every=PERIOD_S, **options)(
+                run_tick
+            )
+        for topic in () if action.kind is Kind.PERIODIC else self.record.topics:
+            app.handler(
+                topic,
+                group=action.group,
+                tags=self._filter,
+                concurrency=action.concurrency,
+                ordered=action.kind.is_ordered,
+                **options,
+            )(handle)
+        addresses = self.stage.cluster.name_server_addresses
+        async with app.running(addresses, environment=self.program.environment) as running:
+            self._join()
+            async with trio.open_nursery() as nursery:
+                nursery.start_soon(running.wait)
+                await self._wait_for_stop()
+                nursery.cancel_scope.cancel()
+
+    # ---- gRPC
+
+    async def _receive(self) -> None:
+        consumer = await SimpleConsumer.open(self.stage, self.record, self._filter)
+        await consumer.run(self._handle, self._join, self.stop)

@@ -1,0 +1,119 @@
+"""A gRPC simple consumer, which behaves like those of Apache's clients."""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable, Callable
+from datetime import timedelta
+from itertools import count
+from typing import Any, cast
+
+import trio
+from attrs import define, field
+
+from chaos.sim.nodes.applications.proxy import Proxy
+from chaos.sim.search.model.history import Consumer, Run
+from chaos.sim.search.stage import Stage
+from dledger_py.access.settings import AccessSettings
+from dledger_py.client import Sql
+from dledger_py.proxy.proto import definition_pb2 as pb
+from dledger_py.proxy.proto import service_pb2 as rpc
+
+POLL_S = 2.0
+
+
+@define(eq=False)
+class SimpleConsumer:
+    proxy: Proxy
+    record: Consumer
+    expression: pb.FilterExpression
+    _attempt_ids: count[int] = field(factory=count)
+
+    @classmethod
+    async def open(cls, stage: Stage, record: Consumer, selection: str | Sql) -> SimpleConsumer:
+        """Return a consumer of the run's proxy, which starts with its first consumer."""
+        cluster = stage.cluster
+        async with cast(trio.Lock, stage.kept.setdefault("proxy lock", trio.Lock())):
+            if "proxy" not in stage.kept:
+                program = stage.new_program("proxy")
+                program.process.die()
+                addresses = tuple(cluster.name_server_addresses.split(";"))
+                proxy = Proxy(program.machine, addresses, AccessSettings(), cluster.event_log)
+                with trio.CancelScope(shield=True):
+                    await cluster.nursery.start(proxy.run)
+                stage.kept["proxy"] = proxy
+        if isinstance(selection, Sql):
+            expression = pb.FilterExpression(type=pb.SQL, expression=selection.expression)
+        else:
+            expression = pb.FilterExpression(type=pb.TAG, expression=selection)
+        return cls(cast(Proxy, stage.kept["proxy"]), record, expression)
+
+    async def run(
+        self,
+        handle: Callable[[str, int], Awaitable[Run]],
+        on_joined: Callable[[], None],
+        stop: trio.Event,
+    ) -> None:
+        """Receive from each broker group of each topic in turn."""
+        group = pb.Resource(name=self.record.group)
+        while not stop.is_set():
+            await self._call(rpc.HeartbeatRequest(group=group, client_type=pb.SIMPLE_CONSUMER))
+            for topic in self.record.topics:
+                for queue in await self._queues(topic):
+                    if not stop.is_set() and await self._receive(queue, handle):
+                        on_joined()
+            await trio.sleep(0.5)
+
+    async def _queues(self, topic: str) -> list[pb.MessageQueue]:
+        endpoints = pb.Endpoints(scheme=pb.IPv4, addresses=[pb.Address(host="10.0.2.9", port=8081)])
+        request = rpc.QueryRouteRequest(topic=pb.Resource(name=topic), endpoints=endpoints)
+        readable = {
+            queue.broker.name: queue
+            for response in await self._call(request)
+            for queue in response.message_queues
+            if queue.permission in (pb.READ, pb.READ_WRITE)
+        }
+        return list(readable.values())
+
+    async def _receive(
+        self, queue: pb.MessageQueue, handle: Callable[[str, int], Awaitable[Run]]
+    ) -> bool:
+        record = self.record
+        request = rpc.ReceiveMessageRequest(
+            group=pb.Resource(name=record.group),
+            message_queue=queue,
+            filter_expression=self.expression,
+            batch_size=1,
+            invisible_duration=timedelta(seconds=record.lease_s),
+            long_polling_timeout=timedelta(seconds=POLL_S),
+            attempt_id=f"{record.name}-{record.began_s}-{next(self._attempt_ids)}",
+        )
+        responses = await self._call(request, POLL_S)
+        for message in (response.message for response in responses if response.HasField("message")):
+            properties = message.system_properties
+            run = await handle(message.body.decode(), properties.delivery_attempt)
+            await self._call(self._report(run, message))
+            if run.outcome == "ack":
+                await self._receive(queue, handle)
+        return bool(responses)
+
+    def _report(self, run: Run, message: pb.Message) -> object:
+        handle, message_id = (
+            message.system_properties.receipt_handle,
+            message.system_properties.message_id,
+        )
+        names: dict[str, Any] = {
+            "group": pb.Resource(name=self.record.group),
+            "topic": message.topic,
+        }
+        if run.outcome == "ack":
+            entry = rpc.AckMessageEntry(receipt_handle=handle, message_id=message_id)
+            return rpc.AckMessageRequest(entries=[entry], **names)
+        names |= {"receipt_handle": handle, "message_id": message_id}
+        if run.outcome == "reject":
+            return rpc.ForwardMessageToDeadLetterQueueRequest(**names)
+        delay = timedelta(seconds=run.retry_after_s or 10)
+        return rpc.ChangeInvisibleDurationRequest(invisible_duration=delay, **names)
+
+    # Any: the generated message classes have no common type that names their fields.
+    async def _call(self, request: object, wait_s: float = 0.0) -> list[Any]:
+        return await self.proxy.call(self.record.name, request, wait_s)

@@ -1,0 +1,175 @@
+"""What happens to servers, machines and the network, and the offline tools that repair it."""
+
+from __future__ import annotations
+
+from itertools import product
+from typing import cast
+
+import trio
+from attrs import frozen
+
+from chaos.doubles.fault_injection import FaultyFiles
+from chaos.sim.nodes.members import Member
+from chaos.sim.nodes.name_servers import NameServerNode
+from chaos.sim.nodes.recovery import BACKUP, restore_files
+from chaos.sim.nodes.scheduling import random_source
+from chaos.sim.search.actions.action import Action
+from chaos.sim.search.cluster import Server
+from chaos.sim.search.stage import Stage
+from dledger_py.backup.backup import BackupError, back_up
+from dledger_py.ledger.repair.group_recovery import members_of
+
+
+@frozen(kw_only=True)
+class Outage(Action):
+    """Takes servers down (see `Cluster.servers`). A consumer can be frozen too."""
+
+    target: str
+    how: str = "kill"
+    """`kill`, `stop` or `freeze`."""
+    for_s: float = 1.0
+
+    async def perform(self, stage: Stage) -> None:
+        cluster = stage.cluster
+        servers = cluster.servers(self.target)
+        with stage.fault(f"{self.how} of {self.target}"):
+            if self.how == "freeze":
+                processes = cluster.processes(servers)
+                if self.target in stage.programs:
+                    processes.append(stage.programs[self.target].process)
+                processes = [p for p in processes if p.alive and not p.tasks.paused]
+                for process in processes:
+                    process.tasks.pause()
+                await stage.sleep(self.for_s)
+                for process in processes:
+                    process.tasks.resume()
+            else:
+                with cluster.holding_down(servers):
+                    await _end(servers, is_graceful=self.how == "stop")
+                    await stage.sleep(self.for_s)
+
+
+async def _end(servers: list[Server], *, is_graceful: bool = False) -> None:
+    for server in servers:
+        if isinstance(server, NameServerNode):
+            server.kill()
+        elif server.process is not None:
+            server.process.scope.cancel() if is_graceful else server.process.die()
+    for server in servers:
+        if isinstance(server, Member):
+            await server.ended.wait()
+
+
+@frozen(kw_only=True)
+class BadLink(Action):
+    """Disturbs the network between some servers and other servers or a client."""
+
+    source: str
+    target: str = "servers"
+    how: str = "block"
+    """`block`, `reset`, `slow`, or `block-responses`, which blocks only what the target sends."""
+    for_s: float = 1.0
+
+    async def perform(self, stage: Stage) -> None:
+        network = stage.cluster.network
+        sources, targets = (
+            sorted({server.machine.address for server in stage.cluster.servers(name)})
+            or [stage.host_of(name)]
+            for name in (self.source, self.target)
+        )
+        links = [(b, a) for a, b in product(sources, targets) if b not in sources]
+        if self.how != "block-responses":
+            links += [(b, a) for a, b in links]
+        with stage.fault(f"{self.how} between {self.source} and {self.target}"):
+            for link in links:
+                if self.how == "reset":
+                    network.break_connections(*link)
+                elif self.how == "slow":
+                    network.slow_down(link, (0.2, 1.2))
+                else:
+                    network.cut(link)
+            if self.how != "reset":
+                await stage.sleep(self.for_s)
+                for link in links:
+                    network.speed_up(link) if self.how == "slow" else network.reconnect(link)
+
+
+@frozen(kw_only=True)
+class StartGroup(Action):
+    """Starts a new broker group."""
+
+    group: str
+
+    async def perform(self, stage: Stage) -> None:
+        if self.group not in stage.cluster.groups:
+            stage.log("!", f"{self.group} is started")
+            stage.cluster.start_group(self.group)
+
+
+@frozen(kw_only=True)
+class BackUp(Action):
+    """Backs up the leader of a broker group."""
+
+    group: str = "broker-a"
+
+    async def perform(self, stage: Stage) -> None:
+        for leader in cast(list[Member], stage.cluster.servers(f"{self.group}/leader")):
+            disk, directory = leader.machine.disk.copy(seed=0), str(leader.config.data_dir)
+            try:
+                back_up(disk, directory, BACKUP, taken="", members_of=members_of)
+            except BackupError as error:
+                stage.log("op", f"the backup of {self.group} failed: {error}")
+            else:
+                stage.kept[f"backup {self.group}"] = disk, trio.current_time()
+
+
+@frozen(kw_only=True)
+class Restore(Action):
+    """Stops a broker group, and restores its latest backup on the founders' machines."""
+
+    group: str = "broker-a"
+    for_s: float = 1.0
+
+    async def perform(self, stage: Stage) -> None:
+        cluster = stage.cluster
+        if f"backup {self.group}" not in stage.kept:
+            return
+        backup, taken_s = cast(tuple[FaultyFiles, float], stage.kept[f"backup {self.group}"])
+        servers, founders = cluster.servers(self.group), cluster.layout.founders
+        with stage.fault(f"restore of {self.group}") as fault, cluster.holding_down(servers):
+            fault.brokers, fault.loses_since_s = frozenset([self.group]), taken_s
+            await _end(servers)
+            for member in cast(list[Member], servers):
+                cluster.empty(member, joins=member.config.node not in founders)
+                if member.config.node in founders:
+                    random = random_source(cluster.seed, f"{member.name} {fault.began_s}")
+                    restore_files(backup, member, founders, random)
+                    member.machine.disk.empty(BACKUP)
+            await stage.sleep(self.for_s)
+
+
+@frozen(kw_only=True)
+class LoseDisk(Action):
+    """Restarts a member without its data, if `dledger health` shows that its group can bear it."""
+
+    group: str = "broker-a"
+    node: str = "n0"
+
+    async def perform(self, stage: Stage) -> None:
+        cluster = stage.cluster
+        servers = cluster.servers(f"{self.group}/{self.node}")
+        health = await stage.run("health")
+        if not health.succeeded or "lost disk" in stage.kept:
+            return
+        voters = {group["brokerName"]: group["votersReady"] for group in health.result["groups"]}
+        if voters.get(self.group, 0) < 3 or any(
+            c.ended_s > health.began_s
+            for c in stage.history.commands
+            if c.name not in ("health", "topicRoute")
+        ):
+            return
+        stage.kept["lost disk"] = self
+        with stage.fault(f"loss of the disk of {self.node}"), cluster.holding_down(servers):
+            await _end(servers)
+            for member in cast(list[Member], servers):
+                cluster.empty(member, joins=True)

@@ -1,0 +1,191 @@
+"""The servers of a story: their machines, their settings and the service manager that runs them."""
+
+from __future__ import annotations
+
+import shutil
+from collections import Counter
+from collections.abc import Iterator
+from contextlib import contextmanager
+from pathlib import Path
+
+import trio
+from attrs import define, evolve, field, frozen
+
+from chaos.sim.nodes.event_log import EventLog
+from chaos.sim.nodes.host import Machine, Process
+from chaos.sim.nodes.members import CLIENT_PORT, STANDBY_NAMES, STANDBY_SITE, Member, newest_leader
+from chaos.sim.nodes.name_servers import MACHINES, PORT, NameServerNode
+from chaos.sim.nodes.network import Network
+from chaos.sim.nodes.scheduling import random_source
+from chaos.sim.nodes.situations import LoadBalancer
+from dledger_py.broker.settings.config import BrokerConfig, LedgerSettings
+from dledger_py.client.transport.addresses import parse_address
+from dledger_py.namesrv.config import NamesrvConfig
+from dledger_py.terms import MAIN_SITE
+
+GROUPS = ("broker-a", "broker-b", "broker-c")
+SPARE = "n3"
+BALANCER = "n99"
+RESTART_DELAY_S = 0.3
+
+
+@frozen(kw_only=True)
+class Layout:
+    """The machines of a story."""
+
+    groups: int = 1
+    """The broker groups that run from the start. A step can start further ones."""
+    members: int = 1
+    name_servers: int = 1
+    """The second one is at the second site."""
+    standbys: int = 0
+    """The machines at the second site. They wait until a command adds them."""
+    has_spare: bool = False
+    """Whether a further machine waits at the main site."""
+    shares_machines: bool = False
+    """Whether each machine runs a member of every group, as with `group_count`."""
+    uses_followers: bool = False
+    """Whether each group has a stable address that passes connections to followers."""
+
+    @property
+    def founders(self) -> tuple[str, ...]:
+        return tuple(f"n{number}" for number in range(self.members))
+
+    @property
+    def nodes(self) -> tuple[str, ...]:
+        return (*self.founders, *[SPARE] * self.has_spare, *STANDBY_NAMES[: self.standbys])
+
+    def host(self, group: str, node: str) -> str:
+        subnet = 0 if self.shares_machines else 10 * GROUPS.index(group)
+        return f"10.0.{subnet}.{int(node[1:]) + 1}"
+
+    def address(self, group: str, node: str) -> str:
+        return f"{self.host(group, node)}:{CLIENT_PORT + 100 * GROUPS.index(group)}"
+
+    def peer_address(self, group: str, node: str) -> str:
+        return f"{self.host(group, node)}:{CLIENT_PORT + 100 * GROUPS.index(group) + 1}"
+
+
+Server = Member | NameServerNode
+
+
+@define(eq=False, kw_only=True)
+class Cluster:
+    layout: Layout
+    seed: str
+    network: Network
+    folder: Path
+    event_log: EventLog
+    nursery: trio.Nursery
+    members: list[Member] = field(factory=list)
+    name_servers: dict[str, NameServerNode] = field(factory=dict)
+    _holds: Counter[Server] = field(factory=Counter)
+
+    def start(self) -> None:
+        def fail(violation: Exception) -> None:
+            raise violation
+
+        for site in list(MACHINES)[: 2 if self.layout.standbys else self.layout.name_servers]:
+            machine = Machine(*MACHINES[site], self.network, self.seed)
+            listen, data_dir = f"{machine.address}:{PORT}", self.folder / machine.name
+            server = NameServerNode(machine, NamesrvConfig(listen=listen, data_dir=data_dir), fail)
+            self.name_servers[site] = server
+            server.start()
+            self.nursery.start_soon(server.run)
+        for group in GROUPS[: self.layout.groups]:
+            self.start_group(group)
+
+    @property
+    def name_server_addresses(self) -> str:
+        return ";".join(server.config.listen for server in self.name_servers.values())
+
+    @property
+    def groups(self) -> list[str]:
+        return sorted({member.config.broker_name for member in self.members})
+
+    def start_group(self, group: str) -> None:
+        for node in self.layout.nodes:
+            host = self.layout.host(group, node)
+            machine = Machine(f"{group[-1]}/{node}", host, self.network, self.seed)
+            member = Member(machine, self._config(group, node), self.event_log, lambda _: None)
+            self.members.append(member)
+            self.nursery.start_soon(self._keep_running, member)
+        if self.layout.uses_followers:
+            members = [member for member in self.members if member.config.broker_name == group]
+            balancer = LoadBalancer(members, self.network, random_source(self.seed, group))
+            address = parse_address(self.layout.address(group, BALANCER))
+            self.network.balancers[address] = balancer.choose
+
+    def _config(self, group: str, node: str) -> BrokerConfig:
+        layout = self.layout
+        joins = node not in layout.founders
+        nodes = (*layout.founders, *[node] * joins)
+        neighbours = GROUPS[: layout.groups] if layout.shares_machines else (group,)
+        return BrokerConfig(
+            broker_name=group,
+            node=node,
+            listen=layout.address(group, node),
+            members={name: layout.address(group, name) for name in nodes},
+            machine_groups=tuple((name, layout.address(name, node)) for name in neighbours),
+            namesrv=tuple(self.name_server_addresses.split(";")),
+            data_dir=self.folder / group / node,
+            stable_address=layout.address(group, BALANCER) * layout.uses_followers,
+            vip=False,
+            disk_floor_bytes=1 << 20,
+            default_topic_queues=2,
+            ledger=LedgerSettings(
+                peers={name: layout.peer_address(group, name) for name in nodes},
+                join=joins,
+                tick_ms=250,  # Ticks are most of the cost of an idle cluster.
+                heartbeat_ms=250,
+                segment_size_bytes=1 << 20,
+                snapshot_every_bytes=20_000,
+            ),
+        )
+
+    async def _keep_running(self, member: Member) -> None:
+        while True:
+            if not self._holds[member]:
+                member.ended = trio.Event()
+                await member.run_process()
+            await trio.sleep(RESTART_DELAY_S)
+
+    def empty(self, member: Member, *, joins: bool) -> None:
+        """Delete the data of a member that is not running, and set its `ledger.join`."""
+        member.machine.disk.empty(str(member.config.data_dir))
+        shutil.rmtree(member.config.data_dir, ignore_errors=True)
+        member.config = evolve(member.config, ledger=evolve(member.config.ledger, join=joins))
+
+    def servers(self, target: str) -> list[Server]:
+        """Return the servers of `broker-a`, `broker-a/n1`, `broker-a/leader`, `n1` or a site.
+
+        `namesrv` names all name servers, and `servers` names everything.
+        """
+        group, _, node = target.partition("/")
+        members = [member for member in self.members if member.config.broker_name == group]
+        if node == "leader":
+            return [*filter(None, [newest_leader({member.name: member for member in members})])]
+        if node:
+            return [member for member in members if member.config.node == node]
+        for member in self.members:
+            site = STANDBY_SITE if member.config.node in STANDBY_NAMES else MAIN_SITE
+            if target in (member.config.node, site, "servers"):
+                members.append(member)
+        sites = (site for site in self.name_servers if target in (site, "namesrv", "servers"))
+        return [*members, *(self.name_servers[site] for site in sites)]
+
+    @staticmethod
+    def processes(servers: list[Server]) -> list[Process]:
+        return [server.process for server in servers if server.process and server.process.alive]
+
+    @contextmanager
+    def holding_down(self, servers: list[Server]) -> Iterator[None]:
+        """Start none of these servers before the block exits."""
+        self._holds.update(servers)
+        try:
+            yield
+        finally:
+            self._holds.subtract(servers)
+            for server in servers:
+                if isinstance(server, NameServerNode) and not self._holds[server]:
+                    server.start()

@@ -1,0 +1,105 @@
+"""The `dledger` commands that stories draw, and the reasons for leaving others out."""
+
+COMMANDS: dict[str, tuple[str, ...]] = {
+    "offsets": (
+        "admin resetOffsetByTime -g {group} -t {topic} -s 0",
+        "admin resetOffsetByTime -g {group} -t {topic} -s @{past}",
+        "admin resetOffsetByTime -g {group} -t {topic} -s 0 -b {broker}",
+        "admin skipAccumulatedMessage -g {group} -t {topic}",
+        "admin cloneGroupOffset -s {other_group} -d {group} -t {topic}",
+    ),
+    "purges": (
+        "admin purgeQueue -g {group} -t {topic} --force",
+        "admin purgeQueue -g {group} -t {topic} --scheduled --force",
+    ),
+    "jobs": (
+        "admin runJob -g {group} -i RETRYING",
+        "admin runJob -g {group} -i SCHEDULED",
+        "admin cancelJob -g {group} -i RETRYING",
+        "admin cancelJob -g {group} -i SCHEDULED",
+    ),
+    "dead letters": (
+        "admin resendDeadLetters -g {group} --all{resend_to}",
+        "admin resendDeadLetters -g {group} --all{resend_to}",
+        "admin resendDeadLetters -g {group} -i DEAD{resend_to}",
+        "admin discardDeadLetters -g {group} -i DEAD",
+        "admin discardDeadLetters -g {group} --all --force",
+    ),
+    "consumer groups": (
+        "admin deleteSubGroup -g {group}",
+        "admin deleteSubGroup -g {group} -r true",
+        "admin unsubscribeGroup -g {group} -t {topic}",
+        "admin updateSubGroup -g {group} -r {small}",
+        "admin updateSubGroup -g {group} -s {boolean}",
+        "admin repairDefinitions --force",
+    ),
+    "topics": (
+        "admin deleteTopic -t {topic} --force",
+        "admin updateTopic -t {topic} -w {small} -r 4{attributes} --force",
+        "admin updateTopic -t {topic} -w {small} -r {small} -b {broker}{attributes} --force",
+        "admin updateTopic -t {topic} -o true{attributes} --force",
+        "admin updateTopicPerm -t {topic} -p {perm} -b {broker} --force",
+        "admin spreadTopics --all --force",
+    ),
+    "imports": ("export FILE", "import FILE --force", "import {definitions} --force"),
+    "resizes": (
+        "admin resizeTopic -t {topic} -w {small} --timeout 30s {waiting}",
+        "admin resizeTopic -t {topic} --add {broker} --timeout 30s {waiting}",
+        "admin resizeTopic -t {topic} --remove {broker} --timeout 30s {waiting}",
+        "admin resizeTopic -t {topic} --abort {waiting}",
+    ),
+    "closures": ("admin wipeWritePerm -b {broker}", "admin addWritePerm -b {broker}"),
+    "retirements": (
+        "admin retireBrokerGroup -b {broker} {waiting}",
+        "admin retireBrokerGroup -b {broker} {waiting}",
+        "admin retireBrokerGroup -b {broker} --remove {waiting}",
+        "admin retireBrokerGroup -b {broker} --reopen",
+        "admin removeBrokerGroup -b {broker} --force",
+        "admin spreadTopics -t {topic} -b {broker} --force",
+    ),
+    "members": (
+        "admin transferLeader -t {node} -b {broker}",
+        "admin addMember -m {node} -a {peer_address} -b {broker}",
+        "admin removeMember -m {node} -b {broker}",
+        "admin replaceMember -m {node} -b {broker}",
+    ),
+    "machines": (
+        "machine add {address}",
+        "machine replace {other_node} {address}",
+        "machine remove {node}",
+        "machine balance",
+        "machine cancel",
+    ),
+    "sites": (
+        "site switch {site}",
+        "site switch {site} -b {broker}",
+        "site promote {site} --accept-data-loss",
+        "site rejoin {site} --accept-data-loss",
+    ),
+}
+"""The commands by theme. A story draws a few themes."""
+
+WITHOUT_DRY_RUN = {
+    *("deleteSubGroup", "updateSubGroup", "export", "wipeWritePerm", "addWritePerm"),
+    *("transferLeader", "addMember", "removeMember", "replaceMember", "switch", "rejoin"),
+}
+
+
+NOT_DRAWN: dict[str, str] = {
+    "access": "The cluster simulator changes users and policies, and this search has no users.",
+    "admin giveUpChunk": "The cluster simulator gives up chunks, and this search trims no log.",
+    "admin quota": "The cluster simulator changes quotas, which only delay requests.",
+    "admin resumeTransaction": "No transaction expires, because its producer keeps running.",
+    "admin sendMessage": "It calls the client's `send`, like the producers.",
+    "admin updateBrokerConfig": "The cluster simulator changes settings.",
+    "consume": "It is a push consumer.",
+    "log backup": "`BackUp` calls its function, because the command needs a real disk.",
+    "log rescue": "The cluster simulator rescues broker groups.",
+    "log restore": "`Restore` calls its function, because the command needs a real disk.",
+    "machine backup": "It repeats `log backup` for each broker group.",
+    "machine restore": "It repeats `log restore` for each broker group.",
+    "migrate": "It needs Apache's brokers.",
+    "send": "It calls the client's `send`, like the producers.",
+    "site resend": "It needs a second cluster's export, and then calls the client's `send`.",
+}
+"""Why no story has these commands, or groups of commands, although they change a cluster."""

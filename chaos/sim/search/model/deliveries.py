@@ -1,0 +1,237 @@
+"""For each consumer group and message: whether it is owed, running, waiting, dead or done."""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Iterator
+from datetime import datetime
+from enum import Enum, auto
+from functools import cached_property
+from itertools import pairwise
+from math import inf
+
+from attrs import define, evolve, frozen
+
+from chaos.sim.search.model.history import (
+    DEAD_LETTERS,
+    EPOCH_S,
+    PERIOD_S,
+    PERIODIC_GROUP,
+    Command,
+    Consumer,
+    History,
+    Kind,
+    Message,
+    Run,
+)
+
+GROUP_ATTEMPTS = 17
+"""What a consumer group allows until an operator changes it."""
+
+
+class State(Enum):
+    OWED = auto()
+    RUNNING = auto()
+    WAITING = auto()
+    DEAD = auto()
+    DONE = auto()
+
+
+@frozen
+class Letter:
+    """A dead letter, as the last list that had it showed it."""
+
+    stored_s: float
+    is_resent: bool
+    is_listed: bool
+    """Whether the newest list still has it."""
+
+
+@define(eq=False, slots=False)
+class Delivery:
+    """One message for one consumer group. Each broadcasting consumer counts as a group."""
+
+    history: History
+    group: str
+    message: Message
+    consumers: list[Consumer]
+    """Those that have subscribed to the message's topic."""
+    runs: list[Run]
+    letters: list[Letter]
+
+    def __str__(self) -> str:
+        return f"{self.message.name} for {self.group}"
+
+    def commands(self, *names: str) -> Iterator[Command]:
+        """Yield those of these commands that name no other topic and no other group."""
+        for command in self.history.commands:
+            if command.name not in names:
+                continue
+            topic, group = command.option("-t"), command.option("-g") or command.option("-d")
+            is_meant = topic in ("", self.message.topic) and group in ("", self.group)
+            if command.may_have_effect and is_meant:
+                yield command
+
+    @cached_property
+    def joined_s(self) -> float:
+        return min((consumer.joined_s for consumer in self.consumers), default=inf)
+
+    def owed_since_s(self, at_s: float = inf) -> float:
+        """Return when the message was last given to the group: by a send, a resend or a replay."""
+        times = [letter.stored_s for letter in self.letters if letter.is_resent and at_s == inf]
+        for reset in self.commands("resetOffsetByTime"):
+            is_whole = reset.succeeded and reset.option("-s") == "0" and not reset.option("-b")
+            if is_whole and self.joined_s < reset.began_s <= reset.ended_s <= at_s:
+                times.append(reset.began_s)
+        return max([self.message.began_s, *times])
+
+    def state(self, at_s: float = inf) -> State:
+        since_s = self.owed_since_s(at_s)
+        runs = [run for run in self.runs if run.ended_s >= since_s and run.began_s <= at_s]
+        finished = [run for run in runs if run.ended_s <= at_s and run.ended_s < inf]
+        if any(run.outcome == "ack" for run in finished):
+            return State.DONE
+        if any(self._is_dead_at(letter, at_s) for letter in self.letters):
+            return State.DEAD
+        if len(finished) < len(runs):
+            return State.RUNNING
+        is_waiting = runs and runs[-1].ended_s + runs[-1].retry_after_s > at_s
+        return State.WAITING if is_waiting and runs[-1].outcome == "retry" else State.OWED
+
+    @staticmethod
+    def _is_dead_at(letter: Letter, at_s: float) -> bool:
+        return letter.is_listed and not letter.is_resent if at_s == inf else letter.stored_s <= at_s
+
+    def waits(self, state: str, since_s: float, until_s: float) -> bool:
+        """Check whether it was `scheduled` or `retrying` for a whole period."""
+        earlier = [run for run in self.runs if run.began_s <= until_s]
+        if state == "scheduled" or not earlier:
+            return state == "scheduled" and not earlier and self.message.due_s > until_s
+        last = earlier[-1]
+        is_known = not (last.consumer.kind.pulls or last.consumer.kind.is_grpc)
+        return (
+            is_known
+            and self.state(since_s) is self.state(until_s) is State.WAITING
+            and last.ended_s < since_s
+        )
+
+    def ready_times(self) -> Iterator[tuple[Run, float]]:
+        """Yield each run for which it is known when the message became ready."""
+        if self.runs and self.message.outcome == "stored":
+            yield self.runs[0], self.message.ended_s + self.message.delay_s
+        for run, later in pairwise(self.runs):
+            if run.outcome == "retry" and run.retry_after_s and not self.was_given_up(run.ended_s):
+                yield later, run.ended_s + run.retry_after_s
+
+    def failures(self, before_s: float = inf) -> int:
+        return sum(run.outcome == "retry" and run.ended_s <= before_s for run in self.runs)
+
+    def was_given_up(self, before_s: float = inf) -> bool:
+        """Check whether a handler rejected it, or it failed as often as some limit allows."""
+        rejections = (run.outcome == "reject" and run.ended_s <= before_s for run in self.runs)
+        return any(rejections) or self.failures(before_s) >= self.attempts_allowed[0]
+
+    def may_have_ended(self, before_s: float) -> bool:
+        is_finished = self.state(before_s) in (State.DONE, State.DEAD)
+        acks = (run.outcome == "ack" and run.ended_s <= before_s for run in self.runs)
+        return is_finished or any(acks) or self.was_given_up(before_s)
+
+    @cached_property
+    def attempts_allowed(self) -> tuple[float, float]:
+        """The lowest and the highest limit that may apply."""
+        changes = (command.option("-r") for command in self.commands("updateSubGroup"))
+        group_limits = [GROUP_ATTEMPTS, *(int(retries) + 1 for retries in changes if retries)]
+        limits: list[float] = []
+        for consumer in self.consumers:
+            own = consumer.attempts or inf
+            if consumer.kind.is_grpc or consumer.kind is Kind.POP:
+                limits += group_limits + [inf] * consumer.kind.is_grpc
+            elif consumer.kind is Kind.WORKER:
+                limits += [min(own, limit) for limit in group_limits]
+            elif consumer.kind is Kind.PUSH and not consumer.attempts:
+                limits += group_limits
+            else:
+                limits.append(own)
+        return min(limits, default=inf), max(limits, default=inf)
+
+    def is_ordered(self, until_s: float) -> bool:
+        """Check whether every consumer that could have received it until then was ordered."""
+        return all(
+            consumer.kind.is_ordered
+            for consumer in self.consumers
+            if consumer.overlaps(self.message.began_s, until_s)
+        )
+
+
+def deliveries_in(history: History) -> list[Delivery]:
+    """Return what each group has received, and every stored message that it reads."""
+    letters = _letters(history)
+    messages = [*history.messages.values(), *_ticks(history)]
+    by_name = {message.name: message for message in messages}
+    received = {run.message for run in history.runs}
+    groups: dict[str, list[Consumer]] = {}
+    for consumer in history.consumers:
+        own = f"/{consumer.name}@{consumer.began_s:.0f}" * (consumer.kind is Kind.BROADCAST)
+        groups.setdefault(consumer.group + own, []).append(consumer)
+    deliveries = []
+    for group, consumers in groups.items():
+        runs = [run for run in history.runs if run.consumer in consumers]
+        candidates = messages
+        if (topic := consumers[0].topics[0]).startswith(DEAD_LETTERS):
+            dead = letters.get(topic.removeprefix(DEAD_LETTERS), {})
+            candidates = [
+                _as_dead_letter(by_name[name], topic, found[0].stored_s)
+                for name, found in dead.items()
+                if name in by_name
+            ]
+        for message in candidates:
+            readers = [consumer for consumer in consumers if message.topic in consumer.topics]
+            own_runs = [run for run in runs if run.message == message.name]
+            is_stored = message.outcome == "stored" or message.name in received
+            if own_runs or (is_stored and any(reader.accepts(message) for reader in readers)):
+                own_letters = letters.get(group, {}).get(message.name, [])
+                deliveries.append(Delivery(history, group, message, readers, own_runs, own_letters))
+    return deliveries
+
+
+def _as_dead_letter(message: Message, topic: str, stored_s: float) -> Message:
+    return evolve(message, topic=topic, key="", began_s=stored_s, ended_s=stored_s, delay_s=0)
+
+
+def _letters(history: History) -> dict[str, dict[str, list[Letter]]]:
+    """Return the dead letters that any list has shown, by consumer group and message."""
+    seen: dict[str, dict[tuple[str, str, int, int], Letter]] = {}
+    for command in history.commands:
+        if command.name == "deadLetters" and command.succeeded:
+            known = seen.setdefault(command.option("-g"), {})
+            known.update({key: evolve(letter, is_listed=False) for key, letter in known.items()})
+            for row in command.result:
+                key = row["body"], row["brokerName"], row["offset"], row["storedTimestamp"]
+                known[key] = Letter(row["storedTimestamp"] / 1000 - EPOCH_S, row["resent"], True)
+    letters: dict[str, dict[str, list[Letter]]] = {}
+    for group, known in seen.items():
+        for (body, *_), letter in sorted(known.items(), key=lambda item: item[1].stored_s):
+            name = f"tick-{tick_time_s(body):.0f}" if body.startswith('"') else body
+            letters.setdefault(group, {}).setdefault(name, []).append(letter)
+    return letters
+
+
+def tick_time_s(body: str) -> float:
+    return datetime.fromisoformat(json.loads(body)).timestamp() - EPOCH_S
+
+
+def _ticks(history: History) -> Iterator[Message]:
+    """Yield a message for each tick since the periodic job first started, and each one that ran."""
+    workers = [consumer for consumer in history.consumers if consumer.kind is Kind.PERIODIC]
+    start_s = min((worker.joined_s for worker in workers), default=inf)
+    times = {int(run.message[5:]) for run in history.runs if run.consumer in workers}
+    times |= {s for s in range(0, int(history.ending_s) + 1, PERIOD_S) if s > start_s + 1}
+    for at_s in sorted(times):
+        yield Message(
+            name=f"tick-{at_s}",
+            topic=PERIODIC_GROUP,
+            key="tick",
+            outcome="stored",
+            began_s=at_s,
+            ended_s=at_s,
+        )

@@ -1,0 +1,160 @@
+"""Performs one story in a simulated cluster, and has the model judge it."""
+
+from __future__ import annotations
+
+import random
+import tempfile
+from collections import Counter
+from pathlib import Path
+
+import trio
+from attrs import frozen
+
+from chaos.sim.mutants.mutant import Patch, apply_patches
+from chaos.sim.nodes import scale, scheduling
+from chaos.sim.nodes.event_log import EventLog, Violation
+from chaos.sim.nodes.folder import DataDirectories
+from chaos.sim.nodes.mix import Mix
+from chaos.sim.nodes.network import Network, NetworkConditions
+from chaos.sim.nodes.server_logs import ServerLogs
+from chaos.sim.search import programs, terminal
+from chaos.sim.search.actions.producers import Send
+from chaos.sim.search.cluster import Cluster
+from chaos.sim.search.ending import end
+from chaos.sim.search.model.excuses import EXCUSES, Excuse
+from chaos.sim.search.model.history import History
+from chaos.sim.search.model.known_faults import KNOWN_FAULTS
+from chaos.sim.search.stage import Stage
+from chaos.sim.search.story import Story
+from dledger_py.broker import ticker
+from dledger_py.broker.state.errors import SnapshotRefused
+from dledger_py.broker.state.snapshot import SnapshotPoint, encode_snapshot, restore_snapshot
+
+START_S = 2.0
+"""The servers need this long to elect their leaders and register."""
+ROUTE_INTERVAL_S = 5.0
+STEPS_TIMEOUT_S = 900.0
+
+_FEWER_WAKE_UPS: Patch = (ticker, "TICK_S", 0.2)
+"""With the real interval, waiting long polls take most of a run's CPU time."""
+
+
+@frozen(kw_only=True)
+class Result:
+    violation: str
+    """This is empty if the run kept all rules. Otherwise, the rule's name precedes a colon."""
+    history: History
+    excused: Counter[str]
+    simulated_s: float
+    trace: int
+    lines: list[str]
+
+    @property
+    def rule(self) -> str:
+        return self.violation.partition(":")[0]
+
+
+def run(story: Story, excuses: tuple[Excuse, ...] = (*EXCUSES, *KNOWN_FAULTS)) -> Result:
+    event_log = EventLog()
+    with tempfile.TemporaryDirectory(dir="/dev/shm") as folder:
+        event_log.folder = folder
+        with event_log.listening(), DataDirectories(Path(folder)).watched():
+            return scheduling.run(_run, story, excuses, event_log, seed=str(story.seed))
+
+
+async def _run(
+    agenda: scheduling.Agenda, story: Story, excuses: tuple[Excuse, ...], event_log: EventLog
+) -> Result:
+    seed, history = str(story.seed), History()
+    random.seed(f"{seed}/client jitter")
+    network = Network(agenda, scheduling.random_source(seed, "network"), NetworkConditions())
+    patches = scale.patches_of(Mix.of(), scheduling.random_source(seed, "secrets"))
+    violations: list[str] = []
+    excused = Counter[str]()
+    with apply_patches((*patches, *programs.PATCHES, *terminal.patches(), _FEWER_WAKE_UPS)):
+        try:
+            async with trio.open_nursery() as nursery:
+                cluster = Cluster(
+                    layout=story.layout,
+                    seed=seed,
+                    network=network,
+                    folder=Path(event_log.folder),
+                    event_log=event_log,
+                    nursery=nursery,
+                )
+                stage = Stage(cluster, history)
+                event_log.on_server_event = ServerLogs(
+                    members=(),
+                    injected=("empty", "rebuilt site"),
+                    fail=lambda error: violations.append(f"error: {error}"),
+                ).observe
+                try:
+                    await _perform(story, stage)
+                    model = await end(stage, excuses)
+                    model.excused.clear()
+                    violations += map(str, model.violations())
+                    excused = model.excused
+                finally:
+                    event_log.has_failed = True
+                    event_log.on_server_event = lambda *_event: None
+                    stage.close()
+        except* Violation as failures:
+            violations.insert(0, f"crash: {_first(failures)}")
+    return Result(
+        violation=violations[0] if violations else "",
+        history=history,
+        excused=excused,
+        simulated_s=trio.current_time(),
+        trace=event_log.trace ^ network.trace,
+        lines=event_log.lines(),
+    )
+
+
+async def _perform(story: Story, stage: Stage) -> None:
+    """Take each step at its time. Then end the faults, and wait for the commands and the sends."""
+    stage.cluster.start()
+    topics = sorted({step.action.topic for step in story.steps if isinstance(step.action, Send)})
+    stage.cluster.nursery.start_soon(_watch_routes, stage, topics)
+    with trio.move_on_after(STEPS_TIMEOUT_S) as limit:
+        async with trio.open_nursery() as steps:
+            for step in story.steps:
+                await trio.sleep_until(START_S + step.at_s)
+                _check_snapshots(stage)
+                nursery = stage.cluster.nursery if step.action.outlives_story else steps
+                nursery.start_soon(step.action.perform, stage)
+            await trio.sleep_until(START_S + story.length_s)
+            stage.history.ending_s = trio.current_time()
+            stage.log("-", "the ending starts")
+            stage.ending.set()
+    if limit.cancelled_caught:
+        raise Violation(f"a step has not finished after {STEPS_TIMEOUT_S:g} s")
+
+
+async def _watch_routes(stage: Stage, topics: list[str]) -> None:
+    await trio.sleep(START_S - 0.1)
+    while True:
+        for topic in topics:
+            await stage.run(f"admin topicRoute -t {topic}")
+        await trio.sleep(ROUTE_INTERVAL_S)
+
+
+def _check_snapshots(stage: Stage) -> None:
+    """Check that a snapshot restores the messages in flight exactly, which no client can see."""
+    groups = {consumer.group for consumer in stage.history.consumers}
+    for leader in stage.cluster.members:
+        if leader.leads and leader.broker is not None:
+            state = leader.broker.context.state
+            snapshot = encode_snapshot(state, SnapshotPoint(index=1, term=1, position=0))
+            try:
+                restored = restore_snapshot(snapshot)[0].pops
+            except SnapshotRefused as error:
+                raise Violation(f"a snapshot of {leader.name} is refused: {error}") from error
+            for key in (
+                key for group in sorted(groups) for key in state.pops.queues_of_group(group)
+            ):
+                if (copy := restored.get(key)) != (queue := state.pops.get(key)):
+                    raise Violation(f"a snapshot restores {queue} as {copy}")
+
+
+def _first(error: BaseException) -> BaseException:
+    return _first(error.exceptions[0]) if isinstance(error, BaseExceptionGroup) else error

@@ -1,0 +1,198 @@
+"""Runs the real `dledger` command inside the simulation, and records what its operator sees.
+
+A command is synchronous code that calls `trio.run`. greenback lets it wait for the simulation's
+event loop instead. Commands can overlap, so each has its own output and its own click contexts.
+"""
+
+from __future__ import annotations
+
+import io
+import sys
+from collections.abc import Awaitable, Callable
+from contextlib import AbstractAsyncContextManager
+from contextvars import ContextVar
+from functools import partial
+from typing import Any, TypeVar
+
+import click.globals
+import greenback
+import trio
+from anyio.abc import ByteStream
+from attrs import define, field, frozen
+
+from chaos.sim.mutants.mutant import Patch
+from chaos.sim.nodes.event_log import Violation
+from chaos.sim.search.model.history import Command
+from chaos.sim.search.programs import PROGRAM, Clock, Program
+from dledger_py import client
+from dledger_py.admin.requests import addresses, requester
+from dledger_py.cli.admin import resize
+from dledger_py.cli.main import main
+from dledger_py.cli.options import timestamps
+from dledger_py.cli.terminal import progress
+from dledger_py.client.transport.connection import Connection, open_connection
+from dledger_py.remoting.wire.codes import RequestCode
+from dledger_py.remoting.wire.frame import Framer
+
+T = TypeVar("T")
+
+_READS = frozenset(
+    code
+    for code in RequestCode
+    if code.name.startswith(("GET_", "QUERY_", "VIEW_", "LIST_", "SEARCH_", "PULL_", "HEART_"))
+)
+
+
+@frozen(kw_only=True)
+class Accident:
+    """What happens to a command. Each number counts its requests that are not mere queries."""
+
+    kill_at: int = 0
+    """The command is killed when it has sent this request."""
+    ctrl_c_at: int = 0
+    late_at: int = 0
+    """This request is held back, and passed to `deliver_late` with its destination."""
+    deliver_late: Callable[[bytes, str, int], None] = lambda _request, _host, _port: None
+
+
+@define(eq=False)
+class _Terminal:
+    accident: Accident
+    stdout: io.StringIO = field(factory=io.StringIO)
+    stderr: io.StringIO = field(factory=io.StringIO)
+    click_state: dict[str, Any] = field(factory=dict)
+    event_loop: trio.CancelScope = field(factory=trio.CancelScope)
+    changes: int = 0
+
+
+_TERMINAL: ContextVar[_Terminal] = ContextVar("_TERMINAL")
+
+
+async def run_command(
+    program: Program, command: Command, name_servers: str, accident: Accident
+) -> None:
+    """Run a command with `--json`, and fill in its result."""
+    terminal = _Terminal(accident)
+    program.wrap_stream = partial(_WatchedStream, program, terminal)
+
+    async def run() -> None:
+        _TERMINAL.set(terminal)
+        command.exit_code = await greenback.with_portal_run_sync(
+            _main, [*command.words, "--json", "-n", name_servers]
+        )
+
+    try:
+        await program.run(run)
+    except Exception as error:
+        raise Violation(f"{command} ended with a traceback: {error!r}") from error
+    finally:
+        command.ended_s = trio.current_time()
+        command.output, command.warnings = terminal.stdout.getvalue(), terminal.stderr.getvalue()
+
+
+def _main(arguments: list[str]) -> int:
+    try:
+        main(arguments)
+    except SystemExit as stop:
+        return int(stop.code or 0)
+    raise AssertionError("a command always exits")
+
+
+@define(eq=False)
+class _WatchedStream(ByteStream):
+    """Counts a command's requests, and lets the accident happen."""
+
+    program: Program
+    terminal: _Terminal
+    stream: ByteStream
+    host: str
+    port: int
+
+    @property
+    def extra_attributes(self) -> Any:
+        return self.stream.extra_attributes
+
+    async def receive(self, max_bytes: int = 65536) -> bytes:
+        return await self.stream.receive(max_bytes)
+
+    async def send(self, item: bytes) -> None:
+        terminal, accident = self.terminal, self.terminal.accident
+        if all(frame.code in _READS for frame in Framer().feed(item)):
+            return await self.stream.send(item)
+        terminal.changes = number = terminal.changes + 1
+        if number == accident.late_at:
+            return accident.deliver_late(bytes(item), self.host, self.port)
+        await self.stream.send(item)
+        if number == accident.kill_at:
+            self.program.kill()
+        elif number == accident.ctrl_c_at:
+            terminal.event_loop.cancel()
+
+    async def send_eof(self) -> None:
+        await self.stream.send_eof()
+
+    async def aclose(self) -> None:
+        await self.stream.aclose()
+
+
+def _run_event_loop(function: Callable[..., Awaitable[T]], *arguments: object) -> T:
+    async def run() -> T:
+        with trio.CancelScope() as _TERMINAL.get().event_loop:
+            return await function(*arguments)
+        raise KeyboardInterrupt
+
+    return greenback.await_(run())
+
+
+class _Stream:
+    """Stands in for a standard stream, which is not a terminal."""
+
+    def __init__(self, name: str) -> None:
+        self._name, self._original = name, getattr(sys, name)
+
+    def __getattr__(self, attribute: str) -> Any:
+        terminal = _TERMINAL.get(None)
+        return getattr(getattr(terminal, self._name) if terminal else self._original, attribute)
+
+
+class _ClickState:
+    """Stands in for the thread-local object that has click's stack of contexts."""
+
+    @property
+    def __dict__(self) -> dict[str, Any]:  # type: ignore[override]
+        return _TERMINAL.get().click_state
+
+    @property
+    def stack(self) -> Any:
+        return self.__dict__.get("stack", [])
+
+
+def _open_connection(
+    host: str, port: int, **options: Any
+) -> AbstractAsyncContextManager[Connection]:
+    return open_connection(host, port, dial=PROGRAM.get().environment.dial, **options)
+
+
+async def _resolve(host: str) -> list[str]:
+    return [host]
+
+
+def patches() -> tuple[Patch, ...]:
+    """Return the patches for a run. They must be applied inside its event loop."""
+    connect = client.connect
+    return (
+        (trio, "run", _run_event_loop),
+        (sys, "stdin", io.StringIO()),
+        (sys, "stdout", _Stream("stdout")),
+        (sys, "stderr", _Stream("stderr")),
+        (click.globals, "_local", _ClickState()),
+        (requester, "open_connection", _open_connection),
+        (
+            client,
+            "connect",
+            lambda *a, **k: connect(*a, environment=PROGRAM.get().environment, **k),
+        ),
+        (addresses, "_resolve", _resolve),
+        (resize, "_treat_sigterm_as_ctrl_c", lambda: None),
+        *((module, "time", Clock) for module in (resize, timestamps, progress)),
+    )

@@ -1,0 +1,146 @@
+"""Tests the generated search: its stories, its shrinker, its excuses and its list of commands."""
+
+import os
+import re
+import subprocess
+import sys
+from pathlib import Path
+
+import click
+import pytest
+from attrs import evolve
+
+from chaos.sim.search.actions.commands import Dledger
+from chaos.sim.search.actions.producers import Send
+from chaos.sim.search.actions.servers import BadLink, LoseDisk, Outage, Restore
+from chaos.sim.search.cluster import Layout
+from chaos.sim.search.command_lines import COMMANDS, NOT_DRAWN
+from chaos.sim.search.generator import draw_story
+from chaos.sim.search.model.known_faults import KNOWN_FAULTS
+from chaos.sim.search.run import run
+from chaos.sim.search.shrinker import shrink
+from chaos.sim.search.story import ACTIONS, Step, Story
+from dledger_py.cli.main import cli
+
+CHANGES_NO_CLUSTER = {
+    *("broker", "console", "dev", "cluster", "events", "health"),
+    *("namesrv", "proxy", "use", "worker"),
+    *(f"machine {name}" for name in ("files", "list", "verify")),
+    *("log dump", "log verify", "site export", "site status"),
+}
+ADMIN_QUERIES = re.compile(
+    r"admin (get\w+|query\w+|\w+(List|Status|Connection)|blockedMessageGroups|consumerProgress"
+    r"|deadLetters|jobs|locateMessage|printMsg|producer|showJob|topicRetention|topicRoute"
+    r"|unreadableChunks)"
+)
+
+
+def command_names(group: click.Group) -> list[str]:
+    return [
+        f"{name} {rest}".strip()
+        for name, command in group.commands.items()
+        for rest in (command_names(command) if isinstance(command, click.Group) else [""])
+    ]
+
+
+def starts_with(line: str, words: str) -> bool:
+    return f"{line} ".startswith(f"{words} ")
+
+
+@pytest.mark.parametrize("seed", [2, 3])
+def test_a_generated_story_keeps_all_rules(seed: int) -> None:
+    result = run(draw_story(seed))
+
+    assert not result.violation, "\n".join(result.lines)
+    assert result.history.runs
+
+
+@pytest.mark.sampled(1)
+@pytest.mark.parametrize("fault", KNOWN_FAULTS, ids=lambda fault: fault.name)
+def test_the_story_of_a_known_fault_still_shows_it(fault) -> None:
+    path = Path(__file__).with_name("known_faults") / f"{fault.name}.story"
+
+    result = run(Story.parse(path.read_text()))
+
+    assert not result.violation
+    assert result.excused[fault.name]
+
+
+def test_every_command_that_changes_a_cluster_is_drawn_or_has_a_reason() -> None:
+    lines = [line for theme in COMMANDS.values() for line in theme]
+    names = command_names(cli)
+    listed = (*NOT_DRAWN, *CHANGES_NO_CLUSTER)
+
+    assert not [
+        name
+        for name in names
+        if not ADMIN_QUERIES.fullmatch(name)
+        and not any(starts_with(line, name) for line in lines)
+        and not any(starts_with(name, words) for words in listed)
+    ]
+    assert all(any(starts_with(name, words) for name in names) for words in listed)
+
+
+def test_the_seeds_draw_every_action_and_every_command() -> None:
+    actions = [step.action for seed in range(400) for step in draw_story(seed).steps]
+    drawn = {tuple(a.line.split()[:2]) for a in actions if isinstance(a, Dledger)}
+
+    assert {type(action) for action in actions} == {*ACTIONS}
+    for line in (line for theme in COMMANDS.values() for line in theme):
+        assert "{" in line.split()[1] or tuple(line.split()[:2]) in drawn
+
+
+def test_even_seeds_have_no_faults() -> None:
+    for seed in range(0, 60, 2):
+        kinds = {type(step.action) for step in draw_story(seed).steps}
+        assert kinds.isdisjoint({Outage, BadLink, LoseDisk, Restore})
+
+
+def test_a_story_survives_being_written_as_text() -> None:
+    for story in map(draw_story, range(20)):
+        assert Story.parse(f"# A comment.\n{story}") == story
+
+
+def test_the_shrinker_keeps_only_the_steps_and_fields_that_matter() -> None:
+    culprit = Send(name="culprit", key="k2", count=6, delay_s=8.0)
+    long = draw_story(1)
+    long = evolve(long, steps=(*long.steps, Step(500.0, culprit)))
+
+    def fails(story: Story) -> bool:
+        sends = (step.action for step in story.steps if isinstance(step.action, Send))
+        return any(send.name == "culprit" and send.delay_s for send in sends)
+
+    assert shrink(long, fails) == Story(1, Layout(), (Step(0, Send(name="culprit", delay_s=8.0)),))
+
+
+def test_a_story_runs_the_same_way_in_another_process(tmp_path) -> None:
+    (path := tmp_path / "story").write_text("""
+        5 Layout groups=2
+        0 Send name=m key=k1 count=3 concurrently=True
+        0.5 Consume name=c kind=worker fails=first
+        0.6 Consume name=d group=shipping kind=grpc
+        1 Dledger line='admin purgeQueue -g billing -t Orders --force' kill_at=1
+    """)
+    command = [sys.executable, "-m", "chaos.sim.search", "--story", path]
+
+    output = subprocess.check_output(command, text=True, env=os.environ | {"PYTHONHASHSEED": "7"})
+
+    assert f"trace {run(Story.parse(path.read_text())).trace:08x}" in output
+
+
+def test_a_command_can_be_killed_interrupted_delayed_and_overlapped() -> None:
+    story = Story.parse("""
+        0 Layout
+        0 Dledger line='admin updateTopic -t Killed' kill_at=1
+        0 Dledger line='admin updateTopic -t Interrupted' ctrl_c_at=1
+        0 Dledger line='admin wipeWritePerm -b broker-a' late_at=1 late_s=7
+        0 Dledger line='admin updateTopic -t Plain'
+        6 Dledger line='admin clusterList'
+        8 Dledger line='admin clusterList'
+    """)
+
+    killed, interrupted, late, plain, before, after, *_ = run(story).history.commands
+
+    assert [c.exit_code for c in (killed, interrupted, late, plain)] == [None, 130, 4, 0]
+    assert plain.result["topic"] == "Plain"
+    assert [command.result[0]["closed"] for command in (before, after)] == [False, True]
