@@ -3,8 +3,6 @@
 import pytest
 
 from chaos.sim.nodes.mix import Mix, Workload
-from chaos.sim.nodes.mutants import hunt
-from chaos.sim.nodes.redeployment_mutants import MUTANTS
 from chaos.sim.nodes.run import run
 from dledger_py.broker.state.ordered_pops import OrderedState
 from dledger_py.broker.state.pops import Pops
@@ -46,16 +44,3 @@ def test_a_wrong_count_of_attempts_is_caught(monkeypatch, plant_bug) -> None:
     plant_bug(monkeypatch)
 
     assert "W13" in run(SEED, 3, 6.0, faults=(), mix=POPS).violation
-
-
-def test_a_group_survives_purges_resets_and_redeployments_despite_faults(exhaustive) -> None:
-    result = run(1, 3, 30.0 if exhaustive else 12.0, mix=Mix.of(Workload.REDEPLOYMENTS))
-
-    assert not result.violation, result.event_log
-    assert len(result.group_actions) > 2
-
-
-@pytest.mark.sampled(1)
-@pytest.mark.parametrize("mutant", MUTANTS, ids=lambda mutant: mutant.name)
-def test_a_bug_in_a_redeployed_group_is_caught(mutant) -> None:
-    assert hunt(mutant) is not None

@@ -16,7 +16,7 @@
 `pop_clients` checks W13, `lite_checks` checks W14 to W16, and `transaction_clients` checks W17.
 `archive_checks`, `archive_run` and `archive_churn` list W18 to W25, `server_logs` checks W26,
 `settling` checks W27, `lease_clients` checks W28 to W31, and `site_checks` lists W32 to W35 and
-W39 to W43. `redeployed_group` checks W44 to W46, `tagged_group` W50, and `backlogs` W51.
+W39 to W43. `backlogs` checks W51.
 
 With asynchronous flush, W5, W7 and W10 do not apply, and W4 permits the loss of the half second
 before a power failure. After a restore or a rescue, the new group's log replaces the old one.

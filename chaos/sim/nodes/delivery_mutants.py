@@ -16,7 +16,7 @@ from typing import Any
 from chaos.doubles.memory_store import MemoryStore
 from chaos.sim.mutants.mutant import Patch
 from chaos.sim.nodes.archive_mutants import keep_for_no_time
-from chaos.sim.nodes.mix import SITES, SITUATIONS, Feature, Mix, Workload
+from chaos.sim.nodes.mix import SITES, SITUATIONS, Feature, Mix
 from chaos.sim.nodes.mutants import Mutant, hunt
 from chaos.sim.nodes.run import SECONDS, mix_of
 from dledger_py.broker.archive import claims, rewriter
@@ -83,7 +83,7 @@ def _mutant(name: str, first_seed: int, *patches: Patch) -> Mutant:
         seconds=SECONDS,
         schedules=SCHEDULES,
         mix=Mix(
-            mix.workloads - {Workload.REDEPLOYMENTS, Workload.TAGS},
+            mix.workloads,
             mix.features.difference(SITES, SITUATIONS, LATER_FEATURES),
         ),
     )

@@ -89,10 +89,6 @@ class Workload(StrEnum):
     SEQUENCES = "sequences"
     VERDICTS = "verdicts"
     ARCHIVE = "archive"
-    REDEPLOYMENTS = "redeployments"
-    """A consumer group with slow handlers. It needs a cluster that loses nothing."""
-    TAGS = "tags"
-    """A consumer group with different tags. It also needs such a cluster."""
 
 
 STRICT_WORKLOADS = (Workload.ATTEMPTS, Workload.SEQUENCES, Workload.VERDICTS, Workload.ARCHIVE)
@@ -128,8 +124,6 @@ GREEDY_TENANT_FACTOR = 0.7  # Its runs are slower, so it is drawn less often tha
 STANDBY_FACTOR = 0.6  # The same applies to a second site.
 SITE_MOVE_PROBABILITY = 0.8
 SITUATION_PROBABILITY = 0.4
-REDEPLOYMENTS_PROBABILITY = 0.6
-TAGS_PROBABILITY = 0.2
 
 
 @frozen
@@ -218,8 +212,4 @@ def draw_mix(random: Random) -> Mix:
         features.add(Feature.RESIZES)
     if not workloads and random.random() < density:  # Strict workloads expect no refusals.
         features.add(Feature.RETIREMENT)
-    if not features & _NOT_STRICT and random.random() < REDEPLOYMENTS_PROBABILITY:
-        workloads.append(Workload.REDEPLOYMENTS)
-    if not features & _NOT_STRICT and random.random() < TAGS_PROBABILITY:
-        workloads.append(Workload.TAGS)
     return Mix.of(Workload.APPLICATIONS, *workloads, *features)

@@ -60,8 +60,6 @@ class Result:
     suspended: int
     lease_checks: dict[str, int]
     """How often the conditions of each invariant in `lease_clients` were met."""
-    group_actions: dict[str, int]
-    """How often each action of the operator in `redeployed_group` has succeeded."""
     transactions: int
     """The number of transactions whose verdict was acknowledged."""
     leases: int
@@ -222,7 +220,6 @@ async def _run(
         losses=len(world.checks.losses),
         suspended=sum(client.suspended for client in world.pop_clients),
         lease_checks=dict(world.lease_clients.checked) if world.lease_clients else {},
-        group_actions=dict(world.redeployed_group.actions) if world.redeployed_group else {},
         transactions=len(world.transaction_client.succeeded) if world.transaction_client else 0,
         leases=sum(1 for _ in history.of(Leased)),
         expirations=sum(

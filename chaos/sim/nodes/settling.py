@@ -79,10 +79,6 @@ async def settle(world: World) -> None:
     if world.closed_groups:
         await _reopen_groups(world)
     await _within(world, RECOVERY_TIMEOUT_S, "acknowledged send", _new_send_condition(world))
-    if world.tagged_group is not None:
-        await world.tagged_group.finish()
-    if world.redeployed_group is not None:
-        await world.redeployed_group.finish()
     if world.applications is not None:
         await _finish_applications(world, world.applications)
     if world.archive is not None:

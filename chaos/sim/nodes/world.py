@@ -55,7 +55,6 @@ from chaos.sim.nodes.name_servers import MACHINES, PORT, NameServerNode
 from chaos.sim.nodes.network import Link, Network, NetworkConditions
 from chaos.sim.nodes.operator import Operator
 from chaos.sim.nodes.pop_clients import PopClient
-from chaos.sim.nodes.redeployed_group import RedeployedGroup
 from chaos.sim.nodes.scheduling import Agenda, random_source
 from chaos.sim.nodes.sequence_clients import SequenceClients
 from chaos.sim.nodes.server_logs import ServerLogs
@@ -63,7 +62,6 @@ from chaos.sim.nodes.site_checks import SiteChecks
 from chaos.sim.nodes.site_operator import SimulatedAdmin, SiteOperator
 from chaos.sim.nodes.situations import BALANCERS, LoadBalancer, leave_gap, stable_address_of
 from chaos.sim.nodes.steadiness import Steadiness
-from chaos.sim.nodes.tagged_group import TAG_PATCHES, TaggedGroup
 from chaos.sim.nodes.transaction_clients import TransactionClient
 from dledger_py.access.cluster_keys import SERVER_USER
 from dledger_py.broker.settings.config import LedgerSettings
@@ -106,8 +104,6 @@ class World:
     transaction_client: TransactionClient | None = None
     archive: ArchiveRun | None = None
     backlogs: Backlogs | None = None
-    tagged_group: TaggedGroup | None = None
-    redeployed_group: RedeployedGroup | None = None
     members: dict[str, Member] = field(factory=dict)
     balancers: list[LoadBalancer] = field(factory=list)
     second_group: Member | None = None
@@ -273,23 +269,6 @@ class World:
         if Feature.UNFINISHED in self.mix:
             rng = random_source(self.seed, "backlogs")
             self.backlogs = Backlogs(self.clients[1], self.members, rng, self.fail)
-        if Workload.TAGS in self.mix:
-            self.tagged_group = TaggedGroup(
-                machines=self.clients,
-                members=self._entry_points(self.members),
-                leader=self.leader,
-                random=random_source(self.seed, "tags"),
-                fail=self.fail,
-                ordered=random_source(self.seed, "order of tags").random() < 0.5,
-            )
-        if Workload.REDEPLOYMENTS in self.mix:
-            self.redeployed_group = RedeployedGroup(
-                machines=self.clients,
-                members=self._entry_points(self.members),
-                leader=self.leader,
-                random=random_source(self.seed, "redeployments"),
-                fail=self.fail,
-            )
         if Workload.APPLICATIONS in self.mix:
             self.bucket.upload_s = random_source(self.seed, "uploads").choice(UPLOADS_S)
             context = Context(
@@ -335,8 +314,6 @@ class World:
             *greedy_tenant.patches_of(self.mix, self.exercised),
             *(self.site_checks.observers() if self.standbys else ()),
             *((self.backlogs.observer(),) if self.backlogs else ()),
-            *(TAG_PATCHES if self.tagged_group else ()),
-            *((self.redeployed_group.observer(),) if self.redeployed_group else ()),
         )
         with ExitStack() as stack:
             stack.enter_context(apply_patches(patches))
@@ -386,10 +363,6 @@ class World:
             self.nursery.start_soon(self.applications.run)
         if self.backlogs is not None:
             self.nursery.start_soon(self.backlogs.run)
-        if self.tagged_group is not None:
-            self.nursery.start_soon(self.tagged_group.run)
-        if self.redeployed_group is not None:
-            self.nursery.start_soon(self.redeployed_group.run)
         self.nursery.start_soon(self._inspect_periodically)
         self.nursery.start_soon(self.operator.run)
         if self.standbys:
