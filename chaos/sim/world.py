@@ -7,7 +7,7 @@ Invariants:
 - The simulation performs effects as the real driver would, but delays, repeats, reorders or drops
   them where that is allowed.
 - After `faulty_us`, everything is healed. The members must then elect a leader, converge, and
-  respond to all requests.
+  respond to all requests. Only a standby member may take longer, while it catches up steadily.
 
 See also: nemesis.py (which faults occur and when), invariants.py (the checks).
 """
@@ -181,6 +181,7 @@ class World:
         self._check_has_leader()
         self.run_until(self.now + (SETTLE_TIMEOUTS - 20) * ELECTION_TIMEOUT_US)
         self._check_settled(term)
+        self._check_standbys_catch_up()
 
     def count(self, fault: str) -> None:
         """Count an injected fault."""
@@ -489,12 +490,10 @@ class World:
 
     def _check_settled(self, term: Term) -> None:
         committed = self.checker.committed
-        final = self._final_configuration()
+        final, standbys = self._final_configuration(), self._standbys()
         for node in self.nodes.values():
-            if node.applied != len(committed) and node.name in final.members:
-                raise Violation(
-                    f"I20: {node.name} applied only {node.applied} of {len(committed)} entries"
-                )
+            if node.name in final.members and node not in standbys:
+                self._check_applied(node, len(committed))
             if node.waiting or node.reads or node.transfers or node.changes:
                 pending_requests = [
                     *node.waiting.values(),
@@ -515,6 +514,29 @@ class World:
         for payload in payloads:
             if payload in self.failed:
                 raise Violation(f"a refused proposal was committed: {payload!r}")
+
+    def _check_standbys_catch_up(self) -> None:
+        """Require each standby member to gain an entry per tick until it has all of them.
+
+        The leader sends it one window per tick, so no fixed time is enough for every backlog.
+        """
+        total, gain = len(self.checker.committed), self.knobs.election_timeout_ticks - 1
+        while lagging := [
+            (node, node.applied) for node in self._standbys() if node.applied < total
+        ]:
+            self.run_until(self.now + ELECTION_TIMEOUT_US)
+            for node, before in lagging:
+                self._check_applied(node, min(before + gain, total))
+
+    def _standbys(self) -> list[Node]:
+        """Return the members to which the leader sends entries only at each tick."""
+        cores = (node.core for node in self.nodes.values() if type(node.core.role) is Leader)
+        return [self.nodes[name] for core in cores for name in core.standbys if name in core.peers]
+
+    def _check_applied(self, node: Node, index: Index) -> None:
+        if node.applied < index:
+            total = len(self.checker.committed)
+            raise Violation(f"I20: {node.name} applied only {node.applied} of {total} entries")
 
     def _final_configuration(self) -> Configuration:
         """Return the final configuration, which must be non-joint and in use by the leader."""

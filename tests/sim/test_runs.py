@@ -8,6 +8,7 @@ import pytest
 
 from chaos.sim.campaign import Totals, results
 from chaos.sim.run import run
+from dledger_py.raft import replication
 
 RUNS = tuple(
     (profile, members, round(scale * count), seconds)
@@ -71,6 +72,19 @@ def test_every_invariant_holds(
 def test_the_invariants_hold_for_a_single_member() -> None:
     for seed in range(5):
         assert not run(seed, "hell", 1, 8.0).violation
+
+
+def test_a_standby_member_may_need_longer_than_the_others_for_a_large_backlog() -> None:
+    result = run(70827561, "standby", 3, 60.0)
+
+    assert not result.violation
+    assert result.simulated_s > 72, "the seed must leave a backlog after the others have settled"
+
+
+def test_a_standby_member_that_is_not_served_at_each_tick_is_a_violation(monkeypatch) -> None:
+    monkeypatch.setattr(replication, "send_batches", lambda *_: None)
+
+    assert run(70827561, "standby", 3, 10.0).violation.startswith("I20")
 
 
 @pytest.mark.parametrize("profile", ("swarm", "hell"))
