@@ -147,12 +147,16 @@ class OffsetHandler:
             offset = state.queues.gaps(topic, queue_id).skip(offset)
             return Response(rendered=_OFFSET_TEMPLATE % offset)
         config = state.topics.get(topic)
-        if request.set_zero_if_not_found is False or not (config and 0 <= queue_id < config.queues):
+        exists = config is not None and 0 <= queue_id < config.queues
+        # A subscription also covers a queue that is created just after this response.
+        has_position = exists or group in state.subscribed_groups(topic)
+        if request.set_zero_if_not_found is False or not has_position:
             raise OffsetNotFound
         # After a "not found" response, most clients query the end of the queue. They would miss any
         # message that has arrived since they subscribed.
         if (end := history_end(state, *key)) is None:
-            offset = state.first_readable_offset(topic, queue_id)
+            deleted_end = state.deletions.first_offset(topic, queue_id)
+            offset = max(deleted_end, state.first_readable_offset(topic, queue_id))
             return Response(rendered=_OFFSET_TEMPLATE % offset)
         if (group, topic) in state.subscribers.by_pair and self._starts_at_end(group):
             return Response(rendered=_OFFSET_TEMPLATE % end)
