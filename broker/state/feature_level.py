@@ -15,7 +15,7 @@ Once all members support a higher level, the leader raises the group's level wit
 | 6 | 0.8.0 | retention rules and the archive; compaction; quotas |
 | 7 | 0.9.0 | positions in every queue; gaps after a loss; lost chunks; trims per topic; sites |
 | 8 | 0.10.0 | other broker groups' topics; closed groups; the times of changes; settings |
-| 9 | 0.11.0 | idle consumer groups |
+| 9 | 0.11.0 | idle consumer groups; locks that outlive their topic |
 
 Invariants: The level never decreases, and the meaning of a level never changes. A member stops if
 it does not support its group's level.
@@ -141,6 +141,9 @@ LITE_BATCHES: Final = 8
 
 IDLE_GROUPS: Final = 9
 """The log records since when each consumer group has had no consumer (see `idle_groups`)."""
+
+KEPT_TOPIC_LOCKS: Final = 9
+"""Unexpired queue locks survive the deletion of their topic."""
 
 HIGHEST: Final = 9
 """The highest level that this build supports."""

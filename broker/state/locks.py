@@ -115,6 +115,12 @@ class Locks:
         for group, _topic, queue_id in self._keys.keys_with(1, topic):
             self._drop(group, [(topic, queue_id)])
 
+    def sweep_topic(self, topic: str, stamped_ms: int) -> None:
+        """Remove every group's expired locks on a topic."""
+        for group, _topic, queue_id in self._keys.keys_with(1, topic):
+            if not _is_valid(self._groups[group][topic, queue_id], stamped_ms):
+                self._drop(group, [(topic, queue_id)])
+
     def drop_group(self, group: str) -> None:
         """Remove the locks of a deleted group."""
         self._drop(group, list(self._groups.get(group, ())))

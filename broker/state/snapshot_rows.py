@@ -153,10 +153,6 @@ def restore_offset(tables: Tables, row: tuple[str, str, int, int]) -> None:
 
 
 def restore_lock(tables: Tables, row: LockRow) -> None:
-    if row.topic not in tables.topics:
-        raise MalformedCommand(
-            f"the snapshot has a lock on unknown topic {row.topic!r}, queue {row.queue_id}"
-        )
     tables.locks.restore(row.group, (row.topic, row.queue_id), QueueLock(row.owner, row.renewed_ms))
 
 

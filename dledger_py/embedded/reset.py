@@ -17,6 +17,7 @@ from dledger_py.broker.state import names
 from dledger_py.broker.state.codec import encode_command
 from dledger_py.broker.state.commands import Command
 from dledger_py.broker.state.commands.lite import ChangeLiteSubscription
+from dledger_py.broker.state.commands.locks import UnlockQueues
 from dledger_py.broker.state.commands.pops import SetRequestMode
 from dledger_py.broker.state.commands.tags import RecordTags
 from dledger_py.broker.state.commands.topics_and_groups import (
@@ -83,6 +84,11 @@ def _commands(broker: BrokerContext, keep_definitions: bool) -> Iterator[Command
             yield DeleteTopic(stamped_ms=now_ms, name=name)
             yield EnsureTopics(stamped_ms=now_ms, topics=(topic,))
             recreated.add(name)
+    # A lock that one test has left behind must not block the next test.
+    for group, name, queue_id, owner, _renewed_ms in state.locks.state():
+        if name in recreated or not keep_definitions:
+            queues = ((name, queue_id),)
+            yield UnlockQueues(stamped_ms=now_ms, group=group, owner=owner, queues=queues)
     if not keep_definitions:
         for name in state.groups.names():
             if not names.is_system_group(name):

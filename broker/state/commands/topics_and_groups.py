@@ -27,6 +27,7 @@ from dledger_py.broker.state.effects import (
 from dledger_py.broker.state.feature_level import (
     ARCHIVE,
     KEPT_LEASES,
+    KEPT_TOPIC_LOCKS,
     LIFECYCLES,
     SEPARATE_RETRIES,
     TOPIC_GUARDS,
@@ -153,7 +154,11 @@ class DeleteTopic:
         tables.queues.drop(name)
         _keep_subscribers(tables, name)
         tables.offsets.drop_topic(name)
-        tables.locks.drop_topic(name)
+        # Running consumers rely on their locks, and continue if the topic is re-created.
+        if tables.feature_level.has(KEPT_TOPIC_LOCKS):
+            tables.locks.sweep_topic(name, self.stamped_ms)
+        else:
+            tables.locks.drop_topic(name)
         tables.moves.drop_topic(name)
         tables.purges.drop_topic(name)
         tables.dead_letter_marks.drop_topic(name)

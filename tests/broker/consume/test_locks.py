@@ -6,7 +6,7 @@ from dledger_py.ledger.errors import Indefinite, NotLeader
 from dledger_py.remoting.commands.groups import CreateGroup, DeleteGroup, GroupConfig
 from dledger_py.remoting.commands.json_bodies import encode_body
 from dledger_py.remoting.commands.locks import LockQueues, UnlockQueues
-from dledger_py.remoting.commands.topics import CreateTopic
+from dledger_py.remoting.commands.topics import CreateTopic, DeleteTopic
 from tests.broker.consume.lock_requests import body, lock
 from tests.broker.harness import BROKER, BrokerHarness
 
@@ -130,3 +130,15 @@ def test_deleting_a_group_releases_its_locks_below_level_8(harness) -> None:
 
     assert [] == harness.machine.locks.state()
     assert not harness.machine.locks.consumes_in_order("shop", harness.now_ms)
+
+
+@pytest.mark.parametrize(("level", "owners"), [(8, []), (9, ["one"])])
+def test_deleting_a_topic_keeps_its_unexpired_locks_from_level_9(harness, level, owners) -> None:
+    harness.machine.feature_level.number = level
+    lock(harness, "dead", 1)
+    harness.now_ms += 60_000
+    lock(harness, "one", 0)
+    harness.now_ms += 1
+    harness.ask(DeleteTopic(topic="orders"))
+
+    assert owners == [owner for *_queue, owner, _renewed_ms in harness.machine.locks.state()]

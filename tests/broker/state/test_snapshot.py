@@ -656,10 +656,6 @@ def pops(checkpoints: object = None, in_order: object = ()) -> list[object]:
             "8 follows 9",
         ),
         (
-            snapshot_of(COUNTERS, (SectionKind.LOCKS, [["g", "a", 0, "one", 1]])),
-            "lock on unknown topic 'a', queue 0",
-        ),
-        (
             snapshot_of(
                 COUNTERS,
                 (SectionKind.TOPICS, [TOPIC]),
