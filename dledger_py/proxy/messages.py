@@ -65,17 +65,17 @@ def encode_received_message(
     record: bytes,
     topic: str,
     receipt_handle: str,
-    earlier_pops: int,
+    earlier_pops: int | None,
     lite_offset: int | None = None,
 ) -> bytes:
     """Convert an encoded record to a serialised `ReceiveMessageResponse`.
 
-    If `earlier_pops` is not 0, it replaces the record's retry count. `lite_offset` replaces the
+    If `earlier_pops` is not None, it replaces the record's retry count. `lite_offset` replaces the
     record's queue offset.
 
     **Raises** MalformedRecord if the record is invalid.
     """
-    attempt = earlier_pops and earlier_pops + 1
+    attempt = 0 if earlier_pops is None else earlier_pops + 1
     if native.compiled and lite_offset is None and record[_FORMAT_BYTE] not in _LZ4_OR_ZSTD:
         response = native.compiled.encode_received_message(
             record, topic, receipt_handle, attempt, _SPECIAL_PROPERTIES, _md5

@@ -35,7 +35,7 @@ JAVA = {
 }
 
 
-def converted(data: bytes, earlier_pops: int = 0) -> rpc.ReceiveMessageResponse:
+def converted(data: bytes, earlier_pops: int | None = None) -> rpc.ReceiveMessageResponse:
     response = messages.encode_received_message(data, "orders", "0 1 2 handle", earlier_pops)
     return rpc.ReceiveMessageResponse.FromString(response)
 

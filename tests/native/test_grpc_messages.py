@@ -42,7 +42,7 @@ def test_c_and_python_agree_on_intact_and_mutated_records(both, seed) -> None:
     for _ in range(300):
         data, taken = random_record(random), both.taken["encode_received_message"]
 
-        both.agree(converted, data, random.choice((0, 0, 1, 200)))
+        both.agree(converted, data, random.choice((None, 0, 1, 200)))
 
         assert taken + 1 == both.taken["encode_received_message"]
         both.agree(converted, mutated(data, random), raising=MalformedRecord)

@@ -85,7 +85,7 @@ def test_formats_that_grpc_cannot_name_are_decompressed(compression, stored, bod
         properties=b"UNIQ_KEY\x01u\x02",
     )
     got = rpc.ReceiveMessageResponse.FromString(
-        encode_received_message(record, "t", "h", 0)
+        encode_received_message(record, "t", "h", None)
     ).message
     assert (body, encoding) == (got.body, got.system_properties.body_encoding)
     assert hashlib.md5(body).hexdigest().upper() == got.system_properties.body_digest.checksum

@@ -18,6 +18,7 @@ from dledger_py.remoting.commands.pop import (
     PopReply,
     parse_popped,
 )
+from dledger_py.remoting.commands.topic_prefixes import DEAD_LETTER_PREFIX
 from dledger_py.remoting.wire import properties as props
 from dledger_py.remoting.wire.message import decode_record, physical_offset_of, split_records
 
@@ -75,7 +76,10 @@ def _queue_deliveries(
         receipt = ReceiptHandle(
             group=group, topic=topic, handle=handle, position=physical_offset_of(record)
         )
-        response = encode_received_message(record, topic, receipt.text, count)
+        # The count in a dead letter belongs to the consumers that gave up on it.
+        is_dead_letter = queue.origin is Origin.TOPIC and topic.startswith(DEAD_LETTER_PREFIX)
+        earlier_pops = count if pop.order or is_dead_letter else None
+        response = encode_received_message(record, topic, receipt.text, earlier_pops)
         deliveries.append(Delivery(record, receipt, count, response))
     return deliveries
 

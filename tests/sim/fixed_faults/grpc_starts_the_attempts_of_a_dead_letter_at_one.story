@@ -1,3 +1,4 @@
+# A gRPC consumer receives a dead letter with attempt 1.
 0 Layout
 0 Send name=m
 1 Consume name=worker kind=worker attempts=2 fails=all
