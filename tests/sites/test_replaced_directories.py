@@ -206,3 +206,26 @@ async def test_a_refused_directory_that_leads_is_a_split_brain(tmp_path, run):
 
         _, errors = await run(sites, "status", code=1)
         assert "SPLIT BRAIN" in errors
+
+
+async def lose_replacement(sites, name):
+    """Promote a log that lists the old directory of `name`, and leave `main` stopped."""
+    await sites.stop(*sites.west)
+    await replace_directory(sites, name)
+    await sites.stop(*sites.main)
+    await sites.start(*sites.west)
+    await sites.wait_state("standby", *sites.west)
+    await sites.promote()
+    await sites.send(b"new")
+
+
+async def test_a_voter_that_expects_a_replaced_directory_again_is_superseded(tmp_path):
+    async with two_sites(tmp_path, 3, 2) as sites:
+        replaced = sites.context("n0").ledger.members.own.directory_id
+        await lose_replacement(sites, "n0")
+        await sites.wait_replicated()
+        await sites.stop(await sites.leader())  # The follower sends only hellos to `main`.
+        await sites.start("n1", namesrv=())
+        ledger = sites.context("n1").ledger
+        await wait_until(lambda: ledger.members.known_directory_id_of("n0") == replaced)
+        assert ledger.sites.is_superseded

@@ -57,6 +57,7 @@ from dledger_py.raft.raft import Raft
 from dledger_py.raft.types import Persist
 from dledger_py.storage import Log
 from dledger_py.storage.formats import KIND_NOOP, EntryLike
+from dledger_py.terms import first_term_of
 
 log = structlog.get_logger()
 
@@ -371,6 +372,8 @@ class Driver:
     def found(self, hello: Hello) -> None:
         """Record the metadata of a peer that has just connected, and connect back to that peer."""
         self._members.record_hello(hello)
+        if (term := first_term_of(self._members.reported_epoch)) > self._core.term:
+            self.post(raft.TermLearned(term=term))
         self._links.set_members(self._members.others())
         if hello.address:
             self._links.add_non_member(hello.sender, hello.address)

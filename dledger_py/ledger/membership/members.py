@@ -19,6 +19,8 @@ Invariants:
   the leader and could never receive the entry that contains the id. Trusting the newer
   configuration is safe, because the removal of the old directory is committed. A vote from the new
   directory cannot elect a candidate whose log lacks the removal entry.
+- *A member that adopts the configuration of a later epoch enters that epoch.* The promotion may
+  have lost a replacement, so the configuration may list a directory that must not vote in this one.
 - *A member that is added again must send a new hello.* Earlier metadata under the same name may
   come from a data directory that has been deleted. That metadata is discarded, and the member's
   connection is closed.
@@ -273,6 +275,11 @@ class Members:
         """Return the member's directory id, preferring a newer configuration from a hello."""
         newest = self._newest_roster
         return (newest if name in newest.details else self).directory_id_of(name)
+
+    @property
+    def reported_epoch(self) -> int:
+        """The epoch of the last configuration that was adopted from a hello, or 0."""
+        return self._reported_roster.epoch
 
     @property
     def _newest_roster(self) -> Roster:
