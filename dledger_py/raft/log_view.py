@@ -25,6 +25,7 @@ from operator import attrgetter
 
 from dledger_py.raft.membership import Configuration, decode
 from dledger_py.raft.types import Entry, Index, Kind, NodeId, Term
+from dledger_py.terms import epoch_of
 
 ENTRY_OVERHEAD_BYTES = 64
 """The approximate size of an `Entry` object without its payload.
@@ -125,6 +126,13 @@ class LogView:
         """Return the index of the latest committed configuration, and the configuration itself."""
         self.forget_old_configurations(commit)
         return self._configurations[0]
+
+    def uncommitted_promotion(self, commit: Index) -> tuple[Index, Configuration] | None:
+        """Return the configuration that starts the last epoch, if its index is after `commit`."""
+        for index, configuration in reversed(self._configurations):
+            if index > commit and epoch_of(self.term_at(index - 1)) < epoch_of(self.term_at(index)):
+                return index, configuration
+        return None
 
     def may_campaign(self, node: NodeId, commit: Index) -> bool:
         """Check whether `node` is a voter, or a former voter whose removal may be uncommitted.

@@ -229,3 +229,15 @@ async def test_a_voter_that_expects_a_replaced_directory_again_is_superseded(tmp
         ledger = sites.context("n1").ledger
         await wait_until(lambda: ledger.members.known_directory_id_of("n0") == replaced)
         assert ledger.sites.is_superseded
+
+
+async def test_the_old_site_is_promoted_with_a_directory_that_the_other_never_knew(tmp_path):
+    async with two_sites(tmp_path, 3, 1) as sites:
+        await lose_replacement(sites, "n0")
+        await sites.start("n1")
+        await wait_until(lambda: "n3" in sites.context("n1").ledger.members.known_peers)
+        await sites.stop("n3")
+        await sites.start("n0")
+        await sites.wait_state("superseded", "n0", "n1")
+        await sites.promote("main")
+        await sites.send(b"newer", at=sites.main)

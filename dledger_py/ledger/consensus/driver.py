@@ -290,6 +290,9 @@ class Driver:
     def hello(self, peer: str) -> Hello:
         """Return the hello that identifies this member to `peer`."""
         committed, term = self.committed_configuration, self._applier.applied_term
+        if promotion := self._core.log.uncommitted_promotion(self._core.commit):
+            index, configuration = promotion
+            committed, term = (index, encode(configuration)), self._core.log.term_at(index)
         return self._members.hello_to(peer, self._incarnation, committed, term)
 
     def trim_before(self, index: int) -> None:

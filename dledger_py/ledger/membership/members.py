@@ -19,6 +19,8 @@ Invariants:
   the leader and could never receive the entry that contains the id. Trusting the newer
   configuration is safe, because the removal of the old directory is committed. A vote from the new
   directory cannot elect a candidate whose log lacks the removal entry.
+- *In a hello, a promotion's configuration counts as committed,* because every log of its epoch has
+  it. Otherwise, voters that know other directories from the lost history could never commit it.
 - *A member that adopts the configuration of a later epoch enters that epoch.* The promotion may
   have lost a replacement, so the configuration may list a directory that must not vote in this one.
 - *A member that is added again must send a new hello.* Earlier metadata under the same name may
