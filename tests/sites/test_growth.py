@@ -10,6 +10,7 @@ from dledger_py.admin.machines.survey import survey
 from dledger_py.client.errors import ResponseError
 from dledger_py.ledger.consensus.site_gate import SiteGate
 from dledger_py.ledger.membership.member_changes import recently_active_members
+from dledger_py.ledger.membership.members import Members
 from dledger_py.runtime.progress import SILENT
 from dledger_py.terms import epoch_of
 from tests.polling import wait_until
@@ -111,3 +112,21 @@ async def test_members_that_are_added_while_the_standby_is_down_wait_for_it(tmp_
 
         await (sites.start("n1") if remedy == "start" else sites.admin.remove_member("n1"))
         await sites.wait_state("standby", "n2", "n3")
+
+
+async def test_a_member_that_is_not_recorded_yet_does_not_block_a_promotion(tmp_path, monkeypatch):
+    async with two_sites(tmp_path, 1, 2, set_up=False) as sites:
+        sites.west = ("n2",)
+        await sites.set_up()
+        monkeypatch.setattr(Members, "outdated_details", lambda _: ())
+        await sites.start("n1")
+        await sites.admin.add_member("n1", sites.group.peer("n1"), site="west")
+        await sites.wait_replicated()
+        await sites.wait_state("joining", "n1")
+        await sites.stop("n2")  # Its log must not be more recent than that of n1.
+        await sites.send(b"lost")
+        await sites.wait_replicated()
+        await sites.stop("n0")
+        await sites.start("n2")
+        await sites.wait_state("standby", "n2")
+        assert "n2" == (await sites.promote()).node

@@ -123,7 +123,11 @@ class SiteAdmin(MemberAdmin):
         **Raises** ResponseError if *site* can reach a leader at the other site, or if most of its
         own members are down. Nothing has then been stopped, unless the error says otherwise.
         """
-        address = group.address_of(group.responding_at(site)[0].node)
+        coordinator = min(  # A member whose log does not record its directory would refuse.
+            group.responding_at(site),
+            key=lambda status: status.state == "joining" and status.node not in status.arrivals,
+        )
+        address = group.address_of(coordinator.node)
 
         async def coordinate(request: PromoteSite) -> SiteStatus:
             reply = await self.ask(address, request, timeout_s=MOVE_TIMEOUT_S)
