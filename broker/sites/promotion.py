@@ -115,6 +115,10 @@ def _choose(
 
     require_majority(voters)
     chosen = usable[choose_log({node: _log_of(status) for node, status in usable.items()})]
+    for node, status in tuple(usable.items()):  # The newest roster may be from another history.
+        if chosen.roster and chosen.roster.has_other_directory(node, status.directory_id):
+            del usable[node]
+            failures = {**failures, node: "it has been removed or replaced"}
     require_majority(chosen.voters or voters)  # Its log may list other members than this one's.
     counted = chosen.voters or voters
     current = _current_members(site, statuses, roster, chosen)

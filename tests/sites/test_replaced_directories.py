@@ -6,6 +6,7 @@ import pytest
 from attrs import evolve
 
 from dledger_py.admin import GroupSites, SiteMember, SiteStatus
+from dledger_py.client.errors import ResponseError
 from dledger_py.remoting.commands.site_rosters import RosterMember, SiteRoster
 from dledger_py.storage import RealFiles
 from dledger_py.storage.hard_state import HARD_STATE_NAME, HardStateFile, read_hard_state
@@ -241,3 +242,17 @@ async def test_the_old_site_is_promoted_with_a_directory_that_the_other_never_kn
         await sites.wait_state("superseded", "n0", "n1")
         await sites.promote("main")
         await sites.send(b"newer", at=sites.main)
+
+
+async def test_a_directory_that_the_chosen_log_has_replaced_completes_no_majority(tmp_path):
+    async with two_sites(tmp_path, 3, 1) as sites:
+        await sites.stop("n0")
+        shutil.copytree(tmp_path / "n0", tmp_path / "replaced")
+        await sites.start("n0")
+        await lose_replacement(sites, "n0")
+        await sites.start("n0", data_dir=tmp_path / "replaced")
+        await sites.start("n1")
+        group = await sites.wait_state("superseded", "n0", "n1")
+        await sites.stop("n3")
+        with pytest.raises(ResponseError, match="n0: it has been removed or replaced"):
+            await sites.admin.promote_site(group, "main")
