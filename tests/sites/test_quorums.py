@@ -1,6 +1,7 @@
 """Any two promotion quorums intersect, however the standby site changes (see `arrivals`).
 
-The simulation keeps only the logs. The rules for changes and promotions are the real ones.
+The simulation keeps only the logs. The rules for changes and promotions are the real ones. It
+samples what `chaos.sim.sites` does not enumerate: growth, moves, and changes that are undone.
 """
 
 from contextlib import suppress
