@@ -85,10 +85,10 @@ async def plan(
     """Plan to add *topics*, or all topics, to one broker group or to every open one.
 
     **Raises** UnknownName if a topic or the broker group does not exist, and Refused if that broker
-    group is closed, or if the newest change to one of the *topics* is a deletion.
+    group is closed, if a target's address changes during the call, or if the newest change to one
+    of the *topics* is a deletion.
     """
     cluster, targets = await _targets(admin, cluster, broker_name)
-    names = {preferred_address(group): group.broker_name for group in targets}
     existing = await definitions.read_cluster(admin, cluster)
     versions = await _read_versions(admin, cluster)
     deleted = missed_deletions(versions.topics)
@@ -126,6 +126,13 @@ async def plan(
         groups={name: existing.groups[name] for name in consumer_groups & existing.groups.keys()},
     )
     imported = (await definitions.plan(admin, wanted, cluster, keep_placement=False)).changes
+    # A target may have failed or changed its leader since it was looked up.
+    names = {preferred_address(group): group.broker_name for group in writable(targets)}
+    if moved := [name for at, name in names.items() if at not in imported or at not in modes]:
+        raise Refused(
+            f"nothing was spread, because the route to {listing(moved)} has just changed; "
+            "run the command again"
+        )
     newest = await _newest(admin, versions)
     changes = {
         address: [
