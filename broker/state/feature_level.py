@@ -143,7 +143,7 @@ IDLE_GROUPS: Final = 9
 """The log records since when each consumer group has had no consumer (see `idle_groups`)."""
 
 KEPT_TOPIC_LOCKS: Final = 9
-"""Unexpired queue locks survive the deletion of their topic."""
+"""Unexpired queue locks survive the deletion of their topic, or of the subscription to it."""
 
 HIGHEST: Final = 9
 """The highest level that this build supports."""

@@ -12,7 +12,12 @@ from dledger_py.broker.state.effects import (
     QueueFreed,
     SubscribersAdded,
 )
-from dledger_py.broker.state.feature_level import IDLE_GROUPS, LIFECYCLES, MODE_CHANGES
+from dledger_py.broker.state.feature_level import (
+    IDLE_GROUPS,
+    KEPT_TOPIC_LOCKS,
+    LIFECYCLES,
+    MODE_CHANGES,
+)
 from dledger_py.broker.state.pop_resets import reset_pops
 from dledger_py.broker.state.pops import GroupQueue
 from dledger_py.broker.state.positions import (
@@ -73,7 +78,11 @@ class Unsubscribe:
         tables.record_change(SUBSCRIPTION, subscription_name(group, topic), self.stamped_ms)
         tables.subscribers.drop(group, topic)
         tables.offsets.drop(group, topic)
-        tables.locks.drop(group, topic)
+        # A new leader may not know a running consumer yet, which still relies on its locks.
+        if tables.feature_level.has(KEPT_TOPIC_LOCKS):
+            tables.locks.sweep(group, self.stamped_ms)
+        else:
+            tables.locks.drop(group, topic)
         tables.resets.drop(group, topic)
         for group_queue in tables.pops.queues_of_group(group):
             if group_queue[1] == topic:

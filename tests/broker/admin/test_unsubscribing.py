@@ -96,7 +96,8 @@ def test_the_position_in_the_topic_is_deleted_and_everything_else_is_kept(harnes
     assert ["audit"] == readers_of(state, TOPIC)
     assert ["other", "%RETRY%shop"] == topics_read_by(state, GROUP)
     assert 0 == state.pops.count
-    for table in (state.offsets, state.resets, state.locks):
+    assert state.locks.get(GROUP, TOPIC, 1)
+    for table in (state.offsets, state.resets):
         assert [["audit", TOPIC], [GROUP, "other"]] == [row[:2] for row in table.state()]
 
 
