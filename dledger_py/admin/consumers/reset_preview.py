@@ -3,7 +3,7 @@
 from attrs import frozen
 
 from dledger_py.admin.admin import Admin
-from dledger_py.admin.groups import NO_OFFSET
+from dledger_py.admin.groups import NO_OFFSET, any_settings
 from dledger_py.admin.records import UnknownName
 from dledger_py.admin.requests.requester import decode_response, map_concurrently, preferred_address
 from dledger_py.client.errors import Refused
@@ -65,7 +65,8 @@ async def preview_reset(
     """Preview a call of `groups.reset` with the same arguments.
 
     **Raises** NoRoute if the topic does not exist, UnknownName if the queue or the lite topic does
-    not exist, and Refused if the offset is outside the queue.
+    not exist or a broker group lacks the consumer group, and Refused if the offset is outside the
+    queue.
     """
     addresses, progress = await _progress(admin, group, topic, broker_name)
     if lite_topic is not None:
@@ -76,6 +77,12 @@ async def preview_reset(
         if not any(moves):
             raise UnknownName(f"lite topic {lite_topic!r} does not exist")
         return tuple(filter(None, moves))
+    hosts = {entry.broker_name for entry in await any_settings(admin, group)}
+    if lacking := sorted(addresses.keys() - hosts):
+        raise UnknownName(
+            f"consumer group {group!r} does not exist in {', '.join(lacking)}; "
+            "create it there with updateSubGroup"
+        )
 
     async def move(queue: tuple[str, int]) -> OffsetMove:
         (broker, number), end = queue, progress[queue].broker_offset
