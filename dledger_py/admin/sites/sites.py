@@ -294,7 +294,7 @@ class SiteAdmin(MemberAdmin):
                     )
                     continue
                 reason = describe_failure(address, result)
-            elif (result.broker_name, result.site) != (group.broker_name, site):
+            elif result.broker_name != group.broker_name or _site_of(result, group) != site:
                 reason = f"it leads to {result.node} of {result.broker_name} at {result.site}"
             else:
                 continue
@@ -333,3 +333,9 @@ def _reason(error: ClientError) -> str:
 def _listed_groups(info: ClusterInfo) -> Iterator[BrokerData]:
     for groups in (info.broker_addr_table, info.standby_groups, info.lost_groups):
         yield from (groups or {}).values()
+
+
+def _site_of(status: SiteStatus, group: GroupSites) -> str:
+    """Return a member's site, which the member itself does not know until it has a log."""
+    recorded = (member.site for member in group.members if member.node == status.node)
+    return next(recorded, status.site) if status.state == "joining" else status.site
