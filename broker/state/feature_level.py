@@ -145,6 +145,9 @@ IDLE_GROUPS: Final = 9
 KEPT_TOPIC_LOCKS: Final = 9
 """Unexpired queue locks survive the deletion of their topic, or of the subscription to it."""
 
+RESET_STARTS: Final = 9
+"""A reset that subscribes a group starts it at the end of the queues that a resize has removed."""
+
 HIGHEST: Final = 9
 """The highest level that this build supports."""
 

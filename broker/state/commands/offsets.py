@@ -17,6 +17,7 @@ from dledger_py.broker.state.feature_level import (
     KEPT_TOPIC_LOCKS,
     LIFECYCLES,
     MODE_CHANGES,
+    RESET_STARTS,
 )
 from dledger_py.broker.state.pop_resets import reset_pops
 from dledger_py.broker.state.pops import GroupQueue
@@ -231,6 +232,9 @@ class ResetOffsets:
     def move_offsets(self, tables: Tables) -> list[Effect]:
         """Carry out a reset that has passed `check`."""
         group, topic = self.group, self.topic
+        if tables.feature_level.has(RESET_STARTS) and needs_subscription(tables, group, topic):
+            # The new offsets count as a subscription, so no `Subscribe` will follow.
+            start_after_hidden_messages(tables, SubscriberRow(group, topic, self.stamped_ms))
         for queue_id, offset in self.queues:
             reset_pops(tables, (group, topic, queue_id), offset, self.stamped_ms)
             tables.offsets.put(group, topic, queue_id, offset)
