@@ -7,6 +7,7 @@ import trio
 
 from dledger_py.admin import Admin
 from dledger_py.admin.requests.requester import ELECTION_WAIT_S
+from dledger_py.cli.terminal.exits import FAILED, UNCERTAIN, describe
 from dledger_py.client.errors import ResponseError, Unreachable
 from dledger_py.remoting.commands.routing import WipePermReply
 from dledger_py.remoting.wire.codes import OUTCOME_UNKNOWN, ResponseCode
@@ -51,3 +52,9 @@ async def test_only_a_missing_leader_delays_the_error(monkeypatch, autojump_cloc
     with pytest.raises(ResponseError, match=error.remark):
         await close_group(monkeypatch, [error], [error])
     assert trio.current_time() - started_s == pytest.approx(waited_s, abs=0.2)
+
+
+def test_a_command_whose_leader_was_deposed_exits_with_an_unknown_outcome() -> None:
+    refusal = ResponseError(ResponseCode.SYSTEM_ERROR, "there is no such member")
+
+    assert [UNCERTAIN, FAILED] == [describe(error)[0] for error in (DEPOSED, refusal)]

@@ -6,7 +6,7 @@ Scripts rely on these codes, so they are part of the command's interface.
     1    The operation was rejected or failed, and had no effect.
     2    The command line is invalid.
     3    A server is unreachable, the cluster is not running, or a broker group was left out.
-    4    No response arrived, so the operation may or may not have taken effect.
+    4    No response arrived or the leader changed, so the operation may have taken effect.
     130  The command was interrupted.
 
 The exit codes of the servers (70 for a fatal error, 78 for invalid settings) are passed through.
@@ -31,6 +31,8 @@ def describe(error: BaseException) -> tuple[int, str] | None:
     """
     client = sys.modules.get("dledger_py.client.errors")
     if client is not None and isinstance(error, client.ClientError):
+        from dledger_py.admin.requests.leader_changes import is_outcome_unknown
+
         message = str(error)
         if isinstance(error, client.Unreachable):
             return UNREACHABLE, message
@@ -39,7 +41,7 @@ def describe(error: BaseException) -> tuple[int, str] | None:
             if not is_explained:
                 message += "; the operation may still have taken effect"
             return UNCERTAIN, message
-        return FAILED, message
+        return (UNCERTAIN if is_outcome_unknown(error) else FAILED), message
     cluster = sys.modules.get("dledger_py.cluster.errors")
     if cluster is not None and isinstance(error, cluster.ClusterError):
         is_not_running = isinstance(error, cluster.NotRunning)
