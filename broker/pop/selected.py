@@ -21,6 +21,8 @@ from dledger_py.broker.store.message_reader import FetchedRecords, MessageReader
 from dledger_py.broker.store.units import Units
 from dledger_py.remoting.commands.pop import Origin
 
+NO_OFFSETS: Final = range(0)
+
 RECHECK_MS: Final = 200
 """How long to wait before rechecking a queue that has proposals in flight."""
 
@@ -139,9 +141,14 @@ class Cursor:
     """The group's predicted next offset. It is valid only while proposals are in flight."""
     proposed: list[SelectedMessages] = field(factory=list)
     """The lease requests that are in flight, oldest first."""
-    scanned_to: int = 0
-    """No message before this offset matches `message_filter`."""
+    unmatched: range = NO_OFFSETS
+    """No message with one of these offsets matches `message_filter`."""
     message_filter: MessageFilter = None
+
+    def scan_start(self, offset: int, message_filter: MessageFilter) -> int:
+        """Return where a scan from `offset` continues. After a reset, it has to start again."""
+        is_scanned = offset in self.unmatched and message_filter == self.message_filter
+        return self.unmatched.stop if is_scanned else offset
 
 
 def unit_sizes(units: Units, indexes: Sequence[int]) -> Sequence[int]:

@@ -30,6 +30,7 @@ from dledger_py.broker.pop.other_tags import OwnMessages
 from dledger_py.broker.pop.redelivery import Redelivery
 from dledger_py.broker.pop.running_keys import RunningKeys, running_keys
 from dledger_py.broker.pop.selected import (
+    NO_OFFSETS,
     RECHECK_MS,
     Cursor,
     InFlightLimitReached,
@@ -232,8 +233,8 @@ class PopSelection:
         if query.keyed or (queue is not None and queue.order.deferred):
             return self._keyed_selection(query, queue, limit).loader(reader)
         cursor = self._cursors.get(query.group_queue)
-        if cursor is not None and cursor.message_filter == query.message_filter:
-            offset = max(offset, cursor.scanned_to)
+        if cursor is not None:
+            offset = cursor.scan_start(offset, query.message_filter)
         units = self.broker.queues.range(topic, queue_id, offset, SCANNED_MAX)
         message_filter = query.message_filter
         assert isinstance(message_filter, SqlFilter)
@@ -249,12 +250,11 @@ class PopSelection:
     def skipped(self, query: QueueQuery) -> SelectedMessages | None:
         """Return a lease request that skips the non-matching messages scanned so far, if any."""
         cursor = self._cursors.get(query.group_queue)
-        if cursor is None or cursor.message_filter != query.message_filter or not cursor.scanned_to:
+        if cursor is None or not cursor.unmatched:
             return None
         offset = self._next_offset(query)
-        return (
-            self._skip_to(query, offset, cursor.scanned_to) if offset < cursor.scanned_to else None
-        )
+        scanned_to = cursor.scan_start(offset, query.message_filter)
+        return self._skip_to(query, offset, scanned_to) if offset < scanned_to else None
 
     def mark_proposed(self, part: SelectedMessages) -> Cursor:
         """Record that these messages have been proposed. Return the cursor for `mark_completed`."""
@@ -262,7 +262,7 @@ class PopSelection:
         cursor.next_offset = part.lease_request.next_offset
         cursor.proposed.append(part)
         self._proposals.setdefault(part.group_queue[:2], []).append(part)
-        cursor.scanned_to = 0
+        cursor.unmatched = NO_OFFSETS
         return cursor
 
     def mark_completed(self, part: SelectedMessages, cursor: Cursor, *, succeeded: bool) -> None:
@@ -271,7 +271,7 @@ class PopSelection:
         (proposals := self._proposals[part.group_queue[:2]]).remove(part)
         if not proposals:
             del self._proposals[part.group_queue[:2]]
-        is_obsolete = not succeeded or not (cursor.proposed or cursor.scanned_to)
+        is_obsolete = not succeeded or not (cursor.proposed or cursor.unmatched)
         if is_obsolete and self._cursors.get(part.group_queue) is cursor:
             del self._cursors[part.group_queue]
         if isinstance(part.lease_request, KeyedLeaseRequest) and not cursor.proposed:
@@ -431,12 +431,8 @@ class PopSelection:
         _group, topic, queue_id = query.group_queue
         cursor = self._cursors.get(query.group_queue)
         scanned_to = offset
-        if (
-            cursor is not None
-            and cursor.message_filter == query.message_filter
-            and offset <= cursor.scanned_to <= end
-        ):
-            scanned_to = cursor.scanned_to
+        if cursor is not None and offset < cursor.unmatched.stop <= end:
+            scanned_to = cursor.scan_start(offset, query.message_filter)
         if scanned_to == end:
             return None
         scan_count = limit if query.message_filter is None else SCANNED_MAX
@@ -453,7 +449,8 @@ class PopSelection:
             if next_offset < end or next_offset - offset >= SKIPPED_MESSAGES_MAX or is_retry:
                 return self._skip_to(query, offset, next_offset)
             cursor = self._cursor(query.group_queue)
-            cursor.scanned_to, cursor.message_filter = next_offset, query.message_filter
+            cursor.unmatched = range(offset, next_offset)
+            cursor.message_filter = query.message_filter
             return None
         offsets = pick(units.offsets, selected_indexes)
         lease_request = LeaseRequest(
