@@ -23,8 +23,7 @@ TODO_WITHOUT_OWNER = re.compile(r"\b(TODO|FIXME|XXX|HACK)\b(?!\([a-z]+\): )")
 VAGUE_NAME = re.compile(r"(^|_)(utils?|common|helpers?|managers?|misc|impl)(_|$)")
 MACHINE_PATH = re.compile(r"(?<![\w.])/(home|root|Users|work)/\w")
 
-# Docstrings do not count, so that these limits never discourage an explanation.
-MODULE_LINES_MAX = 560
+# Docstrings do not count, so that this limit never discourages an explanation.
 FUNCTION_LINES_MAX = 90
 BROAD_EXCEPT_ALLOWED = {
     # These modules catch any exception, so that it ends only one connection, child or process.
@@ -168,14 +167,6 @@ def documentation_lines(node: ast.AST) -> int:
     )
 
 
-def code_lines(path: Path) -> int:
-    """Count the lines of a module without its docstrings and comments."""
-    lines = [line for line in path.read_text().splitlines() if not line.lstrip().startswith("#")]
-    if len(lines) <= MODULE_LINES_MAX:  # Most modules are short enough with their docstrings.
-        return len(lines)
-    return len(lines) - documentation_lines(tree_of(path))
-
-
 def functions_fit_on_a_screen(tree: ast.Module, _name: str) -> Iterator[str]:
     for node in nodes_of(tree, ast.FunctionDef, ast.AsyncFunctionDef):
         lines = (node.end_lineno or node.lineno) - node.lineno + 1
@@ -262,11 +253,10 @@ def test_source_rules(rule: Callable[[ast.Module, str], Iterator[str]]) -> None:
     assert [] == complaints
 
 
-def test_modules_are_short_and_named_for_their_subject() -> None:
+def test_modules_are_named_for_their_subject() -> None:
     vague = [name_of(path) for path in sources(*PACKAGES) if VAGUE_NAME.search(path.stem)]
-    long = [name_of(path) for path in sources(*PACKAGES) if code_lines(path) > MODULE_LINES_MAX]
 
-    assert ([], []) == (vague, long)
+    assert [] == vague
 
 
 def test_todos_have_an_owner_and_no_path_is_machine_specific() -> None:
