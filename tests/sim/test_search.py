@@ -12,15 +12,18 @@ from attrs import evolve
 
 from chaos.sim.search.actions.commands import Dledger
 from chaos.sim.search.actions.producers import Send
-from chaos.sim.search.actions.servers import BadLink, LoseDisk, Outage, Restore
+from chaos.sim.search.actions.servers import BadLink, LoseDisk, Mishap, Outage, Restore
 from chaos.sim.search.cluster import Layout
 from chaos.sim.search.command_lines import COMMANDS, NOT_DRAWN
 from chaos.sim.search.generator import draw_story
+from chaos.sim.search.model.excuses import EXCUSES
 from chaos.sim.search.model.known_faults import KNOWN_FAULTS
 from chaos.sim.search.run import run
 from chaos.sim.search.shrinker import shrink
 from chaos.sim.search.story import ACTIONS, Step, Story
 from dledger_py.cli.main import cli
+
+FIXED_FAULTS = Path(__file__).with_name("fixed_faults")
 
 CHANGES_NO_CLUSTER = {
     *("broker", "console", "dev", "cluster", "events", "health"),
@@ -47,12 +50,14 @@ def starts_with(line: str, words: str) -> bool:
     return f"{line} ".startswith(f"{words} ")
 
 
-@pytest.mark.parametrize("seed", [2, 3])
-def test_a_generated_story_keeps_all_rules(seed: int) -> None:
-    result = run(draw_story(seed))
+def search(*options: object, hash_seed: str = "0") -> str:
+    command = [sys.executable, "-m", "chaos.sim.search", "--no-shrink", *map(str, options)]
+    environment = os.environ | {"PYTHONHASHSEED": hash_seed}
+    return subprocess.run(command, stdout=subprocess.PIPE, text=True, env=environment).stdout
 
-    assert not result.violation, "\n".join(result.lines)
-    assert result.history.runs
+
+def test_a_generated_story_keeps_all_rules() -> None:
+    assert "0 of 2 stories failed" in search("--seed", 2, "--runs", 2)
 
 
 @pytest.mark.sampled(1)
@@ -64,6 +69,13 @@ def test_the_story_of_a_known_fault_still_shows_it(fault) -> None:
 
     assert not result.violation
     assert result.excused[fault.name]
+
+
+@pytest.mark.parametrize("path", sorted(FIXED_FAULTS.iterdir()), ids=lambda path: path.stem)
+def test_the_story_of_a_fixed_fault_keeps_all_rules(path: Path) -> None:
+    result = run(Story.parse(path.read_text()), EXCUSES)
+
+    assert not result.violation, "\n".join(result.lines)
 
 
 def test_every_command_that_changes_a_cluster_is_drawn_or_has_a_reason() -> None:
@@ -93,12 +105,34 @@ def test_the_seeds_draw_every_action_and_every_command() -> None:
 def test_even_seeds_have_no_faults() -> None:
     for seed in range(0, 60, 2):
         kinds = {type(step.action) for step in draw_story(seed).steps}
-        assert kinds.isdisjoint({Outage, BadLink, LoseDisk, Restore})
+        assert kinds.isdisjoint({Outage, BadLink, Mishap, LoseDisk, Restore})
 
 
 def test_a_story_survives_being_written_as_text() -> None:
     for story in map(draw_story, range(20)):
         assert Story.parse(f"# A comment.\n{story}") == story
+
+
+@pytest.mark.parametrize(
+    ("text", "error"),
+    [
+        ("# Nothing.", "the story is empty"),
+        ("0 Send name=m", "line 1 .* 'Send' is not one of Layout"),
+        ("0 Layout\n\n1 Send nmae=m", "line 3 .* 'nmae' is not one of name, topic"),
+        ("0 Layout\n1 Consume name=c fails=always", "'fails' must be in"),
+        ("0 Layout\n1 Send name=m\n2 Send name=m", "several steps .* 'm'"),
+        ("0 Layout trims=true", "'true' is not one of True, False"),
+    ],
+)
+def test_a_mistake_in_a_story_is_explained(text: str, error: str) -> None:
+    with pytest.raises(ValueError, match=error):
+        Story.parse(text)
+
+
+def test_a_misspelt_command_fails_its_story() -> None:
+    result = run(Story.parse("0 Layout\n0 Dledger line='admin purgeQeue'"))
+
+    assert "is not a valid command" in result.violation
 
 
 def test_the_shrinker_keeps_only_the_steps_and_fields_that_matter() -> None:
@@ -121,11 +155,22 @@ def test_a_story_runs_the_same_way_in_another_process(tmp_path) -> None:
         0.6 Consume name=d group=shipping kind=grpc
         1 Dledger line='admin purgeQueue -g billing -t Orders --force' kill_at=1
     """)
-    command = [sys.executable, "-m", "chaos.sim.search", "--story", path]
 
-    output = subprocess.check_output(command, text=True, env=os.environ | {"PYTHONHASHSEED": "7"})
+    output = search("--story", path, hash_seed="1")
 
-    assert f"trace {run(Story.parse(path.read_text())).trace:08x}" in output
+    assert "trace " in output
+    assert output == search("--story", path, hash_seed="7")
+
+
+def test_a_run_leaves_no_state_for_the_next() -> None:
+    story = Story.parse("""
+        0 Layout
+        0 Send name=m key=k1 tag=a,b count=6 every_s=1
+        0.5 Consume name=a kind=ordered-pop tags=a
+        0.5 Consume name=b kind=ordered-pop tags=b
+    """)
+
+    assert run(story).trace == run(story).trace
 
 
 def test_a_command_can_be_killed_interrupted_delayed_and_overlapped() -> None:
@@ -139,7 +184,8 @@ def test_a_command_can_be_killed_interrupted_delayed_and_overlapped() -> None:
         8 Dledger line='admin clusterList'
     """)
 
-    killed, interrupted, late, plain, before, after, *_ = run(story).history.commands
+    commands = [c for c in run(story).history.commands if c.name != "health"]
+    killed, interrupted, late, plain, before, after, *_ = commands
 
     assert [c.exit_code for c in (killed, interrupted, late, plain)] == [None, 130, 4, 0]
     assert plain.result["topic"] == "Plain"

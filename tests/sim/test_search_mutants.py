@@ -1,19 +1,26 @@
 """Tests that the model of the generated search notices planted bugs."""
 
+import random
+
 import pytest
 from attrs import evolve
 
 from chaos.sim.mutants.mutant import apply_patches
+from chaos.sim.search.planted.bugs import BUGS
+from chaos.sim.search.planted.planting import planted
 from chaos.sim.search.run import run
 from chaos.sim.search.story import Story
 from dledger_py.broker.clients.tags_in_force import TagsInForce
 from dledger_py.broker.consume.stranded_retries import StrandedRetries
 from dledger_py.broker.pop import handovers, selection
+from dledger_py.broker.settings.config import BrokerConfig
+from dledger_py.broker.sites import promotion
 from dledger_py.broker.state import pop_resets
 from dledger_py.broker.state.commands import locks
 from dledger_py.broker.state.feature_level import HIGHEST
 from dledger_py.broker.state.locks import Locks
 from dledger_py.broker.state.snapshot_sections import SECTIONS, SectionKind
+from dledger_py.client.produce import merged_sends, queue_choice
 
 NO_PURGED_POPS = evolve(SECTIONS[SectionKind.PURGED_POPS], capture=lambda _state: [])
 BUSY_KEY = """
@@ -85,6 +92,41 @@ MUTANTS = {
         3 Send name=later
         """,
     ),
+    "a key has no fixed queue": (
+        (queue_choice, "by_key", lambda queues, _key: random.choice(queues)),
+        "move",
+        "0 Layout\n0 Send name=m key=k1 count=8 every_s=0.1",
+    ),
+    "concurrent sends of a key are retried independently": (
+        (merged_sends, "is_deferred", lambda _send: True),
+        "stored order",
+        """
+        0 Layout
+        0 Send name=first
+        1 Outage target=broker-a
+        1.1 Send name=m key=k1 count=8 concurrently=True
+        """,
+    ),
+    "a repeated send is stored again": (
+        (BrokerConfig, "deduplicates", False),
+        "copy",
+        """
+        0 Layout
+        0 Send name=first
+        1 Mishap sender=p1 for_s=3
+        1.1 Send name=m
+        """,
+    ),
+    "a site that is shown as ready cannot be promoted": (
+        (promotion, "_is_majority", lambda *_args: False),
+        "ready",
+        """
+        0 Layout standbys=1
+        0 Dledger line='admin addMember -m n5 -a 10.0.0.6:10912 -b broker-a --site west'
+        9 Outage target=broker-a/n0 for_s=30
+        15 Dledger line='site promote west --accept-data-loss'
+        """,
+    ),
     "the tag of an absent consumer is forgotten": (
         (TagsInForce, "of", lambda *_args: {}),
         "count",
@@ -108,4 +150,68 @@ def test_a_story_fails_only_with_its_planted_bug(name: str) -> None:
 
     assert not run(story).violation
     with apply_patches((patch,)):
+        assert run(story).rule == rule
+
+
+DEAD_LETTERS = """
+    0 Layout groups=2 has_short_routes=True
+    0 Dledger line='admin updateTopic -t Orders -w 1 -r 1'
+    1 Send name=m key=k1,k2,k3 count=3
+    2 Consume name=strict kind=keyed-pop fails=all failure=reject
+"""
+AUDIT = "3 Consume name=audit group=audit topics=%DLQ%billing"
+
+STORIES = {
+    "resend": (
+        "050e6da8",
+        DEAD_LETTERS + "3 Dledger line='admin resizeTopic -t Orders -w 2 --route-wait 8s'",
+    ),
+    "empty": ("d391b60e", DEAD_LETTERS + AUDIT),
+    "refusal": ("9f1437d6", f"{DEAD_LETTERS}{AUDIT} fails=all failure=reject"),
+    "retirement": (
+        "418f94ce",
+        "0 Layout groups=2\n0 Dledger line='admin retireBrokerGroup -b broker-b --route-wait 1s'",
+    ),
+    "members": (
+        "3e340a9d",
+        """
+        0 Layout members=3 has_spare=True
+        0 Dledger line='admin addMember -m n3 -a 10.0.0.4:10912 -b broker-a --learner'
+        14 Dledger line='admin replaceMember -m n3 -b broker-a --force'
+        """,
+    ),
+    "phantom": (
+        "f6586d3f",
+        """
+        0 Layout groups=2
+        0 Send name=first count=4
+        1 Consume name=c
+        2 Mishap sender=p1 for_s=3
+        2.1 Send name=m delay_s=8 recall_after_s=3
+        """,
+    ),
+    "dropped": (
+        "3931953c",
+        """
+        0 Layout groups=2
+        0 Send name=m count=4
+        2 Outage target=broker-b for_s=4
+        3 Dledger line='admin deleteTopic -t Orders --force'
+        4 Dledger line='admin updateTopic -t Orders --force'
+        """,
+    ),
+}
+
+
+@pytest.mark.sampled(1)
+@pytest.mark.parametrize("rule", STORIES)
+def test_a_rule_notices_an_undone_fix(rule: str) -> None:
+    commit, text = STORIES[rule]
+    (bug,) = (bug for bug in BUGS if bug.commit == commit)
+    story = Story.parse(text)
+
+    with planted(BUGS) as reached:
+        assert not run(story).violation
+    assert bug in reached
+    with planted(BUGS, active=bug):
         assert run(story).rule == rule

@@ -13,7 +13,7 @@ from itertools import count
 from pathlib import Path
 
 from chaos.sim.search.generator import draw_story
-from chaos.sim.search.run import Result, run
+from chaos.sim.search.run import Result, fix_hash_seed, run
 from chaos.sim.search.shrinker import shrink
 from chaos.sim.search.story import Story
 
@@ -21,7 +21,7 @@ from chaos.sim.search.story import Story
 def main() -> int:
     options = _parse_arguments()
     if options.story is not None:
-        return _report(Story.parse(options.story.read_text()), options)
+        return _report(options.story, options)
     started_s, totals, excused = time.process_time(), Counter[str](), Counter[str]()
     for seed in count(options.seed):
         minutes = (time.process_time() - started_s) / 60
@@ -30,12 +30,15 @@ def main() -> int:
         story = draw_story(seed)
         result = run(story)
         totals.update(stories=1, steps=len(story.steps), failures=bool(result.violation))
-        excused += result.excused
+        excused.update(result.excused.keys())
         if result.violation:
             print(f"seed {seed}: {result.violation[:300]}", flush=True)
             if not options.keep_going:
                 return _report(story, options, result)
-    print("excuses:", ", ".join(f"{times} {name}" for name, times in excused.most_common()))
+    print(
+        "stories with each excuse:",
+        ", ".join(f"{times} {name}" for name, times in excused.most_common()),
+    )
     print(
         f"{totals['failures']} of {totals['stories']} stories failed; in each minute of CPU time, "
         f"{totals['stories'] / minutes:.0f} stories with {totals['steps'] / minutes:.0f} steps ran"
@@ -49,10 +52,23 @@ def _report(story: Story, options: argparse.Namespace, result: Result | None = N
         rule = result.rule
         story = shrink(story, lambda shorter: run(shorter).rule == rule)
         result = run(story)
-    print(*result.lines[-options.events :], sep="\n")
+    print(*result.lines[max(0, len(result.lines) - options.events) :], sep="\n")
+    print("excuses:", ", ".join(result.excused) or "none")
     print(f"trace {result.trace:08x}")
-    print(f"\n# {result.violation or 'This story keeps all rules.'}\n{story}", end="")
+    verdict = " ".join(result.violation.split()) or "This story keeps all rules."
+    print(f"\n# {verdict}\n{story}", end="")
     return int(bool(result.violation))
+
+
+def _read_story(path: str) -> Story:
+    try:
+        return Story.parse(Path(path).read_text(encoding="utf-8-sig"))
+    except UnicodeDecodeError as error:
+        raise argparse.ArgumentTypeError(
+            f"{path} is not UTF-8; save it in that encoding"
+        ) from error
+    except (OSError, ValueError) as error:
+        raise argparse.ArgumentTypeError(str(error)) from error
 
 
 def _parse_arguments() -> argparse.Namespace:
@@ -60,7 +76,7 @@ def _parse_arguments() -> argparse.Namespace:
     parser.add_argument("--seed", type=int, default=0, help="the first seed")
     parser.add_argument("--runs", type=int, default=1, help="the number of seeds to run")
     parser.add_argument("--minutes", type=float, help="CPU time to use (overrides --runs)")
-    parser.add_argument("--story", type=Path, help="run the story in this file instead")
+    parser.add_argument("--story", type=_read_story, help="run the story in this file instead")
     parser.add_argument("--keep-going", action="store_true", help="only list the seeds that fail")
     parser.add_argument("--no-shrink", action="store_true", help="do not shorten a failing story")
     parser.add_argument("--events", type=int, default=60, help="the number of events to print")
@@ -68,4 +84,5 @@ def _parse_arguments() -> argparse.Namespace:
 
 
 if __name__ == "__main__":
+    fix_hash_seed()
     sys.exit(main())

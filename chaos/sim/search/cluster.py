@@ -16,9 +16,12 @@ from chaos.sim.nodes.host import Machine, Process
 from chaos.sim.nodes.members import CLIENT_PORT, STANDBY_NAMES, STANDBY_SITE, Member, newest_leader
 from chaos.sim.nodes.name_servers import MACHINES, PORT, NameServerNode
 from chaos.sim.nodes.network import Network
+from chaos.sim.nodes.scale import TRIMMED_LOG_BYTES, TRIMMED_SEGMENT_BYTES
 from chaos.sim.nodes.scheduling import random_source
 from chaos.sim.nodes.situations import LoadBalancer
 from dledger_py.broker.settings.config import BrokerConfig, LedgerSettings
+from dledger_py.broker.waiting import discarding
+from dledger_py.broker.waiting.founding import has_mark
 from dledger_py.client.transport.addresses import parse_address
 from dledger_py.namesrv.config import NamesrvConfig
 from dledger_py.terms import MAIN_SITE
@@ -46,6 +49,15 @@ class Layout:
     """Whether each machine runs a member of every group, as with `group_count`."""
     uses_followers: bool = False
     """Whether each group has a stable address that passes connections to followers."""
+    trims: bool = False
+    """Whether the log is so short that finished messages leave it, and the others are archived."""
+    has_short_routes: bool = False
+    """Whether clients refresh their routes five times as often, so that resizes are short."""
+
+    @property
+    def route_age_s(self) -> float:
+        """How long a client may use a route that has changed."""
+        return 12.0 if self.has_short_routes else 35.0
 
     @property
     def founders(self) -> tuple[str, ...]:
@@ -121,7 +133,7 @@ class Cluster:
         joins = node not in layout.founders
         nodes = (*layout.founders, *[node] * joins)
         neighbours = GROUPS[: layout.groups] if layout.shares_machines else (group,)
-        return BrokerConfig(
+        config = BrokerConfig(
             broker_name=group,
             node=node,
             listen=layout.address(group, node),
@@ -138,14 +150,20 @@ class Cluster:
                 join=joins,
                 tick_ms=250,  # Ticks are most of the cost of an idle cluster.
                 heartbeat_ms=250,
-                segment_size_bytes=1 << 20,
+                segment_size_bytes=TRIMMED_SEGMENT_BYTES if layout.trims else 1 << 20,
                 snapshot_every_bytes=20_000,
             ),
         )
+        if layout.trims:
+            return evolve(config, retention_bytes=TRIMMED_LOG_BYTES, keep_unfinished=True)
+        return config
 
     async def _keep_running(self, member: Member) -> None:
         while True:
             if not self._holds[member]:
+                # The broker would look for the files to discard on the real disk.
+                if has_mark(member.machine.disk, member.config.data_dir / discarding.MARK_NAME):
+                    self.empty(member, joins=True)
                 member.ended = trio.Event()
                 await member.run_process()
             await trio.sleep(RESTART_DELAY_S)
@@ -159,12 +177,14 @@ class Cluster:
     def servers(self, target: str) -> list[Server]:
         """Return the servers of `broker-a`, `broker-a/n1`, `broker-a/leader`, `n1` or a site.
 
-        `namesrv` names all name servers, and `servers` names everything.
+        The other targets are `broker-a/majority`, `namesrv` and `servers`, which is everything.
         """
         group, _, node = target.partition("/")
         members = [member for member in self.members if member.config.broker_name == group]
         if node == "leader":
             return [*filter(None, [newest_leader({member.name: member for member in members})])]
+        if node == "majority":
+            return [*members[: self.layout.members // 2 + 1]]
         if node:
             return [member for member in members if member.config.node == node]
         for member in self.members:

@@ -25,28 +25,40 @@ COMMANDS: dict[str, tuple[str, ...]] = {
         "admin discardDeadLetters -g {group} -i DEAD",
         "admin discardDeadLetters -g {group} --all --force",
     ),
-    "consumer groups": (
+    "departures": (
         "admin deleteSubGroup -g {group}",
         "admin deleteSubGroup -g {group} -r true",
         "admin unsubscribeGroup -g {group} -t {topic}",
+    ),
+    "settings": (
         "admin updateSubGroup -g {group} -r {small}",
+        "admin updateSubGroup -g {group} -r {small} -b {broker}",
         "admin updateSubGroup -g {group} -s {boolean}",
         "admin repairDefinitions --force",
     ),
-    "topics": (
+    "deletions": (
         "admin deleteTopic -t {topic} --force",
+        "admin updateTopic -t {topic} -w 2 -r 4{attributes} --force",
+    ),
+    "topics": (
         "admin updateTopic -t {topic} -w {small} -r 4{attributes} --force",
         "admin updateTopic -t {topic} -w {small} -r {small} -b {broker}{attributes} --force",
         "admin updateTopic -t {topic} -o true{attributes} --force",
         "admin updateTopicPerm -t {topic} -p {perm} -b {broker} --force",
+    ),
+    "placement": (
         "admin spreadTopics --all --force",
+        "admin deleteTopic -t {topic} --force",
+        "admin updateTopic -t {topic} -w 2 -r 2 -b {broker}{attributes} --force",
+        "admin removeBrokerGroup -b {broker} --force",
     ),
     "imports": ("export FILE", "import FILE --force", "import {definitions} --force"),
     "resizes": (
-        "admin resizeTopic -t {topic} -w {small} --timeout 30s {waiting}",
-        "admin resizeTopic -t {topic} --add {broker} --timeout 30s {waiting}",
-        "admin resizeTopic -t {topic} --remove {broker} --timeout 30s {waiting}",
-        "admin resizeTopic -t {topic} --abort {waiting}",
+        "admin resizeTopic -t {topic} -w {small} --timeout 10s {waiting}",
+        "admin resizeTopic -t {topic} -w 1 --timeout 10s {waiting}",
+        "admin resizeTopic -t {topic} --add {broker} --timeout 10s {waiting}",
+        "admin resizeTopic -t {topic} --remove {broker} --timeout 10s {waiting}",
+        "admin resizeTopic -t {topic} --abort --timeout 10s {waiting}",
     ),
     "closures": ("admin wipeWritePerm -b {broker}", "admin addWritePerm -b {broker}"),
     "retirements": (
@@ -54,14 +66,15 @@ COMMANDS: dict[str, tuple[str, ...]] = {
         "admin retireBrokerGroup -b {broker} {waiting}",
         "admin retireBrokerGroup -b {broker} --remove {waiting}",
         "admin retireBrokerGroup -b {broker} --reopen",
-        "admin removeBrokerGroup -b {broker} --force",
         "admin spreadTopics -t {topic} -b {broker} --force",
     ),
     "members": (
         "admin transferLeader -t {node} -b {broker}",
         "admin addMember -m {node} -a {peer_address} -b {broker}",
+        "admin addMember -m {node} -a {peer_address} -b {broker} --learner",
         "admin removeMember -m {node} -b {broker}",
         "admin replaceMember -m {node} -b {broker}",
+        "admin replaceMember -m {node} -b {broker} --force",
     ),
     "machines": (
         "machine add {address}",
@@ -79,6 +92,27 @@ COMMANDS: dict[str, tuple[str, ...]] = {
 }
 """The commands by theme. A story draws a few themes."""
 
+QUERIES = (
+    "admin consumerProgress -g {group}",
+    "admin consumerProgress -g {group}",
+    "admin jobs retrying -g {group}",
+    "admin jobs scheduled -g {group}",
+    "admin printMsg -t {topic}",
+    "admin locateMessage {message}",
+    "admin purgeQueue -g {group} -t {topic} --scheduled --dry-run",
+)
+"""The commands that change nothing, but whose claims the model checks."""
+
+OCCASIONS = {
+    "admin removeBrokerGroup": "{broker}",
+    "admin removeMember": "{broker}/{node}",
+    "admin replaceMember": "{broker}/{node}",
+    "machine remove": "{node}",
+    "machine replace": "{other_node}",
+    "site promote": "{other_site}",
+}
+"""The servers whose failure is the usual reason for a command."""
+
 WITHOUT_DRY_RUN = {
     *("deleteSubGroup", "updateSubGroup", "export", "wipeWritePerm", "addWritePerm"),
     *("transferLeader", "addMember", "removeMember", "replaceMember", "switch", "rejoin"),
@@ -87,7 +121,7 @@ WITHOUT_DRY_RUN = {
 
 NOT_DRAWN: dict[str, str] = {
     "access": "The cluster simulator changes users and policies, and this search has no users.",
-    "admin giveUpChunk": "The cluster simulator gives up chunks, and this search trims no log.",
+    "admin giveUpChunk": "The cluster simulator gives up chunks, and this search damages none.",
     "admin quota": "The cluster simulator changes quotas, which only delay requests.",
     "admin resumeTransaction": "No transaction expires, because its producer keeps running.",
     "admin sendMessage": "It calls the client's `send`, like the producers.",

@@ -13,23 +13,43 @@ from math import inf
 from random import Random
 from typing import TypeVar
 
-from attrs import define, field
+from attrs import define, evolve, field
 
 from chaos.sim.nodes.members import STANDBY_NAMES, STANDBY_SITE
 from chaos.sim.search.actions.action import Action
 from chaos.sim.search.actions.commands import Dledger
 from chaos.sim.search.actions.consumers import KEYS, Consume
-from chaos.sim.search.actions.producers import LITE_TOPIC, Send
-from chaos.sim.search.actions.servers import BackUp, BadLink, LoseDisk, Outage, Restore, StartGroup
+from chaos.sim.search.actions.producers import Flood, Send
+from chaos.sim.search.actions.servers import (
+    BAD_LINKS,
+    OUTAGES,
+    BackUp,
+    BadLink,
+    LoseDisk,
+    Mishap,
+    Outage,
+    Restore,
+    StartGroup,
+)
 from chaos.sim.search.cluster import GROUPS, SPARE, Layout
-from chaos.sim.search.command_lines import COMMANDS, WITHOUT_DRY_RUN
-from chaos.sim.search.model.history import DEAD_LETTERS, PERIODIC_GROUP, Kind
+from chaos.sim.search.command_lines import COMMANDS, OCCASIONS, QUERIES, WITHOUT_DRY_RUN
+from chaos.sim.search.model.history import (
+    DEAD_LETTERS,
+    LITE_GROUP,
+    LITE_TOPIC,
+    PERIODIC_GROUP,
+    Kind,
+)
 from chaos.sim.search.story import Step, Story
 from dledger_py.terms import MAIN_SITE
 
 T = TypeVar("T")
 
 LARGE_THEMES = ("members", "machines", "sites")
+LARGE_CASTS = (["members"], ["members"], ["machines"], ["sites"], ["sites", "members"])
+
+UNREAD_TOPIC = "Events"
+"""This topic gets its first consumer in the last step."""
 
 CONSUMERS_MAX = 3
 """The number of consumers that run in one group at a time."""
@@ -45,7 +65,6 @@ class _Author:
     random: Random
     has_faults: bool
     now_s: float = 0.0
-    pace: float = 1.0
     steps: list[Step] = field(factory=list)
     layout: Layout = field(init=False)
     brokers: list[str] = field(init=False)
@@ -56,29 +75,42 @@ class _Author:
     keys: list[str] = field(init=False)
     filters: list[str] = field(init=False)
     themes: list[str] = field(init=False)
+    _favourites: dict[str, str] = field(factory=dict)
     _rates: dict[str, float] = field(factory=dict)
 
     def write(self, seed: int) -> Story:
         self._draw_cast()
         self._define_topics()
         draws: dict[Callable[[], Action | None], float] = {
-            self._send: self.pick(2, 4),
+            self._send: self.pick(2, 3),
             self._consume: self.pick(1, 2, 3),
-            self._command: self.pick(1, 2, 4) * bool(self.themes),
-            self._count: 1,
+            self._command: self.pick(1, 2, 3) * bool(self.themes),
+            self._query: 0.7,
+            Flood: 0.7 * self.layout.trims,
             self._start_group: 0.5 * self.sometimes("new groups", 0.3),
-            self._fault: self.pick(1, 2) * self.has_faults,
-            self._recover: self.pick(0, 0, 0, 1) * self.has_faults,
+            self._fault: self.pick(0.5, 1) * self.has_faults,
+            self._mishap: self.pick(0, 0.5) * self.has_faults,
+            self._recover: self.pick(0, 0, 0, 0, 0.7) * self.has_faults,
         }
-        for first_draw in self.some((self._send, self._consume), 0, 1, 2, 2):
-            self._add(first_draw())
-        for _ in range(self.random.randint(8, 30)):
+        if self.has_faults and self.pick(True, False, False):
+            self._add(self.pick(self._fault, self._recover)())
+        steps = self.random.randint(12, 32)
+        steps_without_consumers = self.pick(0, 0, 0, steps // 2)
+        for number in range(steps):
+            if number == steps_without_consumers:
+                self._add(self._consume(is_first=True))
             (draw,) = self.random.choices(list(draws), list(draws.values()))
-            self._add(draw())
-        if not any(isinstance(step.action, Consume) for step in self.steps):
-            self._add(self._consume())
-        self.now_s += self.pick(0, 5, 15)
-        self._add(self._count())
+            if number == 0:
+                draw = self._send
+            if draw != self._consume or number >= steps_without_consumers:
+                self._add(draw())
+        self.now_s += self.pick(0, 0, 12)
+        self._add(self._query())
+        if UNREAD_TOPIC in self.topics:
+            kind = self.pick(Kind.ORDERED_PUSH, Kind.KEYED_POP)
+            self._add(
+                Consume(name="late", group="archive", kind=kind, topics=UNREAD_TOPIC, work_s=1.0)
+            )
         return Story(seed, self.layout, tuple(self.steps))
 
     # ---- chance
@@ -89,6 +121,11 @@ class _Author:
     def some(self, choices: Sequence[T], *counts: int) -> list[T]:
         return self.random.sample(choices, min(len(choices), self.pick(*counts)))
 
+    def mostly(self, what: str, choices: Sequence[str]) -> str:
+        """Prefer one choice throughout the story, so that its steps concern the same thing."""
+        favourite = self._favourites.setdefault(what, self.pick(*choices))
+        return self.pick(favourite, self.pick(*choices))
+
     def sometimes(self, feature: str, share_of_stories: float = 0.3) -> bool:
         """Return False in most stories, and True about half of the time in the others."""
         if feature not in self._rates:
@@ -97,96 +134,147 @@ class _Author:
         return self.random.random() < self._rates[feature]
 
     def _add(self, action: Action | None) -> None:
-        if action is not None:
-            self.steps.append(Step(round(self.now_s, 3), action))
-            scale_s = self.random.choices((0.01, 0.5, 3, 12, 70), (2, 4, 6, 3, 0.5))[0]
-            self.now_s += self.random.random() * min(self.pace * scale_s, 70)
+        if action is None:
+            return
+        if (
+            isinstance(action, Send | Consume)
+            and self.has_faults
+            and self.sometimes("mishaps", 0.6)
+        ):
+            sender = action.producer if isinstance(action, Send) else action.name
+            self.steps.append(Step(round(self.now_s, 3), self._mishap(sender)))
+        self.steps.append(Step(round(self.now_s, 3), action))
+        scale_s = self.random.choices((0.01, 0.5, 3, 12, 60), (2, 5, 6, 2, 0.15))[0]
+        if isinstance(action, Outage | BadLink | Mishap):
+            scale_s = min(scale_s, action.for_s / 2)
+        self.now_s += self.random.random() * scale_s
 
     # ---- the cast
 
     def _draw_cast(self) -> None:
         # Stories with many servers are slow, so their themes are rare.
-        themes = [theme for theme in COMMANDS if theme not in LARGE_THEMES or self.pick(0, 1)]
-        self.themes = self.some(themes, 0, 1, 1, 2, 2, 3)
-        moves_members = bool({"members", "machines"} & {*self.themes})
-        needs_groups = {"closures", "retirements"} & {*self.themes}
-        needs_members = moves_members or self.random.random() < (0.3 if self.has_faults else 0.05)
-        self.layout = Layout(
-            groups=self.pick(2, 2, 3) if needs_groups else self.pick(1, 1, 2, 2),
-            members=3 if needs_members else 1,
-            standbys=self.pick(1, 3) * ("sites" in self.themes),
-            name_servers=self.pick(1, 2) if needs_groups or self.has_faults else 1,
-            has_spare=moves_members,
-            uses_followers=needs_members
-            and not {*LARGE_THEMES} & {*self.themes}
-            and self.pick(True, False),
-            shares_machines="machines" in self.themes,
-        )
+        themes = [theme for theme in COMMANDS if theme not in LARGE_THEMES]
+        themes += ["resizes", "departures"]  # These are the most often refused.
+        self.themes = self.some(themes, 0, 1, 2, 2, 3, 3, 4, 5)
+        if self.random.random() < 0.15:
+            self.themes[1:] = self.pick(*LARGE_CASTS)
+        self.layout = self._draw_layout()
         self.brokers = list(GROUPS[: self.layout.groups])
         self.topics = self.pick(["Orders"], ["Orders"], ["Orders"], ["Orders", "Mail"])
         self.groups = {"billing": self.topics}
+        moves_keys = self._has_theme("resizes", "retirements", "closures", "topics", "imports")
         for group, topics, share in (
             ("shipping", self.topics, 0.2),
-            ("audit", [f"{DEAD_LETTERS}billing"], 0.15),
-            ("gateway", [LITE_TOPIC], 0.12),
+            ("audit", [f"{DEAD_LETTERS}billing"], 0.25),
+            (LITE_GROUP, [LITE_TOPIC], 0.12),
             (PERIODIC_GROUP, [PERIODIC_GROUP], 0.12),
         ):
             if self.random.random() < share:
                 self.groups[group] = topics
-        if "gateway" in self.groups:
+        if moves_keys and self.pick(True, False):
+            self.topics = [*self.topics, UNREAD_TOPIC]
+        if LITE_GROUP in self.groups:
             self.topics = [*self.topics, LITE_TOPIC]
-        kinds = [kind for kind in Kind if kind not in (Kind.LITE, Kind.PERIODIC)]
-        moves_keys = {"resizes", "retirements", "closures", "topics", "imports"} & {*self.themes}
-        if self.pick(True, False, bool(moves_keys)):
+        kinds = [kind for kind in Kind if not kind.is_lite and kind is not Kind.PERIODIC]
+        if self.pick(True, False, False, moves_keys):
             kinds = [kind for kind in kinds if kind.is_ordered]
-        self.kinds = self.some(kinds, 1, 1, 2, 2, 3)
-        self.keys = self.some(("", *KEYS), 1, 2, 4)
+        self.filters = self.pick(*[[""]] * 4, ["a"], ["a", "b"], ["a", "b"], ["a", "a,b", ""])
+        if len(self.filters) > 1 and self.pick(True, True, False):
+            kinds = [kind for kind in kinds if kind.is_python_pop]
+        self.kinds = self.some(kinds, 1, 2, 2, 3)
+        if all(kind.is_python_pop for kind in self.kinds) and self.random.random() < 0.15:
+            self.groups["billing"] = [*self.groups["billing"], f"{DEAD_LETTERS}billing"]
+        self.keys = self.some(KEYS, 1, 2, 3) + [""] * self.pick(0, 1, 1)
         # A command means little without the messages and the time that it needs.
-        if {"jobs", "dead letters"} & {*self.themes} or "audit" in self.groups:
+        if "jobs" in self.themes or self._needs_dead_letters:
             self._rates["failures"] = 0.9
         if "jobs" in self.themes:
             self._rates["delays"] = 0.4
-        if {"resizes", "retirements"} & {*self.themes}:
-            self.pace = self.pick(1, 2, 3)
-        self.filters = self.pick([""], [""], [""], ["a"], ["a", "b"], ["a", "a,b"], ["a", "b", ""])
+
+    def _has_theme(self, *themes: str) -> bool:
+        return any(theme in self.themes for theme in themes)
+
+    def _draw_layout(self) -> Layout:
+        """Draw few servers beyond those that the themes need, because each makes a run slower."""
+        moves_members = self._has_theme("members", "machines")
+        needs_groups = self._has_theme(
+            "closures", "retirements", "placement", "resizes", "deletions"
+        )
+        is_replicated = moves_members or self.random.random() < (0.15 if self.has_faults else 0.02)
+        if needs_groups:
+            groups = self.pick(2, 2, 2, 2, 3)
+        else:
+            groups = self.pick(1, 1, 2 if self.has_faults else 1, 1 if is_replicated else 2)
+        has_fixed_followers = is_replicated and not self._has_theme(*LARGE_THEMES)
+        return Layout(
+            groups=groups,
+            members=3 if is_replicated else 1,
+            standbys=self.pick(1, 3) * self._has_theme("sites"),
+            name_servers=self.pick(1, 1, 2) if needs_groups or self.has_faults else 1,
+            has_spare=moves_members,
+            uses_followers=has_fixed_followers and self.pick(True, False),
+            shares_machines=self._has_theme("machines"),
+            trims=self.random.random() < 0.12,
+            has_short_routes=self._has_theme("resizes", "retirements"),
+        )
+
+    @property
+    def _needs_dead_letters(self) -> bool:
+        are_read = any(f"{DEAD_LETTERS}billing" in topics for topics in self.groups.values())
+        return are_read or "dead letters" in self.themes
 
     def _define_topics(self) -> None:
         for topic in self.topics:
             if topic == LITE_TOPIC or self.pick(True, False):
                 queues, broker = self.pick(1, 2), self.pick("", "", " -b broker-a")
-                options = f"-w {queues} -r {queues}{broker}{_attributes(topic)}"
+                kind = self.pick("", "", "", " -o true", " -a +message.type=PRIORITY")
+                options = f"-w {queues} -r {queues}{broker}{_attributes(topic) or kind}"
                 self.steps.append(Step(0, Dledger(line=f"admin updateTopic -t {topic} {options}")))
         self.now_s = 0.5
         for node, broker in product(self.layout.nodes, self.brokers):
+            options = f"-m {node} -a {self.layout.peer_address(broker, node)} -b {broker}"
             if node in STANDBY_NAMES:
-                options = f"-m {node} -a {self.layout.peer_address(broker, node)} -b {broker}"
                 line = f"admin addMember {options} --site {STANDBY_SITE}"
+                self.steps.append(Step(self.now_s, Dledger(line=line)))
+                self.now_s += 1
+            elif node == SPARE and "members" in self.themes and self.pick(True, True, False):
+                line = f"admin addMember {options} --learner"
                 self.steps.append(Step(self.now_s, Dledger(line=line)))
                 self.now_s += 1
 
     # ---- steps
 
     def _send(self) -> Action:
-        is_delayed, is_transaction = self.sometimes("delays"), self.sometimes("transactions", 0.2)
+        is_delayed, is_transaction = (
+            self.sometimes("delays", 0.5),
+            self.sometimes("transactions", 0.2),
+        )
+        is_stream = self.sometimes("streams", 0.5) and self.pick(True, False)
         return Send(
             name=f"m{len(self.steps)}",
             topic=self.pick(*self.topics),
-            producer=self.pick("p1", "p1", "p2"),
-            key=self.pick(*self.keys),
-            tag=self.pick("a", "a", "b") if any(self.filters) else "",
-            count=self.pick(1, 1, 2, 3, 6, 40 if self.sometimes("floods", 0.1) else 1),
-            every_s=self.pick(0.0, 0.0, 0.5, 4.0),
+            producer=self.pick("p1", "p1", "p1", "p2", f"p{len(self.steps)}"),
+            key=",".join(
+                self.pick(self.keys, self.some(self.keys, 1), self.some([*self.keys, ""], 1))
+            ),
+            tag=self.pick("a", "a", "b", "a,b,a") if any(self.filters) else "",
+            count=20 if is_stream else self.pick(1, 2, 3, 4, 6),
+            every_s=self.pick(0.0, 0.5 * is_stream, 0.5, 1.5, 4.0),
             concurrently=self.sometimes("concurrent sends", 0.5),
-            delay_s=self.pick(1.0, 8.0, 45.0) * is_delayed,
+            as_batch=self.sometimes("batches", 0.2),
+            timeout_s=self.pick(1.0, 3.0, 60.0) if self.sometimes("timeouts") else 10.0,
+            priority=int(self.sometimes("priorities", 0.2)),
+            delay_s=self.pick(1.0, 8.0, 8.0, 25.0) * is_delayed,
+            names_the_time=is_delayed and self.pick(True, False, False),
             recall_after_s=self.pick(0.1, 0.99, 5.0)
-            * (is_delayed and self.sometimes("recalls", 0.5)),
+            * (is_delayed and self.pick(True, True, False)),
             repeat_after_s=self.pick(0.1, 5.0, 40.0) * self.sometimes("idempotency keys", 0.2),
             transaction_s=self.pick(0.1, 3.0, 20.0) * is_transaction,
             rolls_back=is_transaction and self.pick(True, False, False),
         )
 
-    def _consume(self) -> Action | None:
-        group = self.pick("billing", *self.groups)
+    def _consume(self, is_first: bool = False) -> Action | None:
+        group = "billing" if is_first else self.pick("billing", *self.groups)
         running = [
             action
             for step in self.steps
@@ -195,17 +283,23 @@ class _Author:
         ]
         if len(running) >= CONSUMERS_MAX:
             return None
-        special = {"gateway": Kind.LITE, PERIODIC_GROUP: Kind.PERIODIC}
+        lite = Kind(self._favourites.setdefault("lite", self.pick(Kind.LITE, Kind.EXCLUSIVE)))
+        special = {LITE_GROUP: lite, PERIODIC_GROUP: Kind.PERIODIC}
         kind = special.get(group) or self.pick(*self.kinds)
-        if kind is Kind.BROADCAST:
-            group += "-broadcast"
-        topics = self.groups[group.removesuffix("-broadcast")]
+        topics = self.groups[group]
         if not running and self.sometimes("changes of topics"):
             topics = self.some(topics, 1)
         has_limit = kind.is_worker or kind.pulls
         fails = self.pick("first", "some", "all") * self.sometimes("failures", 0.75)
+        failures = (
+            "retry",
+            "retry",
+            "retry",
+            "release",
+            *["reject"] * (4 if self._needs_dead_letters else 1),
+        )
         lease_s = self.pick(20.0, 20.0, 10.0 if kind.is_grpc else 4.0)
-        return Consume(
+        consumer = Consume(
             name=f"c{len(self.steps)}",
             group=group,
             kind=kind,
@@ -214,50 +308,80 @@ class _Author:
             uses_sql=group not in special and self.sometimes("SQL filters", 0.1),
             for_s=self.pick(0.5, 3.0, 8.0, 25.0, inf, inf),
             is_killed=self.sometimes("kills"),
-            concurrency=self.pick(1, 4),
+            is_cancelled=self.sometimes("cancellations"),
+            starts_last=self.layout.trims and self.pick(True, False),
+            concurrency=self.pick(1, 4, 4),
             lease_s=lease_s,
             attempts=self.pick(0, 1, 2, 3) * has_limit,
-            work_s=self.pick(0.3, 2.0, 6.0, 15.0) * self.sometimes("slow handlers", 0.7),
+            work_s=self.pick(0.3, 2.0, 2.0, 6.0, 6.0, 15.0, 15.0, 70.0)
+            * self.sometimes("slow handlers", 0.85),
             timeout_s=1.0 * (kind.is_worker and self.sometimes("time limits", 0.2)),
             fails=fails,
-            failure=self.pick("retry", "retry", "retry", "reject", "release") if fails else "retry",
-            retry_after_s=self.pick(0.0, 1.0, 1.0, 5.0, 30.0) if fails else 1.0,
+            failure=self.pick(*failures) if fails else "retry",
+            retry_after_s=self.pick(0.0, 1.0, 1.0, 1.0, 5.0, 20.0) if fails else 1.0,
             forwards_to="Mail" * (topics == ["Orders"] and self.sometimes("forwarding", 0.1)),
         )
+        if is_first and (self._needs_dead_letters or self.pick(True, False)):
+            # A bad release leaves dead letters, which the rest of the story has to cope with.
+            return evolve(consumer, for_s=3.0, work_s=0.0, fails="all", failure="reject")
+        return consumer
 
-    def _command(self) -> Action:
-        template = self.pick(*COMMANDS[self.pick(*self.themes)])
-        group = self.pick("billing", *self.groups)
+    def _arguments(self, template: str) -> dict[str, object]:
+        group = self.mostly("group", list(self.groups))
         topic = self.pick(*(self.groups[group] if "{group}" in template else self.topics))
         queues = {"readQueueNums": 4, "writeQueueNums": self.pick(1, 2, 4)}
-        broker, node = self.pick(*self.brokers, self.brokers[-1]), self.pick(*self.layout.nodes)
+        broker, node = self.mostly("broker", self.brokers), self.mostly("node", self.layout.nodes)
         if template.startswith(("machine add", "machine replace")) and self.pick(0, 1, 1):
             node = SPARE
-        if node in STANDBY_NAMES and " add" in template:
-            template += f" --site {STANDBY_SITE}"
-        line = template.format(
-            group=group,
-            other_group=self.pick(*self.groups),
-            topic=topic,
-            broker=broker,
-            node=node,
-            other_node=self.pick(*self.layout.nodes),
-            address=self.layout.address(GROUPS[0], node),
-            peer_address=self.layout.peer_address(broker, node),
-            site=self.pick(STANDBY_SITE, STANDBY_SITE, MAIN_SITE),
-            past=round(self.random.uniform(0, self.now_s + 2)),
-            waiting=f"--route-wait {60 if Kind.BROADCAST in self.kinds else 35}s",
-            small=self.pick(1, 2, 3, 4),
-            boolean=self.pick("true", "false"),
-            perm=self.pick(2, 4, 6),
-            attributes=_attributes(topic),
-            resend_to=f" --to {LITE_TOPIC}" * (group == "gateway"),
-            definitions=f"'{json.dumps({'topicConfigTable': {'Orders': queues}})}'",
-        )
+        site = self.pick(STANDBY_SITE, STANDBY_SITE, MAIN_SITE)
+        sends = [step.action for step in self.steps if isinstance(step.action, Send)]
+        send = self.pick(*sends[-3:] or [Send(name="m")])
+        return {
+            "group": group,
+            "other_group": self.pick(*self.groups),
+            "topic": topic,
+            "message": send.name + ".0" * (send.count > 1),
+            "broker": broker,
+            "node": node,
+            "other_node": self.mostly("other node", [n for n in self.layout.nodes if n != SPARE]),
+            "address": self.layout.address(GROUPS[0], node),
+            "peer_address": self.layout.peer_address(broker, node),
+            "site": site,
+            "other_site": MAIN_SITE if site == STANDBY_SITE else STANDBY_SITE,
+            "past": round(self.random.uniform(0, self.now_s + 2)),
+            "waiting": f"--route-wait {12 if Kind.BROADCAST in self.kinds else 8}s",
+            "small": self.pick(1, 2, 3, 4),
+            "boolean": self.pick("true", "false"),
+            "perm": self.pick(2, 4, 6),
+            "attributes": _attributes(topic),
+            "resend_to": f" --to {LITE_TOPIC}" * (group == LITE_GROUP),
+            "definitions": f"'{json.dumps({'topicConfigTable': {'Orders': queues}})}'",
+        }
+
+    def _command(self) -> Action:
+        """Add a few commands of one theme, as an operator does in one sitting. Return the last."""
+        templates = COMMANDS[self.pick(*self.themes)]
+        if self.has_faults and len(self.brokers) > 1 and self.sometimes("missing groups", 0.6):
+            self._add(Outage(target=self.pick(*self.brokers), for_s=self.pick(3.0, 10.0, 10.0)))
+        *earlier, last = self.some(templates, 1, 1, 2, 2, 3)
+        for template in earlier:
+            self._add(self._command_line(template))
+        return self._command_line(last)
+
+    def _command_line(self, template: str) -> Action:
+        arguments = self._arguments(template)
+        line = template.format(**arguments)
+        if arguments["node"] in STANDBY_NAMES and line.split()[1] in ("add", "addMember"):
+            line += f" --site {STANDBY_SITE}"
+        occasion = OCCASIONS.get(" ".join(line.split()[:2]))
+        if occasion and self.has_faults and self.pick(True, True, False):
+            self._add(self._failure_of(occasion.format(**arguments)))
+            self.now_s += self.pick(1, 6)
         accident = self.pick("kill", "ctrl-c", "late", "late") * self.sometimes("accidents", 0.5)
         request = self.pick(1, 1, 1, 2, 2, 3, 4, 6)
         return Dledger(
             line=line,
+            interrupts="{group}" in template and self.sometimes("interruptions", 0.7),
             previews=not WITHOUT_DRY_RUN & {*line.split()} and self.pick(True, False, False),
             kill_at=request * (accident == "kill"),
             ctrl_c_at=request * (accident == "ctrl-c"),
@@ -267,9 +391,9 @@ class _Author:
             insists=self.sometimes("insistence", 0.5),
         )
 
-    def _count(self) -> Action:
-        query = self.pick("consumerProgress", "consumerProgress", "jobs retrying", "jobs scheduled")
-        return Dledger(line=f"admin {query} -g {self.pick('billing', *self.groups)}")
+    def _query(self) -> Action:
+        template = self.pick(*QUERIES)
+        return Dledger(line=template.format(**self._arguments(template)))
 
     def _start_group(self) -> Action | None:
         if len(self.brokers) == len(GROUPS) or self.layout.shares_machines:
@@ -277,25 +401,45 @@ class _Author:
         self.brokers.append(GROUPS[len(self.brokers)])
         return StartGroup(group=self.brokers[-1])
 
+    def _failure_of(self, servers: str) -> Action:
+        group, _, node = servers.partition("/")
+        if node and self.pick(True, False):
+            return LoseDisk(group=group, node=node)
+        if servers in (MAIN_SITE, STANDBY_SITE) and self.pick(True, False):
+            return BadLink(source=MAIN_SITE, target=STANDBY_SITE, for_s=self.pick(20.0, 50.0))
+        return Outage(target=servers, for_s=self.pick(10.0, 30.0))
+
+    def _mishap(self, sender: str = "") -> Action:
+        return Mishap(
+            sender=sender,
+            request=1 if sender.startswith("p") else self.pick(1, 2, 3, 4),
+            after_s=self.pick(0.0, 0.0, 0.002, 0.005),
+            how=self.pick(*OUTAGES, *BAD_LINKS, *["block-responses"] * 4),
+            for_s=self.pick(0.5, 3.0, 3.0, 8.0),
+        )
+
     def _fault(self) -> Action:
-        broker, for_s = self.pick(*self.brokers), self.pick(0.5, 3.0, 8.0, 20.0, 50.0)
-        server = self.pick(broker, broker, f"{broker}/leader", "namesrv", "servers")
+        broker, for_s = self.mostly("broker", self.brokers), self.pick(0.5, 3.0, 8.0, 20.0, 50.0)
+        server = self.pick(broker, broker, broker, f"{broker}/leader", "namesrv", "servers")
         if len(self.layout.nodes) > 1:
             node = self.pick(*self.layout.nodes)
             server = self.pick(
-                server, node, *[MAIN_SITE, MAIN_SITE, STANDBY_SITE] * bool(self.layout.standbys)
+                server,
+                node,
+                f"{broker}/majority",
+                *[MAIN_SITE, MAIN_SITE, STANDBY_SITE] * bool(self.layout.standbys),
             )
             if self.layout.has_spare and self.sometimes("lost disks", 0.5):
                 return LoseDisk(group=broker, node=node)
         consumers = [s.action.name for s in self.steps if isinstance(s.action, Consume)][-3:]
         if self.pick(True, False):
-            how = self.pick("kill", "kill", "stop", "freeze")
+            how = self.pick(*OUTAGES, "kill")
             target = self.pick(server, *consumers[-1:]) if how == "freeze" else server
             return Outage(target=target, how=how, for_s=for_s)
         source = self.pick("p1", "operator", "namesrv", self.pick(*self.brokers), *consumers)
         if server == MAIN_SITE:
             source = self.pick(source, STANDBY_SITE, STANDBY_SITE)
-        how = self.pick("block", "block", "block-responses", "reset", "slow")
+        how = self.pick(*BAD_LINKS, "block")
         return BadLink(source=source, target=server, how=how, for_s=for_s)
 
     def _recover(self) -> Action:

@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import os
 import random
+import sys
 import tempfile
 from collections import Counter
 from pathlib import Path
@@ -18,25 +20,40 @@ from chaos.sim.nodes.mix import Mix
 from chaos.sim.nodes.network import Network, NetworkConditions
 from chaos.sim.nodes.server_logs import ServerLogs
 from chaos.sim.search import programs, terminal
-from chaos.sim.search.actions.producers import Send
 from chaos.sim.search.cluster import Cluster
-from chaos.sim.search.ending import end
+from chaos.sim.search.ending import end, observe
 from chaos.sim.search.model.excuses import EXCUSES, Excuse
-from chaos.sim.search.model.history import History
+from chaos.sim.search.model.history import SETTLING_S, History
 from chaos.sim.search.model.known_faults import KNOWN_FAULTS
 from chaos.sim.search.stage import Stage
 from chaos.sim.search.story import Story
 from dledger_py.broker import ticker
 from dledger_py.broker.state.errors import SnapshotRefused
 from dledger_py.broker.state.snapshot import SnapshotPoint, encode_snapshot, restore_snapshot
+from dledger_py.broker.store import key_index
+from dledger_py.client.consume import assignment
+from dledger_py.client.pop import routes as pop_routes
+from dledger_py.client.transport import connection, routes
+from dledger_py.ledger.persistence import snapshotter
 
 START_S = 2.0
 """The servers need this long to elect their leaders and register."""
-ROUTE_INTERVAL_S = 5.0
+OBSERVATION_INTERVAL_S = 10.0
 STEPS_TIMEOUT_S = 900.0
 
-_FEWER_WAKE_UPS: Patch = (ticker, "TICK_S", 0.2)
-"""With the real interval, waiting long polls take most of a run's CPU time."""
+_FEWER_WAKE_UPS: tuple[Patch, ...] = (
+    (ticker, "TICK_S", 0.2),
+    (key_index, "IDLE_INTERVAL_S", 2.0),
+    (snapshotter, "CHECK_INTERVAL_S", 2.0),
+    (connection, "SWEEP_INTERVAL_S", 0.2),
+)
+"""With the real intervals, idle processes take most of a run's CPU time."""
+
+_SHORT_ROUTE_INTERVALS: tuple[Patch, ...] = (
+    (routes, "REFRESH_INTERVAL_S", 6.0),
+    (assignment, "REBALANCE_INTERVAL_S", 4.0),
+    (pop_routes, "ROUTE_CHECK_INTERVAL_S", 4.0),
+)
 
 
 @frozen(kw_only=True)
@@ -54,6 +71,12 @@ class Result:
         return self.violation.partition(":")[0]
 
 
+def fix_hash_seed() -> None:
+    """Restart the program with a fixed hash seed, because the product iterates over sets."""
+    if os.environ.get("PYTHONHASHSEED") != "0":
+        os.execve(sys.executable, sys.orig_argv, os.environ | {"PYTHONHASHSEED": "0"})
+
+
 def run(story: Story, excuses: tuple[Excuse, ...] = (*EXCUSES, *KNOWN_FAULTS)) -> Result:
     event_log = EventLog()
     with tempfile.TemporaryDirectory(dir="/dev/shm") as folder:
@@ -65,13 +88,18 @@ def run(story: Story, excuses: tuple[Excuse, ...] = (*EXCUSES, *KNOWN_FAULTS)) -
 async def _run(
     agenda: scheduling.Agenda, story: Story, excuses: tuple[Excuse, ...], event_log: EventLog
 ) -> Result:
-    seed, history = str(story.seed), History()
+    seed, history = (
+        str(story.seed),
+        History(is_trimmed=story.layout.trims, route_age_s=story.layout.route_age_s),
+    )
     random.seed(f"{seed}/client jitter")
     network = Network(agenda, scheduling.random_source(seed, "network"), NetworkConditions())
     patches = scale.patches_of(Mix.of(), scheduling.random_source(seed, "secrets"))
+    patches += scale.SHORT_INTERVALS * story.layout.trims
+    patches += _SHORT_ROUTE_INTERVALS * story.layout.has_short_routes
     violations: list[str] = []
     excused = Counter[str]()
-    with apply_patches((*patches, *programs.PATCHES, *terminal.patches(), _FEWER_WAKE_UPS)):
+    with apply_patches((*patches, *programs.patches(), *terminal.patches(), *_FEWER_WAKE_UPS)):
         try:
             async with trio.open_nursery() as nursery:
                 cluster = Cluster(
@@ -90,10 +118,8 @@ async def _run(
                 ).observe
                 try:
                     await _perform(story, stage)
-                    model = await end(stage, excuses)
-                    model.excused.clear()
-                    violations += map(str, model.violations())
-                    excused = model.excused
+                    cases, excused = await end(story, stage, excuses)
+                    violations += map(str, cases)
                 finally:
                     event_log.has_failed = True
                     event_log.on_server_event = lambda *_event: None
@@ -113,8 +139,7 @@ async def _run(
 async def _perform(story: Story, stage: Stage) -> None:
     """Take each step at its time. Then end the faults, and wait for the commands and the sends."""
     stage.cluster.start()
-    topics = sorted({step.action.topic for step in story.steps if isinstance(step.action, Send)})
-    stage.cluster.nursery.start_soon(_watch_routes, stage, topics)
+    stage.cluster.nursery.start_soon(_keep_observing, story, stage)
     with trio.move_on_after(STEPS_TIMEOUT_S) as limit:
         async with trio.open_nursery() as steps:
             for step in story.steps:
@@ -130,12 +155,14 @@ async def _perform(story: Story, stage: Stage) -> None:
         raise Violation(f"a step has not finished after {STEPS_TIMEOUT_S:g} s")
 
 
-async def _watch_routes(stage: Stage, topics: list[str]) -> None:
+async def _keep_observing(story: Story, stage: Stage) -> None:
     await trio.sleep(START_S - 0.1)
     while True:
-        for topic in topics:
-            await stage.run(f"admin topicRoute -t {topic}")
-        await trio.sleep(ROUTE_INTERVAL_S)
+        stage.has_changed = trio.Event()
+        await observe(story, stage)
+        with trio.move_on_after(OBSERVATION_INTERVAL_S):
+            await stage.has_changed.wait()
+        await trio.sleep(SETTLING_S + 0.1)
 
 
 def _check_snapshots(stage: Stage) -> None:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import shlex
+from collections import defaultdict
 from collections.abc import Iterator
 from contextlib import contextmanager
 from math import inf
@@ -10,27 +11,41 @@ from math import inf
 import trio
 from attrs import define, field
 
+from chaos.doubles.fault_injection import FaultyFiles
+from chaos.sim.nodes.applications.proxy import Proxy
+from chaos.sim.nodes.event_log import Violation
 from chaos.sim.nodes.host import Machine
-from chaos.sim.search.cluster import Cluster
-from chaos.sim.search.model.history import Command, Fault, History
-from chaos.sim.search.programs import Program
+from chaos.sim.nodes.members import Member
+from chaos.sim.search.cluster import Cluster, Server
+from chaos.sim.search.model.history import OPERATOR, Command, Fault, History
+from chaos.sim.search.programs import Program, Watcher
 from chaos.sim.search.terminal import Accident, run_command
+from dledger_py.client import Client
 
-OPERATOR = "operator"
 NO_ACCIDENT = Accident()
 
 
 @define(eq=False)
 class Stage:
     cluster: Cluster
-    history: History = field(factory=History)
+    history: History
     ending: trio.Event = field(factory=trio.Event)
     """Set after the last step. Faults then end, and handlers become fast and reliable."""
+    has_changed: trio.Event = field(factory=trio.Event)
+    """Set after a command, so that its effect is observed immediately."""
     programs: dict[str, Program] = field(factory=dict)
     """The newest process on each client machine."""
-    # object: each action knows the type of what it keeps.
-    kept: dict[str, object] = field(factory=dict)
-    """What one step leaves for a later one, such as a backup or a connected producer."""
+    watchers: list[Watcher] = field(factory=list)
+    """These see the requests of all clients and commands."""
+    stops: dict[str, trio.Event] = field(factory=dict)
+    """The event that stops each consumer."""
+    producers: dict[str, Client] = field(factory=dict)
+    proxy: Proxy | None = None
+    starting: dict[str, trio.Lock] = field(factory=lambda: defaultdict(trio.Lock))
+    """The step that first needs a producer or the proxy holds its lock while it starts."""
+    backups: dict[str, tuple[FaultyFiles, float]] = field(factory=dict)
+    """Each broker group's latest backup, and its time."""
+    emptied_member: Member | None = None
     _hosts: dict[str, str] = field(factory=dict)
     _started: list[Program] = field(factory=list)
 
@@ -45,14 +60,13 @@ class Stage:
         cluster = self.cluster
         machine = Machine(name, self.host_of(name), cluster.network, cluster.seed)
         machine.boot_count = len(self._started)  # This is the process id.
-        self.programs[name] = Program(machine)
+        self.programs[name] = Program(machine, self.watchers)
         self._started.append(self.programs[name])
         return self.programs[name]
 
     def new_command(self, line: str) -> Command:
-        self.history.commands.append(
-            command := Command(words=tuple(shlex.split(line)), began_s=trio.current_time())
-        )
+        command = Command(words=tuple(shlex.split(line)), began_s=trio.current_time())
+        self.history.commands.append(command)
         return command
 
     async def run(self, command: Command | str, accident: Accident = NO_ACCIDENT) -> Command:
@@ -60,15 +74,20 @@ class Stage:
         command = self.new_command(command) if isinstance(command, str) else command
         name_servers = self.cluster.name_server_addresses
         await run_command(self.new_program(OPERATOR), command, name_servers, accident)
-        output = "".join(command.output.split())
-        text = f"{command} exited with {command.exit_code}: {command.warnings.strip()} {output}"
-        if command.name != "topicRoute":
-            self.log("op", text)
+        if command.exit_code == 2 and "Error: No such " in command.warnings:
+            raise Violation(f"{command} is not a valid command: {command.warnings}")
+        if not (command.is_observation or (command.name == "health" and command.succeeded)):
+            output = " ".join(f"{command.warnings} {command.output}".split())
+            self.log("op", f"{command} exited with {command.exit_code}: {output}")
         return command
 
     @contextmanager
-    def fault(self, kind: str) -> Iterator[Fault]:
-        self.history.faults.append(fault := Fault(kind=kind, began_s=trio.current_time()))
+    def fault(self, kind: str, servers: list[Server], client: str = "") -> Iterator[Fault]:
+        """Record that these servers are disturbed, for all clients or for one."""
+        members = [server for server in servers if isinstance(server, Member)]
+        brokers = frozenset(m.config.broker_name for m in members if members == servers)
+        fault = Fault(kind=kind, brokers=brokers, client=client, began_s=trio.current_time())
+        self.history.faults.append(fault)
         self.log("!", f"{kind} starts")
         yield fault
         self.log("!", f"{kind} ends")

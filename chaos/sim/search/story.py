@@ -12,22 +12,36 @@ time in seconds, an action, and the fields that differ from their defaults. `#` 
 from __future__ import annotations
 
 import shlex
-from typing import Any
+from enum import Enum
+from typing import Any, TypeVar, get_type_hints
 
 from attrs import NOTHING, fields, frozen
 
 from chaos.sim.search.actions.action import Action
 from chaos.sim.search.actions.commands import Dledger
 from chaos.sim.search.actions.consumers import Consume
-from chaos.sim.search.actions.producers import Send
-from chaos.sim.search.actions.servers import BackUp, BadLink, LoseDisk, Outage, Restore, StartGroup
+from chaos.sim.search.actions.producers import Flood, Send
+from chaos.sim.search.actions.servers import (
+    BackUp,
+    BadLink,
+    LoseDisk,
+    Mishap,
+    Outage,
+    Restore,
+    StartGroup,
+)
 from chaos.sim.search.cluster import Layout
+
+T = TypeVar("T")
+A = TypeVar("A", bound=Action)
 
 QUIET_S = 3.0
 """The time between the last step and the ending."""
 
-ACTIONS = (Send, Consume, Dledger, Outage, BadLink, StartGroup, BackUp, Restore, LoseDisk)
-_CLASSES: dict[str, type] = {kind.__name__: kind for kind in (Layout, *ACTIONS)}
+ACTIONS = (
+    *(Send, Flood, Consume, Dledger),
+    *(Outage, BadLink, Mishap, StartGroup, BackUp, Restore, LoseDisk),
+)
 
 
 @frozen
@@ -47,20 +61,35 @@ class Story:
         """The time at which the ending starts."""
         return max((step.at_s for step in self.steps), default=0) + QUIET_S
 
+    def actions(self, kind: type[A]) -> list[A]:
+        return [step.action for step in self.steps if isinstance(step.action, kind)]
+
     def __str__(self) -> str:
         lines = [(str(self.seed), self.layout), *((f"{s.at_s:g}", s.action) for s in self.steps)]
         return "".join(f"{start} {_format(record)}\n" for start, record in lines)
 
     @classmethod
     def parse(cls, text: str) -> Story:
-        (seed, *layout), *steps = filter(
-            None, (shlex.split(line, True) for line in text.splitlines())
-        )
-        return cls(
-            int(seed),
-            _parse(*layout),
-            tuple(Step(float(at_s), _parse(*words)) for at_s, *words in steps),
-        )
+        """**Raises** ValueError, which names the line, if the text is not a story."""
+        seed, layout, steps = 0, None, []
+        for number, line in enumerate(text.splitlines(), 1):
+            try:
+                if not (words := shlex.split(line, comments=True)):
+                    continue
+                if layout is None:
+                    seed, layout = int(words[0]), _parse((Layout,), *words[1:])
+                else:
+                    steps.append(Step(float(words[0]), _parse(ACTIONS, *words[1:])))
+            except (ValueError, TypeError) as error:
+                raise ValueError(
+                    f"line {number} of the story is invalid: {error.args[0]}"
+                ) from error
+        if layout is None:
+            raise ValueError("the story is empty; start it with a line such as `0 Layout`")
+        names = [step.action.name for step in steps if isinstance(step.action, Send | Consume)]
+        if repeated := [name for name in names if names.count(name) > 1]:
+            raise ValueError(f"several steps of the story have the name {repeated[0]!r}")
+        return cls(seed, layout, tuple(sorted(steps, key=lambda step: step.at_s)))
 
 
 def changed_fields(record: Any) -> dict[str, object]:
@@ -82,10 +111,19 @@ def _format(record: Any) -> str:
 
 
 # Any: an instance of the named class.
-def _parse(name: str, *settings: str) -> Any:
-    defaults = {field.name: field.default for field in fields(_CLASSES[name])}
+def _parse(classes: tuple[type, ...], name: str = "", *settings: str) -> Any:
+    record = _choose(name, {kind.__name__: kind for kind in classes})
+    types = get_type_hints(record)
+    kinds = {field.name: types[field.name] for field in fields(record)}
     values: dict[str, object] = {}
     for key, _, text in (setting.partition("=") for setting in settings):
-        kind = str if defaults[key] is NOTHING else type(defaults[key])
-        values[key] = text == "True" if kind is bool else kind(text)
-    return _CLASSES[name](**values)
+        kind = _choose(key, kinds)
+        choices = (True, False) if kind is bool else kind if issubclass(kind, Enum) else ()
+        values[key] = _choose(text, {str(c): c for c in choices}) if choices else kind(text)
+    return record(**values)
+
+
+def _choose(word: str, choices: dict[str, T]) -> T:
+    if word not in choices:
+        raise ValueError(f"{word!r} is not one of {', '.join(choices)}")
+    return choices[word]

@@ -11,19 +11,17 @@ import sys
 from collections.abc import Awaitable, Callable
 from contextlib import AbstractAsyncContextManager
 from contextvars import ContextVar
-from functools import partial
 from typing import Any, TypeVar
 
 import click.globals
 import greenback
 import trio
-from anyio.abc import ByteStream
 from attrs import define, field, frozen
 
 from chaos.sim.mutants.mutant import Patch
 from chaos.sim.nodes.event_log import Violation
 from chaos.sim.search.model.history import Command
-from chaos.sim.search.programs import PROGRAM, Clock, Program
+from chaos.sim.search.programs import PROGRAM, Clock, Program, Request
 from dledger_py import client
 from dledger_py.admin.requests import addresses, requester
 from dledger_py.cli.admin import resize
@@ -31,16 +29,8 @@ from dledger_py.cli.main import main
 from dledger_py.cli.options import timestamps
 from dledger_py.cli.terminal import progress
 from dledger_py.client.transport.connection import Connection, open_connection
-from dledger_py.remoting.wire.codes import RequestCode
-from dledger_py.remoting.wire.frame import Framer
 
 T = TypeVar("T")
-
-_READS = frozenset(
-    code
-    for code in RequestCode
-    if code.name.startswith(("GET_", "QUERY_", "VIEW_", "LIST_", "SEARCH_", "PULL_", "HEART_"))
-)
 
 
 @frozen(kw_only=True)
@@ -51,18 +41,31 @@ class Accident:
     """The command is killed when it has sent this request."""
     ctrl_c_at: int = 0
     late_at: int = 0
-    """This request is held back, and passed to `deliver_late` with its destination."""
-    deliver_late: Callable[[bytes, str, int], None] = lambda _request, _host, _port: None
+    """This request is held back, and passed to `deliver_late`."""
+    deliver_late: Callable[[Request], None] = lambda _request: None
 
 
 @define(eq=False)
 class _Terminal:
+    program: Program
     accident: Accident
     stdout: io.StringIO = field(factory=io.StringIO)
     stderr: io.StringIO = field(factory=io.StringIO)
     click_state: dict[str, Any] = field(factory=dict)
     event_loop: trio.CancelScope = field(factory=trio.CancelScope)
-    changes: int = 0
+    requests: int = 0
+
+    def holds_back(self, request: Request) -> bool:
+        self.requests += 1
+        if is_late := self.requests == self.accident.late_at:
+            self.accident.deliver_late(request)
+        return is_late
+
+    def interrupt(self, _request: Request) -> None:
+        if 0 < self.accident.kill_at <= self.requests:
+            self.program.kill()
+        elif self.requests == self.accident.ctrl_c_at:
+            self.event_loop.cancel()
 
 
 _TERMINAL: ContextVar[_Terminal] = ContextVar("_TERMINAL")
@@ -72,8 +75,9 @@ async def run_command(
     program: Program, command: Command, name_servers: str, accident: Accident
 ) -> None:
     """Run a command with `--json`, and fill in its result."""
-    terminal = _Terminal(accident)
-    program.wrap_stream = partial(_WatchedStream, program, terminal)
+    terminal = _Terminal(program, accident)
+    program.holds_back = terminal.holds_back
+    program.watchers = [*program.watchers, terminal.interrupt]
 
     async def run() -> None:
         _TERMINAL.set(terminal)
@@ -96,43 +100,6 @@ def _main(arguments: list[str]) -> int:
     except SystemExit as stop:
         return int(stop.code or 0)
     raise AssertionError("a command always exits")
-
-
-@define(eq=False)
-class _WatchedStream(ByteStream):
-    """Counts a command's requests, and lets the accident happen."""
-
-    program: Program
-    terminal: _Terminal
-    stream: ByteStream
-    host: str
-    port: int
-
-    @property
-    def extra_attributes(self) -> Any:
-        return self.stream.extra_attributes
-
-    async def receive(self, max_bytes: int = 65536) -> bytes:
-        return await self.stream.receive(max_bytes)
-
-    async def send(self, item: bytes) -> None:
-        terminal, accident = self.terminal, self.terminal.accident
-        if all(frame.code in _READS for frame in Framer().feed(item)):
-            return await self.stream.send(item)
-        terminal.changes = number = terminal.changes + 1
-        if number == accident.late_at:
-            return accident.deliver_late(bytes(item), self.host, self.port)
-        await self.stream.send(item)
-        if number == accident.kill_at:
-            self.program.kill()
-        elif number == accident.ctrl_c_at:
-            terminal.event_loop.cancel()
-
-    async def send_eof(self) -> None:
-        await self.stream.send_eof()
-
-    async def aclose(self) -> None:
-        await self.stream.aclose()
 
 
 def _run_event_loop(function: Callable[..., Awaitable[T]], *arguments: object) -> T:

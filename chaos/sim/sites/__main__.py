@@ -21,8 +21,10 @@ FULL_BOUNDS: Final = (
 
 def main() -> int:
     parser = ArgumentParser(description="Enumerate the rules for sites. Options select one search.")
-    for name in Bounds._fields:
-        parser.add_argument(f"--{name}", type=int)
+    for name, default in Bounds._field_defaults.items():
+        choices = range(name in ("voters", "standbys", "steps"), 100)
+        text = f"see search.Bounds (default: {default})"
+        parser.add_argument(f"--{name}", type=int, choices=choices, metavar="N", help=text)
     given = {name: value for name, value in vars(parser.parse_args()).items() if value is not None}
     found: set[str] = set()
     gc.disable()  # Nearly every object is cached until the end of a search.

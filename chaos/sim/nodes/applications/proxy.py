@@ -7,8 +7,10 @@ from __future__ import annotations
 
 import hmac
 from collections.abc import Callable, Mapping
+from contextlib import suppress
 from datetime import UTC, datetime, timedelta
 from itertools import count
+from math import inf
 from typing import Any
 
 import trio
@@ -20,6 +22,7 @@ from chaos.sim.nodes.event_log import EventLog
 from chaos.sim.nodes.host import Machine, client_environment
 from chaos.sim.nodes.scheduling import TASKS
 from dledger_py.access.settings import AccessSettings
+from dledger_py.grpc.calls import GrpcError
 from dledger_py.proxy import clocks
 from dledger_py.proxy.consume.receive_handler import INVISIBLE_MS_MIN
 from dledger_py.proxy.proto import definition_pb2 as pb
@@ -27,6 +30,7 @@ from dledger_py.proxy.proto import service_pb2 as rpc
 from dledger_py.proxy.service import PATH, MessagingService, open_service
 
 CALL_TIMEOUT_S = 3.0
+TELEMETRY = PATH + "Telemetry"
 POLL_S = 2.0
 
 
@@ -43,6 +47,8 @@ class _Call:
 
     async def receive(self) -> bytes | None:
         request, self.request = self.request, None
+        if request is None and self.method == TELEMETRY:
+            await trio.sleep_forever()
         return request
 
     async def send(self, *messages: bytes) -> None:
@@ -126,13 +132,24 @@ class Proxy:
         )
         await self.call(group.name, request)
 
+    async def register(self, client_id: str, settings: pb.Settings) -> None:
+        """Keep a telemetry stream open, through which the brokers know of a client."""
+        request = rpc.TelemetryCommand(settings=settings).SerializeToString()
+        while True:
+            metadata = self._metadata(client_id)
+            with suppress(GrpcError):
+                await self._service.serve(
+                    _Call(method=TELEMETRY, metadata=metadata, deadline=inf, request=request)
+                )
+            await trio.sleep(1)
+
     # Any: the generated message classes have no common type that names their fields.
     async def call(self, client_id: str, request: Any, wait_s: float = 0.0) -> list[Any]:
         """Return the responses to a call, or none if it fails."""
         name = type(request).__name__.removesuffix("Request")
         call = _Call(
             method=PATH + name,
-            metadata={"x-mq-client-id": client_id, "x-mq-language": "GO", **self._signature()},
+            metadata=self._metadata(client_id),
             deadline=trio.current_time() + wait_s + CALL_TIMEOUT_S,
             request=request.SerializeToString(),
         )
@@ -144,6 +161,9 @@ class Proxy:
             self.event_log.add("px", f"{name} of {client_id} failed: {reason}")
             return []
         return responses
+
+    def _metadata(self, client_id: str) -> dict[str, str]:
+        return {"x-mq-client-id": client_id, "x-mq-language": "GO", **self._signature()}
 
     def _signature(self) -> dict[str, str]:
         if not self.access.enforces:

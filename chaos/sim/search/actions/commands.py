@@ -5,18 +5,21 @@ from __future__ import annotations
 import shlex
 from contextlib import suppress
 from functools import partial
+from math import inf
+from typing import Any
 
 import anyio
 import trio
 from attrs import frozen
 
 from chaos.sim.search.actions.action import Action
-from chaos.sim.search.model.history import EPOCH_S, Command
-from chaos.sim.search.stage import OPERATOR, Stage
+from chaos.sim.search.model.history import EPOCH_S, OPERATOR, Command
+from chaos.sim.search.programs import Request
+from chaos.sim.search.stage import Stage
 from chaos.sim.search.terminal import Accident
 
 RETRY_S = 5.0
-TRIES = 20
+TRIES = 6
 JOB_STATES = ("RETRYING", "SCHEDULED", "DEAD")
 
 
@@ -24,12 +27,14 @@ JOB_STATES = ("RETRYING", "SCHEDULED", "DEAD")
 class Dledger(Action):
     """Runs a command. These words of its line are replaced first:
 
-    - `RETRYING`, `SCHEDULED` or `DEAD`: the id of the group's first job in that list
+    - `RETRYING`, `SCHEDULED` or `DEAD`: the id of the first job in that list, if one appears
     - `@7`: the time 7 s after the start of the run
     - `FILE`: a file that lasts for the run, or a JSON object: a file with that content
     """
 
     line: str
+    interrupts: bool = False
+    """Whether the operator first waits a while for a handler to be running."""
     previews: bool = False
     """Whether the operator first adds `--dry-run`, and continues only if that succeeds."""
     kill_at: int = 0
@@ -44,12 +49,10 @@ class Dledger(Action):
     async def perform(self, stage: Stage) -> None:
         words, job = shlex.split(self.line), ""
         for index, word in enumerate(words):
-            if word in JOB_STATES:
-                group = words[words.index("-g") + 1]
-                jobs = await stage.run(f"admin jobs -g {group} {word.lower()}")
-                if not jobs.succeeded or not jobs.result["jobs"]:
+            if word in JOB_STATES and "-g" in words:
+                first = await _wait_for_job(stage, words[words.index("-g") + 1], word.lower())
+                if first is None:
                     return
-                first = jobs.result["jobs"][0]
                 words[index], job = first["id"], "".join(first["keys"]) or "a tick"
             elif word.startswith("@"):
                 words[index] = str(round(1000 * (EPOCH_S + float(word[1:]))))
@@ -61,6 +64,16 @@ class Dledger(Action):
                     return
                 words[index] = str(path)
         line, preview = shlex.join(words), None
+        if "--all" in words and "-g" in words:
+            await _wait_for_job(stage, words[words.index("-g") + 1], "dead")
+        with trio.move_on_after(TRIES * RETRY_S / 2):
+            while self.interrupts and all(run.ended_s < inf for run in stage.history.runs):
+                await trio.sleep(0.5)
+                if stage.ending.is_set():
+                    break
+        if words[0] == "site":
+            await stage.run("site status")
+            await stage.run("health")
         if self.previews:
             preview = await stage.run(f"{line} --dry-run")
             if preview.exit_code != 0:
@@ -69,13 +82,14 @@ class Dledger(Action):
             command = stage.new_command(line)
             command.job, command.preview = job, None if repetition else preview
             await stage.run(command, Accident() if repetition else self._accident(stage, command))
+            stage.has_changed.set()
             if self.insists and repetition >= self.repeats:
                 if command.succeeded or stage.ending.is_set():
                     return
                 await stage.sleep(RETRY_S)
 
     def _accident(self, stage: Stage, command: Command) -> Accident:
-        def deliver_late(request: bytes, host: str, port: int) -> None:
+        def deliver_late(request: Request) -> None:
             command.late_until_s = trio.current_time() + self.late_s
             program = stage.new_program(OPERATOR)
             stage.log("!", f"a request of {command} is delayed by {self.late_s:g} s")
@@ -84,8 +98,8 @@ class Dledger(Action):
                 await trio.sleep(self.late_s)
                 with suppress(OSError, anyio.EndOfStream, anyio.BrokenResourceError):
                     with trio.move_on_after(1):
-                        stream = await program.environment.dial(host, port)
-                        await stream.send(request)
+                        stream = await program.environment.dial(*request.address)
+                        await stream.send(request.content)
                         await stream.receive()
 
             stage.cluster.nursery.start_soon(partial(program.run, deliver))
@@ -96,3 +110,15 @@ class Dledger(Action):
             late_at=self.late_at,
             deliver_late=deliver_late,
         )
+
+
+# Any: a job as the command prints it, or None.
+async def _wait_for_job(stage: Stage, group: str, state: str) -> Any:
+    for _ in range(TRIES):
+        jobs = await stage.run(f"admin jobs -g {group} {state}")
+        if jobs.succeeded and jobs.result["jobs"]:
+            return jobs.result["jobs"][0]
+        await stage.sleep(RETRY_S / 2)
+        if stage.ending.is_set():
+            break
+    return None

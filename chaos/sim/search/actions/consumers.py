@@ -12,12 +12,21 @@ from zlib import crc32
 
 import trio
 from attrs import define, field, frozen
+from attrs.validators import in_
 
 from chaos.sim.search.actions.action import Action
 from chaos.sim.search.actions.grpc import SimpleConsumer
-from chaos.sim.search.actions.producers import LITE_TOPIC, send
+from chaos.sim.search.actions.producers import send
 from chaos.sim.search.model import history
-from chaos.sim.search.model.history import EPOCH_S, PERIOD_S, PERIODIC_GROUP, Kind, Run
+from chaos.sim.search.model.history import (
+    DEAD_LETTERS,
+    EPOCH_S,
+    LITE_TOPIC,
+    PERIOD_S,
+    PERIODIC_GROUP,
+    Kind,
+    Run,
+)
 from chaos.sim.search.programs import Program
 from chaos.sim.search.stage import Stage
 from dledger_py.client import Client, ClientError, Consumer, Message, PopConsumer, Sql, connect
@@ -32,6 +41,7 @@ SET_BY_ARGUMENTS = ("UNIQ_KEY", "KEYS", "TAGS", "__SHARDINGKEY", "IDEMPOTENCY_KE
 GROUP_SETTINGS = {
     Kind.ORDERED_GRPC: "-o true",
     Kind.LITE: f"--attributes +lite.bind.topic={LITE_TOPIC}",
+    Kind.EXCLUSIVE: f"--attributes +lite.bind.topic={LITE_TOPIC},+lite.sub.model=Exclusive",
 }
 """The options of `updateSubGroup` with which these consumers are deployed."""
 
@@ -53,24 +63,26 @@ class Consume(Action):
     for_s: float = inf
     is_killed: bool = False
     """Whether it ends with SIGKILL instead of a graceful stop."""
+    is_cancelled: bool = False
+    """Whether its graceful stop interrupts the running handlers."""
+    starts_last: bool = False
+    """Whether a pop consumer or a worker asks to start at the end, as push consumers do."""
     concurrency: int = 1
     lease_s: float = 20.0
     attempts: int = 0
     work_s: float = 0.0
     timeout_s: float = 0.0
     """The time limit of a worker's handler."""
-    fails: str = ""
+    fails: str = field(default="", validator=in_(("", "first", "some", "all")))
     """Which runs fail: the `first` of each message, those of `some` messages, or `all`."""
-    failure: str = "retry"
-    """What the handler then does: `retry`, `reject` or `release`."""
+    failure: str = field(default="retry", validator=in_(("retry", "reject", "release")))
+    """What the handler then does."""
     retry_after_s: float = 1.0
     """With 0, the group's retry policy applies."""
     forwards_to: str = ""
 
     async def perform(self, stage: Stage) -> None:
-        stop = trio.Event()
-        stage.kept[f"stop {self.name}"] = stop
-        stage.kept[f"consumer {self.name}"] = self
+        stop = stage.stops[self.name] = trio.Event()
         async with trio.open_nursery() as nursery:
             nursery.start_soon(self._keep_running, stage, stop)
             await stage.sleep(self.for_s)
@@ -87,6 +99,7 @@ class Consume(Action):
                 tags=frozenset(filter(None, self.tags.split(","))),
                 uses_sql=self.uses_sql and bool(self.tags),
                 attempts=self.attempts,
+                concurrency=1 if self.kind.is_grpc else self.concurrency,
                 lease_s=self.lease_s,
                 began_s=trio.current_time(),
             )
@@ -143,6 +156,7 @@ class _Application:
 
     async def _wait_for_stop(self) -> None:
         await (trio.Event() if self.action.is_killed else self.stop).wait()
+        self.record.stopping_s = trio.current_time()
 
     def _join(self) -> None:
         self.record.joined_s = min(self.record.joined_s, trio.current_time())
@@ -154,15 +168,12 @@ class _Application:
             return Sql(" OR ".join(f"TAGS = '{tag}'" for tag in tags))
         return " || ".join(tags) or "*"
 
-    async def _handle(
-        self, name: str, attempt: int, forward: Callable[[], Awaitable[None]] | None = None
-    ) -> Run:
-        """Be the handler of a message, and return its outcome."""
-        action, stage = self.action, self.stage
+    async def _handle(self, run: Run, forward: Callable[[], Awaitable[None]] | None = None) -> None:
+        """Be the handler of a message, and record the outcome in the run."""
+        action, stage, name = self.action, self.stage, run.message
         self.program.process.check_alive()
-        run = Run(consumer=self.record, message=name, attempt=attempt, began_s=trio.current_time())
         stage.history.runs.append(run)
-        stage.log(action.name, f"runs {name}, attempt {attempt}")
+        stage.log(action.name, f"runs {name} from {run.broker}, attempt {run.attempt}")
         self._runs[name] += 1
         try:
             await stage.sleep(action.work_s)
@@ -171,6 +182,8 @@ class _Application:
                 or (action.fails == "first" and self._runs[name] == 1)
                 or (action.fails == "some" and crc32(name.encode()) % 2 == 0)
             )
+            # The default policy would delay a later attempt beyond the ending.
+            fails &= bool(action.retry_after_s) or run.attempt <= 3
             if forward is not None and not fails and ">" not in name:
                 await forward()
             self.program.process.check_alive()
@@ -183,9 +196,8 @@ class _Application:
             if action.timeout_s and run.ended_s - run.began_s >= action.timeout_s - 1e-3:
                 run.outcome, run.retry_after_s = "retry", action.retry_after_s
         stage.log(action.name, f"finished {name}: {run.outcome}")
-        return run
 
-    async def _handle_message(self, message: Message, client: Client) -> Run:
+    async def _handle_message(self, message: Message, client: Client, name: str = "") -> Run:
         async def forward() -> None:
             copy = history.Message(
                 name=f"{message.text}>{self.action.name}.{len(self.stage.history.messages)}",
@@ -196,11 +208,19 @@ class _Application:
                 began_s=trio.current_time(),
             )
             properties = {k: v for k, v in message.properties.items() if k not in SET_BY_ARGUMENTS}
-            await send(self.stage, client, copy, properties)
+            await send(self.stage, client, copy, properties=properties)
 
-        if self.action.forwards_to and not message.lite_topic:
-            return await self._handle(message.text, message.delivery_attempt, forward)
-        return await self._handle(message.text, message.delivery_attempt)
+        run = Run(
+            consumer=self.record,
+            message=name or message.text,
+            is_dead_letter=DEAD_LETTERS in message.queue.topic
+            or "__CONSUMED_TOPIC" in message.properties,
+            broker=message.queue.broker,
+            attempt=message.delivery_attempt,
+            began_s=trio.current_time(),
+        )
+        await self._handle(run, forward if self.action.forwards_to else None)
+        return run
 
     # ---- the client library
 
@@ -223,12 +243,12 @@ class _Application:
             for _ in range(self.action.concurrency):
                 nursery.start_soon(handle_all, messages)
             await self._wait_for_stop()
-            messages.stop()
+            nursery.cancel_scope.cancel() if self.action.is_cancelled else messages.stop()
 
     def _open(self, client: Client) -> AbstractAsyncContextManager[Consumer | PopConsumer]:
         action, kind = self.action, self.action.kind
         subscriptions = dict.fromkeys(self.record.topics, self._filter)
-        if kind is Kind.LITE:
+        if kind.is_lite:
             return client.lite_consumer(
                 action.group, action.topics, KEYS, invisible_s=action.lease_s
             )
@@ -243,6 +263,7 @@ class _Application:
         return client.pop_consumer(
             action.group,
             subscriptions,
+            from_="last" if action.starts_last else "first",
             invisible_s=action.lease_s,
             ordered=kind.is_ordered,
             order_by="message_group" if kind is Kind.KEYED_POP else "queue",
@@ -252,7 +273,7 @@ class _Application:
 
     async def _work(self) -> None:
         action = self.action
-        app = Worker(invisible_s=action.lease_s, drain_timeout_s=5)
+        app = Worker(invisible_s=action.lease_s, drain_timeout_s=0.1 if action.is_cancelled else 5)
         options: dict[str, Any] = {
             "attempts": action.attempts or None,
             "timeout_s": action.timeout_s or None,
@@ -269,9 +290,9 @@ class _Application:
         async def handle(message: Message, client: Client) -> None:
             report(await self._handle_message(message, client), message)
 
-        async def run_tick(tick: datetime, message: Message) -> None:
+        async def run_tick(tick: datetime, message: Message, client: Client) -> None:
             name = f"tick-{tick.timestamp() - EPOCH_S:.0f}"
-            report(await self._handle(name, message.delivery_attempt), message)
+            report(await self._handle_message(message, client, name), message)
 
         if action.kind is Kind.PERIODIC:
             app.periodic(PERIODIC_GROUP.removeprefix("periodic-"), every=PERIOD_S, **options)(
@@ -282,6 +303,7 @@ class _Application:
                 topic,
                 group=action.group,
                 tags=self._filter,
+                from_="last" if action.starts_last else "first",
                 concurrency=action.concurrency,
                 ordered=action.kind.is_ordered,
                 **options,

@@ -5,16 +5,17 @@ from __future__ import annotations
 from collections.abc import Awaitable, Callable
 from datetime import timedelta
 from itertools import count
-from typing import Any, cast
+from typing import Any
 
 import trio
 from attrs import define, field
 
 from chaos.sim.nodes.applications.proxy import Proxy
-from chaos.sim.search.model.history import Consumer, Run
+from chaos.sim.search.model.history import DEAD_LETTERS, Consumer, Run
 from chaos.sim.search.stage import Stage
 from dledger_py.access.settings import AccessSettings
 from dledger_py.client import Sql
+from dledger_py.proxy.consume.receipts import decode_receipt
 from dledger_py.proxy.proto import definition_pb2 as pb
 from dledger_py.proxy.proto import service_pb2 as rpc
 
@@ -32,36 +33,45 @@ class SimpleConsumer:
     async def open(cls, stage: Stage, record: Consumer, selection: str | Sql) -> SimpleConsumer:
         """Return a consumer of the run's proxy, which starts with its first consumer."""
         cluster = stage.cluster
-        async with cast(trio.Lock, stage.kept.setdefault("proxy lock", trio.Lock())):
-            if "proxy" not in stage.kept:
+        async with stage.starting["proxy"]:
+            if stage.proxy is None:
                 program = stage.new_program("proxy")
                 program.process.die()
                 addresses = tuple(cluster.name_server_addresses.split(";"))
                 proxy = Proxy(program.machine, addresses, AccessSettings(), cluster.event_log)
                 with trio.CancelScope(shield=True):
                     await cluster.nursery.start(proxy.run)
-                stage.kept["proxy"] = proxy
+                stage.proxy = proxy
         if isinstance(selection, Sql):
             expression = pb.FilterExpression(type=pb.SQL, expression=selection.expression)
         else:
             expression = pb.FilterExpression(type=pb.TAG, expression=selection)
-        return cls(cast(Proxy, stage.kept["proxy"]), record, expression)
+        return cls(stage.proxy, record, expression)
 
     async def run(
         self,
-        handle: Callable[[str, int], Awaitable[Run]],
+        handle: Callable[[Run], Awaitable[None]],
         on_joined: Callable[[], None],
         stop: trio.Event,
     ) -> None:
         """Receive from each broker group of each topic in turn."""
         group = pb.Resource(name=self.record.group)
-        while not stop.is_set():
-            await self._call(rpc.HeartbeatRequest(group=group, client_type=pb.SIMPLE_CONSUMER))
-            for topic in self.record.topics:
-                for queue in await self._queues(topic):
-                    if not stop.is_set() and await self._receive(queue, handle):
-                        on_joined()
-            await trio.sleep(0.5)
+        entries = [
+            pb.SubscriptionEntry(topic=pb.Resource(name=topic), expression=self.expression)
+            for topic in self.record.topics
+        ]
+        subscription = pb.Subscription(group=group, subscriptions=entries)
+        settings = pb.Settings(client_type=pb.SIMPLE_CONSUMER, subscription=subscription)
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(self.proxy.register, self.record.name, settings)
+            while not stop.is_set():
+                await self._call(rpc.HeartbeatRequest(group=group, client_type=pb.SIMPLE_CONSUMER))
+                for topic in self.record.topics:
+                    for queue in await self._queues(topic):
+                        if not stop.is_set() and await self._receive(queue, handle):
+                            on_joined()
+                await trio.sleep(0.5)
+            nursery.cancel_scope.cancel()
 
     async def _queues(self, topic: str) -> list[pb.MessageQueue]:
         endpoints = pb.Endpoints(scheme=pb.IPv4, addresses=[pb.Address(host="10.0.2.9", port=8081)])
@@ -75,7 +85,7 @@ class SimpleConsumer:
         return list(readable.values())
 
     async def _receive(
-        self, queue: pb.MessageQueue, handle: Callable[[str, int], Awaitable[Run]]
+        self, queue: pb.MessageQueue, handle: Callable[[Run], Awaitable[None]]
     ) -> bool:
         record = self.record
         request = rpc.ReceiveMessageRequest(
@@ -89,8 +99,17 @@ class SimpleConsumer:
         )
         responses = await self._call(request, POLL_S)
         for message in (response.message for response in responses if response.HasField("message")):
-            properties = message.system_properties
-            run = await handle(message.body.decode(), properties.delivery_attempt)
+            text = message.system_properties.receipt_handle
+            receipt = decode_receipt(text, group=record.group, topic=queue.topic.name)
+            run = Run(
+                consumer=record,
+                message=message.body.decode(),
+                is_dead_letter=queue.topic.name.startswith(DEAD_LETTERS),
+                broker=receipt.handle.broker_name,
+                attempt=message.system_properties.delivery_attempt,
+                began_s=trio.current_time(),
+            )
+            await handle(run)
             await self._call(self._report(run, message))
             if run.outcome == "ack":
                 await self._receive(queue, handle)

@@ -2,37 +2,41 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
 from contextlib import suppress
-from functools import partial
-from typing import Any, cast
+from datetime import UTC, datetime
+from typing import Any
 
 import trio
-from attrs import define, field, frozen
+from attrs import frozen
 
+from chaos.sim.nodes.scale import TRIMMED_SEGMENT_BYTES
 from chaos.sim.search.actions.action import Action
-from chaos.sim.search.model.history import Message
+from chaos.sim.search.model.history import EPOCH_S, LITE_TOPIC, Message
 from chaos.sim.search.stage import Stage
-from dledger_py.client import Client, ClientError, NoNameServer, Receipt, Refused, connect
-
-LITE_TOPIC = "Sessions"
-"""The parent topic of the lite topics, which are named after the keys."""
+from dledger_py.client import Client, ClientError, NoNameServer, Outgoing, Receipt, Refused, connect
 
 
 @frozen(kw_only=True)
 class Send(Action):
-    """Sends messages with one key and one tag. The first send creates an unknown topic."""
+    """Sends messages. The first send creates an unknown topic."""
 
     name: str
     topic: str = "Orders"
     producer: str = "p1"
     key: str = ""
     tag: str = ""
+    """If there are several keys or tags, separated by commas, the messages use them in turn."""
     count: int = 1
     every_s: float = 0.0
     """The pause after each send."""
     concurrently: bool = False
+    as_batch: bool = False
+    """Whether it calls `send_batch`, if the message's options allow that."""
+    timeout_s: float = 10.0
+    priority: int = 0
     delay_s: float = 0.0
+    names_the_time: bool = False
+    """Whether the delay is given as a time instead of a duration."""
     recall_after_s: float = 0.0
     repeat_after_s: float = 0.0
     """If this is set, the message is sent twice with one idempotency key."""
@@ -43,33 +47,42 @@ class Send(Action):
         client = await producer_named(stage, self.producer)
         async with trio.open_nursery() as nursery:
             for number in range(self.count):
-                name = f"{self.name}.{number}" if self.count > 1 else self.name
+                if stage.ending.is_set():
+                    break
                 if self.concurrently:
-                    nursery.start_soon(self._send, stage, client, name)
+                    nursery.start_soon(self._send, stage, client, number)
                     await trio.sleep(self.every_s + 1e-5)  # The calls start in order.
                 else:
-                    await self._send(stage, client, name)
+                    await self._send(stage, client, number)
                     await stage.sleep(self.every_s)
 
-    async def _send(self, stage: Stage, client: Client, name: str) -> None:
+    async def _send(self, stage: Stage, client: Client, number: int) -> None:
+        name = f"{self.name}.{number}" if self.count > 1 else self.name
+        keys, tags = self.key.split(","), self.tag.split(",")
         is_plain = self.topic == LITE_TOPIC
         message = Message(
             name=name,
             topic=self.topic,
             producer=self.producer,
-            key=self.key or "k1" * is_plain,
-            tag=self.tag,
+            key=keys[number % len(keys)] or "k1" * is_plain,
+            tag=tags[number % len(tags)],
             delay_s=0.0 if is_plain else self.delay_s,
             is_transaction=bool(self.transaction_s) and not is_plain,
             is_idempotent=bool(self.repeat_after_s) and not self.transaction_s,
             began_s=trio.current_time(),
         )
+        options: dict[str, Any] = {"timeout_s": self.timeout_s}
         if message.is_transaction:
             return await self._send_in_transaction(stage, client, message)
-        receipt = await send(stage, client, message)
+        if message.delay_s and self.names_the_time:
+            options["delay"] = datetime.fromtimestamp(EPOCH_S + message.due_s, UTC)
+        if self.priority and not (message.key or message.delay_s):
+            options["priority"] = self.priority
+        as_batch = self.as_batch and not (is_plain or message.delay_s or message.is_idempotent)
+        receipt = await send(stage, client, message, as_batch=as_batch, **options)
         if message.is_idempotent:
             await stage.sleep(self.repeat_after_s)
-            receipt = await send(stage, client, message) or receipt
+            receipt = await send(stage, client, message, **options) or receipt
         if self.recall_after_s and receipt and receipt.recall_handle:
             await trio.sleep(self.recall_after_s)
             message.recall = "unknown"
@@ -98,20 +111,39 @@ class Send(Action):
         stage.log(self.producer, f"transaction of {message.name}: {outcome}")
 
 
+@frozen(kw_only=True)
+class Flood(Action):
+    """Fills each broker group's log with another topic, so that older messages leave the log."""
+
+    async def perform(self, stage: Stage) -> None:
+        client, body = await producer_named(stage, "logger"), bytes(TRIMMED_SEGMENT_BYTES // 2)
+        with suppress(ClientError):
+            await client.send("Logs", body)
+            for queue in await client.queues("Logs"):
+                with suppress(ClientError):
+                    for _ in range(4):
+                        await client.send("Logs", body, queue=queue)
+
+
+# Any: the keyword arguments of `Client.send`.
 async def send(
-    stage: Stage, client: Client, message: Message, properties: Mapping[str, str] | None = None
+    stage: Stage, client: Client, message: Message, *, as_batch: bool = False, **options: Any
 ) -> Receipt | None:
     """Send a message, perhaps again, and record the outcome."""
     is_first = message.name not in stage.history.messages
     stage.history.messages[message.name] = message
     was_stored, was_refused = message.outcome == "stored", is_first or message.outcome == "refused"
-    options, receipt = _options(message), None
+    options, receipt = _options(message) | options, None
     if message.is_idempotent:
         options["idempotency_key"] = message.name
     if not was_stored:
         message.outcome = "unknown"
     try:
-        receipt = await client.send(message.topic, message.name, properties=properties, **options)
+        if as_batch:
+            batch = [Outgoing(body=message.name, tag=options["tag"], keys=options["keys"])]
+            (receipt,) = await client.send_batch(message.topic, batch, group=options["group"])
+        else:
+            receipt = await client.send(message.topic, message.name, **options)
         message.outcome = "stored"
         _locate(message, receipt)
         stage.log(message.producer, f"sent {message.name} to {receipt.broker}/{receipt.queue_id}")
@@ -140,28 +172,21 @@ def _locate(message: Message, receipt: Receipt) -> None:
         message.broker, message.queue_id = receipt.broker, receipt.queue_id
 
 
-@define(eq=False)
-class _Producer:
-    client: Client = field(init=False)
-    is_connected: trio.Event = field(factory=trio.Event)
-
-
 async def producer_named(stage: Stage, name: str) -> Client:
     """Return the client of a process that runs from its first use until the end."""
 
-    async def main(producer: _Producer) -> None:
+    async def main() -> None:
         addresses, environment = stage.cluster.name_server_addresses, program.environment
         while True:
             with suppress(NoNameServer):
-                async with connect(addresses, environment=environment) as producer.client:
-                    producer.is_connected.set()
+                async with connect(addresses, environment=environment) as stage.producers[name]:
+                    is_connected.set()
                     await trio.sleep_forever()
             await trio.sleep(1)
 
-    if name not in stage.kept:
-        stage.kept[name] = producer = _Producer()
-        program = stage.new_program(name)
-        stage.cluster.nursery.start_soon(program.run, partial(main, producer))
-    producer = cast(_Producer, stage.kept[name])
-    await producer.is_connected.wait()
-    return producer.client
+    async with stage.starting[name]:
+        if name not in stage.producers:
+            program, is_connected = stage.new_program(name), trio.Event()
+            stage.cluster.nursery.start_soon(program.run, main)
+            await is_connected.wait()
+    return stage.producers[name]

@@ -6,18 +6,24 @@ from itertools import product
 from typing import cast
 
 import trio
-from attrs import frozen
+from attrs import field, frozen
+from attrs.validators import in_
 
-from chaos.doubles.fault_injection import FaultyFiles
 from chaos.sim.nodes.members import Member
 from chaos.sim.nodes.name_servers import NameServerNode
 from chaos.sim.nodes.recovery import BACKUP, restore_files
 from chaos.sim.nodes.scheduling import random_source
 from chaos.sim.search.actions.action import Action
 from chaos.sim.search.cluster import Server
+from chaos.sim.search.model.history import MEMBER_COMMANDS
+from chaos.sim.search.programs import Request
 from chaos.sim.search.stage import Stage
 from dledger_py.backup.backup import BackupError, back_up
+from dledger_py.client.transport.addresses import parse_address
 from dledger_py.ledger.repair.group_recovery import members_of
+
+OUTAGES = ("kill", "stop", "freeze")
+BAD_LINKS = ("block", "block-responses", "reset", "slow")
 
 
 @frozen(kw_only=True)
@@ -25,18 +31,20 @@ class Outage(Action):
     """Takes servers down (see `Cluster.servers`). A consumer can be frozen too."""
 
     target: str
-    how: str = "kill"
-    """`kill`, `stop` or `freeze`."""
+    how: str = field(default="kill", validator=in_(OUTAGES))
     for_s: float = 1.0
 
     async def perform(self, stage: Stage) -> None:
         cluster = stage.cluster
         servers = cluster.servers(self.target)
-        with stage.fault(f"{self.how} of {self.target}"):
+        client = self.target * (self.target in stage.programs and self.how == "freeze")
+        if not (servers or client):
+            return stage.log("!", f"there is no {self.target} to {self.how}")
+        with stage.fault(f"{self.how} of {self.target}", servers, client):
             if self.how == "freeze":
                 processes = cluster.processes(servers)
-                if self.target in stage.programs:
-                    processes.append(stage.programs[self.target].process)
+                if client:
+                    processes.append(stage.programs[client].process)
                 processes = [p for p in processes if p.alive and not p.tasks.paused]
                 for process in processes:
                     process.tasks.pause()
@@ -66,8 +74,8 @@ class BadLink(Action):
 
     source: str
     target: str = "servers"
-    how: str = "block"
-    """`block`, `reset`, `slow`, or `block-responses`, which blocks only what the target sends."""
+    how: str = field(default="block", validator=in_(BAD_LINKS))
+    """`block-responses` blocks only what the target sends."""
     for_s: float = 1.0
 
     async def perform(self, stage: Stage) -> None:
@@ -80,7 +88,11 @@ class BadLink(Action):
         links = [(b, a) for a, b in product(sources, targets) if b not in sources]
         if self.how != "block-responses":
             links += [(b, a) for a, b in links]
-        with stage.fault(f"{self.how} between {self.source} and {self.target}"):
+        # Servers that share a machine also share its links.
+        hosts = {host for link in links for host in link}
+        servers = [s for s in stage.cluster.servers("servers") if s.machine.address in hosts]
+        client = "" if stage.cluster.servers(self.source) else self.source
+        with stage.fault(f"{self.how} between {self.source} and {self.target}", servers, client):
             for link in links:
                 if self.how == "reset":
                     network.break_connections(*link)
@@ -92,6 +104,44 @@ class BadLink(Action):
                 await stage.sleep(self.for_s)
                 for link in links:
                     network.speed_up(link) if self.how == "slow" else network.reconnect(link)
+
+
+@frozen(kw_only=True)
+class Mishap(Action):
+    """Starts an `Outage` of a broker or a `BadLink` to it just as a client sends it a request."""
+
+    sender: str = ""
+    """If this is set, only the requests of this client count."""
+    request: int = 1
+    """Which of the next requests it is. Each sender's code counts once, which favours rare ones."""
+    after_s: float = 0.0
+    how: str = field(default="block-responses", validator=in_(OUTAGES + BAD_LINKS))
+    for_s: float = 1.0
+
+    async def perform(self, stage: Stage) -> None:
+        members = {parse_address(m.config.listen): m.config for m in stage.cluster.members}
+        seen: dict[tuple[str, int], Request] = {}
+
+        def watch(request: Request) -> None:
+            if request.address in members and self.sender in ("", request.sender):
+                seen.setdefault((request.sender, request.code), request)
+            if len(seen) == self.request:
+                waiting.cancel()
+
+        with trio.CancelScope() as waiting:
+            stage.watchers.append(watch)
+            await stage.sleep()
+        stage.watchers.remove(watch)
+        if waiting.cancelled_caught:
+            request = list(seen.values())[self.request - 1]
+            config = members[request.address]
+            target, how, for_s = f"{config.broker_name}/{config.node}", self.how, self.for_s
+            await trio.sleep(self.after_s)
+            await (
+                Outage(target=target, how=how, for_s=for_s)
+                if how in OUTAGES
+                else BadLink(source=request.sender, target=target, how=how, for_s=for_s)
+            ).perform(stage)
 
 
 @frozen(kw_only=True)
@@ -113,6 +163,9 @@ class BackUp(Action):
     group: str = "broker-a"
 
     async def perform(self, stage: Stage) -> None:
+        is_empty = all(message.broker != self.group for message in stage.history.messages.values())
+        if is_empty and stage.cluster.layout.nodes != stage.cluster.layout.founders:
+            return
         for leader in cast(list[Member], stage.cluster.servers(f"{self.group}/leader")):
             disk, directory = leader.machine.disk.copy(seed=0), str(leader.config.data_dir)
             try:
@@ -120,7 +173,7 @@ class BackUp(Action):
             except BackupError as error:
                 stage.log("op", f"the backup of {self.group} failed: {error}")
             else:
-                stage.kept[f"backup {self.group}"] = disk, trio.current_time()
+                stage.backups[self.group] = disk, trio.current_time()
 
 
 @frozen(kw_only=True)
@@ -132,12 +185,15 @@ class Restore(Action):
 
     async def perform(self, stage: Stage) -> None:
         cluster = stage.cluster
-        if f"backup {self.group}" not in stage.kept:
+        if self.group not in stage.backups:
             return
-        backup, taken_s = cast(tuple[FaultyFiles, float], stage.kept[f"backup {self.group}"])
+        backup, taken_s = stage.backups[self.group]
         servers, founders = cluster.servers(self.group), cluster.layout.founders
-        with stage.fault(f"restore of {self.group}") as fault, cluster.holding_down(servers):
-            fault.brokers, fault.loses_since_s = frozenset([self.group]), taken_s
+        with (
+            stage.fault(f"restore of {self.group}", servers) as fault,
+            cluster.holding_down(servers),
+        ):
+            fault.loses_since_s = taken_s
             await _end(servers)
             for member in cast(list[Member], servers):
                 cluster.empty(member, joins=member.config.node not in founders)
@@ -159,17 +215,18 @@ class LoseDisk(Action):
         cluster = stage.cluster
         servers = cluster.servers(f"{self.group}/{self.node}")
         health = await stage.run("health")
-        if not health.succeeded or "lost disk" in stage.kept:
+        if not health.succeeded or stage.emptied_member:
             return
         voters = {group["brokerName"]: group["votersReady"] for group in health.result["groups"]}
         if voters.get(self.group, 0) < 3 or any(
-            c.ended_s > health.began_s
-            for c in stage.history.commands
-            if c.name not in ("health", "topicRoute")
+            c.ended_s > health.began_s for c in stage.history.commands if c.name in MEMBER_COMMANDS
         ):
             return
-        stage.kept["lost disk"] = self
-        with stage.fault(f"loss of the disk of {self.node}"), cluster.holding_down(servers):
-            await _end(servers)
+        with (
+            stage.fault(f"loss of the disk of {self.node}", servers),
+            cluster.holding_down(servers),
+        ):
             for member in cast(list[Member], servers):
+                stage.emptied_member = member
+                await _end(servers)
                 cluster.empty(member, joins=True)

@@ -8,7 +8,18 @@ from enum import StrEnum
 from attrs import evolve, frozen
 
 from chaos.sim.search.model.deliveries import Delivery
-from chaos.sim.search.model.history import Command, History, Message, Run
+from chaos.sim.search.model.history import (
+    OPERATOR,
+    SETTLING_S,
+    Command,
+    Fault,
+    History,
+    Message,
+    Run,
+)
+
+RECOVERY_S = 8.0
+"""The time after a fault in which servers start, elect a leader and are found by their clients."""
 
 
 class Rule(StrEnum):
@@ -25,6 +36,10 @@ class Rule(StrEnum):
     ORDER = "order"
     OVERLAP = "overlap"
     SEND = "send"
+    COPY = "copy"
+    STORED_ORDER = "stored order"
+    MOVE = "move"
+    RESEND = "resend"
     COUNT = "count"
     JOBS = "jobs"
     LEFTOVER = "leftover"
@@ -32,6 +47,11 @@ class Rule(StrEnum):
     EMPTY = "empty"
     READY = "ready"
     QUEUES = "queues"
+    SETTINGS = "settings"
+    CLOSURE = "closure"
+    RETIREMENT = "retirement"
+    REFUSAL = "refusal"
+    MEMBERS = "members"
     RECOVERY = "recovery"
 
 
@@ -49,6 +69,8 @@ class Case:
     command: Command | None = None
     broker: str = ""
     before: object = None
+    states: frozenset[str] = frozenset()
+    """The states in which messages are left over."""
 
     def __str__(self) -> str:
         return f"{self.rule}: {self.text}"
@@ -98,6 +120,17 @@ class Case:
     def message(self) -> Message:
         return self.delivery.message
 
+    @property
+    def has_moved_key(self) -> bool:
+        """Whether its two messages may have been in different queues."""
+        one, other = self.message, (self.other or self.delivery).message
+        is_unknown = any(m.delay_s or m.is_transaction or m.is_idempotent for m in (one, other))
+        return is_unknown or (one.broker, one.queue_id) != (other.broker, other.queue_id)
+
+    @property
+    def is_in_two_broker_groups(self) -> bool:
+        return len(self.delivery.brokers) > 1 or self.before not in (None, self.broker)
+
     def commands(self, *names: str, since_s: float | None = None) -> Iterator[Command]:
         """Yield the commands that may have taken effect in the case's period, or since a time."""
         since_s = self.began_s if since_s is None else since_s
@@ -108,6 +141,37 @@ class Case:
     def has_command(self, *names: str, since_s: float | None = None) -> bool:
         return any(self.commands(*names, since_s=since_s))
 
-    def has_fault(self, *, before_s: float = 0.0) -> bool:
-        """Check whether a fault was active in the case's period, or shortly before it."""
-        return any(f.overlaps(self.began_s - before_s, self.ended_s) for f in self.history.faults)
+    def causes(self, *names: str, within_s: float = SETTLING_S) -> Iterator[Command]:
+        """Yield the commands that may have caused a change of its broker group or member."""
+        broker, _, node = self.broker.partition("/")
+        for command in self.commands(*names, since_s=self.began_s - within_s):
+            is_meant = command.option("-b") in ("", broker) and command.option("-m") in ("", node)
+            if is_meant and command.began_s != self.began_s:  # That one showed the earlier value.
+                yield command
+
+    @property
+    def routed_s(self) -> float:
+        """The time of the oldest route with which its messages may have been sent."""
+        sent_s = min(d.message.began_s for d in (self.delivery, self.other) if d)
+        routed_s = sent_s - self.history.route_age_s
+        # A fault can keep a change from the name servers, or them from a producer.
+        faults = (f for f in self.history.faults if f.overlaps(routed_s - RECOVERY_S, sent_s))
+        ages = (f.began_s - self.history.route_age_s for f in faults if not f.brokers)
+        return min([routed_s, *ages])
+
+    def faults(self, since_s: float | None = None) -> list[Fault]:
+        """Return the disturbances of the case's period, or since a time, that concern it.
+
+        A fault of another broker group or another client excuses nothing.
+        """
+        since_s = self.began_s if since_s is None else since_s
+        brokers = self.delivery.brokers | (self.other.brokers if self.other else set())
+        consumers = (consumer.name for consumer in self.delivery.consumers)
+        clients = {"", self.message.producer, OPERATOR * bool(self.command), *consumers}
+        return [
+            fault
+            for fault in self.history.disturbances()
+            if fault.overlaps(since_s - RECOVERY_S, self.ended_s)
+            and fault.client in clients
+            and not (fault.brokers and brokers and fault.brokers.isdisjoint(brokers))
+        ]

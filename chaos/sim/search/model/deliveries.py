@@ -41,7 +41,10 @@ class State(Enum):
 class Letter:
     """A dead letter, as the last list that had it showed it."""
 
+    broker: str
     stored_s: float
+    seen_dead_s: float
+    """When a list last showed it as not resent."""
     is_resent: bool
     is_listed: bool
     """Whether the newest list still has it."""
@@ -68,13 +71,22 @@ class Delivery:
             if command.name not in names:
                 continue
             topic, group = command.option("-t"), command.option("-g") or command.option("-d")
-            is_meant = topic in ("", self.message.topic) and group in ("", self.group)
+            is_meant = topic in ("", self.message.topic) and group in (
+                "",
+                self.group.partition("/")[0],
+            )
             if command.may_have_effect and is_meant:
                 yield command
 
     @cached_property
     def joined_s(self) -> float:
-        return min((consumer.joined_s for consumer in self.consumers), default=inf)
+        topic = self.message.topic
+        return min((self.history.subscribed_s(c, topic) for c in self.consumers), default=inf)
+
+    @cached_property
+    def brokers(self) -> set[str]:
+        """The broker groups that are known to have had it."""
+        return {self.message.broker, *(run.broker for run in self.runs)} - {""}
 
     def owed_since_s(self, at_s: float = inf) -> float:
         """Return when the message was last given to the group: by a send, a resend or a replay."""
@@ -108,7 +120,7 @@ class Delivery:
         if state == "scheduled" or not earlier:
             return state == "scheduled" and not earlier and self.message.due_s > until_s
         last = earlier[-1]
-        is_known = not (last.consumer.kind.pulls or last.consumer.kind.is_grpc)
+        is_known = last.consumer.kind.is_python_pop
         return (
             is_known
             and self.state(since_s) is self.state(until_s) is State.WAITING
@@ -176,26 +188,41 @@ def deliveries_in(history: History) -> list[Delivery]:
     deliveries = []
     for group, consumers in groups.items():
         runs = [run for run in history.runs if run.consumer in consumers]
-        candidates = messages
-        if (topic := consumers[0].topics[0]).startswith(DEAD_LETTERS):
-            dead = letters.get(topic.removeprefix(DEAD_LETTERS), {})
-            candidates = [
-                _as_dead_letter(by_name[name], topic, found[0].stored_s)
-                for name, found in dead.items()
-                if name in by_name
-            ]
-        for message in candidates:
+        topics = sorted({topic for consumer in consumers for topic in consumer.topics})
+        dead = [
+            _as_dead_letter(by_name[name], topic, found)
+            for topic in topics
+            for name, found in letters.get(topic.partition(DEAD_LETTERS)[2], {}).items()
+            if name in by_name
+        ]
+        for message in (*messages, *dead):
             readers = [consumer for consumer in consumers if message.topic in consumer.topics]
-            own_runs = [run for run in runs if run.message == message.name]
+            own_runs = [
+                run
+                for run in runs
+                if run.message == message.name and run.is_dead_letter == message.is_dead_letter
+            ]
             is_stored = message.outcome == "stored" or message.name in received
             if own_runs or (is_stored and any(reader.accepts(message) for reader in readers)):
                 own_letters = letters.get(group, {}).get(message.name, [])
+                if message.topic == DEAD_LETTERS + group:
+                    own_letters = []
                 deliveries.append(Delivery(history, group, message, readers, own_runs, own_letters))
     return deliveries
 
 
-def _as_dead_letter(message: Message, topic: str, stored_s: float) -> Message:
-    return evolve(message, topic=topic, key="", began_s=stored_s, ended_s=stored_s, delay_s=0)
+def _as_dead_letter(message: Message, topic: str, letters: list[Letter]) -> Message:
+    stored_s = letters[0].stored_s
+    return evolve(
+        message,
+        topic=topic,
+        key="",
+        copies=len(letters),
+        broker=letters[0].broker,
+        began_s=stored_s,
+        ended_s=stored_s,
+        delay_s=0,
+    )
 
 
 def _letters(history: History) -> dict[str, dict[str, list[Letter]]]:
@@ -207,7 +234,14 @@ def _letters(history: History) -> dict[str, dict[str, list[Letter]]]:
             known.update({key: evolve(letter, is_listed=False) for key, letter in known.items()})
             for row in command.result:
                 key = row["body"], row["brokerName"], row["offset"], row["storedTimestamp"]
-                known[key] = Letter(row["storedTimestamp"] / 1000 - EPOCH_S, row["resent"], True)
+                earlier_s = known[key].seen_dead_s if key in known else 0
+                known[key] = Letter(
+                    broker=row["brokerName"],
+                    stored_s=row["storedTimestamp"] / 1000 - EPOCH_S,
+                    seen_dead_s=earlier_s if row["resent"] else command.began_s,
+                    is_resent=row["resent"],
+                    is_listed=True,
+                )
     letters: dict[str, dict[str, list[Letter]]] = {}
     for group, known in seen.items():
         for (body, *_), letter in sorted(known.items(), key=lambda item: item[1].stored_s):

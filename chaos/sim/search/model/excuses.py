@@ -12,18 +12,27 @@ from math import inf
 
 from attrs import frozen
 
-from chaos.sim.search.model.cases import Case, Rule
-from chaos.sim.search.model.history import DEAD_LETTERS, EPOCH_S, PERIOD_S, PERIODIC_GROUP, Kind
+from chaos.sim.search.model.cases import RECOVERY_S, Case, Rule
+from chaos.sim.search.model.history import (
+    DEAD_LETTERS,
+    LITE_TOPIC,
+    MEMBER_COMMANDS,
+    MOVE_S,
+    PERIOD_S,
+    PERIODIC_GROUP,
+    SETTLING_S,
+    Kind,
+)
 
 SET_UP_S = 2.4
 """Until this time, commands only create the topics."""
-ROUTE_AGE_S = 35.0
-"""How long a client may use a route that has changed."""
 
 SKIPS = (Rule.LOSS, Rule.ORDER)
 """A message that the group skips is also overtaken."""
 REPEATS = (Rule.REPEAT, Rule.EARLY_RETRY, Rule.ATTEMPT)
 """A message that is delivered twice has two sequences of attempts."""
+COPIES = (*REPEATS, Rule.COPY, Rule.OVERLAP, Rule.DROPPED, Rule.PHANTOM)
+"""The second copy of a message also outlives a purge or a recall of the first."""
 
 UNDONE = tuple(rule for rule in Rule if rule not in (Rule.RECOVERY, Rule.LEFTOVER, Rule.DEAD_COUNT))
 """A loss of writes can break any rule, except those about the end of a run."""
@@ -33,10 +42,6 @@ QUEUE_COMMANDS = (
     *("wipeWritePerm", "addWritePerm", "retireBrokerGroup", "removeBrokerGroup"),
 )
 _KEYS_MOVE = re.compile("Changing the queues of|keys (also )?move ")
-MEMBER_COMMANDS = (
-    *("transferLeader", "addMember", "removeMember", "replaceMember", "site switch"),
-    *("machine add", "machine remove", "machine replace", "machine balance", "site promote"),
-)
 
 
 @frozen
@@ -78,19 +83,26 @@ def skipped_by_a_reset(case: Case) -> object:
     """by resetting or copying the group's offsets"""
     since_s = max(case.began_s, case.message.due_s)
     return case.has_command("skipAccumulatedMessage", "cloneGroupOffset", since_s=since_s) or any(
-        int(reset.option("-s")) / 1000 - EPOCH_S >= case.message.due_s - 1
+        reset.time_s >= case.message.due_s - 1
         for reset in case.commands("resetOffsetByTime", since_s=since_s)
     )
 
 
-@excuse(*REPEATS, Rule.DROPPED, Rule.DEATH, Rule.OVERLAP, page="guide/operations/topics-and-groups")
+@excuse(
+    *REPEATS,
+    Rule.DROPPED,
+    Rule.DEATH,
+    Rule.OVERLAP,
+    Rule.JOBS,
+    page="guide/operations/topics-and-groups",
+)
 def replayed(case: Case) -> object:
     """To process messages again, reset the group's offsets"""
     if case.rule is Rule.OVERLAP and case.runs[0].consumer.kind.is_ordered:
         return False
     message = case.message
     return case.has_command("cloneGroupOffset", since_s=message.began_s) or any(
-        int(reset.option("-s")) / 1000 - EPOCH_S <= message.ended_s + message.delay_s + 1
+        reset.time_s <= message.ended_s + message.delay_s + 1
         or message.is_transaction
         or message.topic == PERIODIC_GROUP
         for reset in case.commands("resetOffsetByTime", since_s=message.began_s)
@@ -106,14 +118,13 @@ def cancelled(case: Case) -> object:
     )
 
 
-@excuse(Rule.EARLY, Rule.EARLY_RETRY, Rule.REPEAT, Rule.JOBS, page="guide/operations/jobs")
+@excuse(
+    Rule.PHANTOM, Rule.EARLY, Rule.EARLY_RETRY, Rule.REPEAT, Rule.JOBS, page="guide/operations/jobs"
+)
 def run_by_hand(case: Case) -> object:
     """`runJob` delivers a retrying or scheduled message immediately"""
     names = (case.message.name, "a tick" if case.message.topic == PERIODIC_GROUP else None)
-    return any(
-        c.name == "runJob" and (c.job in names or case.rule is Rule.JOBS)
-        for c in case.history.commands
-    )
+    return any(c.name == "runJob" and c.job in names for c in case.history.commands)
 
 
 @excuse(Rule.LOSS, page="guide/operations/jobs")
@@ -128,7 +139,9 @@ def discarded(case: Case) -> object:
     )
 
 
-@excuse(*REPEATS, Rule.DROPPED, Rule.FILTER, page="guide/features/retries")
+@excuse(
+    *REPEATS, Rule.DROPPED, Rule.FILTER, Rule.COPY, Rule.STORED_ORDER, page="guide/features/retries"
+)
 def resent(case: Case) -> object:
     """Only this consumer group receives the messages again, with their retry count reset"""
     delivery, is_dead_letter = case.delivery, case.message.topic.startswith(DEAD_LETTERS)
@@ -140,7 +153,7 @@ def resent(case: Case) -> object:
         command.name == "resendDeadLetters"
         and command.began_s <= case.ended_s
         and (
-            command.option("--to")
+            command.option("--to") == case.message.topic
             or is_dead_letter
             or (
                 command.option("-g") == delivery.group
@@ -152,11 +165,10 @@ def resent(case: Case) -> object:
     )
 
 
-@excuse(*SKIPS, Rule.REPEAT, page="guide/operations/topics-and-groups")
+@excuse(*SKIPS, Rule.OVERLAP, page="guide/operations/topics-and-groups")
 def topic_deleted(case: Case) -> object:
     """Deleting a topic removes its messages"""
-    is_forgotten = case.rule is not Rule.REPEAT or case.message.is_idempotent
-    return is_forgotten and case.has_command("deleteTopic", since_s=case.message.began_s)
+    return case.has_command("deleteTopic", since_s=case.message.began_s)
 
 
 @excuse(
@@ -165,10 +177,14 @@ def topic_deleted(case: Case) -> object:
     Rule.DROPPED,
     Rule.DEATH,
     Rule.COUNT,
+    Rule.JOBS,
+    Rule.OVERLAP,
     page="guide/operations/topics-and-groups",
 )
 def group_forgotten(case: Case) -> object:
     """the command also removes the subscriptions, offsets, retries, dead letters and in-flight"""
+    if case.rule is Rule.OVERLAP and case.runs[0].consumer.kind.is_ordered:
+        return False
     source = case.message.topic.removeprefix(DEAD_LETTERS)
     for command in case.history.commands:
         drops = command.name == "unsubscribeGroup" or command.option("-r") == "true"
@@ -185,10 +201,14 @@ def group_forgotten(case: Case) -> object:
     return False
 
 
-@excuse(*SKIPS, page="guide/operations/topics-and-groups")
+@excuse(*SKIPS, Rule.LEFTOVER, page="guide/operations/topics-and-groups")
 def read_queues_removed(case: Case) -> object:
     """If you reduce `readQueueNums`, the messages in the removed queues are not delivered"""
-    changes = case.commands("updateTopic", "import", since_s=case.message.began_s - ROUTE_AGE_S)
+    if case.rule is Rule.LEFTOVER:
+        commands = (c for c in case.history.commands if c.name in ("updateTopic", "import"))
+        is_blocked = case.states == {"blocked"}
+        return is_blocked and any(command.began_s > SET_UP_S for command in commands)
+    changes = case.commands("updateTopic", "import", since_s=case.routed_s)
     return any(
         int(command.option("-r") or 1) <= case.message.queue_id and command.began_s > SET_UP_S
         for command in changes
@@ -200,35 +220,41 @@ def read_queues_removed(case: Case) -> object:
 def queue_left_before_it_was_owed(case: Case) -> object:
     """A consumer group that subscribes afterwards starts at the end of these queues"""
     delivery = case.delivery
-    since_s = delivery.owed_since_s()
+    since_s = max((reset.began_s for reset in delivery.commands("resetOffsetByTime")), default=0)
     if any(delivery.commands("unsubscribeGroup", "deleteSubGroup", "cloneGroupOffset")):
         since_s = inf
-    readers = {c.group for c in case.history.consumers if case.message.topic in c.topics}
-    if case.rule is Rule.ORDER or len(readers) > 1:
-        since_s = max(since_s, delivery.joined_s)
+    readers = [c for c in case.history.consumers if case.message.topic in c.topics]
     return any(
-        command.began_s < since_s and case.history.effect_until_s(command) > case.message.began_s
+        case.history.effect_until_s(command) > case.message.began_s
+        and any(reader.began_s < command.ended_s for reader in readers)
+        and (command.began_s < since_s or command.began_s < delivery.joined_s)
         for command in delivery.commands("resizeTopic", "retireBrokerGroup")
-        if since_s > case.message.began_s
     )
 
 
-@excuse(Rule.ORDER, Rule.OVERLAP, Rule.REPEAT, page="guide/operations/topics-and-groups")
+@excuse(Rule.ORDER, Rule.OVERLAP, Rule.MOVE, Rule.RESEND, page="guide/operations/topics-and-groups")
 def keys_moved_with_a_warning(case: Case) -> object:
     """The `dledger` commands and the console warn about such a change"""
-    since_s = min(d.message.began_s for d in (case.delivery, case.other) if d) - ROUTE_AGE_S
-    if case.rule is Rule.REPEAT:
-        return case.message.is_idempotent and case.has_command(*QUEUE_COMMANDS, since_s=since_s)
-    if case.message.topic == PERIODIC_GROUP:
-        return False
-    return any(
-        command.name == "removeBrokerGroup"  # The keys move back when the group returns.
-        or (
-            command.name != "resizeTopic"
-            and _KEYS_MOVE.search(command.warnings)
-            and case.history.effect_until_s(command) >= since_s
+    changes = case.commands(*QUEUE_COMMANDS, since_s=case.routed_s)
+    return (case.has_moved_key or case.rule is Rule.RESEND) and (
+        case.has_command("removeBrokerGroup", since_s=0)  # The keys move back if the group returns.
+        or any(
+            case.rule is Rule.MOVE  # These two move keys, but must keep their order.
+            if command.name in ("resizeTopic", "deleteTopic")
+            else _KEYS_MOVE.search(command.warnings)
+            for command in changes
         )
-        for command in case.commands(*QUEUE_COMMANDS, since_s=0)
+    )
+
+
+@excuse(*COPIES, Rule.STORED_ORDER, page="guide/features/deduplication")
+def repeated_across_a_change(case: Case) -> object:
+    """a send that is repeated across that change can be stored twice"""
+    is_repeated = case.message.is_idempotent or case.is_in_two_broker_groups
+    return (
+        is_repeated
+        and (case.rule is not Rule.OVERLAP or case.other is case.delivery)
+        and case.has_command(*QUEUE_COMMANDS, since_s=case.routed_s)
     )
 
 
@@ -237,11 +263,12 @@ def changed_by_a_command(case: Case) -> object:
     """A command with `-c` changes every group of the cluster"""
     if case.rule is Rule.SEND:
         return case.message.producer != "probe" and (
-            case.has_command(*QUEUE_COMMANDS, since_s=max(SET_UP_S, case.began_s - ROUTE_AGE_S))
+            case.has_command(*QUEUE_COMMANDS, since_s=max(SET_UP_S, case.routed_s))
             or case.has_command("wipeWritePerm", "updateTopicPerm", "retireBrokerGroup", since_s=0)
             or any(not c.succeeded for c in case.commands("resizeTopic", "deleteTopic", since_s=0))
+            or (case.message.topic == LITE_TOPIC and case.has_command("deleteTopic", since_s=0))
         )
-    since_s = case.began_s - (60 if case.has_fault(before_s=10) else 3)
+    since_s = case.began_s - (60 if case.faults() else SETTLING_S)
     return any(
         command.option("-b") in ("", case.broker)
         and (command.name == "removeBrokerGroup" or case.history.effect_until_s(command) >= since_s)
@@ -252,7 +279,7 @@ def changed_by_a_command(case: Case) -> object:
 @excuse(Rule.QUEUES, page="guide/operations/topics-and-groups")
 def created_by_a_send(case: Case) -> object:
     """By default, a topic is created by its first message"""
-    return case.before is None and any(
+    return not case.before and any(
         command.name == "topicRoute"
         and command.option("-t") == case.message.topic
         and not command.succeeded
@@ -274,7 +301,7 @@ def changed_since_the_preview(case: Case) -> object:
         or (command.name == "retireBrokerGroup" and "was not removed" in command.warnings)
         or any(
             other not in (command, command.preview)
-            and other.name not in ("topicRoute", "consumerProgress", "deadLetters", "jobs")
+            and not other.is_query
             and case.began_s <= case.history.effect_until_s(other) + 3
             and other.began_s <= case.ended_s
             for other in case.history.commands
@@ -282,7 +309,101 @@ def changed_since_the_preview(case: Case) -> object:
     )
 
 
+@excuse(Rule.SETTINGS, page="guide/operations/topics-and-groups")
+def settings_changed(case: Case) -> object:
+    """An existing topic or group is updated."""
+    return any(case.causes("updateSubGroup", "deleteSubGroup", "repairDefinitions", "import"))
+
+
+@excuse(Rule.CLOSURE, Rule.RETIREMENT, page="guide/operations/several-groups")
+def closed_or_reopened(case: Case) -> object:
+    """To stop producers from using a group for a while, close it, and reopen it later"""
+    closures = ("wipeWritePerm", "addWritePerm") if case.rule is Rule.CLOSURE else ()
+    return any(case.causes("retireBrokerGroup", *closures))
+
+
+@excuse(Rule.MEMBERS, page="guide/operations/members")
+def members_changed(case: Case) -> object:
+    """the membership is stored in the group's log, and you change it while the group is running"""
+    if case.before is None:
+        return True  # A new broker group needs no command.
+    names = {*MEMBER_COMMANDS, "retireBrokerGroup", "removeBrokerGroup"}
+    names -= {"replaceMember", "transferLeader"}
+    # A new member changes its role whenever it has caught up, unless it is to stay a learner.
+    within_s = MOVE_S if case.before in ("voter", "standby") else inf
+    return any(
+        "--learner" not in command.words or case.before != "learner"
+        for command in case.causes(*names, within_s=within_s)
+    )
+
+
+@excuse(Rule.MOVE, Rule.ORDER, Rule.OVERLAP, page="reference/definitions")
+def keys_of_an_empty_topic_moved(case: Case) -> object:
+    """unless the topic stores no messages"""
+    if not case.has_moved_key:
+        return False
+    messages = [m for m in case.history.messages.values() if m.topic == case.message.topic]
+    stored_s = min((m.ended_s + m.delay_s for m in messages if m.outcome == "stored"), default=0)
+    changes = case.commands(*QUEUE_COMMANDS, since_s=max(SET_UP_S, case.routed_s))
+    return any(case.history.is_trimmed or change.began_s < stored_s for change in changes)
+
+
+@excuse(
+    Rule.COUNT,
+    Rule.JOBS,
+    Rule.EMPTY,
+    Rule.DROPPED,
+    Rule.RETIREMENT,
+    page="guide/operations/several-groups",
+)
+def broker_group_given_up(case: Case) -> object:
+    """For a group that is lost for good, run"""
+    removals = case.commands("removeBrokerGroup", since_s=0)
+    return any(
+        removal.option("-b") in (*case.delivery.brokers, case.broker) for removal in removals
+    )
+
+
+@excuse(Rule.REFUSAL, page="reference/consuming")
+def resent_without_a_topic(case: Case) -> object:
+    """Resending it is refused while its broker group lacks the original topic"""
+    topics = {topic for consumer in case.delivery.consumers for topic in consumer.topics}
+    return any(
+        (command.option("-t") or DEAD_LETTERS + command.option("-g")) in topics
+        for command in case.history.commands
+        if command.may_have_effect
+        and (command.name == "deleteTopic" or command.option("-r") == "true")
+    )
+
+
+@excuse(Rule.OVERLAP, page="reference/consuming")
+def resent_beside_a_push_consumer(case: Case) -> object:
+    """a resent dead letter can run beside a message with the same key that a push consumer is"""
+    return any(run.consumer.kind.pulls for run in case.runs) and any(
+        delivery and delivery.was_given_up(run.began_s)
+        for delivery, run in zip((case.delivery, case.other), case.runs, strict=True)
+    )
+
+
 # ---- choices of applications
+
+
+@excuse(*SKIPS, page="guide/features/retention")
+def trimmed_without_a_reader(case: Case) -> object:
+    """still apply to [lite topics](lite-topics.md), and to topics that no group reads"""
+    delivery = case.delivery
+    return case.history.is_trimmed and (
+        case.message.began_s < delivery.joined_s
+        or any(c.kind.is_lite or c.kind is Kind.BROADCAST for c in delivery.consumers)
+        or any(delivery.commands("unsubscribeGroup", "deleteSubGroup"))
+        or (any(delivery.commands("resetOffsetByTime")) and delivery.may_have_ended(inf))
+    )
+
+
+@excuse(Rule.LOSS, page="reference/consuming")
+def own_dead_letter_given_up(case: Case) -> object:
+    """the existing dead letter stays and no copy is stored"""
+    return case.message.topic == DEAD_LETTERS + case.delivery.group and case.delivery.was_given_up()
 
 
 @excuse(*SKIPS, page="guide/features/delays")
@@ -299,7 +420,9 @@ def skipped_by_another_filter(case: Case) -> object:
         if not consumer.accepts(message) and consumer.overlaps(message.began_s, case.ended_s):
             seen_s = max(consumer.began_s, message.began_s)
             is_in_force = any(
-                other.accepts(message) and other.shares_tags and other.joined_s + 2 < seen_s
+                other.accepts(message)
+                and other.shares_tags
+                and case.history.subscribed_s(other, message.topic) + 2 < seen_s
                 for other in consumers
             )
             if not (consumer.shares_tags and is_in_force):
@@ -337,6 +460,12 @@ def missed_by_a_broadcast(case: Case) -> object:
     )
 
 
+@excuse(Rule.DROPPED, page="guide/operations/topics-and-groups")
+def purged_before_a_broadcast(case: Case) -> object:
+    """They store their own offsets"""
+    return "purgeQueue" in case.text and case.delivery.consumers[0].kind is Kind.BROADCAST
+
+
 @excuse(*REPEATS, Rule.DEATH, Rule.OVERLAP, page="guide/features/pop")
 def lease_exceeded(case: Case) -> object:
     """If a consumer takes longer than the invisible time, another consumer may"""
@@ -357,7 +486,8 @@ def kind_of_consumer_changed(case: Case) -> object:
         return not all(consumer.kind.is_ordered for consumer in consumers)
     for one, other in combinations(consumers, 2):
         are_mixed = one.kind.pulls != other.kind.pulls
-        if are_mixed and one.overlaps(other.began_s, other.ended_s):
+        share_no_locks = {one.kind, other.kind} == {Kind.PUSH, Kind.ORDERED_PUSH}
+        if (are_mixed or share_no_locks) and one.overlaps(other.began_s, other.ended_s):
             return True
         is_ordered = one.kind.is_ordered or other.kind.is_ordered
         if is_ordered and (are_mixed or (case.rule is Rule.ATTEMPT and one.kind != other.kind)):
@@ -373,7 +503,10 @@ def queue_handed_over(case: Case) -> object:
         return False
     return any(
         run.consumer.kind.pulls
-        and any(other.consumer is not run.consumer for other in runs)
+        and any(
+            c is not run.consumer and c.overlaps(run.began_s, case.ended_s)
+            for c in case.delivery.consumers
+        )
         and (
             run.ended_s - run.began_s > 9
             or (run.consumer.kind.is_ordered and run.outcome == "retry")
@@ -390,9 +523,11 @@ def retry_of_a_push_consumer(case: Case) -> object:
     )
 
 
-@excuse(*REPEATS, Rule.DEATH, Rule.FILTER, Rule.EARLY, page="reference/consuming")
+@excuse(*REPEATS, Rule.DEATH, Rule.FILTER, Rule.OVERLAP, page="reference/consuming")
 def dead_letter_consumed(case: Case) -> object:
     """For unordered push consumers, the dead letter's retry count continues"""
+    if case.message.copies > 1 or case.rule is Rule.OVERLAP:
+        return case.message.copies > 1
     return case.message.topic.startswith(DEAD_LETTERS) and (
         case.rule is Rule.REPEAT or any(c.kind.pulls for c in case.delivery.consumers)
     )
@@ -401,16 +536,15 @@ def dead_letter_consumed(case: Case) -> object:
 @excuse(*SKIPS, page="reference/worker")
 def timer_dropped(case: Case) -> object:
     """Its tick may be skipped, as may those of the following 40 s."""
-    names = (
-        "purgeQueue",
-        "cancelJob",
-        "skipAccumulatedMessage",
-        "resetOffsetByTime",
-        "deleteTopic",
-    )
-    return case.message.topic == PERIODIC_GROUP and case.has_command(
-        *names, since_s=case.message.began_s - 40 - PERIOD_S
-    )
+    if case.message.topic != PERIODIC_GROUP:
+        return False
+    # Only a running worker replaces the timer.
+    tick_s, needed_s = case.message.began_s, 40 + PERIOD_S
+    ends = [(worker, min(worker.ended_s, tick_s)) for worker in case.delivery.consumers]
+    since_s = max((s - needed_s for worker, s in ends if worker.joined_s < s - needed_s), default=0)
+    names = ("purgeQueue", "cancelJob", "skipAccumulatedMessage", "resetOffsetByTime")
+    losses = (fault.loses_since_s < inf for fault in case.faults(since_s))
+    return any(losses) or case.has_command(*names, since_s=since_s)
 
 
 @excuse(Rule.STALL, page="guide/operations/topics-and-groups")
@@ -418,8 +552,8 @@ def route_not_refreshed(case: Case) -> object:
     """Running consumers see the new queues within 30 s"""
     sends = (m for m in case.history.messages.values() if m.topic == case.message.topic)
     created_s = min((message.began_s for message in sends), default=case.message.began_s)
-    return case.ended_s < created_s + ROUTE_AGE_S or case.has_command(
-        *QUEUE_COMMANDS, since_s=case.began_s - ROUTE_AGE_S
+    return case.ended_s < created_s + case.history.route_age_s or case.has_command(
+        *QUEUE_COMMANDS, since_s=case.began_s - case.history.route_age_s
     )
 
 
@@ -449,7 +583,12 @@ def blocked_by_another_tag(case: Case) -> object:
 def periodic_job_never_started(case: Case) -> object:
     """provided that this worker still runs"""
     return case.message.topic == PERIODIC_GROUP and all(
-        any(fault.overlaps(worker.ended_s - 10, worker.ended_s) for fault in case.history.faults)
+        (
+            any(
+                fault.overlaps(worker.ended_s - 10, worker.ended_s) for fault in case.history.faults
+            )
+            or case.has_command("wipeWritePerm", since_s=0)
+        )
         and not any(run.consumer is worker for run in case.history.runs)
         for worker in case.delivery.consumers
         if worker.joined_s < case.message.began_s
@@ -459,7 +598,7 @@ def periodic_job_never_started(case: Case) -> object:
 @excuse(Rule.STALL, page="reference/consuming")
 def lease_or_lock_left_behind(case: Case) -> object:
     """After 60 s, another consumer can acquire the lock."""
-    return case.has_fault(before_s=60) or any(
+    return case.faults(case.began_s - 60) or any(
         (consumer.was_killed or consumer.kind.is_grpc)
         and case.began_s - 60 < consumer.ended_s < case.ended_s
         for consumer in case.history.consumers
@@ -472,8 +611,12 @@ def consumer_killed(case: Case) -> object:
     """A consumer receives a message again if its offset was not committed."""
     return any(
         (consumer.was_killed or run.outcome == "interrupted")
-        and consumer.ended_s <= case.ended_s
-        and (consumer.kind.pulls or consumer.kind.is_grpc or consumer.ended_s < run.ended_s + 1)
+        and case.history.leaves_s(consumer) <= case.ended_s
+        and (
+            consumer.kind.pulls
+            or consumer.kind.is_grpc
+            or case.history.leaves_s(consumer) < run.ended_s + 1
+        )
         for run in case.delivery.runs
         for consumer in [run.consumer]
     ) or any(
@@ -482,19 +625,54 @@ def consumer_killed(case: Case) -> object:
     )
 
 
-@excuse(*REPEATS, Rule.DEATH, Rule.SEND, Rule.READY, Rule.JOBS, page="reference/guarantees")
+@excuse(Rule.SEND, page="guide/operations/several-groups")
+def sent_during_an_outage(case: Case) -> object:
+    """sends of that group's keys wait or fail"""
+    message, faults = case.message, case.faults(case.ended_s - 5)
+    may_move = not (message.key or message.is_idempotent or message.is_transaction)
+    if may_move and case.ended_s - case.began_s > 9 and all(fault.brokers for fault in faults):
+        sends = (m for m in case.history.messages.values() if m.topic == message.topic)
+        hosts = {m.broker for m in sends if m.broker and m.ended_s < case.began_s}
+        if hosts.difference(*(fault.brokers for fault in case.faults())):
+            return False
+    return message.producer != "probe" and faults
+
+
+@excuse(Rule.COPY, *REPEATS, Rule.OVERLAP, page="guide/features/deduplication")
+def retried_in_another_group(case: Case) -> object:
+    """The retry goes to another broker group."""
+    message = case.message
+    faults = case.history.disturbances()
+    return (
+        case.is_in_two_broker_groups
+        and not (message.key or message.is_idempotent)
+        and any(fault.overlaps(message.began_s - RECOVERY_S, message.ended_s) for fault in faults)
+    )
+
+
+@excuse(Rule.COPY, Rule.PHANTOM, *REPEATS, page="reference/sending")
+def original_trimmed_before_the_retry(case: Case) -> object:
+    """Repeated sends after the original has been recalled or has expired"""
+    message = case.message
+    is_retried = message.ended_s - message.began_s > 2 and not message.is_transaction
+    return case.history.is_trimmed and is_retried and not message.is_idempotent
+
+
+@excuse(*REPEATS, Rule.DEATH, Rule.JOBS, page="reference/guarantees")
 def response_lost(case: Case) -> object:
     """Messages are delivered **at least once**."""
-    if case.rule is Rule.SEND and case.message.producer == "probe":
-        return False
     if case.rule is Rule.DEATH and case.delivery.failures() + 8 < case.delivery.attempts_allowed[0]:
         return False
-    before_s = case.began_s - case.message.began_s + ROUTE_AGE_S
-    return case.has_fault(before_s=before_s) or (
-        case.rule is not Rule.READY
-        and any(
-            c.name in MEMBER_COMMANDS and c.began_s <= case.ended_s for c in case.history.commands
-        )
+    return case.faults()
+
+
+@excuse(Rule.READY, page="reference/command-line")
+def cluster_changed_since_the_preview(case: Case) -> object:
+    """A group is missing if it is not registered, does not respond, has no leader"""
+    return any(
+        fault.began_s > case.began_s - 3 or fault.ended_s < case.ended_s or fault.client
+        for fault in case.faults()
+        if case.command and fault.began_s != case.command.began_s
     )
 
 
@@ -503,7 +681,7 @@ def lease_lost_in_an_outage(case: Case) -> object:
     """An outage of the brokers that outlasts the invisible time also causes a redelivery"""
     consumer = case.runs[0].consumer
     if not consumer.kind.is_ordered:
-        return case.has_fault(before_s=case.began_s - case.message.began_s)
+        return case.faults(case.message.began_s)
     lease_s = 30 if consumer.kind.pulls else consumer.lease_s
     return any(
         fault.began_s < case.ended_s - lease_s / 2 and fault.ended_s > case.began_s - lease_s
@@ -514,38 +692,22 @@ def lease_lost_in_an_outage(case: Case) -> object:
 @excuse(*UNDONE, page="reference/guarantees")
 def writes_lost(case: Case) -> object:
     """can lose acknowledged writes. So can the"""
-    message = case.message
-    if case.rule is Rule.SEND:
-        return False
-    return any(
-        fault.began_s <= case.ended_s
-        and case.broker in ("", *fault.brokers)
-        and (
-            case.rule not in SKIPS
-            or (
-                (message.broker in ("", *fault.brokers) or case.delivery.letters)
-                and message.began_s <= fault.ended_s
-                and (message.ended_s >= fault.loses_since_s - 1 or case.delivery.letters)
-            )
-        )
-        for fault in case.history.faults
-        if fault.brokers
-    )
-
-
-@excuse(*UNDONE, page="guide/operations/standby")
-def site_promoted(case: Case) -> object:
-    """Everything that `west` had not received is undone."""
-    history, message = case.history, case.message
-    since_s = min((fault.began_s for fault in history.faults), default=inf)
-    return any(
-        command.name == "site promote"
-        and command.may_have_effect
-        and command.began_s <= case.ended_s
-        and case.rule is not Rule.SEND
-        and (case.rule not in SKIPS or message.ended_s >= min(since_s, command.began_s) - 2)
-        for command in history.commands
-    )
+    message, delivery = case.message, case.delivery
+    for loss in (fault for fault in case.faults(0) if fault.loses_since_s < inf):
+        since_s = loss.loses_since_s - 1
+        changes = case.commands("updateSubGroup", *QUEUE_COMMANDS, since_s=since_s)
+        if case.rule is not Rule.LOSS and any(c.began_s < loss.ended_s for c in changes):
+            return True  # Nobody repeats the lost change.
+        if case.rule in SKIPS:
+            is_lost = message.ended_s >= since_s or delivery.letters
+            if is_lost and message.began_s <= loss.ended_s:
+                return True
+        elif (
+            case.rule is not Rule.SEND
+            and message.began_s <= loss.ended_s + case.history.route_age_s
+        ):
+            return True
+    return False
 
 
 EXCUSES = tuple(_excuses)
@@ -562,14 +724,19 @@ AVOIDED = (
         "All consumers in a group must subscribe to the same topics",
     ),
     (
-        "Broadcasting and clustering consumers share a group.",
-        "guide/operations/topics-and-groups",
-        "Give broadcasting consumers a group of their own.",
-    ),
-    (
-        "A group consumes its own dead letters.",
+        "Push or gRPC consumers read their own group's dead letters.",
         "reference/consuming",
         "Other consumers store a copy and receive it again, so give them a separate group.",
+    ),
+    (
+        "A backup without messages is restored on only some of a broker group's machines.",
+        "reference/membership",
+        "An empty group gets the name of a lost one if it runs at all the client addresses",
+    ),
+    (
+        "A handler that uses the group's retry policy fails a message more than three times.",
+        "guide/features/retries",
+        "after 10 s, 30 s, 1 min and so on up to 2 h",
     ),
     (
         "A member of a restored broker group returns with its old data.",

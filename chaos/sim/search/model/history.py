@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 import json
+from collections.abc import Iterator
 from enum import StrEnum
+from functools import cached_property
 from math import inf
 from typing import Any, Literal
 
@@ -16,6 +18,20 @@ PERIODIC_GROUP = "periodic-report"
 """The topic and the consumer group of the periodic job."""
 PERIOD_S = 10
 DEAD_LETTERS = "%DLQ%"
+LITE_TOPIC = "Sessions"
+"""The parent topic of the lite topics, which are named after the keys."""
+LITE_GROUP = "gateway"
+OPERATOR = "operator"
+SETTLING_S = 0.5
+"""The time in which a change reaches the name servers."""
+MOVE_S = 40.0
+"""How long a move of a member or a leader may continue after its command."""
+
+MEMBER_COMMANDS = (
+    *("transferLeader", "addMember", "removeMember", "replaceMember"),
+    *("machine add", "machine remove", "machine replace", "machine balance", "machine cancel"),
+    *("site switch", "site promote", "site rejoin"),
+)
 
 
 class Kind(StrEnum):
@@ -26,6 +42,7 @@ class Kind(StrEnum):
     ORDERED_POP = "ordered-pop"
     KEYED_POP = "keyed-pop"
     LITE = "lite"
+    EXCLUSIVE = "exclusive-lite"
     GRPC = "grpc"
     ORDERED_GRPC = "ordered-grpc"
     WORKER = "worker"
@@ -39,7 +56,15 @@ class Kind(StrEnum):
     @property
     def separates_keys(self) -> bool:
         """Whether a failing message blocks only its own key, and not its whole queue."""
-        return self in (Kind.KEYED_POP, Kind.LITE, Kind.ORDERED_WORKER)
+        return self.is_lite or self in (Kind.KEYED_POP, Kind.ORDERED_WORKER)
+
+    @property
+    def is_lite(self) -> bool:
+        return self in (Kind.LITE, Kind.EXCLUSIVE)
+
+    @property
+    def is_python_pop(self) -> bool:
+        return not (self.pulls or self.is_grpc)
 
     @property
     def pulls(self) -> bool:
@@ -78,8 +103,28 @@ class Message(Span):
     """Whether it was sent twice with one idempotency key."""
     outcome: Literal["stored", "refused", "unknown", "rolled back"] = "unknown"
     recall: Literal["", "succeeded", "unknown"] = ""
+    copies: int = 1
+    """How often a dead-letter topic has it."""
     broker: str = ""
     queue_id: int = -1
+
+    @property
+    def is_dead_letter(self) -> bool:
+        return self.topic.startswith(DEAD_LETTERS)
+
+    @property
+    def is_withdrawn(self) -> bool:
+        return self.outcome in ("refused", "rolled back") or self.recall == "succeeded"
+
+    def precedes(self, other: Message) -> bool:
+        """Check whether the manual promises that it is stored before another message."""
+        is_concurrent = self.producer == other.producer and other.outcome == "stored"
+        is_concurrent &= not self.is_idempotent  # Its first call may have failed.
+        return (
+            (self.topic, self.key, self.outcome) == (other.topic, other.key or None, "stored")
+            and not any(m.delay_s or m.is_transaction for m in (self, other))
+            and (self.began_s if is_concurrent else self.ended_s) < other.began_s
+        )
 
     @property
     def due_s(self) -> float:
@@ -100,9 +145,11 @@ class Consumer(Span):
     uses_sql: bool
     attempts: int
     """The consumer's own limit, or 0."""
+    concurrency: int
     lease_s: float
     joined_s: float = inf
     """When the call that subscribes it returned."""
+    stopping_s: float = inf
     was_killed: bool = False
 
     def accepts(self, message: Message) -> bool:
@@ -111,7 +158,7 @@ class Consumer(Span):
     @property
     def shares_tags(self) -> bool:
         """Whether it leaves the messages with other tags for the group's other consumers."""
-        return not (self.kind.pulls or self.kind.is_grpc or self.uses_sql)
+        return self.kind.is_python_pop and not self.uses_sql
 
 
 @define(eq=False, kw_only=True)
@@ -120,6 +167,9 @@ class Run(Span):
 
     consumer: Consumer
     message: str
+    is_dead_letter: bool
+    """Whether the consumer received it from a dead-letter topic."""
+    broker: str
     attempt: int
     outcome: Literal["ack", "retry", "reject", "release", "interrupted"] = "interrupted"
     retry_after_s: float = 0.0
@@ -141,7 +191,7 @@ class Command(Span):
     preview: Command | None = None
     """The dry run that directly preceded it."""
 
-    @property
+    @cached_property
     def name(self) -> str:
         """The name without `admin`, such as `purgeQueue`, `import` or `site promote`."""
         first = self.words[0]
@@ -149,8 +199,30 @@ class Command(Span):
             return " ".join(self.words[:2])
         return self.words[1] if first == "admin" else first
 
+    @property
+    def is_observation(self) -> bool:
+        """Whether it is one of the queries that every story repeats for the model."""
+        return self.name in ("topicRoute", "getConsumerConfig", "clusterList", "printMsg")
+
+    @property
+    def is_query(self) -> bool:
+        names = (
+            "consumerProgress",
+            "deadLetters",
+            "jobs",
+            "locateMessage",
+            "health",
+            "site status",
+        )
+        return self.is_observation or self.name in names or "--dry-run" in self.words
+
     def option(self, flag: str) -> str:
         return self.words[self.words.index(flag) + 1] if flag in self.words else ""
+
+    @property
+    def time_s(self) -> float:
+        """The time to which it resets offsets. Any form but milliseconds counts as the start."""
+        return int(text) / 1000 - EPOCH_S if (text := self.option("-s")).isdigit() else -inf
 
     @property
     def succeeded(self) -> bool:
@@ -160,10 +232,12 @@ class Command(Span):
     def may_have_effect(self) -> bool:
         """False if it was refused. A command that first pauses or closes something is not."""
         is_refused = self.exit_code in (1, 2) and "--route-wait" not in self.words
+        is_refused &= not (self.words[0] == "site" and self.output.count("brokerName") > 1)
+        is_refused &= self.name != "deleteTopic"  # It still removes a stale route.
         return not is_refused and "--dry-run" not in self.words
 
     # Any: the JSON document of any command.
-    @property
+    @cached_property
     def result(self) -> Any:
         return json.loads(self.output)
 
@@ -177,12 +251,18 @@ class Fault(Span):
 
     kind: str
     brokers: frozenset[str] = frozenset()
-    """The broker groups that have lost the writes since `loses_since_s`."""
+    """The broker groups that it disturbs. If there are none, it disturbs all."""
+    client: str = ""
+    """If this is set, it disturbs no other client."""
     loses_since_s: float = inf
+    """The writes since this time may be lost."""
 
 
 @define(eq=False)
 class History:
+    is_trimmed: bool
+    route_age_s: float
+    """How long a client may use a route that has changed."""
     messages: dict[str, Message] = field(factory=dict)
     consumers: list[Consumer] = field(factory=list)
     runs: list[Run] = field(factory=list)
@@ -190,12 +270,92 @@ class History:
     faults: list[Fault] = field(factory=list)
     ending_s: float = inf
     """When the last step had been taken, and the faults were healed."""
+    calm_s: float = inf
+    """When the consumers had first finished all their work after that."""
     final_reports: list[Command] = field(factory=list)
     """The newest run of each command with which the ending inspects the cluster."""
 
-    def is_disturbed(self, span: Span, *, after_s: float) -> bool:
-        """Check whether a fault was active during a span, or at most `after_s` before it."""
-        return any(fault.overlaps(span.began_s - after_s, span.ended_s) for fault in self.faults)
+    def leaves_s(self, consumer: Consumer) -> float:
+        """Return when a consumer starts to stop, or may be evicted."""
+        rivals = (
+            other.began_s
+            for other in self.consumers
+            if other.kind is consumer.kind is Kind.EXCLUSIVE
+            and other is not consumer
+            and other.joined_s > consumer.began_s
+        )
+        return min(consumer.stopping_s, consumer.ended_s, *rivals)
+
+    def subscribed_s(self, consumer: Consumer, topic: str) -> float:
+        """Return when a consumer had surely reached a broker, which needs an existing topic."""
+        sends = [m for m in self.messages.values() if m.topic == topic and m.broker]
+        names = {message.name for message in sends}
+        times = [
+            run.began_s
+            for run in self.runs
+            if run.consumer is consumer and (len(consumer.topics) == 1 or run.message in names)
+        ]
+        routes = [
+            c
+            for c in self.results("topicRoute", "updateTopic")
+            if c.succeeded and c.option("-t") == topic
+        ]
+        created_s = min((span.ended_s for span in (*sends, *routes)), default=inf)
+        is_cut_off = any(
+            fault.overlaps(consumer.began_s - 3, consumer.joined_s)
+            and fault.client in ("", consumer.name)
+            and not (fault.kind.startswith("kill") and fault.kind.endswith("majority"))
+            for fault in self.faults
+        )
+        if created_s < consumer.began_s and not (is_cut_off or consumer.kind.is_grpc):
+            times.append(consumer.joined_s)
+        return min(times, default=inf)
+
+    def results(self, *names: str) -> list[Command]:
+        return [c for c in self.commands if c.name in names and c.exit_code == 0]
+
+    def disturbances(self) -> Iterator[Fault]:
+        """Yield the faults, and the commands that change leaders."""
+        yield from self.faults
+        for command in self.commands:
+            if command.name not in MEMBER_COMMANDS or not command.may_have_effect:
+                continue
+            fault = Fault(
+                kind=command.name,
+                brokers=frozenset(command.option("-b").split()),
+                began_s=command.began_s,
+                ended_s=self.effect_until_s(command) + MOVE_S * (command.words[0] == "machine"),
+            )
+            if command.name == "site promote":  # The other site may serve until the faults end.
+                spans = [
+                    f
+                    for f in (*self.faults, fault)
+                    if f.overlaps(fault.began_s - 10, fault.ended_s)
+                ]
+                fault.loses_since_s = min(span.began_s for span in spans)
+                fault.ended_s = max(span.ended_s for span in spans) + self.route_age_s
+            yield fault
+
+    def completed_s(self, command: Command) -> float:
+        """Return when a command had surely taken effect.
+
+        A deletion that missed a broker group has done so if the topic could be created again.
+        """
+        if command.succeeded:
+            return command.ended_s
+        if (command.name, command.exit_code) != ("deleteTopic", 3) or not command.output:
+            return inf
+        creations = (
+            later.ended_s
+            for later in self.commands
+            if (later.name, later.option("-t")) == ("updateTopic", command.option("-t"))
+            and later.began_s > command.ended_s
+            and later.may_have_effect
+            and later.output
+            and later.result["created"]
+            and command.result["brokers"]
+        )
+        return min(creations, default=inf)
 
     def effect_until_s(self, command: Command) -> float:
         """Return until when a command may change something. One that succeeded has finished."""

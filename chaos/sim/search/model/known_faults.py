@@ -6,10 +6,11 @@ Invariant: Each has a story of the same name in `tests/sim/known_faults`, which 
 from __future__ import annotations
 
 from collections.abc import Callable
+from math import inf
 
-from chaos.sim.search.model.cases import Case, Rule
-from chaos.sim.search.model.excuses import Excuse
-from chaos.sim.search.model.history import DEAD_LETTERS
+from chaos.sim.search.model.cases import RECOVERY_S, Case, Rule
+from chaos.sim.search.model.excuses import SKIPS, Excuse
+from chaos.sim.search.model.history import PERIODIC_GROUP, Kind
 
 _faults: list[Excuse] = []
 
@@ -18,11 +19,94 @@ def fault(*rules: Rule) -> Callable[[Callable[[Case], object]], None]:
     return lambda applies: _faults.append(Excuse(rules, applies))
 
 
-@fault(Rule.ATTEMPT)
-def grpc_continues_the_attempts_of_a_dead_letter(case: Case) -> object:
-    """The first delivery has the dead letter's own count, and the second has attempt 2."""
-    is_grpc = any(run.consumer.kind.is_grpc for run in case.runs)
-    return is_grpc and case.message.topic.startswith(DEAD_LETTERS)
+@fault(Rule.STALL)
+def push_consumers_with_different_routes_leave_a_queue_unread(case: Case) -> object:
+    """Each divides the queues of its own route, which changes when another broker group fails."""
+    consumers = [c for c in case.delivery.consumers if c.overlaps(case.began_s, case.ended_s)]
+    changes_s = (at_s for f in case.history.faults for at_s in (f.began_s, f.ended_s))
+    return sum(consumer.kind.pulls for consumer in consumers) > 1 and any(
+        0 < case.ended_s - at_s < case.history.route_age_s + 20 for at_s in changes_s
+    )
+
+
+@fault(*SKIPS)
+def tag_in_force_is_unknown_to_a_later_broker_group(case: Case) -> object:
+    """Only running consumers carry the tags, so another consumer skips an absent one's messages."""
+    history, message, consumers = case.history, case.message, case.delivery.consumers
+    owners = [c for c in consumers if c.accepts(message) and c.began_s < message.due_s]
+    if not owners or all(consumer.accepts(message) for consumer in consumers):
+        return False
+    left_s = max(owner.ended_s for owner in owners)
+    was_down = any(
+        fault.began_s < owners[0].joined_s + 1 and left_s < fault.ended_s + RECOVERY_S
+        for fault in case.faults(0)
+    )
+    return was_down or any(
+        message.broker not in route.output
+        for route in history.results("topicRoute")
+        if route.option("-t") == message.topic
+        and left_s - history.route_age_s < route.began_s < message.began_s
+        and not any(fault.overlaps(route.began_s - 3, route.ended_s) for fault in history.faults)
+    )
+
+
+@fault(Rule.MOVE, Rule.ORDER, Rule.OVERLAP)
+def keys_move_while_a_send_creates_their_topic(case: Case) -> object:
+    """The producer chooses from the broker groups that it knows, or from a deleted topic's list."""
+    since_s = case.routed_s
+    faults = [fault for fault in case.history.faults if fault.overlaps(since_s, case.ended_s)]
+    was_absent = any(
+        route.name == "topicRoute"
+        and route.option("-t") == case.message.topic
+        and not route.succeeded
+        and route.overlaps(since_s, case.ended_s)
+        for route in case.history.commands
+    )
+    return case.has_moved_key and (
+        (was_absent and faults) or case.has_command("deleteTopic", since_s=since_s)
+    )
+
+
+@fault(Rule.LOSS, Rule.LEFTOVER, Rule.STALL)
+def push_retry_queue_is_assigned_to_a_pop_consumer(case: Case) -> object:
+    """The pop consumer never reads that queue, and the leader leaves it to the push consumers."""
+    consumers = [c for c in case.delivery.consumers if c.kind is not Kind.BROADCAST]
+    modes = {c.kind.pulls for c in consumers if c.ended_s >= case.ended_s}
+    runs = case.history.runs if case.command else case.delivery.runs
+    failures = (run for run in runs if run.consumer in consumers and run.outcome != "ack")
+    has_push_retry = any(run.consumer.kind.pulls for run in failures)
+    return len(modes) > 1 and has_push_retry and case.states <= {"ready"}
+
+
+@fault(Rule.ORDER)
+def first_ticks_of_a_new_job_are_enqueued_out_of_order(case: Case) -> object:
+    """After an outage, each worker catches up from its own start, and the youngest may be first."""
+    workers = case.delivery.consumers
+    first_run_s = min((r.began_s for r in case.history.runs if r.consumer in workers), default=inf)
+    return case.message.topic == PERIODIC_GROUP and any(
+        case.message.began_s < worker.joined_s and worker.began_s < first_run_s
+        for worker in workers
+    )
+
+
+@fault(Rule.MEMBERS)
+def an_interrupted_replacement_leaves_the_member_removed(case: Case) -> object:
+    """The tool removes the member and then adds it, and a repeated command does not know it."""
+    return any(
+        not command.succeeded and f"{command.option('-b')}/{command.option('-m')}" == case.broker
+        for command in case.commands("replaceMember")
+    )
+
+
+@fault(Rule.LEFTOVER)
+def push_consumer_does_not_commit_a_deleted_offset_again(case: Case) -> object:
+    """A new leader that does not know the consumers yet deletes their offsets without a reset."""
+    return any(consumer.kind.pulls for consumer in case.delivery.consumers) and any(
+        fault.overlaps(deletion.began_s - 30, case.history.effect_until_s(deletion))
+        for deletion in case.commands("deleteSubGroup", "unsubscribeGroup", since_s=0)
+        for fault in case.history.disturbances()
+        if case.states == {"inFlight"}
+    )
 
 
 KNOWN_FAULTS = tuple(_faults)

@@ -4,15 +4,16 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Iterator
-from itertools import combinations, groupby, pairwise
+from itertools import combinations, groupby, pairwise, permutations, product
 from math import inf
 
-from attrs import define, field
+from attrs import define, evolve, field
 
 from chaos.sim.search.model.cases import Case, Rule
 from chaos.sim.search.model.deliveries import Delivery, State, deliveries_in
 from chaos.sim.search.model.excuses import EXCUSES, Excuse
-from chaos.sim.search.model.history import PERIODIC_GROUP, Command, History, Run
+from chaos.sim.search.model.history import PERIODIC_GROUP, Command, Consumer, History, Message
+from chaos.sim.search.model.reports import controlled_things, ready_sites
 
 CLOCK_ERROR_S = 0.1
 STALL_S = 10.0
@@ -43,35 +44,49 @@ class Model:
             *self.keys_keep_their_order(),
             *self.runs_do_not_overlap(),
             *self.sends_succeed(),
+            *self.messages_are_stored_once_and_in_order(),
+            *self.topics_have_only_their_messages(),
+            *self.keys_stay_in_their_queues(),
+            *self.resent_messages_follow_their_keys(),
             *self.counts_are_true(),
+            *self.located_messages_are_unfinished(),
+            *self.ready_sites_can_be_promoted(),
             *self.waiting_jobs_are_shown(),
             *self.only_dead_letters_remain(),
             *self.empty_groups_hold_nothing(),
             *self.previews_are_true(),
-            *self.queues_change_only_by_command(),
+            *self.things_change_only_by_command(),
             *self.the_cluster_recovers(),
         )
-        return sorted((c for c in cases if not self._is_excused(c)), key=lambda c: c.ended_s)
+        verdicts = [(case, self._excuse_for(case)) for case in cases]
+        self.excused = Counter(excuse.name for _, excuse in verdicts if excuse)
+        return sorted((case for case, excuse in verdicts if not excuse), key=lambda c: c.ended_s)
 
-    def _is_excused(self, case: Case, *, counts: bool = True) -> bool:
-        for excuse in self.excuses:
-            if case.rule in excuse.rules and excuse.applies(case):
-                self.excused[excuse.name] += counts
-                return True
-        return False
+    def _excuse_for(self, case: Case) -> Excuse | None:
+        return next((e for e in self.excuses if case.rule in e.rules and e.applies(case)), None)
 
-    def _surely_owed(self, command: Command) -> Iterator[Delivery]:
-        """Yield what was unfinished throughout a command, in the consumer group that it names."""
+    def _surely_owed(self, command: Command, rule: Rule) -> Iterator[Delivery]:
+        """Yield what was unfinished throughout a command, and what it has no excuse to omit."""
         for delivery in self.deliveries:
             message = delivery.message
-            is_stored = message.outcome == "stored" and message.ended_s < command.began_s
-            is_read = (
-                command.option("-g") in ("", delivery.group) and delivery.joined_s < command.began_s
-            )
-            if is_stored and is_read and not delivery.may_have_ended(command.ended_s):
-                loss = Case.of(Rule.LOSS, delivery, "", message.began_s, command.ended_s)
-                if message.topic != PERIODIC_GROUP and not self._is_excused(loss, counts=False):
+            if (
+                command.option("-g") in ("", delivery.group)
+                and command.option("-t") in ("", message.topic)
+                and message.topic != PERIODIC_GROUP
+                and message.outcome == "stored"
+                and not delivery.may_have_ended(command.ended_s)
+                and max(message.ended_s, delivery.joined_s) < command.began_s
+            ):
+                omission = Case.of(rule, delivery, "", message.began_s, command.ended_s)
+                if not (
+                    self._may_be_dropped(delivery, command.ended_s) or self._excuse_for(omission)
+                ):
                     yield delivery
+
+    def _may_be_dropped(self, delivery: Delivery, at_s: float) -> bool:
+        return bool(
+            self._excuse_for(Case.of(Rule.LOSS, delivery, "", delivery.message.began_s, at_s))
+        )
 
     # ---- messages
 
@@ -83,38 +98,47 @@ class Model:
                 yield Case.of(Rule.LOSS, delivery, text, delivery.owed_since_s(), inf)
 
     def idle_consumers_get_ready_messages(self) -> Iterator[Case]:
-        """A message that waits for nothing runs soon, if its group has nothing else to do."""
+        """A message that waits for nothing runs soon, if a consumer has nothing else to do."""
         for delivery in self.deliveries:
-            for run, ready_s in delivery.ready_times():
-                able = [c for c in delivery.consumers if c.accepts(delivery.message)]
-                able = [c for c in (*able, run.consumer) if c.ended_s >= run.began_s]
-                since_s = max(ready_s, min(consumer.joined_s for consumer in able))
-                for began_s, ended_s in sorted(self._busy_periods(delivery, run)):
-                    if since_s + STALL_S < began_s <= run.began_s:
-                        text = f"waited from {since_s:.1f} s until {began_s:.1f} s"
-                        yield Case.of(Rule.STALL, delivery, text, since_s, began_s)
+            able = [c for c in delivery.consumers if c.accepts(delivery.message)]
+            for (run, ready_s), consumer in product(delivery.ready_times(), able):
+                since_s = max(ready_s, consumer.joined_s)
+                until_s = min(run.began_s, self.history.leaves_s(consumer))
+                if since_s + STALL_S > until_s:
+                    continue
+                busy = sorted(self._busy_periods(delivery, consumer, since_s, until_s))
+                for began_s, ended_s in (*busy, (until_s, until_s)):
+                    if since_s + STALL_S < (began_s := min(began_s, until_s)):
+                        text = f"waited for {consumer.name} from {since_s:.1f} to {began_s:.1f} s"
+                        if not self._may_be_dropped(delivery, began_s):
+                            yield Case.of(Rule.STALL, delivery, text, since_s, began_s)
                     since_s = max(since_s, ended_s)
 
-    def _busy_periods(self, delivery: Delivery, run: Run) -> Iterator[tuple[float, float]]:
-        """Yield the group's runs, each with its retry delay if that blocks the given run."""
+    def _busy_periods(
+        self, delivery: Delivery, consumer: Consumer, since_s: float, until_s: float
+    ) -> Iterator[tuple[float, float]]:
+        """Yield the runs and the retry delays that may keep a message from a consumer."""
+        kinds = {c.kind for c in delivery.consumers if c.overlaps(since_s, until_s)}
+        shares_work = all(kind.is_python_pop and not kind.is_lite for kind in kinds)
         for other in (other for other in self.deliveries if other.group == delivery.group):
-            kind, is_same_key = run.consumer.kind, other.message.key == delivery.message.key
-            blocks = kind.is_ordered and (is_same_key or not kind.separates_keys)
-            for earlier in other.runs:
-                delay_s = (earlier.retry_after_s or 60) * (blocks and earlier.outcome == "retry")
-                yield earlier.began_s, earlier.ended_s + delay_s
+            is_same_key = other.message.key == delivery.message.key
+            blocks = any(k.is_ordered and (is_same_key or not k.separates_keys) for k in kinds)
+            for run in other.runs:
+                if blocks or run.consumer is consumer or not shares_work or len(kinds) > 1:
+                    delay_s = (run.retry_after_s or 60) * (blocks and run.outcome == "retry")
+                    yield run.began_s, run.ended_s + delay_s
 
     def only_owed_messages_run(self) -> Iterator[Case]:
         """A message runs only if it was stored, is due, and matches the consumer's filter."""
         for delivery in self.deliveries:
             message = delivery.message
             for run in delivery.runs[:1]:
-                if message.outcome in ("refused", "rolled back") or message.recall == "succeeded":
+                if message.is_withdrawn:
                     rule, text = (
                         Rule.PHANTOM,
                         "ran although it was refused, rolled back or recalled",
                     )
-                elif run.began_s < message.due_s - CLOCK_ERROR_S:
+                elif run.began_s < message.due_s - CLOCK_ERROR_S and not message.is_dead_letter:
                     rule, text = Rule.EARLY, "ran before it was due"
                 elif not run.consumer.accepts(message) or run.consumer not in delivery.consumers:
                     rule, text = (
@@ -133,9 +157,9 @@ class Model:
                 drops_scheduled = command.name != "purgeQueue" or "--scheduled" in command.words
                 stored_s = message.ended_s + (0 if drops_scheduled else message.delay_s + 1)
                 is_meant = command.job in ("", message.name) and message.producer
-                if command.succeeded and is_meant and stored_s < command.began_s:
+                if is_meant and stored_s < command.began_s:
                     for run in delivery.runs:
-                        if run.consumer.began_s > command.ended_s:
+                        if run.consumer.began_s > self.history.completed_s(command):
                             text = f"ran after {command}"
                             yield Case.of(
                                 Rule.DROPPED, delivery, text, command.began_s, run.began_s
@@ -190,12 +214,9 @@ class Model:
     def keys_keep_their_order(self) -> Iterator[Case]:
         """In an ordered group, a message starts only when its key's earlier ones have ended."""
         for deliveries in self._by_key():
-            plain = [d for d in deliveries if not (d.message.delay_s or d.message.is_transaction)]
-            for first, second in combinations(sorted(plain, key=lambda d: d.message.began_s), 2):
+            for first, second in permutations(deliveries, 2):
                 a, b = first.message, second.message
-                is_concurrent = a.producer == b.producer and b.outcome == "stored"
-                is_earlier = a.outcome == "stored" and (a.ended_s <= b.began_s or is_concurrent)
-                for at_s in (run.began_s for run in second.runs[:1] if is_earlier):
+                for at_s in (run.began_s for run in second.runs[:1] if a.precedes(b)):
                     if first.is_ordered(at_s) and not first.may_have_ended(at_s):
                         text = f"was overtaken by {b.name}"
                         yield Case.of(Rule.ORDER, first, text, a.began_s, at_s, other=second)
@@ -213,31 +234,105 @@ class Model:
 
     # ---- producers and tools
 
+    def _about_sends(self, rule: Rule, text: str, first: Message, last: Message) -> Case:
+        one, other = (Delivery(self.history, "", message, [], [], []) for message in (first, last))
+        return Case.of(rule, one, text, first.began_s, max(first.ended_s, last.ended_s), other)
+
+    def _printed_topics(self) -> list[Command]:
+        topics = {message.topic for message in self.history.messages.values()}
+        return [c for c in self.history.results("printMsg") if c.option("-t") in topics]
+
     def sends_succeed(self) -> Iterator[Case]:
         for message in self.history.messages.values():
             if message.outcome in ("refused", "unknown") and message.ended_s < inf:
-                delivery = Delivery(self.history, "", message, [], [], [])
-                yield Case.of(Rule.SEND, delivery, "was not sent", message.began_s, message.ended_s)
+                yield self._about_sends(Rule.SEND, "was not sent", message, message)
 
-    def _results(self, name: str) -> list[Command]:
-        return [c for c in self.history.commands if c.name == name and c.succeeded]
+    def messages_are_stored_once_and_in_order(self) -> Iterator[Case]:
+        """A topic has one copy of each message, and a queue has each key in order."""
+        for command in self._printed_topics():
+            rows = sorted(command.result, key=lambda row: row["offset"])
+            stored = [
+                (self.history.messages[r["body"]], (r["brokerName"], r["queueId"])) for r in rows
+            ]
+            for (first, queue), (second, other_queue) in combinations(stored, 2):
+                if first is second:
+                    case = self._about_sends(Rule.COPY, "was stored twice", first, first)
+                    yield evolve(
+                        case, ended_s=command.ended_s, before=queue[0], broker=other_queue[0]
+                    )
+                elif queue == other_queue and second.precedes(first):
+                    text = f"was stored after {first.name}"
+                    case = self._about_sends(Rule.STORED_ORDER, text, second, first)
+                    yield evolve(case, ended_s=command.ended_s)
+
+    def topics_have_only_their_messages(self) -> Iterator[Case]:
+        """A topic has no message that was refused, rolled back, recalled or deleted."""
+        for command in self._printed_topics():
+            for message in (self.history.messages[row["body"]] for row in command.result):
+                case = self._about_sends(Rule.PHANTOM, "is in its topic", message, message)
+                case = evolve(case, ended_s=command.ended_s)
+                if message.is_withdrawn:
+                    yield evolve(
+                        case, text=f"{case.text}, but was refused, rolled back or recalled"
+                    )
+                for deletion in case.commands("deleteTopic"):
+                    is_complete = self.history.completed_s(deletion) < command.began_s
+                    if is_complete and message.broker and message.ended_s < deletion.began_s:
+                        yield evolve(case, rule=Rule.DROPPED, text=f"{case.text} after {deletion}")
+
+    def keys_stay_in_their_queues(self) -> Iterator[Case]:
+        last: dict[tuple[str, str], Message] = {}
+        for message in self.history.messages.values():
+            if message.key and message.broker and not (message.delay_s or message.is_transaction):
+                earlier = last.get((message.topic, message.key), message)
+                last[message.topic, message.key] = message
+                if (earlier.broker, earlier.queue_id) != (message.broker, message.queue_id):
+                    text = f"and {message.name} have the same key, but different queues"
+                    yield self._about_sends(Rule.MOVE, text, earlier, message)
+
+    def resent_messages_follow_their_keys(self) -> Iterator[Case]:
+        """An ordered pop consumer gets a resent dead letter from the broker group of its key."""
+        for deliveries in self._by_key():
+            runs = [(r, d) for d in deliveries for r in d.runs if r.began_s > self.history.calm_s]
+            for (run, resent), (other, new) in permutations(runs, 2):
+                is_ordered = all(c.kind.is_ordered and not c.kind.pulls for c in resent.consumers)
+                is_new = new.message.producer and new.message.began_s > self.history.calm_s
+                if is_ordered and resent.letters and is_new and run.broker != other.broker:
+                    text = f"is in {other.broker}, but {run.message} was resent to {run.broker}"
+                    yield Case.of(Rule.RESEND, new, text, self.history.calm_s, run.began_s)
 
     def counts_are_true(self) -> Iterator[Case]:
         """The counts omit no unfinished message."""
-        for command in self._results("consumerProgress"):
-            states = command.result[0]["states"] or {}
-            owed = [delivery.message.name for delivery in self._surely_owed(command)]
-            if (count := sum(states.get(state, 0) for state in UNFINISHED)) < len(owed):
+        for command in self.history.results("consumerProgress", "purgeQueue"):
+            if command.name == "consumerProgress":
+                count = sum((command.result[0]["states"] or {}).get(s, 0) for s in UNFINISHED)
+            elif {"--dry-run", "--scheduled"} <= {*command.words}:
+                count = sum(command.result["counts"].values())
+            else:
+                continue
+            owed = [delivery.message.name for delivery in self._surely_owed(command, Rule.COUNT)]
+            if count < len(owed):
                 text = f"{command} counted {count} messages, but {', '.join(owed)} were unfinished"
                 yield Case.about(Rule.COUNT, self.history, command, text)
 
+    def located_messages_are_unfinished(self) -> Iterator[Case]:
+        """A message that a group is owed is not shown as finished or dead."""
+        for command in self.history.results("locateMessage"):
+            rows = [row for message in command.result for row in message["groups"]]
+            for delivery in self._surely_owed(command, Rule.COUNT):
+                states = {row["state"] for row in rows if row["group"] == delivery.group}
+                is_meant = self.history.messages.get(command.words[2]) is delivery.message
+                if is_meant and states and states <= {"finished", "dead"}:
+                    text = f"{command} shows {delivery} as {min(states)}"
+                    yield Case.about(Rule.COUNT, self.history, command, text)
+
     def waiting_jobs_are_shown(self) -> Iterator[Case]:
         """A delayed message, or the retry of a pop consumer, is listed and counted."""
-        for command in (*self._results("jobs"), *self._results("consumerProgress")):
+        for command in self.history.results("jobs", "consumerProgress"):
             for state in ("retrying", "scheduled"):
                 waiting = {
                     delivery.message.name
-                    for delivery in self._surely_owed(command)
+                    for delivery in self._surely_owed(command, Rule.JOBS)
                     if delivery.waits(state, command.began_s - 1, command.ended_s + 1)
                 }
                 if command.name == "consumerProgress":
@@ -269,21 +364,25 @@ class Model:
                 if row[state]
             }
             if left and group != PERIODIC_GROUP:
-                yield Case.about(
-                    Rule.LEFTOVER, self.history, command, f"{command} still has {left}"
-                )
+                case = Case.about(Rule.LEFTOVER, self.history, command, f"{command} has {left}")
+                yield evolve(case, states=frozenset(state for _topic, state in left))
             dead = sum(not row["resent"] for row in lists[group].result) if group in lists else None
             if dead not in (None, states.get("dead", 0)):
                 text = f"{command} counts {states.get('dead')} dead letters instead of {dead}"
                 yield Case.about(Rule.DEAD_COUNT, self.history, command, text)
 
     def empty_groups_hold_nothing(self) -> Iterator[Case]:
-        """A broker group that is called empty has no message that any consumer group is owed."""
-        for command in self._results("retireBrokerGroup"):
-            if command.result["state"] in ("empty", "removed") and not command.result["left"]:
-                for delivery in self._surely_owed(command):
+        """A broker group that is called empty has no unfinished message and no dead letter."""
+        for command in self.history.results("retireBrokerGroup"):
+            if not command.result["left"] and "--reopen" not in command.words:
+                for delivery in self._surely_owed(command, Rule.EMPTY):
                     if delivery.message.broker == command.option("-b"):
                         text = f"was unfinished when {command} found nothing left"
+                        yield Case.of(Rule.EMPTY, delivery, text, 0, command.ended_s)
+                for delivery, letter in ((d, x) for d in self.deliveries for x in d.letters):
+                    is_dead = letter.stored_s < command.began_s < letter.seen_dead_s
+                    if is_dead and letter.broker == command.option("-b"):
+                        text = f"was a dead letter when {command} found nothing left"
                         yield Case.of(Rule.EMPTY, delivery, text, 0, command.ended_s)
 
     def previews_are_true(self) -> Iterator[Case]:
@@ -293,30 +392,38 @@ class Model:
                 text = f"{command} failed after its dry run: {command.warnings.splitlines()[-1:]}"
                 yield Case.about(Rule.READY, self.history, command, text, command.preview.began_s)
 
-    def queues_change_only_by_command(self) -> Iterator[Case]:
-        """A topic's queues and permission in a broker group stay as they are."""
-        last: dict[tuple[str, str], tuple[Command, object]] = {}
+    def ready_sites_can_be_promoted(self) -> Iterator[Case]:
+        """If most members of a site are shown as ready, only a running leader prevents that."""
         for command in self.history.commands:
-            if command.name == "topicRoute" and command.exit_code in (0, 1):
-                rows = command.result["queueDatas"] if command.succeeded else ()
-                queues = {
-                    row["brokerName"]: (row["readQueueNums"], row["writeQueueNums"], row["perm"])
-                    for row in rows
-                }
-                for broker in ("broker-a", "broker-b", "broker-c"):
-                    if broker in queues or not self.history.is_disturbed(command, after_s=5):
-                        key, now = (command.option("-t"), broker), queues.get(broker)
-                        earlier, before = last.get(key, (command, now))
-                        last[key] = command, now
-                        if now != before:
-                            text = f"the queues of {key[0]} in {broker} became {now}, not {before}"
-                            case = Case.about(
-                                Rule.QUEUES, self.history, command, text, earlier.began_s
-                            )
-                            yield case.with_change(broker, before)
+            if command.name == "site promote" and command.exit_code == 1 and command.output:
+                errors = {row["brokerName"]: row.get("error") for row in command.result}
+                for report, broker in ready_sites(self.history, command):
+                    if errors.get(broker) and "dledger site switch" not in errors[broker]:
+                        text = f"{command} failed after {report}: {errors[broker]}"
+                        yield Case.about(Rule.READY, self.history, command, text, report.began_s)
+
+    def things_change_only_by_command(self) -> Iterator[Case]:
+        """Queues, permissions, settings, closures and members stay as a command has left them."""
+        last: dict[tuple[Rule, str, str], tuple[Command, object]] = {}
+        for command in sorted(self.history.commands, key=lambda command: command.ended_s):
+            for rule, broker, now in controlled_things(self.history, command):
+                key = rule, command.option("-t") or command.option("-g"), broker
+                earlier, before = last.get(key, (command, now))
+                last[key] = command, now
+                if now != before and earlier.ended_s < command.began_s:
+                    text = f"{command} shows {now} for {broker}, instead of {before}"
+                    case = Case.about(rule, self.history, command, text, earlier.began_s)
+                    yield case.with_change(broker, before)
 
     def the_cluster_recovers(self) -> Iterator[Case]:
         """When the faults have ended and the operator has finished, every tool works."""
+        for command in self.history.commands:
+            is_resend = (
+                command.name == "resendDeadLetters" and command.began_s >= self.history.calm_s
+            )
+            if is_resend and not command.succeeded:
+                text = f"{command} failed: {command.warnings}"
+                yield Case.about(Rule.REFUSAL, self.history, command, text)
         for command in self.history.final_reports:
             if command.exit_code != 0:
                 text = f"{command} still exits with {command.exit_code}: {command.warnings}"

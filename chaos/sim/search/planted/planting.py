@@ -31,8 +31,6 @@ class Bug:
 
     commit: str
     name: str
-    seed: int | None = None
-    """A seed whose story finds the bug, if one is known."""
     edits: tuple[Edit, ...] = field(repr=False)
 
 
