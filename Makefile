@@ -245,8 +245,12 @@ sim: $(READY)    ## Simulate clusters with injected faults. Options: SEED, RUNS,
 	$(if $(SEARCH),,$(BIN)/python -m chaos.sim.nodes --seed $(SEED) $(if $(ALL_PAIRS),--all-pairs) \
 		$(if $(WHOLE),$(SIM_LENGTH),--runs $(WHOLE_RUNS)))
 	$(if $(WHOLE)$(MUTANTS),,$(BIN)/python -m chaos.sim.search --seed $(SEED) --minutes $(MINUTES))
-	$(if $(MUTANTS),$(BIN)/python -m chaos.sim.mutants)
-	$(if $(MUTANTS),$(BIN)/python -m chaos.sim.nodes.delivery_mutants)
+	$(if $(and $(MUTANTS),$(SEARCH)),$(BIN)/python -m chaos.sim.search.planted --seed $(SEED))
+	$(if $(SEARCH),,$(if $(MUTANTS),$(BIN)/python -m chaos.sim.mutants))
+	$(if $(SEARCH),,$(if $(MUTANTS),$(BIN)/python -m chaos.sim.nodes.delivery_mutants))
+
+site-rules: $(READY)  ## suite: Every state of a small broker group with two sites
+	$(BIN)/python -m chaos.sim.sites
 
 SCENARIO ?= $(if $(CLIENTS),apache-clients,leader-kills)
 CHAOS = $(if $(TIMES),--times $(TIMES)) $(if $(NODES),--nodes $(NODES)) \

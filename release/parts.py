@@ -176,6 +176,7 @@ PARTS: Final = (
     _simulators("brokers", 35, "sim WHOLE=1 SEED=21 RUNS=20 ALL_PAIRS=1"),
     _simulators("tests", 20, "pytest-sim PYTEST_OPTIONS=--exhaustive").reading(Area.LOCAL_CLUSTERS),
     _simulators("search", 30, "sim SEARCH=1 MINUTES=30").reading(Area.LOCAL_CLUSTERS),
+    _simulators("site-rules", 3, "site-rules"),
     _simulators("raft-and-mutants", 10, "sim WHOLE_RUNS=1 MUTANTS=1"),
     _chaos("leader-kills", 0.7, "TIMES=3", "TIMES=2 ALL=1"),
     _chaos("cut-off", 0.7, "TIMES=2", "TIMES=2 ONE_WAY=1"),

@@ -45,7 +45,7 @@ def files():
         ("dledger_py/integrations/kombu/new.py", TESTS | DJANGO | {"celery"}),
         (
             "dledger_py/cluster/local.py",
-            ALL - {"simulators-brokers", "simulators-raft-and-mutants"},
+            ALL - {"simulators-brokers", "simulators-site-rules", "simulators-raft-and-mutants"},
         ),
         ("release/results.py", ALL),
         ("broker/app.py", ALL),
