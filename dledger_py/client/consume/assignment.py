@@ -228,8 +228,11 @@ class QueueAssignment:
                     tasks.start_soon(self._consumer.return_stragglers, reader)
         for reader in readers:
             reader.stop()
-        await self._commit(readers)
-        await self._release([reader.queue for reader in readers])
+        try:
+            await self._commit(readers)
+        finally:  # One queue's commit can use up the time, and a lock would then last for a minute.
+            with anyio.CancelScope(shield=self._locks is not None):
+                await self._release([reader.queue for reader in readers])
 
     async def _release(self, queues: Sequence[Queue]) -> None:
         if self._locks is not None:
