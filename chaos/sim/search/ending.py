@@ -21,6 +21,7 @@ from chaos.sim.search.model.history import (
     LITE_GROUP,
     LITE_TOPIC,
     MEMBER_COMMANDS,
+    NEW_PRODUCER,
     Command,
     Kind,
     Message,
@@ -231,13 +232,15 @@ def _existing_topics(stage: Stage) -> list[str]:
 
 async def _probe(stage: Stage, topic: str, key: str, deadline_s: float) -> None:
     """Send a message with this key. Only the last of the attempts has to succeed."""
-    client = await producer_named(stage, "p1")
+    # The first round tries a producer that saw the faults, and the second one the newest route.
+    producer = "p1" if stage.history.calm_s == inf else NEW_PRODUCER
+    client = await producer_named(stage, producer)
     while True:
         is_last = trio.current_time() > deadline_s - BOUND_S / 2
         message = Message(
             name=f"last-{topic}-{key}.{len(stage.history.messages)}",
             topic=topic,
-            producer="probe" if is_last else "p1",
+            producer="probe" if is_last else producer,
             key=key,
             tag="a",
             began_s=trio.current_time(),

@@ -232,11 +232,11 @@ def queue_left_before_it_was_owed(case: Case) -> object:
     )
 
 
-@excuse(Rule.ORDER, Rule.OVERLAP, Rule.MOVE, Rule.RESEND, page="guide/operations/topics-and-groups")
+@excuse(Rule.ORDER, Rule.OVERLAP, Rule.MOVE, page="guide/operations/topics-and-groups")
 def keys_moved_with_a_warning(case: Case) -> object:
     """The `dledger` commands and the console warn about such a change"""
     changes = case.commands(*QUEUE_COMMANDS, since_s=case.routed_s)
-    return (case.has_moved_key or case.rule is Rule.RESEND) and (
+    return case.has_moved_key and (
         case.has_command("removeBrokerGroup", since_s=0)  # The keys move back if the group returns.
         or any(
             case.rule is Rule.MOVE  # These two move keys, but must keep their order.

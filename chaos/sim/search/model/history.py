@@ -21,6 +21,8 @@ DEAD_LETTERS = "%DLQ%"
 LITE_TOPIC = "Sessions"
 """The parent topic of the lite topics, which are named after the keys."""
 LITE_GROUP = "gateway"
+NEW_PRODUCER = "newcomer"
+"""It starts after the last command, so its routes are current."""
 OPERATOR = "operator"
 SETTLING_S = 0.5
 """The time in which a change reaches the name servers."""

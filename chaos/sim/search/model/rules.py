@@ -12,7 +12,14 @@ from attrs import define, evolve, field
 from chaos.sim.search.model.cases import Case, Rule
 from chaos.sim.search.model.deliveries import Delivery, State, deliveries_in
 from chaos.sim.search.model.excuses import EXCUSES, Excuse
-from chaos.sim.search.model.history import PERIODIC_GROUP, Command, Consumer, History, Message
+from chaos.sim.search.model.history import (
+    NEW_PRODUCER,
+    PERIODIC_GROUP,
+    Command,
+    Consumer,
+    History,
+    Message,
+)
 from chaos.sim.search.model.reports import controlled_things, ready_sites
 
 CLOCK_ERROR_S = 0.1
@@ -46,6 +53,7 @@ class Model:
             *self.sends_succeed(),
             *self.messages_are_stored_once_and_in_order(),
             *self.topics_have_only_their_messages(),
+            *self.new_topics_have_no_old_messages(),
             *self.keys_stay_in_their_queues(),
             *self.resent_messages_follow_their_keys(),
             *self.counts_are_true(),
@@ -280,6 +288,26 @@ class Model:
                     if is_complete and message.broker and message.ended_s < deletion.began_s:
                         yield evolve(case, rule=Rule.DROPPED, text=f"{case.text} after {deletion}")
 
+    def new_topics_have_no_old_messages(self) -> Iterator[Case]:
+        """A deleted topic is not called new while a broker group still has its messages."""
+        for deletion in self.history.commands:
+            if deletion.succeeded or (created_s := self.history.completed_s(deletion)) == inf:
+                continue
+            for message in self.history.messages.values():
+                text = f"survived {deletion}, but its topic was created again"
+                case = evolve(
+                    self._about_sends(Rule.DROPPED, text, message, message), ended_s=created_s
+                )
+                deletions = list(case.commands("deleteTopic"))
+                missed = f"{message.broker} is not registered"
+                is_old = message.outcome == "stored" and message.ended_s < deletion.began_s
+                if (
+                    is_old
+                    and deletion in deletions
+                    and all(missed in d.warnings for d in deletions)
+                ):
+                    yield case
+
     def keys_stay_in_their_queues(self) -> Iterator[Case]:
         last: dict[tuple[str, str], Message] = {}
         for message in self.history.messages.values():
@@ -296,7 +324,7 @@ class Model:
             runs = [(r, d) for d in deliveries for r in d.runs if r.began_s > self.history.calm_s]
             for (run, resent), (other, new) in permutations(runs, 2):
                 is_ordered = all(c.kind.is_ordered and not c.kind.pulls for c in resent.consumers)
-                is_new = new.message.producer and new.message.began_s > self.history.calm_s
+                is_new = new.message.producer == NEW_PRODUCER
                 if is_ordered and resent.letters and is_new and run.broker != other.broker:
                     text = f"is in {other.broker}, but {run.message} was resent to {run.broker}"
                     yield Case.of(Rule.RESEND, new, text, self.history.calm_s, run.began_s)
