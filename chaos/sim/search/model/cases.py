@@ -69,6 +69,7 @@ class Case:
     command: Command | None = None
     broker: str = ""
     before: object = None
+    after: object = None
     states: frozenset[str] = frozenset()
     """The states in which messages are left over."""
 
@@ -109,8 +110,8 @@ class Case:
     def with_runs(self, *runs: Run) -> Case:
         return evolve(self, runs=runs)
 
-    def with_change(self, broker: str, before: object) -> Case:
-        return evolve(self, broker=broker, before=before)
+    def with_change(self, broker: str, before: object, after: object) -> Case:
+        return evolve(self, broker=broker, before=before, after=after)
 
     @property
     def history(self) -> History:

@@ -92,7 +92,7 @@ def first_ticks_of_a_new_job_are_enqueued_out_of_order(case: Case) -> object:
 @fault(Rule.MEMBERS)
 def an_interrupted_replacement_leaves_the_member_removed(case: Case) -> object:
     """The tool removes the member and then adds it, and a repeated command does not know it."""
-    return any(
+    return case.after is None and any(
         not command.succeeded and f"{command.option('-b')}/{command.option('-m')}" == case.broker
         for command in case.commands("replaceMember")
     )

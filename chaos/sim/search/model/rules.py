@@ -441,7 +441,7 @@ class Model:
                 if now != before and earlier.ended_s < command.began_s:
                     text = f"{command} shows {now} for {broker}, instead of {before}"
                     case = Case.about(rule, self.history, command, text, earlier.began_s)
-                    yield case.with_change(broker, before)
+                    yield case.with_change(broker, before, now)
 
     def the_cluster_recovers(self) -> Iterator[Case]:
         """When the faults have ended and the operator has finished, every tool works."""
