@@ -19,11 +19,11 @@ Raft core. The model imitates elections, replication, who connects to whom, stat
 announcement of a promotion, the discovery of a removal, and the requests of the other commands.
 
 Abstractions:
-- A log has only configurations. A change commits on the whole side at once, without a joint entry,
-  and a member catches up at once. Only a promotion's entry is ever uncommitted, no commit index is
-  lost, and an election does not raise the term.
+- A log has only configurations. A change commits on the whole side immediately, without a joint
+  entry, and a member catches up immediately. Only a promotion's entry is ever uncommitted, no
+  commit index is lost, and an election does not raise the term.
 - A side has one schedule: the most recent log sends its hellos first, and leads. After each stage,
-  members forget their hellos and reconnect. Before a promotion, nobody leads.
+  members forget their hellos and reconnect. Before a promotion, there is no leader.
 - Names within a site are interchangeable. They also break ties, so only one outcome of a tie is
   explored for each state.
 - Directories with the same name have the same address, so a side has at most one of them.

@@ -51,7 +51,7 @@ def updated(side: Iterable[Member], *changed: Member) -> Side:
 
 @cache
 def connected(side: Side) -> Side:
-    """Exchange hellos, and then terms with the voters, until nobody learns anything."""
+    """Exchange hellos, and then terms with the voters, until no member changes."""
     for sender in sorted(side, key=recency, reverse=True):
         for receiver in side:
             if sender.log is not receiver.log and (after := informed(receiver, sender)):
