@@ -99,7 +99,6 @@ class Consume(Action):
                 tags=frozenset(filter(None, self.tags.split(","))),
                 uses_sql=self.uses_sql and bool(self.tags),
                 attempts=self.attempts,
-                concurrency=1 if self.kind.is_grpc else self.concurrency,
                 lease_s=self.lease_s,
                 began_s=trio.current_time(),
             )

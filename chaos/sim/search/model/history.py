@@ -147,7 +147,6 @@ class Consumer(Span):
     uses_sql: bool
     attempts: int
     """The consumer's own limit, or 0."""
-    concurrency: int
     lease_s: float
     joined_s: float = inf
     """When the call that subscribes it returned."""
