@@ -2,6 +2,7 @@
 
 import shutil
 
+import pytest
 import trio
 
 from dledger_py.actors import fail_stop_in
@@ -12,7 +13,7 @@ from dledger_py.ledger.peers.duplicates import (
     Process,
     is_duplicate_rejection,
 )
-from dledger_py.ledger.peers.peer_frames import Hello
+from dledger_py.ledger.peers.peer_frames import Hello, PeerPostponed
 from dledger_py.storage.refusal import REFUSAL_NAME
 from tests.ledger.conftest import Group
 from tests.ledger.proposals import commands, commit_all, wait_directory_ids_recorded
@@ -183,3 +184,19 @@ async def test_a_virtual_machine_resumed_elsewhere_is_a_second_process(autojump_
     reason = await refusal(connections, connection(1, machine="elsewhere"), after=connection(1))
 
     assert is_duplicate_rejection(reason)
+
+
+@pytest.mark.parametrize("closes_group", [False, True])
+async def test_closing_reaches_a_connection_that_waits_for_a_check(autojump_clock, closes_group):
+    connections = PeerConnections()
+    connections.replace(LINE, connection(1))
+
+    async def close():
+        connections.close_group("group") if closes_group else connections.close(LINE)
+
+    async with trio.open_nursery() as nursery:
+        nursery.start_soon(close)
+        with pytest.raises(PeerPostponed):
+            await connections.refusal(LINE, connection(2))
+
+    assert await connections.refusal(LINE, connection(2)) is None

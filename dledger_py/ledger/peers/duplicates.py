@@ -15,6 +15,8 @@ Invariants:
   stayed connected.
 - A duplicate process triggers only one check, no matter how often it connects. Later rejections do
   not disturb the older process.
+- Closing a member's connection also closes one that waits for a check. The member may have been
+  replaced in the meantime, and the waiting hello would describe the deleted data directory.
 
 See also: `admission` for what a rejected process does.
 """
@@ -26,7 +28,7 @@ from typing import Final
 import trio
 from attrs import define, field, frozen
 
-from dledger_py.ledger.peers.peer_frames import Hello
+from dledger_py.ledger.peers.peer_frames import Hello, PeerPostponed
 
 RECONNECT_TIMEOUT_S: Final = 3.0
 """How long to wait for a live process to reconnect.
@@ -104,16 +106,28 @@ class PeerConnections:
     _previous: dict[PeerKey, PeerConnection] = field(factory=dict, init=False)
     """For each member, the last connection that ended without being replaced."""
     _checks: dict[PeerKey, _LivenessCheck] = field(factory=dict, init=False)
+    _waiting: dict[PeerConnection, PeerKey] = field(factory=dict, init=False)
+    """The connections that wait for the result of a check."""
     _rejected_duplicates: dict[PeerKey, tuple[Process, Process]] = field(factory=dict, init=False)
     """For each member, the process that was kept and the last duplicate that was rejected."""
 
     def get(self, key: PeerKey) -> PeerConnection | None:
         return self._current.get(key)
 
+    def close(self, key: PeerKey) -> None:
+        """Close the connections from one member."""
+        if key in self._current:
+            self._current[key].scope.cancel()
+        for connection, waiting_key in self._waiting.items():
+            if waiting_key == key:
+                connection.scope.cancel()
+
     def close_group(self, group: str) -> None:
         """Close the connections from all members of `group`."""
-        for key in [key for key in self._current if key[0] == group]:
-            self._current.pop(key).scope.cancel()
+        for key in (*self._current, *self._waiting.values()):
+            if key[0] == group:
+                self.close(key)
+                self._current.pop(key, None)
 
     def ended(self, key: PeerKey, connection: PeerConnection) -> bool:
         """Record that a connection has closed, and return whether it was the current one."""
@@ -131,6 +145,8 @@ class PeerConnections:
         """Return the reason to reject `newer` as a duplicate process, or None to accept it.
 
         If a liveness check is needed, this method waits for the older process to reconnect.
+
+        **Raises** PeerPostponed if `newer` is closed during that wait.
         """
         check = self._checks.get(key)
         if check is not None:
@@ -142,7 +158,13 @@ class PeerConnections:
         if older is None or older.process == newer.process:
             return None
         if self._rejected_duplicates.get(key) != (older.process, newer.process):
-            survivor = await self._check_liveness(key, older, newer.process)
+            self._waiting[newer] = key
+            try:
+                survivor = await self._check_liveness(key, older, newer.process)
+            finally:
+                del self._waiting[newer]
+            if newer.scope.cancel_called:
+                raise PeerPostponed(f"the hello of {key[1]!r} is out of date")
             if survivor is None:
                 return None
             self._rejected_duplicates[key] = (survivor, newer.process)

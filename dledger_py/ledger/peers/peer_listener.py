@@ -173,8 +173,7 @@ class PeerListener:
 
     def close_connection(self, group: str, peer: str) -> None:
         """Close the connection from `peer` in `group`, if any, so that the peer reconnects."""
-        if (connection := self._connections.get((group, peer))) is not None:
-            connection.scope.cancel()
+        self._connections.close((group, peer))
 
     async def _accept_loop(self, nursery: trio.Nursery) -> None:
         while True:
