@@ -117,7 +117,7 @@ def request_handlers(
                 PopHandler(broker, pop_queues, lite_queues, pop_owners, relayed),
                 PeekHandler(broker, pop_queues, lite_queues),
                 LiteSubscriptionHandler(broker, lite_clients),
-                AckHandler(broker, pop_owners, relayed),
+                AckHandler(broker, pop_owners, relayed, redelivery),
                 relayed,
                 heartbeats,
                 heartbeats.sharing,

@@ -28,6 +28,7 @@ _BOOKKEEPING_PROPERTIES: Final = (
     props.RETRY_TOPIC,
     props.CONSUMED_TOPIC,
     props.CONSUMER_DEATHS,
+    props.ATTEMPTS_MAX,
     props.CLUSTER,
     props.FIRST_POP_TIME,
     props.MSG_REGION,

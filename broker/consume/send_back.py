@@ -21,32 +21,32 @@ from collections.abc import Sequence
 from functools import partial
 from typing import Any, Final, cast
 
-from attrs import define, evolve, field, frozen
-from msgspec.json import decode as json_decode
+from attrs import define, evolve, field
 
 from dledger_py.access.permissions import SUB, on_consumed_topic
-from dledger_py.broker.consume.retry_messages import dead_letter_properties, retry_message
+from dledger_py.broker.consume.retry_messages import RetryEncoder, failed_properties
 from dledger_py.broker.context import BrokerContext
-from dledger_py.broker.delay.lanes import timer_lane
 from dledger_py.broker.delay.requested_delays import custom_level_delay_ms
 from dledger_py.broker.errors import GroupNotFound, NoLeader, NotPermitted, OutcomeUnknown
 from dledger_py.broker.leadership.uncertain_writer import UncertainWriter
 from dledger_py.broker.message_access import require_original_topics
-from dledger_py.broker.original_topics import retried_topic
-from dledger_py.broker.produce.topic_checks import TopicChecks, max_retries, rejected_put_error
-from dledger_py.broker.record_copies import DELAY_PROPERTIES
+from dledger_py.broker.produce.topic_checks import (
+    TopicChecks,
+    rejected_put_error,
+    stated_attempts_max,
+)
 from dledger_py.broker.state import names
 from dledger_py.broker.state.commands.topics_and_groups import EnsureGroups, EnsureTopics
+from dledger_py.broker.state.failures import is_retried, policy_delay_ms
 from dledger_py.broker.state.groups import GroupConfig
 from dledger_py.broker.state.put_messages import Message
 from dledger_py.broker.state.replies import MessageReply, Reason
-from dledger_py.broker.state.timer_wheel import DelayQueue, queue_for_level, queue_for_time
 from dledger_py.broker.state.topics import TopicConfig, dead_letter_topic, retry_topic
 from dledger_py.broker.store.message_lookup import find_record
 from dledger_py.broker.table_places import table_place
 from dledger_py.remoting.commands.send_back import MESSAGE_NOT_FOUND, SendBack
 from dledger_py.remoting.consumed_topics import failed_pops
-from dledger_py.remoting.retry_policies import retry_level, stored_policy
+from dledger_py.remoting.retry_policies import retry_level
 from dledger_py.remoting.router import (
     DeferredResponse,
     Refused,
@@ -65,26 +65,6 @@ REMEMBERED_SEND_BACKS_MAX: Final = 10_000
 """How many completed requests are remembered. A consumer repeats one within seconds."""
 
 _SendBackKey = tuple[str, int, int | None]
-
-
-@frozen(kw_only=True)
-class _RetryDelay:
-    """The delay of a retry.
-
-    `custom_ms` takes precedence over `level`. If both are 0, there is no delay.
-    """
-
-    level: int = 0
-    custom_ms: int = 0
-
-    def queue(self, now_ms: int, lane: int) -> DelayQueue | None:
-        """Return the queue in which the retry waits, or None if it is not delayed."""
-        if self.custom_ms:
-            return queue_for_time(now_ms + self.custom_ms, now_ms, lane)
-        return queue_for_level(self.level, now_ms) if self.level else None
-
-
-NO_DELAY: Final = _RetryDelay()
 
 
 @define(eq=False)
@@ -164,14 +144,13 @@ class SendBackHandler:
         is_forwarded = request.delay_level < 0 and request.max_reconsume_times == 0
         if group.retry_queues == 0 and not is_forwarded:
             return Response()  # The consumer group has disabled retries.
-        retries_max = max_retries(group, request.max_reconsume_times, context)
         deferred = context.deferred()
         find_record(
             broker.log_reader,
             broker.queues,
             broker.cold_reads,
             request.offset,
-            partial(self._store, request, context, group, retries_max, deferred=deferred),
+            partial(self._store, request, context, group, deferred=deferred),
             deferred.refuse,
             broker.owner_of(context, group=request.group),
         )
@@ -182,7 +161,6 @@ class SendBackHandler:
         request: SendBack,
         context: RequestContext,
         group: GroupConfig,
-        retries_max: int,
         encoded_record: bytes | None,
         deferred: DeferredResponse[Any],
     ) -> None:
@@ -204,15 +182,16 @@ class SendBackHandler:
         require_original_topics(broker, context, record, SUB)
         if self._repeated.is_repeated(request, deferred):
             return
-        if record.reconsume_times >= retries_max or request.delay_level < 0:
-            topic, queue_id = self._dead_letter_topic(group), 0
-            marked_record = self._mark_if_popped(self._with_popped_attempts(record, group), group)
-            message = self._copy(marked_record, topic, queue_id, NO_DELAY, request)
-        else:
+        attempts_max = stated_attempts_max(request.max_reconsume_times, context)
+        is_rejected = request.delay_level < 0
+        encoder = RetryEncoder(broker.state, broker.now_ms(), broker.store_host)
+        if is_retried(group, record.reconsume_times + 1, 0 if is_rejected else attempts_max):
             topic = self._retry_topic(group)
             queue_id = random.randrange(min(group.retry_queues, topic.write_queues))
-            delay = self._retry_delay(group, request.delay_level, record.reconsume_times)
-            message = self._copy(record, topic, queue_id, delay, request)
+            message = self._retry(encoder, record, group, (topic.name, queue_id), request)
+        else:
+            topic, queue_id = self._dead_letter_topic(group), 0
+            message = self._dead_letter(encoder, record, group, request)
         user = broker.quotas.user_of(context)
         if not broker.quotas.returns.exempt(user, group.name, [record.topic], len(encoded_record)):
             broker.quotas.charge_write(context, len(message.record))
@@ -258,31 +237,42 @@ class SendBackHandler:
         held = queue.order.held.get(offset)
         return evolve(record, reconsume_times=failed_pops(record) + (held.count if held else 0))
 
-    def _mark_if_popped(self, record: Record, group: GroupConfig) -> Record:
-        """Set `FIRST_POP_TIME` on a dead letter if the consumer group uses pop mode.
+    def _dead_letter(
+        self, encoder: RetryEncoder, record: Record, group: GroupConfig, request: SendBack
+    ) -> Message:
+        property_map = failed_properties(record)
+        property_map.setdefault(props.REAL_TOPIC, names.retry_topic_name(group.name))
+        property_map.setdefault(props.REAL_QUEUE_ID, "0")
+        if self.broker.state.pops.get((group.name, record.topic, record.queue_id)) is not None:
+            # `resent_dead_letters` uses this property to tell popped messages from pulled ones.
+            property_map.setdefault(props.FIRST_POP_TIME, str(encoder.now_ms))
+        record, reason = self._with_popped_attempts(record, group), request.reason or ""
+        return encoder.dead_letter(
+            record, property_map, group.name, reason, request.traceback or ""
+        )
 
-        `resent_dead_letters` uses this property to tell popped messages from pulled ones.
-        """
-        broker = self.broker
-        is_popped = broker.state.pops.get((group.name, record.topic, record.queue_id)) is not None
-        if not is_popped or record.property(props.FIRST_POP_TIME):
-            return record
-        properties = props.append(record.properties, props.FIRST_POP_TIME, str(broker.now_ms()))
-        return evolve(record, properties=properties)
-
-    def _retry_delay(self, group: GroupConfig, level: int, retries: int) -> _RetryDelay:
-        """Return the delay for a retry.
+    def _retry(
+        self,
+        encoder: RetryEncoder,
+        record: Record,
+        group: GroupConfig,
+        queue: tuple[str, int],
+        request: SendBack,
+    ) -> Message:
+        """Return the retry.
 
         The delay level that the consumer requested takes precedence. If the consumer lets the
         broker choose, the consumer group's retry policy applies. Without a policy, the level grows
         with the number of retries.
         """
-        policy = stored_policy(json_decode(group.retry_policy)) if level == 0 else None
-        if policy is not None:
-            return _RetryDelay(custom_ms=policy.delay_ms(retries))
-        levels_ms = self.broker.config.delay_levels_ms
-        level = min(level or retry_level(retries), len(levels_ms))
-        return _RetryDelay(level=level, custom_ms=custom_level_delay_ms(level, levels_ms))
+        property_map, reason = failed_properties(record), request.reason or ""
+        property_map[props.LAST_ERROR] = props.clean_reason(reason, props.LAST_ERROR_BYTES_MAX)
+        level, levels_ms = request.delay_level, self.broker.config.delay_levels_ms
+        delay_ms = None if level else policy_delay_ms(group, record.reconsume_times + 1)
+        if delay_ms is None:
+            level = min(level or retry_level(record.reconsume_times), len(levels_ms))
+            delay_ms = custom_level_delay_ms(level, levels_ms)
+        return encoder.retry(record, property_map, queue, delay_ms=delay_ms, level=level)
 
     def _retry_topic(self, group: GroupConfig) -> TopicConfig:
         broker = self.broker
@@ -301,32 +291,3 @@ class SendBackHandler:
             topic = dead_letter_topic(group.name)
             self.topic_checks.create(EnsureTopics(stamped_ms=broker.now_ms(), topics=(topic,)))
         return topic
-
-    def _copy(
-        self,
-        record: Record,
-        topic: TopicConfig,
-        queue_id: int,
-        delay: _RetryDelay,
-        request: SendBack,
-    ) -> Message:
-        """Return the copy of the message to store in `topic`."""
-        now_ms, reason = self.broker.now_ms(), request.reason or ""
-        property_map = props.decode(record.properties)
-        for key in DELAY_PROPERTIES:
-            property_map.pop(key, None)
-        if names.is_dead_letter_topic(topic.name):  # Record the message's retry topic.
-            group = topic.name.removeprefix(names.DEAD_LETTER_PREFIX)
-            property_map.setdefault(props.REAL_TOPIC, names.retry_topic_name(group))
-            property_map.setdefault(props.REAL_QUEUE_ID, "0")
-            property_map |= dead_letter_properties(reason, request.traceback or "")
-        else:
-            property_map[props.LAST_ERROR] = props.clean_reason(reason, props.LAST_ERROR_BYTES_MAX)
-        property_map[props.RETRY_TOPIC] = retried_topic(record)
-        property_map.setdefault(props.ORIGIN_MESSAGE_ID, record.offset_message_id)
-        property_map[props.DELAY] = str(delay.level)
-        property_map.pop(props.CONSUMER_DEATHS, None)
-        if delay.custom_ms:
-            property_map[props.TIMER_OUT_MS] = str(now_ms + delay.custom_ms)
-        delay_queue = delay.queue(now_ms, timer_lane(self.broker.state, topic.name))
-        return retry_message(self.broker, record, (topic.name, queue_id), property_map, delay_queue)

@@ -21,7 +21,7 @@ from attrs import define, evolve, field
 from dledger_py.actors import SupervisedTask
 from dledger_py.broker.clients.client_table import ConsumerGroup
 from dledger_py.broker.consume.retry_filters import own_retries_filter
-from dledger_py.broker.consume.retry_messages import dead_letter_properties, retry_message
+from dledger_py.broker.consume.retry_messages import RetryEncoder
 from dledger_py.broker.context import BrokerContext
 from dledger_py.broker.errors import ArchiveUnavailable, MessagesTrimmed
 from dledger_py.broker.original_topics import with_retried_topic
@@ -176,11 +176,14 @@ class StrandedRetries(SupervisedTask):
                 properties.setdefault(props.FIRST_POP_TIME, str(broker.now_ms()))
             else:
                 properties.pop(props.FIRST_POP_TIME, None)
-            if names.is_dead_letter_topic(target.name):
-                properties |= {props.REAL_TOPIC: topic, **dead_letter_properties(NO_TOPIC_REASON)}
             # The copy increments the count again.
             record = evolve(record, reconsume_times=max(0, record.reconsume_times) - 1)
-            copies.append(retry_message(broker, record, (target.name, 0), properties, None))
+            encoder = RetryEncoder(broker.state, broker.now_ms(), broker.store_host)
+            if names.is_dead_letter_topic(target.name):
+                properties[props.REAL_TOPIC] = topic
+                copies.append(encoder.dead_letter(record, properties, group, NO_TOPIC_REASON))
+            else:
+                copies.append(encoder.retry(record, properties, (target.name, 0)))
         return copies, None
 
     def _is_settled_by_pops(self, group_queue: GroupQueue, offset: int) -> bool:

@@ -34,7 +34,7 @@ from dledger_py.broker.state.commands.pops import (
     HandleChange,
     ReleaseMessages,
 )
-from dledger_py.broker.state.groups import GroupConfig
+from dledger_py.broker.state.failures import is_last_pop
 from dledger_py.broker.state.handles import PopId
 from dledger_py.broker.state.moves import Move
 from dledger_py.broker.state.pops import GroupQueue
@@ -45,7 +45,7 @@ from dledger_py.monitoring.samples import Yielder
 from dledger_py.remoting.commands.job_ids import JobId, JobPlace, unique_id_digest
 from dledger_py.remoting.commands.lite import QUEUE_NAME_PREFIX
 from dledger_py.remoting.commands.message_states import MessageState
-from dledger_py.remoting.consumed_topics import consumed_topic, failed_pops
+from dledger_py.remoting.consumed_topics import consumed_topic
 from dledger_py.remoting.router import Refused
 from dledger_py.remoting.wire import properties as props
 from dledger_py.remoting.wire.message import Record, decode_record
@@ -74,11 +74,11 @@ class PoppedJob:
             return []
         (pop_id, has_failed), now_ms, offset = found, broker.now_ms(), self.job_id.offset
         handle, change = (*self.group_queue, *pop_id), self._end_of_delay(pop_id, offset)
-        group = broker.state.groups.get(handle[0]) or GroupConfig(name=handle[0])
+        group = broker.state.groups.get_or_default(handle[0])
         if cancel:
             acks = (Ack(*handle, ((offset, 1),)),)
             first = encode_command(AcknowledgeMessages(stamped_ms=now_ms, acks=acks, changes=()))
-        elif has_failed and failed_pops(self.record) < group.retry_max_times:
+        elif has_failed and not is_last_pop(group, self.record):
             first = encode_command(FailMessages(stamped_ms=now_ms, changes=(change,)))
         else:  # After its last attempt, the message must run instead of becoming a dead letter.
             first = encode_command(ReleaseMessages(stamped_ms=now_ms, changes=(change,)))

@@ -19,6 +19,7 @@ from dledger_py.broker.pop.key_scan import key_of
 from dledger_py.broker.pop.last_errors import read_error
 from dledger_py.broker.request_checks import destination_of
 from dledger_py.broker.state import names
+from dledger_py.broker.state.failures import is_last_pop
 from dledger_py.broker.state.pops import PopQueue
 from dledger_py.broker.state.timer_wheel import DELAY_TOPICS
 from dledger_py.broker.store.cold_reads import wait_for_read
@@ -83,9 +84,10 @@ def _record_state(broker: BrokerContext, group: str, record: Record, unit: Units
         held = leases.held_state(queue, offset, failed_pops(record), broker.now_ms())
         if held is None:
             return evolve(result, state=_unheld_state(broker, group, queue, offset, record))
-        config = state.groups.get(group)
-        if held.state is MessageState.RETRYING and config and offset not in queue.order.held:
-            return evolve(held, is_exhausted=held.failed_attempts > config.retry_max_times)
+        has_failed = held.state is MessageState.RETRYING and leases.last_outcome(queue, offset)[0]
+        if has_failed and offset not in queue.order.held:
+            settings = state.groups.get_or_default(group)
+            return evolve(held, is_exhausted=is_last_pop(settings, record))
         return held
     if offset < first:
         return evolve(result, state=MessageState.FINISHED)

@@ -1,4 +1,4 @@
-"""Handlers that acknowledge popped messages and change their invisible time.
+"""Handlers that acknowledge popped messages, accept their failures and change their invisible time.
 
 Acknowledgements are batched into log entries, and the broker responds once the entry is applied.
 
@@ -12,6 +12,7 @@ Source: docs/internals/protocol/transactions-delays-pop.md; AckMessageProcessor.
 ChangeInvisibleTimeProcessor.java.
 """
 
+from functools import partial
 from typing import Any, Final, TypeVar
 
 from attrs import define, evolve
@@ -23,14 +24,24 @@ from dledger_py.broker.errors import (
     IllegalMessage,
     InvalidParameter,
     NothingFound,
+    NotSupported,
 )
-from dledger_py.broker.pop.invisible_time import check_invisible_time
+from dledger_py.broker.pop.invisible_time import INVISIBLE_MS_MAX, check_invisible_time
 from dledger_py.broker.pop.owners import PopOwners, consumer_on
+from dledger_py.broker.pop.redelivered_copies import Delivery
+from dledger_py.broker.pop.redelivery import Redelivery
 from dledger_py.broker.pop.relayed_connections import RelayedConnections
 from dledger_py.broker.request_checks import known_topic
 from dledger_py.broker.state import names
 from dledger_py.broker.state.commands.pops import HandleChange
-from dledger_py.broker.state.feature_level import EXACT_ATTEMPTS, LAST_ERRORS, POP_FAILURES
+from dledger_py.broker.state.failures import exceeds_group_limit, is_retried, policy_delay_ms
+from dledger_py.broker.state.feature_level import (
+    EXACT_ATTEMPTS,
+    FAILURE_REPORTS,
+    LAST_ERRORS,
+    POP_FAILURES,
+)
+from dledger_py.broker.state.groups import GroupConfig
 from dledger_py.broker.state.handles import PopHandle, PopId
 from dledger_py.broker.state.replies import Reason
 from dledger_py.remoting.commands.json_bodies import decode_body
@@ -44,10 +55,12 @@ from dledger_py.remoting.commands.pop import (
     BatchAck,
     BatchAcks,
     ChangeInvisibleTime,
+    FailureReply,
     Handle,
     InvisibleTimeReply,
     Origin,
     Outcome,
+    ReportFailure,
     decode_handle,
     identify_pop,
     real_topic,
@@ -74,20 +87,22 @@ length.
 DEAD_LETTER_GRACE_MS: Final = 15_000
 """The minimum time that a consumer gets to send a message back after its last attempt.
 
-The Python client tries for 5 s to send it back, and for 5 s to acknowledge it. If the consumer does
-neither, the message becomes a dead letter without a reason.
+A Python client that does not use `ReportFailure` tries for 5 s to send it back, and for 5 s to
+acknowledge it. If it does neither, the message becomes a dead letter without a reason.
 """
 
-RequestT = TypeVar("RequestT", AckMessage, ChangeInvisibleTime)
+RequestT = TypeVar("RequestT", AckMessage, ChangeInvisibleTime, ReportFailure)
+_HandleRequest = AckMessage | ChangeInvisibleTime | ReportFailure
 
 
 @define(eq=False)
 class AckHandler:
-    """Handles acknowledgements and invisible time changes (codes 200051, 200053 and 200151)."""
+    """Handles the outcomes of popped messages (codes 200051, 200053, 200151 and 59230)."""
 
     broker: BrokerContext
     owners: PopOwners
     relayed: RelayedConnections
+    redelivery: Redelivery
 
     @handles(AckMessage)
     def ack(self, request: AckMessage, context: RequestContext) -> DeferredResponse[Any]:
@@ -172,6 +187,45 @@ class AckHandler:
         broker.pop_batch.ack_all(acks, deferred.succeed, deferred.refuse)
         return deferred
 
+    @handles(ReportFailure)
+    def fail(self, request: ReportFailure, context: RequestContext) -> DeferredResponse[Any]:
+        """Follow a failed attempt with a retry or a dead letter."""
+        broker = self.broker
+        if not broker.leadership.leads:
+            return broker.leadership.relay(context)
+        if not broker.state.feature_level.has(FAILURE_REPORTS):
+            raise NotSupported(f"failure reports below feature level {FAILURE_REPORTS}")
+        request, handle = self._resolve(request)
+        group = broker.state.groups.get_or_default(request.consumer_group)
+        attempts_max, ordered = request.attempts_max, handle.revive_qid == IN_ORDER
+        is_dead = not is_retried(group, request.attempt, attempts_max, ordered=ordered)
+        delay_ms = 0 if is_dead else _retry_delay_ms(request, group)
+        reason = request.reason or ""
+        popped, deferred = _with_queue(request, handle), context.deferred()
+        respond = partial(deferred.respond, Response(FailureReply(is_dead_letter=is_dead)))
+
+        def on_changed(result: Reason | int) -> None:
+            if isinstance(result, Reason):
+                deferred.refuse(self._change_error(result, request))
+            else:
+                respond()
+
+        # A retry normally waits in the table of pops, which cannot record the consumer's limit.
+        if is_dead or (not ordered and exceeds_group_limit(group, attempts_max)):
+            delivery = Delivery(
+                pop_ms=handle.pop_ms,
+                until_ms=broker.now_ms() + delay_ms,
+                error=reason,
+                traceback=request.traceback or "",
+                attempts_max=0 if is_dead else attempts_max,
+            )
+            self.redelivery.replace(popped, request.offset, delivery, respond, deferred.refuse)
+        else:
+            change = HandleChange(*popped, request.offset, delay_ms)
+            error = clean_reason(reason, LAST_ERROR_BYTES_MAX).encode()
+            broker.pop_batch.change(Outcome.FAIL, change, on_changed, deferred.refuse, error)
+        return deferred
+
     @handles(ChangeInvisibleTime)
     def change(
         self, request: ChangeInvisibleTime, context: RequestContext
@@ -199,10 +253,9 @@ class AckHandler:
         """Check whether the message would become a dead letter when its invisible time expires."""
         if request.failed_attempt is None or request.outcome is Outcome.RELEASE:
             return False
-        if handle.revive_qid == IN_ORDER:
-            return False
-        group = self.broker.state.groups.get(request.consumer_group)
-        return group is not None and request.failed_attempt > group.retry_max_times
+        group = self.broker.state.groups.get_or_default(request.consumer_group)
+        ordered = handle.revive_qid == IN_ORDER
+        return not is_retried(group, request.failed_attempt, None, ordered=ordered)
 
     def _propose_change(
         self,
@@ -220,11 +273,7 @@ class AckHandler:
                 if renewed_handle := self._renewed_handle(request, handle):
                     self._propose_change(request, renewed_handle, connection, deferred)
                 else:
-                    if result is Reason.TABLE_FULL:
-                        self.broker.limits.record(
-                            "pops_in_flight", f"group {request.consumer_group}"
-                        )
-                    deferred.refuse(_change_error(result, request))
+                    deferred.refuse(self._change_error(result, request))
                 return
             if request.outcome is Outcome.RENEW:
                 self.owners.record_renewal(connection, request, result)
@@ -243,6 +292,12 @@ class AckHandler:
         if request.reason and self.broker.state.feature_level.has(LAST_ERRORS):
             reason = clean_reason(request.reason, LAST_ERROR_BYTES_MAX).encode()
         self.broker.pop_batch.change(outcome, change, on_changed, deferred.refuse, reason)
+
+    def _change_error(self, reason: Reason, request: _HandleRequest) -> Refused:
+        if reason is Reason.TABLE_FULL:
+            self.broker.limits.record("pops_in_flight", f"group {request.consumer_group}")
+            return Refused("cannot change the invisible time: too many messages are in flight")
+        return HandleOutdated(request.topic, request.queue_id, request.offset)
 
     def _replicated_outcome(self, request: ChangeInvisibleTime, connection: Connection) -> Outcome:
         """Return the outcome to propose.
@@ -339,7 +394,7 @@ class AckHandler:
             if error is not None:
                 raise GroupNotFound(group[: names.GROUP_LENGTH_MAX], error)
 
-    def _check_location(self, request: AckMessage | ChangeInvisibleTime) -> None:
+    def _check_location(self, request: _HandleRequest) -> None:
         """Validate the consumer group, topic, queue id and offset of the request.
 
         **Raises** `Refused` if any of them is invalid.
@@ -371,12 +426,13 @@ class AckHandler:
         return PopHandle(row.group, topic, row.queue_id, row.first_offset, row.pop_ms), offsets
 
 
-def _with_queue(request: AckMessage | ChangeInvisibleTime, handle: Handle) -> PopHandle:
+def _with_queue(request: _HandleRequest, handle: Handle) -> PopHandle:
     group, topic, queue_id = request.consumer_group, request.topic, request.queue_id
     return PopHandle(group, topic, queue_id, handle.first_offset, handle.pop_ms)
 
 
-def _change_error(reason: Reason, request: ChangeInvisibleTime) -> Refused:
-    if reason is Reason.TABLE_FULL:
-        return Refused("cannot change the invisible time: too many messages are in flight")
-    return HandleOutdated(request.topic, request.queue_id, request.offset)
+def _retry_delay_ms(request: ReportFailure, group: GroupConfig) -> int:
+    """Return the delay before the next attempt. **Raises** `Refused` if it is out of range."""
+    check_invisible_time(request.delay_ms, least_ms=0)
+    policy_ms = policy_delay_ms(group, request.attempt) if request.is_default_delay else None
+    return request.delay_ms if policy_ms is None else min(policy_ms, INVISIBLE_MS_MAX)

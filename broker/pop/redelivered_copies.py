@@ -9,26 +9,24 @@
 See also: `retry_queues` lists the queues of the retry topic, and `redelivery` stores the copies.
 """
 
+from collections.abc import Sequence
 from typing import Final
 
 from attrs import define, evolve, field, frozen
 
-from dledger_py.broker.consume.retry_messages import dead_letter_properties, retry_message
-from dledger_py.broker.context import BrokerContext
-from dledger_py.broker.delay.lanes import timer_lane
-from dledger_py.broker.original_topics import retried_topic
+from dledger_py.broker.consume.retry_filters import own_retries_filter
+from dledger_py.broker.consume.retry_messages import RetryEncoder, failed_properties
+from dledger_py.broker.original_topics import with_retried_topic
 from dledger_py.broker.pop.death_counts import alone_deaths
 from dledger_py.broker.pop.retry_queues import FIRST_PRIORITY, ORDINARY, SUSPECTS, retry_queue_count
 from dledger_py.broker.produce.message_types import PRIORITY, topic_type
-from dledger_py.broker.record_copies import DELAY_PROPERTIES
 from dledger_py.broker.state import names
+from dledger_py.broker.state.failures import is_retried, recorded_attempts_max
 from dledger_py.broker.state.feature_level import POP_FAILURES
-from dledger_py.broker.state.groups import GroupConfig
 from dledger_py.broker.state.pops import GroupQueue
 from dledger_py.broker.state.put_messages import Message
-from dledger_py.broker.state.timer_wheel import queue_for_time
 from dledger_py.broker.state.topics import pop_retry_topic
-from dledger_py.remoting.commands.pop import SUSPECT_DEATHS, parse_deaths
+from dledger_py.remoting.commands.pop import SUSPECT_DEATHS, parse_count
 from dledger_py.remoting.consumed_topics import failed_pops
 from dledger_py.remoting.wire import properties as props
 from dledger_py.remoting.wire.message import Record
@@ -43,20 +41,25 @@ class Delivery:
     pop_ms: int
     until_ms: int
     """When the message may be delivered again."""
-    was_attempted: bool
-    has_failed: bool
+    was_attempted: bool = True
+    has_failed: bool = True
     """Whether the consumer reported a failure."""
-    was_interrupted: bool
+    was_interrupted: bool = False
     """Whether the consumer's connection closed."""
     error: str = ""
     """The reason that the consumer gave."""
+    traceback: str = ""
+    attempts_max: int | None = None
+    """The limit that the consumer reported."""
+    earlier_attempts: int = 0
+    """The attempts of an ordered message, which its record does not count."""
 
 
 @define(eq=False)
 class RedeliveredCopies:
     """Creates the copies of messages that one consumer group has popped from one queue."""
 
-    broker: BrokerContext
+    encoder: RetryEncoder
     group_queue: GroupQueue
     queue_counts: dict[str, int] = field(factory=dict, init=False)
     """The number of queues that each destination topic needs."""
@@ -67,33 +70,48 @@ class RedeliveredCopies:
     """Whether the retry topic may have queues for suspects and priorities."""
 
     def __attrs_post_init__(self) -> None:
-        (group, topic, _queue_id), level = self.group_queue, self.broker.state.feature_level
+        (group, topic, _queue_id), level = self.group_queue, self.encoder.state.feature_level
         self.original_topic = self._retry_topic = names.popped_topic(group, topic)
         self._has_queues = False
         if not names.is_retry_topic(self.original_topic):  # A group can pop one directly.
             self._retry_topic = pop_retry_topic(group, self.original_topic, level).name
             self._has_queues = level.has(POP_FAILURES)
 
-    def copy(self, record: Record, delivery: Delivery) -> Message:
-        """Return the retry or the dead letter that replaces the message."""
+    def copy_all(self, ended: Sequence[tuple[Record, Delivery]]) -> list[Message]:
+        """Return the retries and dead letters that replace the messages."""
         group, topic, _queue_id = self.group_queue
-        property_map = props.decode(record.properties)
+        retry_filter = own_retries_filter(self.encoder.state, group, topic)
+        copies = []
+        for stored, delivery in ended:
+            record = with_retried_topic(stored, self.original_topic)
+            # An older release may have popped another group's retry, which that group still gets.
+            is_own = retry_filter is None or retry_filter.matches(props.decode(record.properties))
+            if is_own and (copy := self._copy(record, delivery)):
+                copies.append(copy)
+        return copies
+
+    def _copy(self, record: Record, delivery: Delivery) -> Message | None:
+        state, (group, topic, _queue_id) = self.encoder.state, self.group_queue
+        property_map = failed_properties(record)
         property_map.setdefault(props.FIRST_POP_TIME, str(delivery.pop_ms))
-        property_map[props.RETRY_TOPIC] = retried_topic(record)
-        property_map.setdefault(props.ORIGIN_MESSAGE_ID, record.offset_message_id)
-        if delivery.has_failed or delivery.error:
-            property_map[props.LAST_ERROR] = delivery.error
-        deaths = parse_deaths(property_map.pop(props.CONSUMER_DEATHS, None))
+        deaths = parse_count(record.property(props.CONSUMER_DEATHS))
         if delivery.has_failed or topic != self._retry_topic:
             deaths = 0
         counts = delivery.was_attempted
         if delivery.was_interrupted and self._has_queues:
-            counts, deaths = deaths >= alone_deaths(self.broker.state.feature_level), deaths + 1
-        settings = self.broker.state.groups.get(group) or GroupConfig(name=group)
-        failures = failed_pops(record)  # The copy increments the count.
-        record = evolve(record, reconsume_times=failures if counts else failures - 1)
-        if counts and failures >= settings.retry_max_times:
+            counts, deaths = deaths >= alone_deaths(state.feature_level), deaths + 1
+        attempts = failed_pops(record) + delivery.earlier_attempts + counts
+        record = evolve(record, reconsume_times=attempts - 1)  # The copy increments the count.
+        settings, attempts_max = state.groups.get_or_default(group), delivery.attempts_max
+        if attempts_max is None:
+            attempts_max = recorded_attempts_max(settings, record)
+        if counts and not is_retried(settings, attempts, attempts_max):
             return self._dead_letter(record, property_map, delivery)
+        if delivery.has_failed or delivery.error:
+            error = props.clean_reason(delivery.error, props.LAST_ERROR_BYTES_MAX)
+            property_map[props.LAST_ERROR] = error
+        if attempts_max:
+            property_map[props.ATTEMPTS_MAX] = str(attempts_max)
         if deaths:
             property_map[props.CONSUMER_DEATHS] = str(deaths)
         queue_id = SUSPECTS if deaths >= SUSPECT_DEATHS else self._queue_id(property_map)
@@ -101,7 +119,7 @@ class RedeliveredCopies:
 
     def _queue_id(self, property_map: dict[str, str]) -> int:
         """Return the retry queue of a message that is not a suspect."""
-        state, (group, topic, queue_id) = self.broker.state, self.group_queue
+        state, (group, topic, queue_id) = self.encoder.state, self.group_queue
         config = state.topics.get(self.original_topic)
         if not self._has_queues or config is None or topic_type(config) != PRIORITY:
             return ORDINARY
@@ -118,32 +136,23 @@ class RedeliveredCopies:
     def _retry(
         self, record: Record, property_map: dict[str, str], queue_id: int, due_ms: int
     ) -> Message:
-        topic, now_ms, delay_queue = self._retry_topic, self.broker.now_ms(), None
+        topic, delay_ms = self._retry_topic, max(0, due_ms - self.encoder.now_ms)
         self.queue_counts[topic] = max(self.queue_counts.get(topic, 0), queue_id + 1)
-        if due_ms > now_ms:
-            _remove_delay(property_map)
-            property_map[props.TIMER_OUT_MS] = str(due_ms)
-            delay_queue = queue_for_time(due_ms, now_ms, timer_lane(self.broker.state, topic))
-        return retry_message(self.broker, record, (topic, queue_id), property_map, delay_queue)
+        return self.encoder.retry(record, property_map, (topic, queue_id), delay_ms=delay_ms)
 
     def _dead_letter(
         self, record: Record, property_map: dict[str, str], delivery: Delivery
-    ) -> Message:
-        topic = names.dead_letter_topic_name(self.group_queue[0])
+    ) -> Message | None:
+        group = self.group_queue[0]
+        topic = names.dead_letter_topic_name(group)
+        if topic == self.original_topic:
+            return None  # It is a dead letter already, and the group would receive a copy again.
         self.queue_counts[topic] = 1
         self.dead_letters += 1
-        _remove_delay(property_map)
         reason = DEATH_REASON if delivery.was_interrupted else delivery.error
-        property_map |= dead_letter_properties(reason)
         property_map.setdefault(props.REAL_TOPIC, record.topic)
         property_map.setdefault(props.REAL_QUEUE_ID, str(record.queue_id))
-        return retry_message(self.broker, record, (topic, 0), property_map, None)
-
-
-def _remove_delay(property_map: dict[str, str]) -> None:
-    for name in DELAY_PROPERTIES:
-        property_map.pop(name, None)
-    property_map[props.DELAY] = "0"
+        return self.encoder.dead_letter(record, property_map, group, reason, delivery.traceback)
 
 
 def _number(text: str) -> int | None:

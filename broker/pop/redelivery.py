@@ -8,6 +8,7 @@ flight, and the other messages of the queue overtake them.
 
 If many failed messages wait for their retry, they move early and wait in the timer wheel, so that
 they leave room for other messages in flight. They also move early if they block an ordered pop.
+A reported failure can also `replace` its message immediately.
 
 Invariants:
 - This task keeps no essential state, so a new leader derives everything from the replicated state.
@@ -21,7 +22,7 @@ Source: PopReviveService.java.
 """
 
 from collections import defaultdict
-from collections.abc import Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from functools import partial
 from operator import itemgetter
 from typing import Final
@@ -29,10 +30,9 @@ from typing import Final
 import structlog
 from attrs import define, evolve, field, frozen
 
-from dledger_py.broker.consume.retry_filters import own_retries_filter
-from dledger_py.broker.errors import ArchiveUnavailable
+from dledger_py.broker.consume.retry_messages import RetryEncoder
+from dledger_py.broker.errors import ArchiveUnavailable, HandleOutdated
 from dledger_py.broker.leadership.scheduler import DueTurns, Scheduler
-from dledger_py.broker.original_topics import with_retried_topic
 from dledger_py.broker.pop.last_errors import read_error
 from dledger_py.broker.pop.redelivered_copies import Delivery, RedeliveredCopies
 from dledger_py.broker.pop.retry_queues import retry_queue_count
@@ -40,14 +40,20 @@ from dledger_py.broker.pop.selected import Span, read_spans, spans_of
 from dledger_py.broker.produce.message_types import is_fifo
 from dledger_py.broker.state import names
 from dledger_py.broker.state.archive import ChunkId
-from dledger_py.broker.state.commands.pops import DueCheckpoint, DueMessages, encode_redelivery
+from dledger_py.broker.state.commands.pops import (
+    Ack,
+    DueCheckpoint,
+    DueMessages,
+    encode_redelivery,
+    encode_replacement,
+)
 from dledger_py.broker.state.commands.topics_and_groups import EnsureTopics, PutTopic
 from dledger_py.broker.state.feature_level import LOST_CHUNKS
-from dledger_py.broker.state.handles import PopId, StoredError
+from dledger_py.broker.state.handles import PopHandle, PopId, StoredError
 from dledger_py.broker.state.lease_requests import offsets_to_runs
 from dledger_py.broker.state.pop_checkpoints import Checkpoint
 from dledger_py.broker.state.pops import GroupQueue, PopQueue
-from dledger_py.broker.state.replies import Declined
+from dledger_py.broker.state.replies import Declined, Reason
 from dledger_py.broker.state.topics import (
     PERM_READ,
     PERM_WRITE,
@@ -58,7 +64,7 @@ from dledger_py.broker.store.cold_reads import BucketReadNeeded
 from dledger_py.broker.store.disk_monitor import COPIES_SHARE
 from dledger_py.broker.store.passed_over import PassedOver
 from dledger_py.remoting.commands.lite import QUEUE_NAME_PREFIX
-from dledger_py.remoting.wire import properties as props
+from dledger_py.remoting.router import Refused
 from dledger_py.remoting.wire.message import (
     Record,
     decode_records,
@@ -304,15 +310,8 @@ class Redelivery(Scheduler[GroupQueue]):
             return
         group, topic, queue_id = batch.group_queue
         now_ms = broker.now_ms()
-        copies = RedeliveredCopies(broker, batch.group_queue)
-        retry_filter = own_retries_filter(broker.state, group, topic)
-        due = [(with_retried_topic(record, copies.original_topic), last) for record, last in due]
-        messages = [
-            copies.copy(record, delivery)
-            for record, delivery in due
-            # An older release may have popped another group's retry, which that group still gets.
-            if retry_filter is None or retry_filter.matches(props.decode(record.properties))
-        ]
+        copies = self._copies(batch.group_queue)
+        messages = copies.copy_all(due)
         if not self._ensure_topics(copies.queue_counts, group, now_ms):
             self._finish(batch.group_queue, pause_ms=LONG_PAUSE_MS)
             return
@@ -329,18 +328,70 @@ class Redelivery(Scheduler[GroupQueue]):
                 log.debug("redelivery.declined", queue=batch.group_queue, reason=outcome.detail)
                 self._finish(batch.group_queue, pause_ms=PAUSE_MS)
             else:
-                self.dead_lettered += copies.dead_letters
-                if copies.dead_letters:
-                    broker.rates.dead_letters_by_group.of(
-                        (copies.original_topic, group)
-                    ).total += copies.dead_letters
-                self.retried += len(messages) - copies.dead_letters
+                self._count(copies, len(messages))
                 self._finish(batch.group_queue)
 
         def on_error(_error: Exception) -> None:
             self._finish(batch.group_queue, pause_ms=PAUSE_MS)
 
         broker.proposer.submit(encode_redelivery(due_messages, messages), complete, on_error)
+
+    def replace(
+        self,
+        handle: PopHandle,
+        offset: int,
+        delivery: Delivery,
+        on_replaced: Callable[[], None],
+        on_error: Callable[[Exception], None],
+    ) -> None:
+        """Replace a message that its consumer still has with its dead letter or retry.
+
+        **Raises** `Refused` if the message is not in flight, or if the disk is nearly full.
+        """
+        broker, (group, topic, queue_id) = self.broker, handle.group_queue
+        outdated = HandleOutdated(topic, queue_id, offset)
+        queue = broker.state.pops.get(handle.group_queue)
+        if queue is None or offset not in queue.offsets_in_flight(handle.pop_id):
+            raise outdated
+        broker.disk.admit(is_retry=True)
+        if held := queue.order.held.get(offset):
+            delivery = evolve(delivery, earlier_attempts=held.count)
+        ack = Ack(*handle, offsets_to_runs([offset]))
+
+        def propose(encoded: bytes) -> None:
+            records = decode_records(encoded)  # There is none if compaction has deleted it.
+            # The record of a lite message names the parent topic.
+            copies = self._copies((group, records[0].topic if records else topic, queue_id))
+            messages = copies.copy_all([(record, delivery) for record in records])
+            if not self._ensure_topics(copies.queue_counts, group, broker.now_ms()):
+                raise Refused(f"cannot create a queue in {', '.join(copies.queue_counts)}")
+
+            def complete(reply: object) -> None:
+                if not isinstance(reply, Declined):
+                    self._count(copies, len(messages))
+                    on_replaced()
+                else:
+                    on_error(
+                        outdated if reply.reason is Reason.NOT_PENDING else Refused(reply.detail)
+                    )
+
+            payload = encode_replacement(ack, broker.now_ms(), messages)
+            broker.proposer.submit(payload, complete, on_error)
+
+        index = broker.lite_index if topic.startswith(QUEUE_NAME_PREFIX) else broker.queues
+        read = partial(read_spans, broker.reader, spans_of(index, handle.group_queue, ack.runs))
+        broker.cold_reads.read(read, propose, on_error, f"group {group}")
+
+    def _copies(self, group_queue: GroupQueue) -> RedeliveredCopies:
+        encoder = RetryEncoder(self.broker.state, self.broker.now_ms(), self.broker.store_host)
+        return RedeliveredCopies(encoder, group_queue)
+
+    def _count(self, copies: RedeliveredCopies, stored: int) -> None:
+        self.retried += stored - copies.dead_letters
+        self.dead_lettered += copies.dead_letters
+        if copies.dead_letters:
+            key = copies.original_topic, copies.group_queue[0]
+            self.broker.rates.dead_letters_by_group.of(key).total += copies.dead_letters
 
     def _ensure_topics(self, topics: Mapping[str, int], group: str, now_ms: int) -> bool:
         """Propose the creation of any missing topics and queues before the messages are stored.

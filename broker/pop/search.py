@@ -24,7 +24,7 @@ from dledger_py.broker.pop.selected import (
 from dledger_py.broker.pop.selection import PopSelection
 from dledger_py.broker.pop.setting_aside import pass_leading, set_aside, was_tried
 from dledger_py.broker.store.message_reader import BYTES_MAX
-from dledger_py.remoting.commands.pop import SUSPECT_DEATHS, Origin, parse_deaths
+from dledger_py.remoting.commands.pop import SUSPECT_DEATHS, Origin, parse_count
 from dledger_py.remoting.wire import properties as props
 from dledger_py.remoting.wire.message import decode_records
 
@@ -129,7 +129,7 @@ class Search:
             if query.has_suspects:
                 part = self._with_records(query, part)
                 (record,) = decode_records(part.read(self.selection.broker.reader, nowait=True))
-                deaths = parse_deaths(record.property(props.CONSUMER_DEATHS))
+                deaths = parse_count(record.property(props.CONSUMER_DEATHS))
                 part = evolve(part, deaths=max(deaths, SUSPECT_DEATHS))
             if part.deaths > query.deaths_max:
                 self.blocked_ms.append(self.selection.broker.now_ms() + RECHECK_MS)

@@ -30,6 +30,7 @@ from dledger_py.broker.state.codec import encode_command
 from dledger_py.broker.state.commands.peers import PlaceTopic
 from dledger_py.broker.state.commands.resizes import RecordResize
 from dledger_py.broker.state.commands.topics_and_groups import EnsureGroups, EnsureTopics
+from dledger_py.broker.state.failures import is_retried
 from dledger_py.broker.state.groups import GroupConfig
 from dledger_py.broker.state.replies import Reason
 from dledger_py.broker.state.topics import (
@@ -177,9 +178,9 @@ class TopicChecks:
             if command := read_queue_for(broker, broker.state.topics.by_name[source]):
                 creations += (command,)
             return SendTarget(pop_topic, 0, creations)
-        retries_max = max_retries(group, request.max_reconsume_times, context)
+        attempts_max = stated_attempts_max(request.max_reconsume_times, context)
         in_order = broker.state.locks.consumes_in_order(group_name, broker.now_ms())
-        if request.reconsume_times <= retries_max and not in_order:
+        if is_retried(group, request.reconsume_times, 0 if in_order else attempts_max):
             return SendTarget(topic, self._writable_queue(topic, request.queue_id), creations)
         dead_letters = broker.state.topics.get(names.dead_letter_topic_name(group_name))
         if dead_letters is None:
@@ -189,12 +190,12 @@ class TopicChecks:
         return SendTarget(dead_letters, 0, creations)
 
 
-def max_retries(group: GroupConfig, requested_max: int | None, context: RequestContext) -> int:
-    """Return the number of times that a message is retried before it becomes a dead letter."""
+def stated_attempts_max(retries_max: int | None, context: RequestContext) -> int | None:
+    """Return the limit on attempts that a request states as `maxReconsumeTimes`, if any."""
     # Clients older than 3.5.9 send a meaningless default value.
-    if requested_max is not None and context.version >= VERSION_MAX_RECONSUME_TIMES:
-        return requested_max
-    return group.retry_max_times
+    if retries_max is None or context.version < VERSION_MAX_RECONSUME_TIMES:
+        return None
+    return 1 + retries_max
 
 
 def rejected_put_error(reason: Reason, topic: TopicConfig, queue_id: int) -> Refused:

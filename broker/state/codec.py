@@ -1,8 +1,8 @@
 """Encodes commands as the payloads of log entries, and decodes them.
 
-A payload starts with a one-byte tag and a one-byte version. `PutMessages`, `MoveMessages`,
-`EndTransaction`, `EndTransactions` and `RedeliverMessages` have custom layouts that end with
-message records. Every other command is one canonical CBOR array of its fields (see `cbor`).
+A payload starts with a one-byte tag and a one-byte version. `PutMessages` and each
+`ConditionalPut` have custom layouts that end with message records. Every other command is one
+canonical CBOR array of its fields (see `cbor`).
 
 Invariants: A tag is never reused, and the fields of a released command never change. Changing a
 command's meaning requires a new tag. Adding fields requires a new version, and the old version
@@ -57,6 +57,7 @@ from dledger_py.broker.state.commands.peers import (
 from dledger_py.broker.state.commands.pop_errors import ReturnWithErrors
 from dledger_py.broker.state.commands.pops import (
     REDELIVER_TAG,
+    REPLACE_TAG,
     AcknowledgeMessages,
     ExpirePops,
     FailMessages,
@@ -68,8 +69,10 @@ from dledger_py.broker.state.commands.pops import (
     RedeliverMessages,
     ReleaseMessages,
     RenewPops,
+    ReplaceMessage,
     SetRequestMode,
     decode_redelivery,
+    decode_replacement,
 )
 from dledger_py.broker.state.commands.quotas import PutUserQuota
 from dledger_py.broker.state.commands.resizes import RecordResize
@@ -178,12 +181,15 @@ COMMANDS: Final[Mapping[int, type[Command]]] = {
 
 VERSION: Final = 1
 
-ConditionalPut = MoveMessages | EndTransaction | EndTransactions | RedeliverMessages
+ConditionalPut = (
+    MoveMessages | EndTransaction | EndTransactions | RedeliverMessages | ReplaceMessage
+)
 
 CONDITIONAL_PUT_DECODERS: Final[Mapping[int, Callable[[bytes | memoryview], ConditionalPut]]] = {
     MOVE_TAG: decode_move,
     END_TAG: decode_end_transaction,
     REDELIVER_TAG: decode_redelivery,
+    REPLACE_TAG: decode_replacement,
     BATCH_TAG: decode_end_transactions,
 }
 """The decoders of the commands that store messages conditionally, keyed by tag."""
@@ -196,7 +202,7 @@ def encode_command(command: Command) -> bytes:
     """Encode a command as a payload.
 
     Commands that carry new records have separate encoders: `encode_put_messages`, `encode_move`,
-    `encode_end_transactions` and `encode_redelivery`.
+    `encode_end_transactions`, `encode_redelivery` and `encode_replacement`.
     """
     if isinstance(command, EndTransaction):
         return encode_end_transaction(command)

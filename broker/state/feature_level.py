@@ -139,6 +139,9 @@ KEPT_LEASES: Final = 8
 LITE_BATCHES: Final = 8
 """A batch can contain lite messages. A client relies on a rejection applying to every leader."""
 
+FAILURE_REPORTS: Final = 9
+"""A pop consumer's own limit on attempts applies (`ReportFailure` and `ReplaceMessage`)."""
+
 IDLE_GROUPS: Final = 9
 """The log records since when each consumer group has had no consumer (see `idle_groups`)."""
 

@@ -49,6 +49,10 @@ class GroupConfig:
 class Groups(ConfigTable[GroupConfig]):
     """The table of all consumer groups, including the predefined ones."""
 
+    def get_or_default(self, name: str) -> GroupConfig:
+        """Return a group's settings, or the defaults if the group does not exist."""
+        return self.by_name.get(name) or GroupConfig(name=name)
+
     def options(self, name: str) -> GroupOptions:
         """Return a group's parsed attributes, or the defaults if the group does not exist."""
         config = self.by_name.get(name)

@@ -353,6 +353,7 @@ RULES: Final[dict[int, tuple[Clause, ...]]] = {
     Code.PEEK_MESSAGE: _CONSUMES,
     Code.NOTIFICATION: _CONSUMES,
     Code.ACK_MESSAGE: (_popped_topic, _group(SUB)),
+    Code.REPORT_FAILURE: (_popped_topic, _group(SUB)),
     Code.CHANGE_MESSAGE_INVISIBLETIME: (_popped_topic, _group(SUB)),
     Code.BATCH_ACK_MESSAGE: (_batch_ack,),
     Code.QUERY_CONSUMER_OFFSET: (_topic(SUB + GET), _group(SUB + GET)),

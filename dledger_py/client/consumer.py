@@ -42,7 +42,7 @@ from dledger_py.client.consume.handover import DRAIN_TIMEOUT_S
 from dledger_py.client.consume.in_order import OrderedBuffer
 from dledger_py.client.consume.pull_budget import PullBudget
 from dledger_py.client.consume.queue_reader import QueueReader
-from dledger_py.client.consume.send_back import send_back
+from dledger_py.client.consume.send_back import DEAD_LETTER_LEVEL, send_back
 from dledger_py.client.deadlines import within
 from dledger_py.client.errors import ClientError, ConsumerFailed
 from dledger_py.client.messages import Message, Received, timeout_or_default
@@ -70,9 +70,6 @@ CLOSE_TIMEOUT_S = 5.0
 
 SEND_BACK_TIMEOUT_S = 5.0
 """How long to try sending a message back to the broker before redelivering it locally."""
-
-DEAD_LETTER_LEVEL = -1
-"""The delay level that makes a message a dead letter."""
 
 SHORTEST_DELAY_LEVEL = 1
 """The shortest delay level: 1 s."""

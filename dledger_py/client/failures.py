@@ -1,12 +1,28 @@
-"""The reason for a failed attempt, together with the traceback of the error that caused it."""
+"""Describes a failed attempt: its reason, its traceback, and what the consumer wants to follow."""
 
+from collections.abc import Callable
 from traceback import format_exception
 from typing import Final, Self
+
+from attrs import frozen
 
 from dledger_py.remoting.wire import properties as props
 
 FRAME_LIMITS: Final = (None, -12, -4, -1)
 """How many frames of each exception to try. A negative limit keeps the innermost frames."""
+
+
+@frozen(kw_only=True)
+class FailureReport:
+    """What a pop consumer reports. The broker decides between a retry and a dead letter."""
+
+    reason: str | None
+    attempts_max: int | None = None
+    """The consumer's own limit, or None for the group's. 0 rejects the message."""
+    delay_s: float | None = None
+    """The delay before a retry, or None for the group's retry policy."""
+    on_decided: Callable[[bool], None] | None = None
+    """Receives whether the message has become a dead letter, or False if the report has failed."""
 
 
 class Failure(str):

@@ -16,17 +16,18 @@ from contextlib import (
 from typing import Final, Literal
 
 import anyio
-from attrs import asdict, evolve, frozen
+from attrs import asdict, evolve
 
 from dledger_py.client import sync
 from dledger_py.client.client import Client
 from dledger_py.client.errors import ClientError
+from dledger_py.client.failures import FailureReport
 from dledger_py.client.logs import escaping_logger
 from dledger_py.client.messages import Message, Received, checked_topic
 from dledger_py.client.pop.consumer import PopConsumer
 from dledger_py.client.pop.handles import PoppedMessage
 from dledger_py.client.pop.options import PopOptions, pop_options
-from dledger_py.client.pop.settings import read_retries_max
+from dledger_py.client.pop.postponements import postpone_popped
 from dledger_py.client.pop.suspects import deaths_of
 from dledger_py.client.subscriptions import Selection, checked_group, parse_subscriptions
 from dledger_py.client.transport.tasks import Starter, open_tasks
@@ -61,14 +62,6 @@ have no free slot for this one.
 """
 
 
-@frozen(kw_only=True)
-class RetryLimit:
-    """How often the brokers of a cluster deliver an unordered message to a consumer group."""
-
-    attempts: int
-    cluster: str
-
-
 class WorkerConsumer(PopConsumer):
     """A `PopConsumer` with the additional operations that a worker needs."""
 
@@ -91,9 +84,8 @@ class WorkerConsumer(PopConsumer):
             hold_s=hold_s,
             **asdict(options),
         )
-        self.before_nack: Callable[[Message, float | None, str | None], None] | None = None
-        self.before_reject: Callable[[Message, str | None], None] | None = None
-        """These see a failure before it takes effect, and may give the message another outcome."""
+        self.amend: Callable[[Message, FailureReport], FailureReport] | None = None
+        """Adds the settings of the message's handler to the report of a failure."""
         self._slot_waits: dict[PoppedMessage, anyio.CancelScope] = {}
         self._slot_sharer = evolve(
             self._sharer,
@@ -102,42 +94,16 @@ class WorkerConsumer(PopConsumer):
             release=self._release_waiting,
         )
 
-    def fail_message(
-        self, message: Received, after_s: float | None, reason: str | None = None
-    ) -> None:
-        if self.before_nack and (popped := self._in_progress.get(id(message))):
-            self.before_nack(popped.message, after_s, reason)
-        super().fail_message(message, after_s, reason)
-
-    def reject(self, message: Received, reason: str | None = None) -> None:
+    def _fail(self, message: Received, report: FailureReport) -> None:
         popped = self._in_progress.get(id(message))
-        if self.before_reject and popped and not popped.has_other_tag:
-            self.before_reject(popped.message, reason)
-        super().reject(message, reason)
+        if self.amend and popped and not popped.has_other_tag:
+            report = self.amend(popped.message, report)
+        super()._fail(message, report)
 
     async def close(self) -> None:
         """Close the consumer, which a worker may do before it exits the consumer's block."""
         if not self._ended:
             await super().close()
-
-    def on_retries_exhausted(self, callback: Callable[[Message, str | None], None]) -> None:
-        """Pass a message and its reason to *callback* when a `nack` makes it a dead letter."""
-        self._outcomes.on_exhausted = callback
-
-    async def retry_limit(self) -> RetryLimit | None:
-        """Return the group's lowest limit, or None if it is unknown.
-
-        **Blocks** until one of the topics exists.
-        """
-        while not self._routes.queues:
-            await self._wait()
-        limits = []
-        for queue in {queue.broker: queue for queue in self._routes.queues}.values():
-            retries = await read_retries_max(self._services.requester, queue, self.group)
-            route = self._services.routes.get_cached(queue.topic)
-            if retries is not None and route and (brokers := route.groups.get(queue.broker)):
-                limits.append(RetryLimit(attempts=retries + 1, cluster=brokers.cluster))
-        return min(limits, key=lambda limit: limit.attempts, default=None)
 
     async def acquire_or_release(self, message: Message, slots: anyio.Semaphore) -> bool:
         """Acquire a slot for *message*, or return False if it was released to an idle worker."""
@@ -244,6 +210,25 @@ async def _keeping_invisible(
     async with manager as consumer, open_tasks() as tasks:
         tasks.start_soon(consumer.keep_invisible, name=f"{consumer.group} extensions")
         yield consumer
+
+
+def report_failure(message: Message, report: FailureReport) -> None:
+    """Like `Message.nack`, for a popped message and a report that needs no amendment."""
+    assert isinstance(message._source, PopConsumer)
+    PopConsumer._fail(message._source, message, report)
+
+
+def postpone(message: Received, reason: str) -> bool:
+    """Release a task that this worker does not know, so that a newer worker can receive it.
+
+    Return False if it has waited long enough. See docs/decisions/worker-consumers.md.
+    """
+    consumer = message._checked_source()
+    if isinstance(consumer, sync._ThreadedSource):
+        return bool(consumer.thread.call(postpone, consumer.message, reason))
+    assert isinstance(consumer, PopConsumer)
+    popped = consumer._in_progress.get(id(message))
+    return popped is None or postpone_popped(consumer, popped, reason)
 
 
 def proven_deaths(message: Message) -> int:

@@ -74,7 +74,7 @@ class Worker:
         group: str = "",
         tags: str | Sequence[str] | Sql = "*",
         concurrency: int = 16,
-        attempts: int | None = ATTEMPTS,
+        attempts: int | Literal["default"] | None = "default",
         backoff: float | str | timedelta | Sequence[float | str | timedelta] = (),
         timeout_s: float | str | None = None,
         ordered: bool = False,
@@ -91,8 +91,9 @@ class Worker:
         - *group*: the consumer group, which is required. Each group receives every message once.
         - *tags*: a tag expression (`"paid || shipped"`), a list of tags, or an `Sql` filter.
         - *concurrency*: the maximum number of simultaneous calls in each process.
-        - *attempts*: how many deliveries may fail before the message becomes a dead letter. With
-          None, only the group's limit on the broker applies, and an ordered handler has no limit.
+        - *attempts*: how many deliveries may fail before the message becomes a dead letter. The
+          default is the consumer group's limit, or 17 for an ordered handler. None also selects the
+          group's limit, but an ordered handler then has no limit.
         - *backoff*: the delay before each retry, or a list of delays whose last item repeats. A
           delay is a number of seconds, a `timedelta`, or a text such as `"30s"` or `"1h30m"`.
           Without it, the consumer group's retry policy applies.
@@ -113,6 +114,8 @@ class Worker:
             )
         if from_ not in ("first", "last"):
             raise ValueError(f"from_ must be 'first' or 'last', not {from_!r}")
+        if attempts == "default":
+            attempts = ATTEMPTS if ordered else None
         create_handler = partial(
             Handler,
             topic=checked_name("topic", topic),

@@ -24,10 +24,10 @@ from typing import Any, Final
 import anyio
 
 from dledger_py.client import Message
-from dledger_py.client.failures import Failure
+from dledger_py.client.failures import Failure, FailureReport
 from dledger_py.client.logs import escaping_logger
-from dledger_py.client.postponing import postpone
-from dledger_py.client.worker_consumer import proven_deaths
+from dledger_py.client.messages import as_reason
+from dledger_py.client.worker_consumer import postpone, proven_deaths, report_failure
 from dledger_py.worker.abandoned import AbandonedThreads
 from dledger_py.worker.calls import Caller
 from dledger_py.worker.cancellation import AsyncCall
@@ -91,29 +91,15 @@ class HandlerRunner:
         for message in decoded:
             message.ack()
 
-    def report_nack(self, message: Message, after_s: float | None, reason: str | None) -> None:
-        """Apply `attempts` and `backoff` if it is the handler that has called `nack`."""
-        retry = Retry() if reason is None else Retry(reason)
-        retry.after_s = after_s  # Unlike `Retry`, `nack` accepts a delay of any length.
-        self._fail_all(self._take_undecided((message,)), retry, reason)
-
-    def report_reject(self, message: Message, reason: str | None) -> None:
-        """Count and log the dead letter if it is the handler that has called `reject`."""
-        reject = Reject() if reason is None else Reject(reason)
-        self._fail_all(self._take_undecided((message,)), reject, reason)
-
-    def record_exhausted(self, message: Message, reason: str | None) -> None:
-        """Record that the broker has refused to retry a failed message."""
-        self.counters.dead_lettered += 1
-        logger.error(
-            "message %s of handler %s becomes a dead letter after all, because the brokers allow "
-            "consumer group %s no more than %d attempts (retryMaxTimes): %s",
-            message.message_id,
-            self.handler.name,
-            self.handler.group,
-            message.delivery_attempt,
-            reason or "no reason was given",
-        )
+    def amend(self, message: Message, report: FailureReport) -> FailureReport:
+        """Treat the handler's own `nack` or `reject` like the exception `Retry` or `Reject`."""
+        if not self._take_undecided((message,)):
+            return report
+        error_type = Reject if report.attempts_max == 0 else Retry
+        error = error_type() if report.reason is None else error_type(report.reason)
+        if isinstance(error, Retry):
+            error.after_s = report.delay_s  # Unlike `Retry`, `nack` accepts a delay of any length.
+        return self._failure_report(message, error, report.reason, None)
 
     def _reject_if_fatal(self, message: Message) -> bool:
         """Reject *message* if its consumer died on its last attempt, and return whether it did."""
@@ -278,45 +264,65 @@ class HandlerRunner:
                 reason,
                 exc_info=traceback,
             )
-        self._fail_all(messages, error, reason, traceback)
-
-    def _fail_all(
-        self,
-        messages: Sequence[Message],
-        error: BaseException,
-        reason: str | None,
-        traceback: BaseException | None = None,
-    ) -> None:
-        text = describe(error)
         for message in messages:
-            level, outcome = self._fail(message, error, reason)
-            logger.log(
-                level,
-                "handler %s failed on attempt %d of message %s, which %s: %s",
-                self.handler.name,
-                message.delivery_attempt,
-                message.message_id,
-                outcome,
-                text,
-                exc_info=traceback,
-            )
+            if isinstance(error, UnknownTask) and postpone(message, reason):
+                self.counters.retried += 1
+                outcome = "is left for another worker without counting the attempt"
+                self._log_failure(logging.INFO, message, outcome, error, traceback)
+            else:
+                report_failure(message, self._failure_report(message, error, reason, traceback))
             traceback = None  # One traceback is enough for a batch.
 
-    def _fail(self, message: Message, error: BaseException, reason: str | None) -> tuple[int, str]:
-        """Retry or reject *message*, and return the level and the wording for the log."""
-        handler, attempt = self.handler, message.delivery_attempt
-        if isinstance(error, UnknownTask) and postpone(message, reason or describe(error)):
-            self.counters.retried += 1
-            return logging.INFO, "is left for another worker without counting the attempt"
-        if isinstance(error, Reject) or (handler.attempts and attempt >= handler.attempts):
-            message.reject(reason=reason)
-            self.counters.dead_lettered += 1
-            return logging.ERROR, "becomes a dead letter"
+    def _failure_report(
+        self,
+        message: Message,
+        error: BaseException,
+        reason: str | None,
+        traceback: BaseException | None,
+    ) -> FailureReport:
+        """Return a report with the handler's limit and delay, which logs the broker's decision."""
+
+        def on_decided(is_dead_letter: bool) -> None:
+            if is_dead_letter:
+                self.counters.dead_lettered += 1
+                level, outcome = logging.ERROR, "becomes a dead letter"
+            else:
+                self.counters.retried += 1
+                is_requested = isinstance(error, Retry) and not isinstance(error, TimeLimitExceeded)
+                level, outcome = (
+                    logging.INFO if is_requested else logging.WARNING,
+                    "will be retried",
+                )
+            self._log_failure(level, message, outcome, error, traceback)
+
         delay_s = error.after_s if isinstance(error, Retry) else None
-        message.nack(handler.retry_delay_s(attempt) if delay_s is None else delay_s, reason=reason)
-        self.counters.retried += 1
-        is_requested = isinstance(error, Retry) and not isinstance(error, TimeLimitExceeded)
-        return logging.INFO if is_requested else logging.WARNING, "will be retried"
+        if delay_s is None:
+            delay_s = self.handler.retry_delay_s(message.delivery_attempt)
+        return FailureReport(
+            reason=as_reason(reason),
+            attempts_max=0 if isinstance(error, Reject) else self.handler.attempts,
+            delay_s=delay_s,
+            on_decided=on_decided,
+        )
+
+    def _log_failure(
+        self,
+        level: int,
+        message: Message,
+        outcome: str,
+        error: BaseException,
+        traceback: BaseException | None,
+    ) -> None:
+        logger.log(
+            level,
+            "handler %s failed on attempt %d of message %s, which %s: %s",
+            self.handler.name,
+            message.delivery_attempt,
+            message.message_id,
+            outcome,
+            describe(error),
+            exc_info=traceback,
+        )
 
 
 async def release(messages: Sequence[Message], cancellation: BaseException) -> None:

@@ -6,7 +6,6 @@ Invariants:
   application's async code, which could cancel them.
 """
 
-import shlex
 from collections.abc import Sequence
 from contextlib import AbstractAsyncContextManager
 from typing import Final
@@ -14,7 +13,7 @@ from typing import Final
 import anyio
 
 from dledger_py.client import Client, Message
-from dledger_py.client.logs import escaping_logger
+from dledger_py.client.failures import FailureReport
 from dledger_py.client.worker_consumer import (
     HOLD_S_MAX,
     WorkerConsumer,
@@ -23,8 +22,6 @@ from dledger_py.client.worker_consumer import (
 )
 from dledger_py.worker.deliveries import HandlerRunner, release
 from dledger_py.worker.handlers import Handler, subscriptions
-
-logger = escaping_logger(__name__)
 
 COHORT_WAIT_S: Final = 0.5
 """How long a batch waits after its first suspect. The broker may withhold all further messages."""
@@ -69,9 +66,7 @@ class GroupRunner:
             slots = anyio.Semaphore(runner.handler.concurrency, fast_acquire=True)
             for tag in runner.handler.tags or ("*",):
                 self._routes[runner.handler.topic, tag] = (runner, slots)
-        consumer.on_retries_exhausted(self._record_exhausted)
-        consumer.before_nack = self._report_nack
-        consumer.before_reject = self._report_reject
+        consumer.amend = self._amend
 
     async def run(self) -> None:
         """Handle messages until the consumer has stopped and every handler has returned."""
@@ -81,7 +76,6 @@ class GroupRunner:
             work = self._handle_batches if self.runners[0].handler.batch else self._handle_messages
         async with anyio.create_task_group() as background:
             background.start_soon(self.consumer.keep_invisible)
-            background.start_soon(self._check_attempts)
             with self._scope:
                 async with anyio.create_task_group() as tasks:
                     for _ in range(sum(runner.handler.concurrency for runner in self.runners)):
@@ -138,34 +132,6 @@ class GroupRunner:
                 if is_suspect(message):
                     wait.deadline = min(wait.deadline, anyio.current_time() + COHORT_WAIT_S)
 
-    def _report_nack(self, message: Message, after_s: float | None, reason: str | None) -> None:
+    def _amend(self, message: Message, report: FailureReport) -> FailureReport:
         runner, _ = self._route(message)
-        runner.report_nack(message, after_s, reason)
-
-    def _report_reject(self, message: Message, reason: str | None) -> None:
-        runner, _ = self._route(message)
-        runner.report_reject(message, reason)
-
-    def _record_exhausted(self, message: Message, reason: str | None) -> None:
-        runner, _ = self._route(message)
-        runner.record_exhausted(message, reason)
-
-    async def _check_attempts(self) -> None:
-        """Warn if the brokers allow fewer attempts than a handler asks for."""
-        handlers = (runner.handler for runner in self.runners)
-        handler = max(handlers, key=lambda handler: handler.attempts or 0)
-        if handler.ordered or handler.attempts is None:
-            return
-        limit = await self.consumer.retry_limit()
-        if limit is not None and limit.attempts < handler.attempts:
-            logger.warning(
-                "handler %s has attempts=%d, but the brokers allow consumer group %s only %d. To "
-                "raise their limit, run: dledger admin updateSubGroup -c %s -g %s -r %d",
-                handler.name,
-                handler.attempts,
-                handler.group,
-                limit.attempts,
-                shlex.quote(limit.cluster),
-                shlex.quote(handler.group),
-                handler.attempts - 1,
-            )
+        return runner.amend(message, report)

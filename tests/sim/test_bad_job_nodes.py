@@ -6,6 +6,7 @@ from chaos.sim.mutants.mutant import apply_patches
 from chaos.sim.nodes.applications import run as applications
 from chaos.sim.nodes.mix import BAD_JOBS, Feature, Mix, Workload
 from chaos.sim.nodes.run import run
+from dledger_py.broker.consume import retry_messages
 from dledger_py.broker.pop import redelivered_copies
 from dledger_py.broker.pop.keyed_selection import KeyedSelection
 from dledger_py.broker.state.pop_checkpoints import Checkpoint
@@ -17,10 +18,10 @@ SEED = 1
 
 
 PLANTED_BUGS = {
-    "W28": (redelivered_copies, "queue_for_time", lambda *_args: None),
+    "W28": (retry_messages, "queue_for_time", lambda *_args: None),
     "W29": (PopQueue, "renew", lambda *_args: None),
     "W13": (Checkpoint, "interrupt", lambda *_args: None),
-    "W30": (redelivered_copies, "parse_deaths", lambda _text: 0),
+    "W30": (redelivered_copies, "parse_count", lambda _text: 0),
     "W31": (redelivered_copies, "SUSPECTS", 0),
 }
 

@@ -490,23 +490,23 @@ async def test_the_worker_waits_for_a_name_server(rocketmq, monkeypatch, caplog)
     assert 1 == caplog.text.count("cannot connect and will keep trying")
 
 
-async def test_the_brokers_retry_limit_is_announced_and_its_dead_letters_count(rocketmq, caplog):
+@pytest.mark.parametrize(("attempts", "calls"), [(25, 25), ("default", 17)])
+async def test_a_handlers_limit_replaces_that_of_its_group(rocketmq, caplog, attempts, calls):
     app = Worker()
     await rocketmq.create_topic("Orders")
 
-    @app.handler("Orders", group="billing", attempts=25, backoff="0s")
+    @app.handler("Orders", group="billing", attempts=attempts, backoff="0s")
     async def bill(order: str):
         raise Retry("the bank is down")
 
     async with app.running(rocketmq.address) as running:
-        await wait_until(lambda: "attempts=25" in caplog.text)
         await running.client.send("Orders", "a")
         await wait_until(lambda: counters(running, "bill").dead_lettered)
         assert ["the bank is down"] == await reasons(rocketmq, b"a")
+        assert calls - 1 == counters(running, "bill").retried
 
-    assert "dledger admin updateSubGroup -c DefaultCluster -g billing -r 24" in caplog.text
     [error] = [record.message for record in caplog.records if record.levelname == "ERROR"]
-    assert "no more than 17 attempts" in error
+    assert f"failed on attempt {calls} " in error
 
 
 async def test_a_message_cannot_forge_a_log_line(rocketmq, caplog):

@@ -8,8 +8,8 @@ import pytest
 
 from dledger_py.client.pop import postponements
 from dledger_py.client.pop.consumer import PopConsumer
-from dledger_py.client.postponing import postpone
 from dledger_py.client.sync import Message, connect
+from dledger_py.client.worker_consumer import postpone
 from dledger_py.worker import Worker
 from dledger_py.worker.outcomes import UnknownTask
 from tests.polling import PATIENCE_S

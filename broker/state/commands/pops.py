@@ -21,6 +21,7 @@ from dledger_py.broker.state.feature_level import (
     ARCHIVE,
     COHORTS,
     EXACT_ATTEMPTS,
+    FAILURE_REPORTS,
     KEYED_POPS,
     LOST_CHUNKS,
     POP_FAILURES,
@@ -54,6 +55,8 @@ from dledger_py.remoting.commands.pop import SUSPECT_DEATHS, Outcome
 
 REDELIVER_TAG: Final = 21
 REDELIVER_VERSION: Final = 1
+REPLACE_TAG: Final = 99
+REPLACE_VERSION: Final = 1
 
 
 class Ack(NamedTuple):
@@ -377,13 +380,17 @@ class RedeliverMessages:
             is_early = checkpoint.until_ms > due.stamped_ms
             if is_early and not queue.may_move_early(pop_id, tables.feature_level):
                 return "the invisible time of a message has not expired"
-        for topic, queue_id in self.messages.queues:
-            config = tables.topics.get(topic)
-            if config is None or not 0 <= queue_id < config.queues:
-                return f"queue {queue_id} of topic {topic!r} does not exist"
         if len({row.pop_id for row in due.checkpoints}) < len(due.checkpoints):
             return "a checkpoint is listed more than once in the redelivery"
-        return None
+        return _missing_queue_error(tables, self.messages)
+
+
+def _missing_queue_error(tables: Tables, messages: PutMessages) -> str | None:
+    for topic, queue_id in messages.queues:
+        config = tables.topics.get(topic)
+        if config is None or not 0 <= queue_id < config.queues:
+            return f"queue {queue_id} of topic {topic!r} does not exist"
+    return None
 
 
 def encode_redelivery(due: DueMessages, messages: Sequence[Message]) -> bytes:
@@ -405,6 +412,55 @@ def decode_redelivery(payload: bytes | memoryview) -> RedeliverMessages:
         raise MalformedCommand("RedeliverMessages contains no checkpoints")
     return RedeliverMessages(
         due=due, messages=decode_put_messages(view[messages_at:]), messages_at=messages_at
+    )
+
+
+_ACK: Final = converter(Ack)
+
+
+@frozen(kw_only=True)
+class ReplaceMessage:
+    """Acknowledge a failed message, and store its dead letter or retry, or else do neither.
+
+    Unlike `RedeliverMessages`, this ends a valid lease of any kind. It requires feature level 9.
+    """
+
+    ack: Ack
+    messages: PutMessages
+    messages_at: int
+
+    @property
+    def stamped_ms(self) -> int:
+        """The time at which the command was proposed."""
+        return self.messages.stamped_ms
+
+    def apply(self, tables: Tables, position: int) -> Applied:
+        effects: list[Effect] = []
+        error = _missing_queue_error(tables, self.messages)
+        may_store = error is None and tables.feature_level.has(FAILURE_REPORTS)
+        if may_store and _acknowledge(tables, [self.ack], self.stamped_ms, effects):
+            applied = tables.queues.put(self.messages, tables.topics, position + self.messages_at)
+            return Applied(Done(changed=True), [*applied.effects, *effects])
+        if self.messages.queues:
+            tables.declined_puts.add(position)
+        if error is not None:
+            return _declined(Reason.UNKNOWN_QUEUE, error)
+        return _declined(Reason.NOT_PENDING, "the message is not in flight")
+
+
+def encode_replacement(ack: Ack, stamped_ms: int, messages: Sequence[Message]) -> bytes:
+    """Encode the payload of a `ReplaceMessage` command."""
+    head = _ACK.to_primitives(ack)
+    return encode_conditional_put(REPLACE_TAG, REPLACE_VERSION, head, stamped_ms, messages)
+
+
+def decode_replacement(payload: bytes | memoryview) -> ReplaceMessage:
+    """Decode a `ReplaceMessage` command. **Raises** the same errors as `decode_redelivery`."""
+    view = memoryview(payload)
+    head, messages_at = split_conditional_put(view, REPLACE_VERSION, "ReplaceMessage")
+    messages = decode_put_messages(view[messages_at:])
+    return ReplaceMessage(
+        ack=_ACK.from_primitives(head), messages=messages, messages_at=messages_at
     )
 
 

@@ -17,6 +17,7 @@ from dledger_py.client.errors import AccessDenied, NoRoute, ResponseError
 from dledger_py.client.failures import traceback_of
 from dledger_py.client.messages import Message
 from dledger_py.client.transport import retry
+from dledger_py.client.transport.queue_requests import QueueRequester
 from dledger_py.client.transport.route_tables import DEFAULT_TOPIC
 from dledger_py.remoting.commands.send import SendMessage
 from dledger_py.remoting.commands.send_back import SendBack
@@ -34,6 +35,9 @@ from dledger_py.remoting.wire.message import (
 
 PRODUCER_GROUP: Final = "CLIENT_INNER_PRODUCER"
 """The producer group with which the Java client sends its copies."""
+
+DEAD_LETTER_LEVEL = -1
+"""The delay level that makes a message a dead letter."""
 
 DEFAULT_RETRIES_MAX: Final = 16
 """The retry limit for a copy if the consumer has none. It is the default of consumer groups."""
@@ -66,20 +70,7 @@ async def send_back(
     **Raises** ClientError if no broker accepted the message.
     """
     requester = services.requester
-    if requester.is_apache(message.queue):
-        reason = None
-    request = SendBack(
-        offset=parse_offset_message_id(message.offset_message_id)[2],
-        group=group,
-        delay_level=level,
-        origin_msg_id=message.message_id,
-        origin_topic=message.topic,
-        max_reconsume_times=times_max,
-        broker_name=message.queue.broker,
-        reason=reason and str(reason),
-        traceback=traceback_of(reason),
-        request_id=new_request_id(),
-    )
+    request = send_back_request(requester, message, group, level, times_max, reason)
     if not message.sys_flag & INNER_BATCH:
         try:
             await requester.request(message.queue, request, timeout_s)
@@ -96,9 +87,29 @@ def _needs_copy(error: ResponseError, *, is_apache: bool) -> bool:
     return retry.is_message_missing(error) or (is_apache and is_read_only)
 
 
-def new_request_id() -> int:
-    """Return a number that differs from that of an earlier failure of the same message."""
-    return int(anyio.current_time() * 1_000_000)
+def send_back_request(
+    requester: QueueRequester,
+    message: Message,
+    group: str,
+    level: int,
+    times_max: int | None,
+    reason: str | None,
+) -> SendBack:
+    """Return a request whose id differs from that of an earlier failure of the same message."""
+    if requester.is_apache(message.queue):
+        reason = None
+    return SendBack(
+        offset=parse_offset_message_id(message.offset_message_id)[2],
+        group=group,
+        delay_level=level,
+        origin_msg_id=message.message_id,
+        origin_topic=message.topic,
+        max_reconsume_times=times_max,
+        broker_name=message.queue.broker,
+        reason=reason and str(reason),
+        traceback=traceback_of(reason),
+        request_id=int(anyio.current_time() * 1_000_000),
+    )
 
 
 async def _send_copy(

@@ -42,6 +42,7 @@ from dledger_py.client.consume.handover import DRAIN_TIMEOUT_S
 from dledger_py.client.consume.pull_budget import PREFETCH_BYTES_MAX
 from dledger_py.client.deadlines import within
 from dledger_py.client.errors import ClientClosed, ClientError, ConsumerFailed
+from dledger_py.client.failures import FailureReport
 from dledger_py.client.logs import escaping_logger
 from dledger_py.client.messages import Message, Received, timeout_or_default
 from dledger_py.client.pop.acks import REPORT_TIMEOUT_S
@@ -315,9 +316,7 @@ class PopConsumer:
         self, message: Received, after_s: float | None, reason: str | None = None
     ) -> None:
         """Redeliver a failed message after *after_s* seconds, or else as the retry policy says."""
-        if (popped := self._end_delivery(message)) is not None:
-            self._release_successors(popped)
-            self._outcomes.fail(popped, after_s, reason)
+        self._fail(message, FailureReport(reason=reason, delay_s=after_s))
 
     def release(
         self, message: Received, after_s: float = RELEASE_DELAY_S, reason: str | None = None
@@ -331,9 +330,7 @@ class PopConsumer:
 
     def reject(self, message: Received, reason: str | None = None) -> None:
         """Send *message* to the consumer group's dead-letter queue."""
-        if (popped := self._end_delivery(message)) is not None:
-            self._outcomes.reject(popped, reason)
-            self._advance_order(popped)
+        self._fail(message, FailureReport(reason=reason, attempts_max=0))
 
     give_back, put_back, give_up = fail_message, release, reject  # These aliases are public.
 
@@ -385,6 +382,17 @@ class PopConsumer:
         await self._changed.wait()
 
     # --- reporting outcomes ----------------------------------------------------------------------
+
+    def _fail(self, message: Received, report: FailureReport) -> None:
+        if (popped := self._end_delivery(message)) is None:
+            if report.on_decided is not None:
+                report.on_decided(False)
+        elif report.attempts_max == 0:
+            self._outcomes.fail(popped, report)
+            self._advance_order(popped)
+        else:
+            self._release_successors(popped)
+            self._outcomes.fail(popped, report)
 
     def _end_delivery(self, message: Received) -> PoppedMessage | None:
         """End the delivery and return the message's state, or None if it was not in progress."""

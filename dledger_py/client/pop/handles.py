@@ -86,17 +86,17 @@ class PoppedMessage:
         outcome: Outcome,
         invisible_s: float,
         *,
-        failed_attempt: int | None = None,
         reason: str | None = None,
     ) -> bool:
         """Make the message invisible for another *invisible_s* seconds, and store its new handle.
 
         The handle is of use only after a renewal. Return whether the broker responds that
-        *failed_attempt* was the last attempt.
+        a failed attempt was the last one.
 
         **Raises** ClientError if the request fails.
         """
         handle, queue = self.handle, self.message.queue
+        states_attempt = outcome is Outcome.FAIL and not requester.is_apache(queue)
         request = ChangeInvisibleTime.reporting(
             outcome,
             handle,
@@ -104,7 +104,7 @@ class PoppedMessage:
             group=group,
             stored_topic=handle.real_topic(group, queue.topic),
             lite_topic=self.order_key.lite_topic,
-            failed_attempt=failed_attempt,
+            failed_attempt=self.message.delivery_attempt if states_attempt else None,
             reason=clean_reason(reason, LAST_ERROR_BYTES_MAX)
             if reason and not requester.is_apache(queue)
             else None,

@@ -7,41 +7,42 @@ Invariants:
   redelivers the message.
 * A report that has failed for `REPORT_TIMEOUT_S` is *stalled*. It does not occupy a slot of the
   consumer, so a broker group that is down does not stop the messages of the others.
-
-After each failure without a chosen delay, the consumer requests the group's retry policy and
-computes the delay itself. Letting the broker choose would need a protocol extension, which Apache's
-brokers lack. The policy is not cached, because a change would then take effect after a delay in
-real time, which a test's virtual clock cannot skip.
 """
 
 import random
 from collections.abc import Awaitable, Callable, Iterable, Sequence
 from functools import partial
-from typing import TypeVar
+from typing import Final, TypeVar
 
 import anyio
 from attrs import define, field
 
-from dledger_py.client.consume.send_back import new_request_id
-from dledger_py.client.errors import ClientError
-from dledger_py.client.failures import traceback_of
+from dledger_py.client.errors import ClientError, ResponseError
+from dledger_py.client.failures import FailureReport, traceback_of
 from dledger_py.client.logs import escaping_logger
-from dledger_py.client.messages import EXTENSION_S_MAX, Message
 from dledger_py.client.pop.acks import REPORT_TIMEOUT_S, Acknowledger
+from dledger_py.client.pop.failure_fallback import FallbackReport
 from dledger_py.client.pop.handles import PoppedMessage
-from dledger_py.client.pop.settings import read_group
 from dledger_py.client.transport import retry
 from dledger_py.client.transport.queue_requests import QueueRequester
 from dledger_py.client.transport.tasks import Starter
-from dledger_py.remoting.commands.pop import Outcome
-from dledger_py.remoting.commands.send_back import SendBack
-from dledger_py.remoting.commands.topic_prefixes import DEAD_LETTER_PREFIX
-from dledger_py.remoting.retry_policies import DEFAULT_POLICY, stored_policy
-from dledger_py.remoting.wire.message import parse_offset_message_id
+from dledger_py.remoting.commands.pop import Outcome, ReportFailure
+from dledger_py.remoting.retry_policies import DEFAULT_POLICY
+from dledger_py.remoting.wire.codes import ResponseCode
 
 logger = escaping_logger(__name__)
 
 T = TypeVar("T")
+
+FALLBACK_S: Final = 10.0
+"""How long a broker group that has refused `ReportFailure` is assumed to lack it."""
+
+_UNSUPPORTED_CODES: Final = (
+    ResponseCode.REQUEST_CODE_NOT_SUPPORTED,
+    ResponseCode.NO_PERMISSION,  # Access control denies a request that it does not know.
+)
+
+_ATTEMPTS_MAX: Final = 2**31 - 1  # The protocol cannot express a higher limit.
 
 
 @define(eq=False, kw_only=True)
@@ -56,13 +57,12 @@ class OutcomeReporter:
     wait_changed: Callable[[], Awaitable[None]]
     """Waits for a change in the consumer's state, such as the end of a renewal."""
     on_reported: Callable[[], None]
-    on_exhausted: Callable[[Message, str | None], None] | None = None
-    """Receives a failed message and its reason if the broker allows no further attempt."""
     pending: int = field(default=0, init=False)
     """The number of reports that have not completed."""
     stalled: set[PoppedMessage] = field(factory=set, init=False)
     """The messages whose pending reports are stalled."""
     _acknowledger: Acknowledger = field(init=False)
+    _fallback_until: dict[str, float] = field(factory=dict, init=False)
 
     def __attrs_post_init__(self) -> None:
         self._acknowledger = Acknowledger(self.requester, self.tasks, self.group)
@@ -78,18 +78,9 @@ class OutcomeReporter:
             popped.message.queue, popped.handle, popped.order_key.lite_topic, on_result
         )
 
-    def fail(self, popped: PoppedMessage, after_s: float | None, reason: str | None) -> None:
-        """Report a failed attempt. The message returns after *after_s* or the group's retry delay.
-
-        A change of the invisible time stores only the start of a *reason*. If the broker responds
-        that this was the last attempt, a message with a reason is therefore sent back as a dead
-        letter.
-        """
-        self._start(popped, self._fail, after_s, reason)
-
-    def reject(self, popped: PoppedMessage, reason: str | None) -> None:
-        """Move a message to the consumer group's dead-letter queue."""
-        self._start(popped, self._reject, reason)
+    def fail(self, popped: PoppedMessage, report: FailureReport) -> None:
+        """Report a failed attempt or a rejection."""
+        self._start(popped, self._fail, report)
 
     def release(
         self, unhandled: Iterable[PoppedMessage], after_s: float = 0.0, reason: str | None = None
@@ -179,59 +170,64 @@ class OutcomeReporter:
         queue, lite_topic = popped.message.queue, popped.order_key.lite_topic
         return partial(self._acknowledger.acknowledge, queue, popped.handle, lite_topic)
 
-    async def _fail(self, popped: PoppedMessage, after_s: float | None, reason: str | None) -> None:
-        message = popped.message
-        if after_s is None:
-            after_s = await self._retry_delay_s(popped)
-        attempt = None
-        rejects_last = reason or self.on_exhausted or self._is_own_dead_letter(popped)
-        if rejects_last and not self.requester.is_apache(message.queue):
-            attempt = message.delivery_attempt
-        report = partial(popped.report, self.requester, self.group, Outcome.FAIL, after_s)
-        if await self._repeat(popped, partial(report, failed_attempt=attempt, reason=reason)):
-            if self.on_exhausted is not None:
-                self.on_exhausted(message, reason)
-            await self._reject(popped, reason)
+    async def _fail(self, popped: PoppedMessage, report: FailureReport) -> None:
+        is_dead_letter = False
+        try:
+            is_dead_letter = await self._send_failure(popped, report)
+        finally:
+            if report.on_decided is not None:
+                report.on_decided(is_dead_letter)
 
-    async def _retry_delay_s(self, popped: PoppedMessage) -> float:
-        """Return the delay that the group's retry policy currently specifies for a failure."""
-        queue, retries = popped.message.queue, popped.message.delivery_attempt - 1
-        read = partial(read_group, self.requester, queue, self.group, REPORT_TIMEOUT_S)
-        config = await self._repeat(popped, read)
-        policy = stored_policy(config.group_retry_policy) if config else None
-        if policy is None and self.ordered:  # This default is shorter, because it blocks a queue.
-            return retry.REDELIVERY_BACK_OFF.pause_s(retries + 1, random.random())
-        return min((policy or DEFAULT_POLICY).delay_ms(retries) / 1000, EXTENSION_S_MAX)
+    async def _send_failure(self, popped: PoppedMessage, report: FailureReport) -> bool:
+        """Return whether the message has become a dead letter."""
+        queue, now = popped.message.queue, anyio.current_time()
+        has_refused = now < self._fallback_until.get(queue.broker, now)
+        if not has_refused and not self.requester.is_apache(queue):
+            request = self._failure_request(popped, report)
+            send = partial(self.requester.request, queue, request, REPORT_TIMEOUT_S)
+            try:
+                return (await self._repeat(popped, send)).header.is_dead_letter
+            except ResponseError as error:
+                if error.code not in _UNSUPPORTED_CODES:
+                    raise
+                self._fallback_until[queue.broker] = now + FALLBACK_S
+        fallback = FallbackReport(
+            requester=self.requester,
+            acknowledger=self._acknowledger,
+            group=self.group,
+            ordered=self.ordered,
+            popped=popped,
+            report=report,
+            default_delay_s=self._default_delay_s(popped),
+        )
+        return await self._repeat(popped, fallback.send)
+
+    def _failure_request(self, popped: PoppedMessage, report: FailureReport) -> ReportFailure:
+        handle, message = popped.handle, popped.message
+        delay_s = self._default_delay_s(popped) if report.delay_s is None else report.delay_s
+        return ReportFailure(
+            consumer_group=self.group,
+            topic=handle.real_topic(self.group, message.queue.topic),
+            queue_id=handle.queue_id,
+            extra_info=handle.encode(),
+            offset=handle.offset,
+            lite_topic=popped.order_key.lite_topic,
+            attempt=min(message.delivery_attempt, _ATTEMPTS_MAX),
+            attempts_max=report.attempts_max and min(report.attempts_max, _ATTEMPTS_MAX),
+            delay_ms=max(1, int(delay_s * 1000)),
+            is_default_delay=report.delay_s is None,
+            reason=report.reason and str(report.reason),
+            traceback=traceback_of(report.reason),
+        )
+
+    def _default_delay_s(self, popped: PoppedMessage) -> float:
+        """Return the delay that applies if neither the consumer nor its group has chosen one."""
+        attempt = popped.message.delivery_attempt
+        if self.ordered:  # This default is shorter, because it blocks a queue.
+            return retry.REDELIVERY_BACK_OFF.pause_s(attempt, random.random())
+        return DEFAULT_POLICY.delay_ms(attempt - 1) / 1000
 
     async def _release(self, popped: PoppedMessage, after_s: float, reason: str | None) -> None:
         if popped.expires_at > anyio.current_time():
             report = partial(popped.report, self.requester, self.group, Outcome.RELEASE, after_s)
             await self._repeat(popped, partial(report, reason=reason))
-
-    def _is_own_dead_letter(self, popped: PoppedMessage) -> bool:
-        return popped.message.queue.topic == DEAD_LETTER_PREFIX + self.group
-
-    async def _reject(self, popped: PoppedMessage, reason: str | None) -> None:
-        message = popped.message
-        if self._is_own_dead_letter(popped):
-            # It is one of the group's dead letters already, and a copy would be delivered again.
-            await self._ack(popped)
-            return
-        if self.requester.is_apache(message.queue):
-            reason = None
-        request = SendBack(
-            offset=parse_offset_message_id(message.offset_message_id)[2],
-            group=self.group,
-            delay_level=-1,
-            origin_msg_id=message.message_id,
-            origin_topic=message.topic,
-            max_reconsume_times=0,  # Otherwise, a group without retry queues drops the message.
-            broker_name=message.queue.broker,
-            reason=reason and str(reason),
-            traceback=traceback_of(reason),
-            request_id=new_request_id(),
-        )
-        await self._repeat(
-            popped, partial(self.requester.request, message.queue, request, REPORT_TIMEOUT_S)
-        )
-        await self._ack(popped)

@@ -1,4 +1,4 @@
-"""Reads the settings of topics and groups that affect a pop consumer.
+"""Reads the settings of topics that affect a pop consumer.
 
 A consumer works without these settings, so a refusal is not an error.
 """
@@ -11,11 +11,9 @@ from dledger_py.client.queues import Queue
 from dledger_py.client.transport import retry
 from dledger_py.client.transport.queue_requests import QueueRequester
 from dledger_py.remoting.commands.attribute_names import MESSAGE_TYPE
-from dledger_py.remoting.commands.groups import GetGroup, GroupConfig
 from dledger_py.remoting.commands.json_bodies import decode_body
 from dledger_py.remoting.commands.topics import GetTopic, TopicConfig
 from dledger_py.remoting.wire import properties as property_text
-from dledger_py.remoting.wire.codes import ResponseCode
 from dledger_py.remoting.wire.schema import Malformed
 
 _DELAY_PROPERTIES: Final = (
@@ -24,12 +22,6 @@ _DELAY_PROPERTIES: Final = (
     property_text.TIMER_DELAY_SEC,
     property_text.TIMER_DELIVER_MS,
     property_text.REAL_TOPIC,
-)
-
-_GROUP_CODES: Final = (
-    ResponseCode.SUCCESS,
-    ResponseCode.SUBSCRIPTION_GROUP_NOT_EXIST,
-    ResponseCode.SYSTEM_ERROR,  # Apache's brokers also use this code for permanent errors.
 )
 
 
@@ -48,32 +40,3 @@ async def is_priority_topic(requester: QueueRequester, queue: Queue) -> bool:
         return decode_body(TopicConfig, reply.body).attributes.get(MESSAGE_TYPE) == "PRIORITY"
     except (ClientError, Malformed):
         return False
-
-
-async def read_retries_max(requester: QueueRequester, queue: Queue, group: str) -> int | None:
-    """Return the group's `retryMaxTimes` on the brokers of *queue*, or None if it is unknown."""
-    try:
-        config = await read_group(requester, queue, group, retry.CALL_TIMEOUT_S)
-    except ClientError:
-        return None
-    return config.retry_max_times if config else None
-
-
-async def read_group(
-    requester: QueueRequester, queue: Queue, group: str, timeout_s: float
-) -> GroupConfig | None:
-    """Return the group's settings on the brokers of *queue*, or None if they withhold them.
-
-    **Raises** ClientError if the brokers are unavailable, so that a later call may succeed.
-    """
-    try:
-        reply = await requester.request(queue, GetGroup(group=group), timeout_s, _GROUP_CODES)
-        if reply.code == ResponseCode.SUBSCRIPTION_GROUP_NOT_EXIST:
-            return GroupConfig(group_name=group)
-        return decode_body(GroupConfig, reply.body) if reply.code == ResponseCode.SUCCESS else None
-    except Malformed:
-        return None
-    except ClientError as error:
-        if retry.is_transient(error):
-            raise
-        return None

@@ -34,7 +34,7 @@ from dledger_py.remoting.commands.pop import (
     SUSPECT_ALONE_MS_MAX,
     SUSPECT_DEATHS,
     SUSPECT_DRAIN_MS_MAX,
-    parse_deaths,
+    parse_count,
 )
 from dledger_py.remoting.wire.properties import CONSUMER_DEATHS
 
@@ -165,7 +165,7 @@ class SuspectGuard:
 
 def deaths_of(message: Message) -> int:
     """Return how many consumers in a row have died with *message*."""
-    return parse_deaths(message.properties.get(CONSUMER_DEATHS))
+    return parse_count(message.properties.get(CONSUMER_DEATHS))
 
 
 def _is_leased(popped: PoppedMessage) -> bool:

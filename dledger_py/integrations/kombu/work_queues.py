@@ -27,9 +27,8 @@ from dledger_py.client import (
 )
 from dledger_py.client.declared_topics import current_queues, keep_priority_topic
 from dledger_py.client.gaps import count_backlog
-from dledger_py.client.postponing import postpone
 from dledger_py.client.sync import Client, Message
-from dledger_py.client.worker_consumer import open_blocking_worker_consumer, was_run_early
+from dledger_py.client.worker_consumer import open_blocking_worker_consumer, postpone, was_run_early
 from dledger_py.integrations.kombu import formats
 from dledger_py.integrations.kombu.formats import Payload
 from dledger_py.integrations.kombu.settings import Settings

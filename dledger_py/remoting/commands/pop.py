@@ -430,8 +430,7 @@ class AckMessages(Request[None]):
 class Outcome(Enum):
     """What a consumer reports about a message when it changes the invisible time.
 
-    The two outcomes that finish a message have their own requests. An acknowledgement is an
-    `AckMessage`, and a rejection is a `SendBack` that is followed by an acknowledgement.
+    Python consumers report a failure with `ReportFailure` if the broker supports it.
     """
 
     FAIL = auto()
@@ -526,6 +525,38 @@ class ChangeInvisibleTime(Request[InvisibleTimeReply]):
 
 
 @frozen(kw_only=True)
+class FailureReply(Reply):
+    """What the broker has decided about a failed message."""
+
+    is_dead_letter: bool
+
+
+@frozen(kw_only=True)
+class ReportFailure(Request[FailureReply]):
+    """Report a failed attempt, which the broker follows with a retry or a dead letter. Code 59230.
+
+    The message is identified as in `AckMessage`. This extension requires feature level 9.
+    """
+
+    code = RequestCode.REPORT_FAILURE
+    consumer_group: str
+    topic: str
+    queue_id: Int32
+    extra_info: str
+    offset: int
+    lite_topic: str | None = None
+    attempt: Int32
+    """The number of the attempt that has failed, starting at 1."""
+    attempts_max: Int32 | None = None
+    """The consumer's own limit. 0 rejects the message."""
+    delay_ms: int
+    is_default_delay: bool = False
+    """Whether the group's retry policy, if it has one, takes precedence over `delay_ms`."""
+    reason: str | None = None
+    traceback: str | None = None
+
+
+@frozen(kw_only=True)
 class PeekMessage(Request[PopReply]):
     """Get the messages that a pop would return next, without popping them. Code 200052."""
 
@@ -592,8 +623,8 @@ def _rows(text: str | None) -> list[tuple[str, str, str]]:
     return rows
 
 
-def parse_deaths(text: str | None) -> int:
-    """Parse the property `CONSUMER_DEATHS`, which a producer may have set to any text."""
+def parse_count(text: str | None) -> int:
+    """Parse a property such as `CONSUMER_DEATHS`, which a producer may have set to any text."""
     return int(text) if text and text.isascii() and text.isdigit() and len(text) <= 10 else 0
 
 

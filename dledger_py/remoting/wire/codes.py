@@ -173,6 +173,7 @@ class RequestCode(IntEnum):
     SET_RETIREMENT = 59220  # extension: from admin tools to brokers
     STEP_RESIZE = 59225  # extension: from admin tools to brokers
     GET_RESIZE = 59226  # extension: from admin tools to brokers
+    REPORT_FAILURE = 59230  # extension: from pop consumers to brokers
     POP_MESSAGE = 200050
     ACK_MESSAGE = 200051
     PEEK_MESSAGE = 200052

@@ -67,6 +67,7 @@ DEAD_LETTER_REASON: Final = "DEAD_LETTER_REASON"  # This property is an extensio
 DEAD_LETTER_TRACEBACK: Final = "DEAD_LETTER_TRACEBACK"  # This property is an extension.
 LAST_ERROR: Final = "__LAST_ERROR"
 """The reason that a consumer gave for the failure that led to a retry. This is an extension."""
+ATTEMPTS_MAX: Final = "__ATTEMPTS_MAX"  # on a retry whose consumer allows more than its group
 CONSUMER_DEATHS: Final = "CONSUMER_DEATHS"
 """How many consumers in a row have died while they held the message. This is an extension."""
 

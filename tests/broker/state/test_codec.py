@@ -22,7 +22,12 @@ from dledger_py.broker.state.codec import (
 from dledger_py.broker.state.commands import Command
 from dledger_py.broker.state.commands.delays import MoveMessages, encode_move
 from dledger_py.broker.state.commands.offsets import CommitOffsets
-from dledger_py.broker.state.commands.pops import RedeliverMessages, encode_redelivery
+from dledger_py.broker.state.commands.pops import (
+    Ack,
+    RedeliverMessages,
+    encode_redelivery,
+    encode_replacement,
+)
 from dledger_py.broker.state.commands.topics_and_groups import DeleteTopic
 from dledger_py.broker.state.commands.transactions import END_HEAD, EndTransaction, Verdict
 from dledger_py.broker.state.errors import CannotApply, MalformedCommand, UnknownCommand
@@ -80,6 +85,13 @@ def test_moved_messages_match_their_golden_bytes() -> None:
 
 def test_redelivered_messages_match_their_golden_bytes() -> None:
     assert golden("21-redeliver-messages") == encode_redelivery(DUE, MESSAGES)
+
+
+def test_a_replaced_message_matches_its_golden_bytes() -> None:
+    ack = Ack("billing", "Orders", 1, 7, 1_700_000_000_000, ((8, 1),))
+
+    assert golden("99-replace-message") == encode_replacement(ack, 1_700_000_000_500, MESSAGES[:1])
+    assert ack == decode_command(golden("99-replace-message")).ack
 
 
 def test_every_tag_has_golden_bytes() -> None:

@@ -48,6 +48,7 @@ def test_every_command_is_on_the_page() -> None:
             (delays.MOVE_TAG, delays.MOVE_VERSION, delays.MoveMessages),
             (transactions.END_TAG, transactions.END_VERSION, transactions.EndTransaction),
             (pops.REDELIVER_TAG, pops.REDELIVER_VERSION, pops.RedeliverMessages),
+            (pops.REPLACE_TAG, pops.REPLACE_VERSION, pops.ReplaceMessage),
             (batches.BATCH_TAG, batches.BATCH_VERSION, batches.EndTransactions),
         )
     ]

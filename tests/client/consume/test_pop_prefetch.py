@@ -26,6 +26,7 @@ from dledger_py.remoting.commands.pop import (
     PollingInfo,
     PollingInfoReply,
     PopReply,
+    ReportFailure,
     decode_handle,
 )
 from dledger_py.remoting.wire.message import encode_record
@@ -108,7 +109,7 @@ class Broker:
             if down_s > timeout_s:
                 raise CallTimedOut("the broker is down")
         await trio.sleep(LATENCY_S)
-        if isinstance(request, AckMessages):
+        if isinstance(request, AckMessages | ReportFailure):
             raise ResponseError(3, "not supported")
         key = (request.topic, request.offset)
         is_valid = decode_handle(request.extra_info).pop_ms == self.handles[key]

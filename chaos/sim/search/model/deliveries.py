@@ -158,9 +158,7 @@ class Delivery:
             own = consumer.attempts or inf
             if consumer.kind.is_grpc or consumer.kind is Kind.POP:
                 limits += group_limits + [inf] * consumer.kind.is_grpc
-            elif consumer.kind is Kind.WORKER:
-                limits += [min(own, limit) for limit in group_limits]
-            elif consumer.kind is Kind.PUSH and not consumer.attempts:
+            elif consumer.kind in (Kind.PUSH, Kind.WORKER) and not consumer.attempts:
                 limits += group_limits
             else:
                 limits.append(own)

@@ -1,0 +1,74 @@
+"""Tests that the broker follows a reported failure with a retry or a dead letter."""
+
+import pytest
+
+from dledger_py.remoting.commands.groups import CreateGroup, GroupConfig
+from dledger_py.remoting.commands.json_bodies import encode_body
+from dledger_py.remoting.commands.pop import ReportFailure
+from dledger_py.remoting.wire import properties as props
+from dledger_py.remoting.wire.codes import ResponseCode
+from tests.broker.pop.pop_harness import GROUP, INVISIBLE_MS, PopHarness
+
+DEAD_LETTERS = f"%DLQ%{GROUP}"
+
+
+@pytest.fixture
+def harness(tmp_path) -> PopHarness:
+    """Return a broker with one message, for a group that allows two attempts."""
+    harness = PopHarness(tmp_path).populate()
+    harness.ask(CreateGroup(), encode_body(GroupConfig(group_name=GROUP, retry_max_times=1)))
+    harness.send(b"job")
+    return harness
+
+
+def fail(harness, handle, attempt, attempts_max, **fields):
+    request = ReportFailure(
+        consumer_group=GROUP,
+        topic=handle.real_topic(GROUP, "orders"),
+        queue_id=handle.queue_id,
+        extra_info=handle.encode(),
+        offset=handle.offset,
+        attempt=attempt,
+        attempts_max=attempts_max,
+        delay_ms=0,
+        **fields,
+    )
+    response = harness.ask(request)
+    harness.advance(1)
+    return response
+
+
+@pytest.mark.parametrize(
+    ("order", "limit", "attempts"),
+    [(False, None, 2), (False, 0, 1), (False, 1, 1), (False, 4, 4), (True, 0, 1), (True, 4, 4)],
+)
+def test_the_consumers_limit_applies_or_else_the_groups(harness, order, limit, attempts) -> None:
+    for attempt in range(1, attempts + 1):
+        (handle,) = harness.pop(order=order).handles
+        response = fail(harness, handle, attempt, limit, reason="why", traceback="where")
+        assert str(attempt == attempts).lower() == response.fields["isDeadLetter"]
+    assert ResponseCode.NO_MESSAGE == fail(harness, handle, attempts, limit).code
+    harness.advance(INVISIBLE_MS)
+
+    (letter,) = harness.pop(topic=DEAD_LETTERS).records
+    assert attempts == letter.reconsume_times
+    assert "why" == letter.property(props.DEAD_LETTER_REASON)
+    assert "where" == letter.property(props.DEAD_LETTER_TRACEBACK)
+    assert not harness.pop(order=order).bodies
+
+
+def test_a_higher_limit_also_applies_to_attempts_whose_leases_expire(harness) -> None:
+    fail(harness, harness.pop().handles[0], 1, 4)
+    for earlier_attempts in (1, 2, 3):
+        assert [earlier_attempts] == harness.pop().times
+        harness.advance(INVISIBLE_MS)
+
+    assert [4] == harness.pop(topic=DEAD_LETTERS).times
+
+
+def test_below_level_9_the_consumer_must_use_the_older_requests(harness) -> None:
+    harness.machine.feature_level.number = 8
+
+    response = fail(harness, harness.pop().handles[0], 1, 0)
+
+    assert ResponseCode.REQUEST_CODE_NOT_SUPPORTED == response.code
