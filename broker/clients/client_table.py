@@ -671,6 +671,7 @@ def size_of(subscriptions: Iterable[SubscriptionData]) -> int:
         _SUBSCRIPTION_BYTES
         + len(subscription.topic)
         + len(subscription.sub_string)
+        + len(subscription.own_retries or "")
         + len(subscription.tags_set) * _TAG_BYTES
         + sum(map(len, subscription.tags_set))
         for subscription in subscriptions

@@ -4,7 +4,7 @@ from collections.abc import Callable, Iterable, Mapping, Sequence
 from datetime import datetime
 from typing import Literal
 
-from attrs import field, frozen
+from attrs import evolve, field, frozen
 
 from dledger_py.client.bodies import checked_text
 from dledger_py.client.consume.advice import check_tag_filter
@@ -65,6 +65,7 @@ class Subscription:
     expression_type: str = TAG_EXPRESSION
     tags: frozenset[str]
     """The selected tags. The set is empty for "*" and for an SQL92 expression."""
+    own_retries: str | None = None
 
     @property
     def selection(self) -> Selection:
@@ -76,12 +77,14 @@ class Subscription:
     def data(self, version: int = 0) -> SubscriptionData:
         """Return the subscription in its heartbeat format."""
         if self.expression_type == TAG_EXPRESSION:
-            return tag_subscription(self.topic, self.expression, version)
+            data = tag_subscription(self.topic, self.expression, version)
+            return evolve(data, own_retries=self.own_retries) if self.own_retries else data
         return SubscriptionData(
             topic=self.topic,
             sub_string=self.expression,
             sub_version=version,
             expression_type=self.expression_type,
+            own_retries=self.own_retries,
         )
 
     def matches_tag(self, tag: str | None) -> bool:

@@ -29,7 +29,12 @@ from dledger_py.client.pop.handles import PoppedMessage
 from dledger_py.client.pop.options import PopOptions, pop_options
 from dledger_py.client.pop.postponements import postpone_popped
 from dledger_py.client.pop.suspects import deaths_of
-from dledger_py.client.subscriptions import Selection, checked_group, parse_subscriptions
+from dledger_py.client.subscriptions import (
+    Selection,
+    Subscription,
+    checked_group,
+    parse_subscriptions,
+)
 from dledger_py.client.transport.tasks import Starter, open_tasks
 from dledger_py.remoting.commands.pop import ALONE_DEATHS, SUSPECT_DEATHS
 from dledger_py.remoting.wire.properties import (
@@ -70,7 +75,7 @@ class WorkerConsumer(PopConsumer):
         client: Client,
         tasks: Starter,
         group: str,
-        subscriptions: Mapping[str, Selection],
+        subscriptions: Mapping[str, Subscription],
         options: PopOptions,
         hold_s: float,
     ) -> None:
@@ -78,7 +83,7 @@ class WorkerConsumer(PopConsumer):
             client._services,
             tasks,
             checked_group(group),
-            parse_subscriptions(subscriptions, checked_topic),
+            subscriptions,
             now_s=client._now_s,
             metrics=client._metrics,
             hold_s=hold_s,
@@ -171,6 +176,7 @@ async def open_worker_consumer(
     invisible_s: float,
     ordered: bool,
     hold_s: float,
+    own_retries: Mapping[str, str] | None = None,
 ) -> AsyncIterator[WorkerConsumer]:
     """Run a consumer whose leases survive a freeze of *hold_s*. See `Client.pop_consumer`."""
     options = pop_options(
@@ -180,8 +186,12 @@ async def open_worker_consumer(
         ordered=ordered,
         order_by="message_group" if ordered else "queue",
     )
+    described = {
+        topic: evolve(subscription, own_retries=(own_retries or {}).get(topic))
+        for topic, subscription in parse_subscriptions(subscriptions, checked_topic).items()
+    }
     async with open_tasks() as tasks:
-        consumer = WorkerConsumer(client, tasks, group, subscriptions, options, hold_s)
+        consumer = WorkerConsumer(client, tasks, group, described, options, hold_s)
         async with consumer._popping(tasks):
             yield consumer
 

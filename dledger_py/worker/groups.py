@@ -21,7 +21,7 @@ from dledger_py.client.worker_consumer import (
     open_worker_consumer,
 )
 from dledger_py.worker.deliveries import HandlerRunner, release
-from dledger_py.worker.handlers import Handler, subscriptions
+from dledger_py.worker.handlers import Handler, own_retries, subscriptions
 
 COHORT_WAIT_S: Final = 0.5
 """How long a batch waits after its first suspect. The broker may withhold all further messages."""
@@ -50,6 +50,7 @@ def open_consumer(
         invisible_s=invisible_s,
         ordered=first.ordered,
         hold_s=hold_s,
+        own_retries=own_retries(handlers),
     )
 
 

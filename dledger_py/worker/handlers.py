@@ -15,6 +15,7 @@ from typing import Any, Literal
 from attrs import frozen
 
 from dledger_py.client import Sql
+from dledger_py.values.durations import format_duration
 from dledger_py.worker.signatures import Argument, Function, Signature, read_signature
 
 
@@ -80,6 +81,20 @@ def _conflict(first: Handler, second: Handler) -> str | None:
     if first.from_ != second.from_:
         return "they differ in from_="
     return None
+
+
+def own_retries(handlers: Sequence[Handler]) -> dict[str, str]:
+    """Describe the attempts and delays that replace the group's settings, for each topic."""
+    texts: dict[str, list[str]] = {}
+    for handler in handlers:
+        choices = []
+        if handler.attempts or handler.ordered:
+            choices.append(f"attempts: {handler.attempts or 'unlimited'}")
+        if handler.backoff_s:
+            choices.append(f"delays: {', '.join(map(format_duration, handler.backoff_s))}")
+        if choices:
+            texts.setdefault(handler.topic, []).append(f"{handler.name} ({'; '.join(choices)})")
+    return {topic: ", ".join(parts) for topic, parts in texts.items()}
 
 
 def subscriptions(handlers: Sequence[Handler]) -> dict[str, str | Sql]:

@@ -12,6 +12,7 @@ from dledger_py.client import connect
 from dledger_py.console.formats import link
 from dledger_py.console.pages import dead_letters as dead_letter_pages
 from dledger_py.console.pages import jobs as job_pages
+from dledger_py.worker import Worker
 from tests.admin.two_groups import USER, open_two_groups
 from tests.console.scenes import MARKUP, open_orders, signed_in
 from tests.console.visitor import Visitor, confirm, open_console, preview
@@ -65,6 +66,16 @@ def make_unknown(monkeypatch, module, name):
 async def follow(visitor, page):
     assert 303 == page.status, page.text
     return await visitor.get(page.headers["Location"])
+
+
+async def test_the_group_page_shows_the_attempts_and_delays_of_its_worker():
+    app = Worker()
+
+    @app.handler("Orders", group="billing", attempts=50, backoff=[10, 90])
+    async def bill(order: str): ...
+
+    async with open_orders() as (visitor, admin), app.running(admin.name_servers):
+        await visitor.wait_for(GROUP, "bill (attempts: 50; delays: 10s, 1m30s)")
 
 
 async def test_jobs_are_listed_in_pages_and_shown_as_text(monkeypatch):

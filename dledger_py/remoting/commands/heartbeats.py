@@ -54,6 +54,8 @@ class SubscriptionData:
     code_set: tuple[int, ...] = ()
     expression_type: str = TAG_EXPRESSION
     class_filter_mode: bool = False
+    own_retries: str | None = None
+    """Extension: the attempts and delays that the consumer has chosen, as a text for operators."""
 
 
 @frozen(kw_only=True)
