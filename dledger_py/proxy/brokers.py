@@ -42,6 +42,7 @@ from dledger_py.remoting.wire.codes import (
     ResponseCode,
 )
 from dledger_py.remoting.wire.frame import FRAME_SIZE_MAX, Frame, encode_request
+from dledger_py.retries import Retries
 from dledger_py.runtime.freezes import FreezeWatch
 
 DEADLINE_MARGIN_S: Final = 0.15  # Stop retrying this early, to report the error in time.
@@ -267,20 +268,14 @@ class Brokers:
         wait_s: float = 0.0,
     ) -> Frame:
         """Repeat a signed request, whose first attempt failed with `error`, until the deadline."""
-        if deadline == inf:
-            deadline = trio.current_time() + CALL_TIMEOUT_S
-        failures = 1
-        while trio.current_time() < deadline - DEADLINE_MARGIN_S:
-            await self.pause(failures)
-            try:
-                return await self._attempt(broker, code, fields, body, wait_s)
-            except Transient as next_error:
-                error, failures = next_error, failures + 1
-        raise error
+        remaining_s = CALL_TIMEOUT_S if deadline == inf else deadline - trio.current_time()
+        retries = Retries(Transient, for_s=remaining_s - DEADLINE_MARGIN_S, pause_s=_pause_s)
+        attempt = partial(self._attempt, broker, code, fields, body, wait_s)
+        return await retries.run_after(error, attempt)
 
     async def pause(self, failures: int) -> None:
         """Back off before the next attempt."""
-        await trio.sleep(_BACK_OFF.pause_s(failures, random.random()))
+        await trio.sleep(_pause_s(failures))
 
     async def _attempt(
         self, broker: str, code: int, fields: dict[str, str], body: bytes, wait_s: float
@@ -310,6 +305,10 @@ class Brokers:
         finally:
             kind.release(owner, body, connections)
         raise self.record_failure(broker, address, reason)
+
+
+def _pause_s(failures: int) -> float:
+    return _BACK_OFF.pause_s(failures, random.random())
 
 
 async def _abort_if_unresponsive(connection: Connection) -> None:

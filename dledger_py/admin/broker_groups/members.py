@@ -28,7 +28,7 @@ from dledger_py.admin.records import (
     raft_states,
 )
 from dledger_py.admin.requests.addresses import expand_names
-from dledger_py.admin.requests.leader_changes import is_outcome_unknown, retry
+from dledger_py.admin.requests.leader_changes import found_no_leader, is_outcome_unknown, retry
 from dledger_py.admin.requests.membership import (
     at_active_site,
     by_group,
@@ -61,7 +61,6 @@ from dledger_py.client.errors import (
     ClientError,
     Refused,
     ResponseError,
-    Unreachable,
 )
 from dledger_py.remoting.commands.events import Event, EventList, GetEvents
 from dledger_py.remoting.commands.json_bodies import MalformedBody
@@ -79,7 +78,6 @@ from dledger_py.remoting.commands.settings_text import decode_settings
 from dledger_py.remoting.commands.statistics import (
     KeyValueTable,
 )
-from dledger_py.remoting.wire.codes import ResponseCode
 
 LEADER_WAIT_S: Final = 30.0
 """How long a replacement waits for a leader between the removal and the addition."""
@@ -298,7 +296,7 @@ class MemberAdmin(AccessAdmin):
                 await self.ask(leader_of(group), addition)
 
         try:
-            await retry(add, when=_found_no_leader, for_s=LEADER_WAIT_S)
+            await retry(add, when=found_no_leader, for_s=LEADER_WAIT_S)
         except ClientError as error:
             advise_addition(error, f"{addition.node} has been removed", broker_name, addition)
             raise
@@ -473,13 +471,6 @@ class MemberAdmin(AccessAdmin):
         reply = await self.ask(address, GetBrokerRuntime())
         table = decode_response(KeyValueTable, reply.body, address).table
         return BrokerState(address=address, table=table)
-
-
-def _found_no_leader(error: ClientError) -> bool:
-    """Check whether a request reached no leader, and so has changed nothing."""
-    if isinstance(error, ResponseError):
-        return error.code == ResponseCode.SERVICE_NOT_AVAILABLE
-    return isinstance(error, (UnknownName, Unreachable)) and not isinstance(error, AUTH_ERRORS)
 
 
 def _only_group(info: ClusterInfo, broker_name: str | None) -> BrokerData:

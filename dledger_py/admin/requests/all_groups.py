@@ -11,9 +11,9 @@ Invariants:
 """
 
 from collections.abc import Awaitable, Callable, Sequence
+from itertools import cycle
 from typing import Final, TypeVar
 
-import anyio
 from attrs import frozen
 
 from dledger_py.admin.records import UnknownName
@@ -29,11 +29,12 @@ from dledger_py.admin.requests.missing_groups import (
 )
 from dledger_py.admin.requests.requester import Requester, decode_response, map_concurrently
 from dledger_py.client.errors import ClientError, Indefinite, ResponseError
-from dledger_py.client.transport import retry
+from dledger_py.client.transport.retry import LONGEST_PAUSE_S
 from dledger_py.remoting.commands.routes import ClusterInfo
 from dledger_py.remoting.commands.routing import GetClusterInfo
 from dledger_py.remoting.wire.codes import ResponseCode
 from dledger_py.remoting.wire.schema import Request
+from dledger_py.retries import Retries
 
 ResultT = TypeVar("ResultT")
 
@@ -67,22 +68,23 @@ class GroupEndpoint:
         """
         if not self.addresses:
             raise GroupsMissing({self.name: NOT_RUNNING})
-        deadline = anyio.current_time() + RETRY_TIMEOUT_FACTOR * self.requester.timeout_s
-        indefinite_error: Indefinite | None = None
-        failures = 0
-        while True:
-            address = self.addresses[failures % len(self.addresses)]
-            try:
-                return (await self.requester.ask(address, request, body)).body
-            except ClientError as error:
-                if not _is_temporary(error) or anyio.current_time() >= deadline:
-                    if indefinite_error is not None:
-                        raise indefinite_error from error
-                    raise
-                if isinstance(error, Indefinite):
-                    indefinite_error = error
-            failures += 1
-            await anyio.sleep(retry.LONGEST_PAUSE_S)
+        addresses = cycle(self.addresses)
+        indefinite_errors: list[Indefinite] = []
+
+        def should_retry(error: ClientError) -> bool:
+            if isinstance(error, Indefinite) and error.retryable:
+                indefinite_errors.append(error)
+            return _is_temporary(error)
+
+        for_s = RETRY_TIMEOUT_FACTOR * self.requester.timeout_s
+        retries = Retries(ClientError, when=should_retry, for_s=for_s, pause_s=LONGEST_PAUSE_S)
+        try:
+            reply = await retries.run(lambda: self.requester.ask(next(addresses), request, body))
+        except ClientError as error:
+            if indefinite_errors:  # A refusal does not undo an earlier attempt.
+                raise indefinite_errors[-1] from error
+            raise
+        return reply.body
 
     async def try_request(self, code: int, request: Request[None], body: bytes = b"") -> bool:
         """Send a request like `ask`, and return whether it succeeded.

@@ -3,10 +3,16 @@
 from collections.abc import Awaitable, Callable
 from typing import Final, TypeVar
 
-import anyio
-
-from dledger_py.client.errors import ClientError, Indefinite, ResponseError
+from dledger_py.admin.records import UnknownName
+from dledger_py.client.errors import (
+    AUTH_ERRORS,
+    ClientError,
+    Indefinite,
+    ResponseError,
+    Unreachable,
+)
 from dledger_py.remoting.wire.codes import OUTCOME_UNKNOWN, ResponseCode
+from dledger_py.retries import Retries
 
 RETRY_PAUSE_S: Final = 0.1  # An election takes a fraction of a second.
 
@@ -27,22 +33,18 @@ def is_outcome_unknown(error: ClientError) -> bool:
     return isinstance(error, Indefinite)
 
 
+def found_no_leader(error: ClientError) -> bool:
+    """Check whether a request reached no leader, and so has changed nothing."""
+    if isinstance(error, ResponseError):
+        return error.code == ResponseCode.SERVICE_NOT_AVAILABLE
+    return isinstance(error, (UnknownName, Unreachable)) and not isinstance(error, AUTH_ERRORS)
+
+
 async def retry(
     attempt: Callable[[], Awaitable[ResultT]],
     *,
     when: Callable[[ClientError], bool],
     for_s: float,
 ) -> ResultT:
-    """Call *attempt* until it succeeds, and return its result.
-
-    **Raises** the first error that *when* rejects, or the last error after *for_s*. An attempt is
-    never cancelled, because that would hide its outcome.
-    """
-    deadline = anyio.current_time() + for_s
-    while True:
-        try:
-            return await attempt()
-        except ClientError as error:
-            if not when(error) or anyio.current_time() >= deadline:
-                raise
-        await anyio.sleep(RETRY_PAUSE_S)
+    """Repeat *attempt* at an interval that suits an election. See `Retries` for the arguments."""
+    return await Retries(ClientError, when=when, for_s=for_s, pause_s=RETRY_PAUSE_S).run(attempt)

@@ -55,6 +55,7 @@ from dledger_py.remoting.commands.routes import BrokerData, ClusterInfo, TopicRo
 from dledger_py.remoting.commands.routing import GetClusterInfo, GetRoute
 from dledger_py.remoting.wire.codes import ResponseCode
 from dledger_py.remoting.wire.schema import Request
+from dledger_py.retries import Retries
 
 FEATURE_LEVEL_RETRIES: Final = 8
 FEATURE_LEVEL_PAUSE_S: Final = 0.25
@@ -484,14 +485,13 @@ class Requester:
         broker group raises its level only after it has elected a leader.
         """
         timeout_s = timeout_s or self.timeout_s
-        for _ in range(FEATURE_LEVEL_RETRIES):
-            try:
-                return await self._ask_once(address, request, body, accept, timeout_s)
-            except ResponseError as error:
-                if error.code != ResponseCode.VERSION_NOT_SUPPORTED:
-                    raise
-            await anyio.sleep(FEATURE_LEVEL_PAUSE_S)
-        return await self._ask_once(address, request, body, accept, timeout_s)
+        retries = Retries(
+            ResponseError,
+            when=lambda error: error.code == ResponseCode.VERSION_NOT_SUPPORTED,
+            retries_max=FEATURE_LEVEL_RETRIES,
+            pause_s=FEATURE_LEVEL_PAUSE_S,
+        )
+        return await retries.run(lambda: self._ask_once(address, request, body, accept, timeout_s))
 
     def connect_to(
         self, address: str, timeout_s: float | None = None

@@ -72,6 +72,7 @@ from dledger_py.remoting.wire import properties as props
 from dledger_py.remoting.wire.codes import RequestCode, ResponseCode
 from dledger_py.remoting.wire.message import parse_offset_message_id
 from dledger_py.remoting.wire.schema import Request
+from dledger_py.retries import Retries
 from dledger_py.runtime.progress import SILENT, ProgressReporter
 
 T = TypeVar("T")
@@ -125,14 +126,15 @@ class _Groups:
         self, name: str, request: Request[HeaderT], body: bytes = b"", code: int | None = None
     ) -> Reply[HeaderT]:
         connection = await self.connection(name)
-        for _ in range(RETRIES_MAX):
-            try:
-                return await connection.call(request, body, timeout_s=SEND_TIMEOUT_S, code=code)
-            except ResponseError as error:
-                if error.code not in _TEMPORARY_CODES:
-                    raise
-            await anyio.sleep(RETRY_PAUSE_S)
-        return await connection.call(request, body, timeout_s=SEND_TIMEOUT_S, code=code)
+        retries = Retries(
+            ResponseError,
+            when=lambda error: error.code in _TEMPORARY_CODES,
+            retries_max=RETRIES_MAX,
+            pause_s=RETRY_PAUSE_S,
+        )
+        return await retries.run(
+            lambda: connection.call(request, body, timeout_s=SEND_TIMEOUT_S, code=code)
+        )
 
     async def query(self, name: str, request: Request[None], body: object, kind: type[T]) -> T:
         reply = await self.call(name, request, msgspec.msgpack.encode(body))

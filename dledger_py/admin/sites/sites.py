@@ -4,7 +4,6 @@ They need only one name server and the members of one site, and never wait long 
 """
 
 from collections.abc import Collection, Iterator, Mapping, Sequence
-from contextlib import suppress
 from typing import Any, Final
 
 import anyio
@@ -50,6 +49,7 @@ from dledger_py.remoting.commands.sites import (
 )
 from dledger_py.remoting.wire.codes import ResponseCode
 from dledger_py.remoting.wire.schema import Request
+from dledger_py.retries import Retries
 from dledger_py.terms import epoch_of, promotion_term
 
 __all__ = ["GroupSites", "SiteAdmin", "describe_loss"]
@@ -182,12 +182,10 @@ class SiteAdmin(MemberAdmin):
 
     async def _rejoin(self, address: str) -> None:
         """Repeat the request while the process reopens for another of its broker groups."""
+        retries = Retries((Unreachable, Indefinite), pause_s=POLL_INTERVAL_S)
         with anyio.move_on_after(MOVE_TIMEOUT_S):
-            while True:
-                with suppress(Unreachable, Indefinite):
-                    await self.ask(address, RejoinSite())
-                    return
-                await anyio.sleep(POLL_INTERVAL_S)
+            await retries.run(lambda: self.ask(address, RejoinSite()))
+            return
         raise Unreachable(address, "it stopped responding")
 
     async def _wait_for_leader(self, group: GroupSites, site: str, *others: str) -> SiteStatus:

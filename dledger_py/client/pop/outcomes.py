@@ -29,6 +29,7 @@ from dledger_py.client.transport.tasks import Starter
 from dledger_py.remoting.commands.pop import Outcome, ReportFailure
 from dledger_py.remoting.retry_policies import DEFAULT_POLICY
 from dledger_py.remoting.wire.codes import ResponseCode
+from dledger_py.retries import Retries
 
 logger = escaping_logger(__name__)
 
@@ -152,16 +153,15 @@ class OutcomeReporter:
         self, popped: PoppedMessage, request: Callable[[], Awaitable[T]], error: ClientError
     ) -> T:
         """Continue to repeat a *request* whose first call has failed with *error*."""
-        deadline = anyio.current_time() + self.invisible_s - REPORT_TIMEOUT_S
-        while anyio.current_time() < deadline and retry.is_transient(error):
+
+        def start_pause(_failures: int) -> float:
             self.stalled.add(popped)
             self.on_reported()
-            await anyio.sleep(retry.SEND_BACK_OFF.pause_s(1, random.random()))
-            try:
-                return await request()
-            except ClientError as next_error:
-                error = next_error
-        raise error
+            return retry.SEND_BACK_OFF.pause_s(1, random.random())
+
+        for_s = self.invisible_s - REPORT_TIMEOUT_S
+        retries = Retries(ClientError, when=retry.is_transient, for_s=for_s, pause_s=start_pause)
+        return await retries.run_after(error, request)
 
     def _ack(self, popped: PoppedMessage) -> Awaitable[None]:
         return self._repeat(popped, self._ack_request(popped))

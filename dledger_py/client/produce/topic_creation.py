@@ -7,7 +7,7 @@ import anyio
 from attrs import evolve
 
 from dledger_py.client.consume.assignment import Services
-from dledger_py.client.errors import CallTimedOut, ClientError, NoRoute, ResponseError
+from dledger_py.client.errors import CallTimedOut, ClientError, ResponseError
 from dledger_py.client.queues import Queue
 from dledger_py.client.transport import retry
 from dledger_py.client.transport.route_tables import TopicRoute
@@ -17,6 +17,7 @@ from dledger_py.remoting.commands.queue_lists import QUEUES_MAX
 from dledger_py.remoting.commands.routes import BrokerData
 from dledger_py.remoting.commands.topics import CreateTopic, GetTopic, TopicConfig
 from dledger_py.remoting.wire.codes import ResponseCode
+from dledger_py.retries import Retries
 
 logger = logging.getLogger(__name__)
 
@@ -55,24 +56,20 @@ async def create_topic(
         perm=READ_AND_WRITE,
         attributes=_attributes(message_type, lowest_priority) if message_type else "",
     )
-    failure: ClientError = CallTimedOut(
+    created_on: set[str] = set()
+
+    async def create() -> None:
+        if await _create_in_groups(services, request, created_on):
+            await services.routes.refresh(topic, services.routes.get_cached(topic))
+
+    retries = Retries(ClientError, when=lambda error: error.retryable, pause_s=RETRY_PAUSE_S)
+    with anyio.move_on_after(services.timeout_s):
+        if not await services.routes.exists(topic):
+            await retries.run(create)
+        return
+    raise retries.last_error or CallTimedOut(
         f"topic {topic!r} had no route after {services.timeout_s:g} s"
     )
-    created_on: set[str] = set()
-    with anyio.move_on_after(services.timeout_s):
-        if await services.routes.exists(topic):
-            return
-        while True:
-            try:
-                if await _create_in_groups(services, request, created_on):
-                    await services.routes.refresh(topic, services.routes.get_cached(topic))
-                return
-            except ClientError as error:
-                if not error.retryable and not isinstance(error, NoRoute):
-                    raise
-                failure = error
-            await anyio.sleep(RETRY_PAUSE_S)
-    raise failure
 
 
 async def _create_in_groups(services: Services, request: CreateTopic, created_on: set[str]) -> bool:
@@ -107,23 +104,20 @@ async def ensure_topic(
     """Create a topic, or change its type and add queues. See `Client.ensure_topic`."""
     await create_topic(services, topic, queues, message_type, lowest_priority)
     attributes = _attributes(message_type, lowest_priority)
-    failure: ClientError = CallTimedOut(
+    changed: set[str] = set()
+
+    async def extend() -> None:
+        route = await services.routes.get(topic)
+        await _extend_in_groups(services, route, queues, attributes, changed)
+        await services.routes.refresh(topic, route)
+
+    retries = Retries(ClientError, when=lambda error: error.retryable, pause_s=RETRY_PAUSE_S)
+    with anyio.move_on_after(services.timeout_s):
+        await retries.run(extend)
+        return
+    raise retries.last_error or CallTimedOut(
         f"topic {topic!r} was not changed within {services.timeout_s:g} s"
     )
-    changed: set[str] = set()
-    with anyio.move_on_after(services.timeout_s):
-        while True:
-            try:
-                route = await services.routes.get(topic)
-                await _extend_in_groups(services, route, queues, attributes, changed)
-                await services.routes.refresh(topic, route)
-                return
-            except ClientError as error:
-                if not error.retryable:
-                    raise
-                failure = error
-            await anyio.sleep(RETRY_PAUSE_S)
-    raise failure
 
 
 async def _extend_in_groups(

@@ -8,7 +8,8 @@ not repeated while the master may still be executing them.
 """
 
 import random
-from collections.abc import Callable
+from collections.abc import Awaitable, Callable
+from functools import partial
 
 import anyio
 
@@ -19,7 +20,6 @@ from dledger_py.client.errors import (
     ConnectionLost,
     NoRoute,
     ResponseError,
-    Unreachable,
 )
 from dledger_py.client.queues import Queue
 from dledger_py.client.transport import masters, retry
@@ -41,6 +41,7 @@ from dledger_py.remoting.commands.pull import PullMessage
 from dledger_py.remoting.commands.queries import QueryMessage
 from dledger_py.remoting.wire.codes import ResponseCode
 from dledger_py.remoting.wire.schema import Request
+from dledger_py.retries import Retries
 
 _READS = (PullMessage, GetMinOffset, GetMaxOffset, SearchOffset, QueryMessage, CheckClientConfig)
 
@@ -160,33 +161,37 @@ class QueueRequester:
 
         **Raises** the last error, or CallTimedOut if there was none.
         """
-        deadline = anyio.current_time() + timeout_s
-        failures = 0
-        failure: ClientError | None = None
-        while (remaining_s := deadline - anyio.current_time()) > 0:
-            with anyio.move_on_after(remaining_s):
-                try:
-                    budget_s = min(remaining_s, retry.ATTEMPT_TIMEOUT_S)
-                    return await self.request_once(
-                        queue, request, budget_s, accept, body, remaining_s
-                    )
-                except ResponseError as error:
-                    is_late = deadline - anyio.current_time() < retry.THROTTLED_ATTEMPT_S
-                    if (
-                        classify(error.code) is RetryDecision.GIVE_UP
-                        or retry.is_message_missing(error)
-                        or (is_late and retry.is_over_quota(error))
-                    ):
-                        raise
-                    failure = error
-                except (CallTimedOut, Unreachable, ClientError) as error:
-                    if not error.retryable:
-                        raise
-                    failure = error
-                failures += 1
-                await anyio.sleep(retry.SEND_BACK_OFF.pause_s(failures, random.random()))
-        if failure is None:
-            failure = CallTimedOut(
-                f"a request for {queue} received no response within {timeout_s:g} s"
-            )
-        raise failure
+
+        def attempt(remaining_s: float) -> Awaitable[Reply[HeaderT]]:
+            budget_s = min(remaining_s, retry.ATTEMPT_TIMEOUT_S)
+            return self.request_once(queue, request, budget_s, accept, body, remaining_s)
+
+        retries = None  # This is a hot path, so only a failure creates the object.
+        with anyio.move_on_after(timeout_s) as scope:
+            try:
+                if timeout_s > 0:
+                    return await attempt(timeout_s)
+            except ClientError as error:
+                may_succeed = partial(_may_succeed, classify=classify, deadline=scope.deadline)
+                retries = Retries(ClientError, when=may_succeed, pause_s=_pause_s)
+                return await retries.run_after(
+                    error, lambda: attempt(scope.deadline - anyio.current_time())
+                )
+        if retries and retries.last_error:
+            raise retries.last_error
+        raise CallTimedOut(f"a request for {queue} received no response within {timeout_s:g} s")
+
+
+def _may_succeed(
+    error: ClientError, classify: Callable[[int], RetryDecision], deadline: float
+) -> bool:
+    """Check whether another attempt may succeed before the deadline."""
+    if not isinstance(error, ResponseError):
+        return error.retryable
+    if retry.is_over_quota(error) and deadline - anyio.current_time() < retry.THROTTLED_ATTEMPT_S:
+        return False
+    return classify(error.code) is not RetryDecision.GIVE_UP and not retry.is_message_missing(error)
+
+
+def _pause_s(failures: int) -> float:
+    return retry.SEND_BACK_OFF.pause_s(failures, random.random())

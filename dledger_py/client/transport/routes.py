@@ -43,6 +43,7 @@ from dledger_py.remoting.commands.routes import BrokerData, ClusterInfo
 from dledger_py.remoting.commands.routing import GetClusterInfo, GetRoute
 from dledger_py.remoting.wire.codes import ResponseCode
 from dledger_py.remoting.wire.schema import Request
+from dledger_py.retries import Retries
 
 logger = logging.getLogger(__name__)
 
@@ -250,25 +251,24 @@ class RouteCache:
             connection = await self._pool.get(address)
             return await connection.call(request, timeout_s=LOOKUP_TIMEOUT_S)
 
-        deadline = anyio.current_time() + LOOKUP_TIMEOUT_S
-        while True:
-            try:
-                servers = self._name_servers
-                body = (await self._queries.query(servers, request, send, compare=compare)).body
-            except ResponseError as error:
-                is_loading = error.code == ResponseCode.SERVICE_NOT_AVAILABLE
-                if not is_loading or anyio.current_time() >= deadline:
-                    raise
-            except (Unreachable, CallTimedOut, ConnectionLost) as error:
-                age_max_s = SHARED_AGE_MAX_S if isinstance(request, GetRoute) else inf
-                shared_body = self._shared.response(request, age_max_s)
-                if shared_body is None or isinstance(error, AUTH_ERRORS):
-                    raise
-                return shared_body
-            else:
-                self._shared.record(request, body)
-                return body
-            await anyio.sleep(FIRST_PAUSE_S)
+        while_loading = Retries(
+            ResponseError,
+            when=lambda error: error.code == ResponseCode.SERVICE_NOT_AVAILABLE,
+            for_s=LOOKUP_TIMEOUT_S,
+            pause_s=FIRST_PAUSE_S,
+        )
+        try:
+            reply = await while_loading.run(
+                lambda: self._queries.query(self._name_servers, request, send, compare=compare)
+            )
+        except (Unreachable, CallTimedOut, ConnectionLost) as error:
+            age_max_s = SHARED_AGE_MAX_S if isinstance(request, GetRoute) else inf
+            shared_body = self._shared.response(request, age_max_s)
+            if shared_body is None or isinstance(error, AUTH_ERRORS):
+                raise
+            return shared_body
+        self._shared.record(request, reply.body)
+        return reply.body
 
     async def _compare_name_servers(self) -> None:
         """Leave a name server that has missed a new leader. One topic per set of groups will do."""

@@ -4,9 +4,10 @@ See also: `planting` explains the edits.
 """
 
 from chaos.sim.search.planted.planting import Bug
-from dledger_py.admin.broker_groups import members, replacement, retirement
+from dledger_py.admin.broker_groups import replacement, retirement
 from dledger_py.admin.health import health
 from dledger_py.admin.queues import ordered_resize, resizing
+from dledger_py.admin.requests import leader_changes
 from dledger_py.broker.admin.closing import ClosingHandler
 from dledger_py.broker.admin.resizes import ResizeHandler
 from dledger_py.broker.clients.new_subscriptions import NewSubscriptions
@@ -312,7 +313,7 @@ BUGS = (
             (catch_up._has_final_role, "(leader.runtime)", "(leader.runtime) and not bug()"),
             (replacement.advise_addition, "if error.hint", "if error.hint and not bug()"),
             (
-                members._found_no_leader,
+                leader_changes.found_no_leader,
                 "isinstance(error, AUTH_ERRORS)",
                 "bug(isinstance(error, AUTH_ERRORS), False)",
             ),
