@@ -20,7 +20,8 @@ from pathlib import Path
 import trio
 from attrs import define, field
 
-from dledger_py.cluster.servers import describe_exit, log_tail
+from dledger_py.child_processes import describe_exit
+from dledger_py.cluster.servers import log_tail
 from dledger_py.runtime import system
 
 _EXEC_SERVER = (

@@ -13,13 +13,11 @@ from typing import Literal
 from attrs import frozen
 
 from dledger_py.cluster.errors import ClusterError, NotRunning
-from dledger_py.cluster.processes import check_system
+from dledger_py.cluster.processes import KILL_WAIT_S, check_system
 from dledger_py.cluster.state import ClusterState, ServerState, running_state
 
 SHUTDOWN_TIMEOUT_S = 30.0
 """How long the cluster's parent process may take to shut down its servers."""
-
-KILL_TIMEOUT_S = 10.0
 
 
 @frozen(kw_only=True)
@@ -83,7 +81,7 @@ class AttachedCluster:
         if not killed:
             raise NotRunning(f"{name} is not running")
         for server, process in killed.items():
-            if not process.wait_ended(KILL_TIMEOUT_S):
+            if not process.wait_ended(KILL_WAIT_S):
                 raise ClusterError(f"{server} (pid {process.pid}) was killed but has not exited")
         return {server: process.pid for server, process in killed.items()}
 

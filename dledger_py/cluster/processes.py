@@ -16,6 +16,12 @@ from attrs import frozen
 from dledger_py.cluster.errors import ClusterError
 from dledger_py.runtime import system
 
+KILL_WAIT_S = 10.0
+"""How long a killed process may take to exit.
+
+A process exceeds this time only if it is stuck in the kernel, for example on a failed disk.
+"""
+
 
 def check_system() -> None:
     """Raise ClusterError if this system cannot supervise servers as separate processes."""

@@ -20,14 +20,13 @@ from pathlib import Path
 import trio
 from attrs import define, field
 
+from dledger_py.child_processes import READY_FD, describe_exit
 from dledger_py.cluster import child
 from dledger_py.cluster.errors import ClusterError, NotRunning, ServerFailed
-from dledger_py.cluster.processes import ProcessId
+from dledger_py.cluster.processes import KILL_WAIT_S, ProcessId
 from dledger_py.readers.environment import NAME_SERVER_VARIABLES
 from dledger_py.runtime import system
 from dledger_py.runtime.inherited_listeners import LISTENER_FDS
-
-READY_FD = "DLEDGER_READY_FD"
 
 READY_LINE_MAX_BYTES = 4096
 """The size limit for a server's ready line. A typical line has about 200 bytes of addresses."""
@@ -35,12 +34,6 @@ READY_LINE_MAX_BYTES = 4096
 TAIL_LINES = 15
 TAIL_BYTES = 8192
 """The maximum number of bytes of log output to include in an error."""
-
-KILL_WAIT_S = 10.0
-"""How long a killed process may take to exit.
-
-A process exceeds this time only if it is stuck in the kernel, for example on a failed disk.
-"""
 
 
 @define(eq=False)
@@ -145,9 +138,8 @@ class ServerProcess:
         return self._popen
 
     def _signal(self, number: signal.Signals) -> None:
-        self._require_popen().send_signal(
-            number
-        )  # Popen never signals a process that it has reaped.
+        # Popen never signals a process that it has reaped.
+        self._require_popen().send_signal(number)
 
     def _signal_all(self, number: signal.Signals) -> list[ProcessId]:
         """Also signal the processes of a server's broker groups, and return those."""
@@ -199,9 +191,8 @@ class ServerProcess:
 
     async def _watch(self, popen: "subprocess.Popen[bytes]", pidfd: int) -> None:
         try:
-            with trio.CancelScope(
-                shield=True
-            ):  # The wait ends when the process exits, which `LocalCluster.running` guarantees.
+            # The wait ends when the process exits, which `LocalCluster.running` guarantees.
+            with trio.CancelScope(shield=True):
                 await trio.lowlevel.wait_readable(pidfd)
         finally:
             os.close(pidfd)
@@ -222,11 +213,3 @@ def log_tail(path: Path) -> str:
     except OSError as error:
         return f"(no log: {error})"
     return "\n".join(f"  {line}" for line in lines[-TAIL_LINES:]) or "  (the log is empty)"
-
-
-def describe_exit(code: int | None) -> str:
-    if code is None:
-        return "an unknown exit code"
-    if code < 0:
-        return f"signal {signal.Signals(-code).name}"
-    return f"exit code {code}"

@@ -25,6 +25,7 @@ import msgspec
 import structlog
 import trio
 
+from dledger_py.child_processes import READY_FD
 from dledger_py.runtime import reactor, system
 from dledger_py.runtime.resolver import SharedResolver
 from dledger_py.runtime.signals import Signals, open_signals
@@ -52,7 +53,6 @@ TRIM_INTERVAL_S: Final = 10.0
 pages in again, but at this interval the cost is negligible.
 """
 
-READY_FD = "DLEDGER_READY_FD"
 EXIT_BY_SIGNAL = 128
 """The offset that shells add to the number of the signal that terminated a process."""
 

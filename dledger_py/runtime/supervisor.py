@@ -25,16 +25,15 @@ import msgspec
 import structlog
 from attrs import define, field
 
+from dledger_py.child_processes import READY_FD, restart_delay_s
 from dledger_py.runtime import signals
 from dledger_py.runtime.parent_death import die_with_parent
-from dledger_py.runtime.process import EXIT_BY_SIGNAL, READY_FD, announce_ready
+from dledger_py.runtime.process import EXIT_BY_SIGNAL, announce_ready
 from dledger_py.runtime.settings import EXIT_SETTINGS
 
 log = structlog.get_logger()
 
 RESTART_DELAY_MIN_S: Final = 1.0
-RESTART_DELAY_MAX_S: Final = 30.0
-"""The delay doubles with each exit, and is reset once a child has run for twice this time."""
 
 POLL_S: Final = 0.02  # The supervisor polls only while a child is starting or waits to restart.
 PIPE_BYTES: Final = 64 << 10
@@ -51,7 +50,7 @@ class _Child:
     started_s: float = 0.0
     start_at_s: float | None = 0.0
     """The time of the next start, or None if no start is planned."""
-    delay_s: float = RESTART_DELAY_MIN_S
+    delay_s: float = 0.0
     was_ready: bool = False
     has_exited: bool = False
 
@@ -178,11 +177,11 @@ class _Supervisor:
         elif exit_code == EXIT_SETTINGS:
             log.error("supervisor.gave_up", **fields, advice="correct the settings and restart")
         else:
-            if time.monotonic() - child.started_s >= 2 * RESTART_DELAY_MAX_S:
-                child.delay_s = RESTART_DELAY_MIN_S
+            child.delay_s = restart_delay_s(
+                child.delay_s, time.monotonic() - child.started_s, min_s=RESTART_DELAY_MIN_S
+            )
             log.error("supervisor.exited", **fields, restart_in_s=child.delay_s)
             child.start_at_s = time.monotonic() + child.delay_s
-            child.delay_s = min(2 * child.delay_s, RESTART_DELAY_MAX_S)
 
     def _is_startup_hopeless(self, exit_code: int) -> bool:
         """Check whether the settings are wrong, a parent awaits all groups, or all have failed."""

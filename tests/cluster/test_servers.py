@@ -7,10 +7,11 @@ from pathlib import Path
 import pytest
 import trio
 
+from dledger_py.child_processes import describe_exit
 from dledger_py.cluster.errors import NotRunning, ServerFailed
 from dledger_py.cluster.ports import PortReservations
 from dledger_py.cluster.processes import ProcessId
-from dledger_py.cluster.servers import ServerProcess, describe_exit
+from dledger_py.cluster.servers import ServerProcess
 
 Make = Callable[..., ServerProcess]
 

@@ -51,7 +51,7 @@ def test_a_crashed_process_is_restarted_and_none_outlives_the_supervisor(start, 
     while program.get("/readyz")[0] != 200:  # A crash during the start would be fatal.
         assert program.process.poll() is None
     os.kill(int(program.expect(r"process 2 has the pid (\d+)")), signal.SIGKILL)
-    program.expect("process 2 was killed by SIGKILL and will be restarted in 0.5 s")
+    program.expect("process 2 terminated with signal SIGKILL and will be restarted in 0.5 s")
     program.expect("is consuming", times=3)
     send(rocketmq, b"quick")
     program.expect("finished quick")

@@ -7,12 +7,12 @@ from unittest.mock import Mock
 
 import pytest
 
+from dledger_py.child_processes import restart_delay_s
 from dledger_py.worker.process import application
 from dledger_py.worker.process.endpoint import Endpoint
 from dledger_py.worker.process.loading import load_application
 from dledger_py.worker.process.options import ProgramFailed
 from dledger_py.worker.process.stopping import StopRequest
-from dledger_py.worker.process.supervisor import restart_delay_s
 from dledger_py.worker.watchdog import Watchdog
 
 IMPORT = "from dledger_py.worker import Worker\n"
@@ -68,10 +68,10 @@ def test_a_failing_import_shows_only_the_frames_of_the_application(write_shop):
 def test_the_restart_delay_doubles_up_to_a_limit_and_resets_after_a_stable_run():
     delays = [0.0]
     for _ in range(8):
-        delays.append(restart_delay_s(delays[-1], uptime_s=1))
+        delays.append(restart_delay_s(delays[-1], uptime_s=1, min_s=0.5))
 
     assert [0.5, 1, 2, 4, 8, 16, 30, 30] == delays[1:]
-    assert 0.5 == restart_delay_s(30, uptime_s=60)
+    assert 0.5 == restart_delay_s(30, uptime_s=60, min_s=0.5)
 
 
 async def test_one_blocked_event_loop_fails_the_liveness_probe():

@@ -13,6 +13,7 @@ import trio
 from attrs import frozen
 
 from dledger_py import console
+from dledger_py.child_processes import describe_exit
 from dledger_py.cli.options.connection import DATA, NAMESRV
 from dledger_py.cli.terminal.exits import DONE
 from dledger_py.cli.terminal.output import columns, print_table, program, say, short_path
@@ -21,7 +22,6 @@ from dledger_py.cluster.disk import check_room_to_lead
 from dledger_py.cluster.errors import ClusterError
 from dledger_py.cluster.local import FixedPorts, FreePorts, LocalCluster
 from dledger_py.cluster.security import SecurityFiles
-from dledger_py.cluster.servers import describe_exit
 from dledger_py.cluster.state import MAIN
 from dledger_py.runtime import descriptors, process
 from dledger_py.runtime.group_layout import GROUP_STEP

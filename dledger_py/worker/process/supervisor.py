@@ -9,7 +9,6 @@ Invariants:
 import atexit
 import logging
 import os
-import signal
 import threading
 import time
 from contextlib import suppress
@@ -18,6 +17,7 @@ from typing import Final
 
 from attrs import define, evolve, field
 
+from dledger_py.child_processes import describe_exit, restart_delay_s
 from dledger_py.worker.process.children import Child
 from dledger_py.worker.process.logs import logger
 from dledger_py.worker.process.options import FAILED, USAGE, Options, ProgramFailed
@@ -28,20 +28,9 @@ POLL_INTERVAL_S: Final = 0.05
 """The supervisor polls, because a pipe does not signal a crash if a grandchild has inherited it."""
 
 RESTART_DELAY_MIN_S: Final = 0.5
-RESTART_DELAY_MAX_S: Final = 30.0
-STABLE_AFTER_S: Final = 60.0
-"""A process that has run for this long is restarted after the minimum delay again."""
-
 
 WATCH_TIMEOUT_MS: Final = 50
 """How long watchfiles waits before it yields. Its first result shows that it is watching."""
-
-
-def restart_delay_s(previous_delay_s: float, uptime_s: float) -> float:
-    """Return how long to wait before restarting a process that has exited."""
-    if uptime_s >= STABLE_AFTER_S:
-        return RESTART_DELAY_MIN_S
-    return min(max(2 * previous_delay_s, RESTART_DELAY_MIN_S), RESTART_DELAY_MAX_S)
 
 
 @define(eq=False)
@@ -54,6 +43,9 @@ class Slot:
     """When the current process was started, or when the next one will be."""
     delay_s: float = 0.0
     restarts: int = 0
+
+    def describe_exit(self, exit_code: int) -> str:
+        return f"process {self.number} terminated with {describe_exit(exit_code)}"
 
     def report(self, with_metrics: bool) -> Report:
         child = self.child
@@ -125,10 +117,11 @@ class Supervisor:
             self._has_started |= child.has_started
             if exit_code is None or self._stop.is_requested:
                 continue
-            slot.child, problem = None, _describe_exit(slot.number, exit_code)
+            slot.child, problem = None, slot.describe_exit(exit_code)
             if not self._has_started:
                 raise child.failure or ProgramFailed(f"{problem} while starting", FAILED)
-            slot.delay_s = restart_delay_s(slot.delay_s, now_s - slot.start_at_s)
+            uptime_s = now_s - slot.start_at_s
+            slot.delay_s = restart_delay_s(slot.delay_s, uptime_s, min_s=RESTART_DELAY_MIN_S)
             slot.start_at_s = now_s + slot.delay_s
             slot.restarts += 1
             reason = f": {child.failure.message}" if child.failure else ""
@@ -153,14 +146,8 @@ class Supervisor:
                 time.sleep(POLL_INTERVAL_S)
             slot.child = None
             if exit_code and child.has_started:
-                problems.append(f"{_describe_exit(slot.number, exit_code)} while stopping")
+                problems.append(f"{slot.describe_exit(exit_code)} while stopping")
         return problems
-
-
-def _describe_exit(number: int, exit_code: int) -> str:
-    with suppress(ValueError):
-        return f"process {number} was killed by {signal.Signals(-exit_code).name}"
-    return f"process {number} exited with status {exit_code}"
 
 
 class SourceWatcher:
