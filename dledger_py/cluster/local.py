@@ -42,7 +42,7 @@ from attrs import define, field, frozen
 
 from dledger_py.admin import Admin
 from dledger_py.admin.requests.requester import TIMEOUT_S
-from dledger_py.cluster.errors import AlreadyRunning, ClusterError, NoLeader
+from dledger_py.cluster.errors import AlreadyRunning, ClusterError, NoLeader, NotRunning
 from dledger_py.cluster.layout import (
     BROKER_BASE_PORT,
     NAMESRV_OF_SITE,
@@ -67,7 +67,6 @@ from dledger_py.cluster.layout import (
 from dledger_py.cluster.leaders import cluster_info, groups_that_know, remaining_groups
 from dledger_py.cluster.ports import PortReservations
 from dledger_py.cluster.processes import ProcessId, check_system
-from dledger_py.cluster.reopening import check_same_members, has_group_processes
 from dledger_py.cluster.security import SecurityFiles, shared_settings
 from dledger_py.cluster.servers import ServerProcess
 from dledger_py.cluster.standby import add_standby_members
@@ -217,7 +216,7 @@ class LocalCluster:
         """
         check_system()
         with self._lock(), self._reserved_ports() as layout:
-            check_same_members(layout)
+            _check_same_members(layout)
             self._layout = layout
             layout.write_files()
             self._servers = self._create_servers(layout)
@@ -479,7 +478,7 @@ class LocalCluster:
         nodes = node_names(self.nodes, self.standby)
         sites, west_port = (MAIN, WEST) if self.standby else (MAIN,), 0
         broker_names = group_names(self.broker_name, self.groups)
-        derived = has_group_processes(self.directory, broker_names, default=self.group_processes)
+        derived = _has_group_processes(self.directory, broker_names, default=self.group_processes)
         if derived and self.dialled is not direct_address:
             raise ClusterError(
                 "a process for each group derives its ports, so it cannot use dialled"
@@ -680,6 +679,50 @@ class LocalCluster:
             for node in self.members
         )
         return NoLeader(f"{problem} was elected within {timeout_s:g} s ({states})", hint=tails)
+
+
+def _has_group_processes(directory: Path, broker_names: tuple[str, ...], *, default: bool) -> bool:
+    """Check whether each broker group needs its own process. Existing data decides this.
+
+    A shared process keeps the first group's log in a subdirectory, and `group_count` does not.
+    """
+    if len(broker_names) == 1 or any(directory.glob(f"n[0-9]/{broker_names[0]}/hard-state")):
+        return False
+    return default or any(directory.glob("n[0-9]/hard-state"))
+
+
+def _check_same_members(layout: Layout) -> None:
+    """Check that the directory's data belongs to the same nodes and broker groups.
+
+    Changing the number of members would change what counts as a majority for the existing logs, and
+    could lose messages. Broker groups may be added, and so may a standby site, because its members
+    do not vote.
+    """
+    try:
+        previous_state = read_state(layout.directory)
+    except NotRunning:
+        return
+    for site in previous_state.sites:
+        previous_nodes = [s.name for s in previous_state.brokers if s.site == site]
+        nodes = [member.node for member in layout.members_at(site)]
+        if previous_nodes != nodes:
+            brokers = "brokers" if site == MAIN else "standby brokers"
+            raise ClusterError(
+                f"the data in {layout.directory} belongs to {len(previous_nodes)} {brokers} "
+                f"({', '.join(previous_nodes)}), not {len(nodes)}",
+                hint=f"start the same number of {brokers}, or choose another directory.",
+            )
+    previous_names = previous_state.broker_names
+    if previous_names != layout.broker_names[: len(previous_names)]:
+        raise ClusterError(
+            f"the data in {layout.directory} belongs to {_describe_groups(previous_names)}, "
+            f"not to {_describe_groups(layout.broker_names)}",
+            hint="start at least the same broker groups, or choose another directory.",
+        )
+
+
+def _describe_groups(names: tuple[str, ...]) -> str:
+    return f"group {names[0]}" if len(names) == 1 else f"groups {', '.join(names)}"
 
 
 async def _in_parallel(action: Callable[[str], Awaitable[None]], names: Iterable[str]) -> None:

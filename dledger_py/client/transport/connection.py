@@ -11,7 +11,7 @@ Invariants:
   would cost several times as much as all the other work in this module.
 * One task checks all deadlines every `SWEEP_INTERVAL_S`, because a cancel scope per call would cost
   as much as the call itself. A call may therefore time out up to `SWEEP_INTERVAL_S` late.
-* A timeout measures silence. It is postponed while a transfer makes progress (see `transfers`), so
+* A timeout measures silence. It is postponed while a transfer makes progress (see `Transfers`), so
   a caller that must end by a certain time needs a cancel scope or the *deadline* of `exchange`.
 * After the event loop was frozen, calls get `THAW_S` more, because their responses may be waiting
   in the socket. Aborting the connection would tell the broker that its consumers have died.
@@ -33,7 +33,7 @@ requests to repeat.
 import logging
 import math
 import ssl
-from collections.abc import AsyncIterator, Callable, Collection
+from collections.abc import AsyncIterator, Callable, Collection, Container
 from contextlib import asynccontextmanager
 from functools import partial
 from typing import Generic, Protocol, TypeVar
@@ -42,7 +42,7 @@ import anyio
 import anyio.lowlevel
 import msgspec
 from anyio.abc import ByteStream, SocketAttribute
-from attrs import frozen
+from attrs import define, field, frozen
 
 from dledger_py.client.credentials import Credentials
 from dledger_py.client.environment import Dial, dial
@@ -69,7 +69,6 @@ from dledger_py.client.transport.tls import (
     handshake_failure,
     is_client_certificate_alert,
 )
-from dledger_py.client.transport.transfers import Transfers
 from dledger_py.remoting.commands.operations import GetFeatureLevel
 from dledger_py.remoting.wire import progress, schema
 from dledger_py.remoting.wire.codes import CLOSING, ResponseCode
@@ -115,6 +114,9 @@ LIVENESS_WINDOW_S = 1.0
 The window is short because a busy server usually responds to a few earlier calls just before it
 hangs.
 """
+
+STALL_S_MAX = 2.0
+"""How long a transfer may stall before an overdue call times out."""
 
 SWEEP_INTERVAL_S = 0.05
 """The shortest interval between two checks of the deadlines, which limits their cost."""
@@ -170,6 +172,37 @@ class ConnectionStatistics:
     out_bytes: int
     sends: int
     requests: int
+
+
+@define(eq=False)
+class Transfers:
+    """Decides whether an overdue call is merely waiting for a slow link.
+
+    A transfer *makes progress* when part of a frame arrives, or when the server reports that it has
+    received part of one (see `remoting.wire.progress`). Every call on the connection may be queued
+    behind that transfer, so its timeout counts from the last progress.
+
+    A connection delivers in order. Once the server has responded to a request that was sent after a
+    call became overdue, the link no longer explains that call's delay, and its timeout is extended
+    for the last time. A lost call therefore also ends on a connection that is always busy.
+    """
+
+    progress_at: float = -math.inf
+    answered_until: float = -math.inf
+    """When the latest request that has received a response was sent."""
+    _first_due: dict[int, float] = field(factory=dict)
+
+    def extend(self, opaque: int, call: pending_call.Timed) -> None:
+        """Postpone an overdue call's timeout as far as the progress justifies."""
+        first_due = self._first_due.setdefault(opaque, call.due)
+        stall_s = min(first_due - call.sent_at, STALL_S_MAX)
+        call.due = max(call.due, min(self.progress_at + stall_s, call.deadline))
+        if self.answered_until > first_due:
+            call.deadline = call.due
+
+    def keep_only(self, pending: Container[int]) -> None:
+        """Forget the calls that have ended."""
+        self._first_due = {key: due for key, due in self._first_due.items() if key in pending}
 
 
 class Connection:
