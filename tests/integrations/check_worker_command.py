@@ -59,6 +59,23 @@ def test_reload_survives_a_mistake_and_runs_the_corrected_code(start, rocketmq, 
     assert 0 == program.wait()
 
 
+def test_ctrl_c_during_the_drain_of_a_reload_is_acknowledged(start, rocketmq, tmp_path):
+    program = start("--reload")
+    send(rocketmq, b"slow")
+    program.expect("started slow")
+    (tmp_path / "shop.py").write_text(SHOP.replace("version 1", "version 2"))
+    program.expect(r"stopping after the calls in progress \(1\)")
+
+    os.killpg(program.process.pid, signal.SIGINT)
+    program.expect("waiting for the processes to stop")
+    (tmp_path / "proceed").touch()
+
+    assert 0 == program.wait()
+    assert "finished slow" in program.output
+    assert 1 == program.output.count("press Ctrl-C to stop now")
+    assert 1 == program.output.count("has the pid")
+
+
 def test_an_application_that_cannot_start_is_reported_once_and_not_restarted(start, tmp_path):
     (tmp_path / "shop.py").write_text("import missing_library")
     program = start("--processes", "2")

@@ -5,18 +5,24 @@ import signal
 
 import pytest
 
-from tests.worker.programs import open_programs, send
+from tests.worker.programs import Program, open_programs, send
 
 pytestmark = pytest.mark.e2e
 
 SLOW_START = """
-import os, sys, time
+import os, sys
 
 if "--multiprocessing-fork" in sys.orig_argv:
     os.write(1, b"importing\\n")
-    while not os.path.exists("proceed"):
-        time.sleep(0.01)
+    os.read(os.open("gate", os.O_RDONLY), 1)
     os.write(1, b"imported\\n")
+"""
+
+INTERRUPTED_IMPORT = """
+import signal
+
+signal.signal(signal.SIGINT, signal.default_int_handler)  # A background job ignores the signal.
+signal.raise_signal(signal.SIGINT)
 """
 
 
@@ -70,14 +76,24 @@ def test_a_crashed_process_is_restarted_and_none_outlives_the_supervisor(start, 
 @pytest.mark.parametrize("number", [signal.SIGINT, signal.SIGTERM], ids=lambda number: number.name)
 def test_a_signal_stops_a_process_that_is_still_importing(start, tmp_path, number):
     (tmp_path / "sitecustomize.py").write_text(SLOW_START)
-    program = start("--processes", "2", PYTHONPATH=str(tmp_path))
+    os.mkfifo(tmp_path / "gate")
+    path = os.pathsep.join([str(tmp_path), os.environ.get("PYTHONPATH", "")])
+    program = start("--processes", "2", PYTHONPATH=path)
     program.expect("importing", times=2)
 
     os.killpg(program.process.pid, number)
     program.expect("waiting for the processes to stop")
-    (tmp_path / "proceed").touch()
+    with (tmp_path / "gate").open("r+b", buffering=0) as gate:
+        gate.write(b"12")  # Each process reads one byte.
+        assert 0 == program.wait()
 
-    assert 0 == program.wait()
     assert 2 == program.output.count("imported")
     assert "Traceback" not in program.output
     assert "is consuming" not in program.output
+
+
+def test_ctrl_c_while_the_command_is_importing_gives_no_traceback(tmp_path):
+    (tmp_path / "click.py").write_text(INTERRUPTED_IMPORT)
+    program = Program(tmp_path, "shop:app")
+
+    assert (130, "") == (program.wait(), program.output)

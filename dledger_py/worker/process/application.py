@@ -115,7 +115,9 @@ class Application:
             startup.cancel()
             return
         calls = sum(handler.in_progress for handler in self._running.statistics().handlers.values())
-        logger.info("stopping after the calls in progress (%d); press Ctrl-C to stop now", calls)
+        # Only the supervisor knows whether this is a reload, or the next signal is the second.
+        advice = "" if self._options.is_supervised else "; press Ctrl-C to stop now"
+        logger.info("stopping after the calls in progress (%d)%s", calls, advice)
         self._running.stop()
 
     async def _beat(self) -> None:

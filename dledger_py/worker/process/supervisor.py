@@ -98,7 +98,6 @@ class Supervisor:
                     time.sleep(POLL_INTERVAL_S)
                 elif paths := watcher.wait_changes(POLL_INTERVAL_S):
                     self._reload(paths)
-            logger.info("waiting for the processes to stop")
         finally:
             problems = self._stop_children()
         if problems:
@@ -140,14 +139,22 @@ class Supervisor:
         children = [(slot, slot.child) for slot in self.slots if slot.child]
         for _, child in children:
             child.stop()
+        self._wait_exited([child for _, child in children])
         problems = []
         for slot, child in children:
-            while (exit_code := child.poll()) is None:
-                time.sleep(POLL_INTERVAL_S)
-            slot.child = None
+            slot.child, exit_code = None, child.poll()
             if exit_code and child.has_started:
                 problems.append(f"{slot.describe_exit(exit_code)} while stopping")
         return problems
+
+    def _wait_exited(self, children: list[Child]) -> None:
+        """Wait for processes, and acknowledge a request to stop, even one made during a reload."""
+        is_acknowledged = False
+        while any(child.poll() is None for child in children):
+            if self._stop.is_requested and not is_acknowledged:
+                logger.info("waiting for the processes to stop; press Ctrl-C to stop now")
+                is_acknowledged = True
+            time.sleep(POLL_INTERVAL_S)
 
 
 class SourceWatcher:
