@@ -35,10 +35,10 @@ class OutsideAdmin(Admin):
 
     stable_address: str = ""
 
-    async def ask(self, address, request, body=b""):
+    async def ask(self, address, request, body=b"", **options):
         if address not in (*self.name_servers, self.stable_address):
             raise Unreachable(address, "No route to host")
-        return await super().ask(address, request, body)
+        return await super().ask(address, request, body, **options)
 
 
 @asynccontextmanager

@@ -112,7 +112,8 @@ async def all_groups(requester: Requester, cluster: str | None) -> list[GroupEnd
     **Raises** UnknownName if no broker is registered, or if *cluster* is None and there are several
     clusters.
     """
-    info = await _merged_registrations(requester)
+    responses = await read_registrations(requester)
+    info = merge_cluster_info(list(responses.values()))
     groups_by_name = {**unrouted_groups(info), **info.broker_addr_table}
     clusters = sorted({group.cluster for group in groups_by_name.values()})
     if cluster is None and len(clusters) > 1:
@@ -148,8 +149,10 @@ async def responding(groups: Sequence[GroupEndpoint]) -> list[GroupEndpoint]:
     return [group for group, reason in pairs if not reason]
 
 
-async def _merged_registrations(requester: Requester) -> ClusterInfo:
-    """Return the merged registrations of all name servers.
+async def read_registrations(
+    requester: Requester, timeout_s: float | None = None
+) -> dict[str, ClusterInfo]:
+    """Return the responses of all name servers. **Raises** an error only if there is none.
 
     A name server that has just started may list only some of the broker groups.
     """
@@ -157,17 +160,18 @@ async def _merged_registrations(requester: Requester) -> ClusterInfo:
 
     async def query(address: str) -> ClusterInfo | None:
         try:
-            reply = await requester.ask(address, GetClusterInfo())
+            reply = await requester.ask(address, GetClusterInfo(), timeout_s=timeout_s)
             return decode_response(ClusterInfo, reply.body, address)
         except ClientError as error:
             failures.append(error)
             return None
 
     addresses = await expand_names(requester.name_servers)
-    responses = [info for info in await map_concurrently(addresses, query) if info]
+    results = zip(addresses, await map_concurrently(addresses, query), strict=True)
+    responses = {address: info for address, info in results if info}
     if not responses:
         raise min(failures, key=_is_temporary)
-    return merge_cluster_info(responses)
+    return responses
 
 
 async def change_all(

@@ -13,6 +13,7 @@ from dledger_py.admin.broker_groups.members import MemberAdmin
 from dledger_py.admin.health.stable_addresses import describe_failure
 from dledger_py.admin.records import UnknownName
 from dledger_py.admin.requests.addresses import expand_names
+from dledger_py.admin.requests.all_groups import read_registrations
 from dledger_py.admin.requests.requester import (
     MASTER_ID,
     BodyT,
@@ -36,7 +37,6 @@ from dledger_py.client.errors import (
     Unreachable,
 )
 from dledger_py.remoting.commands.routes import BrokerData, ClusterInfo
-from dledger_py.remoting.commands.routing import GetClusterInfo
 from dledger_py.remoting.commands.site_rosters import encode_site_roster
 from dledger_py.remoting.commands.sites import (
     AnnouncePromotion,
@@ -73,7 +73,7 @@ class SiteAdmin(MemberAdmin):
         A member counts as down after any error. **Raises** Unreachable if no name server responds,
         UnknownName if no group matches, and AccessDenied or TlsFailed if every member fails so.
         """
-        registrations = await self._registrations()
+        registrations = await read_registrations(self, PROBE_TIMEOUT_S)
         listed = {
             group.broker_name for info in registrations.values() for group in _listed_groups(info)
         }
@@ -234,18 +234,6 @@ class SiteAdmin(MemberAdmin):
         addresses = [group.address_of(node) for node in nodes if node in group.statuses]
         results = (await self._statuses(addresses)).values()
         return [s for s in results if isinstance(s, SiteStatus) and s.state == "superseded"]
-
-    async def _registrations(self) -> dict[str, ClusterInfo]:
-        """Return the responses of the name servers. **Raises** an error only if there is none."""
-        servers = await expand_names(self.name_servers)
-        results = await map_concurrently(
-            servers, lambda at: self._query(at, GetClusterInfo(), ClusterInfo)
-        )
-        pairs = zip(servers, results, strict=True)
-        if not (responses := {at: info for at, info in pairs if isinstance(info, ClusterInfo)}):
-            errors = [result for result in results if isinstance(result, ClientError)]
-            raise max(errors, key=lambda error: isinstance(error, AUTH_ERRORS))
-        return responses
 
     async def _group_sites(self, name: str, responses: Mapping[str, ClusterInfo]) -> GroupSites:
         registrations = responses.values()
