@@ -287,9 +287,9 @@ async def test_the_next_leader_does_not_deliver_the_jobs_again(monkeypatch):
 
 
 async def test_a_job_without_attempts_runs_instead_of_dying(shop):
-    await groups.update(shop.admin, shop.name, {"retry_max_times": 0})
     await shop.send("a")
     await shop.fail(1)
+    await groups.update(shop.admin, shop.name, {"retry_max_times": 0})
 
     await job_actions.run_now(shop.admin, shop.name, (await shop.ids("retrying"))["a"])
 

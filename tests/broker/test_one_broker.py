@@ -305,7 +305,7 @@ async def test_an_unknown_command_stops_the_process_with_a_reason(tmp_path) -> N
         await group.start()
         member = await group.wait_leader()
         completed = []
-        member.broker.context.ledger.propose(bytes((99, 1)), completed.append)
+        member.broker.context.ledger.propose(bytes((255, 1)), completed.append)
         await member.ended.wait()
         await group.start()
         again = group.members["n0"]
@@ -313,7 +313,7 @@ async def test_an_unknown_command_stops_the_process_with_a_reason(tmp_path) -> N
 
     for error in (member.error, again.error):
         assert isinstance(error, FailStop)
-        assert "unknown command (tag 99, version 1)" in str(error)
+        assert "unknown command (tag 255, version 1)" in str(error)
     assert isinstance(completed[0], Indefinite)
 
 

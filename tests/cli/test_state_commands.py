@@ -108,10 +108,10 @@ def test_a_reset_warns_that_skipping_push_retries_affects_other_topics(run, clus
 
 
 def test_a_message_without_attempts_has_no_next_delivery(run, client):
-    run("admin updateSubGroup -g once -r 0")
     client.send("Once", b"x", keys="once")
     with client.pop_consumer("once", "Once", from_="first") as consumer:
         next(consumer).nack(retry_after=3600)
+    run("admin updateSubGroup -g once -r 0")
 
     (row,) = json.loads(run("admin locateMessage ' once ' --json").out)[0]["groups"]
     assert (None, True) == (row["nextDeliveryMs"], "becomes a dead letter" in row["note"])
