@@ -39,13 +39,14 @@ from typing import Any, Final, Never, Protocol, cast
 
 import trio
 from attrs import define, field, frozen
+from msgspec.structs import replace
 
 from dledger_py import native
-from dledger_py.access.forwarding import FORWARDED_BY
+from dledger_py.access.cluster_keys import ClusterKeys
+from dledger_py.access.forwarding import FORWARDED_BY, forwarded_fields
 from dledger_py.actors import Inbox, SharedNursery
 from dledger_py.broker.dialer import Dialer
 from dledger_py.broker.errors import IllegalMessage, NoLeader, OutcomeUnknown, TooBusy
-from dledger_py.broker.leadership.forwarded_frames import address_of, forwarded_frame
 from dledger_py.broker.leadership.forwarding_order import ConnectionOrder, ForwardedWrite
 from dledger_py.broker.leadership.links import RUN_BYTES_MAX, RUN_SENDS_MAX, Link, SendRun
 from dledger_py.broker.leadership.uncertain_writer import UncertainWriter
@@ -65,8 +66,19 @@ from dledger_py.remoting.router import (
 )
 from dledger_py.remoting.stale_input import StaleRequest, can_be_outdated
 from dledger_py.remoting.wire import progress
-from dledger_py.remoting.wire.codes import OUTCOME_UNKNOWN, PERMANENT_FIELD, ResponseCode
-from dledger_py.remoting.wire.frame import FRAME_SIZE_MAX, Frame, encode_frame, render_fields
+from dledger_py.remoting.wire.codes import (
+    OUTCOME_UNKNOWN,
+    PERMANENT_FIELD,
+    RequestCode,
+    ResponseCode,
+)
+from dledger_py.remoting.wire.frame import (
+    FRAME_SIZE_MAX,
+    WAS_ONE_WAY,
+    Frame,
+    encode_frame,
+    render_fields,
+)
 from dledger_py.runtime.freezes import FreezeWatch
 
 PENDING_MAX: Final = 10_000  # Requests that are forwarded or waiting.
@@ -223,7 +235,7 @@ class Forwarder:
                 requests_max - requests,
                 link.next_id,
                 self.node,
-                address_of(connection),
+                _address_of(connection),
                 publisher_secret,
                 self.dialer.keys.forwarding_secrets if self.dialer.keys else (),
             )
@@ -303,7 +315,7 @@ class Forwarder:
                 connection = (await self._link(member)).connection
             if connection is None:
                 return None
-            frame = forwarded_frame(context, self.node, self.dialer.keys)
+            frame = _forwarded_frame(context, self.node, self.dialer.keys)
             return await connection.call_frame(frame, timeout_s=timeout_s)
         except (Unreachable, Indefinite, ClientClosed):
             return None
@@ -423,7 +435,7 @@ class Forwarder:
         if (link := self._link_with_room()) is None:
             return False
         opaque = link.connection.next_opaque()
-        data = encode_frame(forwarded_frame(write.context, self.node, self.dialer.keys, opaque))
+        data = encode_frame(_forwarded_frame(write.context, self.node, self.dialer.keys, opaque))
         if len(data) > FRAME_SIZE_MAX:  # The leader would close the link, which all clients share.
             reason = f"the request is too large ({len(data)} bytes, maximum {FRAME_SIZE_MAX})"
             self._give_up(write, refusal(IllegalMessage(reason)))
@@ -650,3 +662,22 @@ def _account_for_unknown_outcome(write: ForwardedWrite, response: Response[Any])
     if write.may_be_stored and response.code != ResponseCode.SUCCESS:
         return refusal(OutcomeUnknown())
     return response
+
+
+def _forwarded_frame(
+    context: RequestContext, member: str, keys: ClusterKeys | None, opaque: int = 0
+) -> Frame:
+    """Copy a request, adding the forwarding member's name and the client's address.
+
+    The copy always needs a response. A flag marks a one-way commit, because a new field would break
+    the client's signature. Sends are not marked, because the compiled path accepts no flags.
+    """
+    frame, client = context.frame, _address_of(context.connection)
+    fields = forwarded_fields(frame.fields, member=member, client=client, keys=keys)
+    is_marked = frame.is_one_way and frame.code == RequestCode.UPDATE_CONSUMER_OFFSET
+    return replace(frame, fields=fields, flag=WAS_ONE_WAY if is_marked else 0, opaque=opaque)
+
+
+def _address_of(connection: ResponseWriter) -> str:
+    """Return a client's address in the form that a forwarded request carries."""
+    return f"{connection.remote[0]}:{connection.remote[1]}"

@@ -5,6 +5,7 @@ from typing import Final
 
 import structlog
 import trio
+from attrs import define, field
 
 from dledger_py.actors import SupervisedTask
 from dledger_py.broker.context import BrokerContext
@@ -12,7 +13,6 @@ from dledger_py.broker.delay.deliveries import Deliveries
 from dledger_py.broker.message_states.counter import MessageCounter
 from dledger_py.broker.monitoring import member_metrics, readiness
 from dledger_py.broker.monitoring.archive_monitor import ArchiveMonitor
-from dledger_py.broker.monitoring.clock_events import ClockEvents
 from dledger_py.broker.monitoring.events import LEVELS, Events
 from dledger_py.broker.monitoring.group_events import GroupEvents
 from dledger_py.broker.monitoring.lag import LagSurvey
@@ -25,6 +25,7 @@ from dledger_py.ledger.ledger import LedgerStatistics
 from dledger_py.ledger.machine import RoleView
 from dledger_py.ledger.peers.credentials import PeerCredentials
 from dledger_py.monitoring.endpoint import collect_expiry, collect_server
+from dledger_py.monitoring.health import describe_skew, describe_span
 from dledger_py.monitoring.limit_reports import LimitEvents, collect_limits
 from dledger_py.monitoring.samples import Samples
 from dledger_py.runtime import reactor
@@ -220,3 +221,30 @@ class BrokerMonitor(SupervisedTask):
 
     def _ledger(self) -> LedgerStatistics | None:
         return self._broker.ledger.statistics() if self._running else None
+
+
+@define(eq=False)
+class ClockEvents:
+    """Reports one event for each change in the state of the clock."""
+
+    broker: BrokerContext
+    events: Events
+    _is_wrong: bool = field(default=False, init=False)
+
+    def check(self) -> None:
+        """Report an event if this member's wall clock has become wrong or has recovered."""
+        clock, node = self.broker.clock, self.broker.config.node
+        if not clock.initialised or clock.is_wrong() == self._is_wrong:
+            return
+        self._is_wrong, skew_ms = not self._is_wrong, clock.skew_ms()
+        if self._is_wrong:
+            text = f"the clock of {node} {describe_skew(skew_ms)}"
+            self.events.report("clock.went_wrong", node, text, skew_ms=skew_ms)
+        else:
+            self.events.report("clock.recovered", node, f"the clock of {node} is correct again")
+
+    def stepped(self, step_ms: int) -> None:
+        """Report a large step of the group time."""
+        node, direction = self.broker.config.node, "forward" if step_ms > 0 else "back"
+        text = f"{node} moved the group time {direction} by {describe_span(abs(step_ms))}"
+        self.events.report("clock.stepped", node, text, step_ms=step_ms)

@@ -21,7 +21,9 @@ Invariants:
 
 from collections.abc import Callable, Sequence
 from functools import partial
-from typing import ClassVar, Final, NamedTuple
+from itertools import groupby
+from operator import attrgetter
+from typing import ClassVar, Final, NamedTuple, cast
 
 from attrs import define, field
 
@@ -29,8 +31,12 @@ from dledger_py import native
 from dledger_py.broker.context import BrokerContext
 from dledger_py.broker.leadership.leadership import Leadership
 from dledger_py.broker.produce.duplicate_lookup import DuplicateLookup
-from dledger_py.broker.produce.fast_responses import FastResponses
-from dledger_py.broker.produce.message_encoding import MessageEncoder, encode_broker_properties
+from dledger_py.broker.produce.message_encoding import (
+    REGION,
+    UNSUPPORTED_PROPERTIES,
+    MessageEncoder,
+    encode_broker_properties,
+)
 from dledger_py.broker.produce.message_types import (
     FIFO,
     NORMAL,
@@ -40,7 +46,7 @@ from dledger_py.broker.produce.message_types import (
 )
 from dledger_py.broker.produce.put_batch import FastSend, PutBatch
 from dledger_py.broker.produce.routing import ROUTING_PROPERTIES
-from dledger_py.broker.produce.unsupported_properties import UNSUPPORTED_PROPERTIES
+from dledger_py.broker.produce.topic_checks import rejected_put_error
 from dledger_py.broker.proposing.pacing import LARGE_ROUND_BYTES
 from dledger_py.broker.quotas.budgets import Budget, longest_wait
 from dledger_py.broker.quotas.sends import RejectedSend, must_reject
@@ -48,14 +54,17 @@ from dledger_py.broker.quotas.throttles import Throttles
 from dledger_py.broker.settings.config import BrokerConfig
 from dledger_py.broker.settings.live import LiveSettings
 from dledger_py.broker.state import names
+from dledger_py.broker.state.names import HALF_TOPIC
 from dledger_py.broker.state.quotas import quota_in
+from dledger_py.broker.state.replies import MessageReply, Reason
 from dledger_py.broker.state.topics import TopicConfig, Topics
+from dledger_py.broker.statistics.rates import Rates
 from dledger_py.broker.store.disk_monitor import DiskMonitor
-from dledger_py.remoting.commands.send import with_recall_handle
-from dledger_py.remoting.router import Refused, ResponseWriter
+from dledger_py.remoting.commands.send import send_response_template, with_recall_handle
+from dledger_py.remoting.router import Refused, ResponseWriter, refusal, render_head
 from dledger_py.remoting.wire import properties as props
 from dledger_py.remoting.wire.codes import RequestCode
-from dledger_py.remoting.wire.frame import JSON, Frame
+from dledger_py.remoting.wire.frame import JSON, Frame, head_parts, head_renderer
 from dledger_py.remoting.wire.message import TOPIC_SIZE_V1_MAX
 
 _SPECIAL_WORDS: Final = (
@@ -90,6 +99,15 @@ response; and a function to call once the message is in the put batch.
 Gate = Callable[[int, int], bool] | list[RejectedSend] | None
 """None if no quota applies, or a list to which the rejected sends are appended. Otherwise, it is a
 function that is called with the messages and bytes of each send, and charges them if it admits it.
+"""
+
+
+RenderedResponses = tuple[list[tuple[ResponseWriter, int, int, bytes]], list[tuple[str, int, int]]]
+"""The responses to write and the statistics to record, as two lists:
+
+- (connection, number of requests, total request size, encoded responses) for each run of
+  consecutive sends from one connection.
+- (topic, number of messages, total body size) for each run of consecutive messages in one topic.
 """
 
 
@@ -375,3 +393,80 @@ class FastSends:
         topic = _FastTopic(config, name, config.queues, accepted_types, topic_hash, has_quota)
         self._topics[name] = topic
         return topic
+
+
+class FastResponses:
+    """Encodes the responses to a whole log entry's sends, with one write to each connection."""
+
+    def __init__(
+        self, rates: Rates, store_host: bytes, count_halves: Callable[[int], None]
+    ) -> None:
+        """`count_halves` adjusts the number of half messages that are being stored."""
+        self._rates = rates
+        self._count_halves = count_halves
+        self._id_separator = f",{store_host.hex().upper()}"
+        fields = send_response_template(REGION, True, store_host)
+        self._render_success = head_renderer(fields)
+        self._template = head_parts(fields)
+
+    def stored(self, sends: Sequence[FastSend], replies: Sequence[MessageReply]) -> None:
+        """Respond to the sends with the offsets and ids of their messages."""
+        compiled = native.compiled
+        native_result = (
+            compiled.render_answers(sends, replies, self._template) if compiled else None
+        )
+        by_connection, by_topic = native_result or self._render(sends, replies)
+        for connection, requests, request_bytes, responses in by_connection:
+            connection.respond_all(requests, request_bytes, responses)
+        put, put_bytes = self._rates.put, self._rates.put_bytes
+        for topic, messages, body_bytes in by_topic:
+            put.total += messages
+            put_bytes.total += body_bytes
+            if topic == HALF_TOPIC:
+                self._count_halves(-messages)
+        self._rates.stored_all(by_topic)
+
+    def failed(self, sends: Sequence[FastSend], error: Exception) -> None:
+        """Respond to all the sends with an error."""
+        response = refusal(error)
+        for send in sends:
+            self._count_refused(send)
+            head = render_head(response, send.opaque, JSON)
+            send.connection.respond_all(1, send.request_bytes, head)
+
+    def _count_refused(self, send: FastSend) -> None:
+        self._rates.put_refused.total += send.messages
+        if send.stored_topic == HALF_TOPIC:
+            self._count_halves(-send.messages)
+
+    def _render(
+        self, sends: Sequence[FastSend], replies: Sequence[MessageReply]
+    ) -> RenderedResponses:
+        by_connection = []
+        by_topic: list[tuple[str, int, int]] = []
+        for connection, run in groupby(sends, attrgetter("connection")):
+            heads, request_bytes = [], 0
+            for send in run:
+                request_bytes += send.request_bytes
+                reply = replies[send.first_message]
+                if isinstance(reply, Reason):
+                    error = rejected_put_error(reply, send.topic, send.queue_id)
+                    heads.append(render_head(refusal(error), send.opaque, JSON))
+                    self._count_refused(send)
+                    continue
+                # A batch is stored in one queue, either completely or not at all.
+                stored = cast(
+                    "Sequence[tuple[int, int]]",
+                    replies[send.first_message : send.first_message + send.messages],
+                )
+                ids = self._id_separator.join([f"{position:016X}" for _offset, position in stored])
+                heads.append(
+                    self._render_success(ids, send.queue_id, reply[0], send.unique_id, send.opaque)
+                )
+                topic, messages, body_bytes = send.stored_topic, send.messages, send.body_bytes
+                if by_topic and (last := by_topic[-1])[0] is topic:
+                    by_topic[-1] = (topic, last[1] + messages, last[2] + body_bytes)
+                else:
+                    by_topic.append((topic, messages, body_bytes))
+            by_connection.append((connection, len(heads), request_bytes, b"".join(heads)))
+        return by_connection, by_topic

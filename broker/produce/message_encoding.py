@@ -47,7 +47,6 @@ from dledger_py.broker.produce.routing import (
     priority_queue_id,
 )
 from dledger_py.broker.produce.topic_checks import SendTarget
-from dledger_py.broker.produce.unsupported_properties import UNSUPPORTED_PROPERTIES, check_supported
 from dledger_py.broker.record_copies import fit_properties
 from dledger_py.broker.state import names
 from dledger_py.broker.state.feature_level import LITE_BATCHES
@@ -85,6 +84,16 @@ DELAY_BYTES_MAX: Final = 64
 
 
 # The fast path is skipped if any of these strings appears anywhere in the properties.
+UNSUPPORTED_PROPERTIES: Final = {
+    "INNER_MULTI_DISPATCH": "light message queues; use lite topics instead",
+    "TIMER_DEL_UNIQKEY": "deleting a delayed message by sending another message; recall it instead",
+}
+"""For each property, the unsupported feature and a suggested alternative.
+
+If the broker stored such a message, the send would succeed and the feature would be silently
+ignored. Source: RocketMQ's MessageConst.java, SendMessageProcessor.java and MultiDispatch.java.
+"""
+
 _SLOW_PATH_MARKERS: Final = tuple(
     word.encode()
     for word in (
@@ -533,3 +542,16 @@ def fast_batch(
     return native.compiled.encode_batch(
         batch, fields, _SLOW_PATH_MARKERS, messages_max, records_bytes_max, Message
     )
+
+
+def check_supported(properties: Mapping[str, str]) -> None:
+    """Check that the broker supports all of a message's properties.
+
+    **Raises** `IllegalMessage` if a property would be ignored.
+    """
+    for key, feature in UNSUPPORTED_PROPERTIES.items():
+        if key in properties:
+            raise IllegalMessage(
+                f"property {key} is {properties[key][:40]!r}, but this broker does not support"
+                f" {feature}"
+            )

@@ -3,7 +3,7 @@
 Invariant: A group without a row counts as being in use. Removing a row is therefore always safe,
 and an upgraded or restored broker group starts with none.
 
-See also: `commands.idle_groups` changes the table, and `retention.abandoned` reads it.
+See also: `commands.idle_groups` changes the table, and `retention.unfinished` reads it.
 """
 
 from attrs import define, field

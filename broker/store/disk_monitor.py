@@ -3,7 +3,7 @@
 The thresholds are expressed in bytes of free space, because a fixed percentage
 would reserve too much on a large disk and too little on a small one.
 
-- Below twice `disk_floor_bytes`, the leader gives up abandoned backlogs (`retention.abandoned`).
+- Below twice `disk_floor_bytes`, the leader gives up abandoned backlogs (`retention.unfinished`).
 - Below `disk_floor_bytes`, the member rejects sends with an explanatory remark. It still serves
   reads, offset commits, retries and administrative changes, so that consumers can catch up.
 - Consuming also writes to the log, so it has limits too. Below `COPIES_SHARE` of the floor, no

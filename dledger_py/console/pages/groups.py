@@ -1,14 +1,16 @@
-"""The pages that show consumer groups, with their messages, consumers and subscriptions."""
+"""The pages that show consumer groups, and that unsubscribe a group from a topic."""
 
 import trio
 from starlette.responses import Response
 
-from dledger_py.admin import UnknownName, groups
+from dledger_py.admin import Admin, UnknownName, groups
 from dledger_py.admin.definitions import stored_settings
 from dledger_py.admin.requests.missing_groups import missing_so_far
 from dledger_py.console import summaries
+from dledger_py.console.formats import counted, link
 from dledger_py.console.history import largest_first
 from dledger_py.console.page_request import PageRequest
+from dledger_py.console.pages.forms import confirm
 from dledger_py.console.pages.names import show_list
 from dledger_py.console.settings import GROUP_SETTINGS, summarise
 from dledger_py.remoting.commands.statistics import ConsumerConnections
@@ -53,3 +55,35 @@ async def group(ctx: PageRequest) -> Response:
         ),
         blocked=await summaries.blocked_by_topic(reader, summary.progress),
     )
+
+
+async def preview_unsubscribing(ctx: PageRequest) -> Response:
+    group, topic = ctx.text("group"), ctx.text("topic")
+    count = await _unsubscribe(ctx.viewer.admin, group, topic, dry_run=True)
+    return confirm(
+        ctx,
+        title=f"Unsubscribe {group} from {topic}",
+        effects=[
+            f"{group} loses its offsets and pop retries in {topic}.",
+            f"Retention stops waiting for {counted(count, 'message')} that it has not consumed.",
+        ],
+        warnings=["If a consumer subscribes to the topic again, it starts as a new group does."],
+        button="Unsubscribe",
+        fields=[("group", group), ("topic", topic)],
+        back=link("/group", name=group),
+    )
+
+
+async def unsubscribe(ctx: PageRequest) -> Response:
+    group, topic = ctx.text("group"), ctx.text("topic")
+    with ctx.audit_change("unsubscribe_group", group=group, topic=topic):
+        await _unsubscribe(ctx.viewer.admin, group, topic, dry_run=False)
+    return ctx.redirect(link("/group", name=group), f"{group} was unsubscribed from {topic}.")
+
+
+async def _unsubscribe(admin: Admin, group: str, topic: str, *, dry_run: bool) -> int:
+    """Unsubscribe the group in every cluster, because its page shows them all."""
+    count = 0
+    for cluster in (await admin.cluster_routes()).cluster_addr_table:
+        count += await admin.unsubscribe(group, topic, cluster=cluster, dry_run=dry_run) or 0
+    return count

@@ -33,7 +33,6 @@ import trio
 from dledger_py.actors import ActorDown, Inbox, Ref
 from dledger_py.ledger import errors
 from dledger_py.ledger.config import LedgerConfig
-from dledger_py.ledger.consensus import outcomes
 from dledger_py.ledger.consensus.applier import Applier
 from dledger_py.ledger.consensus.outbox import Outbox
 from dledger_py.ledger.consensus.pending_proposals import PendingProposals, Waiter
@@ -551,7 +550,7 @@ class Driver:
         self._pending_proposals.proposed(effect.ticket, effect.index, effect.term)
 
     def _complete(self, effect: raft.Complete) -> None:
-        outcomes.complete(self._pending_proposals, effect, self._applier.applied_index)
+        _pass_outcome(self._pending_proposals, effect, self._applier.applied_index)
 
     def _role_changed(self, effect: raft.RoleChanged) -> None:
         self.postponement.end()
@@ -573,7 +572,7 @@ class Driver:
         return True
 
     def _fell_behind(self, effect: raft.FellBehind) -> None:
-        error = outcomes.report_fell_behind(self._node, self._log.last_index, effect)
+        error = _report_fell_behind(self._node, self._log.last_index, effect)
         members = self._members
         keeps_running = self._core.is_fenced or (members.is_standby and not effect.diverged)
         if members.is_newcomer or (keeps_running and members.is_recorded):
@@ -621,3 +620,54 @@ class Driver:
         )
         self._on_role(view)
         self._on_members()
+
+
+def _pass_outcome(pending: PendingProposals, effect: raft.Complete, applied_index: int) -> None:
+    """Pass the outcome of a request to its caller, as one of the ledger's results or errors."""
+    match effect.outcome:
+        case raft.ReadReady(index=index):
+            pending.confirmed(effect.ticket, index, applied_index)
+        case raft.NotLeader(leader=leader):
+            pending.lost(effect.ticket, errors.NotLeader(leader))
+        case raft.Busy():
+            pending.lost(
+                effect.ticket,
+                errors.Busy("too many proposals are waiting to be committed; try again later"),
+            )
+        case raft.Transferring(to=to):
+            pending.lost(effect.ticket, errors.NotLeader(to))
+        case raft.Transferred():
+            pending.confirmed(effect.ticket, 0, applied_index)
+        case raft.TransferFailed(reason=reason):
+            pending.lost(effect.ticket, errors.TransferFailed(reason))
+        case raft.MembersChanged(index=index):
+            pending.confirmed(effect.ticket, index, applied_index)
+        case raft.ChangeRefused(reason=reason, passing=passing):
+            refusal = errors.ChangeRefused(reason, passing=passing)
+            pending.lost(effect.ticket, refusal)
+        case raft.Lost(index=index, term=term):
+            message = (
+                f"leadership was lost after entry {index} was appended in term {term}; the "
+                "entry may or may not be committed"
+            )
+            pending.lost(effect.ticket, errors.Indefinite(message))
+
+
+def _report_fell_behind(node: str, last_index: int, effect: raft.FellBehind) -> errors.FellBehind:
+    """Log that a member needs a copy of the log, and return the error with which it may stop."""
+    index = effect.first_index
+    if effect.diverged:
+        log.warning("raft.diverged", node=node, leader=effect.leader, index=index)
+        reason = f"the other members have lost entry {index}, which {node} has committed"
+        return errors.FellBehind(f"{reason}, so {node} must copy their log")
+    log.warning(
+        "raft.fell_behind",
+        node=node,
+        leader=effect.leader,
+        last_index=last_index,
+        leader_first_index=index,
+    )
+    return errors.FellBehind(
+        f"the log of {node} ends at entry {last_index}, but the leader's log starts at entry "
+        f"{index}, so {node} must copy the log from another member"
+    )

@@ -2,7 +2,7 @@
 
 import pytest
 
-from dledger_py.broker.produce.unsupported_properties import UNSUPPORTED_PROPERTIES
+from dledger_py.broker.produce.message_encoding import UNSUPPORTED_PROPERTIES
 from tests.broker.delay.delay_harness import advance_clock
 from tests.broker.pop.pop_harness import PopHarness
 from tests.broker.produce.send_requests import send
