@@ -271,12 +271,6 @@ class ChunkIndex:
             return None
         return self._offset_of(queue, self._number_from(queue, offset, nowait), nowait)
 
-    def previous_stored(self, queue_id: int, offset: int, *, nowait: bool = False) -> int | None:
-        """Return the last stored offset that is at most `offset`, or None if there is none."""
-        if (queue := self._queues.get(queue_id)) is None:
-            return None
-        return self._offset_of(queue, self._number_from(queue, offset + 1, nowait) - 1, nowait)
-
     def byte_range(
         self, queue_id: int, offset: int, count: int, *, nowait: bool = False
     ) -> tuple[int, int]:
@@ -307,13 +301,6 @@ class ChunkIndex:
         first = self._number_from(queue, first_offset, nowait=False)
         end = self._number_from(queue, next_offset, nowait=False)
         return end - first, self._place(end, nowait=False) - self._place(first, nowait=False)
-
-    def bytes_from(self, queue_id: int, offset: int, *, nowait: bool = False) -> int:
-        """Return the total size of the queue's records from `offset` on."""
-        if (queue := self._queues.get(queue_id)) is None:
-            return 0
-        number = self._number_from(queue, offset, nowait)
-        return self._place(queue.end, nowait) - self._place(number, nowait)
 
     def stored_ms(self, queue_id: int, offset: int, *, nowait: bool = False) -> int | None:
         """Return the store time of the message at `offset`, or None if it is not stored."""

@@ -102,10 +102,6 @@ class Batch(Struct, frozen=True, eq=False):
         """Return the log position of the header of entry `index`."""
         return self.previous_end.position + self.starts[index - self.previous_end.index - 1]
 
-    def payload_position_of(self, index: int) -> int:
-        """Return the log position of the first payload byte of entry `index`."""
-        return self.position_of(index) + ENTRY_HEADER_BYTES
-
     def raw(self, first_index: int, last_index: int) -> memoryview:
         """Return the bytes of the entries from `first_index` to `last_index`, without copying."""
         first = first_index - self.previous_end.index - 1

@@ -44,11 +44,6 @@ def parse_size(value: str | float, *, least: int = 1, most: int = NUMBER_MAX) ->
     return size_bytes
 
 
-def is_size_unit(unit: str) -> bool:
-    """Return whether a word is one of the units of `parse_size`."""
-    return bool(unit) and unit.lower() in _UNIT_BYTES
-
-
 def format_size(size_bytes: int, *, exact: bool = False) -> str:
     """Format a size, such as `10 MB` or `1.4 GiB`.
 

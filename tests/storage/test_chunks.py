@@ -145,9 +145,6 @@ def check_offset(reader: ChunkReader, queue_id: int, queue: list[Stored], offset
     )
     assert index.units(queue_id, offset, 9) == b"".join(message.unit for message in dense)
     assert index.next_stored(queue_id, offset) == (later[0].offset if later else None)
-    earlier = [message.offset for message in queue if message.offset <= offset]
-    assert index.previous_stored(queue_id, offset) == max(earlier, default=None)
-    assert index.bytes_from(queue_id, offset) == sum(len(message.record) for message in later)
     assert index.stored_ms(queue_id, offset) == (dense[0].stored_ms if dense else None)
     if dense:
         assert reader.read(queue_id, offset, len(offsets)) == b"".join(m.record for m in later[:9])

@@ -131,7 +131,7 @@ def test_batch_knows_the_positions_of_its_entries() -> None:
     assert ((2, 1), (3, 2)) == encoded.terms
     assert b"ef" == encoded.raw(3, 3)[40:]
     assert encoded.data == encoded.raw(2, 4)
-    at = encoded.payload_position_of(3) - encoded.start_position
+    at = encoded.position_of(3) + 40 - encoded.start_position
     assert b"ef" == encoded.data[at : at + 2]
 
 
