@@ -22,6 +22,7 @@ from chaos.sim.search.run import run
 from chaos.sim.search.shrinker import shrink
 from chaos.sim.search.story import ACTIONS, Step, Story
 from dledger_py.cli.main import cli
+from dledger_py.client.consume.offset_tracker import OffsetTracker
 
 FIXED_FAULTS = Path(__file__).with_name("fixed_faults")
 
@@ -133,6 +134,15 @@ def test_a_misspelt_command_fails_its_story() -> None:
     result = run(Story.parse("0 Layout\n0 Dledger line='admin purgeQeue'"))
 
     assert "is not a valid command" in result.violation
+
+
+def test_an_exception_in_a_client_fails_its_story(monkeypatch) -> None:
+    monkeypatch.setattr(OffsetTracker, "complete", lambda _self, offset: {}[offset])
+
+    result = run(Story.parse("0 Layout\n0 Send name=m\n1 Consume name=c kind=push"))
+
+    assert result.violation == "exception: KeyError(0)"
+    assert "Traceback (most recent call last):" in result.lines
 
 
 def test_the_shrinker_keeps_only_the_steps_and_fields_that_matter() -> None:

@@ -6,6 +6,7 @@ import os
 import random
 import sys
 import tempfile
+import traceback
 from collections import Counter
 from pathlib import Path
 
@@ -98,6 +99,7 @@ async def _run(
     patches += scale.SHORT_INTERVALS * story.layout.trims
     patches += _SHORT_ROUTE_INTERVALS * story.layout.has_short_routes
     violations: list[str] = []
+    traceback_lines: list[str] = []
     excused = Counter[str]()
     with apply_patches((*patches, *programs.patches(), *terminal.patches(), *_FEWER_WAKE_UPS)):
         try:
@@ -126,13 +128,17 @@ async def _run(
                     stage.close()
         except* Violation as failures:
             violations.insert(0, f"crash: {_first(failures)}")
+        except* Exception as failures:
+            error = _first(failures)
+            violations.insert(0, f"exception: {error!r}")
+            traceback_lines = "".join(traceback.format_exception(error)).splitlines()
     return Result(
         violation=violations[0] if violations else "",
         history=history,
         excused=excused,
         simulated_s=trio.current_time(),
         trace=event_log.trace ^ network.trace,
-        lines=event_log.lines(),
+        lines=event_log.lines() + traceback_lines,
     )
 
 
