@@ -122,6 +122,10 @@ def test_a_story_survives_being_written_as_text() -> None:
         ("0 Layout\n\n1 Send nmae=m", "line 3 .* 'nmae' is not one of name, topic"),
         ("0 Layout\n1 Consume name=c fails=always", "'fails' must be in"),
         ("0 Layout\n1 Send name=m\n2 Send name=m", "several steps .* 'm'"),
+        ("Layout", "line 1 .* must start with the seed"),
+        ("0 Layout\nSend name=m", "line 2 .* must start with a time"),
+        ("0 Layout groups=4", "'groups' must be <= 3"),
+        ("0 Layout\n1 StartGroup group=broker-d", "'group' must be in"),
         ("0 Layout trims=true", "'true' is not one of True, False"),
     ],
 )
@@ -130,8 +134,9 @@ def test_a_mistake_in_a_story_is_explained(text: str, error: str) -> None:
         Story.parse(text)
 
 
-def test_a_misspelt_command_fails_its_story() -> None:
-    result = run(Story.parse("0 Layout\n0 Dledger line='admin purgeQeue'"))
+@pytest.mark.parametrize("line", ["admin purgeQeue", "admin purgeQueue -g billing"])
+def test_a_misspelt_or_incomplete_command_fails_its_story(line: str) -> None:
+    result = run(Story.parse(f"0 Layout\n0 Dledger line='{line}'"))
 
     assert "is not a valid command" in result.violation
 

@@ -10,6 +10,7 @@ from pathlib import Path
 
 import trio
 from attrs import define, evolve, field, frozen
+from attrs.validators import ge, le
 
 from chaos.sim.nodes.event_log import EventLog
 from chaos.sim.nodes.host import Machine, Process
@@ -36,12 +37,12 @@ RESTART_DELAY_S = 0.3
 class Layout:
     """The machines of a story."""
 
-    groups: int = 1
+    groups: int = field(default=1, validator=[ge(0), le(len(GROUPS))])
     """The broker groups that run from the start. A step can start further ones."""
     members: int = 1
-    name_servers: int = 1
+    name_servers: int = field(default=1, validator=[ge(1), le(len(MACHINES))])
     """The second one is at the second site."""
-    standbys: int = 0
+    standbys: int = field(default=0, validator=[ge(0), le(len(STANDBY_NAMES))])
     """The machines at the second site. They wait until a command adds them."""
     has_spare: bool = False
     """Whether a further machine waits at the main site."""

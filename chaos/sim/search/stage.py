@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 import shlex
 from collections import defaultdict
 from collections.abc import Iterator
@@ -74,7 +75,7 @@ class Stage:
         command = self.new_command(command) if isinstance(command, str) else command
         name_servers = self.cluster.name_server_addresses
         await run_command(self.new_program(OPERATOR), command, name_servers, accident)
-        if command.exit_code == 2 and "Error: No such " in command.warnings:
+        if command.exit_code == 2 and re.search("Error: (No such|Missing) ", command.warnings):
             raise Violation(f"{command} is not a valid command: {command.warnings}")
         if not (command.is_observation or (command.name == "health" and command.succeeded)):
             output = " ".join(f"{command.warnings} {command.output}".split())

@@ -76,6 +76,8 @@ class Story:
             try:
                 if not (words := shlex.split(line, comments=True)):
                     continue
+                if words[0].isalpha():
+                    raise ValueError(f"it must start with {'a time' if layout else 'the seed'}")
                 if layout is None:
                     seed, layout = int(words[0]), _parse((Layout,), *words[1:])
                 else:

@@ -14,7 +14,7 @@ from chaos.sim.nodes.name_servers import NameServerNode
 from chaos.sim.nodes.recovery import BACKUP, restore_files
 from chaos.sim.nodes.scheduling import random_source
 from chaos.sim.search.actions.action import Action
-from chaos.sim.search.cluster import Server
+from chaos.sim.search.cluster import GROUPS, Server
 from chaos.sim.search.model.history import MEMBER_COMMANDS
 from chaos.sim.search.programs import Request
 from chaos.sim.search.stage import Stage
@@ -148,7 +148,7 @@ class Mishap(Action):
 class StartGroup(Action):
     """Starts a new broker group."""
 
-    group: str
+    group: str = field(validator=in_(GROUPS))
 
     async def perform(self, stage: Stage) -> None:
         if self.group not in stage.cluster.groups:
