@@ -150,6 +150,21 @@ def test_an_exception_in_a_client_fails_its_story(monkeypatch) -> None:
     assert "Traceback (most recent call last):" in result.lines
 
 
+def test_a_late_request_does_not_excuse_the_messages_of_the_ending() -> None:
+    story = Story.parse("""
+        0 Layout
+        0 Send name=m
+        1 Consume name=c
+        2 Dledger line='admin purgeQueue -g billing -t Orders --force' late_at=1
+    """)
+
+    history = run(story).history
+
+    (purge,) = (command for command in history.commands if command.name == "purgeQueue")
+    _first, *probes = history.messages.values()
+    assert min(probe.began_s for probe in probes) > history.effect_until_s(purge)
+
+
 def test_the_shrinker_keeps_only_the_steps_and_fields_that_matter() -> None:
     culprit = Send(name="culprit", key="k2", count=6, delay_s=8.0)
     long = draw_story(1)

@@ -127,7 +127,8 @@ async def _insist(stage: Stage, line: str) -> None:
 async def _tidy_up(stage: Stage) -> None:
     history = stage.history
     late_s = max((command.late_until_s for command in history.commands), default=0)
-    await trio.sleep_until(max(late_s + 1, trio.current_time() + 5 * bool(history.faults)))
+    # A late request excuses losses for a second, which must not include the ending's messages.
+    await trio.sleep_until(max(late_s + 1.1, trio.current_time() + 5 * bool(history.faults)))
     await _repair_sites(stage)
     await _repair_members(stage)
     if any(command.name in MEMBER_COMMANDS for command in history.commands):
