@@ -3,9 +3,9 @@
 Invariants:
 
 * Every consumer computes the assignment independently with the same algorithm (see `rebalance`).
-  The assignment is recomputed whenever a broker reports a change in the group, and every
-  `REBALANCE_INTERVAL_S`. If the list of consumers is unavailable, a consumer keeps its current
-  queues.
+  The assignment is recomputed whenever a broker reports a change in the group, whenever the route
+  changes, and every `REBALANCE_INTERVAL_S`. If the list of consumers is unavailable, a consumer
+  keeps its current queues.
 * A consumer is considered to have left the group when none of the reachable brokers lists it.
 * A queue's committed offset never passes an unacknowledged message, so a crash or a rebalance may
   cause duplicates but never loses messages.
@@ -75,6 +75,11 @@ REBALANCE_INTERVAL_S = 20.0
 REBALANCE_RETRY_S = 1.0
 """The delay before retrying an incomplete rebalance. The Java client does the same."""
 
+ROUTE_CHECK_INTERVAL_S = 5.0
+"""How often the routes are looked up. Nothing reports that a broker group has left or returned, and
+consumers that divide different routes leave some queues unread and read others twice.
+"""
+
 COMMIT_INTERVAL_S = 5.0
 """How often offsets are committed. All RocketMQ clients use this interval."""
 
@@ -141,6 +146,8 @@ class QueueAssignment:
         """
         self._known_members: dict[str, set[str]] = {}
         """The consumers in the last assignment, keyed by topic."""
+        self._known_queues: dict[str, tuple[Queue, ...]] = {}
+        """The queues that the last rebalance divided among the consumers, keyed by topic."""
         self._locks: QueueLocks | None = None
         self._handover: Handover | None = None
         client_id = services.membership.client_id
@@ -211,6 +218,7 @@ class QueueAssignment:
             async with anyio.create_task_group() as loops:
                 loops.start_soon(self._commit_periodically)
                 loops.start_soon(self._rebalance_periodically)
+                loops.start_soon(self._check_routes_periodically)
                 if self._locks is not None:
                     loops.start_soon(self._locks.renew_periodically)
                 if self._handover is not None:
@@ -263,6 +271,19 @@ class QueueAssignment:
             self._consumer.fail(consumer_not_admitted(self.group, error))
         finally:
             self._opened.set()
+
+    async def _check_routes_periodically(self) -> None:
+        while True:
+            await anyio.sleep(ROUTE_CHECK_INTERVAL_S)
+            for topic in list(self._known_queues):
+                await self._check_route(topic)
+
+    async def _check_route(self, topic: str) -> None:
+        """Look up the route, and trigger a rebalance if its queues have changed."""
+        with suppress(ClientError):
+            route = await self._services.routes.poll(topic)
+            if route.read_queues != self._known_queues[topic]:
+                self.rebalance_soon()
 
     async def _find_ends(self) -> None:
         async def find_end(queue: Queue) -> None:
@@ -379,6 +400,7 @@ class QueueAssignment:
     async def _rebalance_topic(self, subscription: Subscription) -> bool:
         cached_route = self._services.routes.get_cached(subscription.topic)
         route = await self._services.routes.get(subscription.topic)
+        self._known_queues[route.topic] = route.read_queues
         if route is not cached_route:
             # The route may have new brokers.
             await self._services.membership.heartbeat(group=self.group)
@@ -434,15 +456,11 @@ class QueueAssignment:
                     for address in route.addresses[route.addresses.index(first_address) + 1 :]:
                         tasks.start_soon(add_members_listed_by, address)
         if members - self._known_members.get(route.topic, members):
-            self._tasks.start_soon(self._check_route, route, name=f"{self.group} checks a route")
+            # A consumer that has just started has the newest route.
+            name = f"{self.group} checks a route"
+            self._tasks.start_soon(self._check_route, route.topic, name=name)
         self._known_members[route.topic] = members
         return tuple(sorted(members))
-
-    async def _check_route(self, route: TopicRoute) -> None:
-        """Fetch the route that a new consumer has, because different routes overlap the shares."""
-        with suppress(ClientError):
-            if await self._services.routes.refresh(route.topic, route) != route:
-                self.rebalance_soon()
 
     async def _query_consumer_ids(self, address: str) -> tuple[str, ...]:
         connection = await self._services.pool.get(address)

@@ -142,6 +142,15 @@ class RouteCache:
     ) -> TopicRoute:
         """Return a route that is newer than *stale_route*. Concurrent callers share one lookup."""
         self._is_doubted |= stale_route is not None
+        return await self._newer_route(topic, stale_route, publish)
+
+    async def poll(self, topic: str) -> TopicRoute:
+        """Look up a route that has not failed, and so casts no doubt on the name server."""
+        return await self._newer_route(topic, self._routes.get(topic), publish=False)
+
+    async def _newer_route(
+        self, topic: str, stale_route: TopicRoute | None, publish: bool
+    ) -> TopicRoute:
         while True:
             cached_route = self._routes.get(topic)
             if (

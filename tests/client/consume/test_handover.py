@@ -176,3 +176,15 @@ async def test_a_consumer_adopts_the_route_of_one_that_joins() -> None:
         await broker.notify(NOTIFY, {"consumerGroup": "g"})
         with anyio.fail_after(assignment.REBALANCE_INTERVAL_S / 2):
             await wait_until(lambda: len(messages.queues) == 2)
+
+
+@on_both_loops
+async def test_a_consumer_follows_the_route_although_nothing_else_changes() -> None:
+    """The other consumers may have the new route already, and would leave a queue unread."""
+    with pytest.MonkeyPatch.context() as patches:
+        patches.setattr(assignment, "ROUTE_CHECK_INTERVAL_S", 0.02)
+        async with connected(queues=1) as (cluster, mq), mq.consumer("g", "t") as messages:
+            await wait_until(lambda: messages.queues)
+            cluster.names.route("t", cluster.broker, queues=4)
+            with anyio.fail_after(assignment.REBALANCE_INTERVAL_S / 2):
+                await wait_until(lambda: len(messages.queues) == 4)

@@ -19,16 +19,6 @@ def fault(*rules: Rule) -> Callable[[Callable[[Case], object]], None]:
     return lambda applies: _faults.append(Excuse(rules, applies))
 
 
-@fault(Rule.STALL)
-def push_consumers_with_different_routes_leave_a_queue_unread(case: Case) -> object:
-    """Each divides the queues of its own route, which changes when another broker group fails."""
-    consumers = [c for c in case.delivery.consumers if c.overlaps(case.began_s, case.ended_s)]
-    changes_s = (at_s for f in case.history.faults for at_s in (f.began_s, f.ended_s))
-    return sum(consumer.kind.pulls for consumer in consumers) > 1 and any(
-        0 < case.ended_s - at_s < case.history.route_age_s + 20 for at_s in changes_s
-    )
-
-
 @fault(*SKIPS)
 def tag_in_force_is_unknown_to_a_later_broker_group(case: Case) -> object:
     """Only running consumers carry the tags, so another consumer skips an absent one's messages."""
