@@ -247,6 +247,31 @@ def keys_moved_with_a_warning(case: Case) -> object:
     )
 
 
+@excuse(Rule.MOVE, Rule.ORDER, Rule.OVERLAP, page="reference/sending")
+def keys_sent_with_the_list_of_a_deleted_topic(case: Case) -> object:
+    """A running producer keeps the list of a deleted topic"""
+    deleted_since_s = 0 if _was_topic_absent(case) else case.routed_s
+    return case.has_moved_key and case.has_command("deleteTopic", since_s=deleted_since_s)
+
+
+@excuse(Rule.MOVE, Rule.ORDER, Rule.OVERLAP, page="reference/sending")
+def keys_sent_with_the_list_of_the_template(case: Case) -> object:
+    """If a server is down or unreachable at that time, the topic can get another list"""
+    has_fault = any(fault.overlaps(case.routed_s, case.ended_s) for fault in case.history.faults)
+    return case.has_moved_key and has_fault and _was_topic_absent(case)
+
+
+def _was_topic_absent(case: Case) -> bool:
+    """Check whether the topic had no route when the producers may have looked it up."""
+    return any(
+        route.name == "topicRoute"
+        and route.option("-t") == case.message.topic
+        and not route.succeeded
+        and route.overlaps(case.routed_s, case.ended_s)
+        for route in case.history.commands
+    )
+
+
 @excuse(*COPIES, Rule.STORED_ORDER, page="guide/features/deduplication")
 def repeated_across_a_change(case: Case) -> object:
     """a send that is repeated across that change can be stored twice"""

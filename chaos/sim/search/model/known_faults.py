@@ -40,23 +40,6 @@ def tag_in_force_is_unknown_to_a_later_broker_group(case: Case) -> object:
     )
 
 
-@fault(Rule.MOVE, Rule.ORDER, Rule.OVERLAP)
-def keys_move_while_a_send_creates_their_topic(case: Case) -> object:
-    """The producer chooses from the broker groups that it knows, or from a deleted topic's list."""
-    since_s = case.routed_s
-    faults = [fault for fault in case.history.faults if fault.overlaps(since_s, case.ended_s)]
-    was_absent = any(
-        route.name == "topicRoute"
-        and route.option("-t") == case.message.topic
-        and not route.succeeded
-        and route.overlaps(since_s, case.ended_s)
-        for route in case.history.commands
-    )
-    return case.has_moved_key and (
-        (was_absent and faults) or case.has_command("deleteTopic", since_s=since_s)
-    )
-
-
 @fault(Rule.LOSS, Rule.LEFTOVER, Rule.STALL)
 def push_retry_queue_is_assigned_to_a_pop_consumer(case: Case) -> object:
     """The pop consumer never reads that queue, and the leader leaves it to the push consumers."""
