@@ -35,21 +35,30 @@ from typing import TYPE_CHECKING
 
 import anyio
 import anyio.lowlevel
+from attrs import asdict
 
 from dledger_py.client.consume.advice import LateFinishDetector, StallDetector
 from dledger_py.client.consume.assignment import Services
 from dledger_py.client.consume.handover import DRAIN_TIMEOUT_S
 from dledger_py.client.consume.pull_budget import PREFETCH_BYTES_MAX
 from dledger_py.client.deadlines import within
-from dledger_py.client.errors import ClientClosed, ClientError, ConsumerFailed
+from dledger_py.client.errors import (
+    AUTH_ERRORS,
+    ClientClosed,
+    ClientError,
+    ConsumerFailed,
+    ResponseError,
+    consumer_not_admitted,
+    subscription_refused,
+)
 from dledger_py.client.failures import FailureReport
 from dledger_py.client.logs import escaping_logger
 from dledger_py.client.messages import Message, Received, timeout_or_default
 from dledger_py.client.pop.acks import REPORT_TIMEOUT_S
-from dledger_py.client.pop.errors import POP_CODES, fatal_pop_error
 from dledger_py.client.pop.extensions import Extender, consumer_closed
 from dledger_py.client.pop.group_tags import GroupTags
 from dledger_py.client.pop.handles import OrderKey, PoppedMessage, parse_messages
+from dledger_py.client.pop.options import PopOptions
 from dledger_py.client.pop.order import PopOrder
 from dledger_py.client.pop.outcomes import OutcomeReporter
 from dledger_py.client.pop.postponements import HANDOVERS_MAX, POSTPONING_S, return_other_tag
@@ -68,7 +77,7 @@ from dledger_py.client.telemetry.probes import Activity, Probe, watched
 from dledger_py.client.transport import retry
 from dledger_py.client.transport.connection import Reply
 from dledger_py.client.transport.pending_call import running_backend
-from dledger_py.client.transport.tasks import Starter
+from dledger_py.client.transport.tasks import Starter, open_tasks
 from dledger_py.client.usage import reject_sync_iteration
 from dledger_py.remoting.commands.pop import (
     ANY_QUEUE,
@@ -85,6 +94,14 @@ logger = escaping_logger(__name__)
 
 POP_BATCH_SIZE = 32
 """The maximum number of messages that brokers return for one pop."""
+
+POP_CODES = (
+    ResponseCode.SUCCESS,
+    ResponseCode.PULL_NOT_FOUND,
+    ResponseCode.POLLING_FULL,
+    ResponseCode.POLLING_TIMEOUT,
+)
+"""The response codes of a pop that are not errors."""
 
 KEYED_POPS_MAX = 4
 """How many pops a keyed consumer can have in flight for one topic and broker group.
@@ -498,7 +515,19 @@ class PopConsumer:
 
     def _fatal_error(self, subscription: Subscription, error: ClientError) -> ConsumerFailed | None:
         """Return the consumer's failure if repeating the pop cannot help."""
-        return fatal_pop_error(self.group, subscription, error)
+        if isinstance(error, ConsumerFailed):
+            return error
+        if isinstance(error, AUTH_ERRORS):
+            return consumer_not_admitted(self.group, error)
+        code = error.code if isinstance(error, ResponseError) else None
+        if isinstance(error, ResponseError) and code == ResponseCode.SUBSCRIPTION_PARSE_FAILED:
+            return subscription_refused(subscription.expression, error)
+        if code == ResponseCode.REQUEST_CODE_NOT_SUPPORTED:
+            return ConsumerFailed(
+                f"a broker of topic {subscription.topic!r} does not support pop mode: {error}",
+                hint="pop mode requires RocketMQ 5 or later; use consumer() instead",
+            )
+        return None
 
     def _pop_size(self, queue: Queue) -> int:
         """Return how many messages to request in the next pop, or 0 if none should start yet."""
@@ -659,3 +688,22 @@ class PopConsumer:
         with anyio.CancelScope(deadline=deadline):
             while self._pending_pops:
                 await self._wait()
+
+
+@asynccontextmanager
+async def open_pop_consumer(
+    services: Services,
+    group: str,
+    subscriptions: Mapping[str, Subscription],
+    options: PopOptions,
+    *,
+    now_s: Callable[[], float],
+    metrics: ClientMetrics | None = None,
+) -> AsyncIterator[PopConsumer]:
+    """Run a pop consumer in *group* for the duration of the block."""
+    async with open_tasks() as tasks:
+        consumer = PopConsumer(
+            services, tasks, group, subscriptions, now_s=now_s, metrics=metrics, **asdict(options)
+        )
+        async with consumer._popping(tasks):
+            yield consumer

@@ -31,13 +31,19 @@ from attrs import define, field
 from dledger_py.client.consume.pull_budget import size_of
 from dledger_py.client.errors import ClientError
 from dledger_py.client.logs import escaping_logger
+from dledger_py.client.messages import Message
 from dledger_py.client.pop.handles import OrderKey, PoppedMessage
 from dledger_py.client.pop.order import PopOrder
-from dledger_py.client.pop.settings import is_priority_topic, was_delayed
 from dledger_py.client.queues import Queue
+from dledger_py.client.transport import retry
 from dledger_py.client.transport.queue_requests import QueueRequester
 from dledger_py.client.transport.tasks import Starter
+from dledger_py.remoting.commands.attribute_names import MESSAGE_TYPE
+from dledger_py.remoting.commands.json_bodies import decode_body
 from dledger_py.remoting.commands.pop import Outcome
+from dledger_py.remoting.commands.topics import GetTopic, TopicConfig
+from dledger_py.remoting.wire import properties as property_text
+from dledger_py.remoting.wire.schema import Malformed
 
 logger = escaping_logger(__name__)
 
@@ -66,6 +72,14 @@ handle.
 
 SLOW_LINK_BYTES_PER_S = 125_000
 """The slowest transfer that the consumer allows for, which is 1 Mbit/s."""
+
+_DELAY_PROPERTIES = (
+    property_text.DELAY,
+    property_text.TIMER_DELAY_MS,
+    property_text.TIMER_DELAY_SEC,
+    property_text.TIMER_DELIVER_MS,
+    property_text.REAL_TOPIC,
+)
 
 
 def longest_transit_s(response_bytes: int, waited_s: float) -> float:
@@ -184,7 +198,7 @@ class Prefetch:
         """Ask for the topic's type if its first message was delayed, and so has no priority."""
         if self.order is None and popped and queue.topic not in self._classified_topics:
             self._classified_topics.add(queue.topic)
-            if was_delayed(popped[0].message) and await is_priority_topic(self.requester, queue):
+            if _was_delayed(popped[0].message) and await _is_priority_topic(self.requester, queue):
                 self._has_priorities = True
 
     def take(self, now: float, advanced_to_ms: int) -> PoppedMessage | None:
@@ -360,3 +374,23 @@ class Prefetch:
 def _age_s(popped: PoppedMessage, now: float, advanced_to_ms: int) -> float:
     """Return how many seconds of its invisible time a message has used."""
     return max(now - popped.since + popped.transit_s, (advanced_to_ms - popped.since_ms) / 1000)
+
+
+def _was_delayed(message: Message) -> bool:
+    """Check whether *message* has a property that its producer or the broker sets for a delay."""
+    return any(name in message.properties for name in _DELAY_PROPERTIES)
+
+
+async def _is_priority_topic(requester: QueueRequester, queue: Queue) -> bool:
+    """Check whether the topic of *queue* is known to have the type `PRIORITY`.
+
+    A consumer works without this setting, so a refusal is not an error.
+    """
+    if requester.is_apache(queue):
+        return False
+    try:
+        request = GetTopic(topic=queue.topic)
+        reply = await requester.request(queue, request, retry.ATTEMPT_TIMEOUT_S)
+        return decode_body(TopicConfig, reply.body).attributes.get(MESSAGE_TYPE) == "PRIORITY"
+    except (ClientError, Malformed):
+        return False

@@ -4,6 +4,8 @@ Requests are rendered from a per-queue template, because building and encoding a
 every message costs three times as much.
 """
 
+import hmac
+from binascii import b2a_base64
 from collections import defaultdict
 from collections.abc import Callable
 
@@ -11,14 +13,15 @@ import msgspec
 
 from dledger_py.client.credentials import Credentials
 from dledger_py.client.produce.encoded_send import EncodedSend
-from dledger_py.client.produce.signed_sends import SendSigner
 from dledger_py.client.queues import Queue
 from dledger_py.client.transport.route_tables import DEFAULT_TOPIC, DEFAULT_TOPIC_QUEUES
 from dledger_py.client.transport.routes import RouteCache
 from dledger_py.remoting.wire.codes import RequestCode
 from dledger_py.remoting.wire.frame import request_renderer
+from dledger_py.remoting.wire.signatures import ACCESS_KEY, SIGNATURE
 
 _render = msgspec.json.encode
+_decode_json_string = msgspec.json.Decoder(str).decode
 
 # The compact header of request codes 310, 320 and 59190 (a = producer group, b = topic, and so on).
 _FIELDS = (
@@ -66,7 +69,7 @@ class SendHeads:
         render = renderers.get(queue)
         if render is None:
             template = self._template(queue, encoded)
-            render = renderers[queue] = SendSigner(credentials, encoded.code, flag, template).head
+            render = renderers[queue] = _SendSigner(credentials, encoded.code, flag, template).head
         return render(encoded.body, int(self._now_s() * 1000), encoded.properties, opaque)
 
     def _template(self, queue: Queue, encoded: EncodedSend) -> bytes:
@@ -79,3 +82,30 @@ class SendHeads:
         template = (template_topic.encode(), DEFAULT_TOPIC_QUEUES)
         queue_and_flag = (queue.queue_id, encoded.sys_flag)
         return _FIELDS % (*names[:2], *template, *queue_and_flag, batch, names[2])
+
+
+class _SendSigner:
+    """Renders signed send requests from a template.
+
+    The template contains the header fields as JSON, with `%d` for the born timestamp (g) and `%b`
+    for the properties (i). The signature is the same as in `remoting.wire.signatures`, but the
+    fields are sorted and joined once per queue instead of once per message.
+    """
+
+    def __init__(self, credentials: Credentials, code: int, flag: int, template: bytes) -> None:
+        fields = msgspec.json.decode(template % (0, b'""'), type=dict[str, str])
+        fields[ACCESS_KEY] = credentials.access_key
+        values = {name: value.replace("%", "%%") for name, value in fields.items()}
+        values |= {"g": "%d", "i": "%s"}
+        self._values = "".join(values[name] for name in sorted(values))
+        self._keyed_hmac = hmac.new(credentials.secret_key.encode(), digestmod="sha1")
+        auth_fields = msgspec.json.encode({ACCESS_KEY: values[ACCESS_KEY], SIGNATURE: "%b"})
+        self._render = request_renderer(code, flag, template[:-1] + b"," + auth_fields[1:])
+
+    def head(self, body: bytes, born_ms: int, properties: bytes, opaque: int) -> bytes:
+        """Return the encoded frame without its body. *properties* is a JSON string."""
+        mac = self._keyed_hmac.copy()
+        mac.update((self._values % (born_ms, _decode_json_string(properties))).encode())
+        mac.update(body)
+        signature = b2a_base64(mac.digest(), newline=False)
+        return self._render(len(body), born_ms, properties, signature, opaque)

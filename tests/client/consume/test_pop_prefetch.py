@@ -13,7 +13,7 @@ import trio
 from dledger_py.client.environment import DEFAULT_ENVIRONMENT
 from dledger_py.client.errors import CallTimedOut, ResponseError
 from dledger_py.client.messages import checked_topic
-from dledger_py.client.pop.opening import open_pop_consumer
+from dledger_py.client.pop.consumer import open_pop_consumer
 from dledger_py.client.pop.options import pop_options
 from dledger_py.client.queues import Queue
 from dledger_py.client.subscriptions import parse_subscriptions
