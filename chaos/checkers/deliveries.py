@@ -4,6 +4,8 @@ This is the promise "No silent skips" in docs/reference/guarantees.md, for every
 consumer. A group need not handle a message only if one of the following applies:
 
 - It was sent before the group was known to be subscribed.
+- Its broker group later took the group for new, because the other broker group had stopped before
+  it could report the subscription.
 - An operator has since deleted the topic or the group, or has reset the group's offsets.
 - It was acknowledged in a period whose writes its broker group has lost, unless a promoted site has
   stored it.
@@ -29,6 +31,7 @@ from chaos.checkers.delivery_events import (
     Reported,
     Ruined,
     Subscribed,
+    TakenForNew,
     WritesLost,
 )
 from chaos.checkers.history import History
@@ -190,6 +193,7 @@ def _topics(history: History) -> dict[str, str]:
 def _due(history: History, group: str, topic: str) -> Iterator[Published]:
     """Yield the messages that the group must handle unless retention deletes them."""
     losses, since_s = list(history.of(WritesLost)), _due_since_s(history, group, topic)
+    late_starts = [event for event in history.of(TakenForNew) if event.group == group]
     failing = {event.key for event in history.of(Failing) if event.group == group}
     ruined = {value for chunk in history.of(Ruined) for value in chunk.values}
     waiting = set() if any(history.of(GaveUp)) else _ruined_queues(history, topic)
@@ -199,6 +203,7 @@ def _due(history: History, group: str, topic: str) -> Iterator[Published]:
         if (
             message.is_stored
             and message.began_s >= since_s
+            and not any(_may_precede(message, start) for start in late_starts)
             and not any(_may_include(loss, message) for loss in losses)
             and message.value not in ruined
             and (message.broker, message.queue_id) not in waiting
@@ -207,6 +212,10 @@ def _due(history: History, group: str, topic: str) -> Iterator[Published]:
             and message.value not in superseded
         ):
             yield message
+
+
+def _may_precede(message: Published, start: TakenForNew) -> bool:
+    return message.broker in ("", start.broker) and message.began_s <= start.at_s
 
 
 def _may_include(loss: WritesLost, message: Published) -> bool:

@@ -47,6 +47,15 @@ class Subscribed:
 
 
 @frozen(kw_only=True)
+class TakenForNew:
+    """A broker group has subscribed a group whose subscription only a stopped broker group knew."""
+
+    group: str
+    broker: str
+    at_s: float
+
+
+@frozen(kw_only=True)
 class Handled:
     """A consumer has received a message, and is about to acknowledge it or report a failure."""
 
@@ -143,6 +152,7 @@ class Failing:
 DeliveryEvent = (
     Published
     | Subscribed
+    | TakenForNew
     | Handled
     | Decided
     | Closed

@@ -15,6 +15,7 @@ from chaos.checkers.delivery_events import (
     Reported,
     Ruined,
     Subscribed,
+    TakenForNew,
     WritesLost,
 )
 from chaos.checkers.history import History
@@ -143,6 +144,19 @@ def test_order_applies_to_the_copies_that_were_acknowledged(first_copy, findings
 def test_a_loss_does_not_excuse_the_messages_of_another_broker_group(broker, findings):
     loss = WritesLost(broker="a", began_s=10.5, ended_s=12)
     history = History((subscribed(), published(broker=broker), loss))
+
+    assert findings == len(deliveries.skipped(history))
+
+
+@pytest.mark.parametrize(
+    ("group", "broker", "at_s", "findings"),
+    [("g", "b", 15, 0), ("g", "b", 5, 1), ("g", "a", 15, 1), ("other", "b", 15, 1)],
+)
+def test_an_unreported_subscription_excuses_only_the_earlier_messages_of_that_broker_group(
+    group, broker, at_s, findings
+):
+    start = TakenForNew(group=group, broker=broker, at_s=at_s)
+    history = History((subscribed(), published(broker="b"), start))
 
     assert findings == len(deliveries.skipped(history))
 

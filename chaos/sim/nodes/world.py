@@ -54,6 +54,7 @@ from chaos.sim.nodes.mix import Feature, Mix, Workload
 from chaos.sim.nodes.name_servers import MACHINES, PORT, NameServerNode
 from chaos.sim.nodes.network import Link, Network, NetworkConditions
 from chaos.sim.nodes.operator import Operator
+from chaos.sim.nodes.peer_subscriptions import PeerSubscriptions
 from chaos.sim.nodes.pop_clients import PopClient
 from chaos.sim.nodes.scheduling import Agenda, random_source
 from chaos.sim.nodes.sequence_clients import SequenceClients
@@ -99,6 +100,7 @@ class World:
     injected: Counter[str] = field(factory=Counter)
     """The number of faults of each kind."""
     applications: Applications | None = None
+    peer_subscriptions: PeerSubscriptions | None = None
     pop_clients: list[PopClient] = field(factory=list)
     lease_clients: LeaseClients | None = None
     transaction_client: TransactionClient | None = None
@@ -233,6 +235,7 @@ class World:
             crash = partial(self.folders.crash, config.data_dir, member.process.random)
             member.process.on_power_lost = crash
             self.server_logs.interrupted(name)
+            self._observe_subscriptions(member)
 
         self.second_group = Member(
             self.new_machine(name), config, self.event_log, on_broker_created
@@ -285,6 +288,8 @@ class World:
                     broker=FIRST_GROUP, began_s=since_s, ended_s=until_s, survivors=values_in(kept)
                 )
             )
+            if Feature.TWO_GROUPS in self.mix:
+                self.peer_subscriptions = PeerSubscriptions(self.leader_of, context.record)
             self.applications = Applications(
                 context=context,
                 clients=self.clients[0],
@@ -541,6 +546,12 @@ class World:
 
         broker.context.ledger.after_turn(check_applied)
         broker.context.ledger.on_role_change(role_changed)
+        self._observe_subscriptions(member)
+
+    def _observe_subscriptions(self, member: Member) -> None:
+        if self.peer_subscriptions is not None and member.broker is not None:
+            observe = partial(self.peer_subscriptions.observe, member)
+            member.broker.context.ledger.after_turn(observe)
 
     # ---- checks
 
