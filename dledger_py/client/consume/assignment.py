@@ -23,8 +23,8 @@ See also: `queue_reader` reads one queue, and `transport.heartbeats` sends the h
 """
 
 import logging
-from collections.abc import Iterable, Mapping, Sequence
-from contextlib import suppress
+from collections.abc import Iterable, Iterator, Mapping, Sequence
+from contextlib import contextmanager, suppress
 from datetime import UTC, datetime
 
 import anyio
@@ -336,16 +336,12 @@ class QueueAssignment:
                         FILTER_CHECK_TIMEOUT_S,
                         body=encode_body(request_body),
                     )
-            except ResponseError as error:
-                if error.code in INVALID_FILTER_CODES:
-                    self._consumer.fail(subscription_refused(subscription.expression, error))
-                    return False
-                logger.debug(
-                    "consumer group %s could not validate its filter: %s", self.group, error
-                )
             except ClientClosed:
                 raise
             except ClientError as error:
+                if isinstance(error, ResponseError) and error.code in INVALID_FILTER_CODES:
+                    self._consumer.fail(subscription_refused(subscription.expression, error))
+                    return False
                 logger.debug(
                     "consumer group %s could not validate its filter: %s", self.group, error
                 )
@@ -363,14 +359,16 @@ class QueueAssignment:
                 tasks.start_soon(self._commit_one, reader)
 
     async def _commit_one(self, reader: QueueReader) -> None:
-        try:
+        with self._logging_failed_commit(reader.queue):
             await reader.commit()
+
+    @contextmanager
+    def _logging_failed_commit(self, queue: Queue) -> Iterator[None]:
+        try:
+            yield
         except ClientError as error:
             logger.warning(
-                "consumer group %s could not commit the offset of %s: %s",
-                self.group,
-                reader.queue,
-                error,
+                "consumer group %s could not commit the offset of %s: %s", self.group, queue, error
             )
 
     # --- assigning -------------------------------------------------------------------------------
@@ -440,9 +438,7 @@ class QueueAssignment:
         first_address, first_members = await self._first_consumer_list(route)
         members = set(first_members)
         missing_members = self._known_members.get(route.topic, set()) - members
-        missing_members.discard(
-            self._services.membership.client_id
-        )  # This client must register itself.
+        missing_members.discard(self._services.membership.client_id)  # It must register itself.
 
         async def add_members_listed_by(address: str) -> None:
             with suppress(ClientError, MalformedBody):
@@ -500,7 +496,7 @@ class QueueAssignment:
             self._options,
             self._services.requester,
             self._consumer,
-            self._on_unregistered,
+            self.rebalance_soon,  # It sends a heartbeat to a broker that does not list the client.
             self._filter_monitors[queue.topic],
             self._locks,
             self._handover,
@@ -537,22 +533,8 @@ class QueueAssignment:
             await self._consumer.wait_completed(reader)
         await self._consumer.return_stragglers(reader)
         reader.stop()
-        try:
+        with self._logging_failed_commit(reader.queue):
             await reader.commit_unless_superseded()
-        except ClientError as error:
-            logger.warning(
-                "consumer group %s could not commit the offset of %s: %s",
-                self.group,
-                reader.queue,
-                error,
-            )
-
-    def _on_unregistered(self) -> None:
-        """Trigger a rebalance after a broker reports that this client is not registered.
-
-        The rebalance sends a heartbeat to any broker that does not list the client.
-        """
-        self.rebalance_soon()
 
 
 def _from_opening_time(options: ConsumeOptions) -> ConsumeOptions:

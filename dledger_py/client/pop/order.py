@@ -29,11 +29,6 @@ class PopOrder(Generic[ItemT]):
 
     _by_queue: dict[Hashable, deque[ItemT]] = field(factory=dict)
 
-    @property
-    def waiting_count(self) -> int:
-        """The number of messages that are waiting for an earlier one."""
-        return sum(map(len, self._by_queue.values())) - len(self._by_queue)
-
     def __contains__(self, queue: Hashable) -> bool:
         return queue in self._by_queue
 

@@ -2,7 +2,6 @@
 
 import logging
 from collections.abc import Callable, Mapping
-from contextlib import suppress
 
 import anyio
 from attrs import define, field
@@ -75,8 +74,7 @@ class PopRoutes:
         routes = self.services.routes
         try:
             if self._lacks_broker_group(topic) and topic in self._found_topics():
-                with suppress(ClientError):  # The cached route remains valid.
-                    await routes.refresh(topic, routes.get_cached(topic))
+                await routes.try_refresh(topic, routes.get_cached(topic))
             route = await routes.get(topic)
         except ClientClosed:
             self.on_failure(ConsumerFailed("the client was closed before its consumer"))

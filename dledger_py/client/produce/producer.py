@@ -532,7 +532,7 @@ class Producer:
             if (create := self._routes.creators.get(topic)) is not None:
                 await _create_if_missing(create, attempts)
             if route is not None:
-                await self._refresh_route(topic, route)
+                await self._routes.try_refresh(topic, route, publish=True)
             if attempts.failures > 1 or route is None:
                 pause_s = retry.SEND_BACK_OFF.pause_s(attempts.failures, random.random())
                 await anyio.sleep(pause_s)
@@ -547,14 +547,6 @@ class Producer:
         pause_s = retry.THROTTLED_BACK_OFF.pause_s(attempts.failures, random.random())
         await anyio.sleep(min(pause_s, spare_s))
 
-    async def _refresh_route(self, topic: str, route: TopicRoute) -> None:
-        try:
-            await self._routes.refresh(topic, route, publish=True)
-        except ClientClosed:
-            raise
-        except ClientError:
-            pass  # Try the old route again, because its brokers may have recovered.
-
     async def _refresh_provisional_route(self, route: TopicRoute) -> None:
         """Refresh a provisional route after a send, unless it was refreshed recently."""
         now = self._now()
@@ -565,7 +557,7 @@ class Producer:
             return
         self._refreshed_at[route.topic] = now
         with anyio.move_on_after(PROVISIONAL_REFRESH_INTERVAL_S):
-            await self._refresh_route(route.topic, route)
+            await self._routes.try_refresh(route.topic, route, publish=True)
 
 
 @contextmanager

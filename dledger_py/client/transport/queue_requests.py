@@ -117,7 +117,10 @@ class QueueRequester:
             if address != group.leader and masters.is_apache(self._pool, group):
                 # Release 5 rejects pulls on slaves by default, so try the master again.
                 if error.code == ResponseCode.SYSTEM_BUSY:
-                    await self._avoid_member(queue.topic, group, address)
+                    self._members.failed(group, address)
+                    await self._routes.try_refresh(
+                        queue.topic, self._routes.get_cached(queue.topic)
+                    )
             elif retry.member_failed(error.code) and not retry.is_message_missing(error):
                 await self._handle_failure(queue.topic, group, address, error)
             raise
@@ -128,23 +131,11 @@ class QueueRequester:
     async def _handle_failure(
         self, topic: str, group: BrokerGroup, address: str, error: ClientError
     ) -> None:
+        """Refresh the route, and avoid the member unless it is Apache's and may be healthy."""
         may_be_healthy = isinstance(error, ResponseError | ConnectionLost)
-        if may_be_healthy and masters.is_apache(self._pool, group):
-            await self._refresh_route(topic)
-        else:
-            await self._avoid_member(topic, group, address)
-
-    async def _avoid_member(self, topic: str, group: BrokerGroup, address: str) -> None:
-        self._members.failed(group, address)
-        await self._refresh_route(topic)
-
-    async def _refresh_route(self, topic: str) -> None:
-        try:
-            await self._routes.refresh(topic, self._routes.get_cached(topic))
-        except ClientClosed:
-            raise
-        except ClientError:
-            pass  # The caller raises the original error, which is more informative.
+        if not (may_be_healthy and masters.is_apache(self._pool, group)):
+            self._members.failed(group, address)
+        await self._routes.try_refresh(topic, self._routes.get_cached(topic))
 
     async def request(
         self,

@@ -144,6 +144,20 @@ class RouteCache:
         self._is_doubted |= stale_route is not None
         return await self._newer_route(topic, stale_route, publish)
 
+    async def try_refresh(
+        self, topic: str, stale_route: TopicRoute | None, *, publish: bool = False
+    ) -> None:
+        """Like `refresh`, but keep the cached route if that fails, as its brokers may still work.
+
+        **Raises** ClientClosed.
+        """
+        try:
+            await self.refresh(topic, stale_route, publish=publish)
+        except ClientClosed:
+            raise
+        except ClientError:
+            pass
+
     async def poll(self, topic: str) -> TopicRoute:
         """Look up a route that has not failed, and so casts no doubt on the name server."""
         return await self._newer_route(topic, self._routes.get(topic), publish=False)

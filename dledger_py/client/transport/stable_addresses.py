@@ -26,6 +26,7 @@ from dledger_py.client.transport.heartbeats import Heartbeats
 from dledger_py.client.transport.pool import Pool
 from dledger_py.client.transport.routes import REFRESH_INTERVAL_S, RouteCache
 from dledger_py.client.transport.tasks import Starter
+from dledger_py.retries import Retries
 
 logger = logging.getLogger(__name__)
 
@@ -66,14 +67,12 @@ class StableConnections:
             self._kept_addresses.discard(address)
 
     async def _is_stable(self, address: str) -> bool:
-        while True:
-            try:
-                return await self._routes.is_stable(address)
-            except ClientClosed:
-                raise
-            except ClientError as error:
-                logger.debug("could not get the list of brokers from a name server: %s", error)
-                await anyio.sleep(REFRESH_INTERVAL_S)
+        def is_retried(error: ClientError) -> bool:
+            logger.debug("could not get the list of brokers from a name server: %s", error)
+            return not isinstance(error, ClientClosed)
+
+        retries = Retries(ClientError, when=is_retried, pause_s=REFRESH_INTERVAL_S)
+        return await retries.run(lambda: self._routes.is_stable(address))
 
     async def _reconnect_while_needed(self, address: str) -> None:
         failures = 0

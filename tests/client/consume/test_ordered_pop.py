@@ -214,8 +214,7 @@ def test_a_later_pop_replaces_buffered_messages() -> None:
     assert "x" == order.put(QUEUE, ["x", "y"])
 
     assert (None, []) == (order.done(QUEUE, "a"), order.drop(QUEUE, "a"))
-    assert 1 == order.waiting_count
     assert "y" == order.done(QUEUE, "x")
     assert [] == order.drop(QUEUE, "y")
-    assert 0 == order.waiting_count
+    assert QUEUE not in order
     assert None is order.done(QUEUE, "y")
