@@ -620,6 +620,17 @@ def periodic_job_never_started(case: Case) -> object:
     )
 
 
+@excuse(Rule.ORDER, page="reference/worker")
+def first_ticks_caught_up_by_several_workers(case: Case) -> object:
+    """Each worker catches up from its own start, so those first ticks can run out of order"""
+    workers = case.delivery.consumers
+    first_run_s = min((r.began_s for r in case.history.runs if r.consumer in workers), default=inf)
+    return case.message.topic == PERIODIC_GROUP and any(
+        case.message.began_s < worker.joined_s and worker.began_s < first_run_s
+        for worker in workers
+    )
+
+
 @excuse(Rule.STALL, page="reference/consuming")
 def lease_or_lock_left_behind(case: Case) -> object:
     """After 60 s, another consumer can acquire the lock."""

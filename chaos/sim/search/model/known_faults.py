@@ -6,11 +6,10 @@ Invariant: Each has a story of the same name in `tests/sim/known_faults`, which 
 from __future__ import annotations
 
 from collections.abc import Callable
-from math import inf
 
 from chaos.sim.search.model.cases import RECOVERY_S, Case, Rule
 from chaos.sim.search.model.excuses import SKIPS, Excuse
-from chaos.sim.search.model.history import PERIODIC_GROUP, Kind
+from chaos.sim.search.model.history import Kind
 
 _faults: list[Excuse] = []
 
@@ -49,17 +48,6 @@ def push_retry_queue_is_assigned_to_a_pop_consumer(case: Case) -> object:
     failures = (run for run in runs if run.consumer in consumers and run.outcome != "ack")
     has_push_retry = any(run.consumer.kind.pulls for run in failures)
     return len(modes) > 1 and has_push_retry and case.states <= {"ready"}
-
-
-@fault(Rule.ORDER)
-def first_ticks_of_a_new_job_are_enqueued_out_of_order(case: Case) -> object:
-    """After an outage, each worker catches up from its own start, and the youngest may be first."""
-    workers = case.delivery.consumers
-    first_run_s = min((r.began_s for r in case.history.runs if r.consumer in workers), default=inf)
-    return case.message.topic == PERIODIC_GROUP and any(
-        case.message.began_s < worker.joined_s and worker.began_s < first_run_s
-        for worker in workers
-    )
 
 
 @fault(Rule.MEMBERS)
