@@ -17,6 +17,7 @@ internals.
 
 from __future__ import annotations
 
+import select
 import socket
 from collections import deque
 from collections.abc import Callable
@@ -30,6 +31,7 @@ from typing import Any, Final
 
 import trio
 
+from dledger_py.library_checks import check_internals
 from dledger_py.runtime.host import THREAD_CALLER, Host, Socket
 from dledger_py.runtime.pollers import READABLE, Poller
 
@@ -133,16 +135,23 @@ def install() -> bool:
 
     Return False if that is impossible, because the system has no epoll or Trio has changed.
     """
-    try:
-        run: Any = trio._core._run.GLOBAL_RUN_CONTEXT
-        reactor = run.runner.io_manager._epoll = _Reactor(run)
-    except AttributeError:
+    if not hasattr(select, "epoll"):
         return False
+    if not check_internals("Trio", _probe_trio, otherwise="this server is slower than usual"):
+        return False
+    run: Any = trio._core._run.GLOBAL_RUN_CONTEXT
+    reactor = run.runner.io_manager._epoll = _Reactor(run)
     _REACTOR.set(reactor)
     thread_calls = _ThreadCalls()
     trio.lowlevel.spawn_system_task(thread_calls.serve, reactor)
     THREAD_CALLER.set(thread_calls.add)
     return True
+
+
+def _probe_trio() -> object:
+    """Look up everything that `_Reactor` reads or replaces."""
+    run: Any = trio._core._run.GLOBAL_RUN_CONTEXT
+    return run.task, run.runner.runq, run.runner.deadlines._heap, run.runner.io_manager._epoll.poll
 
 
 class _ThreadCalls:
@@ -210,7 +219,6 @@ class _Reactor:
         self._run = run  # Trio's thread-local state.
         self._runnable_tasks = run.runner.runq
         self._deadlines = run.runner.deadlines
-        _ = self._deadlines._heap  # If Trio has changed, fail here instead of in `poll`.
         epoll: Poller = run.runner.io_manager._epoll
         self.register, self.modify, self.unregister = epoll.register, epoll.modify, epoll.unregister
         self.close, self._wait = epoll.close, epoll.poll

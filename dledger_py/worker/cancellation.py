@@ -19,6 +19,8 @@ from typing import Any, Final
 import anyio
 import anyio.lowlevel
 
+from dledger_py.library_checks import check_internals
+
 CLEAN_UP_S: Final = 3.0
 """The time after which a handler's clean-up is cancelled too.
 
@@ -96,9 +98,33 @@ class _Task(asyncio.Task[None]):
         return done
 
     def cancel(self, msg: object = None) -> bool:
-        # AnyIO names the scope in the message. If it did not, every `await` would be cancelled.
-        if f"cancel scope {id(self._scope):x}" in str(msg):
+        if _names_scope(msg, self._scope):
             self._clean_up.shield = True
             self._clean_up.deadline = self.get_loop().time() + CLEAN_UP_S
             msg = None  # Before AnyIO 4.16, a task group would mistake the exception for its own.
         return super().cancel(msg)
+
+
+def _names_scope(message: object, scope: anyio.CancelScope) -> bool:
+    """Check whether a cancellation comes from *scope*, which only AnyIO's message reveals."""
+    return f"cancel scope {id(scope):x}" in str(message)
+
+
+async def check_anyio() -> None:
+    """Warn if, under asyncio, a call's task cannot recognise the cancellation of its scope."""
+    if anyio.get_cancelled_exc_class() is not asyncio.CancelledError:
+        return
+    message = ""
+    with anyio.CancelScope(shield=True) as scope:
+        scope.cancel()
+        try:
+            await anyio.sleep_forever()
+        except asyncio.CancelledError as error:
+            message = str(error)
+            raise
+
+    def probe() -> None:
+        if not _names_scope(message, scope):
+            raise LookupError(f"the cancellation {message!r} does not name its scope")
+
+    check_internals("AnyIO", probe, otherwise="a cancelled handler cannot await its clean-up")

@@ -20,6 +20,7 @@ from dledger_py.client import Client, NoNameServer, open_tasks
 from dledger_py.client.bridge import open_bridge
 from dledger_py.worker.abandoned import watch_executors
 from dledger_py.worker.calls import Caller
+from dledger_py.worker.cancellation import check_anyio
 from dledger_py.worker.deliveries import HandlerRunner
 from dledger_py.worker.groups import GroupRunner, hold_time_s, open_consumer
 from dledger_py.worker.handlers import Handler
@@ -150,6 +151,7 @@ class RunningWorker:
 
     async def _consume(self, caller: Caller) -> None:
         invisible_s, hold_s = self._invisible_s, hold_time_s(self._handlers)
+        await check_anyio()
         if any(handler.ordered for handler in self._handlers):
             watch_executors()
         async with AsyncExitStack() as consumers:

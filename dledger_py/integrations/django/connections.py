@@ -17,6 +17,7 @@ from contextlib import contextmanager, suppress
 from contextvars import Context, copy_context
 from typing import Any, Final
 
+from asgiref.local import Local
 from asgiref.sync import SyncToAsync, ThreadSensitiveContext
 from django import db
 from django.conf import settings
@@ -24,6 +25,7 @@ from django.core.cache import close_caches
 from django.db.backends.signals import connection_created
 from django.urls import set_script_prefix
 
+from dledger_py.library_checks import check_internals
 from dledger_py.worker import Worker
 from dledger_py.worker.abandoned import record_abandoned
 
@@ -35,10 +37,25 @@ _thread = threading.local()
 
 def manage_connections(app: Worker) -> None:
     """Treat each call of *app* like a request, and close the connections of threads that end."""
+    check_internals(
+        "asgiref", _probe_locals, otherwise="calls may share Django's language, time zone or caches"
+    )
+    check_internals(
+        "asgiref",
+        lambda: SyncToAsync.context_to_thread_executor,
+        otherwise="an ordered handler's key does not wait for the query of a cancelled call",
+    )
     app._create_context = _context_without_locals
     app.around_calls(_around_plain_call)
     app.around_calls(_around_async_call)
     connection_created.connect(_remember)
+
+
+def _probe_locals() -> None:
+    context = Context()
+    context.run(setattr, Local(), "value", None)
+    if [variable.name for variable in context] != [_LOCAL]:
+        raise LookupError(f"a Local does not use a context variable named {_LOCAL!r}")
 
 
 def _context_without_locals() -> Context:
@@ -87,7 +104,8 @@ async def _around_async_call() -> AsyncIterator[None]:
                 yield
             finally:
                 # The context waits for its thread when it exits, unless that wait is cancelled.
-                if executor := SyncToAsync.context_to_thread_executor.get(context):
+                executors = getattr(SyncToAsync, "context_to_thread_executor", {})
+                if executor := executors.get(context):
                     record_abandoned(executor.submit(lambda: None).done)
 
 
