@@ -13,6 +13,7 @@ import anyio
 import pytest
 from kombu import Connection, Exchange, Queue
 from kombu.exceptions import ChannelError
+from kombu.transport.virtual import UndeliverableWarning
 
 from dledger_py.admin.messages.dead_letters import resend_dead_letter
 from dledger_py.client import CallTimedOut, ClientError, Indefinite, Refused
@@ -127,6 +128,14 @@ def test_a_temporary_queue_does_not_hide_the_alternate_and_can_be_bound_to_it(pr
     )
     publish(process(), "unknown", exchange="first")
     assert "body" == get(owner, "rest").payload
+
+
+def test_an_unroutable_message_goes_to_kombu_s_deadletter_queue(process):
+    channel = process(Exchange("orders"))
+    channel.deadletter_queue = "undeliverable"
+    with pytest.warns(UndeliverableWarning):
+        publish(channel, "unbound", exchange="orders")
+    assert "unbound" == get(channel, "undeliverable").delivery_info["routing_key"]
 
 
 def test_a_cycle_of_alternates_is_reported(process, caplog):

@@ -420,7 +420,7 @@ class Channel(virtual.Channel):
 
     def _as_message(self, payload: Payload) -> Any:
         # A message can be delivered twice, so the tag that its publisher chose is not unique.
-        payload["properties"]["delivery_tag"] = self._next_delivery_tag()
+        payload["properties"]["delivery_tag"] = uuid()
         try:
             return self.Message(payload, channel=self)
         except (AttributeError, TypeError, ValueError):

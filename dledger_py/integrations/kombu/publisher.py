@@ -13,13 +13,17 @@ Invariant: A task is stored in a work queue, is broadcast through a fanout excha
 """
 
 import logging
-from collections.abc import Mapping
+import warnings
+from collections.abc import Iterable, Mapping
+from contextlib import suppress
 from datetime import datetime
 from functools import lru_cache
 from typing import Any, Final
 
 from attrs import frozen
 from kombu.exceptions import ChannelError
+from kombu.transport.virtual import UndeliverableWarning
+from kombu.utils.uuid import uuid
 
 from dledger_py.client import ClientError, Refused
 from dledger_py.client.deadlines import one_timeout
@@ -88,7 +92,7 @@ class Publisher:
         is_report = not is_task and celery_state.is_report(exchange, message)
         with one_timeout(self._process.client):
             if is_internal_exchange(exchange):
-                queues = [None, *self._channel._lookup(exchange, routing_key)]
+                queues = [None, *self._locally_bound(exchange, routing_key)]
                 targets = [_Target(exchange=exchange, queue=q) for q in dict.fromkeys(queues)]
             elif exchange and is_report:
                 bindings = self._process.bindings.last_read(exchange)
@@ -96,8 +100,7 @@ class Publisher:
                 targets = [_Target(exchange=exchange, queue=q) for q in dict.fromkeys(queues)]
             else:
                 targets = self._route_or_refuse(exchange, routing_key, message, is_task)
-            # This call also encodes the body.
-            self._channel._inplace_augment_message(message, exchange, routing_key)
+            self._prepare_for_storage(message, exchange, routing_key)
             for target in targets:
                 if is_report and target.queue is None:
                     self.has_reported = True
@@ -130,6 +133,25 @@ class Publisher:
             self.has_recalled = True
             self._process.recalls.add(handles)
 
+    def _prepare_for_storage(self, message: Payload, exchange: str, routing_key: str) -> None:
+        """Encode the body, and add the properties that Kombu's virtual transports store."""
+        channel, properties = self._channel, message["properties"]
+        message["body"], encoding = channel.encode_body(message["body"], channel.body_encoding)
+        properties.update(body_encoding=encoding, delivery_tag=uuid())
+        properties["delivery_info"].update(exchange=exchange, routing_key=routing_key)
+
+    def _locally_bound(self, exchange: str, key: str) -> Iterable[str]:
+        """Return the matching queues that this connection has bound, or its `deadletter_queue`."""
+        channel, queues = self._channel, []
+        with suppress(KeyError):  # The connection has not declared the exchange.
+            table = channel.get_table(exchange)
+            queues = channel.typeof(exchange).lookup(table, exchange, key, None)
+        if queues or channel.deadletter_queue is None:
+            return queues
+        problem = f"no queue is bound to exchange {exchange!r} with routing key {key!r}"
+        warnings.warn(problem, UndeliverableWarning, stacklevel=1)
+        return [channel.deadletter_queue]
+
     def _is_sent_to_exchange_topic(self, name: str, message: Payload, is_task: bool) -> bool:
         """Check whether the default exchange must pass a message on to a temporary queue."""
         is_generated, is_declared = formats.is_generated_name(name), name in self._declarations
@@ -157,7 +179,7 @@ class Publisher:
         if is_task and celery_state.is_broadcast(exchange):
             return [_Target(exchange=exchange)]
         if self._channel.deadletter_queue is not None:
-            queues = dict.fromkeys(self._channel._lookup(exchange, key))
+            queues = dict.fromkeys(self._locally_bound(exchange, key))
             return [_Target(exchange=exchange, queue=queue) for queue in queues]
         if is_task:
             raise ChannelError(
