@@ -18,7 +18,7 @@ from kombu.exceptions import OperationalError
 
 from dledger_py.client import SendRefused
 from dledger_py.client.sync import Client
-from dledger_py.integrations.kombu import celery_state, failed_publishes
+from dledger_py.integrations.kombu import celery_worker, failed_publishes
 
 app = Celery("outage", backend="rpc://")
 app.conf.update(task_acks_late=True, task_publish_retry=False, task_ignore_result=True)
@@ -62,7 +62,7 @@ def end_outage(**_arguments):
 
 @app.task(name="has_outbox", ignore_result=False)
 def has_outbox():
-    return celery_state.is_report("celeryev", {})
+    return celery_worker.is_report("celeryev", {})
 
 
 @app.task(name="record")

@@ -22,7 +22,7 @@ from dledger_py.client.sync import Message
 from dledger_py.client.worker_consumer import is_redelivered
 from dledger_py.integrations.kombu import arguments as shared
 from dledger_py.integrations.kombu import (
-    celery_state,
+    celery_worker,
     dead_letters,
     failed_publishes,
     formats,
@@ -96,7 +96,7 @@ class Channel(virtual.Channel):
         self._declarations: dict[str, Declaration] = connection.declarations
         self._arrived: Event = connection.arrived
         self._pid = os.getpid()
-        self.pool_slots: celery_state.PoolSlots | None = None
+        self.pool_slots: celery_worker.PoolSlots | None = None
         """A Celery worker sets this on the channel from which it receives tasks."""
         self.is_pool_busy = False
         self._publisher = Publisher(self, self._settings, self._declarations)

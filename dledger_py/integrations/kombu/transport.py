@@ -16,7 +16,7 @@ from dledger_py import __version__
 from dledger_py.client import ClientError, InvalidAddress, InvalidSetting
 from dledger_py.client.shared_routes import share_with_forks
 from dledger_py.integrations.kombu import SCHEME
-from dledger_py.integrations.kombu.celery_state import watch_pools
+from dledger_py.integrations.kombu.celery_worker import watch_pools
 from dledger_py.integrations.kombu.channel import Channel
 from dledger_py.integrations.kombu.event_loop import CHECK_S, Arrival, LoopReader
 from dledger_py.integrations.kombu.failed_publishes import requeue_after_failed_publishes
