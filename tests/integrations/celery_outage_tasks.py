@@ -1,6 +1,8 @@
 """A Celery application for `test_celery`, in which the first run of a task cannot publish.
 
-With `SEND_LOCK`, the sends of the worker's main process wait for that file's lock.
+With `SEND_LOCK`, the sends of the worker's main process wait for that file's lock. With
+`REMOVE_INTERNALS`, billiard lacks one of the names that the transport uses. With `BROKER_PORT`,
+the settings select the transport instead of a URL.
 """
 
 import fcntl
@@ -11,19 +13,26 @@ from contextlib import suppress
 from pathlib import Path
 from threading import Event
 
+from billiard.pool import ApplyResult
 from celery import Celery, signals
 from celery.worker import state
 from celery.worker.control import control_command
+from celery.worker.request import Request
 from kombu.exceptions import OperationalError
 
 from dledger_py.client import SendRefused
 from dledger_py.client.sync import Client
-from dledger_py.integrations.kombu import celery_worker, failed_publishes
+from dledger_py.integrations.kombu import failed_publishes, outbox
 
 app = Celery("outage", backend="rpc://")
 app.conf.update(task_acks_late=True, task_publish_retry=False, task_ignore_result=True)
 app.conf.event_exchange = os.environ.get("EVENT_EXCHANGE", "celeryev")
 send = Client.send
+
+if "REMOVE_INTERNALS" in os.environ:
+    del ApplyResult._write_to
+if "BROKER_PORT" in os.environ:
+    app.conf.update(broker_transport="dledger", broker_port=int(os.environ["BROKER_PORT"]))
 
 
 @signals.worker_ready.connect
@@ -62,7 +71,7 @@ def end_outage(**_arguments):
 
 @app.task(name="has_outbox", ignore_result=False)
 def has_outbox():
-    return celery_worker.is_report("celeryev", {})
+    return outbox.is_report("celeryev", {})
 
 
 @app.task(name="record")
@@ -92,6 +101,18 @@ def publish(self, path, how):
             return
         end_outage()
         raise self.retry(countdown=0) if how == "handled" else RuntimeError("it has no cause")
+
+
+class RecordingRequest(Request):
+    def on_failure(self, exc_info, **options):
+        record(self.args[0], exc_info.type.__name__)
+        return super().on_failure(exc_info, **options)
+
+
+@app.task(name="publish_eagerly", Request=RecordingRequest)
+def publish_eagerly(path):
+    if publish.apply((path, "delay")).failed():
+        raise OperationalError("this error has no note")
 
 
 @app.task(name="stall", ignore_result=False)

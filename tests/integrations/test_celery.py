@@ -117,6 +117,7 @@ def app(url, tmp_path_factory):
         app.control.shutdown(destination=["main@test"])
         assert 0 == process.wait(WAIT_S)
     assert [] == [line for line in log.read_text().splitlines() if "ERROR" in line]
+    assert "has changed internally" not in log.read_text()
 
 
 @pytest.fixture
@@ -380,6 +381,33 @@ def outage_app(address, tmp_path, words, **environment):
 def test_a_gevent_worker_reports_in_the_background(address, tmp_path):
     with outage_app(address, tmp_path, "--pool gevent") as app:
         assert app.send_task("has_outbox").get(WAIT_S)
+
+
+@pytest.mark.skipif(find_spec("gevent") is None, reason="gevent is not installed")
+def test_a_gevent_worker_is_adapted_even_if_its_broker_has_no_url(address, tmp_path):
+    host, _, port = address.rpartition(":")
+    words = "--pool gevent --queues without-url --without-heartbeat"
+    with (
+        outage_app(address, tmp_path, words, CELERY_BROKER_URL=host, BROKER_PORT=port),
+        Celery(broker=f"dledger://{address}", backend="rpc://", set_as_current=False) as app,
+    ):
+        assert app.send_task("has_outbox", queue="without-url").get(WAIT_S)
+
+
+def test_a_worker_warns_and_runs_tasks_if_celery_has_changed(address, tmp_path):
+    with outage_app(address, tmp_path, "--pool prefork", REMOVE_INTERNALS="1") as app:
+        assert False is app.send_task("has_outbox").get(WAIT_S)
+    log = (tmp_path / "log").read_text()
+    assert 1 == log.count("has changed internally")
+    assert "a task that starts during a shutdown may run twice" in log
+
+
+def test_a_task_with_its_own_request_class_is_requeued(address, tmp_path):
+    path = tmp_path / "runs"
+    with outage_app(address, tmp_path, "--pool solo") as app:
+        app.send_task("publish_eagerly", (str(path),), ignore_result=True)
+        block_until(lambda: "next" in lines(path))
+    assert ["run", "OperationalError", "run", "next"] == lines(path)
 
 
 @pytest.mark.parametrize(("pool", "exchange"), [("prefork", "celeryev"), ("threads", "events")])

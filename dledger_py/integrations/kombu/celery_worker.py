@@ -1,6 +1,6 @@
-"""Reads what Celery knows but does not tell a transport: its free slots, reports and broadcasts.
+"""Adapts a Celery worker to the transport, with a bootstep and with signals.
 
-Celery's modules are looked up instead of imported, because a Kombu program may not have Celery.
+Only a worker imports this module. What has no public hook is in `celery_internals`.
 
 Celery cannot return a task that it has reserved, so the transport has no buffer, and receives a
 message only when the pool has a free slot. The prefetch count cannot express that limit, because it
@@ -11,22 +11,28 @@ prefetch count and would give one worker all the tasks that become due together.
 Only the prefork pool calls a task's error callback. In the others, a task that raises SystemExit
 would keep its slot and its message for ever, so the wrappers call it for them.
 
-Celery does not declare a `Broadcast` queue when it sends, so the message alone does not distinguish
-a broadcast from a task that cannot be routed.
-
 Each queue's thread waits for a message without receiving it, so two queues never take the same
 slot.
 """
 
-import os
-import sys
+import logging
 from collections.abc import Callable
 from datetime import UTC, datetime
 from functools import partial
 from typing import Any, Final
 from weakref import WeakKeyDictionary, WeakSet, proxy
 
-from dledger_py.integrations.kombu import SCHEME, formats
+from billiard.einfo import ExceptionInfo
+from celery import bootsteps, signals
+from celery.concurrency import get_implementation
+from celery.worker.state import reserved_requests
+
+from dledger_py.client.shared_routes import share_with_forks
+from dledger_py.integrations.kombu import SCHEME, celery_internals, outbox
+from dledger_py.integrations.kombu.channel import Channel
+from dledger_py.integrations.kombu.failed_publishes import requeue_after_failed_publishes
+
+logger = logging.getLogger(__name__)
 
 _DISCARDED_ERRORS: Final[dict[str, type[BaseException]]] = {
     "celery.concurrency.thread": BaseException,
@@ -36,21 +42,75 @@ _DISCARDED_ERRORS: Final[dict[str, type[BaseException]]] = {
 """The errors of a job for which each pool may call no callback. Greenlets need the other ones."""
 
 
+class WorkerStep(bootsteps.StartStopStep):
+    """A step of the worker's consumer. Its hooks leave the tasks of other transports alone."""
+
+    requires = ("celery.worker.consumer.events:Events",)
+
+    def __init__(self, consumer: Any, **_options: object) -> None:
+        """Install the hooks. The pool has not forked its processes yet."""
+        share_with_forks()
+        outbox.record_worker(consumer.app.conf.event_exchange, consumer.hub is not None)
+        requeue_after_failed_publishes(consumer.app)
+        celery_internals.intercept_unknown_tasks(consumer, _postpone_unknown_task)
+        signals.task_received.connect(_on_task_received)
+
+    def start(self, consumer: Any) -> None:
+        """Adapt the running pool, and the event dispatcher, which each connection creates anew."""
+        if consumer.connection.transport.driver_type != SCHEME:
+            return
+        celery_internals.check_task_handling(consumer.pool)
+        if consumer.event_dispatcher is not None:
+            celery_internals.stop_batching_events(consumer.event_dispatcher)
+        if consumer.hub is not None:  # Only the prefork pool uses the event loop.
+            celery_internals.keep_sent_jobs(consumer.pool)
+
+
+def choose_loop(worker: Any) -> None:
+    """Use the event loop only for the prefork pool.
+
+    The loop sends the acknowledgements and heartbeats. A solo pool would block it during each task,
+    and a thread pool during a warm shutdown.
+    """
+    with worker.app.connection_for_read() as connection:
+        if connection.transport.driver_type != SCHEME:
+            return
+    pool_class = get_implementation(worker.pool_cls)
+    if all(base.__module__ != "celery.concurrency.prefork" for base in pool_class.__mro__):
+        celery_internals.disable_event_loop(worker)
+
+
+def _postpone_unknown_task(message: Any, error: KeyError) -> bool:
+    """Leave a task for a newer worker that may know it. See docs/decisions/worker-consumers.md."""
+    channel = message.channel
+    if not isinstance(channel, Channel) or not channel.settle_unknown_task(message.delivery_tag):
+        return False
+    logger.info("task %.200s is not registered, and is left for another worker", error)
+    return True
+
+
+def _on_task_received(sender: Any, request: Any, **_arguments: object) -> None:
+    if not isinstance(request.message.channel, Channel):
+        return
+    if sender not in _workers:
+        _workers[sender] = PoolSlots(sender)
+    _workers[sender].record(request)
+    if request.eta and request.eta <= datetime.now(UTC):
+        # Celery's timer would hold the task for up to a second without a slot, while the worker
+        # received every other task that is due.
+        celery_internals.skip_timer(request)
+
+
 class PoolSlots:
     """Reports whether a worker can start another task, and wakes its loop when a task ends."""
 
     def __init__(self, consumer: Any) -> None:
         self._consumer = proxy(consumer)
-        self._reserved = sys.modules["celery.worker.state"].reserved_requests
         self._requests: WeakSet[Any] = WeakSet()
         self._wake: Callable[[], None] = lambda: None
-        self._error_type = sys.modules["billiard.einfo"].ExceptionInfo
         modules = (base.__module__ for base in type(consumer.pool).__mro__)
         self._discarded = next(filter(None, map(_DISCARDED_ERRORS.get, modules)), None)
-        self._apply = consumer.pool.on_apply
-        consumer.pool.on_apply = self._apply_and_watch
-        if hasattr(getattr(consumer.pool, "_pool", None), "flush"):
-            consumer.pool.flush = partial(_flush_unsent_jobs, consumer.pool._pool)
+        celery_internals.wrap_jobs(consumer.pool, self._apply_and_watch)
 
     def record(self, request: Any) -> None:
         """Record that the worker has received a task, and take control of its channel."""
@@ -66,19 +126,19 @@ class PoolSlots:
         # A stopped prefork pool raises AttributeError for its size.
         pool = self._consumer.pool
         slots = autoscaler.max_concurrency if autoscaler else getattr(pool, "num_processes", 0)
-        reserved = len(self._reserved)
+        reserved = len(reserved_requests)
         if reserved >= slots and len(_workers) > 1:  # The workers of one process share the set.
-            reserved = sum(request in self._reserved for request in self._requests)
+            reserved = sum(request in reserved_requests for request in self._requests)
         return bool(reserved < slots)
 
-    def _apply_and_watch(self, job: Any, *arguments: Any, **options: Any) -> Any:
+    def _apply_and_watch(self, apply: Any, job: Any, /, *arguments: Any, **options: Any) -> Any:
         on_result, on_error = options.get("callback"), options.get("error_callback")
         if on_result is not None and on_error is not None:
             options["callback"] = partial(self._report, on_result, on_error)
             options["error_callback"] = partial(self._report_error, on_error)
             if self._discarded is not None:
                 job = partial(self._run, self._discarded, job)
-        return self._apply(job, *arguments, **options)
+        return apply(job, *arguments, **options)
 
     def _run(
         self, discarded: type[BaseException], job: Any, /, *arguments: Any, **options: Any
@@ -86,14 +146,14 @@ class PoolSlots:
         try:
             return job(*arguments, **options)
         except discarded:
-            return self._error_type()
+            return ExceptionInfo()
 
     def _report(self, on_result: Any, on_error: Any, outcome: Any, **options: Any) -> Any:
-        callback = on_error if isinstance(outcome, self._error_type) else on_result
+        callback = on_error if isinstance(outcome, ExceptionInfo) else on_result
         return self._call_and_wake(callback, outcome, **options)
 
     def _report_error(self, on_error: Any, *arguments: Any, **options: Any) -> Any:
-        if sys.modules["celery.worker.state"].should_stop is not None:
+        if celery_internals.is_stopping():
             # A supervisor such as systemd also sends its SIGTERM to the pool's processes. Celery
             # would acknowledge the tasks that this interrupts.
             for request in list(self._requests):
@@ -107,91 +167,7 @@ class PoolSlots:
             self._wake()
 
 
-def _flush_unsent_jobs(pool: Any) -> None:
-    """Let a prefork pool that is closing discard only the jobs that it has not sent to a process.
-
-    It discards every job whose start has not been reported. One that was sent would still run, but
-    would be redelivered, and its process would wait 30 s for the pool to read its result.
-    """
-    sent = [job for job in pool._cache.values() if job._write_to and not job._accepted]
-    for job in sent:
-        job._accepted = True
-    try:
-        pool.flush()
-    finally:
-        for job in sent:
-            job._accepted = bool(job.worker_pids())
-
-
 _workers: WeakKeyDictionary[Any, PoolSlots] = WeakKeyDictionary()
 
-_main_processes: dict[int, tuple[str, bool]] = {}
-"""By process id, a worker's event exchange and whether it uses the event loop."""
-
-
-def watch_pools() -> None:
-    """Choose each worker's loop, and give a channel its `PoolSlots` with its first task."""
-    if (signals := sys.modules.get("celery.signals")) is not None:
-        signals.worker_init.connect(_on_worker_init)
-        signals.worker_ready.connect(_on_worker_ready)
-        signals.task_received.connect(_on_task_received)
-
-
-def _on_worker_init(sender: Any, **_arguments: object) -> None:
-    """Use the event loop only for the prefork pool.
-
-    The loop sends the acknowledgements and heartbeats. A solo pool would block it during each task,
-    and a thread pool during a warm shutdown.
-    """
-    if sender.use_eventloop and sender._conninfo.transport.driver_type == SCHEME:
-        pool_class = sys.modules["celery.concurrency"].get_implementation(sender.pool_cls)
-        modules = (base.__module__ for base in pool_class.__mro__)
-        sender.use_eventloop = "celery.concurrency.prefork" in modules
-    _main_processes[os.getpid()] = (sender.app.conf.event_exchange, sender.use_eventloop)
-
-
-def _on_worker_ready(sender: Any, **_arguments: object) -> None:
-    """Record a gevent worker, which creates its first transport only after `worker_init`."""
-    _main_processes.setdefault(os.getpid(), (sender.app.conf.event_exchange, False))
-
-
-def _on_task_received(sender: Any, request: Any, **_arguments: object) -> None:
-    if hasattr(request.message.channel, "pool_slots"):  # Other transports do not have it.
-        if sender not in _workers:
-            _workers[sender] = PoolSlots(sender)
-        _workers[sender].record(request)
-        if sender.event_dispatcher is not None:
-            # A batch has the routing key `task.multi`, which a receiver of one type would miss.
-            sender.event_dispatcher.buffer_group = frozenset()
-        if request.eta and request.eta <= datetime.now(UTC):
-            # Celery's timer would hold the task for up to a second without a slot, while the worker
-            # received every other task that is due. The task still sees its `eta`.
-            request._eta = None
-
-
-def is_report(exchange: str, message: formats.Payload) -> bool:
-    """Check whether a worker's main process is publishing an event, a control reply or a result.
-
-    A task must wait for its own result, so results count only where the main process runs no tasks.
-    """
-    if (worker := _main_processes.get(os.getpid())) is None:
-        return False
-    event_exchange, uses_event_loop = worker
-    if not exchange:
-        return uses_event_loop and formats.is_result(message)
-    is_reply = exchange.startswith("reply.") and exchange.endswith(".pidbox")
-    return is_reply or exchange == event_exchange
-
-
-def is_broadcast(exchange: str) -> bool:
-    """Check whether an application's `task_queues` has a queue on this fanout exchange.
-
-    Celery does not declare a `Broadcast` queue or its exchange when it sends a task.
-    """
-    state = sys.modules.get("celery._state")
-    return any(
-        queue.exchange and (queue.exchange.name, queue.exchange.type) == (exchange, "fanout")
-        for app in (list(state._get_active_apps()) if state else ())
-        if "amqp" in vars(app)  # An application that has sent nothing may not be configured yet.
-        for queue in list(app.amqp.queues.values())
-    )
+# Celery imports all steps before it creates any, and these two choose when they are created.
+celery_internals.enable_mingle_and_gossip()

@@ -8,7 +8,7 @@ import os
 from collections.abc import Callable, Mapping
 from functools import lru_cache
 from threading import Event
-from typing import Any, Final
+from typing import TYPE_CHECKING, Any, Final
 
 from amqp.protocol import queue_declare_ok_t
 from attrs import define
@@ -21,13 +21,7 @@ from dledger_py.client.declared_topics import current_queues
 from dledger_py.client.sync import Message
 from dledger_py.client.worker_consumer import is_redelivered
 from dledger_py.integrations.kombu import arguments as shared
-from dledger_py.integrations.kombu import (
-    celery_worker,
-    dead_letters,
-    failed_publishes,
-    formats,
-    work_queues,
-)
+from dledger_py.integrations.kombu import dead_letters, formats, work_queues
 from dledger_py.integrations.kombu.arguments import DeadLetterRule
 from dledger_py.integrations.kombu.bindings import StoredBinding
 from dledger_py.integrations.kombu.formats import Payload
@@ -42,7 +36,13 @@ from dledger_py.integrations.kombu.settings import Settings
 from dledger_py.integrations.kombu.temporary_queues import Binding, TemporaryQueue
 from dledger_py.integrations.kombu.work_queues import WorkConsumer
 
+if TYPE_CHECKING:
+    from dledger_py.integrations.kombu.celery_worker import PoolSlots
+
 logger = logging.getLogger(__name__)
+
+TEMPORARY_NOTE: Final = "The dledger transport may be able to publish this message later."
+"""The note on the error of a publish that met an outage. `failed_publishes` looks for it."""
 
 GET_WAIT_S: Final = 1.0
 """How long `basic_get` waits for a work queue, because a pop cannot report that it is empty."""
@@ -96,7 +96,7 @@ class Channel(virtual.Channel):
         self._declarations: dict[str, Declaration] = connection.declarations
         self._arrived: Event = connection.arrived
         self._pid = os.getpid()
-        self.pool_slots: celery_worker.PoolSlots | None = None
+        self.pool_slots: PoolSlots | None = None
         """A Celery worker sets this on the channel from which it receives tasks."""
         self.is_pool_busy = False
         self._publisher = Publisher(self, self._settings, self._declarations)
@@ -301,7 +301,7 @@ class Channel(virtual.Channel):
             self._publisher.publish(message, exchange or "", routing_key or "")
         except ClientError as error:
             if error.retryable:
-                error.add_note(failed_publishes.TEMPORARY_NOTE)
+                error.add_note(TEMPORARY_NOTE)
             raise
 
     # --- consuming -------------------------------------------------------------------------------

@@ -10,6 +10,7 @@ Invariants:
 """
 
 import logging
+import os
 import time
 from collections import deque
 from threading import Condition, Thread
@@ -18,6 +19,7 @@ from typing import Final
 from dledger_py.client import ClientError, Outgoing
 from dledger_py.client.deadlines import as_lock_timeout
 from dledger_py.client.sync import Client
+from dledger_py.integrations.kombu import formats
 from dledger_py.integrations.kombu.temporary_queues import QUEUE_ID, RETRY_PAUSE_S
 
 logger = logging.getLogger(__name__)
@@ -104,3 +106,26 @@ class Outbox:
             return not is_temporary
         self._is_failing = False
         return True
+
+
+_main_processes: dict[int, tuple[str, bool]] = {}
+"""By process id, a worker's event exchange and whether it uses the event loop."""
+
+
+def record_worker(event_exchange: str, uses_event_loop: bool) -> None:
+    """Record that this is the main process of a Celery worker."""
+    _main_processes[os.getpid()] = (event_exchange, uses_event_loop)
+
+
+def is_report(exchange: str, message: formats.Payload) -> bool:
+    """Check whether a worker's main process is publishing an event, a control reply or a result.
+
+    A task must wait for its own result, so results count only where the main process runs no tasks.
+    """
+    if (worker := _main_processes.get(os.getpid())) is None:
+        return False
+    event_exchange, uses_event_loop = worker
+    if not exchange:
+        return uses_event_loop and formats.is_result(message)
+    is_reply = exchange.startswith("reply.") and exchange.endswith(".pidbox")
+    return is_reply or exchange == event_exchange

@@ -29,8 +29,9 @@ from dledger_py.client import ClientError, Refused
 from dledger_py.client.deadlines import one_timeout
 from dledger_py.integrations.kombu import arguments as shared
 from dledger_py.integrations.kombu import (
-    celery_worker,
+    celery_internals,
     formats,
+    outbox,
     temporary_queues,
     work_queues,
 )
@@ -89,7 +90,7 @@ class Publisher:
         is_task = formats.is_task(message)
         if not is_task:  # A worker must receive an expired task, in order to report it as revoked.
             formats.start_expiry(message)
-        is_report = not is_task and celery_worker.is_report(exchange, message)
+        is_report = not is_task and outbox.is_report(exchange, message)
         with one_timeout(self._process.client):
             if is_internal_exchange(exchange):
                 queues = [None, *self._locally_bound(exchange, routing_key)]
@@ -105,8 +106,8 @@ class Publisher:
                 if is_report and target.queue is None:
                     self.has_reported = True
                     topic = formats.exchange_topic(self._settings.namespace, exchange)
-                    outbox = self._process.outbox(topic)
-                    outbox.add(formats.routing_tag(routing_key), formats.encode(message))
+                    tag = formats.routing_tag(routing_key)
+                    self._process.outbox(topic).add(tag, formats.encode(message))
                 else:
                     self._store(target, message)
 
@@ -176,7 +177,7 @@ class Publisher:
             return list(dict.fromkeys([*targets, _Target(exchange=exchange)]))
         if targets := self._route(exchange, key, message, is_task):
             return targets
-        if is_task and celery_worker.is_broadcast(exchange):
+        if is_task and celery_internals.is_broadcast(exchange):
             return [_Target(exchange=exchange)]
         if self._channel.deadletter_queue is not None:
             queues = dict.fromkeys(self._locally_bound(exchange, key))

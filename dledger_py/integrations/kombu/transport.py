@@ -4,7 +4,6 @@ See also: `publisher` for routing, and docs/guide/applications/celery.md.
 """
 
 import os
-import sys
 import time
 from collections.abc import Callable
 from typing import Any, Final, TypeVar
@@ -14,12 +13,9 @@ from kombu.transport import virtual
 
 from dledger_py import __version__
 from dledger_py.client import ClientError, InvalidAddress, InvalidSetting
-from dledger_py.client.shared_routes import share_with_forks
-from dledger_py.integrations.kombu import SCHEME
-from dledger_py.integrations.kombu.celery_worker import watch_pools
+from dledger_py.integrations.kombu import SCHEME, celery_internals
 from dledger_py.integrations.kombu.channel import Channel
 from dledger_py.integrations.kombu.event_loop import CHECK_S, Arrival, LoopReader
-from dledger_py.integrations.kombu.failed_publishes import requeue_after_failed_publishes
 from dledger_py.integrations.kombu.process_state import process_state
 from dledger_py.integrations.kombu.publisher import Declaration
 from dledger_py.integrations.kombu.settings import (
@@ -30,15 +26,11 @@ from dledger_py.integrations.kombu.settings import (
     without_credentials,
 )
 from dledger_py.integrations.kombu.threads import sigterm_blocked
-from dledger_py.integrations.kombu.unknown_tasks import postpone_unknown_tasks
 
 T = TypeVar("T")
 
-_STARTUP_STEPS: Final = {
-    "celery.worker.consumer.mingle": "Mingle",
-    "celery.worker.consumer.gossip": "Gossip",
-}
-"""The steps that a Celery worker runs only for the transports that they list."""
+_WORKER_STEP: Final = "dledger_py.integrations.kombu.celery_worker:WorkerStep"
+"""Celery imports a step by its name, so a process that only sends never loads the worker's code."""
 
 
 class Transport(virtual.Transport):
@@ -72,14 +64,6 @@ class Transport(virtual.Transport):
         self.arrived = Arrival()
         """This event is set whenever a channel may have a message to deliver."""
         self._pid = os.getpid()
-        for module, step in _STARTUP_STEPS.items():
-            if (step_class := getattr(sys.modules.get(module), step, None)) is not None:
-                step_class.compatible_transports = {*step_class.compatible_transports, SCHEME}
-        if "celery.worker.worker" in sys.modules:  # It creates a transport before its pool.
-            share_with_forks()
-            requeue_after_failed_publishes()
-        watch_pools()
-        postpone_unknown_tasks()
 
     def driver_version(self) -> str:
         """Return the version of this package."""
@@ -156,3 +140,28 @@ class Transport(virtual.Transport):
                     self.channels.append(channel)
                 return True
         return False
+
+
+def _watch_for_workers() -> None:
+    """Add `WorkerStep` to every Celery worker that this process starts.
+
+    This cannot wait for a `Transport`, because a gevent worker creates one only after its steps.
+    """
+    try:
+        from celery import signals
+    except ImportError:  # A Kombu program may not have Celery.
+        return
+    signals.worker_init.connect(_on_worker_init)
+    # If its broker's address is not a URL, a gevent worker has already sent that signal.
+    for app in celery_internals.active_apps():
+        app.steps["consumer"].add(_WORKER_STEP)
+
+
+def _on_worker_init(sender: Any, **_arguments: object) -> None:
+    from dledger_py.integrations.kombu.celery_worker import choose_loop
+
+    sender.app.steps["consumer"].add(_WORKER_STEP)
+    choose_loop(sender)
+
+
+_watch_for_workers()
