@@ -12,13 +12,14 @@ from contextlib import suppress
 
 from attrs import evolve, frozen
 
-from dledger_py.admin import message_states
+from dledger_py.admin import jobs, message_states
 from dledger_py.admin.admin import Admin
 from dledger_py.admin.messages.queue_browser import address_of
 from dledger_py.admin.records import UnknownName
 from dledger_py.admin.requests.missing_groups import partial_results
 from dledger_py.admin.requests.requester import leader_of, map_concurrently, writable
 from dledger_py.client.errors import AccessDenied, NoRoute, Refused, ResponseError
+from dledger_py.client.job_requests import FUTURE_DEAD_LETTER_KEY
 from dledger_py.client.transport.connection import HeaderT, Reply
 from dledger_py.remoting.commands.job_actions import (
     DiscardDeadLetters,
@@ -28,6 +29,7 @@ from dledger_py.remoting.commands.job_actions import (
     PurgeQueue,
 )
 from dledger_py.remoting.commands.job_ids import JobId, JobPlace
+from dledger_py.remoting.commands.job_lists import PAGE_JOBS_MAX
 from dledger_py.remoting.commands.message_states import COUNTED_STATES, StateCounts
 from dledger_py.remoting.commands.topic_prefixes import DEAD_LETTER_PREFIX
 from dledger_py.remoting.wire.codes import ResponseCode
@@ -115,8 +117,9 @@ async def purge(
     With *scheduled*, the topic's scheduled messages are dropped too, for all consumer groups. A
     purge that fails in some broker groups can be repeated.
 
-    **Raises** NoRoute if the topic does not exist, UnknownName if the group does not read it, and
-    ResponseError if a broker group rejects the purge.
+    **Raises** NoRoute if the topic does not exist, UnknownName if the group does not read it,
+    Refused if the scheduled messages include Kombu's future dead letters, and ResponseError if a
+    broker group rejects the purge.
     """
     brokers = writable(await admin.topic_hosts(topic))
     request = PurgeQueue(consumer_group=group, topic=topic, scheduled=scheduled, check_only=True)
@@ -134,10 +137,27 @@ async def purge(
     if counts is not None:
         total = evolve(counts.total, dead=0, scheduled=counts.total.scheduled * scheduled)
         result = evolve(result, counts=total, is_count_complete=counts.is_complete)
+    if scheduled:
+        await _protect_future_dead_letters(admin, group, topic)
     if not dry_run:
         change = evolve(request, check_only=False)
         await map_concurrently(addresses, lambda address: _ask(admin, address, change))
     return result
+
+
+async def _protect_future_dead_letters(admin: Admin, group: str, topic: str) -> None:
+    """Refuse to drop the dead letters of messages that still wait in other Kombu queues.
+
+    Only the messages that are due next are examined, so that a purge of millions stays quick.
+    """
+    with suppress(AccessDenied), partial_results():
+        page = await jobs.list_jobs(admin, group, "scheduled", topic=topic, limit=PAGE_JOBS_MAX)
+        if any(FUTURE_DEAD_LETTER_KEY in job.keys for job in page.jobs):
+            raise Refused(
+                f"the scheduled messages of topic {topic!r} include the future dead letters of "
+                "other Celery or Kombu queues, whose messages would then be lost when they expire; "
+                "purge it without --scheduled, and use cancelJob for individual jobs"
+            )
 
 
 async def discard_dead_letter(

@@ -6,7 +6,7 @@ that its caller can do without.
 
 from collections.abc import Sequence
 from contextlib import suppress
-from typing import TypeVar
+from typing import Final, TypeVar
 
 from dledger_py.client import sync
 from dledger_py.client.client import Client
@@ -28,6 +28,9 @@ from dledger_py.remoting.wire.properties import GRPC_BORN_HOST
 from dledger_py.remoting.wire.schema import Request
 
 BodyT = TypeVar("BodyT")
+
+FUTURE_DEAD_LETTER_KEY: Final = "kombu-dead-letter"
+"""The key of a dead letter that the Kombu transport sends in advance, as a scheduled message."""
 
 _UNAVAILABLE = (
     ResponseCode.REQUEST_CODE_NOT_SUPPORTED,

@@ -4,6 +4,7 @@ import json
 import time
 from contextlib import ExitStack
 from datetime import UTC, datetime
+from functools import partial
 from itertools import count
 from threading import Event, Thread, current_thread, main_thread
 from types import SimpleNamespace
@@ -15,6 +16,7 @@ from kombu import Connection, Exchange, Queue
 from kombu.exceptions import ChannelError
 from kombu.transport.virtual import UndeliverableWarning
 
+from dledger_py.admin import Admin, job_actions
 from dledger_py.admin.messages.dead_letters import resend_dead_letter
 from dledger_py.client import CallTimedOut, ClientError, Indefinite, Refused
 from dledger_py.client import Queue as BrokerQueue
@@ -190,6 +192,25 @@ def test_a_message_expires_without_a_consumer(
     letter = get(process(), "work")
     assert [("wait", "expired", 1)] == deaths(letter)
     assert "expiration" not in letter.properties
+
+
+@pytest.mark.parametrize("headers", [{}, TASK])
+def test_a_purge_of_scheduled_messages_refuses_to_drop_future_dead_letters(
+    rocketmq, process, headers
+):
+    purge = partial(job_actions.purge, Admin(rocketmq.address), "work-workers", "work")
+    channel = process(dying("wait", "", "work", message_ttl=HOUR_S))
+    publish(channel, "work")
+    get(channel, "work").ack()
+    publish(channel, "wait", headers=headers)
+    for dry_run in (True, False):
+        with pytest.raises(Refused, match="future dead letters"):
+            anyio.run(partial(purge, scheduled=True, dry_run=dry_run))
+    anyio.run(purge)
+
+    rocketmq.clock.advance(seconds=HOUR_S + 60)
+    assert [("wait", "expired", 1)] == deaths(get(channel, "work"))
+    assert anyio.run(partial(purge, scheduled=True)).includes_scheduled
 
 
 def test_a_message_is_either_delivered_or_expires(rocketmq, process, pass_time):

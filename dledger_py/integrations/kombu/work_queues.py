@@ -53,7 +53,12 @@ PURGE_IDLE_S: Final = 2.0
 def publish(
     client: Client, topic: str, payload: Payload, priority: int | None, due: datetime | None
 ) -> Receipt:
-    """Store a message, which waits in the broker until its `arrival_time`."""
+    """Store a message, which waits in the broker until its `arrival_time`.
+
+    Only a dead letter that is sent in advance is given a *due* time. Its key protects it from a
+    purge, because nothing would replace it when its message expires.
+    """
+    keys = [] if due is None else [job_requests.FUTURE_DEAD_LETTER_KEY]
     headers, due, queue_id = payload["headers"], arrival_time(payload, due), None
     if due is not None and priority is not None:
         # A delayed message cannot have a priority, but it gets the level of its queue.
@@ -65,7 +70,7 @@ def publish(
         topic,
         formats.encode(payload),
         tag=formats.as_tag(str(headers["task"])) if is_task else None,
-        keys=[formats.as_tag(str(headers["id"]))] if is_task else (),
+        keys=[formats.as_tag(str(headers["id"])), *keys] if is_task else keys,
         delay=due,
         priority=priority,
         queue=queue_id,
