@@ -15,7 +15,8 @@ from pathlib import Path
 import pytest
 
 ROOT = Path(__file__).resolve().parents[2]
-PACKAGES = ("dledger_py", "broker", "namesrv", "chaos", "bench", "release", "toolchain")
+PRODUCT = ("dledger_py", "broker", "namesrv")
+PACKAGES = (*PRODUCT, "chaos", "bench", "release", "toolchain")
 
 LOG_METHODS = {"debug", "info", "warning", "error", "critical", "exception"}
 EVENT_NAME = re.compile(r"^[a-z][a-z0-9_]*(\.[a-z][a-z0-9_]*)+$")
@@ -80,6 +81,16 @@ OFFSET_SUBTRACTION_ALLOWED = {
     "dledger_py/migration/offline/verification.py",  # An imported log has had no loss.
     "dledger_py/archive/chunk_format.py",  # This is how a chunk detects gaps.
 }
+LIBRARY_INTERNALS_ALLOWED = {
+    # See docs/decisions/library-internals.md, which also lists the uses that no rule can see.
+    "dledger_py/integrations/kombu/celery_internals.py",
+    "dledger_py/runtime/reactor.py",
+}
+STANDARD_LIBRARY_NAMES = {
+    *("_asdict", "_fields", "_make", "_replace"),  # These belong to named tuples.
+    *("_exit", "_getframe", "_ntuple_diskusage"),
+}
+PRIVATE_MODULE = re.compile(r"(?!dledger_py)\w+(\.\w+)*[.:]_[a-z]")
 TEST_FILE = re.compile(r"(^|/)(test|check)_\w+\.py$")
 POLLING_ALLOWED = {
     "tests/polling.py",
@@ -232,6 +243,45 @@ def _is_queue_end(node: ast.expr, variables: set[str]) -> bool:
     return False
 
 
+def library_internals_stay_in_their_modules(tree: ast.Module, name: str) -> Iterator[str]:
+    """Find private names that the product does not define, and patches of imported classes."""
+    if not name.startswith(PRODUCT) or name in LIBRARY_INTERNALS_ALLOWED or "_pb2" in name:
+        return
+    foreign = set()
+    for node in nodes_of(tree, ast.Import, ast.ImportFrom):
+        package = f"{node.module}." if isinstance(node, ast.ImportFrom) else ""
+        for alias in node.names:
+            if PRIVATE_MODULE.match(package + alias.name):
+                yield f"{node.lineno}: {package}{alias.name} is private to another library"
+            if package and not package.startswith("dledger_py") and alias.name[0].isupper():
+                foreign.add(alias.asname or alias.name)
+    known = _own_private_names() | STANDARD_LIBRARY_NAMES
+    for node in nodes_of(tree, ast.Attribute):
+        if node.attr.startswith("_") and not node.attr.endswith("_") and node.attr not in known:
+            yield f"{node.lineno}: {node.attr} is private to another library"
+        elif isinstance(node.ctx, ast.Store) and getattr(node.value, "id", None) in foreign:
+            yield f"{node.lineno}: this patches another library's class {node.value.id}"
+
+
+@cache
+def _own_private_names() -> frozenset[str]:
+    """Return the names of the product's functions, classes, fields and instance attributes."""
+    names = set()
+    for path in sources(*PRODUCT):
+        tree = tree_of(path)
+        definitions = nodes_of(tree, ast.FunctionDef, ast.AsyncFunctionDef, ast.ClassDef)
+        names.update(node.name for node in definitions)
+        for node in nodes_of(tree, ast.Assign, ast.AnnAssign):
+            targets = node.targets if isinstance(node, ast.Assign) else [node.target]
+            names.update(target.id for target in targets if isinstance(target, ast.Name))
+        names.update(
+            node.attr
+            for node in nodes_of(tree, ast.Attribute)
+            if isinstance(node.ctx, ast.Store) and getattr(node.value, "id", None) == "self"
+        )
+    return frozenset(name for name in names if name.startswith("_"))
+
+
 RULES: tuple[Callable[[ast.Module, str], Iterator[str]], ...] = (
     every_module_has_a_docstring,
     events_are_literal_names,
@@ -239,6 +289,7 @@ RULES: tuple[Callable[[ast.Module, str], Iterator[str]], ...] = (
     broad_excepts_stand_at_edges,
     the_broker_proposes_through_its_proposer,
     offsets_are_not_subtracted,
+    library_internals_stay_in_their_modules,
 )
 
 
@@ -389,6 +440,9 @@ def test_tests_wait_for_conditions_and_do_not_sleep() -> None:
         (broad_excepts_stand_at_edges, '"""."""\ntry:\n    x = 1\nexcept Exception:\n    pass\n'),
         (broad_excepts_stand_at_edges, '"""."""\ntry:\n    x = 1\nexcept:\n    pass\n'),
         (the_broker_proposes_through_its_proposer, "self.broker.ledger.propose(payload, done)"),
+        (library_internals_stay_in_their_modules, "worker._conninfo.transport"),
+        (library_internals_stay_in_their_modules, "from celery._state import current_app"),
+        (library_internals_stay_in_their_modules, "from kombu import Producer\nProducer.x = 1"),
     ],
 )
 def test_each_rule_catches_its_example(
