@@ -7,8 +7,7 @@
 See docs/guide/applications/django.md for the guide.
 """
 
-from dledger_py.integrations.django.periodic_tasks import schedule_task
-from dledger_py.integrations.django.project import handle_tasks, prepare_worker
+from dledger_py.integrations.django.project import handle_tasks, prepare_worker, schedule_task
 from dledger_py.integrations.django.sending import get_client, send_on_commit
 
 __all__ = ["get_client", "handle_tasks", "prepare_worker", "schedule_task", "send_on_commit"]
