@@ -1,7 +1,7 @@
 """Describes the public interface that programs and scripts may rely on.
 
 The interface consists of the public Python names and their arguments, the commands and their flags,
-the server settings and the request codes.
+the server settings and the request codes. `json_keys` records the keys that the commands print.
 
 `make freeze` writes the file for a release, and `test_surface` compares each such file with the
 current code. A parameter is written as `name`, or as `name=` if it is optional. A leading `*` marks

@@ -1,0 +1,43 @@
+"""Tests that the commands still print the JSON keys that scripts may rely on."""
+
+import pytest
+
+from dledger_py.cli.main import cli
+from tests.released.json_keys import NOT_RUN, SCENARIOS, keys_of, printed_keys, read_record
+
+pytestmark = [
+    pytest.mark.not_awkward("groups", "follower", "gap", "slow-link", reason="it builds a cluster"),
+]
+
+
+@pytest.mark.parametrize("scenario", SCENARIOS, ids=lambda scenario: scenario.__name__)
+async def test_no_json_key_disappears(scenario, tmp_path) -> None:
+    recorded = read_record()[scenario.__name__]
+
+    printed = await printed_keys(scenario, tmp_path)
+
+    assert recorded.keys() == printed.keys()
+    assert [] == [
+        f"{command}: {key}" for command, keys in recorded.items() for key in keys - printed[command]
+    ]
+
+
+def commands_with_json(group, prefix=""):
+    for name, command in getattr(group, "commands", {}).items():
+        if any("--json" in parameter.opts for parameter in command.params):
+            yield prefix + name
+        yield from commands_with_json(command, f"{prefix}{name} ")
+
+
+def test_every_command_with_json_is_recorded_or_has_a_reason_not_to_be() -> None:
+    recorded = {command for commands in read_record().values() for command in commands}
+
+    assert sorted(commands_with_json(cli)) == sorted([*recorded, *NOT_RUN])
+
+
+def test_nested_keys_are_listed_without_the_names_that_depend_on_the_cluster() -> None:
+    document = [{"queues": [{"id": 0}], "properties": {"city": 1}, "10.0.0.1:1": {"up": True}}]
+
+    assert ["[].queues", "[].queues[].id", "[].properties", "[].*", "[].*.up"] == [
+        *keys_of(document)
+    ]
