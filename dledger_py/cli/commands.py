@@ -1,66 +1,128 @@
-"""The list of all `dledger` commands. Import any new command module here."""
+"""The list of the top-level commands, and the command group that imports each one on first use.
 
-# Importing a module registers its commands.
-# ruff: noqa: F401
+The help and the shell completion of `dledger` itself use only this list, so they import no command.
+"""
 
-from dledger_py.cli.access import policies, users
-from dledger_py.cli.access.command_group import access
-from dledger_py.cli.admin import (
-    brokers,
-    chunks,
-    clients,
-    consumer_groups,
-    dead_letters,
-    job_actions,
-    jobs,
-    lite_topics,
-    members,
-    message_groups,
-    message_states,
-    messages,
-    offsets,
-    quotas,
-    removal,
-    repair,
-    resize,
-    retention,
-    retire,
-    spread,
-    topics,
-)
-from dledger_py.cli.admin.command_group import admin
-from dledger_py.cli.consume import consume
-from dledger_py.cli.definitions import export_definitions, import_definitions
-from dledger_py.cli.events import events
-from dledger_py.cli.health import health
-from dledger_py.cli.log.backups import backup, restore
-from dledger_py.cli.log.inspection import log
-from dledger_py.cli.log.rescue import rescue
-from dledger_py.cli.machine import backups
-from dledger_py.cli.machine.changes import machine
-from dledger_py.cli.machine.files import files
-from dledger_py.cli.migrate import live, offline
-from dledger_py.cli.migrate.command_group import migrate
-from dledger_py.cli.options.connection import use
-from dledger_py.cli.processes.cluster import cluster
-from dledger_py.cli.processes.console import console
-from dledger_py.cli.processes.dev import dev
-from dledger_py.cli.processes.servers import broker, namesrv, proxy
-from dledger_py.cli.processes.worker import worker
-from dledger_py.cli.send import send
-from dledger_py.cli.site.export import export_messages, resend_messages
-from dledger_py.cli.site.switching import site
+from collections.abc import Iterator, Mapping
+from importlib import import_module
+from typing import Any, Final, NamedTuple
 
-COMMANDS = (
-    *(dev, cluster, send, consume, worker, use, health, events, console, admin, access, log),
-    *(export_definitions, import_definitions, migrate, machine, site, broker, namesrv, proxy),
+import click
+from click.shell_completion import CompletionItem
+
+from dledger_py.cli.sections import TOP_SECTIONS, SectionedGroup
+
+
+class Entry(NamedTuple):
+    """Where a top-level command is defined. The modules are relative to `dledger_py.cli`."""
+
+    module: str
+    attribute: str
+    summary: str
+    """The first line of the command's docstring."""
+    subcommand_modules: tuple[str, ...] = ()
+    """Further modules, which add subcommands to the command when they are imported."""
+
+
+_ADMIN_MODULES: Final = (
+    *("admin.brokers", "admin.chunks", "admin.clients", "admin.consumer_groups"),
+    *("admin.dead_letters", "admin.job_actions", "admin.jobs", "admin.lite_topics"),
+    *("admin.members", "admin.message_groups", "admin.message_states", "admin.messages"),
+    *("admin.offsets", "admin.quotas", "admin.removal", "admin.repair", "admin.resize"),
+    *("admin.retention", "admin.retire", "admin.spread", "admin.topics"),
 )
 
-site.add_command(export_messages)
-site.add_command(resend_messages)
+COMMANDS: Final = {
+    "dev": Entry("processes.dev", "dev", "Run a development broker in a single process."),
+    "cluster": Entry("processes.cluster", "cluster", "Run a cluster on this machine."),
+    "send": Entry("send", "send", "Send a message to TOPIC."),
+    "consume": Entry("consume", "consume", "Print the messages of TOPIC as they arrive."),
+    "worker": Entry(
+        "processes.worker", "worker", "Run the message handlers of a Python application."
+    ),
+    "use": Entry("options.connection", "use", "Save a name server address for later commands."),
+    "health": Entry("health", "health", "Check the health of a cluster."),
+    "events": Entry("events", "events", "List recent events of all running members, oldest first."),
+    "console": Entry(
+        "processes.console", "console", "Run the web console until Ctrl-C is pressed."
+    ),
+    "admin": Entry(
+        "admin.command_group",
+        "admin",
+        "Inspect and change a cluster with mqadmin-style commands.",
+        _ADMIN_MODULES,
+    ),
+    "access": Entry(
+        "access.command_group",
+        "access",
+        "Manage users and their permissions.",
+        ("access.policies", "access.users"),
+    ),
+    "log": Entry("log.inspection", "log", "Inspect, back up and restore member logs."),
+    "export": Entry(
+        "definitions", "export_definitions", "Export topics, consumer groups and quotas to FILE."
+    ),
+    "import": Entry(
+        "definitions", "import_definitions", "Create or update topics, groups and quotas from FILE."
+    ),
+    "migrate": Entry(
+        "migrate.command_group",
+        "migrate",
+        "Migrate from Apache RocketMQ, either offline or while it is running.",
+        ("migrate.live", "migrate.offline"),
+    ),
+    "machine": Entry(
+        "machine.changes",
+        "machine",
+        "Add, replace or remove a machine while the cluster is serving clients.",
+    ),
+    "site": Entry(
+        "site.switching", "site", "Show, switch to or promote a standby site.", ("site.export",)
+    ),
+    "broker": Entry(
+        "processes.servers", "broker", "Run one member of a broker group until Ctrl-C is pressed."
+    ),
+    "namesrv": Entry("processes.servers", "namesrv", "Run a name server until Ctrl-C is pressed."),
+    "proxy": Entry(
+        "processes.servers", "proxy", "Run a proxy for gRPC clients until Ctrl-C is pressed."
+    ),
+}
 
-for command in (backup, restore, rescue):
-    log.add_command(command)
 
-for command in (files, *backups.COMMANDS):
-    machine.add_command(command)
+class _LazyCommands(Mapping[str, click.Command]):
+    """The commands by name. Looking one up imports its modules."""
+
+    def __getitem__(self, name: str) -> click.Command:
+        entry = COMMANDS[name]
+        for module in entry.subcommand_modules:
+            import_module(f"dledger_py.cli.{module}")
+        command: click.Command = getattr(
+            import_module(f"dledger_py.cli.{entry.module}"), entry.attribute
+        )
+        return command
+
+    def __iter__(self) -> Iterator[str]:
+        return iter(COMMANDS)
+
+    def __len__(self) -> int:
+        return len(COMMANDS)
+
+
+class TopGroup(SectionedGroup):
+    sections = TOP_SECTIONS
+
+    def __init__(self, **attributes: Any) -> None:
+        super().__init__(commands=_LazyCommands(), **attributes)  # type: ignore[arg-type]
+
+    def listed_commands(self) -> Mapping[str, click.Command]:
+        """Return stand-ins that have only a summary, so that no command is imported."""
+        return {name: click.Command(name, help=entry.summary) for name, entry in COMMANDS.items()}
+
+    def shell_complete(self, ctx: click.Context, incomplete: str) -> list[CompletionItem]:
+        commands = [
+            CompletionItem(name, help=command.get_short_help_str())
+            for name, command in sorted(self.listed_commands().items())
+            if name.startswith(incomplete)
+        ]
+        options = click.Command.shell_complete(self, ctx, incomplete)
+        return commands + options

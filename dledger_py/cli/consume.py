@@ -6,10 +6,12 @@ import sys
 from collections.abc import AsyncIterable
 from contextlib import AbstractAsyncContextManager
 from datetime import UTC, datetime
-from typing import TYPE_CHECKING
 
 import click
+import trio
 
+from dledger_py.admin.messages.topic_reader import open_tail
+from dledger_py.admin.requests.missing_groups import describe_missing, missing_so_far
 from dledger_py.cli.admin.command_group import report_missing_hosts
 from dledger_py.cli.admin.messages import body_bytes, message_as_json
 from dledger_py.cli.options.connection import name_servers_option, security_options
@@ -17,10 +19,9 @@ from dledger_py.cli.options.quantities import Integer
 from dledger_py.cli.options.timestamps import TIMESTAMP
 from dledger_py.cli.terminal.output import hint, printable
 from dledger_py.cli.terminal.partial_results import naming_missing_groups
-
-if TYPE_CHECKING:
-    from dledger_py.client import ClientError, Message
-    from dledger_py.client.subscriptions import Selection
+from dledger_py.client import ClientError, Message, Sql, connect
+from dledger_py.client.messages import as_datetime
+from dledger_py.client.subscriptions import Selection
 
 
 @click.command()
@@ -83,12 +84,6 @@ def consume(
     Without -g, the command is read-only. It does not create a consumer group and does not affect
     other consumers.
     """
-    import trio
-
-    from dledger_py.admin.messages.topic_reader import open_tail
-    from dledger_py.admin.requests.missing_groups import describe_missing, missing_so_far
-    from dledger_py.client import Sql, connect
-
     if tag is not None and sql is not None:
         raise click.UsageError("--tag and --sql cannot be used together")
     if group is not None and stored:
@@ -136,8 +131,6 @@ def consume(
 
 
 def _start(begin: str | None, *, stored: bool) -> datetime | None:
-    from dledger_py.client.messages import as_datetime
-
     if begin is None:
         return datetime.fromtimestamp(0, UTC) if stored else None
     if begin == "first":
@@ -151,11 +144,11 @@ def _start(begin: str | None, *, stored: bool) -> datetime | None:
     return as_datetime(moment_ms)
 
 
-def _report_failure(error: "ClientError") -> None:
+def _report_failure(error: ClientError) -> None:
     click.echo(f"dledger: {error}; retrying", err=True)
 
 
-def _print(message: "Message", *, verbose: bool, as_json: bool) -> None:
+def _print(message: Message, *, verbose: bool, as_json: bool) -> None:
     if as_json:
         print(json.dumps(message_as_json(message), ensure_ascii=False), flush=True)
         return

@@ -4,20 +4,23 @@ import json
 import sys
 from collections.abc import Sequence
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
 
 import click
 
+from dledger_py.admin import Admin, retention
+from dledger_py.admin.definitions import definition_files, definitions
+from dledger_py.admin.definitions.attribute_values import format_attribute
+from dledger_py.admin.definitions.definitions import Change, Plan
+from dledger_py.admin.queues import resizing
+from dledger_py.admin.retention import Shortening
 from dledger_py.cli.admin.command_group import common_options, run_admin
 from dledger_py.cli.terminal.confirmation import FORCE, confirm_changes
 from dledger_py.cli.terminal.exits import UNREACHABLE, fail
 from dledger_py.cli.terminal.output import columns, hint, print_json, print_table, say
 from dledger_py.cli.terminal.progress import progress_reporter
-
-if TYPE_CHECKING:
-    from dledger_py.admin import Admin
-    from dledger_py.admin.definitions.definitions import Change, Plan
-    from dledger_py.admin.retention import Shortening
+from dledger_py.client import AccessDenied
+from dledger_py.readers.text_files import NotText, decode_text, read_file
 
 STDIO_PATH: Final = Path("-")
 """The file name that means standard input or standard output, as in most programs."""
@@ -51,8 +54,6 @@ def export_definitions(
     export is written to standard output. `dledger import` accepts both the exported file and the
     output of `mqadmin exportMetadata`.
     """
-    from dledger_py.admin.definitions import definitions
-
     with progress_reporter(as_json=as_json) as progress:
         cluster_definitions = run_admin(
             name_servers, lambda admin: definitions.read_cluster(admin, cluster, progress)
@@ -95,13 +96,8 @@ def import_definitions(
     If a retention rule in FILE would delete messages, or if keys would move to other queues, the
     command asks for confirmation.
     """
-    from dledger_py.admin import retention
-    from dledger_py.admin.definitions import definition_files, definitions
-    from dledger_py.admin.queues import resizing
-    from dledger_py.client import AccessDenied
-    from dledger_py.readers.text_files import NotText, decode_text, read_file
 
-    async def prepare(admin: "Admin") -> "tuple[Plan, Sequence[Shortening]]":
+    async def prepare(admin: Admin) -> tuple[Plan, Sequence[Shortening]]:
         plan = await definitions.plan(admin, file_definitions, cluster, progress)
         try:
             await definitions.check(admin, plan)
@@ -146,7 +142,7 @@ def _warn_about_extension(file: Path) -> None:
         hint(f"{file}: definitions are always JSON, even if the file name ends in {file.suffix}")
 
 
-def _change_documents(plan: "Plan") -> list[dict[str, Any]]:
+def _change_documents(plan: Plan) -> list[dict[str, Any]]:
     """Describe the change to each topic, consumer group and user.
 
     If the changes differ between broker groups, each variant has a separate document.
@@ -160,7 +156,7 @@ def _change_documents(plan: "Plan") -> list[dict[str, Any]]:
     return list(documents.values())
 
 
-def _change_document(change: "Change") -> dict[str, Any]:
+def _change_document(change: Change) -> dict[str, Any]:
     if change.old is None:
         result, before, after = "new", {}, change.initial_settings()
     else:
@@ -182,7 +178,7 @@ def _row(change: dict[str, Any], broker_groups: int) -> tuple[str, ...]:
     return change["kind"], change["name"], change["result"], values
 
 
-def _warn(plan: "Plan") -> None:
+def _warn(plan: Plan) -> None:
     """Report the changes that may be mistakes, and the definitions that are skipped."""
     shrunk_topics: dict[str, None] = {}
     unread_topics: dict[str, None] = {}
@@ -221,8 +217,6 @@ def _warn(plan: "Plan") -> None:
 
 
 def _format_value(key: str, value: object) -> str:
-    from dledger_py.admin.definitions.attribute_values import format_attribute
-
     if value is None:
         return "(not set)"
     if isinstance(value, str):

@@ -1,12 +1,18 @@
 """The `dledger health` command, for operators, scripts and container health checks."""
 
+import subprocess
 import sys
+import tomllib
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import click
+import trio
+from attrs import evolve
 from click.core import ParameterSource
 
+from dledger_py.admin import Admin, GroupHealth, Health, StandbyHealth
+from dledger_py.admin.health.machine_health import survey_processes
 from dledger_py.cli.admin.command_group import common_options
 from dledger_py.cli.options.broker_settings import broker_admin
 from dledger_py.cli.options.connection import security_options
@@ -14,9 +20,6 @@ from dledger_py.cli.options.durations import Duration
 from dledger_py.cli.terminal.exits import DONE, FAILED
 from dledger_py.cli.terminal.output import print_json, printable, say
 from dledger_py.runtime.group_layout import group_address
-
-if TYPE_CHECKING:
-    from dledger_py.admin import Admin, GroupHealth, Health, StandbyHealth
 
 POLL_INTERVAL_S = 0.5
 """The interval between checks while `--wait` is in effect."""
@@ -82,12 +85,6 @@ def health(
     members are ready, and every stable address reaches a member of its group. The exit code is 0 if
     the cluster is healthy, and 1 otherwise.
     """
-    import trio
-    from attrs import evolve
-
-    from dledger_py.admin import Admin
-    from dledger_py.admin.health.machine_health import survey_processes
-
     if serving and site is not None:
         raise click.UsageError("use either --serving or --voters-at")
     try:
@@ -99,19 +96,19 @@ def health(
     except ValueError as error:
         raise click.UsageError(str(error)) from error
 
-    def is_acceptable(report: "Health") -> bool:
+    def is_acceptable(report: Health) -> bool:
         if site is not None:
             return report.has_healthy_voters_at(site)
         return report.serves if serving else report.healthy
 
-    async def check() -> "Health":
+    async def check() -> Health:
         own_groups, silent = await survey_processes(admin, processes)
         report = await admin.health(
             groups=(*groups, *own_groups), try_stable_addresses=try_stable_addresses
         )
         return evolve(report, findings=(*silent, *report.findings))
 
-    async def poll_health() -> "Health":
+    async def poll_health() -> Health:
         deadline = trio.current_time() + wait_s
         report = await check()
         with trio.move_on_at(deadline):
@@ -137,7 +134,7 @@ def _processes(settings: dict[str, Any]) -> list[str]:
     return [group_address(first, number) for number in range(count) if count > 1]
 
 
-def _connect_as_broker(settings: dict[str, Any], name_servers: str) -> "Admin":
+def _connect_as_broker(settings: dict[str, Any], name_servers: str) -> Admin:
     """Return an `Admin` that connects with the settings in a broker's configuration file.
 
     Command-line options take precedence over the file. **Raises** ValueError if the settings are
@@ -155,9 +152,6 @@ def _broker_settings(file: Path) -> dict[str, Any]:
 
     **Raises** ValueError if the broker rejects the file.
     """
-    import subprocess
-    import tomllib
-
     command = [sys.executable, "-m", "dledger_py.broker", f"--config={file}", "--print-config"]
     result = subprocess.run(command, capture_output=True, encoding="utf-8", check=False)
     if result.returncode:
@@ -165,7 +159,7 @@ def _broker_settings(file: Path) -> dict[str, Any]:
     return tomllib.loads(result.stdout)
 
 
-def _show(report: "Health") -> None:
+def _show(report: Health) -> None:
     state = _state(report)
     say(
         {
@@ -183,7 +177,7 @@ def _show(report: "Health") -> None:
             say(printable(f"  standby site {group.standby.site}: {group.standby.summary}"))
 
 
-def _summary(group: "GroupHealth") -> list[str]:
+def _summary(group: GroupHealth) -> list[str]:
     if group.rejects_user:
         return ["unknown"]
     parts = [f"led by {group.leader}" if group.leader else "no leader"]
@@ -196,11 +190,11 @@ def _summary(group: "GroupHealth") -> list[str]:
     return parts
 
 
-def _state(report: "Health") -> str:
+def _state(report: Health) -> str:
     return "healthy" if report.healthy else report.severity.value
 
 
-def _as_json(report: "Health") -> dict[str, Any]:
+def _as_json(report: Health) -> dict[str, Any]:
     """Return the health report as a JSON document. Scripts rely on its keys."""
     return {
         "status": _state(report),
@@ -245,7 +239,7 @@ def _as_json(report: "Health") -> dict[str, Any]:
     }
 
 
-def _standby_as_json(standby: "StandbyHealth") -> dict[str, Any]:
+def _standby_as_json(standby: StandbyHealth) -> dict[str, Any]:
     lag = standby.lag
     return {
         "site": standby.site,

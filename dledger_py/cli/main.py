@@ -1,48 +1,18 @@
 """The entry point of the `dledger` command."""
 
 import sys
-from collections import UserDict
 from collections.abc import Sequence
-from functools import cached_property
 
 import click
 
 from dledger_py import __version__
-from dledger_py.cli.processes.dev import dev
-from dledger_py.cli.processes.worker import worker
-from dledger_py.cli.sections import TopGroup
+from dledger_py.cli.commands import TopGroup
 from dledger_py.cli.terminal.exits import DONE, INTERRUPTED, describe, fail
 from dledger_py.readers.text_files import write_utf8
 
-_EAGER_COMMANDS = {command.name: command for command in (dev, worker)}
-
-
-class _LazyCommands(UserDict[str, click.Command]):
-    """A command table that loads `dev` and `worker` eagerly and all other commands on first use.
-
-    This shortens the startup time of those two commands.
-    """
-
-    def __init__(self) -> None:
-        """Skip the base class's initialiser, so that `data` is computed on first use."""
-
-    @cached_property
-    def data(self) -> dict[str, click.Command]:  # type: ignore[override]
-        from dledger_py.cli.commands import COMMANDS
-
-        return {str(command.name): command for command in COMMANDS}
-
-    def __contains__(self, name: object) -> bool:
-        return name in _EAGER_COMMANDS or name in self.data
-
-    def __getitem__(self, name: str) -> click.Command:
-        return _EAGER_COMMANDS.get(name) or self.data[name]
-
 
 @click.group(
-    cls=TopGroup,
-    commands=_LazyCommands(),
-    context_settings={"help_option_names": ["-h", "--help"], "max_content_width": 100},
+    cls=TopGroup, context_settings={"help_option_names": ["-h", "--help"], "max_content_width": 100}
 )
 @click.version_option(__version__, prog_name="dledger")
 def cli() -> None:

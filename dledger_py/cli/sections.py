@@ -62,26 +62,26 @@ class SectionedGroup(click.Group):
 
     sections: Mapping[str, Sequence[str]] = {}
 
+    def listed_commands(self) -> Mapping[str, click.Command]:
+        """Return the commands whose summaries the help shows."""
+        return self.commands
+
     def format_commands(self, ctx: click.Context, formatter: click.HelpFormatter) -> None:
         """List the commands by section, followed by any remaining commands under `Others`."""
+        commands = self.listed_commands()
         names_in_sections = {name for names in self.sections.values() for name in names}
-        others = tuple(name for name in sorted(self.commands) if name not in names_in_sections)
-        width = formatter.width - 6 - max(map(len, self.commands), default=0)
+        others = tuple(name for name in sorted(commands) if name not in names_in_sections)
+        width = formatter.width - 6 - max(map(len, commands), default=0)
         for title, names in {**self.sections, "Others": others}.items():
-            commands = [self.commands[name] for name in names if name in self.commands]
             rows = [
-                (name, self.commands[name].get_short_help_str(width))
+                (name, commands[name].get_short_help_str(width))
                 for name in names
-                if name in self.commands and not self.commands[name].hidden
+                if name in commands and not commands[name].hidden
             ]
-            if commands and rows:
+            if rows:
                 with formatter.section(title):
                     formatter.write_dl(rows)
 
 
 class AdminGroup(SectionedGroup):
     sections = ADMIN_SECTIONS
-
-
-class TopGroup(SectionedGroup):
-    sections = TOP_SECTIONS

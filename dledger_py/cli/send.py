@@ -6,19 +6,20 @@ import time
 from collections.abc import AsyncIterator, Awaitable, Callable
 from datetime import timedelta
 from functools import partial
-from typing import TYPE_CHECKING, Final, TypeVar
+from typing import Final, TypeVar
 
 import click
+import trio
 
 from dledger_py.cli.options.connection import name_servers_option, run_client
 from dledger_py.cli.options.durations import Duration
 from dledger_py.cli.options.quantities import Integer
 from dledger_py.cli.terminal.output import hint, print_json, say
+from dledger_py.client import Client, ClientError, Receipt
+from dledger_py.readers.text_files import NotText
+from dledger_py.readers.text_lines import LineSplitter
 from dledger_py.values.durations import format_duration
 from dledger_py.values.times import format_time
-
-if TYPE_CHECKING:
-    from dledger_py.client import Client, Receipt
 
 T = TypeVar("T")
 
@@ -111,7 +112,7 @@ def send(
     property_values = dict(_parse_property(text) for text in properties)
     delivery_delay = None if delay is None else timedelta(seconds=delay)
 
-    async def run(client: "Client") -> "Receipt | int":
+    async def run(client: Client) -> Receipt | int:
         send_body = partial(
             client.send,
             topic,
@@ -152,7 +153,7 @@ def send(
         say(f"stored in {location}; id {result.message_id}")
 
 
-def run_sender(name_servers: str, send: "Callable[[Client], Awaitable[T]]") -> T:
+def run_sender(name_servers: str, send: Callable[[Client], Awaitable[T]]) -> T:
     """Call `run_client`, and report an invalid message as a usage error."""
     try:
         return run_client(name_servers, send)
@@ -168,10 +169,6 @@ async def input_lines() -> AsyncIterator[bytes]:
 
     **Raises** NotText if the input cannot be decoded.
     """
-    import trio
-
-    from dledger_py.readers.text_lines import LineSplitter
-
     splitter = LineSplitter()
     warned = False
     while True:
@@ -190,16 +187,11 @@ async def input_lines() -> AsyncIterator[bytes]:
             return
 
 
-async def _send_lines(send_body: "Callable[[bytes], Awaitable[Receipt]]", in_flight: int) -> int:
+async def _send_lines(send_body: Callable[[bytes], Awaitable[Receipt]], in_flight: int) -> int:
     """Send each non-empty line, and return the number of acknowledged messages.
 
     **Raises** the first failure, after all sends in flight have finished.
     """
-    import trio
-
-    from dledger_py.client import ClientError
-    from dledger_py.readers.text_files import NotText
-
     sent_count = 0
     failures: list[ClientError | ValueError] = []
     slots = trio.Semaphore(in_flight)

@@ -9,8 +9,7 @@ from attrs import define, field
 from click.testing import CliRunner
 
 from dledger_py.admin import Admin
-from dledger_py.cli.commands import admin as admin_command
-from dledger_py.cli.commands import health, import_definitions
+from dledger_py.cli.main import cli
 from dledger_py.client import connect
 from dledger_py.namesrv.app import NameServer
 from dledger_py.namesrv.config import NamesrvConfig
@@ -78,9 +77,10 @@ class Groups:
     async def run(self, line, code=0, text=None):
         """Run `import`, `health` or an admin command. {name} stands for a group's address."""
         words = [*line.format(**self.addresses).split(), "-n", self.admin.name_servers[0]]
-        top_level = {"import": import_definitions, "health": health}.get(words[0])
-        command = (top_level, words[1:]) if top_level else (admin_command, words)
-        result = await trio.to_thread.run_sync(partial(CliRunner().invoke, *command, text))
+        name, *arguments = words if words[0] in ("import", "health") else ["admin", *words]
+        result = await trio.to_thread.run_sync(
+            partial(CliRunner().invoke, cli.commands[name], arguments, text)
+        )
         assert code == result.exit_code, (result.output, result.exception)
         return result
 

@@ -4,7 +4,6 @@ import pytest
 
 from dledger_py.admin.definitions.definitions import BUILT_IN_GROUPS
 from dledger_py.broker.state.names import PREDEFINED_GROUPS
-from dledger_py.cli.admin.command_group import admin
 from dledger_py.cli.main import cli
 from dledger_py.cli.options.connection import saved_address
 from dledger_py.cli.sections import ADMIN_SECTIONS, TOP_SECTIONS
@@ -45,7 +44,9 @@ def test_an_invalid_address_is_not_saved(dledger) -> None:
     assert saved_address() is None
 
 
-@pytest.mark.parametrize("group, sections", [(cli, TOP_SECTIONS), (admin, ADMIN_SECTIONS)])
+@pytest.mark.parametrize(
+    "group, sections", [(cli, TOP_SECTIONS), (cli.commands["admin"], ADMIN_SECTIONS)]
+)
 def test_every_command_appears_in_exactly_one_help_section(group, sections) -> None:
     listed = [name for names in sections.values() for name in names]
 

@@ -2,35 +2,80 @@
 
 import io
 import json
+import os
 import subprocess
 import sys
 from pathlib import Path
 from typing import Any
 
+import click
 import pytest
 
+from dledger_py.cli.commands import COMMANDS
+from dledger_py.cli.main import cli
 from dledger_py.cli.terminal.output import columns, print_table
 
 
-def test_help_loads_neither_servers_nor_trio() -> None:
+def modules_loaded_by(*arguments: str, **variables: str) -> tuple[str, set[str]]:
+    """Run a command in a new interpreter, and return its output and the modules that it loaded."""
     program = (
-        "import sys\n"
+        "import atexit, sys\n"
         "from dledger_py.cli.main import main\n"
-        "try:\n"
-        "    main(['--help'])\n"
-        "except SystemExit as end:\n"
-        "    assert not end.code\n"
-        "heavy = {'trio', 'anyio', 'structlog', 'rich', 'msgspec'}\n"
-        "heavy |= {'dledger_py.broker', 'dledger_py.namesrv'}\n"
-        "print(sorted(heavy & set(sys.modules)))\n"
+        "atexit.register(lambda: print('\\n', *sys.modules, file=sys.stderr))\n"
+        "main()\n"
     )
-
     ended = subprocess.run(
-        [sys.executable, "-c", program], capture_output=True, text=True, timeout=60, check=True
+        [sys.executable, "-c", program, *arguments],
+        env=os.environ | variables,
+        capture_output=True,
+        text=True,
+        timeout=60,
     )
+    return ended.stdout + ended.stderr, set(ended.stderr.splitlines()[-1].split())
 
-    assert "Servers:" in ended.stdout
-    assert ended.stdout.splitlines()[-1] == "[]"
+
+@pytest.mark.parametrize(
+    "line, text",
+    [
+        ("--help", "Servers:"),
+        ("broker --help", "--print-config"),
+        ("dev --help", "--control-port"),
+        ("worker --help", "--reload"),
+    ],
+)
+def test_help_loads_neither_servers_nor_trio(line: str, text: str) -> None:
+    heavy = {"trio", "anyio", "structlog", "rich", "msgspec"}
+    heavy |= {"dledger_py.broker", "dledger_py.namesrv"}
+
+    output, modules = modules_loaded_by(*line.split())
+
+    assert text in output
+    assert set() == heavy & modules
+
+
+def test_a_mistyped_command_gets_its_suggestion_on_windows_too() -> None:
+    """The suggestions load every command, so none may import code that needs Unix at the top."""
+    root = Path(__file__).parents[2]
+    path = os.pathsep.join(map(str, (root / "tests/portability/site", root)))
+
+    output, _modules = modules_loaded_by("helth", HIDDEN_FOR="win32", PYTHONPATH=path)
+
+    assert "Did you mean:\n  dledger health" in output
+
+
+@pytest.mark.parametrize("name", COMMANDS)
+def test_the_list_of_commands_has_the_name_and_the_summary_of_each(name: str) -> None:
+    command = cli.commands[name]
+
+    assert (name, COMMANDS[name].summary) == (command.name, command.help.splitlines()[0])
+
+
+def test_the_shell_completes_top_level_commands_and_options() -> None:
+    def completions(text: str) -> list[str]:
+        return [item.value for item in cli.shell_complete(click.Context(cli), text)]
+
+    assert ["cluster", "console", "consume"] == completions("c")
+    assert ["--version"] == completions("--v")
 
 
 @pytest.mark.parametrize("server, setting", [("namesrv", "listen"), ("broker", "node")])

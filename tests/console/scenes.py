@@ -7,8 +7,7 @@ import trio
 from click.testing import CliRunner
 
 from dledger_py.admin import Admin, groups
-from dledger_py.cli.commands import admin as admin_command
-from dledger_py.cli.commands import send as send_command
+from dledger_py.cli.main import cli
 from dledger_py.embedded import Options, open_cluster
 from tests.console.visitor import Visitor, open_console
 from tests.placement import first_group
@@ -57,7 +56,9 @@ async def signed_in(port, user):
 async def run(admin, line, exit_code=0):
     """Run `dledger send` or a `dledger admin` command, and return its words."""
     words = [*line.split(), "-n", admin.name_servers[0]]
-    command, args = (send_command, words[1:]) if words[0] == "send" else (admin_command, words)
-    result = await trio.to_thread.run_sync(partial(CliRunner().invoke, command, args))
+    name, *arguments = words if words[0] == "send" else ["admin", *words]
+    result = await trio.to_thread.run_sync(
+        partial(CliRunner().invoke, cli.commands[name], arguments)
+    )
     assert exit_code == result.exit_code, (result.output, result.exception)
     return " ".join(result.output.split())

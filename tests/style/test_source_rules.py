@@ -14,6 +14,8 @@ from pathlib import Path
 
 import pytest
 
+from dledger_py.cli.commands import COMMANDS
+
 ROOT = Path(__file__).resolve().parents[2]
 PRODUCT = ("dledger_py", "broker", "namesrv")
 PACKAGES = (*PRODUCT, "chaos", "bench", "release", "toolchain")
@@ -336,6 +338,8 @@ def test_every_module_is_used() -> None:
     imported |= {"bench.worker.worker_app", "chaos.workloads.worker_app"}  # `dledger worker` does.
     imported.add("dledger_py.integrations.kombu.transport")  # Kombu imports this.
     imported.add("bench.tracer.sitecustomize")  # The interpreter imports this.
+    for entry in COMMANDS.values():  # `dledger` imports these on first use.
+        imported |= {f"dledger_py.cli.{name}" for name in (entry.module, *entry.subcommand_modules)}
     for path in sources(*PACKAGES, "tests", "examples"):
         for node in nodes_of(tree_of(path), ast.Import, ast.ImportFrom):
             if isinstance(node, ast.Import):

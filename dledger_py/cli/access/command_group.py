@@ -3,11 +3,13 @@
 from collections.abc import Awaitable, Callable, Mapping, Sequence
 from functools import partial, wraps
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, TypeVar
+from typing import Any, TypeVar
 
 import click
+import trio
 from attrs import frozen
 
+from dledger_py.admin import Admin
 from dledger_py.cli.options.connection import name_servers_option, security_options
 from dledger_py.cli.terminal.output import (
     Field,
@@ -18,9 +20,6 @@ from dledger_py.cli.terminal.output import (
     say,
 )
 from dledger_py.cli.terminal.partial_results import naming_missing_groups
-
-if TYPE_CHECKING:
-    from dledger_py.admin import Admin
 
 T = TypeVar("T")
 
@@ -41,14 +40,12 @@ def access() -> None:
 class AccessTarget:
     """The cluster that a command operates on."""
 
-    admin: "Admin"
+    admin: Admin
     cluster: str | None
     has_cluster_key: bool
 
     def run(self, method: Callable[..., Awaitable[T]], *arguments: Any, **options: Any) -> T:
         """Call a method of `admin` for this cluster, and return the result."""
-        import trio
-
         return trio.run(partial(method, *arguments, **options, cluster=self.cluster))
 
 
@@ -69,8 +66,6 @@ def with_target(command: Callable[..., None]) -> Callable[..., None]:
     @naming_missing_groups
     @wraps(command)
     def run(name_servers: str, cluster: str | None, key_file: Path | None, **options: Any) -> None:
-        from dledger_py.admin import Admin
-
         security = security_options()
         try:
             if key_file is None:

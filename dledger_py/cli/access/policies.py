@@ -2,10 +2,14 @@
 
 from collections.abc import Sequence
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
 
 import click
 
+from dledger_py.access.policies import ACTIONS, parse_acl, parse_resource, parse_word
+from dledger_py.admin import PolicyEntry
+from dledger_py.admin.access import plain_acl
+from dledger_py.admin.access.users import as_acls, entries_for
 from dledger_py.cli.access.command_group import (
     FILE,
     AccessTarget,
@@ -27,9 +31,7 @@ from dledger_py.cli.terminal.output import (
     say,
 )
 from dledger_py.cli.terminal.partial_results import not_found
-
-if TYPE_CHECKING:
-    from dledger_py.admin import PolicyEntry
+from dledger_py.client.errors import ClientError
 
 ENTRY_FIELDS: Final = (
     Field("user", "User", "user"),
@@ -108,8 +110,6 @@ def revoke(
     target: AccessTarget, user: str, resources: Sequence[str], default: bool, as_json: bool
 ) -> None:
     """Remove USER's allow and deny entries for resources."""
-    from dledger_py.access.policies import parse_resource
-
     resources = [parse_resource(text) for text in resources]
     entries = _current_entries(target, user, resources, default=default)
     for resource in sorted(set(resources) - {entry.resource for entry in entries}):
@@ -157,9 +157,6 @@ def import_accounts(
     target: AccessTarget, file: Path, dry_run: bool, replace: bool, as_json: bool
 ) -> None:
     """Import users and policies from RocketMQ's plain_acl.yml."""
-    from dledger_py.admin.access import plain_acl
-    from dledger_py.client.errors import ClientError
-
     try:
         acl = plain_acl.read(file)
     except plain_acl.InvalidAclFile as error:
@@ -216,9 +213,6 @@ def _set_entries(
     default: bool,
     as_json: bool,
 ) -> None:
-    from dledger_py.access.policies import ACTIONS, parse_acl, parse_resource, parse_word
-    from dledger_py.admin.access.users import as_acls, entries_for
-
     resources = [parse_resource(text) for text in resources]
     actions = [parse_word("action", word, ACTIONS) for word in _words(actions)]
     entries = entries_for(
@@ -241,13 +235,13 @@ def _set_entries(
         )
 
 
-def _documents(entries: "Sequence[PolicyEntry]") -> list[dict[str, object]]:
+def _documents(entries: Sequence[PolicyEntry]) -> list[dict[str, object]]:
     return [as_document(entry, ENTRY_FIELDS) for entry in entries]
 
 
 def _current_entries(
     target: AccessTarget, user: str, resources: Sequence[str], *, default: bool
-) -> "list[PolicyEntry]":
+) -> list[PolicyEntry]:
     entries = target.run(target.admin.policies, user)
     return [entry for entry in entries if entry.default == default and entry.resource in resources]
 
@@ -261,7 +255,7 @@ def _words(options: Sequence[str]) -> list[str]:
     return [word.strip() for option in options for word in option.split(",")]
 
 
-def _describe_entry(entry: "PolicyEntry") -> str:
+def _describe_entry(entry: PolicyEntry) -> str:
     permission = "may" if entry.allows else "may not"
     sources = f" from {','.join(entry.source_ips)}" if entry.source_ips else ""
     return f"{entry.user} {permission} {','.join(entry.actions)} on {entry.resource}{sources}"

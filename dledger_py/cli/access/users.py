@@ -11,10 +11,14 @@ import sys
 from collections.abc import Callable, Sequence
 from functools import partial
 from pathlib import Path
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 import click
 
+from dledger_py.access.cluster_keys import ClusterKeys
+from dledger_py.access.users import check_name, check_secret
+from dledger_py.admin import User
+from dledger_py.admin.access.users import SECRET_BYTES
 from dledger_py.cli.access.command_group import (
     FILE,
     AccessTarget,
@@ -27,9 +31,9 @@ from dledger_py.cli.access.command_group import (
 from dledger_py.cli.terminal.exits import fail
 from dledger_py.cli.terminal.output import Field, hint, print_json, say
 from dledger_py.cli.terminal.partial_results import not_found
-
-if TYPE_CHECKING:
-    from dledger_py.admin import User
+from dledger_py.client.credentials import Credentials
+from dledger_py.client.errors import Refused
+from dledger_py.readers.text_files import NotText, decode_text
 
 STDIN_BYTES_MAX: Final = 4096
 """The maximum size of a secret on standard input. Any valid secret fits, in any encoding."""
@@ -51,8 +55,6 @@ USER_FIELDS: Final = (
 @json_option
 def keygen(file: Path, as_json: bool) -> None:
     """Write a new cluster key to FILE, which must not exist."""
-    from dledger_py.access.cluster_keys import ClusterKeys
-
     ClusterKeys.create(file)
     if as_json:
         print_json({"file": str(file)})
@@ -195,10 +197,8 @@ def users(target: AccessTarget, as_json: bool) -> None:
     print_with_missing_groups(target.run(target.admin.users), USER_FIELDS, as_json=as_json)
 
 
-def _check_existing_user(target: AccessTarget, name: str, *, replace: bool) -> "list[User]":
+def _check_existing_user(target: AccessTarget, name: str, *, replace: bool) -> list[User]:
     """Return the user's records. Fail if the user exists and *replace* is false."""
-    from dledger_py.access.users import check_name
-
     check_name(name)
     matches = [user for user in target.run(target.admin.users) if user.name == name]
     if matches and not replace:
@@ -218,10 +218,6 @@ def _set_secret(
 
     The credentials file is written first, so that an invalid path leaves the cluster unchanged.
     """
-    from dledger_py.admin.access.users import SECRET_BYTES
-    from dledger_py.client.credentials import Credentials
-    from dledger_py.client.errors import Refused
-
     secret = _read_secret() if from_stdin else secrets.token_hex(SECRET_BYTES)
     credentials = Credentials(name, secret)
     if save is not None:
@@ -250,9 +246,6 @@ def _set_secret(
 
 
 def _read_secret() -> str:
-    from dledger_py.access.users import check_secret
-    from dledger_py.readers.text_files import NotText, decode_text
-
     if sys.stdin.isatty():
         secret: str = click.prompt("Secret", hide_input=True, confirmation_prompt=True, err=True)
     else:

@@ -2,10 +2,14 @@
 
 from collections.abc import Mapping
 from contextlib import suppress
-from typing import TYPE_CHECKING
 
 import click
 
+from dledger_py.admin import Admin
+from dledger_py.admin.broker_groups import settings
+from dledger_py.admin.queues import resizing
+from dledger_py.admin.queues.key_moves import KeyMove
+from dledger_py.admin.wording import listing
 from dledger_py.cli.admin.command_group import (
     TOPIC,
     admin,
@@ -17,11 +21,8 @@ from dledger_py.cli.admin.topics import hosts_among
 from dledger_py.cli.terminal.confirmation import DRY_RUN, FORCE, confirm_changes
 from dledger_py.cli.terminal.exits import fail
 from dledger_py.cli.terminal.output import columns, hint, print_json, print_table, say
+from dledger_py.client.errors import ClientError, ConnectionLost
 from dledger_py.values.quantities import ROCKETMQ_SETTINGS
-
-if TYPE_CHECKING:
-    from dledger_py.admin import Admin
-    from dledger_py.admin.queues.key_moves import KeyMove
 
 
 @admin.command("getBrokerConfig")
@@ -35,10 +36,8 @@ def broker_config(
     The command queries one broker, or all leaders in a cluster. Settings are shown under their
     RocketMQ names.
     """
-    from dledger_py.admin.broker_groups import settings
-    from dledger_py.client.errors import ConnectionLost
 
-    async def read(admin: "Admin") -> "tuple[tuple[str, Mapping[str, str]], ...]":
+    async def read(admin: Admin) -> tuple[tuple[str, Mapping[str, str]], ...]:
         with suppress(ConnectionLost):  # The second attempt finds the new leader, or its absence.
             return await settings.read_settings(admin, cluster=cluster, broker_address=broker)
         return await settings.read_settings(admin, cluster=cluster, broker_address=broker)
@@ -78,8 +77,6 @@ def update_broker_config(
         raise click.UsageError(
             "the key must not contain '=', and neither the key nor the value may contain a newline"
         )
-
-    from dledger_py.admin.broker_groups import settings
 
     value, description = _plain_setting(key, value)
     addresses = run_admin(
@@ -134,13 +131,12 @@ def update_topic_perm(
 
     If keys would move to other broker groups, the command asks for confirmation.
     """
-    from dledger_py.admin.queues import resizing
 
-    async def preview(admin: "Admin") -> "tuple[KeyMove, ...]":
+    async def preview(admin: Admin) -> tuple[KeyMove, ...]:
         targets = await admin.masters(cluster, broker, topic=topic)
         return await resizing.preview_perm(admin, targets, topic, int(perm))
 
-    async def change(admin: "Admin") -> tuple[str, ...]:
+    async def change(admin: Admin) -> tuple[str, ...]:
         if dry_run:
             return await hosts_among(
                 admin, await admin.masters(cluster, broker, topic=topic), topic
@@ -176,12 +172,8 @@ def wipe_write_perm(name_servers: str, as_json: bool, broker: str) -> None:
     run_admin(name_servers, lambda admin: _explain_closure(admin, broker))
 
 
-async def _explain_closure(admin: "Admin", broker: str) -> None:
+async def _explain_closure(admin: Admin, broker: str) -> None:
     """Tell the operator what happens to the keys of a broker group after `wipeWritePerm`."""
-    from dledger_py.admin.queues import resizing
-    from dledger_py.admin.wording import listing
-    from dledger_py.client.errors import ClientError
-
     try:
         group = (await admin.cluster_routes()).broker_addr_table.get(broker)
         if group is None or not group.closed:
@@ -229,8 +221,6 @@ def resume_transaction(name_servers: str, as_json: bool, message_id: str) -> Non
     The broker asks the producer for the state of the transaction. Running the command twice creates
     two half messages, and the producer may commit both.
     """
-    from dledger_py.admin.broker_groups import settings
-
     address = run_admin(name_servers, lambda admin: settings.resume_transaction(admin, message_id))
     if as_json:
         print_json({"messageId": message_id, "broker": address})

@@ -1,10 +1,11 @@
 """The commands that list the unreadable chunks of the archive, and give them up."""
 
 import sys
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 import click
 
+from dledger_py.admin import ChunkLoss
 from dledger_py.cli.admin.command_group import admin, common_options, run_admin
 from dledger_py.cli.options.timestamps import format_timestamp
 from dledger_py.cli.terminal.exits import fail
@@ -17,9 +18,6 @@ from dledger_py.cli.terminal.output import (
     program,
     say,
 )
-
-if TYPE_CHECKING:
-    from dledger_py.admin import ChunkLoss
 
 
 def _time(name: str, column: str, attribute: str) -> Field:
@@ -111,7 +109,7 @@ def give_up_chunk(
         say(f"Gave up chunk {chunk} of {broker_name}.")
 
 
-def _print_loss(loss: "ChunkLoss", *, as_json: bool) -> None:
+def _print_loss(loss: ChunkLoss, *, as_json: bool) -> None:
     chunk = loss.chunk
     if as_json:
         details = {

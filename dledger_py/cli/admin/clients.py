@@ -1,10 +1,11 @@
 """The `dledger admin` commands that show connected consumers and producers."""
 
 import json
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import click
 
+from dledger_py.admin import Admin, groups
 from dledger_py.cli.admin.command_group import (
     GROUP,
     admin,
@@ -12,18 +13,10 @@ from dledger_py.cli.admin.command_group import (
     common_options,
     run_admin,
 )
-from dledger_py.cli.terminal.output import (
-    columns,
-    hint,
-    print_json,
-    print_table,
-    say,
-)
+from dledger_py.cli.terminal.output import columns, hint, print_json, print_table, say
 from dledger_py.cli.terminal.partial_results import not_found
-
-if TYPE_CHECKING:
-    from dledger_py.admin import Admin
-    from dledger_py.remoting.commands.statistics import ClientConnection, ConsumerConnections
+from dledger_py.remoting.commands.json_bodies import plain
+from dledger_py.remoting.commands.statistics import ClientConnection, ConsumerConnections
 
 
 @admin.command("consumerConnection")
@@ -35,15 +28,11 @@ def consumer_connection(name_servers: str, as_json: bool, group: str, cluster: s
 
     The exit code is 1 if no consumer is connected.
     """
-    from dledger_py.admin import groups
-
     connections = run_admin(
         name_servers, lambda admin: groups.consumers(admin, group, cluster=cluster)
     )
     _warn_about_differences(group, connections)
     if as_json:
-        from dledger_py.remoting.commands.json_bodies import plain
-
         print_json(plain(connections))
         return
     _print_clients(connections.connection_set)
@@ -84,9 +73,7 @@ def consumer_status(
     The exit code is 1 if no consumer is online.
     """
 
-    async def request(admin: "Admin") -> "tuple[ConsumerConnections, dict[str, Any]]":
-        from dledger_py.admin import groups
-
+    async def request(admin: Admin) -> tuple[ConsumerConnections, dict[str, Any]]:
         group_connections = await groups.consumers(admin, group)
         ids = [client_id]
         if client_id is None:
@@ -119,16 +106,12 @@ def producer_connection(name_servers: str, as_json: bool, group: str, topic: str
 
     The exit code is 1 if there are none.
     """
-    from dledger_py.admin import groups
-
     producers = run_admin(name_servers, lambda admin: groups.group_producers(admin, group, topic))
     if not producers:
         raise not_found(
             f"no producer of group {group} is connected to a broker that hosts topic {topic}"
         )
     if as_json:
-        from dledger_py.remoting.commands.json_bodies import plain
-
         print_json(plain(producers))
         return
     _print_clients(producers)
@@ -139,12 +122,8 @@ def producer_connection(name_servers: str, as_json: bool, group: str, topic: str
 @broker_option("Broker group name or broker address.", required=True)
 def list_producers(name_servers: str, as_json: bool, broker: str) -> None:
     """List all producers that are connected to a broker."""
-    from dledger_py.admin import groups
-
     producers = run_admin(name_servers, lambda admin: groups.producers(admin, broker))
     if as_json:
-        from dledger_py.remoting.commands.json_bodies import plain
-
         print_json(plain(producers))
         return
     print_table(
@@ -157,7 +136,7 @@ def list_producers(name_servers: str, as_json: bool, broker: str) -> None:
     )
 
 
-def _warn_about_differences(group: str, connections: "ConsumerConnections") -> None:
+def _warn_about_differences(group: str, connections: ConsumerConnections) -> None:
     """Warn if a group's consumers have different subscriptions, because messages can be lost."""
     for topic, expressions in sorted((connections.subscription_differences or {}).items()):
         details = "; ".join(
@@ -171,7 +150,7 @@ def _warn_about_differences(group: str, connections: "ConsumerConnections") -> N
         )
 
 
-def _print_clients(clients: "tuple[ClientConnection, ...]") -> None:
+def _print_clients(clients: tuple[ClientConnection, ...]) -> None:
     print_table(
         columns("ClientId", "ClientAddr", "Language", ">Version"),
         [

@@ -2,22 +2,23 @@
 
 The commands have the same names and options as those of mqadmin. To add a command, follow the steps
 in docs/internals/admin-commands.md.
-
-The functions in this module import Trio and `Admin` when they run, so that `--help` stays fast.
 """
 
 from collections.abc import Awaitable, Callable
 from functools import wraps
-from typing import TYPE_CHECKING, Any, TypeVar
+from typing import Any, TypeVar
 
 import click
+import trio
 
+from dledger_py.admin import Admin, GroupsMissing
+from dledger_py.admin.definitions.units import plain_attribute_changes
+from dledger_py.admin.requests.requester import absent_groups, preferred_address
 from dledger_py.cli.options.connection import given_key_file, name_servers_option, security_options
 from dledger_py.cli.sections import AdminGroup
 from dledger_py.cli.terminal.partial_results import naming_missing_groups
-
-if TYPE_CHECKING:
-    from dledger_py.admin import Admin
+from dledger_py.client.errors import ClientError
+from dledger_py.client.transport.addresses import parse_address
 
 T = TypeVar("T")
 
@@ -42,10 +43,8 @@ def common_options(command: Callable[..., None]) -> Callable[..., None]:
     return name_servers_option(command)
 
 
-def run_admin(name_servers: str, request: "Callable[[Admin], Awaitable[T]]") -> T:
+def run_admin(name_servers: str, request: Callable[[Admin], Awaitable[T]]) -> T:
     """Make a request through `Admin`, and return the result."""
-    import trio
-
     client = new_admin(name_servers)
 
     async def send_request() -> T:
@@ -54,10 +53,8 @@ def run_admin(name_servers: str, request: "Callable[[Admin], Awaitable[T]]") -> 
     return trio.run(send_request)
 
 
-def new_admin(name_servers: str) -> "Admin":
+def new_admin(name_servers: str) -> Admin:
     """Create an `Admin` with the command line's credentials."""
-    from dledger_py.admin import Admin
-
     security, key_file = security_options(), given_key_file()
     try:
         if key_file is None:
@@ -72,14 +69,23 @@ def report_missing_hosts(name_servers: str, topic: str, broker_name: str | None 
 
     Other errors are left to the command, which describes them better.
     """
-    from dledger_py.admin import GroupsMissing
-    from dledger_py.client.errors import ClientError
-
     try:
         run_admin(name_servers, lambda admin: admin.topic_hosts(topic, broker_name))
     except ClientError as error:
         if isinstance(error, GroupsMissing):
             raise
+
+
+class Attributes(click.ParamType):  # type: ignore[type-arg]  # generic only from click 8.3
+    """Attribute changes, as `+key=value,-key`. The command receives numbers without units."""
+
+    name = "text"
+
+    def convert(self, value: Any, param: click.Parameter | None, ctx: click.Context | None) -> str:
+        try:
+            return plain_attribute_changes(value)
+        except ValueError as error:
+            self.fail(str(error), param, ctx)
 
 
 class BrokerAddress(click.ParamType):  # type: ignore[type-arg]  # generic only from click 8.3
@@ -88,8 +94,6 @@ class BrokerAddress(click.ParamType):  # type: ignore[type-arg]  # generic only 
     name = "host:port"
 
     def convert(self, value: Any, param: click.Parameter | None, ctx: click.Context | None) -> str:
-        from dledger_py.client.transport.addresses import parse_address
-
         try:
             parse_address(str(value))
         except ValueError as error:
@@ -128,9 +132,6 @@ def broker_option(
 
 def _broker_address(name_servers: str, broker: str) -> str:
     """Return *broker* if it is an address, or else the address that clients use for that group."""
-    from dledger_py.admin import GroupsMissing
-    from dledger_py.admin.requests.requester import absent_groups, preferred_address
-
     if ":" in broker:
         return BROKER_ADDRESS.convert(broker, None, None)
     info = run_admin(name_servers, lambda admin: admin.cluster_routes())

@@ -2,12 +2,18 @@
 
 import json
 from contextlib import suppress
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import click
 
+from dledger_py.admin import Admin, GroupProgress, UnknownName, groups, message_states
+from dledger_py.admin.consumers.unread_queues import unread_lagging_queues
+from dledger_py.admin.definitions.retry_policies import format_policy, parse_policy
+from dledger_py.admin.definitions.units import describe_attributes
+from dledger_py.admin.requests.config_tables import read_groups
 from dledger_py.cli.admin.command_group import (
     GROUP,
+    Attributes,
     admin,
     common_options,
     run_admin,
@@ -20,7 +26,7 @@ from dledger_py.cli.admin.message_states import (
     warn_if_incomplete,
 )
 from dledger_py.cli.admin.topics import similar_name, warn_about_unread, warn_if_missing
-from dledger_py.cli.options.quantities import Attributes, Integer
+from dledger_py.cli.options.quantities import Integer
 from dledger_py.cli.options.timestamps import format_timestamp
 from dledger_py.cli.terminal.output import (
     Field,
@@ -33,10 +39,9 @@ from dledger_py.cli.terminal.output import (
     say,
 )
 from dledger_py.cli.terminal.partial_results import not_found
-
-if TYPE_CHECKING:
-    from dledger_py.admin import Admin, GroupProgress
-    from dledger_py.remoting.commands.message_states import MessageCounts
+from dledger_py.client.errors import ClientError, NoRoute
+from dledger_py.remoting.commands.json_bodies import plain
+from dledger_py.remoting.commands.message_states import MessageCounts
 
 
 class RetryPolicy(click.ParamType):  # type: ignore[type-arg]  # generic only from click 8.3
@@ -45,8 +50,6 @@ class RetryPolicy(click.ParamType):  # type: ignore[type-arg]  # generic only fr
     name = "policy"
 
     def convert(self, value: Any, param: click.Parameter | None, ctx: click.Context | None) -> Any:
-        from dledger_py.admin.definitions.retry_policies import parse_policy
-
         try:
             return value if isinstance(value, dict) else parse_policy(value.strip())
         except ValueError as error:
@@ -148,8 +151,6 @@ def update_group(
     """
     changes = {name: value for name, value in options.items() if value is not None}
 
-    from dledger_py.admin import groups
-
     try:
         groups.attribute_changes(attributes)
     except ValueError as error:
@@ -178,10 +179,7 @@ def update_group(
     say(f"{verb} {group}{': ' if described else ''}{'; '.join(described)}.")
 
 
-async def _similar_group(admin: "Admin", address: str, group: str) -> str | None:
-    from dledger_py.admin.requests.config_tables import read_groups
-    from dledger_py.client.errors import ClientError
-
+async def _similar_group(admin: Admin, address: str, group: str) -> str | None:
     try:
         return similar_name(group, await read_groups(admin, address))
     except ClientError:  # A user may be allowed to create a group, but not to list the others.
@@ -190,9 +188,6 @@ async def _similar_group(admin: "Admin", address: str, group: str) -> str | None
 
 def _describe(changes: dict[str, Any], attributes: str) -> list[str]:
     """Describe the given settings as they were understood, under the names of their options."""
-    from dledger_py.admin.definitions.retry_policies import format_policy
-    from dledger_py.admin.definitions.units import describe_attributes
-
     labels = {option.name: option.opts[-1].lstrip("-") for option in update_group.params}
     parts = []
     for name, value in changes.items():
@@ -225,8 +220,6 @@ def delete_group(
 
     If the group has running consumers, their next heartbeat will recreate it.
     """
-    from dledger_py.admin import groups
-
     addresses = run_admin(
         name_servers,
         lambda admin: groups.delete(
@@ -257,9 +250,8 @@ def unsubscribe_group(
     The group loses its offsets and pop retries in the topic, and retention stops waiting for it.
     Its running consumers must not subscribe to the topic.
     """
-    from dledger_py.client.errors import ClientError
 
-    async def is_only_reader(admin: "Admin") -> bool:
+    async def is_only_reader(admin: Admin) -> bool:
         with suppress(ClientError):  # This only qualifies the result.
             return set(await admin.topic_readers(topic, cluster=cluster)) <= {group}
         return False
@@ -293,9 +285,6 @@ def group_settings(name_servers: str, as_json: bool, group: str, cluster: str | 
 
     The settings are listed for each broker group in which the consumer group exists.
     """
-    from dledger_py.admin import groups
-    from dledger_py.remoting.commands.json_bodies import plain
-
     results = run_admin(name_servers, lambda admin: groups.settings(admin, group, cluster=cluster))
     if as_json:
         print_json([{"brokerName": entry.broker_name} | plain(entry.config) for entry in results])
@@ -335,10 +324,7 @@ def consumer_progress(
 ) -> None:
     """Show the offsets of consumer groups, and how many messages are in each state."""
 
-    async def fetch_progress(admin: "Admin") -> "tuple[GroupProgress, ...]":
-        from dledger_py.admin import UnknownName, groups
-        from dledger_py.client.errors import NoRoute
-
+    async def fetch_progress(admin: Admin) -> tuple[GroupProgress, ...]:
         if group is not None:
             return (await admin.consumer_progress(group, topic=topic, cluster=cluster),)
         try:
@@ -354,23 +340,20 @@ def consumer_progress(
                 results.append(await admin.consumer_progress(name, topic=topic, cluster=cluster))
         return tuple(results)
 
-    async def request(admin: "Admin") -> "list[tuple[GroupProgress, MessageCounts | None]]":
-        from dledger_py.admin import UnknownName, message_states
-        from dledger_py.admin.consumers.unread_queues import unread_lagging_queues
-
+    async def request(admin: Admin) -> list[tuple[GroupProgress, MessageCounts | None]]:
         try:
-            groups = await fetch_progress(admin)
+            entries = await fetch_progress(admin)
         except UnknownName:
             if topic:
                 await warn_if_missing(admin, topic)
             raise
-        queues = [queue for progress in groups for queue in progress.queues]
+        queues = [queue for entry in entries for queue in entry.queues]
         if topic and not queues:
             await warn_if_missing(admin, topic)
         warn_about_unread(await unread_lagging_queues(admin, queues))
         return [
             (entry, await message_states.counts(admin, entry.group, topic=topic, cluster=cluster))
-            for entry in groups
+            for entry in entries
         ]
 
     results = run_admin(name_servers, request)
@@ -388,7 +371,7 @@ def consumer_progress(
             _hint_at_unsubscribing(entry)
 
 
-def _hint_at_unsubscribing(progress: "GroupProgress") -> None:
+def _hint_at_unsubscribing(progress: GroupProgress) -> None:
     """Say how to release the topics that a group holds without consuming them."""
     for topic in progress.idle_topics:
         hint(
@@ -397,7 +380,7 @@ def _hint_at_unsubscribing(progress: "GroupProgress") -> None:
         )
 
 
-def _print_groups(results: "list[tuple[GroupProgress, MessageCounts | None]]") -> None:
+def _print_groups(results: list[tuple[GroupProgress, MessageCounts | None]]) -> None:
     has_states = any(counts is not None for _progress, counts in results)
     rows = []
     for entry, counts in results:
@@ -408,7 +391,7 @@ def _print_groups(results: "list[tuple[GroupProgress, MessageCounts | None]]") -
     print_table(columns(*headings, *(STATE_COLUMNS if has_states else ())), rows)
 
 
-def _print_progress(progress: "GroupProgress", counts: "MessageCounts | None") -> None:
+def _print_progress(progress: GroupProgress, counts: MessageCounts | None) -> None:
     print_queues(progress.queues, QUEUE_LAG_FIELDS, as_json=False)
     if rows := [(*key, lag) for key, lag in progress.lag_by_priority.items() if lag]:
         say()
@@ -426,7 +409,7 @@ def _print_progress(progress: "GroupProgress", counts: "MessageCounts | None") -
         )
 
 
-def _progress(progress: "GroupProgress") -> dict[str, Any]:
+def _progress(progress: GroupProgress) -> dict[str, Any]:
     priorities = [
         {"topic": topic, "priority": priority, "diff": lag}
         for (topic, priority), lag in progress.lag_by_priority.items()

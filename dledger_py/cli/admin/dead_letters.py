@@ -4,10 +4,14 @@ Dead letters are messages that a consumer group failed to process.
 """
 
 from collections import Counter
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 import click
 
+from dledger_py.admin import groups
+from dledger_py.admin.messages import dead_letters as letters
+from dledger_py.admin.messages.dead_letters import Resend
+from dledger_py.admin.requests.missing_groups import qualified
 from dledger_py.cli.admin.command_group import (
     GROUP,
     admin,
@@ -24,12 +28,11 @@ from dledger_py.cli.options.timestamps import format_timestamp
 from dledger_py.cli.terminal.confirmation import DRY_RUN
 from dledger_py.cli.terminal.output import columns, hint, print_json, print_table, say
 from dledger_py.cli.terminal.progress import progress_reporter
+from dledger_py.client import Client, Message
+from dledger_py.client.job_requests import dead_letter_marks
+from dledger_py.remoting.commands.job_ids import JobId
+from dledger_py.remoting.commands.offset_ranges import contains
 from dledger_py.remoting.commands.topic_prefixes import DEAD_LETTER_PREFIX
-
-if TYPE_CHECKING:
-    from dledger_py.admin.messages.dead_letters import Resend
-    from dledger_py.client import Client, Message
-    from dledger_py.remoting.commands.job_ids import JobId
 
 REASON_SHOWN_CHARACTERS: Final = 60  # This is enough for the type and the start of an error.
 
@@ -40,15 +43,10 @@ REASON_SHOWN_CHARACTERS: Final = 60  # This is enough for the type and the start
 @click.option("--body", is_flag=True, help="Print complete message bodies and reasons.")
 def dead_letters(name_servers: str, as_json: bool, group: str, body: bool) -> None:
     """List a group's dead letters, oldest first."""
-    from dledger_py.admin.messages import dead_letters as letters
-    from dledger_py.admin.requests.missing_groups import qualified
-    from dledger_py.client.job_requests import dead_letter_marks
-    from dledger_py.remoting.commands.offset_ranges import contains
-
     documents: list[dict[str, object]] = []
     rows: list[tuple[object, ...]] = []
 
-    async def read(client: "Client") -> None:
+    async def read(client: Client) -> None:
         queue = marks = None
         async for letter in letters.dead_letters(client, group):
             if letter.queue != queue:
@@ -72,7 +70,7 @@ def dead_letters(name_servers: str, as_json: bool, group: str, body: bool) -> No
         say(qualified(f"consumer group {group} has no dead letters"))
 
 
-def _as_row(dead_letter: "Message", *, is_resent: bool, in_full: bool) -> tuple[object, ...]:
+def _as_row(dead_letter: Message, *, is_resent: bool, in_full: bool) -> tuple[object, ...]:
     return (
         dead_letter.queue.broker,
         dead_letter.queue_offset,
@@ -120,7 +118,7 @@ def resend_dead_letters(
     as_json: bool,
     group: str,
     offsets: tuple[int, ...],
-    jobs: "tuple[JobId, ...]",
+    jobs: tuple[JobId, ...],
     resend_all: bool,
     to: str | None,
     again: bool,
@@ -130,8 +128,6 @@ def resend_dead_letters(
 
     The originals remain in the dead-letter topic, and are not resent again without --again.
     """
-    from dledger_py.admin.messages import dead_letters as letters
-
     if resend_all == bool(offsets or jobs):
         raise click.UsageError("specify either --offset, --id or --all")
     requester = new_admin(name_servers)
@@ -141,7 +137,7 @@ def resend_dead_letters(
     def begin(total: int) -> None:
         progress.begin("sending", total, "messages")
 
-    def report(result: "Resend") -> None:
+    def report(result: Resend) -> None:
         progress.advance(1)
         counts[result.skipped or "sent"] += 1
         offset, receipt = result.dead_letter.queue_offset, result.receipt
@@ -150,7 +146,7 @@ def resend_dead_letters(
         elif receipt is not None:
             say(f"offset {offset} sent to {receipt.topic} as {receipt.message_id}")
 
-    async def send(client: "Client") -> None:
+    async def send(client: Client) -> None:
         resender = letters.Resender(
             requester, client, group, report, to=to, again=again, dry_run=dry_run
         )
@@ -180,19 +176,15 @@ def resend_dead_letters(
         say(f"{counts['sent']} {'would be sent' if dry_run else 'sent'}")
 
 
-def _job_id(dead_letter: "Message") -> "JobId":
-    from dledger_py.remoting.commands.job_ids import JobId
-
+def _job_id(dead_letter: Message) -> JobId:
     queue, offset = dead_letter.queue, dead_letter.queue_offset
     return JobId.of_dead_letter(queue.broker, queue_id=queue.queue_id, offset=offset)
 
 
 def _check_selection(
-    group: str, found: "list[Message]", offsets: tuple[int, ...], jobs: "tuple[JobId, ...]"
+    group: str, found: list[Message], offsets: tuple[int, ...], jobs: tuple[JobId, ...]
 ) -> None:
     """Exit unless each offset and each id names exactly one of the dead letters."""
-    from dledger_py.admin.requests.missing_groups import qualified
-
     ids = [_job_id(letter) for letter in found]
     matches = {
         f"at offset {offset}": [job for job in ids if job.offset == offset]
@@ -209,7 +201,7 @@ def _check_selection(
             )
 
 
-def _resend_as_json(result: "Resend") -> dict[str, object]:
+def _resend_as_json(result: Resend) -> dict[str, object]:
     receipt = result.receipt
     return {
         "offset": result.dead_letter.queue_offset,
@@ -223,14 +215,11 @@ def warn_if_unknown(name_servers: str, group: str) -> None:
 
     This is only a warning, because the group may simply not have had any consumers yet.
     """
-    from dledger_py.admin import groups
-    from dledger_py.admin.requests.missing_groups import qualified
-
     if not run_admin(name_servers, lambda admin: groups.is_known(admin, group)):
         hint(qualified(f"consumer group {group!r} does not exist"))
 
 
-def _reason_text(message: "Message", length_max: int | None) -> str:
+def _reason_text(message: Message, length_max: int | None) -> str:
     """Return a dead letter's reason on one line, without characters that a terminal interprets."""
     text = " ".join((message.dead_letter_reason or "").split())
     if length_max is not None and len(text) > length_max:
@@ -238,7 +227,7 @@ def _reason_text(message: "Message", length_max: int | None) -> str:
     return "".join(character if character.isprintable() else "\ufffd" for character in text)
 
 
-def _as_json(message: "Message") -> dict[str, object]:
+def _as_json(message: Message) -> dict[str, object]:
     return {
         "brokerName": message.queue.broker,
         "queueId": message.queue.queue_id,

@@ -1,18 +1,18 @@
 """The `dledger admin` commands that run, cancel, purge and discard jobs."""
 
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 import click
 
+from dledger_py.admin import job_actions
+from dledger_py.admin.job_actions import Discard, Purge
 from dledger_py.cli.admin.command_group import GROUP, TOPIC, admin, common_options, run_admin
+from dledger_py.cli.admin.dead_letters import warn_if_unknown
+from dledger_py.cli.admin.offsets import warn_about_retries
 from dledger_py.cli.options.job_ids import JobIdType
 from dledger_py.cli.terminal.confirmation import DRY_RUN, confirm_deletion
 from dledger_py.cli.terminal.output import print_json, say
-
-if TYPE_CHECKING:
-    from dledger_py.admin.job_actions import Discard, Purge
-    from dledger_py.remoting.commands.job_ids import JobId
-
+from dledger_py.remoting.commands.job_ids import JobId
 
 OPTIONAL_GROUP: Final = click.option(
     "-g", "--groupName", "group", default="", help="Consumer group name. A retry requires it."
@@ -28,7 +28,7 @@ FORCE: Final = click.option("--force", is_flag=True, help="Do not ask for confir
 @OPTIONAL_GROUP
 @WAITING_JOB
 @DRY_RUN
-def run_job(name_servers: str, as_json: bool, group: str, job: "JobId", dry_run: bool) -> None:
+def run_job(name_servers: str, as_json: bool, group: str, job: JobId, dry_run: bool) -> None:
     """Deliver a retrying or scheduled message now."""
     _end_wait(name_servers, group, job, cancel=False, as_json=as_json, dry_run=dry_run)
 
@@ -38,16 +38,14 @@ def run_job(name_servers: str, as_json: bool, group: str, job: "JobId", dry_run:
 @OPTIONAL_GROUP
 @WAITING_JOB
 @DRY_RUN
-def cancel_job(name_servers: str, as_json: bool, group: str, job: "JobId", dry_run: bool) -> None:
+def cancel_job(name_servers: str, as_json: bool, group: str, job: JobId, dry_run: bool) -> None:
     """Drop a retrying or scheduled message."""
     _end_wait(name_servers, group, job, cancel=True, as_json=as_json, dry_run=dry_run)
 
 
 def _end_wait(
-    name_servers: str, group: str, job: "JobId", *, cancel: bool, as_json: bool, dry_run: bool
+    name_servers: str, group: str, job: JobId, *, cancel: bool, as_json: bool, dry_run: bool
 ) -> None:
-    from dledger_py.admin import job_actions
-
     action = job_actions.cancel if cancel else job_actions.run_now
     result = run_admin(name_servers, lambda admin: action(admin, group, job, dry_run=dry_run))
     if as_json:
@@ -82,10 +80,8 @@ def purge_queue(
     force: bool,
 ) -> None:
     """Drop a group's backlog and retries in a topic."""
-    from dledger_py.admin import job_actions
-    from dledger_py.cli.admin.offsets import warn_about_retries
 
-    def purge(*, dry_run: bool) -> "Purge":
+    def purge(*, dry_run: bool) -> Purge:
         return run_admin(
             name_servers,
             lambda admin: job_actions.purge(
@@ -106,7 +102,7 @@ def purge_queue(
         warn_about_retries(name_servers, group, topic, "the purge")
 
 
-def _describe_purge(purge: "Purge") -> str:
+def _describe_purge(purge: Purge) -> str:
     text = f"the unfinished messages of consumer group {purge.group} in topic {purge.topic}"
     if (counts := purge.counts) is not None:
         text += (
@@ -130,19 +126,16 @@ def discard_dead_letters(
     name_servers: str,
     as_json: bool,
     group: str,
-    job: "JobId | None",
+    job: JobId | None,
     discard_all: bool,
     dry_run: bool,
     force: bool,
 ) -> None:
     """Discard one or all of a group's dead letters."""
-    from dledger_py.admin import job_actions
-    from dledger_py.cli.admin.dead_letters import warn_if_unknown
-
     if discard_all == (job is not None):
         raise click.UsageError("specify either --id or --all")
 
-    def discard(preview: "Discard | None", *, dry_run: bool) -> "Discard":
+    def discard(preview: Discard | None, *, dry_run: bool) -> Discard:
         return run_admin(
             name_servers,
             lambda admin: (
@@ -164,7 +157,7 @@ def discard_dead_letters(
         warn_if_unknown(name_servers, group)
 
 
-def _describe_discard(discard: "Discard", group: str) -> str:
+def _describe_discard(discard: Discard, group: str) -> str:
     count = discard.dead + discard.resent
     resent = f", of which {discard.resent:,} had been resent" if discard.resent else ""
     return f"{count:,} dead letter{'s' * (count != 1)} of consumer group {group}{resent}"

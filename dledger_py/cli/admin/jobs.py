@@ -1,18 +1,19 @@
 """The `dledger admin jobs` and `showJob` commands."""
 
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
 
 import click
 
+from dledger_py.admin import Admin, groups, jobs
+from dledger_py.admin.jobs import Job, JobDetails, JobPage
+from dledger_py.admin.requests.missing_groups import qualified
 from dledger_py.cli.admin.command_group import GROUP, admin, common_options, run_admin
 from dledger_py.cli.admin.messages import BODY_SHOWN_CHARACTERS, body_bytes, body_text
 from dledger_py.cli.options.quantities import Integer
 from dledger_py.cli.options.timestamps import format_timestamp
 from dledger_py.cli.terminal.output import columns, hint, print_json, print_table, printable, say
-
-if TYPE_CHECKING:
-    from dledger_py.admin import Admin
-    from dledger_py.admin.jobs import Job, JobDetails, JobPage
+from dledger_py.remoting.commands.job_ids import JobId
+from dledger_py.remoting.wire import properties as props
 
 ERROR_SHOWN_CHARACTERS: Final = 60  # This is enough for the type and the start of an error.
 
@@ -39,10 +40,8 @@ def list_jobs(
 
     Waiting jobs are listed soonest first, and dead letters newest first.
     """
-    from dledger_py.admin import groups, jobs
-    from dledger_py.admin.requests.missing_groups import qualified
 
-    async def query(admin: "Admin") -> "JobPage":
+    async def query(admin: Admin) -> JobPage:
         try:
             page = await jobs.list_jobs(
                 admin, group, state, topic=topic, limit=limit, cursor=cursor
@@ -92,9 +91,6 @@ def show_job(name_servers: str, as_json: bool, group: str, job_id: str) -> None:
 
     JOB_ID comes from the command `jobs`. The exit code is 1 if the job is not found.
     """
-    from dledger_py.admin import jobs
-    from dledger_py.remoting.commands.job_ids import JobId
-
     try:
         JobId.parse(job_id)
     except ValueError as error:
@@ -113,9 +109,7 @@ def show_job(name_servers: str, as_json: bool, group: str, job_id: str) -> None:
     )
 
 
-def _print_details(details: "JobDetails") -> None:
-    from dledger_py.remoting.wire import properties as props
-
+def _print_details(details: JobDetails) -> None:
     job, message = details.job, details.message
     shown_below = (props.DEAD_LETTER_REASON, props.DEAD_LETTER_TRACEBACK, props.LAST_ERROR)
     fields = {
@@ -144,7 +138,7 @@ def _print_details(details: "JobDetails") -> None:
                 say(f"  {printable(line)}")
 
 
-def _state_text(job: "Job") -> str:
+def _state_text(job: Job) -> str:
     if job.is_exhausted:
         return (
             f"{job.state.label}; no attempts are left, so it becomes a dead letter when it is due"
@@ -152,7 +146,7 @@ def _state_text(job: "Job") -> str:
     return job.state.label
 
 
-def _job_row(job: "Job") -> tuple[object, ...]:
+def _job_row(job: Job) -> tuple[object, ...]:
     return (
         format_timestamp(job.time_ms),
         job.topic,
@@ -169,7 +163,7 @@ def _shortened(text: str, length_max: int) -> str:
     return text if len(text) <= length_max else text[: length_max - 1] + "…"
 
 
-def _job_document(job: "Job") -> dict[str, Any]:
+def _job_document(job: Job) -> dict[str, Any]:
     return {
         "id": job.id,
         "state": job.state.key,

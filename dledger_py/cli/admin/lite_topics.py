@@ -4,11 +4,14 @@ from typing import Any
 
 import click
 
+from dledger_py.admin.consumers import lite_topics
 from dledger_py.cli.admin.command_group import admin, common_options, run_admin
 from dledger_py.cli.options.quantities import Integer
 from dledger_py.cli.options.timestamps import format_timestamp
 from dledger_py.cli.terminal.output import columns, hint, print_json, print_table, say
 from dledger_py.cli.terminal.partial_results import not_found
+from dledger_py.remoting.commands.json_bodies import plain
+from dledger_py.remoting.commands.lite_admin import LIST_MAX
 
 PARENT = click.option("-p", "--parentTopic", "parent", required=True, help="Parent topic name.")
 LITE_GROUP = click.option(
@@ -24,8 +27,6 @@ IGNORED_PARENT = click.option(
 @click.option("-c", "--cluster", help="Query only the brokers of this cluster.")
 def broker_lite_info(name_servers: str, as_json: bool, cluster: str | None) -> None:
     """Count the lite topics of each broker group."""
-    from dledger_py.admin.consumers import lite_topics
-
     infos = run_admin(name_servers, lambda admin: lite_topics.broker_lite_info(admin, cluster))
     if as_json:
         _print_by_broker(infos)
@@ -50,8 +51,6 @@ def broker_lite_info(name_servers: str, as_json: bool, cluster: str | None) -> N
 @PARENT
 def parent_topic_info(name_servers: str, as_json: bool, parent: str) -> None:
     """Count a parent's lite topics, and list its lite groups."""
-    from dledger_py.admin.consumers import lite_topics
-
     infos = run_admin(name_servers, lambda admin: lite_topics.parent_info(admin, parent))
     if as_json:
         _print_by_broker(infos)
@@ -80,8 +79,6 @@ def lite_topic_info(name_servers: str, as_json: bool, parent: str, name: str) ->
 
     The exit code is 1 if the lite topic has neither messages nor subscribers.
     """
-    from dledger_py.admin.consumers import lite_topics
-
     infos = run_admin(name_servers, lambda admin: lite_topics.lite_topic_info(admin, parent, name))
     offsets = {
         key: info.topic_offset for key, info in infos.items() if info.topic_offset.max_offset
@@ -113,9 +110,6 @@ def lite_client_info(name_servers: str, as_json: bool, group: str, client_id: st
 
     The exit code is 1 if the client has no subscription.
     """
-    from dledger_py.admin.consumers import lite_topics
-    from dledger_py.remoting.commands.lite_admin import LIST_MAX
-
     infos = run_admin(
         name_servers,
         lambda admin: lite_topics.lite_client_info(admin, group, client_id, max_count=LIST_MAX),
@@ -158,8 +152,6 @@ def lite_group_info(
     name_servers: str, as_json: bool, group: str, name: str | None, top: int
 ) -> None:
     """Show where a lite group is furthest behind."""
-    from dledger_py.admin.consumers import lite_topics
-
     infos = run_admin(
         name_servers,
         lambda admin: lite_topics.lite_group_info(admin, group, lite_topic=name, top=top),
@@ -197,6 +189,4 @@ def lite_group_info(
 
 
 def _print_by_broker(infos: dict[str, Any]) -> None:
-    from dledger_py.remoting.commands.json_bodies import plain
-
     print_json([{"brokerName": name} | plain(info) for name, info in infos.items()])

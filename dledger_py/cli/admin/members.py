@@ -1,16 +1,15 @@
 """The `dledger admin` commands that show and change the members of broker groups."""
 
 from collections.abc import Sequence
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import click
 
-from dledger_py.cli.admin.command_group import (
-    admin,
-    broker_option,
-    common_options,
-    run_admin,
-)
+from dledger_py.admin import MemberState
+from dledger_py.admin.health.health import Severity, evaluate_health
+from dledger_py.admin.records import raft_states
+from dledger_py.cli.admin.catch_up import wait_caught_up
+from dledger_py.cli.admin.command_group import admin, broker_option, common_options, run_admin
 from dledger_py.cli.options.durations import Duration
 from dledger_py.cli.terminal.exits import FAILED, UNCERTAIN, fail
 from dledger_py.cli.terminal.output import (
@@ -23,16 +22,13 @@ from dledger_py.cli.terminal.output import (
 )
 from dledger_py.cli.terminal.progress import progress_reporter
 
-if TYPE_CHECKING:
-    from dledger_py.admin import MemberState
 
-
-def _broker_id(member: "MemberState") -> int | None:
+def _broker_id(member: MemberState) -> int | None:
     """Return the member's broker id, or None if it is not in any name server's routes."""
     return member.broker_id if member.broker_id >= 0 else None
 
 
-def _role(member: "MemberState") -> str:
+def _role(member: MemberState) -> str:
     if member.failure is not None:
         return "unknown" if member.rejection else "down"
     return "standby" if member.site_state == "standby" else member.role
@@ -126,8 +122,6 @@ def raft_status(
     The exit code is 1 if a group has no leader or no majority, or if a registered member does not
     respond.
     """
-    from dledger_py.admin.records import raft_states
-
     _wait_for_catch_up(name_servers, as_json, wait_s, cluster=cluster)
     members = run_admin(name_servers, lambda admin: admin.cluster_list(cluster=cluster))
     print_records(raft_states(members), RAFT_MEMBER, as_json=as_json)
@@ -276,7 +270,6 @@ def _wait_for_catch_up(
 ) -> None:
     if wait_s is None:
         return
-    from dledger_py.cli.admin.catch_up import wait_caught_up
 
     with progress_reporter(as_json=as_json) as progress:
         if not run_admin(
@@ -316,14 +309,12 @@ def broker_status(
         print_table(columns("Key", "Value"), sorted(state.table.items()))
 
 
-def _exit_if_unavailable(members: "Sequence[MemberState]", name_servers: str) -> None:
+def _exit_if_unavailable(members: Sequence[MemberState], name_servers: str) -> None:
     """Report which members are down and how that affects their groups.
 
     **Raises** Exit if a broker group is unavailable, or if clients are routed to a member that does
     not respond.
     """
-    from dledger_py.admin.health.health import Severity, evaluate_health
-
     if not members:
         fail(f"no broker is registered with {name_servers}")
     findings = [item for item in evaluate_health((), members).findings if item.about != "disk"]

@@ -2,9 +2,11 @@
 
 import click
 
+from dledger_py.admin.consumers import message_groups
 from dledger_py.cli.admin.command_group import GROUP, TOPIC, admin, common_options, run_admin
 from dledger_py.cli.options.quantities import Integer
 from dledger_py.cli.terminal.output import columns, hint, print_json, print_table, say
+from dledger_py.remoting.commands.json_bodies import plain
 
 
 @admin.command("blockedMessageGroups")
@@ -28,9 +30,6 @@ def blocked_message_groups(
     This applies to consumer groups that keep order per message group. The message groups with the
     most failed attempts are listed first.
     """
-    from dledger_py.admin.consumers import message_groups
-    from dledger_py.remoting.commands.json_bodies import plain
-
     blocked = run_admin(
         name_servers,
         lambda admin: message_groups.blocked_groups(admin, group, topic, max_count=top),

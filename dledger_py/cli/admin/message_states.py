@@ -1,18 +1,18 @@
 """The command that locates a message, and the output of message states for other commands."""
 
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import click
 
+from dledger_py.admin import message_states
+from dledger_py.admin.message_states import GroupState, LocatedMessage
 from dledger_py.cli.admin.command_group import admin, common_options, run_admin
 from dledger_py.cli.options.timestamps import format_timestamp
 from dledger_py.cli.terminal.output import columns, hint, print_json, print_table, say
 from dledger_py.cli.terminal.partial_results import not_found
+from dledger_py.remoting.commands.json_bodies import plain
+from dledger_py.remoting.commands.message_states import COUNTED_STATES, MessageCounts, StateCounts
 from dledger_py.values.durations import rounded_duration
-
-if TYPE_CHECKING:
-    from dledger_py.admin.message_states import GroupState, LocatedMessage
-    from dledger_py.remoting.commands.message_states import MessageCounts, StateCounts
 
 STATE_COLUMNS = (
     *(">Ready", ">In Flight", ">Retrying", ">Blocked", ">Scheduled", ">Dead"),
@@ -33,8 +33,6 @@ def locate_message(name_servers: str, as_json: bool, id_or_key: str, topic: str 
     ID_OR_KEY is a unique id, an offset message id or a key. The exit code is 1 if no message is
     found.
     """
-    from dledger_py.admin import message_states
-
     found = run_admin(
         name_servers, lambda admin: message_states.locate(admin, id_or_key, topic=topic)
     )
@@ -67,10 +65,8 @@ def locate_message(name_servers: str, as_json: bool, id_or_key: str, topic: str 
             say("No consumer group that you may inspect reads this topic.")
 
 
-def state_cells(counts: "StateCounts | None") -> list[object]:
+def state_cells(counts: StateCounts | None) -> list[object]:
     """Return the cells for the `STATE_COLUMNS`. They are dashes if the counts are unknown."""
-    from dledger_py.remoting.commands.message_states import COUNTED_STATES
-
     if counts is None:
         return ["-"] * len(STATE_COLUMNS)
     age_ms = counts.oldest_ready_ms
@@ -80,10 +76,8 @@ def state_cells(counts: "StateCounts | None") -> list[object]:
     ]
 
 
-def counts_document(counts: "MessageCounts | None") -> dict[str, Any] | None:
+def counts_document(counts: MessageCounts | None) -> dict[str, Any] | None:
     """Return the JSON form of a consumer group's counts."""
-    from dledger_py.remoting.commands.json_bodies import plain
-
     if counts is None:
         return None
     total = {"oldestReadyMs": None} | plain(counts.total)
@@ -92,7 +86,7 @@ def counts_document(counts: "MessageCounts | None") -> dict[str, Any] | None:
     return {**total, "isComplete": counts.is_complete, "topics": topics}
 
 
-def warn_if_incomplete(*counts: "MessageCounts | None") -> None:
+def warn_if_incomplete(*counts: MessageCounts | None) -> None:
     """Tell the user if a broker has yet to read some messages in order to count them."""
     if any(part is not None and not part.is_complete for part in counts):
         hint(
@@ -101,7 +95,7 @@ def warn_if_incomplete(*counts: "MessageCounts | None") -> None:
         )
 
 
-def _group_row(group: "GroupState") -> tuple[object, ...]:
+def _group_row(group: GroupState) -> tuple[object, ...]:
     next_delivery = "-"
     if group.next_delivery_ms is not None:
         next_delivery = format_timestamp(group.next_delivery_ms)
@@ -113,7 +107,7 @@ def _group_row(group: "GroupState") -> tuple[object, ...]:
     return group.group, group.state.label, group.failed_attempts, next_delivery, error, group.note
 
 
-def _message_document(located: "LocatedMessage") -> dict[str, Any]:
+def _message_document(located: LocatedMessage) -> dict[str, Any]:
     return {
         "msgId": located.message.message_id,
         "topic": located.topic,

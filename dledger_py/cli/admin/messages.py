@@ -3,10 +3,15 @@
 import sys
 from collections.abc import Callable
 from datetime import datetime
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import click
 
+from dledger_py.admin import Admin
+from dledger_py.admin.messages import lookups
+from dledger_py.admin.messages.lookups import Track
+from dledger_py.admin.messages.topic_reader import stored_between
+from dledger_py.admin.messages.traces import Trace
 from dledger_py.cli.admin.command_group import (
     TOPIC,
     admin,
@@ -30,12 +35,8 @@ from dledger_py.cli.terminal.output import (
     say,
 )
 from dledger_py.cli.terminal.partial_results import not_found
-
-if TYPE_CHECKING:
-    from dledger_py.admin import Admin
-    from dledger_py.admin.messages.lookups import Track
-    from dledger_py.admin.messages.traces import Trace
-    from dledger_py.client import Client, Message, Receipt
+from dledger_py.client import Client, Message, Receipt, UnsupportedCompression
+from dledger_py.client.bodies import checked_text
 
 BODY_SHOWN_CHARACTERS = 40
 BODY_CHARACTERS_MAX = 1000
@@ -84,8 +85,6 @@ def query_by_key(
 
     The exit code is 1 if no message is found.
     """
-    from dledger_py.admin.messages import lookups
-
     result = run_admin(
         name_servers,
         lambda admin: lookups.search(
@@ -112,10 +111,8 @@ def _query_by_id(
     """Print the message with this id, and its status in each consumer group."""
 
     async def request(
-        admin: "Admin",
-    ) -> "tuple[tuple[Message, ...], tuple[Track, ...]]":
-        from dledger_py.admin.messages import lookups
-
+        admin: Admin,
+    ) -> tuple[tuple[Message, ...], tuple[Track, ...]]:
         if unique:
             matches = (await lookups.search(admin, topic, message_id, unique=True)).messages
         else:
@@ -232,11 +229,9 @@ def send_message(
 
     Exit code 4 means that the message may or may not have been stored.
     """
-    from dledger_py.client.bodies import checked_text
-
     stdin_bytes = sys.stdin.buffer.read() if body is None else b""
 
-    async def send(client: "Client") -> "Receipt":
+    async def send(client: Client) -> Receipt:
         content = stdin_bytes if body is None else checked_text("body", body).encode()
         return await client.send(topic, content, tag=tag, keys=keys.split(), queue=queue_id)
 
@@ -270,11 +265,9 @@ def print_messages(
 
     The messages of the topic are listed queue by queue.
     """
-    from dledger_py.admin.messages.topic_reader import stored_between
-
     matches: list[Message] = []
 
-    async def read(client: "Client") -> None:
+    async def read(client: Client) -> None:
         async for message in stored_between(client, topic, begin_ms, end_ms, tags=tags):
             matches.append(message)
             if len(matches) > limit:
@@ -319,8 +312,6 @@ def query_trace(
 
     This command is also available as queryMsgTraceById, as in mqadmin.
     """
-    from dledger_py.admin.messages import lookups
-
     trace = run_admin(
         name_servers,
         lambda admin: lookups.trace(
@@ -349,7 +340,7 @@ admin.add_command(query_trace, "queryMsgTraceById")
 # --- printing ------------------------------------------------------------------------------------
 
 
-def _print(messages: "tuple[Message, ...]", as_json: bool, not_found_text: str) -> None:
+def _print(messages: tuple[Message, ...], as_json: bool, not_found_text: str) -> None:
     if as_json:
         print_json([message_as_json(message) for message in messages])
     elif messages:
@@ -358,7 +349,7 @@ def _print(messages: "tuple[Message, ...]", as_json: bool, not_found_text: str) 
         raise not_found(not_found_text)
 
 
-def _print_table(messages: "list[Message] | tuple[Message, ...]") -> None:
+def _print_table(messages: list[Message] | tuple[Message, ...]) -> None:
     print_table(
         columns("Broker Name", ">QID", ">Offset", "Stored", "Tag", "Keys", "Id", "Body"),
         [
@@ -373,7 +364,7 @@ def _print_table(messages: "list[Message] | tuple[Message, ...]") -> None:
     )
 
 
-def _print_details(message: "Message") -> None:
+def _print_details(message: Message) -> None:
     rows = [
         ("Message Id", message.message_id),
         ("Offset Message Id", message.offset_message_id),
@@ -396,7 +387,7 @@ def _print_details(message: "Message") -> None:
         )
 
 
-def message_as_json(message: "Message") -> dict[str, Any]:
+def message_as_json(message: Message) -> dict[str, Any]:
     """Return a message as a JSON document, escaping body bytes that are not text."""
     return {
         "brokerName": message.queue.broker,
@@ -416,7 +407,7 @@ def message_as_json(message: "Message") -> dict[str, Any]:
     }
 
 
-def body_text(message: "Message", characters: int | None) -> str:
+def body_text(message: Message, characters: int | None) -> str:
     """Return the body as printable text, shortened to *characters*."""
     text = body_bytes(message).decode("utf-8", "backslashreplace")
     if characters is not None and len(text) > characters:
@@ -424,17 +415,15 @@ def body_text(message: "Message", characters: int | None) -> str:
     return printable(text)
 
 
-def body_bytes(message: "Message") -> bytes:
+def body_bytes(message: Message) -> bytes:
     """Return the body, or the raw stored bytes if the compression format is unsupported."""
-    from dledger_py.client import UnsupportedCompression
-
     try:
         return message.body
     except UnsupportedCompression:
         return message.stored_body
 
 
-def _track_as_json(track: "Track") -> dict[str, str]:
+def _track_as_json(track: Track) -> dict[str, str]:
     return {"group": track.group, "status": track.status.name, "detail": track.detail}
 
 
@@ -480,7 +469,7 @@ RECALL_FIELDS = (
 )
 
 
-def _print_trace(trace: "Trace") -> None:
+def _print_trace(trace: Trace) -> None:
     if trace.sent:
         say("Sent", style="bold")
         print_records(trace.sent, SEND_FIELDS, as_json=False)
@@ -526,7 +515,7 @@ def _delivery_status(success: bool, outcome: str) -> str:
     return status if outcome in ("", status) else f"{status} ({outcome})"
 
 
-def _trace_as_json(trace: "Trace") -> dict[str, Any]:
+def _trace_as_json(trace: Trace) -> dict[str, Any]:
     return {
         "messageId": trace.message_id,
         "sent": [as_document(record, SEND_FIELDS) for record in trace.sent],

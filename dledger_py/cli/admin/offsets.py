@@ -2,10 +2,13 @@
 
 from collections import Counter
 from contextlib import suppress
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
 
 import click
 
+from dledger_py.admin import Admin, UnknownName, groups, message_states, partial_results
+from dledger_py.admin.consumers import reset_preview
+from dledger_py.admin.consumers.reset_preview import OffsetMove
 from dledger_py.cli.admin.command_group import TOPIC, admin, common_options, run_admin
 from dledger_py.cli.options.quantities import Integer
 from dledger_py.cli.options.timestamps import TIMESTAMP
@@ -18,11 +21,9 @@ from dledger_py.cli.terminal.output import (
     print_records,
     say,
 )
+from dledger_py.client.errors import ClientError
+from dledger_py.remoting.commands.gaps import Gaps
 from dledger_py.values.times import MARKER_MAX, format_time
-
-if TYPE_CHECKING:
-    from dledger_py.admin import Admin
-    from dledger_py.admin.consumers.reset_preview import OffsetMove
 
 DRY_RUN: Final = click.option(
     "--dry-run", is_flag=True, help="Show how the offsets would move, and change nothing."
@@ -114,13 +115,10 @@ def _reset(
     dry_run: bool,
 ) -> None:
     """Reset the offsets. `target` holds the keyword arguments of `groups.reset`."""
-    from dledger_py.admin import groups
-    from dledger_py.admin.consumers import reset_preview
-
     target = {"at_ms": groups.END_OF_QUEUE_MS} | target
     change = f"{group} in {topic} to {_describe(target)}{_describe_scope(target)}"
 
-    async def preview(admin: "Admin") -> "tuple[OffsetMove, ...]":
+    async def preview(admin: Admin) -> tuple[OffsetMove, ...]:
         await groups.any_settings(admin, group)  # This raises if the group does not exist.
         return await reset_preview.preview_reset(admin, group, topic, **target)
 
@@ -156,22 +154,16 @@ def warn_about_retries(name_servers: str, group: str, topic: str, change: str) -
         )
 
 
-async def _empty_levels(admin: "Admin", topic: str) -> set[tuple[str, int]]:
+async def _empty_levels(admin: Admin, topic: str) -> set[tuple[str, int]]:
     """Return the broker group and the id of each priority level that is known to be empty."""
-    from dledger_py.admin import UnknownName, partial_results
-    from dledger_py.client.errors import ClientError
-
     with suppress(ClientError, UnknownName), partial_results():
         queues = await admin.topic_status(topic)
         return {(queue.broker_name, queue.queue_id) for queue in queues if queue.is_empty_level}
     return set()
 
 
-async def _retries(admin: "Admin", group: str, topic: str) -> tuple[list[tuple[str, int]], int]:
+async def _retries(admin: Admin, group: str, topic: str) -> tuple[list[tuple[str, int]], int]:
     """Return the lag in each retry topic that serves a topic, and the number of waiting retries."""
-    from dledger_py.admin import UnknownName, message_states, partial_results
-    from dledger_py.client.errors import ClientError
-
     names, lags, waiting = {f"%RETRY%{group}", f"%RETRY%{group}+{topic}"}, Counter[str](), 0
     # This is only advice, and the user may not have permission to see the lag.
     with suppress(ClientError, UnknownName), partial_results():
@@ -197,7 +189,7 @@ def _describe_scope(target: dict[str, Any]) -> str:
     return f", only in {' of '.join(parts)}" if parts else ""
 
 
-def _show_moves(moves: "tuple[OffsetMove, ...]", change: str, *, as_json: bool) -> None:
+def _show_moves(moves: tuple[OffsetMove, ...], change: str, *, as_json: bool) -> None:
     print_queues(moves, MOVE_FIELDS, as_json=as_json)
     if all(move.is_known for move in moves):
         repeated = sum(move.repeated for move in moves)
@@ -237,11 +229,7 @@ def clone_offsets(
 ) -> None:
     """Copy a topic's offsets to another consumer group."""
 
-    async def request(admin: "Admin") -> "tuple[OffsetMove, ...]":
-        from dledger_py.admin import UnknownName, groups
-        from dledger_py.admin.consumers import reset_preview
-        from dledger_py.remoting.commands.gaps import Gaps
-
+    async def request(admin: Admin) -> tuple[OffsetMove, ...]:
         progress = await admin.consumer_progress(source, topic=topic)
         if not any(Gaps(queue.gaps).rank(queue.consumer_offset) for queue in progress.queues):
             raise UnknownName(

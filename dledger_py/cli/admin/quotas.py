@@ -5,6 +5,7 @@ from typing import Final
 
 import click
 
+from dledger_py.admin.access.quotas import quota_request, store_quota
 from dledger_py.cli.admin.command_group import admin, common_options, run_admin
 from dledger_py.cli.options.quantities import Integer
 from dledger_py.cli.terminal.output import Field, hint, print_json, print_records, say
@@ -129,8 +130,6 @@ def _change(
     direction: str | None,
     rates: tuple[int | None, int | None],
 ) -> None:
-    from dledger_py.admin.access.quotas import quota_request, store_quota
-
     given = [(kind, name) for kind, name in subjects.items() if name is not None]
     if len(given) != 1:
         raise click.UsageError("specify exactly one of -t, -g and -u")

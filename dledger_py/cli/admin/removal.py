@@ -2,6 +2,8 @@
 
 import click
 
+from dledger_py.admin.broker_groups import removal
+from dledger_py.admin.wording import listing
 from dledger_py.cli.admin.command_group import admin, common_options, run_admin
 from dledger_py.cli.terminal.confirmation import DRY_RUN, FORCE, confirm_changes
 from dledger_py.cli.terminal.output import hint, print_json, say
@@ -28,9 +30,6 @@ def remove_broker_group(
     If the group is started again, it rejoins the cluster, and the keys move back. An empty group
     may take over its name.
     """
-    from dledger_py.admin.broker_groups import removal
-    from dledger_py.admin.wording import listing
-
     names = frozenset(brokers)
     moves, others = run_admin(
         name_servers, lambda admin: removal.preview(admin, names, is_repeated=force)

@@ -2,23 +2,22 @@
 
 import sys
 from collections.abc import Sequence
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 import click
 
+from dledger_py.admin import Admin, retention
+from dledger_py.admin.definitions import definition_repair
+from dledger_py.admin.definitions.definition_repair import Repair, RepairPlan
+from dledger_py.admin.retention import Shortening
 from dledger_py.cli.admin.command_group import admin, common_options, run_admin
 from dledger_py.cli.options.connection import key_file_option
 from dledger_py.cli.terminal.confirmation import DRY_RUN, confirm_changes
 from dledger_py.cli.terminal.exits import fail
 from dledger_py.cli.terminal.output import Field, hint, print_records, say
 
-if TYPE_CHECKING:
-    from dledger_py.admin import Admin
-    from dledger_py.admin.definitions.definition_repair import Repair, RepairPlan
-    from dledger_py.admin.retention import Shortening
 
-
-def _action(repair: "Repair") -> str:
+def _action(repair: Repair) -> str:
     if repair.source is None:
         return "none"
     return "delete" if repair.deletes else "copy"
@@ -62,10 +61,8 @@ def repair_definitions(
     The newest change of each definition wins, including a deletion. Every broker group must be
     running. The exit code is 1 if a difference cannot be repaired.
     """
-    from dledger_py.admin import retention
-    from dledger_py.admin.definitions import definition_repair
 
-    async def prepare(client: "Admin") -> "tuple[RepairPlan, Sequence[Shortening]]":
+    async def prepare(client: Admin) -> tuple[RepairPlan, Sequence[Shortening]]:
         plan = await definition_repair.plan(client, cluster, source)
         return plan, await retention.preview_plan(client, plan.settings)
 

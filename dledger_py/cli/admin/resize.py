@@ -6,19 +6,20 @@ import threading
 import time
 from collections.abc import Sequence
 from functools import partial
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 import click
+import trio
 
+from dledger_py.admin.queues import key_moves, ordered_resize
+from dledger_py.admin.queues.ordered_resize import Resizer
 from dledger_py.cli.admin.command_group import TOPIC, admin, common_options, new_admin
 from dledger_py.cli.options.durations import Duration
 from dledger_py.cli.terminal import exits
 from dledger_py.cli.terminal.confirmation import DRY_RUN
 from dledger_py.cli.terminal.output import hint, print_json, say
-
-if TYPE_CHECKING:
-    from dledger_py.admin.queues.ordered_resize import Resizer
-    from dledger_py.remoting.commands.resizes import Phase
+from dledger_py.remoting.commands.queue_lists import parse_queue_list
+from dledger_py.remoting.commands.resizes import Phase
 
 REPORT_INTERVAL_S: Final = 5.0
 
@@ -34,10 +35,10 @@ LIMITS: Final = (
 class _Progress:
     """Prints what a resize waits for, when its phase changes and then at intervals."""
 
-    _phase: "Phase | None" = None
+    _phase: Phase | None = None
     _due_at = 0.0
 
-    def show(self, phase: "Phase", waits: Sequence[str]) -> None:
+    def show(self, phase: Phase, waits: Sequence[str]) -> None:
         if phase is not self._phase or time.monotonic() >= self._due_at:
             self._phase, self._due_at = phase, time.monotonic() + REPORT_INTERVAL_S
             hint(f"{phase.name.lower()}: waiting for {'; '.join(waits)}")
@@ -92,11 +93,6 @@ def resize_topic(
     The topic rejects sends until its consumers have caught up and all clients have the new queue
     list. Ctrl-C or SIGTERM restores the old list. After a kill, repeat the command or use --abort.
     """
-    import trio
-
-    from dledger_py.admin.queues import key_moves, ordered_resize
-    from dledger_py.remoting.commands.queue_lists import parse_queue_list
-
     if abort == bool(queues or add or remove) or {*add} & {*remove}:
         raise click.UsageError(
             "specify either --abort, or -w and different groups to --add or --remove"
@@ -164,10 +160,8 @@ def _treat_sigterm_as_ctrl_c() -> None:
         click.get_current_context().call_on_close(restore)
 
 
-def _run(resizer: "Resizer") -> tuple[str, bool]:
+def _run(resizer: Resizer) -> tuple[str, bool]:
     """Return the resulting queue list, and whether Ctrl-C was pressed."""
-    import trio
-
     try:
         return trio.run(resizer.run), False
     except* KeyboardInterrupt:

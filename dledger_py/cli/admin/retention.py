@@ -1,13 +1,11 @@
 """The `topicRetention` command."""
 
-from typing import TYPE_CHECKING
-
+from dledger_py.admin import retention
+from dledger_py.admin.definitions.units import format_retention
+from dledger_py.admin.retention import TopicRetention
 from dledger_py.cli.admin.command_group import TOPIC, admin, common_options, run_admin
 from dledger_py.cli.terminal.output import Field, print_records
 from dledger_py.values.sizes import format_size
-
-if TYPE_CHECKING:
-    from dledger_py.admin.retention import TopicRetention
 
 
 @admin.command("topicRetention")
@@ -18,10 +16,8 @@ def topic_retention(name_servers: str, as_json: bool, topic: str) -> None:
 
     To change the rule, use updateTopic --retention.
     """
-    from dledger_py.admin import retention
-    from dledger_py.admin.definitions.units import format_retention
 
-    def rule_text(row: "TopicRetention") -> str:
+    def rule_text(row: TopicRetention) -> str:
         keeps = row.rule is None and row.storage is not None and row.storage.keeps_unfinished
         return format_retention(row.rule) + " (keeps unfinished)" * keeps
 
@@ -40,10 +36,10 @@ def topic_retention(name_servers: str, as_json: bool, topic: str) -> None:
 def _stored(name: str, column: str, attribute: str) -> Field:
     """Return a field of `TopicStorage`. Sizes have units in a table, but not in JSON."""
 
-    def value(row: "TopicRetention") -> int | None:
+    def value(row: TopicRetention) -> int | None:
         return getattr(row.storage, attribute, None)
 
-    def text(row: "TopicRetention") -> object:
+    def text(row: TopicRetention) -> object:
         number = value(row)
         return format_size(number) if number is not None and name.endswith("Bytes") else number
 

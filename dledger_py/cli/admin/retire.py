@@ -1,21 +1,25 @@
 """The `retireBrokerGroup` command."""
 
 from collections.abc import Sequence
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 import click
+import trio
+from attrs import asdict
 
+from dledger_py.admin import Admin
+from dledger_py.admin.broker_groups import removal, retirement
+from dledger_py.admin.broker_groups.backlog import Remainder
+from dledger_py.admin.broker_groups.retirement import Group
+from dledger_py.admin.queues.key_moves import REPEATED_SENDS
+from dledger_py.admin.wording import listing
 from dledger_py.cli.admin.command_group import admin, common_options, run_admin
 from dledger_py.cli.options.durations import Duration
 from dledger_py.cli.terminal.confirmation import DRY_RUN, confirm_changes
 from dledger_py.cli.terminal.exits import fail
 from dledger_py.cli.terminal.output import hint, print_json, say
 from dledger_py.cli.terminal.remainders import print_remainders
-
-if TYPE_CHECKING:
-    from dledger_py.admin import Admin
-    from dledger_py.admin.broker_groups.backlog import Remainder
-    from dledger_py.admin.broker_groups.retirement import Group
+from dledger_py.remoting.commands.peers import Stage
 
 NEXT_STEPS: Final = {
     "open": "Topics that were created in the meantime may need spreadTopics.",
@@ -73,16 +77,10 @@ def retire_broker_group(
     Its keys move to the other groups, and consumers continue to read it. Repeat the command until
     nothing is left, and then add --remove.
     """
-    from attrs import asdict
-
-    from dledger_py.admin.broker_groups import retirement
-    from dledger_py.admin.queues.key_moves import REPEATED_SENDS
-    from dledger_py.remoting.commands.peers import Stage
-
     if remove and reopen:
         raise click.UsageError("--remove and --reopen exclude each other")
 
-    async def run(admin: "Admin") -> None:
+    async def run(admin: Admin) -> None:
         group = await retirement.find(admin, name)
         if remove and group.stage is Stage.OPEN:
             fail(f"{name} is not being retired; first run the command without --remove")
@@ -129,14 +127,8 @@ def retire_broker_group(
     run_admin(name_servers, run)
 
 
-async def _close(group: "Group", route_wait_s: float, *, dry_run: bool, force: bool) -> None:
+async def _close(group: Group, route_wait_s: float, *, dry_run: bool, force: bool) -> None:
     """Move the group's keys, and make it reject sends once producers have had time to notice."""
-    import trio
-
-    from dledger_py.admin.broker_groups import removal, retirement
-    from dledger_py.admin.wording import listing
-    from dledger_py.remoting.commands.peers import Stage
-
     topics = await retirement.check(group)
     moves, others = await removal.preview_topics(group.admin, frozenset({group.name}), topics)
     if others:
@@ -150,7 +142,7 @@ async def _close(group: "Group", route_wait_s: float, *, dry_run: bool, force: b
         await group.set_stage(Stage.SEALED)
 
 
-def _show(headline: str, blocking: "Sequence[Remainder]", left: "Sequence[Remainder]") -> None:
+def _show(headline: str, blocking: Sequence[Remainder], left: Sequence[Remainder]) -> None:
     say(f"{headline}.", style="bold")
     if blocking:
         print_remainders(blocking)

@@ -1,17 +1,18 @@
 """The `spreadTopics` command, which adds existing topics to more broker groups."""
 
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import click
 
+from dledger_py.admin import Admin
+from dledger_py.admin.definitions import definitions
+from dledger_py.admin.queues import resizing, spreading
+from dledger_py.admin.queues.key_moves import KeyMove
+from dledger_py.admin.queues.spreading import Spread
+from dledger_py.admin.wording import listing
 from dledger_py.cli.admin.command_group import admin, common_options, run_admin
 from dledger_py.cli.terminal.confirmation import DRY_RUN, FORCE, confirm_changes
 from dledger_py.cli.terminal.output import columns, hint, print_json, print_table, say
-
-if TYPE_CHECKING:
-    from dledger_py.admin import Admin
-    from dledger_py.admin.queues.key_moves import KeyMove
-    from dledger_py.admin.queues.spreading import Spread
 
 
 @admin.command("spreadTopics")
@@ -45,11 +46,8 @@ def spread_topics(
     groups. Nothing that a broker group already has is overwritten. If keys would move to other
     queues, the command asks for confirmation.
     """
-    from dledger_py.admin.definitions import definitions
-    from dledger_py.admin.queues import resizing, spreading
-    from dledger_py.admin.wording import listing
 
-    async def prepare(admin: "Admin") -> "tuple[Spread, tuple[KeyMove, ...]]":
+    async def prepare(admin: Admin) -> tuple[Spread, tuple[KeyMove, ...]]:
         chosen = None if all_topics else set(topics)
         spread = await spreading.plan(admin, chosen, cluster=cluster, broker_name=broker)
         await definitions.check(admin, spread.plan)
@@ -79,7 +77,7 @@ def spread_topics(
         say("the broker groups already have these topics")
 
 
-def _additions(spread: "Spread") -> list[dict[str, str]]:
+def _additions(spread: Spread) -> list[dict[str, str]]:
     rows = []
     for address, broker in spread.names.items():
         rows += [(broker, item.kind.noun, item.name) for item in spread.plan.changes[address]]
@@ -90,7 +88,7 @@ def _additions(spread: "Spread") -> list[dict[str, str]]:
     return [{"brokerName": broker, "kind": kind, "name": name} for broker, kind, name in rows]
 
 
-def _move_document(move: "KeyMove") -> dict[str, Any]:
+def _move_document(move: KeyMove) -> dict[str, Any]:
     return {
         "topic": move.topic,
         "movedShare": move.share.remoting if move.before else None,

@@ -3,12 +3,33 @@
 import difflib
 from collections.abc import Iterable
 from contextlib import suppress
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
 
 import click
 
+from dledger_py.admin import (
+    Admin,
+    GroupsMissing,
+    QueueState,
+    message_states,
+    partial_results,
+    retention,
+)
+from dledger_py.admin.consumers.unread_queues import UnreadQueues, unread_queues
+from dledger_py.admin.definitions import definitions
+from dledger_py.admin.definitions.units import (
+    describe_attributes,
+    format_retention,
+    parse_retention,
+)
+from dledger_py.admin.queues import placement, resizing
+from dledger_py.admin.queues.key_moves import KeyMove
+from dledger_py.admin.requests.missing_groups import missing_so_far, qualified
+from dledger_py.admin.requests.requester import map_concurrently
+from dledger_py.admin.retention import TopicUpdate
 from dledger_py.cli.admin.command_group import (
     TOPIC,
+    Attributes,
     admin,
     common_options,
     report_missing_hosts,
@@ -16,7 +37,7 @@ from dledger_py.cli.admin.command_group import (
     target_options,
 )
 from dledger_py.cli.admin.message_states import warn_if_incomplete
-from dledger_py.cli.options.quantities import Attributes, Integer
+from dledger_py.cli.options.quantities import Integer
 from dledger_py.cli.options.timestamps import format_timestamp
 from dledger_py.cli.terminal.confirmation import DRY_RUN, FORCE, confirm_changes
 from dledger_py.cli.terminal.output import (
@@ -29,13 +50,9 @@ from dledger_py.cli.terminal.output import (
     say,
 )
 from dledger_py.cli.terminal.partial_results import not_found
-
-if TYPE_CHECKING:
-    from dledger_py.admin import Admin, QueueState
-    from dledger_py.admin.consumers.unread_queues import UnreadQueues
-    from dledger_py.admin.queues.key_moves import KeyMove
-    from dledger_py.admin.retention import TopicUpdate
-    from dledger_py.remoting.commands.message_states import MessageCounts
+from dledger_py.client.errors import ClientError, NoRoute
+from dledger_py.remoting.commands.json_bodies import plain
+from dledger_py.remoting.commands.message_states import MessageCounts
 
 QUEUES: Final = Integer(0, 65_536)
 """The range of queue counts that a broker accepts. RocketMQ's brokers have no upper limit."""
@@ -84,14 +101,10 @@ def topic_list(name_servers: str, as_json: bool, by_cluster: bool) -> None:
 @TOPIC
 def topic_route(name_servers: str, as_json: bool, topic: str) -> None:
     """Show the brokers and queue counts of a topic."""
-    from dledger_py.admin import GroupsMissing
-
     with suppress(GroupsMissing):  # The route may exist although none of its groups responds.
         report_missing_hosts(name_servers, topic)
     route = run_admin(name_servers, lambda admin: admin.topic_route(topic))
     if as_json:
-        from dledger_py.remoting.commands.json_bodies import plain
-
         print_json(plain(route))
         return
     groups = {group.broker_name: group for group in route.broker_datas}
@@ -131,10 +144,7 @@ QUEUE: Final = (
 def topic_status(name_servers: str, as_json: bool, topic: str) -> None:
     """Show the offsets of each queue of a topic, and how many messages are scheduled for it."""
 
-    async def request(admin: "Admin") -> "tuple[tuple[QueueState, ...], MessageCounts | None]":
-        from dledger_py.admin import message_states
-        from dledger_py.admin.consumers.unread_queues import unread_queues
-
+    async def request(admin: Admin) -> tuple[tuple[QueueState, ...], MessageCounts | None]:
         queues = await admin.topic_status(topic)
         warn_about_unread(await unread_queues(admin, topic))
         return queues, await message_states.scheduled(admin, topic)
@@ -203,25 +213,19 @@ def update_topic(
     retention rule would delete messages, or if keys would move to other queues, the command asks
     for confirmation.
     """
-    from dledger_py.admin import retention
-    from dledger_py.admin.definitions import definitions
-    from dledger_py.admin.queues import placement, resizing
-    from dledger_py.admin.requests.missing_groups import missing_so_far
-    from dledger_py.admin.requests.requester import map_concurrently
-
     perm = None if settings["perm"] is None else int(settings["perm"])
     queues = {"read_queues": settings["read"], "write_queues": settings["write"]}
 
-    async def prepare(admin: "Admin") -> "TopicUpdate":
+    async def prepare(admin: Admin) -> TopicUpdate:
         addresses = await admin.masters(cluster, broker)
         return await retention.preview_update(
             admin, addresses, topic, attributes=settings["attributes"], rule=settings["rule"]
         )
 
-    async def check(admin: "Admin") -> None:
+    async def check(admin: Admin) -> None:
         await definitions.check_topic_update(admin, topic, update.attributes, **queues)
 
-    async def change(admin: "Admin", address: str) -> None:
+    async def change(admin: Admin, address: str) -> None:
         await admin.update_topic(
             topic,
             broker_address=address,
@@ -231,7 +235,7 @@ def update_topic(
             attributes=update.attributes[address],
         )
 
-    async def request(admin: "Admin") -> "tuple[UnreadQueues, ...]":
+    async def request(admin: Admin) -> tuple[UnreadQueues, ...]:
         if broker is None and not update.existing and missing_so_far():
             await placement.place_everywhere(
                 admin,
@@ -279,7 +283,7 @@ def update_topic(
         _report_update(topic, update, changes, dry_run=dry_run)
 
 
-def _report_update(topic: str, update: "TopicUpdate", changes: list[str], *, dry_run: bool) -> None:
+def _report_update(topic: str, update: TopicUpdate, changes: list[str], *, dry_run: bool) -> None:
     if dry_run:
         verb = "Would update topic" if update.existing else "Would create the new topic"
     else:
@@ -293,11 +297,8 @@ def _report_update(topic: str, update: "TopicUpdate", changes: list[str], *, dry
         say(f"This was a dry run. Nothing was changed (messages to delete: {messages:,}).")
 
 
-async def warn_if_missing(admin: "Admin", topic: str) -> None:
+async def warn_if_missing(admin: Admin, topic: str) -> None:
     """Tell the user if a topic does not exist, and name a similar one."""
-    from dledger_py.admin.requests.missing_groups import qualified
-    from dledger_py.client.errors import ClientError, NoRoute
-
     try:
         await admin.topic_route(topic)
     except NoRoute:
@@ -308,11 +309,8 @@ async def warn_if_missing(admin: "Admin", topic: str) -> None:
         pass
 
 
-async def _similar_topic(admin: "Admin", topic: str) -> str | None:
+async def _similar_topic(admin: Admin, topic: str) -> str | None:
     """Return the existing topic whose name is most like this one, if any is close."""
-    from dledger_py.admin.requests.missing_groups import missing_so_far, partial_results
-    from dledger_py.client.errors import ClientError
-
     if missing_so_far():  # The name may be right, and the topic in a missing broker group.
         return None
     try:
@@ -332,12 +330,6 @@ def similar_name(name: str, existing: Iterable[str]) -> str | None:
 
 def _describe(settings: dict[str, Any]) -> list[str]:
     """Describe the given settings as they were understood."""
-    from dledger_py.admin.definitions.units import (
-        describe_attributes,
-        format_retention,
-        parse_retention,
-    )
-
     labels = {"read": "readQueueNums", "write": "writeQueueNums", "perm": "perm", "order": "order"}
     parts = [
         f"{label} = {str(settings[name]).lower()}"
@@ -350,8 +342,6 @@ def _describe(settings: dict[str, Any]) -> list[str]:
 
 
 def _check_rule(rule: str | None, attributes: str) -> None:
-    from dledger_py.admin.definitions.units import parse_retention
-
     if rule is None:
         return
     if "reserve." in attributes:
@@ -362,7 +352,7 @@ def _check_rule(rule: str | None, attributes: str) -> None:
         raise click.BadParameter(str(error), param_hint="--retention") from error
 
 
-def _deletions(update: "TopicUpdate") -> dict[str, Any]:
+def _deletions(update: TopicUpdate) -> dict[str, Any]:
     return {
         "deletedMessages": sum(shortening.messages for shortening in update.shortenings),
         "deletedBytes": sum(shortening.size_bytes for shortening in update.shortenings),
@@ -385,13 +375,11 @@ def delete_topic(
     If the topic remains in another cluster, so that keys move there, the command asks for
     confirmation.
     """
-    from dledger_py.admin.queues import resizing
-    from dledger_py.admin.requests.missing_groups import missing_so_far
 
-    async def preview(admin: "Admin") -> "tuple[KeyMove, ...]":
+    async def preview(admin: Admin) -> tuple[KeyMove, ...]:
         return await resizing.preview_removal(admin, cluster or await admin.only_cluster(), topic)
 
-    async def delete(admin: "Admin") -> tuple[str, ...]:
+    async def delete(admin: Admin) -> tuple[str, ...]:
         if dry_run:
             return await hosts_among(admin, await admin.masters(cluster, None, topic=topic), topic)
         return await admin.delete_topic(topic, cluster=cluster)
@@ -419,7 +407,7 @@ def delete_topic(
         say(f"delete topic [{topic}]{origin} success.")
 
 
-async def hosts_among(admin: "Admin", addresses: Iterable[str], topic: str) -> tuple[str, ...]:
+async def hosts_among(admin: Admin, addresses: Iterable[str], topic: str) -> tuple[str, ...]:
     """Return the addresses of the brokers that have a topic."""
     return tuple([address for address in addresses if await admin.topic_config(address, topic)])
 
@@ -429,13 +417,9 @@ def _addresses(addresses: Any) -> str:
 
 
 async def _unread_after_update(
-    admin: "Admin", topic: str, settings: dict[str, Any]
-) -> "tuple[UnreadQueues, ...]":
+    admin: Admin, topic: str, settings: dict[str, Any]
+) -> tuple[UnreadQueues, ...]:
     """Return the queues that no consumer reads, or () if the update changed no queue count."""
-    from dledger_py.admin import partial_results
-    from dledger_py.admin.consumers.unread_queues import unread_queues
-    from dledger_py.client.errors import ClientError
-
     if settings["read"] is None and settings["write"] is None:
         return ()
     try:
@@ -445,7 +429,7 @@ async def _unread_after_update(
         return ()
 
 
-def warn_about_unread(unread: "tuple[UnreadQueues, ...]") -> None:
+def warn_about_unread(unread: tuple[UnreadQueues, ...]) -> None:
     """Warn about messages that no consumer will receive, and explain how to fix that."""
     for queues in unread:
         location = f"of {queues.topic} on {queues.broker_name}"

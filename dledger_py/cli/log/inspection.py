@@ -14,11 +14,14 @@ from typing import TYPE_CHECKING, Any
 import click
 
 from dledger_py.cli.log.backups import (
+    backup,
     config_option,
     mention_other_groups,
+    restore,
     source_document,
     verify_backup,
 )
+from dledger_py.cli.log.rescue import rescue
 from dledger_py.cli.options.quantities import Integer
 from dledger_py.cli.terminal.exits import DONE, FAILED, UNREACHABLE, fail
 from dledger_py.cli.terminal.output import columns, hint, print_json, print_table, say
@@ -44,7 +47,9 @@ _KINDS = {0: "no-op", 1: "command", 2: "config"}
 _directory = click.argument("directory", metavar="DIR", type=click.Path())
 
 
-@click.group(context_settings={"help_option_names": ["-h", "--help"]})
+@click.group(
+    commands=[backup, restore, rescue], context_settings={"help_option_names": ["-h", "--help"]}
+)
 def log() -> None:
     """Inspect, back up and restore member logs."""
 

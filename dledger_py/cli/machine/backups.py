@@ -188,9 +188,6 @@ def _members(group: "BrokerConfig") -> list[str]:
     return list(group.ledger.peers or [group.node])
 
 
-COMMANDS: Final = (backup, verify, restore)
-
-
 def _group_names(machine: "BrokerConfig", without: Collection[str]) -> list[str]:
     """Return the cluster's groups, including those of `[[groups]]` that omit this machine."""
     names = [group.broker_name for group in machine.groups or machine.by_group()]

@@ -1,11 +1,21 @@
 """The `dledger machine` commands, which add, replace and remove the machines of a cluster."""
 
 from collections.abc import Callable, Sequence
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
 
 import click
 
+from dledger_py.admin import Admin
+from dledger_py.admin.machines import planning
+from dledger_py.admin.machines.execution import HOW_TO_CONTINUE, Execution, PlanStopped
+from dledger_py.admin.machines.layout import Layout, Machine
+from dledger_py.admin.machines.steps import Change, Plan, Step
+from dledger_py.admin.machines.survey import identify, survey
+from dledger_py.admin.requests.missing_groups import NO_LEADER, report_missing
+from dledger_py.admin.wording import listing
 from dledger_py.cli.admin.command_group import BROKER_ADDRESS, common_options, run_admin
+from dledger_py.cli.machine.backups import backup, restore, verify
+from dledger_py.cli.machine.files import files
 from dledger_py.cli.terminal.confirmation import DRY_RUN
 from dledger_py.cli.terminal.exits import fail
 from dledger_py.cli.terminal.output import Field, hint, print_json, print_records, printable, say
@@ -13,23 +23,18 @@ from dledger_py.cli.terminal.progress import progress_reporter
 from dledger_py.values.durations import rounded_duration
 from dledger_py.values.sizes import format_size
 
-if TYPE_CHECKING:
-    from dledger_py.admin import Admin
-    from dledger_py.admin.machines.layout import Layout, Machine
-    from dledger_py.admin.machines.steps import Plan, Step
-
 CLUSTER: Final = click.option(
     "-c", "--clusterName", "cluster", help="Cluster name. Required if there are several clusters."
 )
 
 
-def _state(machine: "Machine") -> str:
+def _state(machine: Machine) -> str:
     if machine.is_down:
         return "down"
     return "partly down" if any(p.failure for p in machine.processes.values()) else "running"
 
 
-def _members_text(layout: "Layout", machine: "Machine") -> str:
+def _members_text(layout: Layout, machine: Machine) -> str:
     problems, texts = layout.problems(machine), []
     for member in machine.members:
         name = member.broker_name
@@ -38,7 +43,7 @@ def _members_text(layout: "Layout", machine: "Machine") -> str:
     return ", ".join(texts)
 
 
-def _fields(layout: "Layout") -> tuple[Field, ...]:
+def _fields(layout: Layout) -> tuple[Field, ...]:
     return (
         Field("machine", "Machine", "node"),
         Field("host", "Host", "host"),
@@ -66,7 +71,7 @@ def _fields(layout: "Layout") -> tuple[Field, ...]:
     )
 
 
-@click.group()
+@click.group(commands=[files, backup, verify, restore])
 def machine() -> None:
     """Add, replace or remove a machine while the cluster is serving clients.
 
@@ -84,9 +89,6 @@ def _change_options(command: Callable[..., None]) -> Callable[..., None]:
 @CLUSTER
 def list_machines(name_servers: str, as_json: bool, cluster: str | None) -> None:
     """Show which members and leaders are on which machine."""
-    from dledger_py.admin.machines.survey import survey
-    from dledger_py.admin.requests.missing_groups import NO_LEADER, report_missing
-
     layout = run_admin(name_servers, lambda admin: survey(admin, cluster))
     print_records(layout.machines, _fields(layout), as_json=as_json)
     for name, group in layout.groups.items():
@@ -143,13 +145,10 @@ def balance(**options: Any) -> None:
 @_change_options
 def cancel(name_servers: str, as_json: bool, cluster: str | None, dry_run: bool) -> None:
     """Abandon the moves in progress, and delete their partial copies. Finished moves remain."""
-    from dledger_py.admin.machines.planning import plan_cancellation
-    from dledger_py.admin.machines.survey import survey
-    from dledger_py.admin.requests.missing_groups import NO_LEADER, report_missing
-
     layout = run_admin(name_servers, lambda admin: survey(admin, cluster))
     report_missing(dict.fromkeys(layout.leaderless, NO_LEADER))
-    _perform(name_servers, layout, plan_cancellation(layout), as_json=as_json, dry_run=dry_run)
+    plan = planning.plan_cancellation(layout)
+    _perform(name_servers, layout, plan, as_json=as_json, dry_run=dry_run)
 
 
 def _change(
@@ -162,12 +161,8 @@ def _change(
     old: str | None = None,
     site: str | None = None,
 ) -> None:
-    from dledger_py.admin.machines.planning import plan
-    from dledger_py.admin.machines.steps import Change
-    from dledger_py.admin.machines.survey import identify, survey
-    from dledger_py.admin.wording import listing
 
-    async def prepare(admin: "Admin") -> "tuple[Layout, Change]":
+    async def prepare(admin: Admin) -> tuple[Layout, Change]:
         processes = [await identify(admin, address) for address in new]
         joining = frozenset(process.node for process in processes)
         leaving = frozenset([old] if old else [])
@@ -178,7 +173,7 @@ def _change(
         return await survey(admin, cluster, processes), change
 
     layout, change = run_admin(name_servers, prepare)
-    _perform(name_servers, layout, plan(layout, change), as_json=as_json, dry_run=dry_run)
+    _perform(name_servers, layout, planning.plan(layout, change), as_json=as_json, dry_run=dry_run)
     if dry_run or not change.leaving:
         return
     (node,) = change.leaving
@@ -193,11 +188,10 @@ def _change(
 
 
 def _perform(
-    name_servers: str, layout: "Layout", plan: "Plan", *, as_json: bool, dry_run: bool
+    name_servers: str, layout: Layout, plan: Plan, *, as_json: bool, dry_run: bool
 ) -> None:
-    from dledger_py.admin.machines.execution import HOW_TO_CONTINUE, Execution, PlanStopped
 
-    def show(step: "Step") -> None:
+    def show(step: Step) -> None:
         if not as_json:
             say(printable(str(step)))
 

@@ -5,7 +5,9 @@ from pathlib import Path
 from typing import TYPE_CHECKING
 
 import click
+import trio
 
+from dledger_py.admin.machines.survey import survey
 from dledger_py.cli.options.broker_settings import (
     broker_admin,
     load_broker_config,
@@ -13,6 +15,7 @@ from dledger_py.cli.options.broker_settings import (
 )
 from dledger_py.cli.terminal.exits import USAGE, fail
 from dledger_py.cli.terminal.output import hint, say
+from dledger_py.client.errors import ClientError
 
 if TYPE_CHECKING:
     from dledger_py.broker.settings.config import BrokerConfig
@@ -94,11 +97,7 @@ def _current_hosts(config: "BrokerConfig", added: dict[str, str]) -> dict[str, s
 
     **Raises** ValueError if they are not known.
     """
-    import trio
-
-    from dledger_py.admin.machines.survey import survey
     from dledger_py.broker.settings.machine_files import member_hosts
-    from dledger_py.client.errors import ClientError
 
     try:
         admin = broker_admin(config.namesrv, config.access.key_file, config.tls)

@@ -4,11 +4,15 @@ import shlex
 from collections.abc import Awaitable, Callable, Mapping
 from functools import wraps
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, Final, Literal, TypeVar
+from typing import Any, Final, Literal, TypeVar
 
 import click
-from attrs import define, evolve, field, frozen
+import trio
+from attrs import asdict, define, evolve, field, frozen
 
+from dledger_py.access.cluster_keys import ClusterKeys
+from dledger_py.admin.access import plain_acl
+from dledger_py.admin.wording import listing
 from dledger_py.cli.admin.command_group import run_admin
 from dledger_py.cli.migrate.command_group import migrate
 from dledger_py.cli.options.connection import name_servers_option, security_options
@@ -16,12 +20,13 @@ from dledger_py.cli.options.durations import Duration
 from dledger_py.cli.terminal.exits import DONE, FAILED
 from dledger_py.cli.terminal.output import hint, print_json, printable, program, say
 from dledger_py.cli.terminal.remainders import print_remainders
+from dledger_py.client.errors import ResponseError
+from dledger_py.migration.errors import MigrationRefused, has_java_names, without_java_names
+from dledger_py.migration.live import steps
+from dledger_py.migration.live.cluster_view import Migration, UserOptions
+from dledger_py.migration.live.ordered_topics import Ordering
+from dledger_py.migration.live.status import Phase, Status, read_status
 from dledger_py.values.durations import format_duration
-
-if TYPE_CHECKING:
-    from dledger_py.migration.live.cluster_view import Migration, UserOptions
-    from dledger_py.migration.live.ordered_topics import Ordering
-    from dledger_py.migration.live.status import Status
 
 T = TypeVar("T")
 
@@ -118,11 +123,7 @@ class _Arguments:
     accepted_users: tuple[str, ...]
     as_json: bool
 
-    def run(self, step: "Callable[[Migration], Awaitable[T]]") -> T:
-        from dledger_py.client.errors import ResponseError
-        from dledger_py.migration.errors import MigrationRefused, has_java_names, without_java_names
-        from dledger_py.migration.live.cluster_view import Migration
-
+    def run(self, step: Callable[[Migration], Awaitable[T]]) -> T:
         users = self._user_options()
         try:
             return run_admin(
@@ -148,11 +149,7 @@ class _Arguments:
                 "clients, pass the keys of one of its administrators with --credentials-file"
             ) from error
 
-    def _user_options(self) -> "UserOptions":
-        from dledger_py.access.cluster_keys import ClusterKeys
-        from dledger_py.admin.access import plain_acl
-        from dledger_py.migration.live.cluster_view import UserOptions
-
+    def _user_options(self) -> UserOptions:
         try:
             keys = ClusterKeys.read(self.key_file) if self.key_file else None
         except ValueError as error:
@@ -216,7 +213,7 @@ class _Output:
             _report(sentence)
 
     def finish(
-        self, command: str, ordered: "Mapping[str, Ordering]", *, must_pause: bool = False
+        self, command: str, ordered: Mapping[str, Ordering], *, must_pause: bool = False
     ) -> None:
         """Show the ordered topics that have yet to move, and the next command."""
         if self.as_json:
@@ -268,8 +265,6 @@ def live() -> None:
 @_shared_options
 def prepare(arguments: _Arguments) -> None:
     """Copy the definitions to the new group. Producers are not affected."""
-    from dledger_py.migration.live import steps
-
     with _Output(arguments.as_json) as output:
         ordered = arguments.run(lambda migration: steps.prepare(migration, output.report))
     output.finish(arguments.command("switch"), ordered)
@@ -283,8 +278,6 @@ def switch(arguments: _Arguments, is_paused: bool) -> None:
 
     Ordered topics are moved only with --producers-paused.
     """
-    from dledger_py.migration.live import steps
-
     with _Output(arguments.as_json) as output:
         left = arguments.run(
             lambda migration: steps.switch(migration, output.report, is_paused=is_paused)
@@ -305,8 +298,6 @@ def undo(arguments: _Arguments, step: str, is_paused: bool) -> None:
     `undo switch` directs the producers back to the old group. `undo prepare` hides the queues of
     the new group from consumers, once they are drained.
     """
-    from dledger_py.migration.live import steps
-
     left: Mapping[str, Ordering] = {}
     with _Output(arguments.as_json) as output:
         if step == "prepare":
@@ -338,11 +329,8 @@ def status(arguments: _Arguments, wait_s: float) -> None:
     The exit code is 0 only if the old group can be stopped. To confirm this, the command watches
     the group for the --settle time. It changes nothing.
     """
-    import trio
 
-    from dledger_py.migration.live.status import Phase, read_status
-
-    async def poll(migration: "Migration") -> "Status":
+    async def poll(migration: Migration) -> Status:
         deadline = trio.current_time() + wait_s
         while True:
             progress = await read_status(migration)
@@ -372,9 +360,7 @@ def _report(sentence: str) -> None:
     say(printable(sentence))
 
 
-def _show(arguments: _Arguments, progress: "Status") -> None:
-    from dledger_py.admin.wording import listing
-
+def _show(arguments: _Arguments, progress: Status) -> None:
     say(f"Do not stop {arguments.source} yet (phase: {progress.phase}).", style="yellow")
     if progress.unprepared:
         _report(f"{arguments.target} lacks these definitions: {listing(progress.unprepared)}.")
@@ -384,9 +370,7 @@ def _show(arguments: _Arguments, progress: "Status") -> None:
         print_remainders(progress.remainders)
 
 
-def _as_json(progress: "Status") -> dict[str, object]:
-    from attrs import asdict
-
+def _as_json(progress: Status) -> dict[str, object]:
     return {
         "phase": progress.phase,
         "unprepared": progress.unprepared,

@@ -1,19 +1,19 @@
 """Reads a broker's configuration file for the commands that run on its machine."""
 
 import os
+import ssl
 from collections.abc import Sequence
 from pathlib import Path
 from typing import TYPE_CHECKING, Final
 
 import click
 
+from dledger_py.admin import Admin
 from dledger_py.cli.options.connection import security_options
 from dledger_py.cli.terminal.exits import USAGE, fail
+from dledger_py.runtime.settings import SettingsError, load
 
 if TYPE_CHECKING:
-    import ssl
-
-    from dledger_py.admin import Admin
     from dledger_py.broker.settings.config import BrokerConfig
     from dledger_py.runtime.client_tls import TlsSettings
 
@@ -29,7 +29,6 @@ machine_config_option: Final = click.option(
 def load_broker_config(file: Path) -> "BrokerConfig":
     """Return the settings from the file and the environment, or exit if they are invalid."""
     from dledger_py.broker.settings.config import BrokerConfig
-    from dledger_py.runtime.settings import SettingsError, load
 
     try:
         return load(BrokerConfig, file, os.environ)
@@ -37,13 +36,11 @@ def load_broker_config(file: Path) -> "BrokerConfig":
         fail(str(error), USAGE)
 
 
-def broker_admin(name_servers: Sequence[str], key_file: str, settings: "TlsSettings") -> "Admin":
+def broker_admin(name_servers: Sequence[str], key_file: str, settings: "TlsSettings") -> Admin:
     """Return an `Admin` that connects with a broker's cluster key and certificates.
 
     Command-line options take precedence. **Raises** ValueError if the settings are invalid.
     """
-    from dledger_py.admin import Admin
-
     options = security_options()
     tls = options["tls"] or _tls_context(settings)
     if key_file and not options["credentials_file"]:
@@ -51,13 +48,11 @@ def broker_admin(name_servers: Sequence[str], key_file: str, settings: "TlsSetti
     return Admin(name_servers, credentials_file=options["credentials_file"], tls=tls)
 
 
-def _tls_context(settings: "TlsSettings") -> "ssl.SSLContext | None":
+def _tls_context(settings: "TlsSettings") -> ssl.SSLContext | None:
     """Return a TLS context for these settings, or None if they do not require TLS.
 
     **Raises** ValueError if the TLS files are invalid.
     """
-    import ssl
-
     from dledger_py.runtime.client_tls import make_context
     from dledger_py.runtime.tls import TlsFiles
 

@@ -1,4 +1,7 @@
-"""Selects the cluster that a command connects to, from `-n`, the environment or `dledger use`."""
+"""Selects the cluster that a command connects to, from `-n`, the environment or `dledger use`.
+
+`dledger worker` loads this module, so Trio and the client are imported only where they are needed.
+"""
 
 import os
 from collections.abc import Awaitable, Callable

@@ -1,11 +1,10 @@
 """The type of the options that name a job."""
 
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import click
 
-if TYPE_CHECKING:
-    from dledger_py.remoting.commands.job_ids import JobId
+from dledger_py.remoting.commands.job_ids import JobId, JobPlace
 
 
 class JobIdType(click.ParamType):  # type: ignore[type-arg]  # generic only from click 8.3
@@ -18,9 +17,7 @@ class JobIdType(click.ParamType):  # type: ignore[type-arg]  # generic only from
 
     def convert(
         self, value: Any, param: click.Parameter | None, ctx: click.Context | None
-    ) -> "JobId":
-        from dledger_py.remoting.commands.job_ids import JobId, JobPlace
-
+    ) -> JobId:
         try:
             job_id = JobId.parse(str(value).strip())
         except ValueError as error:

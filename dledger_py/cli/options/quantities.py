@@ -1,4 +1,4 @@
-"""The types of options that are counts, sizes, rates or attributes.
+"""The types of options that are counts, sizes or rates.
 
 See also: `durations` and `timestamps` have the types of the other values.
 """
@@ -30,17 +30,3 @@ class Integer(click.IntRange):
     def _describe_range(self) -> str:
         # Without any limit, click's help would show "x<=None".
         return "" if self.min is None and self.max is None else super()._describe_range()
-
-
-class Attributes(click.ParamType):  # type: ignore[type-arg]  # generic only from click 8.3
-    """Attribute changes, as `+key=value,-key`. The command receives numbers without units."""
-
-    name = "text"
-
-    def convert(self, value: Any, param: click.Parameter | None, ctx: click.Context | None) -> str:
-        from dledger_py.admin.definitions.units import plain_attribute_changes
-
-        try:
-            return plain_attribute_changes(value)
-        except ValueError as error:
-            self.fail(str(error), param, ctx)

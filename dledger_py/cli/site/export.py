@@ -6,16 +6,16 @@ from typing import TYPE_CHECKING
 
 import click
 
+from dledger_py.admin import Admin
+from dledger_py.admin.sites.resend_plan import ALREADY_STORED, TopicSummary
 from dledger_py.cli.admin.command_group import common_options, run_admin
 from dledger_py.cli.options.connection import key_file_option
-from dledger_py.cli.site.switching import BROKER_GROUP
+from dledger_py.cli.site.switching import BROKER_GROUP, site
 from dledger_py.cli.terminal.exits import fail
 from dledger_py.cli.terminal.output import Field, as_document, hint, print_json, print_records, say
 from dledger_py.cli.terminal.progress import progress_reporter
 
 if TYPE_CHECKING:
-    from dledger_py.admin import Admin
-    from dledger_py.admin.sites.resend_plan import TopicSummary
     from dledger_py.admin.sites.site_export import GroupExport
     from dledger_py.admin.sites.site_resend import Resender
 
@@ -41,7 +41,7 @@ RESENT = (
 )
 
 
-@click.command("export")
+@site.command("export")
 @common_options
 @key_file_option
 @BROKER_GROUP
@@ -57,7 +57,7 @@ def export_messages(
     """
     from dledger_py.admin.sites.site_export import export_site
 
-    async def export(admin: "Admin") -> "list[GroupExport]":
+    async def export(admin: Admin) -> "list[GroupExport]":
         groups = await admin.site_status(broker_name=broker_name)
         with progress_reporter(as_json=as_json) as progress:
             return await export_site(admin, groups, name, path, progress)
@@ -73,7 +73,7 @@ def export_messages(
         fail(f"{path} is incomplete, but the messages in it can be sent")
 
 
-@click.command("resend")
+@site.command("resend")
 @common_options
 @click.argument("path", metavar="FILE", type=click.Path(exists=True, path_type=Path))
 @click.option(
@@ -133,15 +133,13 @@ def resend_messages(
         fail(f"some messages of {', '.join(unchecked)} could not be checked; run the command again")
 
 
-def _print_summary(topics: "list[TopicSummary]", *, as_json: bool) -> None:
+def _print_summary(topics: list[TopicSummary], *, as_json: bool) -> None:
     if not as_json:
         print_records(topics, RESENT, as_json=False)
         sys.stdout.flush()
 
 
 def _report(resender: "Resender", *, as_json: bool) -> None:
-    from dledger_py.admin.sites.resend_plan import ALREADY_STORED
-
     sent, line, topics = resender.sent, resender.next_line, resender.topics or ()
     if as_json:
         print_json(

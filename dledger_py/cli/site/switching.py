@@ -1,11 +1,14 @@
 """The `dledger site` commands, which show, switch and promote a standby site."""
 
 from collections.abc import Awaitable, Callable, Iterator
-from typing import TYPE_CHECKING
 
 import click
 from attrs import frozen
 
+from dledger_py.admin import Admin, GroupSites, Promotion, StandbyLag
+from dledger_py.admin.requests.missing_groups import NOT_RESPONDING, report_missing
+from dledger_py.admin.requests.requester import map_concurrently
+from dledger_py.admin.sites.sites import describe_loss
 from dledger_py.cli.admin.command_group import common_options, run_admin
 from dledger_py.cli.options.connection import key_file_option
 from dledger_py.cli.terminal.exits import DONE, FAILED, describe
@@ -18,9 +21,8 @@ from dledger_py.cli.terminal.output import (
     printable,
     say,
 )
-
-if TYPE_CHECKING:
-    from dledger_py.admin import Admin, GroupSites, Promotion, StandbyLag
+from dledger_py.client.errors import ClientError
+from dledger_py.terms import epoch_of
 
 BROKER_GROUP = click.option(
     "-b", "--brokerName", "broker_name", help="Apply only to this broker group."
@@ -34,7 +36,7 @@ class _Row:
     node: str
     address: str
     state: str
-    lag: "StandbyLag | None"
+    lag: StandbyLag | None
     reason: str | None
     is_outdated: bool
 
@@ -91,8 +93,6 @@ def status(name_servers: str, as_json: bool, broker_name: str | None) -> None:
 
     The exit code is 1 if the old site still serves clients after a promotion (a split brain).
     """
-    from dledger_py.admin.requests.missing_groups import NOT_RESPONDING, report_missing
-
     groups = run_admin(name_servers, lambda admin: admin.site_status(broker_name=broker_name))
     print_records([row for group in groups for row in _rows(group)], MEMBER, as_json=as_json)
     for group in groups:
@@ -121,7 +121,7 @@ def switch(name_servers: str, as_json: bool, broker_name: str | None, name: str)
     Both sites must be running. The other site becomes the standby.
     """
 
-    async def change(admin: "Admin", group: "GroupSites") -> _Outcome:
+    async def change(admin: Admin, group: GroupSites) -> _Outcome:
         leader = (await admin.switch_site(group, name)).node
         text = f"{name} is active, and {leader} is the leader"
         warnings = tuple(group.warnings_about(name))
@@ -159,7 +159,7 @@ def promote(
             "loss, and --accept-data-loss to proceed"
         )
 
-    async def change(admin: "Admin", group: "GroupSites") -> _Outcome:
+    async def change(admin: Admin, group: GroupSites) -> _Outcome:
         chosen = await admin.promote_site(group, name, accept_data_loss=not dry_run)
         return _promotion_outcome(group, chosen, dry_run=dry_run)
 
@@ -187,7 +187,7 @@ def rejoin(
             "export', and then add --accept-data-loss"
         )
 
-    async def change(admin: "Admin", group: "GroupSites") -> _Outcome:
+    async def change(admin: Admin, group: GroupSites) -> _Outcome:
         nodes = await admin.rejoin_site(group, name)
         down = [m.node for m in group.members if m.site == name and m.node not in group.statuses]
         others = [node for node in nodes if node in group.non_members]
@@ -209,10 +209,7 @@ def rejoin(
     _change_groups(name_servers, broker_name, change, as_json=as_json)
 
 
-def _promotion_outcome(group: "GroupSites", chosen: "Promotion", *, dry_run: bool) -> _Outcome:
-    from dledger_py.admin.sites.sites import describe_loss
-    from dledger_py.terms import epoch_of
-
+def _promotion_outcome(group: GroupSites, chosen: Promotion, *, dry_run: bool) -> _Outcome:
     verb, is_needed = "would be" if dry_run else "was", chosen.state != "active"
     text = f"{chosen.site} is already active"
     document: dict[str, object] = {
@@ -250,17 +247,15 @@ def _change_groups(
     as_json: bool,
 ) -> None:
     """Change all broker groups concurrently, so that one group's failure delays no other."""
-    from dledger_py.admin.requests.requester import map_concurrently
-    from dledger_py.client.errors import ClientError
 
-    async def change_one(admin: "Admin", group: "GroupSites") -> tuple[str, _Outcome]:
+    async def change_one(admin: Admin, group: GroupSites) -> tuple[str, _Outcome]:
         try:
             return group.broker_name, await change(admin, group)
         except ClientError as error:
             code, message = describe(error) or (FAILED, str(error))
             return group.broker_name, _Outcome(message, {"error": message}, code)
 
-    async def change_all(admin: "Admin") -> dict[str, _Outcome]:
+    async def change_all(admin: Admin) -> dict[str, _Outcome]:
         groups = await admin.site_status(broker_name=broker_name)
         return dict(await map_concurrently(groups, lambda group: change_one(admin, group)))
 
@@ -276,7 +271,7 @@ def _change_groups(
     click.get_current_context().exit(max(outcome.exit_code for outcome in outcomes.values()))
 
 
-def _rows(group: "GroupSites") -> list[_Row]:
+def _rows(group: GroupSites) -> list[_Row]:
     rows = []
     for member in group.members:
         state, lag = "down", None
@@ -300,7 +295,7 @@ def _rows(group: "GroupSites") -> list[_Row]:
     return rows
 
 
-def _explanations(group: "GroupSites") -> Iterator[str]:
+def _explanations(group: GroupSites) -> Iterator[str]:
     for member in group.members:
         if reason := group.failure_of(member.node):
             yield f"{member.node} is down: {reason}"
@@ -313,9 +308,7 @@ def _explanations(group: "GroupSites") -> Iterator[str]:
         yield _summary(group)
 
 
-def _summary(group: "GroupSites") -> str:
-    from dledger_py.admin.sites.sites import describe_loss
-
+def _summary(group: GroupSites) -> str:
     states = {reported.state for reported in group.statuses.values()}
     if group.leader is None and (
         states & {"fenced", "switching"} or states >= {"superseded", "standby"}

@@ -2,16 +2,14 @@
 
 import sys
 from collections.abc import Sequence
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 import click
 
+from dledger_py.admin.queues.key_moves import KeyMove
+from dledger_py.admin.retention import Shortening
 from dledger_py.cli.terminal.exits import fail
 from dledger_py.cli.terminal.output import hint
-
-if TYPE_CHECKING:
-    from dledger_py.admin.queues.key_moves import KeyMove
-    from dledger_py.admin.retention import Shortening
 
 FORCE: Final = click.option(
     "--force",
@@ -24,7 +22,7 @@ DRY_RUN: Final = click.option(
 
 
 def confirm_changes(
-    *, shortenings: "Sequence[Shortening]" = (), moves: "Sequence[KeyMove]" = (), ask: bool
+    *, shortenings: Sequence[Shortening] = (), moves: Sequence[KeyMove] = (), ask: bool
 ) -> None:
     """Show the consequences of a change. With *ask*, exit unless the operator accepts them.
 

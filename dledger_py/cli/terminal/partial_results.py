@@ -4,8 +4,11 @@ from collections.abc import Callable
 from functools import wraps
 from typing import Any
 
+from dledger_py.admin import GroupsMissing, UnknownName
+from dledger_py.admin.requests import missing_groups
 from dledger_py.cli.terminal.exits import UNREACHABLE, fail
 from dledger_py.cli.terminal.output import hint
+from dledger_py.client.errors import NoRoute
 
 
 def naming_missing_groups(command: Callable[..., None]) -> Callable[..., None]:
@@ -13,10 +16,6 @@ def naming_missing_groups(command: Callable[..., None]) -> Callable[..., None]:
 
     @wraps(command)
     def run(*arguments: Any, **options: Any) -> None:
-        from dledger_py.admin import GroupsMissing, UnknownName
-        from dledger_py.admin.requests import missing_groups
-        from dledger_py.client.errors import NoRoute
-
         with missing_groups.partial_results() as missing:
             try:
                 command(*arguments, **options)
@@ -39,6 +38,4 @@ def naming_missing_groups(command: Callable[..., None]) -> Callable[..., None]:
 
 def not_found(text: str) -> Exception:
     """Return the error for something that no broker group has."""
-    from dledger_py.admin import UnknownName
-
     return UnknownName(text)

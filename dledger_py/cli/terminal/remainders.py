@@ -2,22 +2,20 @@
 
 from collections.abc import Sequence
 from datetime import datetime
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
+from dledger_py.admin.broker_groups.backlog import Remainder
 from dledger_py.cli.terminal.output import columns, print_table
-
-if TYPE_CHECKING:
-    from dledger_py.admin.broker_groups.backlog import Remainder
 
 TIME_S_MAX: Final = 250_000_000_000  # `datetime` ends with the year 9999, but a rule need not.
 
 
-def print_remainders(remainders: "Sequence[Remainder]") -> None:
+def print_remainders(remainders: Sequence[Remainder]) -> None:
     header = columns("Left", "Topic", "Consumer group", ">Count", "Notes")
     print_table(header, [_row(remainder) for remainder in remainders])
 
 
-def _row(remainder: "Remainder") -> tuple[object, ...]:
+def _row(remainder: Remainder) -> tuple[object, ...]:
     notes = [remainder.detail]
     for verb, time_ms in (("is due", remainder.last_due_ms), ("expires", remainder.last_expiry_ms)):
         if time_ms is not None:

@@ -13,8 +13,8 @@ from dledger_py.access.cluster_keys import ClusterKeys
 from dledger_py.admin import Admin, UnknownName, groups
 from dledger_py.admin.definitions import definitions
 from dledger_py.admin.definitions.definition_files import DefinitionsError, from_text
-from dledger_py.cli.commands import admin as admin_command
 from dledger_py.cli.definitions import import_definitions
+from dledger_py.cli.main import cli
 from dledger_py.client import AccessDenied, QuotaExceeded, ResponseError, connect
 from dledger_py.client.credentials import Credentials
 from dledger_py.embedded import Options, open_cluster
@@ -31,7 +31,9 @@ PATIENCE_S = 60
 
 async def run(address, line, exit_code=0):
     words = ["quota", *line.split(), "-n", address]
-    result = await trio.to_thread.run_sync(partial(CliRunner().invoke, admin_command, words))
+    result = await trio.to_thread.run_sync(
+        partial(CliRunner().invoke, cli.commands["admin"], words)
+    )
     assert exit_code == result.exit_code, (result.output, result.exception)
     return " ".join(f"{result.output} {result.exception or ''}".split())
 
