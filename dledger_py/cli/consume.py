@@ -15,6 +15,7 @@ from dledger_py.admin.requests.missing_groups import describe_missing, missing_s
 from dledger_py.cli.admin.command_group import report_missing_hosts
 from dledger_py.cli.admin.messages import body_bytes, message_as_json
 from dledger_py.cli.options.connection import name_servers_option, security_options
+from dledger_py.cli.options.declarations import JSON_LINES
 from dledger_py.cli.options.quantities import Integer
 from dledger_py.cli.options.timestamps import TIMESTAMP
 from dledger_py.cli.terminal.output import hint, printable
@@ -59,7 +60,7 @@ from dledger_py.client.subscriptions import Selection
     is_flag=True,
     help="Also print the queue, offset, tag and keys of each message.",
 )
-@click.option("--json", "as_json", is_flag=True, help="Print one JSON object per line.")
+@JSON_LINES
 @naming_missing_groups
 def consume(
     name_servers: str,

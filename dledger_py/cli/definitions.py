@@ -14,7 +14,7 @@ from dledger_py.admin.definitions.attribute_values import format_attribute
 from dledger_py.admin.definitions.definitions import Change, Plan
 from dledger_py.admin.queues import resizing
 from dledger_py.admin.retention import Shortening
-from dledger_py.cli.admin.command_group import common_options, run_admin
+from dledger_py.cli.admin.command_group import CLUSTER, common_options, run_admin
 from dledger_py.cli.terminal.confirmation import FORCE, confirm_changes
 from dledger_py.cli.terminal.exits import UNREACHABLE, fail
 from dledger_py.cli.terminal.output import columns, hint, print_json, print_table, say
@@ -34,14 +34,10 @@ NAMES_MAX: Final = 5
 OTHER_FORMATS: Final = (".toml", ".yaml", ".yml", ".xml", ".csv", ".ini", ".properties")
 """The file name extensions from which a user would expect a format other than JSON."""
 
-_cluster = click.option(
-    "-c", "--clusterName", "cluster", help="Cluster name. Required if there are several clusters."
-)
-
 
 @click.command("export")
 @common_options
-@_cluster
+@CLUSTER
 @click.argument(
     "file", type=click.Path(dir_okay=False, allow_dash=True, path_type=Path), required=False
 )
@@ -75,7 +71,7 @@ def export_definitions(
 
 @click.command("import")
 @common_options
-@_cluster
+@CLUSTER
 @click.option(
     "--dry-run",
     is_flag=True,

@@ -16,6 +16,7 @@ from dledger_py.admin.health.machine_health import survey_processes
 from dledger_py.cli.admin.command_group import common_options
 from dledger_py.cli.options.broker_settings import broker_admin
 from dledger_py.cli.options.connection import security_options
+from dledger_py.cli.options.declarations import usage_errors
 from dledger_py.cli.options.durations import Duration
 from dledger_py.cli.terminal.exits import DONE, FAILED
 from dledger_py.cli.terminal.output import print_json, printable, say
@@ -87,14 +88,12 @@ def health(
     """
     if serving and site is not None:
         raise click.UsageError("use either --serving or --voters-at")
-    try:
+    with usage_errors():
         if broker_config is None:
             admin, processes = Admin(name_servers, **security_options()), []
         else:
             settings = _broker_settings(broker_config)
             admin, processes = _connect_as_broker(settings, name_servers), _processes(settings)
-    except ValueError as error:
-        raise click.UsageError(str(error)) from error
 
     def is_acceptable(report: Health) -> bool:
         if site is not None:

@@ -12,6 +12,7 @@ import click
 import trio
 
 from dledger_py.cli.options.connection import name_servers_option, run_client
+from dledger_py.cli.options.declarations import JSON, usage_errors
 from dledger_py.cli.options.durations import Duration
 from dledger_py.cli.options.quantities import Integer
 from dledger_py.cli.terminal.output import hint, print_json, say
@@ -73,7 +74,7 @@ READ_BYTES: Final = 64 << 10
 @click.option(
     "--lines", is_flag=True, help="Send each line of standard input as a separate message."
 )
-@click.option("--json", "as_json", is_flag=True, help="Print the result as JSON.")
+@JSON
 def send(
     name_servers: str,
     topic: str,
@@ -155,10 +156,8 @@ def send(
 
 def run_sender(name_servers: str, send: Callable[[Client], Awaitable[T]]) -> T:
     """Call `run_client`, and report an invalid message as a usage error."""
-    try:
+    with usage_errors():
         return run_client(name_servers, send)
-    except ValueError as error:
-        raise click.UsageError(str(error)) from error
 
 
 async def input_lines() -> AsyncIterator[bytes]:

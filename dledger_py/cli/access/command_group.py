@@ -10,7 +10,9 @@ import trio
 from attrs import frozen
 
 from dledger_py.admin import Admin
-from dledger_py.cli.options.connection import name_servers_option, security_options
+from dledger_py.cli.admin.command_group import new_admin
+from dledger_py.cli.options.connection import name_servers_option
+from dledger_py.cli.options.declarations import usage_errors
 from dledger_py.cli.terminal.output import (
     Field,
     as_document,
@@ -24,8 +26,6 @@ from dledger_py.cli.terminal.partial_results import naming_missing_groups
 T = TypeVar("T")
 
 FILE = click.Path(dir_okay=False, path_type=Path)
-
-json_option = click.option("--json", "as_json", is_flag=True, help="Print the result as JSON.")
 
 
 @click.group(context_settings={"help_option_names": ["-h", "--help"]})
@@ -66,18 +66,10 @@ def with_target(command: Callable[..., None]) -> Callable[..., None]:
     @naming_missing_groups
     @wraps(command)
     def run(name_servers: str, cluster: str | None, key_file: Path | None, **options: Any) -> None:
-        security = security_options()
-        try:
-            if key_file is None:
-                admin = Admin(name_servers, **security)
-            else:
-                admin = Admin.with_cluster_key(name_servers, key_file, tls=security["tls"])
-            command(
-                AccessTarget(admin=admin, cluster=cluster, has_cluster_key=bool(key_file)),
-                **options,
-            )
-        except ValueError as error:
-            raise click.UsageError(str(error)) from error
+        admin = new_admin(name_servers, key_file)
+        target = AccessTarget(admin=admin, cluster=cluster, has_cluster_key=bool(key_file))
+        with usage_errors():
+            command(target, **options)
 
     return run
 

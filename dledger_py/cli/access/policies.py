@@ -14,11 +14,11 @@ from dledger_py.cli.access.command_group import (
     FILE,
     AccessTarget,
     access,
-    json_option,
     print_with_missing_groups,
     report_change,
     with_target,
 )
+from dledger_py.cli.options.declarations import JSON, combined
 from dledger_py.cli.terminal.exits import UNCERTAIN, fail
 from dledger_py.cli.terminal.output import (
     Field,
@@ -61,16 +61,13 @@ _sources = click.option(
     metavar="A,B",
     help="Apply only to requests from these addresses, such as 10.0.0.0/24.",
 )
+_entry_options = combined(
+    with_target, click.argument("user"), _resources, _actions, _sources, _default, JSON
+)
 
 
 @access.command()
-@with_target
-@click.argument("user")
-@_resources
-@_actions
-@_sources
-@_default
-@json_option
+@_entry_options
 def allow(target: AccessTarget, **options: Any) -> None:
     """Allow USER to perform actions on resources.
 
@@ -84,13 +81,7 @@ def allow(target: AccessTarget, **options: Any) -> None:
 
 
 @access.command()
-@with_target
-@click.argument("user")
-@_resources
-@_actions
-@_sources
-@_default
-@json_option
+@_entry_options
 def deny(target: AccessTarget, **options: Any) -> None:
     """Deny USER permission to perform actions on resources.
 
@@ -105,7 +96,7 @@ def deny(target: AccessTarget, **options: Any) -> None:
 @click.argument("user")
 @_resources
 @_default
-@json_option
+@JSON
 def revoke(
     target: AccessTarget, user: str, resources: Sequence[str], default: bool, as_json: bool
 ) -> None:
@@ -127,7 +118,7 @@ def revoke(
 @access.command()
 @with_target
 @click.argument("user", required=False)
-@json_option
+@JSON
 def policies(target: AccessTarget, user: str | None, as_json: bool) -> None:
     """List the policy entries of USER, or of all users."""
     if user is not None and all(
@@ -152,7 +143,7 @@ def policies(target: AccessTarget, user: str | None, as_json: bool) -> None:
     is_flag=True,
     help="Overwrite the secret, type and entries of existing users with those in the file.",
 )
-@json_option
+@JSON
 def import_accounts(
     target: AccessTarget, file: Path, dry_run: bool, replace: bool, as_json: bool
 ) -> None:

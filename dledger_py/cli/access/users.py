@@ -23,11 +23,11 @@ from dledger_py.cli.access.command_group import (
     FILE,
     AccessTarget,
     access,
-    json_option,
     print_with_missing_groups,
     report_change,
     with_target,
 )
+from dledger_py.cli.options.declarations import JSON
 from dledger_py.cli.terminal.exits import fail
 from dledger_py.cli.terminal.output import Field, hint, print_json, say
 from dledger_py.cli.terminal.partial_results import not_found
@@ -52,7 +52,7 @@ USER_FIELDS: Final = (
 
 @access.command()
 @click.argument("file", type=FILE)
-@json_option
+@JSON
 def keygen(file: Path, as_json: bool) -> None:
     """Write a new cluster key to FILE, which must not exist."""
     ClusterKeys.create(file)
@@ -74,7 +74,7 @@ def keygen(file: Path, as_json: bool) -> None:
 @click.option(
     "--replace", is_flag=True, help="If NAME already exists, give it a new secret and enable it."
 )
-@json_option
+@JSON
 def init(
     target: AccessTarget,
     name: str,
@@ -112,7 +112,7 @@ def init(
     help="If NAME already exists, replace its secret, and create the user in any broker groups "
     "where it is missing.",
 )
-@json_option
+@JSON
 def add_user(
     target: AccessTarget,
     name: str,
@@ -147,7 +147,7 @@ def add_user(
 )
 @_stdin
 @_save
-@json_option
+@JSON
 def update_user(
     target: AccessTarget,
     name: str,
@@ -177,7 +177,7 @@ def update_user(
 @access.command("delete-user")
 @with_target
 @click.argument("name")
-@json_option
+@JSON
 def delete_user(target: AccessTarget, name: str, as_json: bool) -> None:
     """Delete a user and its policies."""
     groups = target.run(target.admin.delete_user, name)
@@ -191,7 +191,7 @@ def delete_user(target: AccessTarget, name: str, as_json: bool) -> None:
 
 @access.command()
 @with_target
-@json_option
+@JSON
 def users(target: AccessTarget, as_json: bool) -> None:
     """List the users."""
     print_with_missing_groups(target.run(target.admin.users), USER_FIELDS, as_json=as_json)

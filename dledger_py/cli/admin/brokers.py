@@ -18,6 +18,7 @@ from dledger_py.cli.admin.command_group import (
     target_options,
 )
 from dledger_py.cli.admin.topics import hosts_among
+from dledger_py.cli.options.declarations import usage_errors
 from dledger_py.cli.terminal.confirmation import DRY_RUN, FORCE, confirm_changes
 from dledger_py.cli.terminal.exits import fail
 from dledger_py.cli.terminal.output import columns, hint, print_json, print_table, say
@@ -96,10 +97,8 @@ def _plain_setting(key: str, value: str) -> tuple[str, str]:
     quantity = ROCKETMQ_SETTINGS.get(key.strip())
     if quantity is None or not value.strip():
         return value, value.strip() or "the value from the configuration file"
-    try:
+    with usage_errors("--value"):
         number = quantity.parse(value)
-    except ValueError as error:
-        raise click.BadParameter(str(error), param_hint="--value") from error
     plain, meaning = str(number), quantity.format(number)
     return plain, f"{plain} ({meaning})" if number and meaning != plain else plain
 

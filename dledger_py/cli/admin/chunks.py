@@ -8,6 +8,7 @@ import click
 from dledger_py.admin import ChunkLoss
 from dledger_py.cli.admin.command_group import admin, common_options, run_admin
 from dledger_py.cli.options.timestamps import format_timestamp
+from dledger_py.cli.terminal.confirmation import NO_CONFIRMATION
 from dledger_py.cli.terminal.exits import fail
 from dledger_py.cli.terminal.output import (
     Field,
@@ -79,7 +80,7 @@ def unreadable_chunks(
 @common_options
 @click.option("-b", "--brokerName", "broker_name", required=True, help="Broker group name.")
 @click.option("--chunk", required=True, help="Chunk id, as shown by unreadableChunks.")
-@click.option("--force", is_flag=True, help="Do not ask for confirmation.")
+@NO_CONFIRMATION
 def give_up_chunk(
     name_servers: str, as_json: bool, broker_name: str, chunk: str, force: bool
 ) -> None:

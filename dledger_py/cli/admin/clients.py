@@ -8,6 +8,7 @@ import click
 from dledger_py.admin import Admin, groups
 from dledger_py.cli.admin.command_group import (
     GROUP,
+    QUERIED_CLUSTER,
     admin,
     broker_option,
     common_options,
@@ -22,7 +23,7 @@ from dledger_py.remoting.commands.statistics import ClientConnection, ConsumerCo
 @admin.command("consumerConnection")
 @common_options
 @GROUP
-@click.option("-c", "--clusterName", "cluster", help="Query only the brokers of this cluster.")
+@QUERIED_CLUSTER
 def consumer_connection(name_servers: str, as_json: bool, group: str, cluster: str | None) -> None:
     """List a group's consumers and their subscriptions.
 

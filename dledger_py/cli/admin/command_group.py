@@ -6,6 +6,7 @@ in docs/internals/admin-commands.md.
 
 from collections.abc import Awaitable, Callable
 from functools import wraps
+from pathlib import Path
 from typing import Any, TypeVar
 
 import click
@@ -15,6 +16,7 @@ from dledger_py.admin import Admin, GroupsMissing
 from dledger_py.admin.definitions.units import plain_attribute_changes
 from dledger_py.admin.requests.requester import absent_groups, preferred_address
 from dledger_py.cli.options.connection import given_key_file, name_servers_option, security_options
+from dledger_py.cli.options.declarations import JSON, Decorator, Parsed, combined, usage_errors
 from dledger_py.cli.sections import AdminGroup
 from dledger_py.cli.terminal.partial_results import naming_missing_groups
 from dledger_py.client.errors import ClientError
@@ -24,6 +26,12 @@ T = TypeVar("T")
 
 TOPIC = click.option("-t", "--topic", required=True, help="Topic name.")
 GROUP = click.option("-g", "--groupName", "group", required=True, help="Consumer group name.")
+CLUSTER = click.option(
+    "-c", "--clusterName", "cluster", help="Cluster name. Required if there are several clusters."
+)
+QUERIED_CLUSTER = click.option(
+    "-c", "--clusterName", "cluster", help="Query only the brokers of this cluster."
+)
 
 
 @click.group(cls=AdminGroup, context_settings={"help_option_names": ["-h", "--help"]})
@@ -36,11 +44,7 @@ def common_options(command: Callable[..., None]) -> Callable[..., None]:
 
     The command also names the broker groups that it could not reach, and then fails.
     """
-    command = naming_missing_groups(command)
-    command = click.option("--json", "as_json", is_flag=True, help="Print the result as JSON.")(
-        command
-    )
-    return name_servers_option(command)
+    return name_servers_option(JSON(naming_missing_groups(command)))
 
 
 def run_admin(name_servers: str, request: Callable[[Admin], Awaitable[T]]) -> T:
@@ -53,15 +57,13 @@ def run_admin(name_servers: str, request: Callable[[Admin], Awaitable[T]]) -> T:
     return trio.run(send_request)
 
 
-def new_admin(name_servers: str) -> Admin:
-    """Create an `Admin` with the command line's credentials."""
-    security, key_file = security_options(), given_key_file()
-    try:
+def new_admin(name_servers: str, key_file: Path | str | None = None) -> Admin:
+    """Create an `Admin` that signs with a cluster key, or with the command line's credentials."""
+    security, key_file = security_options(), key_file or given_key_file()
+    with usage_errors():
         if key_file is None:
             return Admin(name_servers, **security)
         return Admin.with_cluster_key(name_servers, key_file, tls=security["tls"])
-    except ValueError as error:
-        raise click.UsageError(str(error)) from error
 
 
 def report_missing_hosts(name_servers: str, topic: str, broker_name: str | None = None) -> None:
@@ -76,37 +78,19 @@ def report_missing_hosts(name_servers: str, topic: str, broker_name: str | None 
             raise
 
 
-class Attributes(click.ParamType):  # type: ignore[type-arg]  # generic only from click 8.3
-    """Attribute changes, as `+key=value,-key`. The command receives numbers without units."""
-
-    name = "text"
-
-    def convert(self, value: Any, param: click.Parameter | None, ctx: click.Context | None) -> str:
-        try:
-            return plain_attribute_changes(value)
-        except ValueError as error:
-            self.fail(str(error), param, ctx)
+def _checked_address(text: str) -> str:
+    parse_address(text)
+    return text
 
 
-class BrokerAddress(click.ParamType):  # type: ignore[type-arg]  # generic only from click 8.3
-    """A broker's client address."""
+BROKER_ADDRESS = Parsed("host:port", _checked_address)
+"""A broker's client address."""
 
-    name = "host:port"
-
-    def convert(self, value: Any, param: click.Parameter | None, ctx: click.Context | None) -> str:
-        try:
-            parse_address(str(value))
-        except ValueError as error:
-            self.fail(str(error), param, ctx)
-        return str(value)
+ATTRIBUTES = Parsed("text", plain_attribute_changes)
+"""Attribute changes, as `+key=value,-key`. The command receives numbers without units."""
 
 
-BROKER_ADDRESS = BrokerAddress()
-
-
-def broker_option(
-    help_text: str, *, required: bool = False
-) -> Callable[[Callable[..., None]], Callable[..., None]]:
+def broker_option(help_text: str, *, required: bool = False) -> Decorator:
     """Add -b, which accepts a broker group's name or an address. The command gets an address."""
 
     def add_option(command: Callable[..., None]) -> Callable[..., None]:
@@ -133,7 +117,7 @@ def broker_option(
 def _broker_address(name_servers: str, broker: str) -> str:
     """Return *broker* if it is an address, or else the address that clients use for that group."""
     if ":" in broker:
-        return BROKER_ADDRESS.convert(broker, None, None)
+        return str(BROKER_ADDRESS.convert(broker, None, None))
     info = run_admin(name_servers, lambda admin: admin.cluster_routes())
     if group := info.broker_addr_table.get(broker):
         return preferred_address(group)
@@ -146,9 +130,10 @@ def _broker_address(name_servers: str, broker: str) -> str:
     )
 
 
-def target_options(command: Callable[..., None]) -> Callable[..., None]:
-    """Add the options -b and -c. If neither is given, the command applies to the only cluster."""
-    command = click.option(
+target_options = combined(
+    broker_option("Apply to this broker group, or to the one at this address."),
+    click.option(
         "-c", "--clusterName", "cluster", help="Apply to every broker group of this cluster."
-    )(command)
-    return broker_option("Apply to this broker group, or to the one at this address.")(command)
+    ),
+)
+"""The options -b and -c. If neither is given, the command applies to the only cluster."""

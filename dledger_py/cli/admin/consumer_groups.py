@@ -1,6 +1,7 @@
 """The `dledger admin` commands for consumer groups."""
 
 import json
+import re
 from contextlib import suppress
 from typing import Any
 
@@ -12,8 +13,10 @@ from dledger_py.admin.definitions.retry_policies import format_policy, parse_pol
 from dledger_py.admin.definitions.units import describe_attributes
 from dledger_py.admin.requests.config_tables import read_groups
 from dledger_py.cli.admin.command_group import (
+    ATTRIBUTES,
     GROUP,
-    Attributes,
+    QUERIED_CLUSTER,
+    TOPIC,
     admin,
     common_options,
     run_admin,
@@ -26,6 +29,7 @@ from dledger_py.cli.admin.message_states import (
     warn_if_incomplete,
 )
 from dledger_py.cli.admin.topics import similar_name, warn_about_unread, warn_if_missing
+from dledger_py.cli.options.declarations import Decorator, Parsed, usage_errors
 from dledger_py.cli.options.quantities import Integer
 from dledger_py.cli.options.timestamps import format_timestamp
 from dledger_py.cli.terminal.output import (
@@ -43,85 +47,44 @@ from dledger_py.client.errors import ClientError, NoRoute
 from dledger_py.remoting.commands.json_bodies import plain
 from dledger_py.remoting.commands.message_states import MessageCounts
 
+RETRY_POLICY = Parsed("policy", lambda text: parse_policy(text.strip()))
+"""A retry policy, given as its delays or as a JSON object."""
 
-class RetryPolicy(click.ParamType):  # type: ignore[type-arg]  # generic only from click 8.3
-    """A retry policy, given as its delays or as a JSON object."""
 
-    name = "policy"
-
-    def convert(self, value: Any, param: click.Parameter | None, ctx: click.Context | None) -> Any:
-        try:
-            return value if isinstance(value, dict) else parse_policy(value.strip())
-        except ValueError as error:
-            self.fail(str(error), param, ctx)
+def _setting(short: str, long: str, kind: Any, help_text: str) -> Decorator:
+    """Return an option for the attribute of `GroupConfig` that has its name in snake case."""
+    attribute = re.sub("(?=[A-Z])", "_", long.removeprefix("--")).lower()
+    return click.option(short, long, attribute, type=kind, help=help_text)
 
 
 @admin.command("updateSubGroup")
 @common_options
 @target_options
 @GROUP
-@click.option(
-    "-s",
-    "--consumeEnable",
-    "consume_enable",
-    type=bool,
-    help="Whether the group may consume messages.",
+@_setting("-s", "--consumeEnable", bool, "Whether the group may consume messages.")
+@_setting(
+    "-m", "--consumeFromMinEnable", bool, "Value of RocketMQ's consumeFromMinEnable group setting."
 )
-@click.option(
-    "-m",
-    "--consumeFromMinEnable",
-    "consume_from_min_enable",
-    type=bool,
-    help="Value of RocketMQ's consumeFromMinEnable group setting.",
+@_setting(
+    "-d", "--consumeBroadcastEnable", bool, "Whether the group may consume in broadcasting mode."
 )
-@click.option(
-    "-d",
-    "--consumeBroadcastEnable",
-    "consume_broadcast_enable",
-    type=bool,
-    help="Whether the group may consume in broadcasting mode.",
+@_setting("-o", "--consumeMessageOrderly", bool, "Whether the group consumes messages in order.")
+@_setting("-q", "--retryQueueNums", Integer(0), "Number of queues in the retry topic.")
+@_setting(
+    "-r", "--retryMaxTimes", Integer(), "Number of retries before a message becomes a dead letter."
 )
-@click.option(
-    "-o",
-    "--consumeMessageOrderly",
-    "consume_message_orderly",
-    type=bool,
-    help="Whether the group consumes messages in order.",
-)
-@click.option(
-    "-q",
-    "--retryQueueNums",
-    "retry_queue_nums",
-    type=Integer(0),
-    help="Number of queues in the retry topic.",
-)
-@click.option(
-    "-r",
-    "--retryMaxTimes",
-    "retry_max_times",
-    type=Integer(),
-    help="Number of retries before a message becomes a dead letter.",
-)
-@click.option(
+@_setting(
     "-p",
     "--groupRetryPolicy",
-    "group_retry_policy",
-    type=RetryPolicy(),
-    help="Retry delays, such as '10s, 1m, 5m' or '5s to 2h, factor 2', or RocketMQ's JSON.",
+    RETRY_POLICY,
+    "Retry delays, such as '10s, 1m, 5m' or '5s to 2h, factor 2', or RocketMQ's JSON.",
 )
-@click.option(
-    "-i",
-    "--brokerId",
-    "broker_id",
-    type=Integer(),
-    help="Value of RocketMQ's brokerId group setting.",
-)
-@click.option(
+@_setting("-i", "--brokerId", Integer(), "Value of RocketMQ's brokerId group setting.")
+@_setting(
     "-w",
     "--whichBrokerWhenConsumeSlowly",
-    "which_broker_when_consume_slowly",
-    type=Integer(),
-    help="Value of RocketMQ's whichBrokerWhenConsumeSlowly group setting.",
+    Integer(),
+    "Value of RocketMQ's whichBrokerWhenConsumeSlowly group setting.",
 )
 @click.option(
     "-a",
@@ -132,7 +95,7 @@ class RetryPolicy(click.ParamType):  # type: ignore[type-arg]  # generic only fr
 )
 @click.option(
     "--attributes",
-    type=Attributes(),
+    type=ATTRIBUTES,
     default="",
     help="Attributes to set or remove, as +key=value,-key. For example, +lite.bind.topic=Sessions.",
 )
@@ -151,10 +114,8 @@ def update_group(
     """
     changes = {name: value for name, value in options.items() if value is not None}
 
-    try:
+    with usage_errors("--attributes"):
         groups.attribute_changes(attributes)
-    except ValueError as error:
-        raise click.BadParameter(str(error), param_hint="--attributes") from error
     created_by_address = run_admin(
         name_servers,
         lambda admin: groups.create_or_update(
@@ -239,7 +200,7 @@ def delete_group(
 @admin.command("unsubscribeGroup")
 @common_options
 @GROUP
-@click.option("-t", "--topic", required=True, help="Topic name.")
+@TOPIC
 @click.option("-c", "--clusterName", "cluster", help="Cluster name, if there are several.")
 @click.option("--dry-run", is_flag=True, help="Only count the messages that would be released.")
 def unsubscribe_group(
@@ -279,7 +240,7 @@ def unsubscribe_group(
 @admin.command("getConsumerConfig")
 @common_options
 @GROUP
-@click.option("-c", "--clusterName", "cluster", help="Query only the brokers of this cluster.")
+@QUERIED_CLUSTER
 def group_settings(name_servers: str, as_json: bool, group: str, cluster: str | None) -> None:
     """Show the settings of a consumer group.
 

@@ -10,7 +10,7 @@ from dledger_py.cli.admin.command_group import GROUP, TOPIC, admin, common_optio
 from dledger_py.cli.admin.dead_letters import warn_if_unknown
 from dledger_py.cli.admin.offsets import warn_about_retries
 from dledger_py.cli.options.job_ids import JobIdType
-from dledger_py.cli.terminal.confirmation import DRY_RUN, confirm_deletion
+from dledger_py.cli.terminal.confirmation import DRY_RUN, NO_CONFIRMATION, confirm_deletion
 from dledger_py.cli.terminal.output import print_json, say
 from dledger_py.remoting.commands.job_ids import JobId
 
@@ -20,7 +20,6 @@ OPTIONAL_GROUP: Final = click.option(
 WAITING_JOB: Final = click.option(
     "-i", "--id", "job", type=JobIdType(is_dead=False), required=True, help="The job's id."
 )
-FORCE: Final = click.option("--force", is_flag=True, help="Do not ask for confirmation.")
 
 
 @admin.command("runJob")
@@ -69,7 +68,7 @@ def _end_wait(
     help="Also drop the topic's scheduled messages, which affects every consumer group.",
 )
 @DRY_RUN
-@FORCE
+@NO_CONFIRMATION
 def purge_queue(
     name_servers: str,
     as_json: bool,
@@ -121,7 +120,7 @@ def _describe_purge(purge: Purge) -> str:
 @click.option("-i", "--id", "job", type=JobIdType(is_dead=True), help="Discard this dead letter.")
 @click.option("--all", "discard_all", is_flag=True, help="Discard all current dead letters.")
 @DRY_RUN
-@FORCE
+@NO_CONFIRMATION
 def discard_dead_letters(
     name_servers: str,
     as_json: bool,

@@ -9,6 +9,7 @@ from dledger_py.admin.jobs import Job, JobDetails, JobPage
 from dledger_py.admin.requests.missing_groups import qualified
 from dledger_py.cli.admin.command_group import GROUP, admin, common_options, run_admin
 from dledger_py.cli.admin.messages import BODY_SHOWN_CHARACTERS, body_bytes, body_text
+from dledger_py.cli.options.declarations import usage_errors
 from dledger_py.cli.options.quantities import Integer
 from dledger_py.cli.options.timestamps import format_timestamp
 from dledger_py.cli.terminal.output import columns, hint, print_json, print_table, printable, say
@@ -42,12 +43,10 @@ def list_jobs(
     """
 
     async def query(admin: Admin) -> JobPage:
-        try:
+        with usage_errors():
             page = await jobs.list_jobs(
                 admin, group, state, topic=topic, limit=limit, cursor=cursor
             )
-        except ValueError as error:
-            raise click.UsageError(str(error)) from None
         if not page.jobs and not await groups.is_known(admin, group):
             hint(qualified(f"consumer group {group!r} does not exist"))
         return page
@@ -91,10 +90,8 @@ def show_job(name_servers: str, as_json: bool, group: str, job_id: str) -> None:
 
     JOB_ID comes from the command `jobs`. The exit code is 1 if the job is not found.
     """
-    try:
+    with usage_errors():
         JobId.parse(job_id)
-    except ValueError as error:
-        raise click.UsageError(str(error)) from None
     details = run_admin(name_servers, lambda admin: jobs.get_job(admin, group, job_id))
     if not as_json:
         _print_details(details)

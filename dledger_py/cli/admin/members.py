@@ -68,6 +68,13 @@ RAFT_MEMBER = (
     Field("failure", "", "failure"),
 )
 
+_group_option = click.option(
+    "-b",
+    "--brokerName",
+    "broker_name",
+    help="Broker group name. Required if there are several groups.",
+)
+_shown_cluster = click.option("-c", "--clusterName", "cluster", help="Show only this cluster.")
 _wait = click.option(
     "--wait",
     "wait_s",
@@ -79,7 +86,7 @@ _wait = click.option(
 
 @admin.command("clusterList")
 @common_options
-@click.option("-c", "--clusterName", "cluster", help="Show only this cluster.")
+@_shown_cluster
 @click.option(
     "-m",
     "--moreStats",
@@ -112,7 +119,7 @@ def cluster_list(name_servers: str, as_json: bool, cluster: str | None, show_tot
 
 @admin.command("raftStatus")
 @common_options
-@click.option("-c", "--clusterName", "cluster", help="Show only this cluster.")
+@_shown_cluster
 @_wait
 def raft_status(
     name_servers: str, as_json: bool, cluster: str | None, wait_s: float | None
@@ -137,12 +144,7 @@ def raft_status(
     required=True,
     help="The member that should become the leader, such as n1.",
 )
-@click.option(
-    "-b",
-    "--brokerName",
-    "broker_name",
-    help="Broker group name. Required if there are several groups.",
-)
+@_group_option
 def transfer_leader(name_servers: str, as_json: bool, node: str, broker_name: str | None) -> None:
     """Transfer leadership to a member (not in mqadmin)."""
     group = run_admin(
@@ -152,14 +154,6 @@ def transfer_leader(name_servers: str, as_json: bool, node: str, broker_name: st
         print_json({"brokerName": group, "leader": node})
     else:
         print(f"{node} is the leader of {group}")
-
-
-_group_option = click.option(
-    "-b",
-    "--brokerName",
-    "broker_name",
-    help="Broker group name. Required if there are several groups.",
-)
 
 
 @admin.command("addMember")

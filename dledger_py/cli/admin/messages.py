@@ -1,7 +1,6 @@
 """The `dledger admin` commands that send, find and trace messages."""
 
 import sys
-from collections.abc import Callable
 from datetime import datetime
 from typing import Any
 
@@ -20,6 +19,7 @@ from dledger_py.cli.admin.command_group import (
     run_admin,
 )
 from dledger_py.cli.options.connection import run_client
+from dledger_py.cli.options.declarations import combined
 from dledger_py.cli.options.quantities import Integer
 from dledger_py.cli.options.timestamps import TIMESTAMP, TIMESTAMP_MS_MAX, format_timestamp
 from dledger_py.cli.send import run_sender
@@ -43,25 +43,27 @@ BODY_CHARACTERS_MAX = 1000
 PRINTED_MESSAGES_MAX = 1000
 """The default maximum number of messages to print."""
 
-
-def time_range_options(command: Callable[..., None]) -> Callable[..., None]:
-    """Add the options -b and -e, which select a range of store times."""
-    command = click.option(
-        "-e",
-        "--endTimestamp",
-        "end_ms",
-        type=TIMESTAMP,
-        default=TIMESTAMP_MS_MAX,
-        help="Latest store time, in the same formats as -b.",
-    )(command)
-    return click.option(
+UNIQUE_ID = click.option(
+    "-i", "--msgId", "message_id", required=True, help="The unique id that the producer assigned."
+)
+time_range_options = combined(
+    click.option(
         "-b",
         "--beginTimestamp",
         "begin_ms",
         type=TIMESTAMP,
         default=0,
         help="Earliest store time, such as '2026-01-31 13:45', '2h ago' or seconds since 1970.",
-    )(command)
+    ),
+    click.option(
+        "-e",
+        "--endTimestamp",
+        "end_ms",
+        type=TIMESTAMP,
+        default=TIMESTAMP_MS_MAX,
+        help="Latest store time, in the same formats as -b.",
+    ),
+)
 
 
 @admin.command("queryMsgByKey")
@@ -156,9 +158,7 @@ def query_by_id(name_servers: str, as_json: bool, topic: str, message_id: str) -
 @admin.command("queryMsgByUniqueKey")
 @common_options
 @TOPIC
-@click.option(
-    "-i", "--msgId", "message_id", required=True, help="The unique id that the producer assigned."
-)
+@UNIQUE_ID
 def query_by_unique_key(name_servers: str, as_json: bool, topic: str, message_id: str) -> None:
     """Like queryMsgById, but accepts only a unique id."""
     _query_by_id(name_servers, as_json, topic, message_id, unique=True)
@@ -287,11 +287,9 @@ def print_messages(
         )
 
 
-@click.command("queryTrace")
+@admin.command("queryTrace")
 @common_options
-@click.option(
-    "-i", "--msgId", "message_id", required=True, help="The unique id that the producer assigned."
-)
+@UNIQUE_ID
 @click.option(
     "-t",
     "--traceTopic",
@@ -333,7 +331,6 @@ def query_trace(
         )
 
 
-admin.add_command(query_trace)
 admin.add_command(query_trace, "queryMsgTraceById")
 
 

@@ -25,6 +25,9 @@ from dledger_py.client.errors import ClientError
 from dledger_py.remoting.commands.gaps import Gaps
 from dledger_py.values.times import MARKER_MAX, format_time
 
+GROUP: Final = click.option(
+    "-g", "--group", "--groupName", "group", required=True, help="Consumer group name."
+)
 DRY_RUN: Final = click.option(
     "--dry-run", is_flag=True, help="Show how the offsets would move, and change nothing."
 )
@@ -46,7 +49,7 @@ MOVE_FIELDS: Final = (
 
 @admin.command("resetOffsetByTime")
 @common_options
-@click.option("-g", "--group", "--groupName", "group", required=True, help="Consumer group name.")
+@GROUP
 @TOPIC
 @click.option(
     "-s",
@@ -94,7 +97,7 @@ def reset_offset(
 
 @admin.command("skipAccumulatedMessage")
 @common_options
-@click.option("-g", "--group", "--groupName", "group", required=True, help="Consumer group name.")
+@GROUP
 @TOPIC
 @DRY_RUN
 def skip(name_servers: str, as_json: bool, group: str, topic: str, dry_run: bool) -> None:

@@ -1,12 +1,12 @@
 """The `dledger admin quota` commands."""
 
-from collections.abc import Callable
 from typing import Final
 
 import click
 
 from dledger_py.admin.access.quotas import quota_request, store_quota
 from dledger_py.cli.admin.command_group import admin, common_options, run_admin
+from dledger_py.cli.options.declarations import combined
 from dledger_py.cli.options.quantities import Integer
 from dledger_py.cli.terminal.output import Field, hint, print_json, print_records, say
 from dledger_py.values.quantities import COUNT_RATE, SIZE_RATE
@@ -46,22 +46,18 @@ def quota() -> None:
     """Limit the rate of a topic, a consumer group or a user."""
 
 
-def _subject_options(command: Callable[..., None]) -> Callable[..., None]:
-    for option in (
-        _CLUSTER,
-        click.option(
-            "--direction",
-            type=click.Choice(["send", "receive"]),
-            help="Which of a user's two quotas to change.",
-        ),
-        click.option("-u", "--username", "user", help="A user, whose sends or reads are limited."),
-        click.option(
-            "-g", "--groupName", "group", help="A consumer group, whose reads are limited."
-        ),
-        click.option("-t", "--topic", help="A topic, whose sends are limited."),
-    ):
-        command = option(command)
-    return common_options(command)
+_subject_options: Final = combined(
+    common_options,
+    click.option("-t", "--topic", help="A topic, whose sends are limited."),
+    click.option("-g", "--groupName", "group", help="A consumer group, whose reads are limited."),
+    click.option("-u", "--username", "user", help="A user, whose sends or reads are limited."),
+    click.option(
+        "--direction",
+        type=click.Choice(["send", "receive"]),
+        help="Which of a user's two quotas to change.",
+    ),
+    _CLUSTER,
+)
 
 
 @quota.command("set")

@@ -10,7 +10,7 @@ from dledger_py.admin import Admin, retention
 from dledger_py.admin.definitions import definition_repair
 from dledger_py.admin.definitions.definition_repair import Repair, RepairPlan
 from dledger_py.admin.retention import Shortening
-from dledger_py.cli.admin.command_group import admin, common_options, run_admin
+from dledger_py.cli.admin.command_group import CLUSTER, admin, common_options, run_admin
 from dledger_py.cli.options.connection import key_file_option
 from dledger_py.cli.terminal.confirmation import DRY_RUN, confirm_changes
 from dledger_py.cli.terminal.exits import fail
@@ -36,9 +36,7 @@ _FIELDS: Final = (
 @admin.command("repairDefinitions")
 @common_options
 @key_file_option
-@click.option(
-    "-c", "--clusterName", "cluster", help="Cluster name. Required if there are several clusters."
-)
+@CLUSTER
 @click.option(
     "--from",
     "source",

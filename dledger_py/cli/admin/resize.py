@@ -16,7 +16,7 @@ from dledger_py.admin.queues.ordered_resize import Resizer
 from dledger_py.cli.admin.command_group import TOPIC, admin, common_options, new_admin
 from dledger_py.cli.options.durations import Duration
 from dledger_py.cli.terminal import exits
-from dledger_py.cli.terminal.confirmation import DRY_RUN
+from dledger_py.cli.terminal.confirmation import DRY_RUN, NO_CONFIRMATION
 from dledger_py.cli.terminal.output import hint, print_json, say
 from dledger_py.remoting.commands.queue_lists import parse_queue_list
 from dledger_py.remoting.commands.resizes import Phase
@@ -74,7 +74,7 @@ class _Progress:
     help="How long clients need to see a new list. 5s is enough if all of them use gRPC.",
 )
 @DRY_RUN
-@click.option("--force", is_flag=True, help="Do not ask for confirmation.")
+@NO_CONFIRMATION
 def resize_topic(
     name_servers: str,
     as_json: bool,

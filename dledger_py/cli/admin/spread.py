@@ -10,7 +10,7 @@ from dledger_py.admin.queues import resizing, spreading
 from dledger_py.admin.queues.key_moves import KeyMove
 from dledger_py.admin.queues.spreading import Spread
 from dledger_py.admin.wording import listing
-from dledger_py.cli.admin.command_group import admin, common_options, run_admin
+from dledger_py.cli.admin.command_group import CLUSTER, admin, common_options, run_admin
 from dledger_py.cli.terminal.confirmation import DRY_RUN, FORCE, confirm_changes
 from dledger_py.cli.terminal.output import columns, hint, print_json, print_table, say
 
@@ -25,9 +25,7 @@ from dledger_py.cli.terminal.output import columns, hint, print_json, print_tabl
     "broker",
     help="The broker group that gets the topics. By default, every open group gets them.",
 )
-@click.option(
-    "-c", "--clusterName", "cluster", help="Cluster name. Required if there are several clusters."
-)
+@CLUSTER
 @DRY_RUN
 @FORCE
 def spread_topics(

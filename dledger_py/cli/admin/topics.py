@@ -28,8 +28,9 @@ from dledger_py.admin.requests.missing_groups import missing_so_far, qualified
 from dledger_py.admin.requests.requester import map_concurrently
 from dledger_py.admin.retention import TopicUpdate
 from dledger_py.cli.admin.command_group import (
+    ATTRIBUTES,
+    CLUSTER,
     TOPIC,
-    Attributes,
     admin,
     common_options,
     report_missing_hosts,
@@ -37,6 +38,7 @@ from dledger_py.cli.admin.command_group import (
     target_options,
 )
 from dledger_py.cli.admin.message_states import warn_if_incomplete
+from dledger_py.cli.options.declarations import usage_errors
 from dledger_py.cli.options.quantities import Integer
 from dledger_py.cli.options.timestamps import format_timestamp
 from dledger_py.cli.terminal.confirmation import DRY_RUN, FORCE, confirm_changes
@@ -184,7 +186,7 @@ def topic_status(name_servers: str, as_json: bool, topic: str) -> None:
 @click.option(
     "-a",
     "--attributes",
-    type=Attributes(),
+    type=ATTRIBUTES,
     default="",
     help="Attributes to set or remove, as +key=value,-key.",
 )
@@ -346,10 +348,8 @@ def _check_rule(rule: str | None, attributes: str) -> None:
         return
     if "reserve." in attributes:
         raise click.UsageError("--retention and the reserve.* attributes cannot be used together")
-    try:
+    with usage_errors("--retention"):
         parse_retention(rule)
-    except ValueError as error:
-        raise click.BadParameter(str(error), param_hint="--retention") from error
 
 
 def _deletions(update: TopicUpdate) -> dict[str, Any]:
@@ -361,9 +361,7 @@ def _deletions(update: TopicUpdate) -> dict[str, Any]:
 
 @admin.command("deleteTopic")
 @common_options
-@click.option(
-    "-c", "--clusterName", "cluster", help="Cluster name. Required if there are several clusters."
-)
+@CLUSTER
 @TOPIC
 @DRY_RUN
 @FORCE

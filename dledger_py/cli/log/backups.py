@@ -19,6 +19,7 @@ from typing import TYPE_CHECKING, Any, Self
 import click
 from attrs import evolve, frozen
 
+from dledger_py.cli.options.declarations import JSON_WITHOUT_PROGRESS
 from dledger_py.cli.options.durations import Duration
 from dledger_py.cli.terminal.exits import FAILED, UNREACHABLE, USAGE, fail
 from dledger_py.cli.terminal.output import print_json, program, say
@@ -41,9 +42,6 @@ A member writes its commit index to disk once per second.
 
 POLL_INTERVAL_S = 0.1
 
-json_option = click.option(
-    "--json", "as_json", is_flag=True, help="Print the result as JSON, and do not show progress."
-)
 
 accept_missing_chunks_option = click.option(
     "--accept-data-loss",
@@ -78,7 +76,7 @@ config_option = click.option(
     help="Include entries that are not known to be committed. Use this on a stopped member to "
     "recover a lost broker group.",
 )
-@json_option
+@JSON_WITHOUT_PROGRESS
 def backup(directory: str, to: str, patience_s: float, whole_log: bool, as_json: bool) -> None:
     """Back up a member's log and archive from the data directory DIR to TO.
 
@@ -241,7 +239,7 @@ def _incompleteness(missing_chunks: tuple[str, ...]) -> tuple[str, ...]:
 )
 @config_option
 @accept_missing_chunks_option
-@json_option
+@JSON_WITHOUT_PROGRESS
 def restore(
     source: str,
     directory: str,

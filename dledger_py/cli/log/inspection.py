@@ -22,6 +22,7 @@ from dledger_py.cli.log.backups import (
     verify_backup,
 )
 from dledger_py.cli.log.rescue import rescue
+from dledger_py.cli.options.declarations import JSON, JSON_LINES
 from dledger_py.cli.options.quantities import Integer
 from dledger_py.cli.terminal.exits import DONE, FAILED, UNREACHABLE, fail
 from dledger_py.cli.terminal.output import columns, hint, print_json, print_table, say
@@ -57,7 +58,7 @@ def log() -> None:
 @log.command()
 @_directory
 @config_option
-@click.option("--json", "as_json", is_flag=True, help="Print the result as JSON.")
+@JSON
 def verify(directory: str, config: Path | None, as_json: bool) -> None:
     """Verify all checksums of a stopped member or a backup.
 
@@ -122,7 +123,7 @@ def verify(directory: str, config: Path | None, as_json: bool) -> None:
     show_default=True,
     help="Number of payload bytes to show for each entry.",
 )
-@click.option("--json", "as_json", is_flag=True, help="Print one JSON object per line.")
+@JSON_LINES
 def dump(
     directory: str, first: int, last: int | None, limit: int, preview_bytes: int, as_json: bool
 ) -> None:

@@ -10,13 +10,13 @@ from typing import TYPE_CHECKING, Any
 import click
 
 from dledger_py.cli.log.backups import (
-    json_option,
     mention_other_groups,
     print_warning,
     reported_errors,
     source_document,
     without_trailing_slash,
 )
+from dledger_py.cli.options.declarations import JSON_WITHOUT_PROGRESS
 from dledger_py.cli.terminal.exits import fail
 from dledger_py.cli.terminal.output import columns, print_json, print_table, program, say
 from dledger_py.cli.terminal.progress import progress_reporter
@@ -33,7 +33,7 @@ if TYPE_CHECKING:
     is_flag=True,
     help="Perform the rescue. Without this option, nothing is changed.",
 )
-@json_option
+@JSON_WITHOUT_PROGRESS
 def rescue(directories: tuple[str, ...], accept_data_loss: bool, as_json: bool) -> None:
     """Recover a broker group from one stopped member.
 

@@ -17,6 +17,7 @@ import click
 
 from dledger_py.cli.log import backups
 from dledger_py.cli.options.broker_settings import load_broker_config, machine_config_option
+from dledger_py.cli.options.declarations import JSON_WITHOUT_PROGRESS, combined
 from dledger_py.cli.terminal.exits import FAILED, USAGE, fail
 from dledger_py.cli.terminal.output import hint, print_json, say
 
@@ -24,22 +25,21 @@ if TYPE_CHECKING:
     from dledger_py.broker.settings.config import BrokerConfig
     from dledger_py.ledger.repair.group_recovery import RecoveredMember
 
-_backup_directory: Final = click.argument(
-    "root", metavar="BACKUP", type=click.Path(file_okay=False, path_type=Path)
-)
-_without: Final = click.option(
-    "--without",
-    multiple=True,
-    metavar="NAME",
-    help="Leave out a broker group, such as one that has been removed; repeatable.",
+_backup_options: Final = combined(
+    click.argument("root", metavar="BACKUP", type=click.Path(file_okay=False, path_type=Path)),
+    machine_config_option,
+    click.option(
+        "--without",
+        multiple=True,
+        metavar="NAME",
+        help="Leave out a broker group, such as one that has been removed; repeatable.",
+    ),
 )
 
 
 @click.command()
-@_backup_directory
-@machine_config_option
-@_without
-@backups.json_option
+@_backup_options
+@JSON_WITHOUT_PROGRESS
 def backup(root: Path, config_file: Path, without: Collection[str], as_json: bool) -> None:
     """Back up every broker group into the directory BACKUP.
 
@@ -95,10 +95,8 @@ def _add(root: Path, group: "BrokerConfig", as_json: bool) -> dict[str, Any] | N
 
 
 @click.command()
-@_backup_directory
-@machine_config_option
-@_without
-@backups.json_option
+@_backup_options
+@JSON_WITHOUT_PROGRESS
 def verify(root: Path, config_file: Path, without: Collection[str], as_json: bool) -> None:
     """Verify that BACKUP has a sound backup of every broker group."""
     machine = load_broker_config(config_file)
@@ -113,11 +111,9 @@ def verify(root: Path, config_file: Path, without: Collection[str], as_json: boo
 
 
 @click.command()
-@_backup_directory
-@machine_config_option
-@_without
+@_backup_options
 @backups.accept_missing_chunks_option
-@backups.json_option
+@JSON_WITHOUT_PROGRESS
 def restore(
     root: Path, config_file: Path, without: Collection[str], accept_data_loss: bool, as_json: bool
 ) -> None:

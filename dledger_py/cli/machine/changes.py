@@ -1,7 +1,7 @@
 """The `dledger machine` commands, which add, replace and remove the machines of a cluster."""
 
-from collections.abc import Callable, Sequence
-from typing import Any, Final
+from collections.abc import Sequence
+from typing import Any
 
 import click
 
@@ -13,19 +13,16 @@ from dledger_py.admin.machines.steps import Change, Plan, Step
 from dledger_py.admin.machines.survey import identify, survey
 from dledger_py.admin.requests.missing_groups import NO_LEADER, report_missing
 from dledger_py.admin.wording import listing
-from dledger_py.cli.admin.command_group import BROKER_ADDRESS, common_options, run_admin
+from dledger_py.cli.admin.command_group import BROKER_ADDRESS, CLUSTER, common_options, run_admin
 from dledger_py.cli.machine.backups import backup, restore, verify
 from dledger_py.cli.machine.files import files
+from dledger_py.cli.options.declarations import combined
 from dledger_py.cli.terminal.confirmation import DRY_RUN
 from dledger_py.cli.terminal.exits import fail
 from dledger_py.cli.terminal.output import Field, hint, print_json, print_records, printable, say
 from dledger_py.cli.terminal.progress import progress_reporter
 from dledger_py.values.durations import rounded_duration
 from dledger_py.values.sizes import format_size
-
-CLUSTER: Final = click.option(
-    "-c", "--clusterName", "cluster", help="Cluster name. Required if there are several clusters."
-)
 
 
 def _state(machine: Machine) -> str:
@@ -80,8 +77,7 @@ def machine() -> None:
     """
 
 
-def _change_options(command: Callable[..., None]) -> Callable[..., None]:
-    return common_options(CLUSTER(DRY_RUN(command)))
+_change_options = combined(common_options, CLUSTER, DRY_RUN)
 
 
 @machine.command("list")

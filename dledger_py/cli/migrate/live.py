@@ -16,6 +16,7 @@ from dledger_py.admin.wording import listing
 from dledger_py.cli.admin.command_group import run_admin
 from dledger_py.cli.migrate.command_group import migrate
 from dledger_py.cli.options.connection import name_servers_option, security_options
+from dledger_py.cli.options.declarations import JSON, combined, usage_errors
 from dledger_py.cli.options.durations import Duration
 from dledger_py.cli.terminal.exits import DONE, FAILED
 from dledger_py.cli.terminal.output import hint, print_json, printable, program, say
@@ -38,7 +39,7 @@ REQUEST_TIMEOUT_S: Final = 15.0
 
 _FILE: Final = click.Path(exists=True, dir_okay=False, path_type=Path)
 
-_OPTIONS: Final = (
+_OPTIONS: Final = combined(
     click.option("--from", "source", required=True, metavar="GROUP", help="The old broker group."),
     click.option("--to", "target", required=True, metavar="GROUP", help="The new broker group."),
     click.option(
@@ -94,7 +95,7 @@ _OPTIONS: Final = (
         metavar="NAME",
         help="Accept that a user's secret or rights differ in the new group. Repeatable.",
     ),
-    click.option("--json", "as_json", is_flag=True, help="Print the result as JSON."),
+    JSON,
 )
 
 _PAUSED: Final = click.option(
@@ -150,10 +151,8 @@ class _Arguments:
             ) from error
 
     def _user_options(self) -> UserOptions:
-        try:
+        with usage_errors("--key-file"):
             keys = ClusterKeys.read(self.key_file) if self.key_file else None
-        except ValueError as error:
-            raise click.BadParameter(str(error), param_hint="--key-file") from None
         files = []
         for path in self.acl_files:
             try:
@@ -246,10 +245,7 @@ def _shared_options(command: Callable[..., None]) -> Callable[..., None]:
             raise click.UsageError(f"{both[0]} cannot be both --ordered and --unordered")
         command(arguments, **options)
 
-    decorated: Callable[..., None] = name_servers_option(run)
-    for option in reversed(_OPTIONS):
-        decorated = option(decorated)
-    return decorated
+    return _OPTIONS(name_servers_option(run))
 
 
 @migrate.group()

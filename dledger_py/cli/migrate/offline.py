@@ -10,6 +10,7 @@ from typing import TYPE_CHECKING, Any
 import click
 
 from dledger_py.cli.migrate.command_group import migrate
+from dledger_py.cli.options.declarations import JSON_WITHOUT_PROGRESS
 from dledger_py.cli.terminal.exits import USAGE, fail
 from dledger_py.cli.terminal.output import print_json, printable, program, say
 from dledger_py.cli.terminal.progress import progress_reporter
@@ -80,9 +81,7 @@ _FILE = click.Path(path_type=Path, exists=True, dir_okay=False)
     help="Import a damaged log up to the damage, and leave out messages that are too large.",
 )
 @click.option("--dry-run", is_flag=True, help="Check the store and report, but write nothing.")
-@click.option(
-    "--json", "as_json", is_flag=True, help="Print the result as JSON, and do not show progress."
-)
+@JSON_WITHOUT_PROGRESS
 def import_command(members: str, broker_conf: Path | None, as_json: bool, **arguments: Any) -> None:
     """Create a broker group from a stopped Apache RocketMQ broker.
 

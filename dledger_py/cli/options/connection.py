@@ -10,6 +10,7 @@ from typing import TYPE_CHECKING, Final, TypedDict, TypeVar
 
 import click
 
+from dledger_py.cli.options.declarations import usage_errors
 from dledger_py.cli.terminal.output import hint, say
 from dledger_py.readers.environment import (
     DEFAULT_NAME_SERVERS,
@@ -129,10 +130,8 @@ def use(name_servers: str | None, forget: bool) -> None:
     from dledger_py.admin import Admin
     from dledger_py.client.errors import AUTH_ERRORS, ClientError
 
-    try:
+    with usage_errors():
         admin = Admin(name_servers, timeout_s=PROBE_TIMEOUT_S)
-    except ValueError as error:
-        raise click.UsageError(str(error)) from error
     path.parent.mkdir(parents=True, exist_ok=True)
     path.write_text(name_servers + "\n", encoding="utf-8")
     say(f"commands will connect to {name_servers} (saved in {path})")

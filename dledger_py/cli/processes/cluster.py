@@ -13,6 +13,7 @@ import click
 from attrs import frozen
 
 from dledger_py.cli.options.connection import DATA
+from dledger_py.cli.options.declarations import JSON
 from dledger_py.cli.options.durations import Duration
 from dledger_py.cli.terminal.exits import DONE, FAILED, UNREACHABLE, fail
 from dledger_py.cli.terminal.output import columns, print_json, print_table, program, say
@@ -35,7 +36,6 @@ _data = click.option(
     show_default=True,
     help="Directory for the cluster's data, configuration and logs.",
 )
-_json = click.option("--json", "as_json", is_flag=True, help="Print the result as JSON.")
 
 
 @click.group(context_settings={"help_option_names": ["-h", "--help"]})
@@ -137,7 +137,7 @@ def up(**options: Any) -> None:
 
 @cluster.command()
 @_data
-@_json
+@JSON
 def status(directory: Path, as_json: bool) -> None:
     """Show which servers are running and which are leaders.
 
@@ -251,7 +251,7 @@ def _show_status(attached: "AttachedCluster", groups: Sequence["GroupStatus"]) -
 
 @cluster.command("kill-leader")
 @_data
-@_json
+@JSON
 @click.option("--group", help="Kill the leader of this broker group. Defaults to the first group.")
 @click.option(
     "--wait",

@@ -11,6 +11,7 @@ from typing import Any, Final
 import click
 from click.core import ParameterSource
 
+from dledger_py.cli.options.declarations import json_option
 from dledger_py.cli.processes.dev_control import advance, reset
 from dledger_py.cli.terminal.output import program
 
@@ -82,9 +83,7 @@ PORT: Final[dict[str, Any]] = {"type": click.IntRange(0, 65_535), "metavar": "PO
     default="warning",
     help="Minimum level of log messages.",
 )
-@click.option(
-    "--json", "as_json", is_flag=True, help="Print one line of JSON when the broker is ready."
-)
+@json_option("Print one line of JSON when the broker is ready.")
 @click.pass_context
 def dev(context: click.Context, /, settings: tuple[str, ...], **options: Any) -> None:
     """Run a development broker in a single process.

@@ -7,6 +7,7 @@ from typing import Any, Final
 
 import click
 
+from dledger_py.cli.options.declarations import json_option
 from dledger_py.cli.options.durations import Duration
 from dledger_py.cli.terminal.exits import FAILED, UNCERTAIN, UNREACHABLE, fail
 
@@ -23,9 +24,7 @@ control_option: Final = click.option(
     metavar="HOST:PORT",
     help="Address of the control port, as printed by `dledger dev`.",
 )
-json_option: Final = click.option(
-    "--json", "as_json", is_flag=True, help="Print the broker's time as JSON."
-)
+JSON_TIME: Final = json_option("Print the broker's time as JSON.")
 
 
 @click.command()
@@ -37,7 +36,7 @@ json_option: Final = click.option(
     help="How long to wait at each step for consumers to acknowledge their messages.",
 )
 @control_option
-@json_option
+@JSON_TIME
 def advance(duration: float, patience: float, control: str, as_json: bool) -> None:
     """Advance the clock of a running development broker.
 
@@ -51,7 +50,7 @@ def advance(duration: float, patience: float, control: str, as_json: bool) -> No
 @click.command()
 @click.option("--all", "everything", is_flag=True, help="Also delete topics and consumer groups.")
 @control_option
-@json_option
+@JSON_TIME
 def reset(everything: bool, control: str, as_json: bool) -> None:
     """Delete the messages and offsets of a running development broker.
 

@@ -6,36 +6,29 @@ This package does not import the servers. It runs them as `python -m` would.
 import runpy
 import signal
 import sys
-from collections.abc import Callable
 from typing import Any, Final
 
 import click
+
+from dledger_py.cli.options.declarations import combined
 
 FILE_HELP: Final = (
     "Configuration file: a TOML file, or the .conf file of a RocketMQ broker or name server."
 )
 
-
-def _settings_options(command: Callable[..., None]) -> Callable[..., None]:
-    for option in reversed(
-        (
-            click.option("-c", "--config", metavar="FILE", help=FILE_HELP),
-            click.option(
-                "--set",
-                "settings",
-                multiple=True,
-                metavar="KEY=VALUE",
-                help="Override a setting; repeatable.",
-            ),
-            click.option(
-                "--print-config",
-                is_flag=True,
-                help="Show every setting and where its value comes from.",
-            ),
-        )
-    ):
-        command = option(command)
-    return command
+_settings_options: Final = combined(
+    click.option("-c", "--config", metavar="FILE", help=FILE_HELP),
+    click.option(
+        "--set",
+        "settings",
+        multiple=True,
+        metavar="KEY=VALUE",
+        help="Override a setting; repeatable.",
+    ),
+    click.option(
+        "--print-config", is_flag=True, help="Show every setting and where its value comes from."
+    ),
+)
 
 
 @click.command()

@@ -16,6 +16,7 @@ FORCE: Final = click.option(
     is_flag=True,
     help="Do not ask for confirmation if the change deletes messages or moves keys.",
 )
+NO_CONFIRMATION: Final = click.option("--force", is_flag=True, help="Do not ask for confirmation.")
 DRY_RUN: Final = click.option(
     "--dry-run", is_flag=True, help="Show what would happen, and change nothing."
 )
