@@ -17,7 +17,7 @@ from dledger_py.admin.retention import Shortening
 from dledger_py.cli.admin.command_group import CLUSTER, common_options, run_admin
 from dledger_py.cli.terminal.confirmation import FORCE, confirm_changes
 from dledger_py.cli.terminal.exits import UNREACHABLE, fail
-from dledger_py.cli.terminal.output import columns, hint, print_json, print_table, say
+from dledger_py.cli.terminal.output import columns, hint, print_json, print_result, print_table, say
 from dledger_py.cli.terminal.progress import progress_reporter
 from dledger_py.client import AccessDenied
 from dledger_py.readers.text_files import NotText, decode_text, read_file
@@ -62,11 +62,10 @@ def export_definitions(
     file.write_text(cluster_definitions.as_text(), encoding="utf-8")
     _warn_about_extension(file)
     topics, groups = len(cluster_definitions.topics), len(cluster_definitions.groups)
-    if as_json:
-        quotas = len(cluster_definitions.users)
-        print_json({"file": str(file), "topics": topics, "groups": groups, "userQuotas": quotas})
-    else:
-        say(f"exported to {file} (topics: {topics}, consumer groups: {groups})")
+    quotas = len(cluster_definitions.users)
+    document = {"file": str(file), "topics": topics, "groups": groups, "userQuotas": quotas}
+    text = f"exported to {file} (topics: {topics}, consumer groups: {groups})"
+    print_result(document, text, as_json=as_json)
 
 
 @click.command("import")

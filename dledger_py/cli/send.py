@@ -15,7 +15,7 @@ from dledger_py.cli.options.connection import name_servers_option, run_client
 from dledger_py.cli.options.declarations import JSON, usage_errors
 from dledger_py.cli.options.durations import Duration
 from dledger_py.cli.options.quantities import Integer
-from dledger_py.cli.terminal.output import hint, print_json, say
+from dledger_py.cli.terminal.output import hint, print_result
 from dledger_py.client import Client, ClientError, Receipt
 from dledger_py.readers.text_files import NotText
 from dledger_py.readers.text_lines import LineSplitter
@@ -138,20 +138,17 @@ def send(
         due = format_time(round(time.time() + delay) * 1000)
         hint(f"delivery is delayed by {format_duration(delay)}, until about {due}")
     if isinstance(result, int):
-        print_json({"topic": topic, "sent": result}) if as_json else say(f"sent {result} messages")
-    elif as_json:
-        print_json(
-            {
-                "topic": topic,
-                "brokerName": result.broker,
-                "queueId": result.queue_id,
-                "offset": result.queue_offset,
-                "messageId": result.message_id,
-            }
-        )
-    else:
-        location = f"queue {result.queue_id} of {result.broker}, offset {result.queue_offset}"
-        say(f"stored in {location}; id {result.message_id}")
+        print_result({"topic": topic, "sent": result}, f"sent {result} messages", as_json=as_json)
+        return
+    document = {
+        "topic": topic,
+        "brokerName": result.broker,
+        "queueId": result.queue_id,
+        "offset": result.queue_offset,
+        "messageId": result.message_id,
+    }
+    location = f"queue {result.queue_id} of {result.broker}, offset {result.queue_offset}"
+    print_result(document, f"stored in {location}; id {result.message_id}", as_json=as_json)
 
 
 def run_sender(name_servers: str, send: Callable[[Client], Awaitable[T]]) -> T:

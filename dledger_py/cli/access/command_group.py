@@ -13,14 +13,7 @@ from dledger_py.admin import Admin
 from dledger_py.cli.admin.command_group import new_admin
 from dledger_py.cli.options.connection import name_servers_option
 from dledger_py.cli.options.declarations import usage_errors
-from dledger_py.cli.terminal.output import (
-    Field,
-    as_document,
-    print_json,
-    print_records,
-    printable,
-    say,
-)
+from dledger_py.cli.terminal.output import Field, as_document, print_json, print_records, printable
 from dledger_py.cli.terminal.partial_results import naming_missing_groups
 
 T = TypeVar("T")
@@ -74,9 +67,9 @@ def with_target(command: Callable[..., None]) -> Callable[..., None]:
     return run
 
 
-def report_change(change: str, groups: Sequence[str]) -> None:
-    """Report a change and the broker groups that applied it."""
-    say(printable(f"{change} (in {', '.join(groups)})"))
+def describe_change(change: str, groups: Sequence[str]) -> str:
+    """Return a line with a change and the broker groups that applied it."""
+    return printable(f"{change} (in {', '.join(groups)})")
 
 
 def print_with_missing_groups(

@@ -14,8 +14,8 @@ from dledger_py.cli.access.command_group import (
     FILE,
     AccessTarget,
     access,
+    describe_change,
     print_with_missing_groups,
-    report_change,
     with_target,
 )
 from dledger_py.cli.options.declarations import JSON, combined
@@ -27,6 +27,7 @@ from dledger_py.cli.terminal.output import (
     hint,
     print_json,
     print_records,
+    print_result,
     print_table,
     say,
 )
@@ -108,11 +109,8 @@ def revoke(
     if not entries:
         fail("nothing was revoked; run `dledger access policies` to list the entries")
     groups = target.run(target.admin.revoke, user, resources, default=default)
-    if as_json:
-        print_json({"removed": _documents(entries), "brokerGroups": groups})
-        return
-    for entry in entries:
-        report_change(f"removed: {_describe_entry(entry)}", groups)
+    lines = [describe_change(f"removed: {_describe_entry(entry)}", groups) for entry in entries]
+    print_result({"removed": _documents(entries), "brokerGroups": groups}, *lines, as_json=as_json)
 
 
 @access.command()
@@ -169,13 +167,13 @@ def import_accounts(
             fail(
                 f"{error}; the import may be incomplete, so run it again with --replace", UNCERTAIN
             )
-    if as_json:
-        users = [{"name": name, "type": kind} for name, kind in rows]
-        contents = {"users": users, "entries": _documents(entries), "notes": acl.notes}
-        print_json({"dryRun": dry_run, **contents})
-        return
+    users = [{"name": name, "type": kind} for name, kind in rows]
     outcome = "nothing was changed" if dry_run else "imported"
-    say(f"users: {len(rows)}, entries: {len(entries)}; {outcome}")
+    print_result(
+        {"dryRun": dry_run, "users": users, "entries": _documents(entries), "notes": acl.notes},
+        f"users: {len(rows)}, entries: {len(entries)}; {outcome}",
+        as_json=as_json,
+    )
 
 
 def _check_replaceable(target: AccessTarget, names: set[str], *, replace: bool) -> None:
@@ -218,7 +216,7 @@ def _set_entries(
         print_json({**changes, "brokerGroups": groups})
         return
     for entry in entries:
-        report_change(_describe_entry(entry), groups)
+        say(describe_change(_describe_entry(entry), groups))
     for entry in replaced:
         hint(
             "a resource can have only one entry, so this entry was replaced: "

@@ -23,13 +23,13 @@ from dledger_py.cli.access.command_group import (
     FILE,
     AccessTarget,
     access,
+    describe_change,
     print_with_missing_groups,
-    report_change,
     with_target,
 )
 from dledger_py.cli.options.declarations import JSON
 from dledger_py.cli.terminal.exits import fail
-from dledger_py.cli.terminal.output import Field, hint, print_json, say
+from dledger_py.cli.terminal.output import Field, hint, print_json, print_result
 from dledger_py.cli.terminal.partial_results import not_found
 from dledger_py.client.credentials import Credentials
 from dledger_py.client.errors import Refused
@@ -56,14 +56,13 @@ USER_FIELDS: Final = (
 def keygen(file: Path, as_json: bool) -> None:
     """Write a new cluster key to FILE, which must not exist."""
     ClusterKeys.create(file)
-    if as_json:
-        print_json({"file": str(file)})
-        return
-    say(
+    print_result(
+        {"file": str(file)},
         f"wrote {file}; copy it to every broker and name server, and set access.key_file to its "
-        "path"
+        "path",
+        "keep a copy separate from your backups, because user secrets cannot be read without it",
+        as_json=as_json,
     )
-    say("keep a copy separate from your backups, because user secrets cannot be read without it")
 
 
 @access.command()
@@ -169,8 +168,7 @@ def update_user(
         raise click.UsageError("no change was requested; specify a new secret, type or status")
     else:
         groups = target.run(target.admin.update_user, name, **changes)
-        if as_json:
-            print_json({"user": name, "brokerGroups": groups})
+        print_result({"user": name, "brokerGroups": groups}, as_json=as_json)
     hint(f"{name} was updated (in {', '.join(groups)})")
 
 
@@ -183,10 +181,8 @@ def delete_user(target: AccessTarget, name: str, as_json: bool) -> None:
     groups = target.run(target.admin.delete_user, name)
     if not groups:
         raise not_found(f"user {name!r} does not exist")
-    if as_json:
-        print_json({"user": name, "brokerGroups": groups})
-    else:
-        report_change(f"{name} was deleted", groups)
+    text = describe_change(f"{name} was deleted", groups)
+    print_result({"user": name, "brokerGroups": groups}, text, as_json=as_json)
 
 
 @access.command()

@@ -21,7 +21,7 @@ from dledger_py.cli.admin.topics import hosts_among
 from dledger_py.cli.options.declarations import usage_errors
 from dledger_py.cli.terminal.confirmation import DRY_RUN, FORCE, confirm_changes
 from dledger_py.cli.terminal.exits import fail
-from dledger_py.cli.terminal.output import columns, hint, print_json, print_table, say
+from dledger_py.cli.terminal.output import columns, hint, print_json, print_result, print_table, say
 from dledger_py.client.errors import ClientError, ConnectionLost
 from dledger_py.values.quantities import ROCKETMQ_SETTINGS
 
@@ -84,12 +84,12 @@ def update_broker_config(
         name_servers,
         lambda admin: settings.update(admin, {key: value}, cluster=cluster, broker_address=broker),
     )
-    if as_json:
-        print_json({"key": key, "value": value, "brokers": list(addresses)})
-        return
-    for address in addresses:
-        say(f"update broker config success, {address}")
-    say(f"{key} is now {description}.")
+    print_result(
+        {"key": key, "value": value, "brokers": addresses},
+        *(f"update broker config success, {address}" for address in addresses),
+        f"{key} is now {description}.",
+        as_json=as_json,
+    )
 
 
 def _plain_setting(key: str, value: str) -> tuple[str, str]:
@@ -148,13 +148,11 @@ def update_topic_perm(
     addresses = run_admin(name_servers, change)
     if not addresses:
         fail(f"topic {topic!r} does not exist")
-    if as_json:
-        print_json({"topic": topic, "perm": int(perm), "brokers": list(addresses)})
-    elif dry_run:
-        say(f"Would set perm to {perm} in {', '.join(addresses)}. Nothing was changed.")
+    if dry_run:
+        lines = [f"Would set perm to {perm} in {', '.join(addresses)}. Nothing was changed."]
     else:
-        for address in addresses:
-            say(f"update topic perm to {perm} in {address} success.")
+        lines = [f"update topic perm to {perm} in {address} success." for address in addresses]
+    print_result({"topic": topic, "perm": int(perm), "brokers": addresses}, *lines, as_json=as_json)
 
 
 @admin.command("wipeWritePerm")
@@ -221,16 +219,12 @@ def resume_transaction(name_servers: str, as_json: bool, message_id: str) -> Non
     two half messages, and the producer may commit both.
     """
     address = run_admin(name_servers, lambda admin: settings.resume_transaction(admin, message_id))
-    if as_json:
-        print_json({"messageId": message_id, "broker": address})
-    else:
-        say(f"{address} will check transaction {message_id} with its producer again")
+    text = f"{address} will check transaction {message_id} with its producer again"
+    print_result({"messageId": message_id, "broker": address}, text, as_json=as_json)
 
 
 def _report_routing_change(as_json: bool, broker: str, count: int, text: str) -> None:
     if count == 0:
         fail(f"broker group {broker!r} is not registered with any name server")
-    if as_json:
-        print_json({"brokerName": broker, "topics": count})
-    else:
-        say(f"{text} {broker}: {count} topics")
+    document = {"brokerName": broker, "topics": count}
+    print_result(document, f"{text} {broker}: {count} topics", as_json=as_json)

@@ -39,6 +39,7 @@ from dledger_py.cli.terminal.output import (
     hint,
     print_json,
     print_queues,
+    print_result,
     print_table,
     say,
 )
@@ -187,11 +188,8 @@ def delete_group(
             admin, group, clean=clean, cluster=cluster, broker_address=broker
         ),
     )
-    if as_json:
-        print_json({"group": group, "brokers": list(addresses)})
-    else:
-        for address in addresses:
-            say(f"delete subscription group from {address} success.")
+    lines = [f"delete subscription group from {address} success." for address in addresses]
+    print_result({"group": group, "brokers": addresses}, *lines, as_json=as_json)
     if not addresses:
         scope = f"on {broker}" if broker else f"in {cluster or 'the cluster'}"
         raise not_found(f"consumer group {group!r} does not exist {scope}; nothing was deleted")

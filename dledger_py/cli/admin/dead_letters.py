@@ -26,7 +26,15 @@ from dledger_py.cli.options.job_ids import JobIdType
 from dledger_py.cli.options.quantities import Integer
 from dledger_py.cli.options.timestamps import format_timestamp
 from dledger_py.cli.terminal.confirmation import DRY_RUN
-from dledger_py.cli.terminal.output import columns, hint, print_json, print_table, say
+from dledger_py.cli.terminal.output import (
+    columns,
+    hint,
+    print_json,
+    print_table,
+    printable,
+    say,
+    shortened,
+)
 from dledger_py.cli.terminal.progress import progress_reporter
 from dledger_py.client import Client, Message
 from dledger_py.client.job_requests import dead_letter_marks
@@ -222,9 +230,7 @@ def warn_if_unknown(name_servers: str, group: str) -> None:
 def _reason_text(message: Message, length_max: int | None) -> str:
     """Return a dead letter's reason on one line, without characters that a terminal interprets."""
     text = " ".join((message.dead_letter_reason or "").split())
-    if length_max is not None and len(text) > length_max:
-        text = text[: length_max - 1] + "…"
-    return "".join(character if character.isprintable() else "\ufffd" for character in text)
+    return printable(shortened(text, length_max))
 
 
 def _as_json(message: Message) -> dict[str, object]:

@@ -11,7 +11,7 @@ from dledger_py.cli.admin.dead_letters import warn_if_unknown
 from dledger_py.cli.admin.offsets import warn_about_retries
 from dledger_py.cli.options.job_ids import JobIdType
 from dledger_py.cli.terminal.confirmation import DRY_RUN, NO_CONFIRMATION, confirm_deletion
-from dledger_py.cli.terminal.output import print_json, say
+from dledger_py.cli.terminal.output import print_result
 from dledger_py.remoting.commands.job_ids import JobId
 
 OPTIONAL_GROUP: Final = click.option(
@@ -47,15 +47,13 @@ def _end_wait(
 ) -> None:
     action = job_actions.cancel if cancel else job_actions.run_now
     result = run_admin(name_servers, lambda admin: action(admin, group, job, dry_run=dry_run))
-    if as_json:
-        fields = {"messageId": result.message_id, "scheduled": result.is_scheduled}
-        print_json({"id": str(job), **fields, "dryRun": dry_run})
-        return
     subject = f"the retry of message {result.message_id} for consumer group {group}"
     if result.is_scheduled:
         subject = f"scheduled message {result.message_id} for every reader of topic {job.topic}"
     verbs = ("cancelled", "would cancel") if cancel else ("released", "would release")
-    say(f"{verbs[dry_run]} {subject}{'' if cancel else ', so that it runs now'}")
+    text = f"{verbs[dry_run]} {subject}{'' if cancel else ', so that it runs now'}"
+    fields = {"messageId": result.message_id, "scheduled": result.is_scheduled}
+    print_result({"id": str(job), **fields, "dryRun": dry_run}, text, as_json=as_json)
 
 
 @admin.command("purgeQueue")
@@ -91,12 +89,11 @@ def purge_queue(
     if not (dry_run or force):
         confirm_deletion(f"this would drop {_describe_purge(purge(dry_run=True))}")
     result = purge(dry_run=dry_run)
-    if as_json:
-        keys = ("ready", "in_flight", "retrying", "blocked", "scheduled")
-        counts = result.counts and {key: getattr(result.counts, key) for key in keys}
-        print_json({"group": group, "topic": topic, "counts": counts, "dryRun": dry_run})
-    else:
-        say(f"{'would drop' if dry_run else 'dropped'} {_describe_purge(result)}")
+    keys = ("ready", "in_flight", "retrying", "blocked", "scheduled")
+    counts = result.counts and {key: getattr(result.counts, key) for key in keys}
+    document = {"group": group, "topic": topic, "counts": counts, "dryRun": dry_run}
+    text = f"{'would drop' if dry_run else 'dropped'} {_describe_purge(result)}"
+    print_result(document, text, as_json=as_json)
     if not dry_run:
         warn_about_retries(name_servers, group, topic, "the purge")
 
@@ -148,10 +145,9 @@ def discard_dead_letters(
     if preview is not None and preview.dead + preview.resent:
         confirm_deletion(f"this would discard {_describe_discard(preview, group)}")
     result = discard(preview, dry_run=dry_run)
-    if as_json:
-        print_json({"dead": result.dead, "resent": result.resent, "dryRun": dry_run})
-    else:
-        say(f"{'would discard' if dry_run else 'discarded'} {_describe_discard(result, group)}")
+    document = {"dead": result.dead, "resent": result.resent, "dryRun": dry_run}
+    text = f"{'would discard' if dry_run else 'discarded'} {_describe_discard(result, group)}"
+    print_result(document, text, as_json=as_json)
     if not result.end_offsets:
         warn_if_unknown(name_servers, group)
 

@@ -12,7 +12,15 @@ from dledger_py.cli.admin.messages import BODY_SHOWN_CHARACTERS, body_bytes, bod
 from dledger_py.cli.options.declarations import usage_errors
 from dledger_py.cli.options.quantities import Integer
 from dledger_py.cli.options.timestamps import format_timestamp
-from dledger_py.cli.terminal.output import columns, hint, print_json, print_table, printable, say
+from dledger_py.cli.terminal.output import (
+    columns,
+    hint,
+    print_json,
+    print_table,
+    printable,
+    say,
+    shortened,
+)
 from dledger_py.remoting.commands.job_ids import JobId
 from dledger_py.remoting.wire import properties as props
 
@@ -148,16 +156,12 @@ def _job_row(job: Job) -> tuple[object, ...]:
         format_timestamp(job.time_ms),
         job.topic,
         job.tag,
-        _shortened(" ".join(job.keys), BODY_SHOWN_CHARACTERS),
+        shortened(" ".join(job.keys), BODY_SHOWN_CHARACTERS),
         job.failed_attempts,
-        _shortened(" ".join(job.last_error.split()), ERROR_SHOWN_CHARACTERS),
-        _shortened(job.preview, BODY_SHOWN_CHARACTERS),
+        shortened(" ".join(job.last_error.split()), ERROR_SHOWN_CHARACTERS),
+        shortened(job.preview, BODY_SHOWN_CHARACTERS),
         job.id,
     )
-
-
-def _shortened(text: str, length_max: int) -> str:
-    return text if len(text) <= length_max else text[: length_max - 1] + "…"
 
 
 def _job_document(job: Job) -> dict[str, Any]:

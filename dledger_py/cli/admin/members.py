@@ -17,6 +17,7 @@ from dledger_py.cli.terminal.output import (
     columns,
     print_json,
     print_records,
+    print_result,
     print_table,
     say,
 )
@@ -150,10 +151,8 @@ def transfer_leader(name_servers: str, as_json: bool, node: str, broker_name: st
     group = run_admin(
         name_servers, lambda admin: admin.transfer_leader(node, broker_name=broker_name)
     )
-    if as_json:
-        print_json({"brokerName": group, "leader": node})
-    else:
-        print(f"{node} is the leader of {group}")
+    text = f"{node} is the leader of {group}"
+    print_result({"brokerName": group, "leader": node}, text, as_json=as_json)
 
 
 @admin.command("addMember")
@@ -277,10 +276,7 @@ def _wait_for_catch_up(
 
 
 def _report_change(as_json: bool, group: str, node: str, change: str, text: str) -> None:
-    if as_json:
-        print_json({"brokerName": group, "node": node, "change": change})
-    else:
-        print(text)
+    print_result({"brokerName": group, "node": node, "change": change}, text, as_json=as_json)
 
 
 @admin.command("brokerStatus")

@@ -8,7 +8,7 @@ from dledger_py.admin import message_states
 from dledger_py.admin.message_states import GroupState, LocatedMessage
 from dledger_py.cli.admin.command_group import admin, common_options, run_admin
 from dledger_py.cli.options.timestamps import format_timestamp
-from dledger_py.cli.terminal.output import columns, hint, print_json, print_table, say
+from dledger_py.cli.terminal.output import columns, hint, print_json, print_table, say, shortened
 from dledger_py.cli.terminal.partial_results import not_found
 from dledger_py.remoting.commands.json_bodies import plain
 from dledger_py.remoting.commands.message_states import COUNTED_STATES, MessageCounts, StateCounts
@@ -101,9 +101,7 @@ def _group_row(group: GroupState) -> tuple[object, ...]:
         next_delivery = format_timestamp(group.next_delivery_ms)
         if group.state.key == "in_flight":
             next_delivery += " unless acknowledged"
-    error = " ".join(group.last_error.split())
-    if len(error) > ERROR_CHARACTERS_MAX:
-        error = error[: ERROR_CHARACTERS_MAX - 1] + "…"
+    error = shortened(" ".join(group.last_error.split()), ERROR_CHARACTERS_MAX)
     return group.group, group.state.label, group.failed_attempts, next_delivery, error, group.note
 
 

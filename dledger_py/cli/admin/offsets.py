@@ -16,10 +16,9 @@ from dledger_py.cli.terminal.output import (
     Field,
     hint,
     hint_at_empty_levels,
-    print_json,
     print_queues,
     print_records,
-    say,
+    print_result,
 )
 from dledger_py.client.errors import ClientError
 from dledger_py.remoting.commands.gaps import Gaps
@@ -248,7 +247,7 @@ def clone_offsets(
     if dry_run:
         change = f"copy the offsets of {source} in {topic} to {destination}"
         _show_moves(moves, change, as_json=as_json)
-    elif as_json:
-        print_json({"srcGroup": source, "destGroup": destination, "topic": topic})
     else:
-        say(f"copied the offsets of {source} in topic {topic} to {destination}")
+        document = {"srcGroup": source, "destGroup": destination, "topic": topic}
+        text = f"copied the offsets of {source} in topic {topic} to {destination}"
+        print_result(document, text, as_json=as_json)

@@ -8,7 +8,7 @@ from dledger_py.admin.access.quotas import quota_request, store_quota
 from dledger_py.cli.admin.command_group import admin, common_options, run_admin
 from dledger_py.cli.options.declarations import combined
 from dledger_py.cli.options.quantities import Integer
-from dledger_py.cli.terminal.output import Field, hint, print_json, print_records, say
+from dledger_py.cli.terminal.output import Field, hint, print_records, print_result, say
 from dledger_py.values.quantities import COUNT_RATE, SIZE_RATE
 from dledger_py.values.sizes import format_size
 
@@ -135,14 +135,9 @@ def _change(
     except ValueError as error:
         raise click.UsageError(f"--direction: {error}") from error
     brokers = run_admin(name_servers, lambda admin: store_quota(admin, request, cluster))
-    if as_json:
-        print_json(
-            {
-                "brokerNames": list(brokers),
-                "messagesPerSecond": rates[0],
-                "bytesPerSecond": rates[1],
-            }
-        )
-        return
     verb = "Set" if any(rates) else "Removed"
-    say(f"{verb} the {request.direction} quota of {kind} {name} in {', '.join(brokers)}.")
+    print_result(
+        {"brokerNames": list(brokers), "messagesPerSecond": rates[0], "bytesPerSecond": rates[1]},
+        f"{verb} the {request.direction} quota of {kind} {name} in {', '.join(brokers)}.",
+        as_json=as_json,
+    )

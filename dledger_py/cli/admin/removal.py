@@ -6,7 +6,7 @@ from dledger_py.admin.broker_groups import removal
 from dledger_py.admin.wording import listing
 from dledger_py.cli.admin.command_group import admin, common_options, run_admin
 from dledger_py.cli.terminal.confirmation import DRY_RUN, FORCE, confirm_changes
-from dledger_py.cli.terminal.output import hint, print_json, say
+from dledger_py.cli.terminal.output import hint, print_result
 
 
 @admin.command("removeBrokerGroup")
@@ -41,9 +41,9 @@ def remove_broker_group(
         () if dry_run else run_admin(name_servers, lambda admin: removal.remove(admin, names))
     )
     removed = ", ".join(sorted(names))
-    if as_json:
-        print_json({"dryRun": dry_run, "removed": sorted(names), "recordedBy": list(recorded)})
-    elif dry_run:
-        say(f"Would remove {removed}. Nothing was changed.")
+    if dry_run:
+        text = f"Would remove {removed}. Nothing was changed."
     else:
-        say(f"removed {removed} from the records of {', '.join(recorded)}")
+        text = f"removed {removed} from the records of {', '.join(recorded)}"
+    document = {"dryRun": dry_run, "removed": sorted(names), "recordedBy": list(recorded)}
+    print_result(document, text, as_json=as_json)

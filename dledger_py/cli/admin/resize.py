@@ -17,7 +17,7 @@ from dledger_py.cli.admin.command_group import TOPIC, admin, common_options, new
 from dledger_py.cli.options.durations import Duration
 from dledger_py.cli.terminal import exits
 from dledger_py.cli.terminal.confirmation import DRY_RUN, NO_CONFIRMATION
-from dledger_py.cli.terminal.output import hint, print_json, say
+from dledger_py.cli.terminal.output import hint, print_result
 from dledger_py.remoting.commands.queue_lists import parse_queue_list
 from dledger_py.remoting.commands.resizes import Phase
 
@@ -136,15 +136,13 @@ def resize_topic(
                 f"the resize failed, because {reason}; {topic} is open with {queue_list}",
                 exits.INTERRUPTED if was_interrupted else exits.FAILED,
             )
-    if as_json:
-        lists = {"queueList": queue_list, "before": resize.before, "after": resize.after}
-        print_json(
-            {"dryRun": dry_run, "topic": topic, **lists, "waitsFor": waits if dry_run else []}
-        )
-    elif dry_run and is_needed:
-        say(f"Would {'reopen' if abort else 'resize'} {topic}. Nothing was changed.")
+    if dry_run and is_needed:
+        text = f"Would {'reopen' if abort else 'resize'} {topic}. Nothing was changed."
     else:
-        say(f"{topic} is open with {queue_list}")
+        text = f"{topic} is open with {queue_list}"
+    lists = {"queueList": queue_list, "before": resize.before, "after": resize.after}
+    document = {"dryRun": dry_run, "topic": topic, **lists, "waitsFor": waits if dry_run else []}
+    print_result(document, text, as_json=as_json)
 
 
 def _treat_sigterm_as_ctrl_c() -> None:

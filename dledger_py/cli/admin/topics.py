@@ -48,6 +48,7 @@ from dledger_py.cli.terminal.output import (
     hint,
     print_json,
     print_queues,
+    print_result,
     print_table,
     say,
 )
@@ -77,25 +78,16 @@ def topic_list(name_servers: str, as_json: bool, by_cluster: bool) -> None:
 
     The list includes system topics and the retry and dead-letter topics of consumer groups.
     """
-    if by_cluster:
-        topic_groups = run_admin(name_servers, lambda admin: admin.topic_groups())
-        if as_json:
-            print_json(
-                [
-                    {"cluster": c, "topic": t, "groups": list(groups)}
-                    for c, t, groups in topic_groups
-                ]
-            )
-            return
-        rows = [(c, t, group) for c, t, groups in topic_groups for group in groups or ("",)]
-        print_table(columns("Cluster Name", "Topic", "Consumer Group"), rows)
+    if not by_cluster:
+        topics = run_admin(name_servers, lambda admin: admin.topic_list())
+        print_result(list(topics), *topics, as_json=as_json)
         return
-    topics = run_admin(name_servers, lambda admin: admin.topic_list())
+    entries = run_admin(name_servers, lambda admin: admin.topic_groups())
     if as_json:
-        print_json(list(topics))
+        print_json([{"cluster": c, "topic": t, "groups": list(groups)} for c, t, groups in entries])
         return
-    for topic in topics:
-        print(topic)
+    rows = [(c, t, group) for c, t, groups in entries for group in groups or ("",)]
+    print_table(columns("Cluster Name", "Topic", "Consumer Group"), rows)
 
 
 @admin.command("topicRoute")

@@ -22,7 +22,7 @@ from attrs import evolve, frozen
 from dledger_py.cli.options.declarations import JSON_WITHOUT_PROGRESS
 from dledger_py.cli.options.durations import Duration
 from dledger_py.cli.terminal.exits import FAILED, UNREACHABLE, USAGE, fail
-from dledger_py.cli.terminal.output import print_json, program, say
+from dledger_py.cli.terminal.output import print_json, print_result, program, say
 from dledger_py.cli.terminal.progress import progress_reporter
 from dledger_py.values.sizes import format_size
 
@@ -263,12 +263,9 @@ def restore(
         source, directory, config, accept_data_loss=accept_data_loss, as_json=as_json
     )
     document = job.run(member, [name.strip() for name in members.split(",")], cluster, group)
-    if as_json:
-        print_json(document)
-        return
-    for other in document["members"]:
-        if other != member:
-            say(f"  restore {other} from the same backup, with the same --members")
+    others = [other for other in document["members"] if other != member]
+    lines = [f"  restore {other} from the same backup, with the same --members" for other in others]
+    print_result(document, *lines, as_json=as_json)
 
 
 @frozen(kw_only=True)

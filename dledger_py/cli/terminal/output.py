@@ -78,6 +78,15 @@ def as_document(record: object, fields: Sequence[Field]) -> dict[str, object]:
     return {field.name: field.value(record) for field in fields}
 
 
+def print_result(document: object, *lines: str, as_json: bool) -> None:
+    """Print the result of a command, either as a JSON document or as lines of text."""
+    if as_json:
+        print_json(document)
+        return
+    for line in lines:
+        say(line)
+
+
 def print_records(records: Iterable[object], fields: Sequence[Field], *, as_json: bool) -> None:
     """Print records as JSON or as a table."""
     if as_json:
@@ -110,6 +119,11 @@ def print_json(document: Any) -> None:
 def printable(text: str) -> str:
     """Replace control characters in untrusted text so that a terminal cannot interpret them."""
     return "".join(character if character.isprintable() else "\ufffd" for character in text)
+
+
+def shortened(text: str, length_max: int | None) -> str:
+    """Cut text to *length_max* characters, the last of which is then an ellipsis."""
+    return text if length_max is None or len(text) <= length_max else text[: length_max - 1] + "…"
 
 
 def print_table(table_columns: Sequence[Column], rows: Sequence[Sequence[object]]) -> None:
