@@ -1,6 +1,5 @@
 """The commands that list the unreadable chunks of the archive, and give them up."""
 
-import sys
 from typing import Final
 
 import click
@@ -8,7 +7,7 @@ import click
 from dledger_py.admin import ChunkLoss
 from dledger_py.cli.admin.command_group import admin, common_options, run_admin
 from dledger_py.cli.options.timestamps import format_timestamp
-from dledger_py.cli.terminal.confirmation import NO_CONFIRMATION
+from dledger_py.cli.terminal.confirmation import NO_CONFIRMATION, confirm
 from dledger_py.cli.terminal.exits import fail
 from dledger_py.cli.terminal.output import (
     Field,
@@ -97,10 +96,8 @@ def give_up_chunk(
         if state == "not responding":
             hint(f"{member} is not responding, and may still have an intact copy")
     count = loss.lost_messages
-    if not force and not sys.stdin.isatty():
-        fail("nothing was changed; to give up these messages, run the command again with --force")
-    if not force and not click.confirm(f"Give up {count} messages permanently?", err=True):
-        fail("nothing was changed")
+    if not force:
+        confirm(f"Give up {count} messages permanently?", purpose="give up these messages")
     loss = run_admin(
         name_servers, lambda admin: admin.give_up_chunk(broker_name, chunk, lost_messages_max=count)
     )

@@ -24,7 +24,7 @@ from dledger_py.cli.admin.messages import BODY_SHOWN_CHARACTERS, body_text
 from dledger_py.cli.options.connection import run_client
 from dledger_py.cli.options.job_ids import JobIdType
 from dledger_py.cli.options.quantities import Integer
-from dledger_py.cli.options.timestamps import format_timestamp
+from dledger_py.cli.options.timestamps import as_timestamp, format_timestamp
 from dledger_py.cli.terminal.confirmation import DRY_RUN
 from dledger_py.cli.terminal.output import (
     columns,
@@ -82,7 +82,7 @@ def _as_row(dead_letter: Message, *, is_resent: bool, in_full: bool) -> tuple[ob
     return (
         dead_letter.queue.broker,
         dead_letter.queue_offset,
-        format_timestamp(round(dead_letter.stored_at.timestamp() * 1000)),
+        format_timestamp(as_timestamp(dead_letter.stored_at)),
         dead_letter.topic,
         dead_letter.tag,
         " ".join(dead_letter.keys),
@@ -238,7 +238,7 @@ def _as_json(message: Message) -> dict[str, object]:
         "brokerName": message.queue.broker,
         "queueId": message.queue.queue_id,
         "offset": message.queue_offset,
-        "storedTimestamp": round(message.stored_at.timestamp() * 1000),
+        "storedTimestamp": as_timestamp(message.stored_at),
         "topic": message.topic,
         "messageId": message.message_id,
         "reconsumeTimes": message.reconsume_times,

@@ -11,7 +11,7 @@ from dledger_py.cli.admin.command_group import GROUP, admin, common_options, run
 from dledger_py.cli.admin.messages import BODY_SHOWN_CHARACTERS, body_bytes, body_text
 from dledger_py.cli.options.declarations import usage_errors
 from dledger_py.cli.options.quantities import Integer
-from dledger_py.cli.options.timestamps import format_timestamp
+from dledger_py.cli.options.timestamps import as_timestamp, format_timestamp
 from dledger_py.cli.terminal.output import (
     columns,
     hint,
@@ -121,7 +121,7 @@ def _print_details(details: JobDetails) -> None:
         "Job id": job.id,
         "State": _state_text(job),
         "Died" if job.state.key == "dead" else "Due": format_timestamp(job.time_ms),
-        "Sent": format_timestamp(round(message.born_at.timestamp() * 1000)),
+        "Sent": format_timestamp(as_timestamp(message.born_at)),
         "Topic": job.topic,
         "Tag": job.tag or "-",
         "Keys": " ".join(job.keys) or "-",

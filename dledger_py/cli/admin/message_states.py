@@ -7,7 +7,7 @@ import click
 from dledger_py.admin import message_states
 from dledger_py.admin.message_states import GroupState, LocatedMessage
 from dledger_py.cli.admin.command_group import admin, common_options, run_admin
-from dledger_py.cli.options.timestamps import format_timestamp
+from dledger_py.cli.options.timestamps import as_timestamp, format_timestamp
 from dledger_py.cli.terminal.output import columns, hint, print_json, print_table, say, shortened
 from dledger_py.cli.terminal.partial_results import not_found
 from dledger_py.remoting.commands.json_bodies import plain
@@ -50,7 +50,7 @@ def locate_message(name_servers: str, as_json: bool, id_or_key: str, topic: str 
         message = located.message
         if number:
             say()
-        sent = format_timestamp(round(message.born_at.timestamp() * 1000))
+        sent = format_timestamp(as_timestamp(message.born_at))
         say(f"Message {message.message_id} in topic {located.topic}, sent at {sent}", style="bold")
         if located.groups:
             print_table(
@@ -110,7 +110,7 @@ def _message_document(located: LocatedMessage) -> dict[str, Any]:
         "msgId": located.message.message_id,
         "topic": located.topic,
         "keys": list(located.message.keys),
-        "bornTimestamp": round(located.message.born_at.timestamp() * 1000),
+        "bornTimestamp": as_timestamp(located.message.born_at),
         "groups": [
             {
                 "group": group.group,

@@ -1,7 +1,6 @@
 """The `dledger admin` commands that send, find and trace messages."""
 
 import sys
-from datetime import datetime
 from typing import Any
 
 import click
@@ -21,7 +20,12 @@ from dledger_py.cli.admin.command_group import (
 from dledger_py.cli.options.connection import run_client
 from dledger_py.cli.options.declarations import combined
 from dledger_py.cli.options.quantities import Integer
-from dledger_py.cli.options.timestamps import TIMESTAMP, TIMESTAMP_MS_MAX, format_timestamp
+from dledger_py.cli.options.timestamps import (
+    TIMESTAMP,
+    TIMESTAMP_MS_MAX,
+    as_timestamp,
+    format_timestamp,
+)
 from dledger_py.cli.send import run_sender
 from dledger_py.cli.terminal.output import (
     Field,
@@ -95,7 +99,7 @@ def query_by_key(
     )
     _print(result.messages, as_json, f"no message in topic {topic} has key {key}")
     if result.more:
-        oldest = format_timestamp(_ms(result.messages[-1].stored_at))
+        oldest = format_timestamp(as_timestamp(result.messages[-1].stored_at))
         hint(
             f"more than {limit} messages match; use -c {10 * limit} to show more, or -e '{oldest}' "
             "to show older ones"
@@ -352,7 +356,7 @@ def _print_table(messages: list[Message] | tuple[Message, ...]) -> None:
         [
             (
                 *(message.queue.broker, message.queue.queue_id, message.queue_offset),
-                format_timestamp(_ms(message.stored_at)),
+                format_timestamp(as_timestamp(message.stored_at)),
                 *(message.tag, " ".join(message.keys), message.message_id),
                 body_text(message, BODY_SHOWN_CHARACTERS),
             )
@@ -369,8 +373,8 @@ def _print_details(message: Message) -> None:
         ("Broker Name", message.queue.broker),
         ("Queue Id", message.queue.queue_id),
         ("Queue Offset", message.queue_offset),
-        ("Born", f"{format_timestamp(_ms(message.born_at))} at {message.born_host}"),
-        ("Stored", format_timestamp(_ms(message.stored_at))),
+        ("Born", f"{format_timestamp(as_timestamp(message.born_at))} at {message.born_host}"),
+        ("Stored", format_timestamp(as_timestamp(message.stored_at))),
         ("Reconsume Times", message.reconsume_times),
         *((f"Property {name}", value) for name, value in sorted(message.properties.items())),
         ("Body", body_text(message, BODY_CHARACTERS_MAX)),
@@ -393,9 +397,9 @@ def message_as_json(message: Message) -> dict[str, Any]:
         "offset": message.queue_offset,
         "messageId": message.message_id,
         "offsetMessageId": message.offset_message_id,
-        "bornTimestamp": _ms(message.born_at),
+        "bornTimestamp": as_timestamp(message.born_at),
         "bornHost": message.born_host,
-        "storedTimestamp": _ms(message.stored_at),
+        "storedTimestamp": as_timestamp(message.stored_at),
         "reconsumeTimes": message.reconsume_times,
         "tag": message.tag,
         "keys": list(message.keys),
@@ -521,7 +525,3 @@ def _trace_as_json(trace: Trace) -> dict[str, Any]:
         "recalled": [as_document(record, RECALL_FIELDS) for record in trace.recalled],
         "unreadable": trace.unreadable,
     }
-
-
-def _ms(moment: datetime) -> int:
-    return round(moment.timestamp() * 1000)

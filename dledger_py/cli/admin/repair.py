@@ -1,6 +1,5 @@
 """The `repairDefinitions` command, which removes the differences between broker groups."""
 
-import sys
 from collections.abc import Sequence
 from typing import Final
 
@@ -12,7 +11,7 @@ from dledger_py.admin.definitions.definition_repair import Repair, RepairPlan
 from dledger_py.admin.retention import Shortening
 from dledger_py.cli.admin.command_group import CLUSTER, admin, common_options, run_admin
 from dledger_py.cli.options.connection import key_file_option
-from dledger_py.cli.terminal.confirmation import DRY_RUN, confirm_changes
+from dledger_py.cli.terminal.confirmation import DRY_RUN, confirm, confirm_changes
 from dledger_py.cli.terminal.exits import fail
 from dledger_py.cli.terminal.output import Field, hint, print_records, say
 
@@ -75,15 +74,8 @@ def repair_definitions(
         hint("this was a dry run, so nothing was changed")
     elif repairable:
         if not force and any(repair.deletes for repair in repairable):
-            _confirm_deletions()
+            confirm("Delete these definitions?", purpose="delete these definitions")
         run_admin(name_servers, lambda a: definition_repair.apply(a, plan, cluster, source))
         hint(f"repaired {len(repairable)} of {len(plan.repairs)} definitions")
     if obstacles := sorted({repair.obstacle for repair in plan.repairs if repair.obstacle}):
         fail(f"the definitions without an action still differ: {'. Also, '.join(obstacles)}")
-
-
-def _confirm_deletions() -> None:
-    if not sys.stdin.isatty():
-        fail("nothing was changed; to delete these definitions, run the command again with --force")
-    if not click.confirm("Delete these definitions?", err=True):
-        fail("nothing was changed")

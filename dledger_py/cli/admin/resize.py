@@ -1,7 +1,6 @@
 """The `resizeTopic` command, which changes a topic's queues without reordering its messages."""
 
 import signal
-import sys
 import threading
 import time
 from collections.abc import Sequence
@@ -16,7 +15,7 @@ from dledger_py.admin.queues.ordered_resize import Resizer
 from dledger_py.cli.admin.command_group import TOPIC, admin, common_options, new_admin
 from dledger_py.cli.options.durations import Duration
 from dledger_py.cli.terminal import exits
-from dledger_py.cli.terminal.confirmation import DRY_RUN, NO_CONFIRMATION
+from dledger_py.cli.terminal.confirmation import DRY_RUN, NO_CONFIRMATION, confirm_on_terminal
 from dledger_py.cli.terminal.output import hint, print_result
 from dledger_py.remoting.commands.queue_lists import parse_queue_list
 from dledger_py.remoting.commands.resizes import Phase
@@ -113,9 +112,8 @@ def resize_topic(
             hint(key_moves.REPEATED_SENDS)
         if levels := trio.run(ordered_resize.remaining_priorities, found, resize):
             hint(f"Each queue is a priority level, so priorities from {levels - 1} up will merge.")
-        is_asked = not (force or dry_run or found.is_paused) and sys.stdin.isatty()
-        if is_asked and sys.stderr.isatty() and not click.confirm("Pause the topic?", err=True):
-            exits.fail("nothing was changed")
+        if not (force or dry_run or found.is_paused):
+            confirm_on_terminal("Pause the topic?")
     if is_needed and not dry_run:
         if not abort:
             trio.run(ordered_resize.prepare, found, resize)

@@ -29,6 +29,11 @@ class Timestamp(click.ParamType):  # type: ignore[type-arg]  # generic only from
 TIMESTAMP = Timestamp()
 
 
+def as_timestamp(moment: datetime) -> int:
+    """Return a time in milliseconds since 1970."""
+    return round(moment.timestamp() * 1000)
+
+
 def format_timestamp(timestamp_ms: int) -> str:
     """Format a timestamp in the local time zone, or return an empty string if it is not set."""
     if timestamp_ms <= 0:

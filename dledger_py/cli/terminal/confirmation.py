@@ -33,24 +33,28 @@ def confirm_changes(
         hint(str(consequence))
     if not ask:
         return
-    questions = []
     if any(shortening.messages for shortening in shortenings):
-        if not sys.stdin.isatty():
-            fail(
-                "nothing was changed; to delete these messages, run the command again with --force"
-            )
-        questions.append("Delete these messages permanently?")
-    # A script that redirects standard error must not wait for an answer to a hidden question.
-    if any(move.needs_consent for move in moves) and sys.stdin.isatty() and sys.stderr.isatty():
-        questions.append("Move these keys?")
-    if not all(click.confirm(question, err=True) for question in questions):
-        fail("nothing was changed")
+        confirm("Delete these messages permanently?", purpose="delete these messages")
+    if any(move.needs_consent for move in moves):
+        confirm_on_terminal("Move these keys?")
 
 
 def confirm_deletion(consequence: str) -> None:
     """Show which messages a command drops, and exit unless the operator accepts that."""
     hint(consequence)
+    confirm("Drop these messages?", purpose="drop these messages")
+
+
+def confirm(question: str, *, purpose: str) -> None:
+    """Exit unless the operator agrees. Without a terminal, exit and name the option --force."""
     if not sys.stdin.isatty():
-        fail("nothing was changed; to drop these messages, run the command again with --force")
-    if not click.confirm("Drop these messages?", err=True):
+        fail(f"nothing was changed; to {purpose}, run the command again with --force")
+    if not click.confirm(question, err=True):
+        fail("nothing was changed")
+
+
+def confirm_on_terminal(question: str) -> None:
+    """Exit if the operator disagrees. Without a terminal, continue without asking."""
+    # A script that redirects standard error must not wait for an answer to a hidden question.
+    if sys.stdin.isatty() and sys.stderr.isatty() and not click.confirm(question, err=True):
         fail("nothing was changed")
