@@ -51,9 +51,7 @@ def export_definitions(
     output of `mqadmin exportMetadata`.
     """
     with progress_reporter(as_json=as_json) as progress:
-        cluster_definitions = run_admin(
-            name_servers, lambda admin: definitions.read_cluster(admin, cluster, progress)
-        )
+        cluster_definitions = run_admin(name_servers, definitions.read_cluster, cluster, progress)
     if file is None or file == STDIO_PATH:
         click.echo(cluster_definitions.as_text(), nl=False)
         return
@@ -111,11 +109,11 @@ def import_definitions(
     except (NotText, definition_files.DefinitionsError) as error:
         _warn_about_extension(file)
         raise click.UsageError(f"{file}: {error}\nNothing was changed.") from error
-    moves = run_admin(name_servers, lambda admin: resizing.preview_plan(admin, plan))
+    moves = run_admin(name_servers, resizing.preview_plan, plan)
     confirm_changes(shortenings=shortenings, moves=moves, ask=not (force or dry_run))
     if not dry_run:
         with progress_reporter(as_json=as_json) as progress:
-            run_admin(name_servers, lambda admin: definitions.apply(admin, plan, progress))
+            run_admin(name_servers, definitions.apply, plan, progress)
     for note in file_definitions.notes:
         hint(f"{file}: {note}")
     changes = _change_documents(plan)

@@ -2,6 +2,7 @@
 
 import click
 
+from dledger_py.admin import Admin
 from dledger_py.cli.admin.command_group import common_options, run_admin
 from dledger_py.cli.options.timestamps import format_timestamp
 from dledger_py.cli.terminal.output import Field, print_records
@@ -22,4 +23,4 @@ EVENT = (
 @common_options
 def events(name_servers: str, as_json: bool) -> None:
     """List recent events of all running members, oldest first."""
-    print_records(run_admin(name_servers, lambda admin: admin.events()), EVENT, as_json=as_json)
+    print_records(run_admin(name_servers, Admin.events), EVENT, as_json=as_json)

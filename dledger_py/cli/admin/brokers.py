@@ -81,8 +81,7 @@ def update_broker_config(
 
     value, description = _plain_setting(key, value)
     addresses = run_admin(
-        name_servers,
-        lambda admin: settings.update(admin, {key: value}, cluster=cluster, broker_address=broker),
+        name_servers, settings.update, {key: value}, cluster=cluster, broker_address=broker
     )
     print_result(
         {"key": key, "value": value, "brokers": addresses},
@@ -218,7 +217,7 @@ def resume_transaction(name_servers: str, as_json: bool, message_id: str) -> Non
     The broker asks the producer for the state of the transaction. Running the command twice creates
     two half messages, and the producer may commit both.
     """
-    address = run_admin(name_servers, lambda admin: settings.resume_transaction(admin, message_id))
+    address = run_admin(name_servers, settings.resume_transaction, message_id)
     text = f"{address} will check transaction {message_id} with its producer again"
     print_result({"messageId": message_id, "broker": address}, text, as_json=as_json)
 

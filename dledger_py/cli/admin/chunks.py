@@ -4,7 +4,7 @@ from typing import Final
 
 import click
 
-from dledger_py.admin import ChunkLoss
+from dledger_py.admin import Admin, ChunkLoss
 from dledger_py.cli.admin.command_group import admin, common_options, run_admin
 from dledger_py.cli.options.timestamps import format_timestamp
 from dledger_py.cli.terminal.confirmation import NO_CONFIRMATION, confirm
@@ -64,10 +64,10 @@ def unreadable_chunks(
     if chunk is not None:
         if broker_name is None:
             raise click.UsageError("--chunk requires -b")
-        loss = run_admin(name_servers, lambda admin: admin.examine_chunk(broker_name, chunk))
+        loss = run_admin(name_servers, Admin.examine_chunk, broker_name, chunk)
         _print_loss(loss, as_json=as_json)
         return
-    found = run_admin(name_servers, lambda admin: admin.unreadable_chunks())
+    found = run_admin(name_servers, Admin.unreadable_chunks)
     chunks = [row for row in found if broker_name in (None, row.broker_name)]
     print_records(chunks, CHUNK, as_json=as_json)
     if chunks and not as_json:
@@ -87,7 +87,7 @@ def give_up_chunk(
 
     The intact messages of the chunk are kept. The command is refused if a complete copy exists.
     """
-    loss = run_admin(name_servers, lambda admin: admin.examine_chunk(broker_name, chunk))
+    loss = run_admin(name_servers, Admin.examine_chunk, broker_name, chunk)
     if not as_json:
         _print_loss(loss, as_json=False)
     if loss.intact_copies:
@@ -98,9 +98,7 @@ def give_up_chunk(
     count = loss.lost_messages
     if not force:
         confirm(f"Give up {count} messages permanently?", purpose="give up these messages")
-    loss = run_admin(
-        name_servers, lambda admin: admin.give_up_chunk(broker_name, chunk, lost_messages_max=count)
-    )
+    loss = run_admin(name_servers, Admin.give_up_chunk, broker_name, chunk, lost_messages_max=count)
     if as_json:
         _print_loss(loss, as_json=True)
     else:

@@ -29,9 +29,7 @@ def consumer_connection(name_servers: str, as_json: bool, group: str, cluster: s
 
     The exit code is 1 if no consumer is connected.
     """
-    connections = run_admin(
-        name_servers, lambda admin: groups.consumers(admin, group, cluster=cluster)
-    )
+    connections = run_admin(name_servers, groups.consumers, group, cluster=cluster)
     _warn_about_differences(group, connections)
     if as_json:
         print_json(plain(connections))
@@ -107,7 +105,7 @@ def producer_connection(name_servers: str, as_json: bool, group: str, topic: str
 
     The exit code is 1 if there are none.
     """
-    producers = run_admin(name_servers, lambda admin: groups.group_producers(admin, group, topic))
+    producers = run_admin(name_servers, groups.group_producers, group, topic)
     if not producers:
         raise not_found(
             f"no producer of group {group} is connected to a broker that hosts topic {topic}"
@@ -123,7 +121,7 @@ def producer_connection(name_servers: str, as_json: bool, group: str, topic: str
 @broker_option("Broker group name or broker address.", required=True)
 def list_producers(name_servers: str, as_json: bool, broker: str) -> None:
     """List all producers that are connected to a broker."""
-    producers = run_admin(name_servers, lambda admin: groups.producers(admin, broker))
+    producers = run_admin(name_servers, groups.producers, broker)
     if as_json:
         print_json(plain(producers))
         return

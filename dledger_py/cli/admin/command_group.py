@@ -7,7 +7,7 @@ in docs/internals/admin-commands.md.
 from collections.abc import Awaitable, Callable
 from functools import wraps
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import Any, Concatenate, ParamSpec, TypeVar
 
 import click
 import trio
@@ -22,6 +22,7 @@ from dledger_py.cli.terminal.partial_results import naming_missing_groups
 from dledger_py.client.errors import ClientError
 from dledger_py.client.transport.addresses import parse_address
 
+P = ParamSpec("P")
 T = TypeVar("T")
 
 TOPIC = click.option("-t", "--topic", required=True, help="Topic name.")
@@ -47,14 +48,20 @@ def common_options(command: Callable[..., None]) -> Callable[..., None]:
     return name_servers_option(JSON(naming_missing_groups(command)))
 
 
-def run_admin(name_servers: str, request: Callable[[Admin], Awaitable[T]]) -> T:
-    """Make a request through `Admin`, and return the result."""
+def run_admin(
+    name_servers: str,
+    function: Callable[Concatenate[Admin, P], Awaitable[T]],
+    /,
+    *arguments: P.args,
+    **options: P.kwargs,
+) -> T:
+    """Call an async function with a new `Admin` and these arguments, and return its result."""
     client = new_admin(name_servers)
 
-    async def send_request() -> T:
-        return await request(client)
+    async def call() -> T:
+        return await function(client, *arguments, **options)
 
-    return trio.run(send_request)
+    return trio.run(call)
 
 
 def new_admin(name_servers: str, key_file: Path | str | None = None) -> Admin:
@@ -72,7 +79,7 @@ def report_missing_hosts(name_servers: str, topic: str, broker_name: str | None 
     Other errors are left to the command, which describes them better.
     """
     try:
-        run_admin(name_servers, lambda admin: admin.topic_hosts(topic, broker_name))
+        run_admin(name_servers, Admin.topic_hosts, topic, broker_name)
     except ClientError as error:
         if isinstance(error, GroupsMissing):
             raise
@@ -118,7 +125,7 @@ def _broker_address(name_servers: str, broker: str) -> str:
     """Return *broker* if it is an address, or else the address that clients use for that group."""
     if ":" in broker:
         return str(BROKER_ADDRESS.convert(broker, None, None))
-    info = run_admin(name_servers, lambda admin: admin.cluster_routes())
+    info = run_admin(name_servers, Admin.cluster_routes)
     if group := info.broker_addr_table.get(broker):
         return preferred_address(group)
     if reason := absent_groups(info, None).get(broker):

@@ -127,7 +127,7 @@ def update_group(
     similar = None
     if is_new:
         address = next(iter(created_by_address))
-        similar = run_admin(name_servers, lambda admin: _similar_group(admin, address, group))
+        similar = run_admin(name_servers, _similar_group, address, group)
     if similar is not None:
         hint(f"consumer group {group!r} did not exist; did you mean {similar!r}?")
     if as_json:
@@ -183,10 +183,7 @@ def delete_group(
     If the group has running consumers, their next heartbeat will recreate it.
     """
     addresses = run_admin(
-        name_servers,
-        lambda admin: groups.delete(
-            admin, group, clean=clean, cluster=cluster, broker_address=broker
-        ),
+        name_servers, groups.delete, group, clean=clean, cluster=cluster, broker_address=broker
     )
     lines = [f"delete subscription group from {address} success." for address in addresses]
     print_result({"group": group, "brokers": addresses}, *lines, as_json=as_json)
@@ -216,8 +213,7 @@ def unsubscribe_group(
         return False
 
     count = run_admin(
-        name_servers,
-        lambda admin: admin.unsubscribe(group, topic, cluster=cluster, dry_run=dry_run),
+        name_servers, Admin.unsubscribe, group, topic, cluster=cluster, dry_run=dry_run
     )
     if count is None:
         raise not_found(f"consumer group {group!r} is not subscribed to topic {topic!r}")
@@ -244,7 +240,7 @@ def group_settings(name_servers: str, as_json: bool, group: str, cluster: str | 
 
     The settings are listed for each broker group in which the consumer group exists.
     """
-    results = run_admin(name_servers, lambda admin: groups.settings(admin, group, cluster=cluster))
+    results = run_admin(name_servers, groups.settings, group, cluster=cluster)
     if as_json:
         print_json([{"brokerName": entry.broker_name} | plain(entry.config) for entry in results])
         return

@@ -223,7 +223,7 @@ def warn_if_unknown(name_servers: str, group: str) -> None:
 
     This is only a warning, because the group may simply not have had any consumers yet.
     """
-    if not run_admin(name_servers, lambda admin: groups.is_known(admin, group)):
+    if not run_admin(name_servers, groups.is_known, group):
         hint(qualified(f"consumer group {group!r} does not exist"))
 
 

@@ -46,7 +46,7 @@ def _end_wait(
     name_servers: str, group: str, job: JobId, *, cancel: bool, as_json: bool, dry_run: bool
 ) -> None:
     action = job_actions.cancel if cancel else job_actions.run_now
-    result = run_admin(name_servers, lambda admin: action(admin, group, job, dry_run=dry_run))
+    result = run_admin(name_servers, action, group, job, dry_run=dry_run)
     subject = f"the retry of message {result.message_id} for consumer group {group}"
     if result.is_scheduled:
         subject = f"scheduled message {result.message_id} for every reader of topic {job.topic}"
@@ -80,10 +80,7 @@ def purge_queue(
 
     def purge(*, dry_run: bool) -> Purge:
         return run_admin(
-            name_servers,
-            lambda admin: job_actions.purge(
-                admin, group, topic, scheduled=scheduled, dry_run=dry_run
-            ),
+            name_servers, job_actions.purge, group, topic, scheduled=scheduled, dry_run=dry_run
         )
 
     if not (dry_run or force):

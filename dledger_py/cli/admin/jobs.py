@@ -100,7 +100,7 @@ def show_job(name_servers: str, as_json: bool, group: str, job_id: str) -> None:
     """
     with usage_errors():
         JobId.parse(job_id)
-    details = run_admin(name_servers, lambda admin: jobs.get_job(admin, group, job_id))
+    details = run_admin(name_servers, jobs.get_job, group, job_id)
     if not as_json:
         _print_details(details)
         return

@@ -27,7 +27,7 @@ IGNORED_PARENT = click.option(
 @click.option("-c", "--cluster", help="Query only the brokers of this cluster.")
 def broker_lite_info(name_servers: str, as_json: bool, cluster: str | None) -> None:
     """Count the lite topics of each broker group."""
-    infos = run_admin(name_servers, lambda admin: lite_topics.broker_lite_info(admin, cluster))
+    infos = run_admin(name_servers, lite_topics.broker_lite_info, cluster)
     if as_json:
         _print_by_broker(infos)
         return
@@ -51,7 +51,7 @@ def broker_lite_info(name_servers: str, as_json: bool, cluster: str | None) -> N
 @PARENT
 def parent_topic_info(name_servers: str, as_json: bool, parent: str) -> None:
     """Count a parent's lite topics, and list its lite groups."""
-    infos = run_admin(name_servers, lambda admin: lite_topics.parent_info(admin, parent))
+    infos = run_admin(name_servers, lite_topics.parent_info, parent)
     if as_json:
         _print_by_broker(infos)
         return
@@ -79,7 +79,7 @@ def lite_topic_info(name_servers: str, as_json: bool, parent: str, name: str) ->
 
     The exit code is 1 if the lite topic has neither messages nor subscribers.
     """
-    infos = run_admin(name_servers, lambda admin: lite_topics.lite_topic_info(admin, parent, name))
+    infos = run_admin(name_servers, lite_topics.lite_topic_info, parent, name)
     offsets = {
         key: info.topic_offset for key, info in infos.items() if info.topic_offset.max_offset
     }
@@ -111,8 +111,7 @@ def lite_client_info(name_servers: str, as_json: bool, group: str, client_id: st
     The exit code is 1 if the client has no subscription.
     """
     infos = run_admin(
-        name_servers,
-        lambda admin: lite_topics.lite_client_info(admin, group, client_id, max_count=LIST_MAX),
+        name_servers, lite_topics.lite_client_info, group, client_id, max_count=LIST_MAX
     )
     count = max((info.lite_topic_count for info in infos.values()), default=0)
     if count <= 0:
@@ -152,10 +151,7 @@ def lite_group_info(
     name_servers: str, as_json: bool, group: str, name: str | None, top: int
 ) -> None:
     """Show where a lite group is furthest behind."""
-    infos = run_admin(
-        name_servers,
-        lambda admin: lite_topics.lite_group_info(admin, group, lite_topic=name, top=top),
-    )
+    infos = run_admin(name_servers, lite_topics.lite_group_info, group, lite_topic=name, top=top)
     rows = {key: row for key, info in infos.items() if (row := info.lite_topic_offset_wrapper)}
     if name and not rows:
         raise not_found(f"the parent of consumer group {group!r} has no lite topic {name!r}")

@@ -5,7 +5,7 @@ from typing import Any
 
 import click
 
-from dledger_py.admin import MemberState
+from dledger_py.admin import Admin, MemberState
 from dledger_py.admin.health.health import Severity, evaluate_health
 from dledger_py.admin.records import raft_states
 from dledger_py.cli.admin.catch_up import wait_caught_up
@@ -101,7 +101,7 @@ def cluster_list(name_servers: str, as_json: bool, cluster: str | None, show_tot
     The exit code is 1 if a group has no leader or no majority, or if a registered member does not
     respond.
     """
-    members = run_admin(name_servers, lambda admin: admin.cluster_list(cluster=cluster))
+    members = run_admin(name_servers, Admin.cluster_list, cluster=cluster)
     if as_json or not show_totals:
         shows_closed = as_json or any(member.closed for member in members)
         print_records(members, (*MEMBER, CLOSED) if shows_closed else MEMBER, as_json=as_json)
@@ -131,7 +131,7 @@ def raft_status(
     respond.
     """
     _wait_for_catch_up(name_servers, as_json, wait_s, cluster=cluster)
-    members = run_admin(name_servers, lambda admin: admin.cluster_list(cluster=cluster))
+    members = run_admin(name_servers, Admin.cluster_list, cluster=cluster)
     print_records(raft_states(members), RAFT_MEMBER, as_json=as_json)
     _exit_if_unavailable(members, name_servers)
 
@@ -148,9 +148,7 @@ def raft_status(
 @_group_option
 def transfer_leader(name_servers: str, as_json: bool, node: str, broker_name: str | None) -> None:
     """Transfer leadership to a member (not in mqadmin)."""
-    group = run_admin(
-        name_servers, lambda admin: admin.transfer_leader(node, broker_name=broker_name)
-    )
+    group = run_admin(name_servers, Admin.transfer_leader, node, broker_name=broker_name)
     text = f"{node} is the leader of {group}"
     print_result({"brokerName": group, "leader": node}, text, as_json=as_json)
 
@@ -209,9 +207,7 @@ def add_member(
 @_group_option
 def remove_member(name_servers: str, as_json: bool, node: str, broker_name: str | None) -> None:
     """Remove a member permanently (not in mqadmin)."""
-    group = run_admin(
-        name_servers, lambda admin: admin.remove_member(node, broker_name=broker_name)
-    )
+    group = run_admin(name_servers, Admin.remove_member, node, broker_name=broker_name)
     _report_change(as_json, group, node, "removed", f"{node} was removed from {group}")
 
 
@@ -265,9 +261,7 @@ def _wait_for_catch_up(
         return
 
     with progress_reporter(as_json=as_json) as progress:
-        if not run_admin(
-            name_servers, lambda admin: wait_caught_up(admin, progress, wait_s, **selection)
-        ):
+        if not run_admin(name_servers, wait_caught_up, progress, wait_s, **selection):
             fail(
                 f"the members did not catch up within {wait_s:g} s; run raftStatus to see each "
                 "member's progress",
@@ -287,10 +281,7 @@ def broker_status(
     name_servers: str, as_json: bool, broker: str | None, cluster: str | None
 ) -> None:
     """Show the runtime statistics of brokers."""
-    states = run_admin(
-        name_servers,
-        lambda admin: admin.broker_status(broker_address=broker, cluster=cluster),
-    )
+    states = run_admin(name_servers, Admin.broker_status, broker_address=broker, cluster=cluster)
     if as_json:
         print_json([{"address": s.address, "table": dict(sorted(s.table.items()))} for s in states])
         return

@@ -30,10 +30,7 @@ def blocked_message_groups(
     This applies to consumer groups that keep order per message group. The message groups with the
     most failed attempts are listed first.
     """
-    blocked = run_admin(
-        name_servers,
-        lambda admin: message_groups.blocked_groups(admin, group, topic, max_count=top),
-    )
+    blocked = run_admin(name_servers, message_groups.blocked_groups, group, topic, max_count=top)
     if blocked.full_queues:
         hint(f"queues with a full look-ahead: {blocked.full_queues}; new message groups wait there")
     if as_json:

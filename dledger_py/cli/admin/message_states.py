@@ -33,9 +33,7 @@ def locate_message(name_servers: str, as_json: bool, id_or_key: str, topic: str 
     ID_OR_KEY is a unique id, an offset message id or a key. The exit code is 1 if no message is
     found.
     """
-    found = run_admin(
-        name_servers, lambda admin: message_states.locate(admin, id_or_key, topic=topic)
-    )
+    found = run_admin(name_servers, message_states.locate, id_or_key, topic=topic)
     if found.is_incomplete:
         hint("the search left out older messages or copies; an id is more specific than a key")
     if not found.messages:

@@ -92,10 +92,7 @@ def query_by_key(
     The exit code is 1 if no message is found.
     """
     result = run_admin(
-        name_servers,
-        lambda admin: lookups.search(
-            admin, topic, key, begin_ms=begin_ms, end_ms=end_ms, most=limit
-        ),
+        name_servers, lookups.search, topic, key, begin_ms=begin_ms, end_ms=end_ms, most=limit
     )
     _print(result.messages, as_json, f"no message in topic {topic} has key {key}")
     if result.more:
@@ -315,10 +312,7 @@ def query_trace(
     This command is also available as queryMsgTraceById, as in mqadmin.
     """
     trace = run_admin(
-        name_servers,
-        lambda admin: lookups.trace(
-            admin, message_id, topic=topic, begin_ms=begin_ms, end_ms=end_ms
-        ),
+        name_servers, lookups.trace, message_id, topic=topic, begin_ms=begin_ms, end_ms=end_ms
     )
     if as_json:
         print_json(_trace_as_json(trace))

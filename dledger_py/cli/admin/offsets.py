@@ -127,8 +127,8 @@ def _reset(
     if dry_run:
         _show_moves(run_admin(name_servers, preview), f"reset {change}", as_json=as_json)
     else:
-        offsets = run_admin(name_servers, lambda admin: groups.reset(admin, group, topic, **target))
-        empty = set() if as_json else run_admin(name_servers, lambda a: _empty_levels(a, topic))
+        offsets = run_admin(name_servers, groups.reset, group, topic, **target)
+        empty = set() if as_json else run_admin(name_servers, _empty_levels, topic)
         listed = [new for new in offsets if (new.broker_name, new.queue_id) not in empty]
         print_records(listed, NEW_OFFSET_FIELDS, as_json=as_json)
         hint_at_empty_levels(len(offsets) - len(listed))
@@ -141,7 +141,7 @@ def _reset(
 
 def warn_about_retries(name_servers: str, group: str, topic: str, change: str) -> None:
     """Name the retries that a consumer group still has after *change*, and how to drop them."""
-    due, waiting = run_admin(name_servers, lambda admin: _retries(admin, group, topic))
+    due, waiting = run_admin(name_servers, _retries, group, topic)
     for name, count in due:
         is_shared = name == f"%RETRY%{group}"
         advice = " in all topics of the group; to skip all of" if is_shared else "; to skip"

@@ -4,6 +4,7 @@ from typing import Final
 
 import click
 
+from dledger_py.admin import Admin
 from dledger_py.admin.access.quotas import quota_request, store_quota
 from dledger_py.cli.admin.command_group import admin, common_options, run_admin
 from dledger_py.cli.options.declarations import combined
@@ -112,7 +113,7 @@ def clear_quota(
 @_CLUSTER
 def list_quotas(name_servers: str, as_json: bool, cluster: str | None) -> None:
     """List the quotas, and how often they have throttled requests."""
-    rows = run_admin(name_servers, lambda admin: admin.quotas(cluster=cluster))
+    rows = run_admin(name_servers, Admin.quotas, cluster=cluster)
     print_records(rows, _FIELDS, as_json=as_json)
     if not rows and not as_json:
         hint("There are no quotas. `dledger admin quota set` creates one.")
@@ -134,7 +135,7 @@ def _change(
         request = quota_request(kind, name, direction, *rates)
     except ValueError as error:
         raise click.UsageError(f"--direction: {error}") from error
-    brokers = run_admin(name_servers, lambda admin: store_quota(admin, request, cluster))
+    brokers = run_admin(name_servers, store_quota, request, cluster)
     verb = "Set" if any(rates) else "Removed"
     print_result(
         {"brokerNames": list(brokers), "messagesPerSecond": rates[0], "bytesPerSecond": rates[1]},

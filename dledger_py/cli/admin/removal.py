@@ -31,15 +31,11 @@ def remove_broker_group(
     may take over its name.
     """
     names = frozenset(brokers)
-    moves, others = run_admin(
-        name_servers, lambda admin: removal.preview(admin, names, is_repeated=force)
-    )
+    moves, others = run_admin(name_servers, removal.preview, names, is_repeated=force)
     if others:
         hint(f"besides the topics below, keys also move in {listing(others)}")
     confirm_changes(moves=moves, ask=not (force or dry_run))
-    recorded = (
-        () if dry_run else run_admin(name_servers, lambda admin: removal.remove(admin, names))
-    )
+    recorded = () if dry_run else run_admin(name_servers, removal.remove, names)
     removed = ", ".join(sorted(names))
     if dry_run:
         text = f"Would remove {removed}. Nothing was changed."

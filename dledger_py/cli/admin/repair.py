@@ -75,7 +75,7 @@ def repair_definitions(
     elif repairable:
         if not force and any(repair.deletes for repair in repairable):
             confirm("Delete these definitions?", purpose="delete these definitions")
-        run_admin(name_servers, lambda a: definition_repair.apply(a, plan, cluster, source))
+        run_admin(name_servers, definition_repair.apply, plan, cluster, source)
         hint(f"repaired {len(repairable)} of {len(plan.repairs)} definitions")
     if obstacles := sorted({repair.obstacle for repair in plan.repairs if repair.obstacle}):
         fail(f"the definitions without an action still differ: {'. Also, '.join(obstacles)}")

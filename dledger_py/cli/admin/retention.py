@@ -29,7 +29,7 @@ def topic_retention(name_servers: str, as_json: bool, topic: str) -> None:
         _stored("archiveMessages", ">Archived Messages", "archive_messages"),
         _stored("archiveBytes", ">Archive Size", "archive_bytes"),
     )
-    rows = run_admin(name_servers, lambda admin: retention.status(admin, topic))
+    rows = run_admin(name_servers, retention.status, topic)
     print_records(rows, fields, as_json=as_json)
 
 

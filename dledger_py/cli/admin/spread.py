@@ -64,7 +64,7 @@ def spread_topics(
             "command is interrupted while it waits, run it again"
         )
     if not dry_run:
-        run_admin(name_servers, lambda admin: spreading.apply(admin, spread))
+        run_admin(name_servers, spreading.apply, spread)
     added = _additions(spread)
     if as_json:
         print_json({"dryRun": dry_run, "added": added, "keyMoves": [*map(_move_document, moves)]})

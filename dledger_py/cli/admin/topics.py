@@ -79,10 +79,10 @@ def topic_list(name_servers: str, as_json: bool, by_cluster: bool) -> None:
     The list includes system topics and the retry and dead-letter topics of consumer groups.
     """
     if not by_cluster:
-        topics = run_admin(name_servers, lambda admin: admin.topic_list())
+        topics = run_admin(name_servers, Admin.topic_list)
         print_result(list(topics), *topics, as_json=as_json)
         return
-    entries = run_admin(name_servers, lambda admin: admin.topic_groups())
+    entries = run_admin(name_servers, Admin.topic_groups)
     if as_json:
         print_json([{"cluster": c, "topic": t, "groups": list(groups)} for c, t, groups in entries])
         return
@@ -97,7 +97,7 @@ def topic_route(name_servers: str, as_json: bool, topic: str) -> None:
     """Show the brokers and queue counts of a topic."""
     with suppress(GroupsMissing):  # The route may exist although none of its groups responds.
         report_missing_hosts(name_servers, topic)
-    route = run_admin(name_servers, lambda admin: admin.topic_route(topic))
+    route = run_admin(name_servers, Admin.topic_route, topic)
     if as_json:
         print_json(plain(route))
         return
@@ -258,11 +258,7 @@ def update_topic(
         ),
     )
     confirm_changes(shortenings=update.shortenings, moves=moves, ask=not (force or dry_run))
-    similar = (
-        None
-        if update.existing
-        else run_admin(name_servers, lambda admin: _similar_topic(admin, topic))
-    )
+    similar = None if update.existing else run_admin(name_servers, _similar_topic, topic)
     if not dry_run:
         warn_about_unread(run_admin(name_servers, request))
     if similar is not None:

@@ -85,7 +85,7 @@ _change_options = combined(common_options, CLUSTER, DRY_RUN)
 @CLUSTER
 def list_machines(name_servers: str, as_json: bool, cluster: str | None) -> None:
     """Show which members and leaders are on which machine."""
-    layout = run_admin(name_servers, lambda admin: survey(admin, cluster))
+    layout = run_admin(name_servers, survey, cluster)
     print_records(layout.machines, _fields(layout), as_json=as_json)
     for name, group in layout.groups.items():
         for new, old in group.arrivals.items():
@@ -141,7 +141,7 @@ def balance(**options: Any) -> None:
 @_change_options
 def cancel(name_servers: str, as_json: bool, cluster: str | None, dry_run: bool) -> None:
     """Abandon the moves in progress, and delete their partial copies. Finished moves remain."""
-    layout = run_admin(name_servers, lambda admin: survey(admin, cluster))
+    layout = run_admin(name_servers, survey, cluster)
     report_missing(dict.fromkeys(layout.leaderless, NO_LEADER))
     plan = planning.plan_cancellation(layout)
     _perform(name_servers, layout, plan, as_json=as_json, dry_run=dry_run)
@@ -173,7 +173,7 @@ def _change(
     if dry_run or not change.leaving:
         return
     (node,) = change.leaving
-    remaining = run_admin(name_servers, lambda admin: survey(admin, cluster)).machines
+    remaining = run_admin(name_servers, survey, cluster).machines
     if any(machine.node == node and machine.members for machine in remaining):
         fail(f"another command has moved members to {node} in the meantime; run this one again")
     if not as_json:

@@ -122,7 +122,7 @@ def resend_messages(
     )
     try:
         with progress_reporter(as_json=as_json) as progress:
-            run_admin(name_servers, lambda admin: resender.run(admin, progress))
+            run_admin(name_servers, resender.run, progress)
     except BaseException:
         if resender.next_line is not None:
             _report(resender, as_json=as_json)
