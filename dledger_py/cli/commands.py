@@ -27,9 +27,8 @@ class Entry(NamedTuple):
 _ADMIN_MODULES: Final = (
     *("admin.brokers", "admin.chunks", "admin.clients", "admin.consumer_groups"),
     *("admin.dead_letters", "admin.job_actions", "admin.jobs", "admin.lite_topics"),
-    *("admin.members", "admin.message_groups", "admin.message_states", "admin.messages"),
-    *("admin.offsets", "admin.quotas", "admin.removal", "admin.repair", "admin.resize"),
-    *("admin.retention", "admin.retire", "admin.spread", "admin.topics"),
+    *("admin.members", "admin.message_states", "admin.messages", "admin.offsets", "admin.quotas"),
+    *("admin.repair", "admin.resize", "admin.retire", "admin.spread", "admin.topics"),
 )
 
 COMMANDS: Final = {
@@ -66,10 +65,9 @@ COMMANDS: Final = {
         "definitions", "import_definitions", "Create or update topics, groups and quotas from FILE."
     ),
     "migrate": Entry(
-        "migrate.command_group",
+        "migrate.live",
         "migrate",
         "Migrate from Apache RocketMQ, either offline or while it is running.",
-        ("migrate.live", "migrate.offline"),
     ),
     "machine": Entry(
         "machine.changes",

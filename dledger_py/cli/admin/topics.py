@@ -26,7 +26,7 @@ from dledger_py.admin.queues import placement, resizing
 from dledger_py.admin.queues.key_moves import KeyMove
 from dledger_py.admin.requests.missing_groups import missing_so_far, qualified
 from dledger_py.admin.requests.requester import map_concurrently
-from dledger_py.admin.retention import TopicUpdate
+from dledger_py.admin.retention import TopicRetention, TopicUpdate
 from dledger_py.cli.admin.command_group import (
     ATTRIBUTES,
     CLUSTER,
@@ -48,6 +48,7 @@ from dledger_py.cli.terminal.output import (
     hint,
     print_json,
     print_queues,
+    print_records,
     print_result,
     print_table,
     say,
@@ -56,6 +57,7 @@ from dledger_py.cli.terminal.partial_results import not_found
 from dledger_py.client.errors import ClientError, NoRoute
 from dledger_py.remoting.commands.json_bodies import plain
 from dledger_py.remoting.commands.message_states import MessageCounts
+from dledger_py.values.sizes import format_size
 
 QUEUES: Final = Integer(0, 65_536)
 """The range of queue counts that a broker accepts. RocketMQ's brokers have no upper limit."""
@@ -148,6 +150,44 @@ def topic_status(name_servers: str, as_json: bool, topic: str) -> None:
     warn_if_incomplete(counts)
     if counts is not None and counts.total.scheduled:
         hint(f"delayed messages that are scheduled for this topic: {counts.total.scheduled:,}")
+
+
+@admin.command("topicRetention")
+@common_options
+@TOPIC
+def topic_retention(name_servers: str, as_json: bool, topic: str) -> None:
+    """Show the retention rule and the stored size of a topic.
+
+    To change the rule, use updateTopic --retention.
+    """
+
+    def rule_text(row: TopicRetention) -> str:
+        keeps = row.rule is None and row.storage is not None and row.storage.keeps_unfinished
+        return format_retention(row.rule) + " (keeps unfinished)" * keeps
+
+    fields = (
+        Field("brokerName", "Broker Name", "broker_name"),
+        Field("retention", "Retention", lambda row: format_retention(row.rule), rule_text),
+        _stored("logMessages", ">Log Messages", "log_messages"),
+        _stored("logBytes", ">Log Size", "log_bytes"),
+        _stored("archiveMessages", ">Archived Messages", "archive_messages"),
+        _stored("archiveBytes", ">Archive Size", "archive_bytes"),
+    )
+    rows = run_admin(name_servers, retention.status, topic)
+    print_records(rows, fields, as_json=as_json)
+
+
+def _stored(name: str, column: str, attribute: str) -> Field:
+    """Return a field of `TopicStorage`. Sizes have units in a table, but not in JSON."""
+
+    def value(row: TopicRetention) -> int | None:
+        return getattr(row.storage, attribute, None)
+
+    def text(row: TopicRetention) -> object:
+        number = value(row)
+        return format_size(number) if number is not None and name.endswith("Bytes") else number
+
+    return Field(name, column, value, text)
 
 
 @admin.command("updateTopic")

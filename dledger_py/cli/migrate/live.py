@@ -1,4 +1,4 @@
-"""The `dledger migrate live` commands, which guide an operator through a live migration."""
+"""The `dledger migrate` group, and the commands that guide an operator through a live migration."""
 
 import shlex
 from collections.abc import Awaitable, Callable, Mapping
@@ -14,7 +14,7 @@ from dledger_py.access.cluster_keys import ClusterKeys
 from dledger_py.admin.access import plain_acl
 from dledger_py.admin.wording import listing
 from dledger_py.cli.admin.command_group import run_admin
-from dledger_py.cli.migrate.command_group import migrate
+from dledger_py.cli.migrate.offline import import_command
 from dledger_py.cli.options.connection import name_servers_option, security_options
 from dledger_py.cli.options.declarations import JSON, combined, usage_errors
 from dledger_py.cli.options.durations import Duration
@@ -246,6 +246,11 @@ def _shared_options(command: Callable[..., None]) -> Callable[..., None]:
         command(arguments, **options)
 
     return _OPTIONS(name_servers_option(run))
+
+
+@click.group(commands=[import_command])
+def migrate() -> None:
+    """Migrate from Apache RocketMQ, either offline or while it is running."""
 
 
 @migrate.group()

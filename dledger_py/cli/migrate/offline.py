@@ -9,7 +9,6 @@ from typing import TYPE_CHECKING, Any
 
 import click
 
-from dledger_py.cli.migrate.command_group import migrate
 from dledger_py.cli.options.declarations import JSON_WITHOUT_PROGRESS
 from dledger_py.cli.terminal.exits import USAGE, fail
 from dledger_py.cli.terminal.output import print_json, printable, program, say
@@ -24,7 +23,7 @@ _PATH = click.Path(path_type=Path)
 _FILE = click.Path(path_type=Path, exists=True, dir_okay=False)
 
 
-@migrate.command("import")
+@click.command("import")
 @click.argument("stores", metavar="STORE…", nargs=-1, required=True, type=_PATH)
 @click.option(
     "--into", metavar="DIR", type=_PATH, help="Create each member's data directory in DIR."
