@@ -37,7 +37,7 @@ See also: `restore` turns a backup into a data directory.
 from __future__ import annotations
 
 from collections.abc import Callable, Collection
-from contextlib import ExitStack
+from contextlib import ExitStack, closing
 from hashlib import sha256
 from typing import TYPE_CHECKING, Final, TypeVar
 
@@ -232,11 +232,8 @@ def read_manifest(files: FileSystem, backup: str) -> Manifest:
             raise BadBackup(f"backup {backup} is unfinished; take another one")
         raise BadBackup(f"directory {backup} contains no backup ({MANIFEST_NAME} is missing)")
     path = f"{backup}/{MANIFEST_NAME}"
-    file = files.open(path)
-    try:
+    with closing(files.open(path)) as file:
         return decode_manifest(file.pread(MANIFEST_MAX_BYTES, 0), path)
-    finally:
-        file.close()
 
 
 def is_backup(files: FileSystem, directory: str) -> bool:
@@ -390,14 +387,11 @@ class _BackupJob:
     def _last_written_index(self) -> int:
         """Return the index of the last intact entry that is currently on disk."""
         segments = self._segments()
-        file = self._files.open(segments[-1].path)
         end = segments[-1].header.before
-        try:
+        with closing(self._files.open(segments[-1].path)) as file:
             buffer = memoryview(bytearray(SCAN_BYTES))
             for walk_result, _view, _offset, _bad in walk_segment(file, end.position, end, buffer):
                 end = walk_result.end
-        finally:
-            file.close()
         return end.index
 
     def _commit_index(self) -> int:
@@ -424,12 +418,9 @@ class _BackupJob:
             if limit is not None and index > limit:
                 continue
             path = f"{snapshots}/{snapshot_name(index)}"
-            file = self._files.open(path)
-            try:
+            with closing(self._files.open(path)) as file:
                 if decode_header(read_at(file, HEADER_BLOCK_BYTES, 0), path) is not None:
                     return index
-            finally:
-                file.close()
         return 0
 
     def _segments(self) -> list[ScannedSegment]:
@@ -498,8 +489,7 @@ class _BackupJob:
         end = before = segment.header.before
         target = self._create(segment_name(segment.start))
         target.write(_header_block(segment.header, starts_log=starts_log))
-        file = self._files.open(segment.path)
-        try:
+        with closing(self._files.open(segment.path)) as file:
             buffer = memoryview(bytearray(SCAN_BYTES))
             for walk_result, view, _offset, bad in walk_segment(
                 file, segment.start, before, buffer
@@ -512,8 +502,6 @@ class _BackupJob:
                     break
                 if bad is not None and segment.has_successor:
                     raise Corrupt(segment.path, bad.at, bad.reason)
-        finally:
-            file.close()
         self._finish_file(target)
         return end
 
@@ -523,8 +511,7 @@ class _BackupJob:
                 self._configuration = bytes(view[start + ENTRY_HEADER_BYTES : stop])
 
     def _copy_snapshot(self, name: str) -> None:
-        file = self._files.open(f"{self._directory}/{name}")
-        try:
+        with closing(self._files.open(f"{self._directory}/{name}")) as file:
             block = read_at(file, HEADER_BLOCK_BYTES, 0)
             header = decode_header(block, file.path)
             assert header is not None, "a finished snapshot has a header"
@@ -538,8 +525,6 @@ class _BackupJob:
                 target.write(chunk)
                 at, crc = at + len(chunk), crc32c(chunk, crc)
                 self._progress.update(at)
-        finally:
-            file.close()
         if (at, crc) != (header.body_bytes, header.body_crc):
             raise Corrupt(
                 file.path,
@@ -584,12 +569,9 @@ class _BackupJob:
         self._files.fsync_directory(f"{self._to}/{SNAPSHOTS_NAME}")
         self._files.fsync_directory(self._to)
         unfinished = f"{self._to}/{UNFINISHED_NAME}"
-        file = self._files.open(unfinished, write=True)
-        try:
+        with closing(self._files.open(unfinished, write=True)) as file:
             file.pwrite(encode_manifest(manifest), 0)
             file.fsync()
-        finally:
-            file.close()
         self._files.rename(unfinished, f"{self._to}/{MANIFEST_NAME}")
         self._files.fsync_directory(self._to)
 

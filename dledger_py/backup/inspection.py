@@ -14,7 +14,7 @@ See also: `dledger_py.cli.log.inspection` displays the results.
 from __future__ import annotations
 
 from collections.abc import Iterator
-from contextlib import ExitStack, contextmanager
+from contextlib import ExitStack, closing, contextmanager
 from enum import Enum
 
 from attrs import define, field, frozen
@@ -211,14 +211,11 @@ def dump(
             if before is not None:
                 check_continues(segment, before)
             before = segment.header.before
-            file = files.open(segment.path)
-            try:
+            with closing(files.open(segment.path)) as file:
                 for entry, end in _entries(file, segment, preview_bytes):
                     before = end
                     if entry.index >= first_index:
                         yield entry
-            finally:
-                file.close()
 
 
 @contextmanager
@@ -271,11 +268,8 @@ def _may_be_unfinished(files: FileSystem, damage: Corrupt) -> bool:
     """Check whether a crash during file creation could explain the last file's bad header."""
     if damage.advice == ADVICE_UPGRADE:
         return False
-    file = files.open(damage.file)
-    try:
+    with closing(files.open(damage.file)) as file:
         return has_no_entry(file)
-    finally:
-        file.close()
 
 
 @define(eq=False)
@@ -353,12 +347,9 @@ class _Inspector:
             except Corrupt as error:
                 self._report_damage(error, segment.header.before.index + 1)
         scan = LogScan(watermark, segment.header.before)
-        file = self._files.open(segment.path)
-        try:
+        with closing(self._files.open(segment.path)) as file:
             size = file.size()
             is_intact = self._scan_entries(file, segment, scan, last)
-        finally:
-            file.close()
         if scan.configurations:
             self._configuration = scan.configurations[-1][1]
         for index, term in ((segment.header.before.index, segment.header.before.term), *scan.terms):
@@ -497,11 +488,8 @@ class _Inspector:
         return record
 
     def _check_hard_state_copies(self, path: str) -> None:
-        file = self._files.open(path)
-        try:
+        with closing(self._files.open(path)) as file:
             copies = count_hard_copies(read_at(file, HARD_FILE_BYTES, 0), path)
-        finally:
-            file.close()
         if copies < 2 * len(HARD_COPIES):
             reason = (
                 f"only {copies} of {2 * len(HARD_COPIES)} copies of the term and vote are readable"

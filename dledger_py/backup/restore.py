@@ -22,7 +22,7 @@ new group.
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
-from contextlib import ExitStack, suppress
+from contextlib import ExitStack, closing, suppress
 from typing import Final
 
 from dledger_py.archive.folder import ARCHIVE_NAME, ArchiveFolder
@@ -175,8 +175,7 @@ def _copy_log(
     for number, segment in enumerate(segments):
         check_continues(segment, end)
         watermark = Watermark(2 * number, end.position, end.index, end.term)
-        new_file = create_segment(files, directory, identity, end, watermark)
-        try:
+        with closing(create_segment(files, directory, identity, end, watermark)) as new_file:
             if not number and end.index:
                 mark_start(files, new_file.path, end)
             end = _copy_entries(files, segment, new_file, progress)
@@ -190,8 +189,6 @@ def _copy_log(
                 for kind, payload in new_entries:
                     end = _append(new_file, segment.start, end, term, kind, payload)
                 _write_watermark(new_file, watermark.seq + 2, end)
-        finally:
-            new_file.close()
         if segment is not segments[-1]:
             mark_successor(files, new_file.path, encode_successor(end))
     return end
@@ -210,8 +207,7 @@ def _copy_entries(
     files: FileSystem, segment: ScannedSegment, new_file: File, progress: ProgressReporter
 ) -> End:
     end = segment.header.before
-    file = files.open(segment.path)
-    try:
+    with closing(files.open(segment.path)) as file:
         buffer = memoryview(bytearray(SCAN_BYTES))
         for walk_result, view, offset, bad in walk_segment(file, segment.start, end, buffer):
             if bad is not None:
@@ -219,8 +215,6 @@ def _copy_entries(
             new_file.pwrite(view[: walk_result.at], offset)
             progress.advance(walk_result.at)
             end = walk_result.end
-    finally:
-        file.close()
     return end
 
 
