@@ -36,7 +36,7 @@ See also: `restore` turns a backup into a data directory.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Collection
+from collections.abc import Callable, Collection, Iterable
 from contextlib import ExitStack, closing
 from hashlib import sha256
 from typing import TYPE_CHECKING, Final, TypeVar
@@ -46,7 +46,7 @@ from crc32c import crc32c
 
 from dledger_py.archive.folder import ARCHIVE_NAME, MISSING_NAME, ArchiveFolder
 from dledger_py.backup.archive_backup import ArchiveBackup
-from dledger_py.backup.inspection import NoLog
+from dledger_py.backup.inspection import NoLog, list_existing
 from dledger_py.backup.manifest import (
     MANIFEST_MAX_BYTES,
     MANIFEST_NAME,
@@ -165,10 +165,7 @@ def back_up(
     NotEmpty if the target is not empty, BackupError if no valid backup can be made, Corrupt if the
     log is damaged, and OSError if I/O fails.
     """
-    try:
-        names = files.list(directory)
-    except (FileNotFoundError, NotADirectoryError) as error:
-        raise NoLog(f"directory {directory} does not exist") from error
+    names = list_existing(files, directory)
     if HARD_STATE_NAME not in names:
         raise NoLog(f"directory {directory} contains no log ({HARD_STATE_NAME} is missing)")
     check_empty(files, to)
@@ -223,10 +220,7 @@ def read_manifest(files: FileSystem, backup: str) -> Manifest:
     **Raises** BadBackup if the manifest is missing or invalid, NoLog if the directory does not
     exist, and OSError if I/O fails.
     """
-    try:
-        names = files.list(backup)
-    except (FileNotFoundError, NotADirectoryError) as error:
-        raise NoLog(f"directory {backup} does not exist") from error
+    names = list_existing(files, backup)
     if MANIFEST_NAME not in names:
         if UNFINISHED_NAME in names:
             raise BadBackup(f"backup {backup} is unfinished; take another one")
@@ -266,6 +260,16 @@ def check_backup(
     return BackupCheck(
         manifest=manifest, damage=tuple(damage), missing_chunks=_missing_chunks(files, backup)
     )
+
+
+def intact_segments(scanned_segments: Iterable[ScannedSegment | Corrupt]) -> list[ScannedSegment]:
+    """Return the segments that `find_segments` found. **Raises** Corrupt if one is damaged."""
+    segments = []
+    for segment in scanned_segments:
+        if isinstance(segment, Corrupt):
+            raise segment
+        segments.append(segment)
+    return segments
 
 
 def _missing_chunks(files: FileSystem, backup: str) -> tuple[str, ...]:
@@ -428,11 +432,7 @@ class _BackupJob:
         scanned_segments = find_segments(self._files, self._directory, names)
         if self._running and scanned_segments and isinstance(scanned_segments[-1], Corrupt):
             del scanned_segments[-1]  # The segment is still being created and has no entries.
-        segments = []
-        for segment in scanned_segments:
-            if isinstance(segment, Corrupt):
-                raise segment
-            segments.append(segment)
+        segments = intact_segments(scanned_segments)
         if not segments:
             raise NoLog(
                 f"directory {self._directory} contains no log ({segment_name(0)} is missing)"

@@ -218,13 +218,18 @@ def dump(
                         yield entry
 
 
+def list_existing(files: FileSystem, directory: str) -> list[str]:
+    """Return the names in a directory. **Raises** NoLog if it does not exist."""
+    try:
+        return files.list(directory)
+    except (FileNotFoundError, NotADirectoryError) as error:
+        raise NoLog(f"directory {directory} does not exist") from error
+
+
 @contextmanager
 def _locked_directory(files: FileSystem, directory: str) -> Iterator[list[str]]:
     """Lock the directory against other processes, and yield the names in it."""
-    try:
-        names = files.list(directory)
-    except (FileNotFoundError, NotADirectoryError) as error:
-        raise NoLog(f"directory {directory} does not exist") from error
+    names = list_existing(files, directory)
     if HARD_STATE_NAME not in names and not any(segment_start(name) is not None for name in names):
         raise NoLog(
             f"directory {directory} contains no log (neither {HARD_STATE_NAME} nor "

@@ -27,7 +27,7 @@ from typing import Final
 
 from dledger_py.archive.folder import ARCHIVE_NAME, ArchiveFolder
 from dledger_py.backup.archive_backup import restore_archive
-from dledger_py.backup.backup import check_backup, check_empty
+from dledger_py.backup.backup import check_backup, check_empty, intact_segments
 from dledger_py.backup.manifest import BackupFile, BadBackup, Manifest
 from dledger_py.runtime.progress import SILENT, ProgressReporter
 from dledger_py.storage.appender import create_segment, mark_successor
@@ -170,7 +170,7 @@ def _copy_log(
     progress: ProgressReporter,
 ) -> End:
     progress.begin("restoring", manifest.end.position - manifest.start.position)
-    segments = _segments(files, backup)
+    segments = intact_segments(find_segments(files, backup, files.list(backup)))
     end = manifest.start
     for number, segment in enumerate(segments):
         check_continues(segment, end)
@@ -192,15 +192,6 @@ def _copy_log(
         if segment is not segments[-1]:
             mark_successor(files, new_file.path, encode_successor(end))
     return end
-
-
-def _segments(files: FileSystem, backup: str) -> list[ScannedSegment]:
-    segments = []
-    for segment in find_segments(files, backup, files.list(backup)):
-        if not isinstance(segment, ScannedSegment):
-            raise segment
-        segments.append(segment)
-    return segments
 
 
 def _copy_entries(
