@@ -296,18 +296,14 @@ class _Inspector:
         if unfinished_segment is not None:
             del segments[-1]
         readable = [segment for segment in segments if isinstance(segment, ScannedSegment)]
-        record = self._hard_state(
-            has_segments=bool(segments), unfinished_segment=unfinished_segment
-        )
+        record = self._hard_state(has_segments=bool(segments))
         identity = record.identity if record is not None else None
         if identity is None and readable:
             identity = readable[0].header.identity
         self._check_trimmed_files(readable)
         self._progress.begin("verifying", log_bytes(self._files, readable))
-        watermarks = (watermark for segment in readable for watermark in segment.watermarks)
-        watermark = max(
-            watermarks, key=lambda watermark: watermark.seq, default=Watermark(0, 0, 0, 0)
-        )
+        has_watermarks = any(segment.watermarks for segment in readable)
+        watermark = newest_watermark(readable) if has_watermarks else Watermark(0, 0, 0, 0)
         commit = record.state.commit if record is not None else 0
         is_trimmed = bool(readable) and readable[0].start_marks > 0
         end: End | None = readable[0].header.before if is_trimmed else EMPTY
@@ -461,9 +457,7 @@ class _Inspector:
         self._report_note(last.file, last.offset, last.reason, meaning)
         return start
 
-    def _hard_state(
-        self, *, has_segments: bool, unfinished_segment: int | None
-    ) -> HardRecord | None:
+    def _hard_state(self, *, has_segments: bool) -> HardRecord | None:
         path = f"{self._directory}/{HARD_STATE_NAME}"
         if HARD_STATE_NAME not in self._names:
             if has_segments:
