@@ -437,7 +437,7 @@ def listen_at_stable_addresses(
     if derived and preferred:
         ports = reservations.listen_at_series(preferred[0], len(preferred))
     else:
-        ports = tuple(map(reservations.listen_with_vip, preferred))
+        ports = tuple(reservations.listen_at_series(port, 1)[0] for port in preferred)
     return {
         name: f"{reservations.host}:{port}" for name, port in zip(broker_names, ports, strict=True)
     }

@@ -107,29 +107,23 @@ class PortReservations:
 
     def reserve_if_free(self, ports: Iterable[int], *, exclusive: bool = False) -> bool:
         """Reserve either all of these ports or none, and return whether they were reserved."""
-        ports, reserved_ports = list(ports), list[int]()
+        ports = list(ports)
         if any(port in self._sockets or not 1 <= port <= PORT_MAX for port in ports):
             return False
-        for port in ports:
+        for reserved_count, port in enumerate(ports):
             try:
                 self._sockets[port] = self._bind(port, exclusive=exclusive)
             except OSError:
-                for reserved_port in reserved_ports:
+                for reserved_port in ports[:reserved_count]:
                     self.release(reserved_port)
                 return False
-            reserved_ports.append(port)
         return True
 
-    def listen_with_vip(self, preferred_port: int) -> int:
-        """Listen on a port and on its VIP channel port, and return the main port.
-
-        Use *preferred_port* if both ports are free, and otherwise let the kernel choose. The
-        sockets are added to `listeners`.
-        """
-        return self.listen_at_series(preferred_port, 1)[0]
-
     def listen_at_series(self, preferred_port: int, count: int) -> tuple[int, ...]:
-        """Like `listen_with_vip`, for the ports of `reserve_series`."""
+        """Listen on the ports of `reserve_series` and on their VIP channel ports.
+
+        Return the main ports. The sockets are added to `listeners`.
+        """
         ports = self.reserve_series(preferred_port, count, vip=True)
         for number in (*ports, *(port - VIP_PORT_OFFSET for port in ports)):
             self._sockets[number].listen(BACKLOG)
