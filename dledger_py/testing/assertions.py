@@ -2,7 +2,6 @@
 
 from collections.abc import Callable, Iterator, Sequence
 from datetime import datetime, timedelta
-from functools import partial
 from typing import Final
 
 import trio
@@ -118,9 +117,7 @@ class Assertions:
         """
         message_filter = _MessageFilter(topic, to, body, key, tag, lite_topic)
         failure_text = f"no {message_filter} {_delivery(topic, to)}"
-        return await self._wait(
-            message_filter, partial(_delivered, message_filter), failure_text, within, timeout_s
-        )
+        return await self._wait(message_filter, _delivered, failure_text, within, timeout_s)
 
     async def assert_not_delivered(
         self,
@@ -162,9 +159,7 @@ class Assertions:
         """
         message_filter = _MessageFilter(None, group, body, key, tag, lite_topic)
         failure_text = f"no {message_filter} is a dead letter of {group}"
-        return await self._wait(
-            message_filter, partial(_dead_letters, message_filter), failure_text, within, timeout_s
-        )
+        return await self._wait(message_filter, _dead_letters, failure_text, within, timeout_s)
 
     async def report(self) -> str:
         if self._has_failed or self.backend.cluster is None:
@@ -175,7 +170,7 @@ class Assertions:
     async def _wait(
         self,
         message_filter: _MessageFilter,
-        find: Callable[[ClusterSnapshot], list[Message]],
+        find: Callable[[_MessageFilter, ClusterSnapshot], list[Message]],
         failure_text: str,
         within: timedelta,
         timeout_s: float | None,
@@ -188,11 +183,12 @@ class Assertions:
         while True:
             is_last = trio.current_time() >= deadline
             snapshot = await self.backend.read(message_filter.topic, message_filter.group)
-            if matches := find(snapshot):
+            if matches := find(message_filter, snapshot):
                 return matches[0]
             if remaining_ms and cluster and await cluster.clock.wait_for_step(remaining_ms):
                 # Do not advance the clock if a client produced the message in the meantime.
-                if not find(await self.backend.read(message_filter.topic, message_filter.group)):
+                snapshot = await self.backend.read(message_filter.topic, message_filter.group)
+                if not find(message_filter, snapshot):
                     remaining_ms -= await cluster.clock.advance_to_next(remaining_ms)
                 deadline = trio.current_time() + timeout_s
             elif is_last:
