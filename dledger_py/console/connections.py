@@ -6,6 +6,7 @@ server responds to a background probe.
 """
 
 from collections.abc import Collection, Iterable, Sequence
+from contextlib import suppress
 from math import inf
 from typing import Final
 
@@ -48,9 +49,12 @@ class ConsoleConnections:
         **Raises** ClientError if the request fails or the server is marked as unresponsive.
         """
         if address not in self._unresponsive:
-            reply = await self._call(address, request, body, timeout_s, accept)
-            if reply is not None:
-                return reply
+            with trio.move_on_after(timeout_s) as connecting:
+                connection = await self._pool.get(address)
+                timeout_s = connecting.deadline - trio.current_time()
+                connecting.deadline = inf  # A large response may take longer on a slow link.
+                with suppress(CallTimedOut):
+                    return await connection.call(request, body, timeout_s=timeout_s, accept=accept)
         # Another request may have marked the server as unresponsive in the meantime.
         if address not in self._unresponsive:
             self._unresponsive.add(address)
@@ -71,25 +75,6 @@ class ConsoleConnections:
             }
             responsive_groups.append(evolve(group, broker_addrs=members or group.broker_addrs))
         return tuple(responsive_groups)
-
-    async def _call(
-        self,
-        address: str,
-        request: Request[HeaderT],
-        body: bytes,
-        timeout_s: float,
-        accept: Collection[int],
-    ) -> Reply[HeaderT] | None:
-        """Send a request, and return None if it times out."""
-        with trio.move_on_after(timeout_s) as connecting:
-            connection = await self._pool.get(address)
-            timeout_s = connecting.deadline - trio.current_time()
-            connecting.deadline = inf  # A large response may take longer on a slow link.
-            try:
-                return await connection.call(request, body, timeout_s=timeout_s, accept=accept)
-            except CallTimedOut:
-                return None
-        return None
 
     async def _probe(self, address: str) -> None:
         with trio.move_on_after(PROBE_DURATION_S_MAX):
