@@ -206,7 +206,7 @@ def _report_differences(source: BrokerGroup, target: BrokerGroup, report: Report
 
 
 def topic_attributes(
-    config: TopicConfig, source: BrokerGroup, target: BrokerGroup, report: Callable[[str], None]
+    config: TopicConfig, source: BrokerGroup, target: BrokerGroup, report: Report
 ) -> dict[str, str]:
     """Return the attributes for a topic's copy on the target, and report those left out."""
     name, attributes = config.topic_name, dict(config.attributes)
@@ -224,9 +224,7 @@ def topic_attributes(
     return attributes
 
 
-def without_extensions(
-    name: str, attributes: Mapping[str, str], report: Callable[[str], None]
-) -> dict[str, str]:
+def without_extensions(name: str, attributes: Mapping[str, str], report: Report) -> dict[str, str]:
     """Return the attributes that Apache's broker knows, and report the others."""
     for key in sorted(EXTENSIONS.intersection(attributes)):
         report(f"RocketMQ has no attribute {key}, so {name} loses it.")
