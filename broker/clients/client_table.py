@@ -8,9 +8,8 @@ minutes.
 
 A consumer group's subscriptions come from the most recent heartbeat, whichever consumer sent it.
 Consumers with different subscriptions therefore overwrite each other's subscriptions, and the group
-misses messages. The `subscriptions` module detects such differences. The exception is a
-broadcasting consumer among clustering consumers, which changes neither their subscriptions nor
-their shares of the queues.
+misses messages. The `subscriptions` module detects such differences. It also decides which
+consumers are active if the group has several kinds. The heartbeats of the others do not count.
 
 Two clients can have the same id, for example in containers with the same address and process id.
 Both are then assigned the same queues, and their messages are consumed twice. A client that has
@@ -29,13 +28,15 @@ from typing import Final
 from attrs import define, field, frozen
 
 from dledger_py.broker.clients.subscriptions import (
+    Consumer,
+    ConsumerKind,
     Disagreement,
     Subscriptions,
     normalise_expression,
 )
 from dledger_py.broker.indexed_dict import IndexedDict
 from dledger_py.broker.state import names
-from dledger_py.broker.state.group_tags import GroupTags
+from dledger_py.broker.state.request_modes import RequestModes
 from dledger_py.limits import ReachedLimits, Usage
 from dledger_py.remoting.commands.heartbeats import (
     ConsumeFromWhere,
@@ -155,8 +156,6 @@ class ConsumerGroup:
     consume_from_where: ConsumeFromWhere = ConsumeFromWhere.CONSUME_FROM_LAST_OFFSET
     clients: dict[str, ConnectedClient] = field(factory=dict)
     """The consumers by client id. If an id has several connections, the latest heartbeat wins."""
-    broadcasting_ids: set[str] = field(factory=set)
-    """The ids in `clients` whose latest heartbeat was that of a broadcasting consumer."""
     subscriptions: dict[str, SubscriptionData] = field(factory=dict)
     consumer_subscriptions: Subscriptions = field(factory=Subscriptions)
     """The subscriptions of each individual consumer."""
@@ -183,18 +182,17 @@ class ConsumerGroup:
     @property
     def is_mixed(self) -> bool:
         """Whether the group has both broadcasting and clustering consumers."""
-        return 0 < len(self.broadcasting_ids) < len(self.clients)
+        return self.consumer_subscriptions.is_mixed
+
+    @property
+    def broadcasting_ids(self) -> set[str]:
+        """The ids in `clients` whose latest heartbeat was that of a broadcasting consumer."""
+        return self.consumer_subscriptions.broadcasting_ids()
 
     @property
     def delivery_offsets(self) -> Mapping[tuple[str, int], int]:
         """`pulled`, unless all consumers broadcast, which puts no message in flight."""
-        return self.pulled if len(self.broadcasting_ids) < len(self.clients) else {}
-
-    def sharing_ids(self, group_tags: GroupTags) -> list[str]:
-        """Return the sorted ids among which clustering consumers divide the queues."""
-        recorded = ((row.topic, row.tag) for row in group_tags.rows_of(self.name))
-        omitted = self.broadcasting_ids | self.consumer_subscriptions.superseded_ids(recorded)
-        return sorted(self.clients.keys() - omitted or self.clients)
+        return self.pulled if self.consumer_subscriptions.clustering() else {}
 
     def consumes(self, topic: str) -> bool:
         """Check whether any consumer that shares the group's offsets lists a topic."""
@@ -210,10 +208,10 @@ class ConsumerGroup:
             and not names.is_system_group(self.name)
         )
 
-    def growth(self, client: ConnectedClient, data: ConsumerData) -> int:
+    def growth(self, consumer: Consumer, data: ConsumerData) -> int:
         """Return the most that a heartbeat would add to `size`."""
         growth = max(0, size_of(data.subscription_data_set) - self._bytes)
-        return growth + self.consumer_subscriptions.growth(data, is_proxied=client.is_proxied)
+        return growth + self.consumer_subscriptions.growth(consumer)
 
     def clients_by_owner(self) -> Counter[str]:
         """Count the connections of each owner."""
@@ -315,23 +313,19 @@ class ConsumerGroup:
         others = self._others.pop(client_id, None)
         if not others:
             self.consumer_subscriptions.leave(client_id)
-            self.broadcasting_ids.discard(client_id)
             return True
         self.clients[client_id] = others.pop()
         if others:
             self._others[client_id] = others
         return False
 
-    def apply_heartbeat(self, client: ConnectedClient, data: ConsumerData, now_ms: int) -> bool:
+    def apply_heartbeat(
+        self, client_id: str, consumer: Consumer, data: ConsumerData, now_ms: int
+    ) -> bool:
         """Update the group from a heartbeat, and return True if its consumers must rebalance."""
-        client_id = client.client_id
-        self.consumer_subscriptions.record(client_id, data, now_ms, is_proxied=client.is_proxied)
-        is_broadcasting = data.message_model is MessageModel.BROADCASTING
-        model_changed = is_broadcasting != (client_id in self.broadcasting_ids)
-        if model_changed:
-            self.broadcasting_ids ^= {client_id}
-        if is_broadcasting and self.is_mixed:
-            return model_changed
+        has_changed = self.consumer_subscriptions.record(client_id, consumer, now_ms)
+        if not self.consumer_subscriptions.is_active(consumer):
+            return has_changed
         self.consume_type = data.consume_type
         self.message_model = data.message_model
         self.consume_from_where = data.consume_from_where
@@ -341,7 +335,7 @@ class ConsumerGroup:
             for item in data.subscription_data_set
         }
         self._bytes = size_of(self.subscriptions.values())
-        return model_changed or _filters(self.subscriptions) != _filters(old_subscriptions)
+        return has_changed or _filters(self.subscriptions) != _filters(old_subscriptions)
 
     def _choose_subscription(
         self, old: SubscriptionData | None, new: SubscriptionData
@@ -416,7 +410,8 @@ class ClientTable:
         for data in heartbeat.consumer_data_set:
             group = self._consumers.get(data.group_name) or ConsumerGroup(data.group_name)
             existing_client = group.find_entry(client)
-            if error := self._subscriptions_error(client.owner, group.growth(client, data)) or (
+            consumer = Consumer.of(data, is_proxied=client.is_proxied)
+            if error := self._subscriptions_error(client.owner, group.growth(consumer, data)) or (
                 "" if existing_client else self._new_client_error(client.owner)
             ):
                 limit_error = error
@@ -425,12 +420,13 @@ class ClientTable:
             self._forget_disconnected(data.group_name)
             self._consumer_names[client.connection.id, data.group_name] = None
             was_mixed = group.is_mixed
-            consumer = existing_client or client
-            consumer.heartbeat_ms = now_ms
-            if group.make_current(consumer):
+            entry = existing_client or client
+            entry.heartbeat_ms = now_ms
+            if group.make_current(entry):
                 self._recount(group)
             self._bytes.add(group.owner, -group.size)
-            if group.apply_heartbeat(client, data, now_ms) or existing_client is None:
+            has_changed = group.apply_heartbeat(client.client_id, consumer, data, now_ms)
+            if has_changed or existing_client is None:
                 changed_groups.append(group)
             if group.is_mixed and not was_mixed:
                 mixed_groups.append(group)
@@ -438,8 +434,8 @@ class ClientTable:
             self._bytes.add(group.owner, group.size)
             if group.consumer_subscriptions.should_report(now_ms):
                 disagreements += group.disagreements
-            if data.message_model is not MessageModel.BROADCASTING:
-                id_conflicts += _id_conflicts(group, consumer)
+            if not consumer.is_broadcasting:
+                id_conflicts += _id_conflicts(group, entry)
         limit_error = self._record_producers(heartbeat, client, now_ms) or limit_error
         return HeartbeatChanges(
             changed=tuple(changed_groups),
@@ -631,6 +627,17 @@ class ClientTable:
         if group is None and (disconnected := self._disconnected.get(name)) is not None:
             return disconnected.group
         return group
+
+    def pushed_topics(self, name: str, modes: RequestModes) -> set[str]:
+        """Return the topics that a group's push consumers pull, along with its retry topic."""
+        group = self._consumers.get(name)
+        return {
+            topic
+            for consumer in (group.consumer_subscriptions.clustering() if group else ())
+            if consumer.kind is ConsumerKind.PUSH and consumer.reads_retries
+            for topic in consumer.filters
+            if not modes.is_pop(topic, name)
+        }
 
     def producers(self, group: str) -> tuple[ConnectedClient, ...]:
         """Return the connected producers of a producer group."""

@@ -1,4 +1,8 @@
-"""Detects subscription differences between the consumers in a group.
+"""Describes each consumer of a group, and detects differences between their subscriptions.
+
+Consumers of different kinds can meet in a group, usually during a deployment. Those with the
+highest `Consumer.precedence` are *active*: they divide the queues, and their heartbeats describe
+the group. Pop consumers also receive nothing from a topic that push consumers read.
 
 All consumers in a group must subscribe to the same topics with the same expressions, because they
 share the queues and the broker filters according to the latest heartbeat. Otherwise, the group
@@ -8,10 +12,13 @@ if every consumer returns the others' messages (see `PopQueues.group_tags`). Nei
 topics if every consumer uses a proxy, which pops from all queues for each of them.
 
 This module does no I/O. Its only state is the `Subscriptions` of each `ConsumerGroup`.
+
+See also: docs/decisions/worker-consumers.md.
 """
 
-from collections.abc import Collection, Iterable, Mapping
-from typing import Final
+from collections.abc import Iterable, Mapping
+from enum import Enum, auto
+from typing import Final, Self
 
 from attrs import define, field, frozen
 
@@ -42,6 +49,75 @@ TopicTag = tuple[str, str]
 """(topic, tag). The tag `*` stands for all."""
 
 
+class ConsumerKind(Enum):
+    """How a consumer receives its messages."""
+
+    PUSH = auto()
+    """It pulls from its share of the queues. Java's pops instead if the request mode says so."""
+    PULL = auto()
+    """It pulls from queues that it may choose, so its subscriptions need not match the group's."""
+    POP = auto()
+    """It pops from all queues."""
+    GRPC = auto()
+    """A proxy pops from all queues for it."""
+
+
+@frozen(kw_only=True)
+class Consumer:
+    """What a consumer's latest heartbeat says about it."""
+
+    kind: ConsumerKind
+    is_broadcasting: bool
+    """Whether it keeps its own offsets, and so receives no messages on behalf of the group."""
+    filters: TopicFilters
+    """It omits retry topics, which clients add by themselves, and is empty for a pull consumer."""
+    reads_retries: bool
+    """Whether it lists the group's retry topic, as push consumers do."""
+    returns_other_tags: bool
+    """Whether it leaves the messages with other consumers' tags, instead of skipping them."""
+
+    @classmethod
+    def of(cls, data: ConsumerData, *, is_proxied: bool) -> Self:
+        """Describe the sender of a heartbeat."""
+        kind = ConsumerKind.GRPC if is_proxied else _KINDS[data.consume_type]
+        subscriptions = data.subscription_data_set
+        retry_topic = retry_topic_name(data.group_name)
+        return cls(
+            kind=kind,
+            is_broadcasting=data.message_model is MessageModel.BROADCASTING,
+            filters={
+                item.topic: normalise_expression(item.expression_type, item.sub_string)
+                for item in subscriptions
+                if kind is not ConsumerKind.PULL and not is_retry_topic(item.topic)
+            },
+            reads_retries=any(item.topic == retry_topic for item in subscriptions),
+            returns_other_tags=bool(data.returns_other_tags),
+        )
+
+    @property
+    def pops(self) -> bool:
+        return self.kind in (ConsumerKind.POP, ConsumerKind.GRPC)
+
+    @property
+    def precedence(self) -> int:
+        """Consumers that pull rank above those that pop, and broadcasting consumers rank last."""
+        if self.is_broadcasting:
+            return 0
+        return 1 if self.pops else 2
+
+    @property
+    def size(self) -> int:
+        """The approximate memory used by the filters, in bytes."""
+        return sum(TOPIC_BYTES + len(topic) + len(text) for topic, text in self.filters.items())
+
+
+_KINDS: Final = {
+    ConsumeType.CONSUME_PASSIVELY: ConsumerKind.PUSH,
+    ConsumeType.CONSUME_ACTIVELY: ConsumerKind.PULL,
+    ConsumeType.CONSUME_POP: ConsumerKind.POP,
+}
+
+
 @frozen(kw_only=True)
 class Disagreement:
     """A topic for which the consumers in one group have different subscriptions."""
@@ -54,169 +130,104 @@ class Disagreement:
 
 @define(eq=False)
 class Subscriptions:
-    """The subscriptions of each consumer in one group."""
+    """The consumers of one group, with their subscriptions."""
 
     size: int = 0
     """The approximate memory used, in bytes."""
-    _consumers: dict[str, TopicFilters] = field(factory=dict)
-    _skipping: set[str] = field(factory=set)
-    """The consumers that skip the messages with other consumers' tags."""
-    _popping: set[str] = field(factory=set)
-    """The pop consumers."""
-    _reading_retries: set[str] = field(factory=set)
-    """The consumers that list the group's retry topic, as push consumers do."""
-    _broadcasting: set[str] = field(factory=set)
-    """The broadcasting consumers, which take no messages on behalf of the group."""
-    _proxied: set[str] = field(factory=set)
-    """The gRPC consumers. The proxy pops for each of them from all queues."""
+    has_waiting_pops: bool = False
+    """Whether the group has pop consumers that are not active. Every pop reads this."""
+    _consumers: dict[str, Consumer] = field(factory=dict)
+    """The consumers by client id. Equal consumers share one object."""
+    _distinct: list[Consumer] = field(factory=list)
+    """Each of those objects once. There are usually only one or two."""
+    _highest_precedence: int = 0
     _differ_since_ms: int | None = None
     _reported: bool = False
 
-    def record(self, client_id: str, data: ConsumerData, now_ms: int, *, is_proxied: bool) -> None:
-        """Record a consumer's subscriptions."""
-        topic_filters = _topic_filters_of(data, is_proxied=is_proxied)
-        if topic_filters is None:
-            self.leave(client_id)
-            return
-        self._record_kind(client_id, data, is_proxied=is_proxied)
-        if data.returns_other_tags:
-            self._skipping.discard(client_id)
+    def record(self, client_id: str, consumer: Consumer, now_ms: int) -> bool:
+        """Record a consumer's heartbeat, and return whether it differs from its previous one."""
+        if self._consumers.get(client_id) == consumer:
+            return False
+        if consumer in self._distinct:
+            consumer = self._distinct[self._distinct.index(consumer)]
         else:
-            self._reported &= bool(self._skipping)  # The first one makes different tags harmful.
-            self._skipping.add(client_id)
-        if self._consumers.get(client_id) == topic_filters:
-            return
-        # Consumers with equal subscriptions share one mapping, so the mappings can be compared by
-        # identity.
-        shared_filters = next(
-            (other for other in self._consumers.values() if other == topic_filters), topic_filters
-        )
-        self._consumers[client_id] = shared_filters
-        self._update_size()
-        # Report again only if no other consumer has this set of subscriptions.
-        if shared_filters is topic_filters:
-            self._reported = False
-        if not self._has_differences():
-            self._differ_since_ms = None
-        elif self._differ_since_ms is None:
+            self._reported = False  # No earlier report has covered such a consumer.
+        self._consumers[client_id] = consumer
+        self._summarise()
+        if self._differ_since_ms is None and self._has_differences():
             self._differ_since_ms = now_ms
+        return True
 
-    def _record_kind(self, client_id: str, data: ConsumerData, *, is_proxied: bool) -> None:
-        self._forget_kind(client_id)
-        if is_proxied:
-            self._proxied.add(client_id)
-        if data.message_model is MessageModel.BROADCASTING:
-            self._broadcasting.add(client_id)
-        if data.consume_type is ConsumeType.CONSUME_POP:
-            self._popping.add(client_id)
-        retries = retry_topic_name(data.group_name)
-        if any(item.topic == retries for item in data.subscription_data_set):
-            self._reading_retries.add(client_id)
-
-    def _forget_kind(self, client_id: str) -> None:
-        for consumers in (self._popping, self._reading_retries, self._broadcasting, self._proxied):
-            consumers.discard(client_id)
-
-    def growth(self, data: ConsumerData, *, is_proxied: bool) -> int:
+    def growth(self, consumer: Consumer) -> int:
         """Return the most that `record` would add to `size`."""
-        topic_filters = _topic_filters_of(data, is_proxied=is_proxied)
-        if topic_filters is None or topic_filters in self._consumers.values():
-            return 0
-        return _size_of(topic_filters)
+        return 0 if consumer in self._distinct else consumer.size
 
     def leave(self, client_id: str) -> None:
         """Remove a consumer."""
-        self._skipping.discard(client_id)
-        self._forget_kind(client_id)
-        if self._consumers.pop(client_id, None) is None:
-            return
-        self._update_size()
+        if self._consumers.pop(client_id, None) is not None:
+            self._summarise()
+
+    def _summarise(self) -> None:
+        """Update everything that is derived from `_consumers`."""
+        self._distinct = list({id(item): item for item in self._consumers.values()}.values())
+        self.size = sum(consumer.size for consumer in self._distinct)
+        self._highest_precedence = max((item.precedence for item in self._distinct), default=0)
+        self.has_waiting_pops = any(c.pops and not self.is_active(c) for c in self._distinct)
         if not self._has_differences():
-            self._differ_since_ms = None
-            self._reported = False
+            self._differ_since_ms, self._reported = None, False
+
+    # --- kinds of consumer -----------------------------------------------------------------------
+
+    def is_active(self, consumer: Consumer) -> bool:
+        """Check whether no consumer of the group has precedence over this one."""
+        return consumer.precedence >= self._highest_precedence
+
+    def active_ids(self) -> list[str]:
+        """Return the sorted ids of the consumers that divide the queues."""
+        return sorted(key for key, consumer in self._consumers.items() if self.is_active(consumer))
+
+    def broadcasting_ids(self) -> set[str]:
+        """Return the ids of the broadcasting consumers."""
+        return {client_id for client_id, item in self._consumers.items() if item.is_broadcasting}
+
+    @property
+    def is_mixed(self) -> bool:
+        """Whether the group has both broadcasting and clustering consumers."""
+        return 0 < len(self.clustering()) < len(self._distinct)
+
+    def clustering(self) -> list[Consumer]:
+        """Return the distinct consumers that share the group's offsets."""
+        return [consumer for consumer in self._distinct if not consumer.is_broadcasting]
+
+    # --- filters ---------------------------------------------------------------------------------
 
     def has(self, topic: str, expression: str) -> bool:
-        """Check whether any consumer subscribes to `topic` with this normalised expression.
+        """Check whether an active consumer subscribes to a topic with a normalised expression."""
+        active = filter(self.is_active, self._distinct)
+        return any(consumer.filters.get(topic) == expression for consumer in active)
 
-        Broadcasting consumers count only if there are no others.
-        """
-        consumers = self._clustering_filters() or self._consumers.values()
-        return any(topic_filters.get(topic) == expression for topic_filters in consumers)
+    def includes(self, topic: str) -> bool:
+        """Check whether any clustering consumer subscribes to `topic`."""
+        return any(topic in consumer.filters for consumer in self.clustering())
 
     def differing_expressions(self, topic: str) -> set[str]:
         """Return the clustering consumers' expressions for `topic`, unless all consumers agree."""
         if self._differ_since_ms is None:
             return set()
-        return {filters[topic] for filters in self._clustering_filters() if topic in filters}
-
-    def _clustering_filters(self) -> Collection[TopicFilters]:
-        if not self._broadcasting:
-            return self._consumers.values()
-        client_ids = self._consumers.keys() - self._broadcasting
-        return [self._consumers[client_id] for client_id in client_ids]
-
-    def kept_tags(self) -> set[TopicTag]:
-        """Return each (topic, tag) of the consumers that return other tags. `*` stands for all."""
-        return set[TopicTag]().union(*self._tag_sets(self._consumers.keys() - self._skipping))
+        return {item.filters[topic] for item in self.clustering() if topic in item.filters}
 
     def tags_to_record(self) -> set[TopicTag]:
-        """Return `kept_tags`, and the tags that the other consumers have in the same topics."""
-        kept = self.kept_tags()
-        topics = {topic for topic, _tag in kept}
-        others = self._tag_sets(self._skipping - self._broadcasting) if kept else ()
-        return kept.union(tag for tags in others for tag in tags if tag[0] in topics)
-
-    def superseded_ids(self, recorded: Iterable[TopicTag]) -> set[str]:
-        """Return the consumers that return other tags, if the push consumers need all queues.
-
-        A tag that only push consumers have would wait in every queue that none of them owns. They
-        get all queues only if they skip nothing that the others want or have `recorded`.
-        """
-        if self._differ_since_ms is None:
-            return set()
-        kept = self.kept_tags()
-        wanted = kept.union(recorded, *self._tag_sets(self._popping))
-        topics = {topic for topic, _tag in kept}
-        pushed = self._tag_sets(self._skipping - self._popping - self._broadcasting)
-        have_more = (
-            _covers(tags, wanted) and not _covers(kept, (tag for tag in tags if tag[0] in topics))
-            for tags in pushed
-        )
-        return self._consumers.keys() - self._skipping if pushed and all(have_more) else set()
-
-    def _tag_sets(self, client_ids: Iterable[str]) -> list[set[TopicTag]]:
-        """Return the tags of each distinct subscription among these consumers."""
-        distinct = {
-            id(filters): filters for filters in map(self._consumers.__getitem__, client_ids)
+        """Return all consumers' tags in the topics of those that return other tags."""
+        consumers = self.clustering()
+        topics = {topic for item in consumers if item.returns_other_tags for topic in item.filters}
+        return {
+            (topic, tag)
+            for consumer in consumers
+            for topic in topics & consumer.filters.keys()
+            for tag in tags_of(consumer.filters[topic]) or ("*",)
         }
-        return [
-            {(topic, tag) for topic in filters for tag in tags_of(filters[topic]) or ("*",)}
-            for filters in distinct.values()
-        ]
 
-    def includes(self, topic: str) -> bool:
-        """Check whether any clustering consumer subscribes to `topic`."""
-        return any(topic in topic_filters for topic_filters in self._clustering_filters())
-
-    @property
-    def reads_retries(self) -> bool:
-        """Whether any consumer lists the group's retry topic."""
-        return bool(self._reading_retries)
-
-    def popped_topics(self) -> set[str]:
-        """Return the topics of the pop consumers."""
-        return self._topics_of(self._popping)
-
-    def pushed_topics(self) -> set[str]:
-        """Return the topics of the push consumers that read the group's retry topic."""
-        return self._topics_of(self.push_ids())
-
-    def push_ids(self) -> set[str]:
-        """Return the push consumers that read the group's retry topic."""
-        return self._reading_retries - self._popping
-
-    def _topics_of(self, client_ids: Iterable[str]) -> set[str]:
-        return {topic for client_id in client_ids for topic in self._consumers[client_id]}
+    # --- differences -----------------------------------------------------------------------------
 
     def should_report(self, now_ms: int) -> bool:
         """Check whether a difference has lasted long enough to be reported.
@@ -233,63 +244,34 @@ class Subscriptions:
         """Return the topics whose different subscriptions can lose messages, sorted by name."""
         if not self._has_differences():
             return ()
-        topics = sorted(
-            {topic for topic_filters in self._consumers.values() for topic in topic_filters}
-        )
+        topics = sorted({topic for consumer in self._distinct for topic in consumer.filters})
+        compared = filter(_is_compared, self._distinct)
+        skips_tags = not all(consumer.returns_other_tags for consumer in compared)
         return tuple(
-            disagreement
+            Disagreement(group=group, topic=topic, expressions=expressions)
             for topic in topics
-            if (disagreement := self._disagreement(group, topic)) is not None
+            if len(expressions := self._ids_by_expression(topic)) > 1
+            and (skips_tags or NOT_SUBSCRIBED in expressions)
         )
 
-    def _disagreement(self, group: str, topic: str) -> Disagreement | None:
+    def _ids_by_expression(self, topic: str) -> dict[str, tuple[str, ...]]:
         clients: dict[str, list[str]] = {}
-        for client_id, topic_filters in sorted(self._consumers.items()):
-            clients.setdefault(topic_filters.get(topic, NOT_SUBSCRIBED), []).append(client_id)
-        if self._proxied.issuperset(self._consumers.keys() - clients.get(NOT_SUBSCRIBED, ())):
+        for client_id, consumer in sorted(self._consumers.items()):
+            if _is_compared(consumer):
+                expression = consumer.filters.get(topic, NOT_SUBSCRIBED)
+                clients.setdefault(expression, []).append(client_id)
+        subscribers = (consumer for consumer in self._distinct if topic in consumer.filters)
+        if all(consumer.kind is ConsumerKind.GRPC for consumer in subscribers):
             clients.pop(NOT_SUBSCRIBED, None)  # The subscribers share no queues with the others.
-        if len(clients) < 2 or not (self._skipping or NOT_SUBSCRIBED in clients):
-            return None
-        return Disagreement(
-            group=group,
-            topic=topic,
-            expressions={expression: tuple(ids) for expression, ids in sorted(clients.items())},
-        )
-
-    def _update_size(self) -> None:
-        tables = {id(mapping): mapping for mapping in self._consumers.values()}
-        self.size = sum(map(_size_of, tables.values()))
+        return {expression: tuple(ids) for expression, ids in sorted(clients.items())}
 
     def _has_differences(self) -> bool:
-        filters = iter(self._consumers.values())
-        first = next(filters, None)
-        return any(topic_filters is not first for topic_filters in filters)
+        filters = [consumer.filters for consumer in self._distinct if _is_compared(consumer)]
+        return any(other != filters[0] for other in filters[1:])
 
 
-def _covers(tags: Collection[TopicTag], others: Iterable[TopicTag]) -> bool:
-    return all((topic, tag) in tags or (topic, "*") in tags for topic, tag in others)
-
-
-def _size_of(topic_filters: TopicFilters) -> int:
-    return sum(
-        TOPIC_BYTES + len(topic) + len(expression) for topic, expression in topic_filters.items()
-    )
-
-
-def _topic_filters_of(data: ConsumerData, *, is_proxied: bool) -> TopicFilters | None:
-    """Return a consumer's subscriptions, or None if the consumer chooses its own queues.
-
-    The subscriptions of such a consumer do not have to match the rest of its group. A gRPC simple
-    consumer has the same type, but the proxy pops for it. Retry topics are omitted, because clients
-    add them automatically.
-    """
-    if data.consume_type is ConsumeType.CONSUME_ACTIVELY and not is_proxied:
-        return None
-    return {
-        item.topic: normalise_expression(item.expression_type, item.sub_string)
-        for item in data.subscription_data_set
-        if not is_retry_topic(item.topic)
-    }
+def _is_compared(consumer: Consumer) -> bool:
+    return consumer.kind is not ConsumerKind.PULL
 
 
 def normalise_expression(expression_type: str, expression: str) -> str:

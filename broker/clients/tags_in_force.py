@@ -61,17 +61,6 @@ class TagsInForce:
                 tags |= dict.fromkeys(tags_of(expression) or ("*",), latest_ms)
         return tags
 
-    def supersedes_pops(self, group: str) -> bool:
-        """Check whether a group has pop consumers, but its push consumers own all queues."""
-        consumers = self._clients.consumer_group(group)
-        if consumers is None or not (push_ids := consumers.consumer_subscriptions.push_ids()):
-            return False
-        sharing_ids = consumers.sharing_ids(self._state.group_tags)
-        return len(sharing_ids) + len(consumers.broadcasting_ids) < len(consumers.clients) and all(
-            client_id in push_ids and not consumers.clients[client_id].behind_proxy
-            for client_id in sharing_ids
-        )
-
     def role_changed(self) -> None:
         """Start the grace period if this member has become the leader."""
         self._grace_end_ms = self._now_ms() + RECONNECT_GRACE_MS if self._leads() else 0

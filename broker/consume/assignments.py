@@ -114,7 +114,7 @@ class AssignmentHandler:
         if query.message_model is MessageModel.BROADCASTING:
             return queues
         group = self.broker.client_table.consumer_group(query.consumer_group)
-        consumers = group.sharing_ids(self.broker.state.group_tags) if group is not None else []
+        consumers = group.consumer_subscriptions.active_ids() if group is not None else []
         if query.client_id not in consumers:
             return None
         strategy = _STRATEGIES.get(query.strategy_name)

@@ -164,12 +164,11 @@ class OffsetHandler:
 
     def _receives_pop_retries(self, request: QueryConsumerOffset) -> bool:
         """Check whether a query is from a push consumer, for which `stranded_retries` works."""
-        group = self.broker.client_table.consumer_group(request.consumer_group)
+        state, group = self.broker.state, request.consumer_group
         return (
-            group is not None
-            and request.set_zero_if_not_found is not False
-            and self.broker.state.feature_level.has(MODE_CHANGES)
-            and request.topic in group.consumer_subscriptions.pushed_topics()
+            request.set_zero_if_not_found is not False
+            and state.feature_level.has(MODE_CHANGES)
+            and request.topic in self.broker.client_table.pushed_topics(group, state.request_modes)
         )
 
     def _starts_at_end(self, name: str) -> bool:

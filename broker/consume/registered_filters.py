@@ -41,14 +41,6 @@ def registered_filter(
         if not is_by_tag(subscription.expression_type):
             raise SubscriptionOutdated(request.consumer_group, request.topic)
         return None
-    consumers = group.consumer_subscriptions
-    if (
-        len(consumers.differing_expressions(request.topic)) > 1
-        and request.topic in consumers.popped_topics()
-        and is_by_tag(request.expression_type)
-        and is_by_tag(subscription.expression_type)
-    ):
-        return None  # The subscription may be a pop consumer's, which lacks this client's tags.
     try:
         return filter_of(subscription.expression_type, subscription.sub_string)
     except ExpressionUnreadable as error:

@@ -26,7 +26,6 @@ from dledger_py.broker.context import BrokerContext
 from dledger_py.broker.errors import ArchiveUnavailable, MessagesTrimmed
 from dledger_py.broker.original_topics import with_retried_topic
 from dledger_py.broker.produce.late_messages import read_queue_for
-from dledger_py.broker.produce.resent_dead_letters import uses_pop
 from dledger_py.broker.state import names
 from dledger_py.broker.state.commands.offsets import CommitOffsets, EndResets
 from dledger_py.broker.state.commands.topics_and_groups import EnsureTopics
@@ -38,7 +37,6 @@ from dledger_py.broker.state.replies import MessageReply, Reason
 from dledger_py.broker.state.topics import TopicConfig, dead_letter_topic, pop_retry_topic
 from dledger_py.broker.store.cold_reads import wait_for_read
 from dledger_py.ledger.errors import LedgerError
-from dledger_py.remoting.commands.heartbeats import MessageModel
 from dledger_py.remoting.consumed_topics import consumed_topic
 from dledger_py.remoting.router import Refused
 from dledger_py.remoting.wire import properties as props
@@ -92,19 +90,17 @@ class StrandedRetries(SupervisedTask):
                         yield group.name, topic, queue_id
 
     def _unread_topics(self, group: ConsumerGroup) -> list[str]:
-        """Return the retry topics that belong to the kind of consumer that the group lacks."""
-        config = self.broker.state.groups.get(group.name)
-        if config is None or not group.clients or config.options.lite_parent:
+        """Return the retry topics that belong to a kind of consumer that is absent or waiting."""
+        state, name = self.broker.state, group.name
+        config = state.groups.get(name)
+        if config is None or config.options.lite_parent or names.is_system_group(name):
             return []
-        if group.message_model is not MessageModel.CLUSTERING or names.is_system_group(group.name):
-            return []
-        pops = partial(uses_pop, self.broker, config, was_popped=False)
-        pull_retries, consumers = names.retry_topic_name(group.name), group.consumer_subscriptions
-        if consumers.reads_retries or pull_retries in group.subscriptions:
-            pulled = sorted(topic for topic in consumers.pushed_topics() if not pops(topic))
-            return [names.pop_retry_topic_name(group.name, topic) for topic in pulled]
-        topics = [topic for topic in group.subscriptions if not names.is_retry_topic(topic)]
-        return [pull_retries] if topics and all(map(pops, topics)) else []
+        consumers = group.consumer_subscriptions.clustering()
+        if any(consumer.reads_retries for consumer in consumers):
+            pushed = self.broker.client_table.pushed_topics(name, state.request_modes)
+            return [names.pop_retry_topic_name(name, topic) for topic in sorted(pushed)]
+        is_popped = any(consumer.pops and consumer.filters for consumer in consumers)
+        return [names.retry_topic_name(name)] if is_popped else []
 
     def _offset(self, group_queue: GroupQueue) -> int:
         state = self.broker.state

@@ -260,7 +260,7 @@ class HeartbeatHandler:
         group = self.broker.client_table.consumer_group(request.consumer_group)
         if group is None:
             raise Refused(f"no consumer for this group, {request.consumer_group}")
-        client_ids = tuple(group.sharing_ids(self.broker.state.group_tags))
+        client_ids = tuple(group.consumer_subscriptions.active_ids())
         return Response(body=encode_body(ConsumerIds(consumer_id_list=client_ids)))
 
     # --- called by other components ---------------------------------------------------------------

@@ -56,7 +56,7 @@ LOST_RACES_MAX: Final = 16
 """How many times a pop may repeat its search after losing its messages to other pops."""
 
 SUPERSEDED_RECHECK_MS: Final = 1_000
-"""How often a waiting pop checks whether the push consumers that own all queues have left."""
+"""How often a waiting pop checks whether its group's push consumers have left."""
 
 LATE_MS: Final = 2_000
 """How long after its poll time a pop may lease messages for which it had to wait for the bucket.
@@ -141,11 +141,11 @@ class PopOperation:
             return True
         if (deaths_max := self.gate.deaths_max(request)) is None:
             return self._withhold(suspects.RECHECK_MS)
-        tags = frozenset(self.queues.group_tags(request))
-        if tags and self.queues.is_superseded(request):
+        if self.queues.is_superseded(request):
             if self.queues.has_new_tags(request):
                 self.until_ms = self.broker.monotonic_ms()  # As in `wait`, report them promptly.
             return self._withhold(SUPERSEDED_RECHECK_MS)
+        tags = frozenset(self.queues.group_tags(request))
         has_new_filter = tags != self._group_tags  # A tag has been added or has expired.
         if has_new_filter and not self._revalidate():
             return True

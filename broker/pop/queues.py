@@ -32,7 +32,6 @@ from dledger_py.broker.pop.retry_queues import FIRST_PRIORITY, SUSPECTS
 from dledger_py.broker.pop.selected import QueueQuery
 from dledger_py.broker.pop.selection import PopSelection
 from dledger_py.broker.produce.message_types import PRIORITY, is_fifo, topic_type
-from dledger_py.broker.produce.resent_dead_letters import uses_pop
 from dledger_py.broker.state import names
 from dledger_py.broker.state.feature_level import KEYED_POPS
 from dledger_py.broker.state.names import DERIVED_TOPIC_LENGTH_MAX
@@ -150,15 +149,18 @@ class PopQueues:
         return OtherTags.of(own_tags, tags, now_ms)
 
     def is_superseded(self, request: PopMessage) -> bool:
-        """Check whether an unordered pop must leave all messages to the group's push consumers.
+        """Check whether a pop must leave its topic to the group's push consumers.
 
-        It would otherwise move the shared offsets past the messages that only they want.
+        Only a group with pop consumers is affected. In others, the pops may come from Java's push
+        consumers, which follow the request mode of any one broker group.
         """
-        broker, group = self.broker, request.consumer_group
-        if request.order or not broker.tags_in_force.supersedes_pops(group):
-            return False
-        config = broker.state.groups.get(group)
-        return config is not None and not uses_pop(broker, config, request.topic, was_popped=True)
+        clients, name = self.broker.client_table, request.consumer_group
+        group = clients.consumer_group(name)
+        return (
+            group is not None
+            and group.consumer_subscriptions.has_waiting_pops
+            and request.topic in clients.pushed_topics(name, self.broker.state.request_modes)
+        )
 
     def has_new_tags(self, request: PopMessage) -> bool:
         """Check whether the group has a tag in force that the pop's consumer does not know."""

@@ -12,9 +12,7 @@ from dledger_py.broker.state import names
 from dledger_py.broker.state.groups import GroupConfig
 from dledger_py.broker.state.positions import was_unsubscribed
 from dledger_py.broker.state.readers import topics_read_by
-from dledger_py.broker.state.request_modes import POP
 from dledger_py.broker.state.topics import TopicConfig, pop_retry_topic
-from dledger_py.remoting.commands.heartbeats import ConsumeType
 from dledger_py.remoting.commands.send import SendMessage
 from dledger_py.remoting.wire import properties as props
 
@@ -55,7 +53,7 @@ def pop_retry_topic_for(
             "message to another topic"
         )
     was_popped = props.find(request.properties, props.FIRST_POP_TIME) is not None
-    if names.is_retry_topic(topic) or not uses_pop(broker, group, topic, was_popped=was_popped):
+    if names.is_retry_topic(topic) or not _uses_pop(broker, group, topic, was_popped=was_popped):
         return None
     if topic not in state.topics:
         raise InvalidParameter(
@@ -74,25 +72,16 @@ def pop_retry_topic_for(
     return state.topics.get(default_config.name) or default_config
 
 
-def uses_pop(broker: BrokerContext, group: GroupConfig, topic: str, *, was_popped: bool) -> bool:
+def _uses_pop(broker: BrokerContext, group: GroupConfig, topic: str, *, was_popped: bool) -> bool:
     """Check whether the consumer group consumes this topic in pop mode.
 
     The configured request mode is checked first, followed by the connected consumers. If no
     consumer is connected, return whether the dead letter was originally popped.
     """
-    state = broker.state
-    mode = state.request_modes.get(topic, group.name)
-    if mode is not None and mode.mode == POP:
+    modes, clients = broker.state.request_modes, broker.client_table
+    if modes.is_pop(topic, group.name):
         return True
-    consumer_group = broker.client_table.consumer_group(group.name)
-    if consumer_group is not None and consumer_group.clients:
-        if broker.tags_in_force.supersedes_pops(group.name):
-            return False
-        subscriptions = consumer_group.consumer_subscriptions
-        if topic in subscriptions.popped_topics() or any(
-            client.behind_proxy for client in consumer_group.clients.values()
-        ):
-            return True
-        is_pop = consumer_group.consume_type is ConsumeType.CONSUME_POP
-        return is_pop and topic not in subscriptions.pushed_topics()
-    return was_popped
+    if (online := clients.consumer_group(group.name)) is None:
+        return was_popped
+    has_pops = any(consumer.pops for consumer in online.consumer_subscriptions.clustering())
+    return has_pops and topic not in clients.pushed_topics(group.name, modes)

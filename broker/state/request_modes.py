@@ -47,6 +47,11 @@ class RequestModes:
         """Return the mode that was set, or None."""
         return self._modes.get((topic, group))
 
+    def is_pop(self, topic: str, group: str) -> bool:
+        """Check whether an operator has set the mode to pop."""
+        mode = self._modes.get((topic, group))
+        return mode is not None and mode.mode == POP
+
     def has_room(self, topic: str, group: str, shares: Shares) -> bool:
         """Check whether this mode can be set within the group's share of `MODES_MAX`."""
         return (topic, group) in self._modes or shares.has_room(MODES_MAX, self._usage, group)

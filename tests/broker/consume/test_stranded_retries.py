@@ -170,13 +170,13 @@ async def test_push_consumers_continue_after_a_popped_message_that_waits_for_its
 
 
 @pytest.mark.parametrize("kinds", [("consumer", "pop_consumer"), ("pop_consumer", "consumer")])
-async def test_no_retries_move_while_both_kinds_of_consumer_are_connected(tmp_path, kinds):
+async def test_retries_move_to_the_push_consumers_while_both_kinds_are_connected(tmp_path, kinds):
     async with open_with_topic(tmp_path) as cluster:
         broker, clients = cluster.leader(A), [await cluster.client() for _ in kinds]
         async with getattr(clients[0], kinds[0])("g", "T"), getattr(clients[1], kinds[1])("g", "T"):
             group = broker.client_table.consumer_group("g")
             assert 2 == len(group.clients)
-            assert [] == stranded_retries.StrandedRetries(broker)._unread_topics(group)
+            assert ["%RETRY%g+T"] == stranded_retries.StrandedRetries(broker)._unread_topics(group)
 
 
 @pytest.mark.parametrize("ordered", [False, True])

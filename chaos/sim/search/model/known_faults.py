@@ -9,7 +9,6 @@ from collections.abc import Callable
 
 from chaos.sim.search.model.cases import RECOVERY_S, Case, Rule
 from chaos.sim.search.model.excuses import SKIPS, Excuse
-from chaos.sim.search.model.history import Kind
 
 _faults: list[Excuse] = []
 
@@ -37,17 +36,6 @@ def tag_in_force_is_unknown_to_a_later_broker_group(case: Case) -> object:
         and left_s - history.route_age_s < route.began_s < message.began_s
         and not any(fault.overlaps(route.began_s - 3, route.ended_s) for fault in history.faults)
     )
-
-
-@fault(Rule.LOSS, Rule.LEFTOVER, Rule.STALL)
-def push_retry_queue_is_assigned_to_a_pop_consumer(case: Case) -> object:
-    """The pop consumer never reads that queue, and the leader leaves it to the push consumers."""
-    consumers = [c for c in case.delivery.consumers if c.kind is not Kind.BROADCAST]
-    modes = {c.kind.pulls for c in consumers if c.ended_s >= case.ended_s}
-    runs = case.history.runs if case.command else case.delivery.runs
-    failures = (run for run in runs if run.consumer in consumers and run.outcome != "ack")
-    has_push_retry = any(run.consumer.kind.pulls for run in failures)
-    return len(modes) > 1 and has_push_retry and case.states <= {"ready"}
 
 
 @fault(Rule.MEMBERS)

@@ -1,9 +1,10 @@
-"""Tests a group whose push consumers have a tag that its pop consumers lack."""
+"""Tests a group that has both push and pop consumers, whose tags may differ."""
 
 import pytest
 
 from dledger_py.access.forwarding import BORN_HOST
 from dledger_py.client.sync import connect
+from dledger_py.remoting.commands.assignments import RequestMode, SetRequestMode
 from dledger_py.remoting.commands.clients import ConsumerIds, GetConsumerIds, Heartbeat
 from dledger_py.remoting.commands.heartbeats import (
     ConsumerData,
@@ -12,7 +13,7 @@ from dledger_py.remoting.commands.heartbeats import (
     encode_heartbeat,
     tag_subscription,
 )
-from dledger_py.remoting.commands.json_bodies import decode_body
+from dledger_py.remoting.commands.json_bodies import decode_body, encode_body
 from dledger_py.remoting.commands.pop import parse_group_tags
 from dledger_py.remoting.commands.pull import PullMessage
 from dledger_py.remoting.commands.topics import CreateTopic
@@ -23,16 +24,23 @@ from tests.polling import PATIENCE_S
 TAGGED = {"exp": "a", "returns_other_tags": True}
 
 
-def join_as_pop_consumer(harness, tags, client_id="pop", *, returns_other_tags=True):
+def join_as_pop_consumer(harness, tags, client_id="pop"):
     data = ConsumerData(
         group_name=GROUP,
         consume_type=ConsumeType.CONSUME_POP,
         subscription_data_set=(tag_subscription("orders", tags, 9),),
-        returns_other_tags=returns_other_tags,
+        returns_other_tags=True,
     )
     body = encode_heartbeat(HeartbeatData(client_id=client_id, consumer_data_set=(data,)))
     harness.ask(Heartbeat(), body, by=(connection := harness.connect()))
     return connection
+
+
+def join_as_grpc_consumer(harness, tags, kind=ConsumeType.CONSUME_PASSIVELY) -> None:
+    subscriptions = (tag_subscription("orders", tags, 9),)
+    data = ConsumerData(group_name=GROUP, consume_type=kind, subscription_data_set=subscriptions)
+    body = encode_heartbeat(HeartbeatData(client_id="grpc", consumer_data_set=(data,)))
+    harness.ask(Heartbeat(), body, by=harness.connect(), fields={BORN_HOST: "10.0.0.7:4444"})
 
 
 def group_of(tmp_path, *push_tags) -> PopHarness:
@@ -47,50 +55,27 @@ def sharing_ids(harness) -> tuple[str, ...]:
     return decode_body(ConsumerIds, body).consumer_id_list
 
 
-@pytest.mark.parametrize(
-    ("push_tags", "pop_tags", "has_share"),
-    [
-        (["a || b"], "a", False),
-        (["*"], "a", False),
-        (["a || b", "a || b"], "a", False),
-        (["a"], "a", True),
-        (["*"], "*", True),
-        (["b"], "a", True),
-        (["a || b"], "*", True),
-        (["a || b", "b"], "a", True),
-        (["a || b", "a"], "a", True),
-    ],
-    ids=str,
-)
-def test_push_consumers_with_more_tags_get_all_queues(tmp_path, push_tags, pop_tags, has_share):
-    harness = group_of(tmp_path, *push_tags)
+@pytest.mark.parametrize(("push_tags", "pop_tags"), [("a || b", "a"), ("*", "*"), ("b", "a")])
+def test_push_consumers_divide_the_queues_among_themselves(tmp_path, push_tags, pop_tags) -> None:
+    harness = group_of(tmp_path, push_tags, push_tags)
     join_as_pop_consumer(harness, pop_tags)
+    join_as_grpc_consumer(harness, pop_tags)
 
-    assert has_share == ("pop" in sharing_ids(harness))
+    assert ("c1", "c2") == sharing_ids(harness)
 
 
-@pytest.mark.parametrize(("tag", "has_share"), [("b", False), ("c", True)])
-def test_push_consumers_get_no_more_queues_if_they_would_skip_an_absent_tag(
-    tmp_path, tag, has_share
-):
-    harness = group_of(tmp_path, "a || b")
-    join_as_pop_consumer(harness, tag, "absent").close()
+def test_pop_consumers_are_listed_if_the_group_has_no_others(tmp_path) -> None:
+    harness = empty_group(tmp_path)
     join_as_pop_consumer(harness, "a")
+    join_as_grpc_consumer(harness, "a")
 
-    assert has_share == ("pop" in sharing_ids(harness))
+    assert ("grpc", "pop") == sharing_ids(harness)
 
 
-def test_push_consumers_get_no_more_queues_if_they_would_skip_another_clients_tag(tmp_path):
+@pytest.mark.parametrize("join", [join_as_pop_consumer, join_as_grpc_consumer])
+def test_a_pull_is_not_filtered_by_the_tags_of_a_pop_consumer(tmp_path, join) -> None:
     harness = group_of(tmp_path, "a || b")
-    join_as_pop_consumer(harness, "c", "grpc", returns_other_tags=None)
-    join_as_pop_consumer(harness, "a")
-
-    assert "pop" in sharing_ids(harness)
-
-
-def test_a_pull_is_not_filtered_by_the_tags_of_a_pop_consumer(tmp_path) -> None:
-    harness = group_of(tmp_path, "a || b")
-    join_as_pop_consumer(harness, "a")
+    join(harness, "a")
     for tag in "ba":
         harness.send(tag.encode(), tag=tag)
     pull = PullMessage(  # As from Java's push consumer, which does not repeat its subscription.
@@ -151,14 +136,46 @@ def test_pops_leave_the_queues_to_push_consumers_that_own_them_all(tmp_path) -> 
     assert [b"a"] == PopResult(poll()).bodies
 
 
-def test_pops_continue_if_a_queue_may_have_no_push_consumer(tmp_path) -> None:
+@pytest.mark.parametrize("order", [False, True])
+@pytest.mark.parametrize("join", [join_as_pop_consumer, join_as_grpc_consumer])
+def test_pop_consumers_take_over_when_the_last_push_consumer_leaves(tmp_path, join, order) -> None:
     harness = empty_group(tmp_path)
-    join_as_push_consumer(harness, "a || b")
+    connections = [join_as_push_consumer(harness, "*", name) for name in ("c1", "c2")]
+    join(harness, "*")
+    harness.send(b"a")
+
+    for connection in connections:
+        assert [] == harness.pop(order=order).bodies
+        connection.close()
+    assert [b"a"] == harness.pop(order=order).bodies
+
+
+def test_pops_continue_beside_a_consumer_that_chooses_its_queues(tmp_path) -> None:
+    harness = empty_group(tmp_path)
     join_as_push_consumer(harness, "a || b", "pull", ConsumeType.CONSUME_ACTIVELY)
     join_as_pop_consumer(harness, "a")
     harness.send(b"a", tag="a")
 
     assert [b"a"] == harness.pop(**TAGGED).bodies
+
+
+def test_pops_continue_beside_push_consumers_in_pop_mode(tmp_path) -> None:
+    harness = empty_group(tmp_path)
+    join_as_push_consumer(harness, "*")
+    join_as_pop_consumer(harness, "*")
+    mode = RequestMode(topic="orders", consumer_group=GROUP, mode="POP")
+    harness.ask(SetRequestMode(), encode_body(mode))
+    harness.send(b"a")
+
+    assert [b"a"] == harness.pop().bodies
+
+
+def test_a_push_consumer_may_pop_in_the_mode_of_another_broker_group(tmp_path) -> None:
+    harness = empty_group(tmp_path)
+    join_as_push_consumer(harness, "*")
+    harness.send(b"a")
+
+    assert [b"a"] == harness.pop().bodies
 
 
 def test_the_tag_of_a_push_consumer_stays_in_force_during_a_redeployment(tmp_path) -> None:
@@ -178,10 +195,7 @@ def test_the_tag_of_a_push_consumer_stays_in_force_during_a_redeployment(tmp_pat
 @pytest.mark.parametrize("kind", [ConsumeType.CONSUME_PASSIVELY, ConsumeType.CONSUME_ACTIVELY])
 def test_the_tags_of_grpc_push_and_simple_consumers_are_recorded(tmp_path, kind) -> None:
     harness = empty_group(tmp_path)
-    subscriptions = (tag_subscription("orders", "a || b", 2),)
-    data = ConsumerData(group_name=GROUP, consume_type=kind, subscription_data_set=subscriptions)
-    body = encode_heartbeat(HeartbeatData(client_id="grpc", consumer_data_set=(data,)))
-    harness.ask(Heartbeat(), body, by=harness.connect(), fields={BORN_HOST: "10.0.0.7:4444"})
+    join_as_grpc_consumer(harness, "a || b", kind)
     join_as_pop_consumer(harness, "a")
     harness.end_iteration()
 
