@@ -1,13 +1,13 @@
 """Decides which tags a consumer group must not skip, and records them in the log.
 
 The leader writes when a tag gets its first subscriber, when it loses its last one, and when it has
-expired. A group whose consumers stay connected causes no writes.
+expired. A group whose consumers stay connected causes no writes. Each change is reported to the
+other broker groups, which may never see the subscriber.
 
 See also: docs/decisions/worker-consumers.md.
 """
 
 from collections.abc import Callable, Iterable, Iterator, Mapping
-from itertools import islice
 from typing import Final
 
 from attrs import define, field
@@ -29,7 +29,7 @@ This is enough for a restart. A removed tag can block an ordered message's succe
 """
 
 EXTENSION_MS_MIN: Final = 10_000
-"""A tag that pops carry is recorded again only if that extends it by this much."""
+"""A tag from another broker group is recorded again only if that extends it by this much."""
 
 TAG_LENGTH_MAX: Final = 255  # Longer tags are not recorded, which bounds the size of the table.
 ROWS_PER_ENTRY_MAX: Final = 500  # With maximum-length names, a full entry is below 1 MB.
@@ -75,10 +75,14 @@ class TagsInForce:
         self.update(sorted({*connected, *self._state.group_tags.by_group}))
 
     def keep(self, group: str, topic: str, tags: Mapping[str, int]) -> None:
-        """Record the tags that a consumer has learnt from other broker groups."""
+        """Record the tags of another broker group, which it has reported or a pop has carried."""
         now_ms = self._now_ms()
         known = self.of(group, topic, now_ms)
-        rows = (TagRow(group, topic, tag, min(tags[tag], now_ms + IN_FORCE_MS)) for tag in tags)
+        rows = (
+            TagRow(group, topic, tag, min(until_ms, now_ms + IN_FORCE_MS))
+            for tag, until_ms in tags.items()
+            if until_ms > now_ms
+        )
         self._propose(
             row for row in rows if row.until_ms >= known.get(row.tag, 0) + EXTENSION_MS_MIN
         )
@@ -101,20 +105,19 @@ class TagsInForce:
     def _propose(self, rows: Iterator[TagRow]) -> None:
         if not self._leads() or not self._state.feature_level.has(GROUP_TAGS):
             return
-        rows = filter(self._fits, rows)
-        groups: set[str] = set()
-        commands = []
-        while batch := tuple(islice(rows, ROWS_PER_ENTRY_MAX)):
-            groups.update(row.group for row in batch)
-            commands.append(RecordTags(stamped_ms=self._now_ms(), rows=batch))
-        for command in commands[:-1]:
-            self._proposer.propose(command)
-        if commands:  # Consumers may join or leave meanwhile. `update_all` repeats a failed write.
-            self._proposer.submit(
-                encode_command(commands[-1]),
-                lambda _reply: self.update(sorted(groups)),
-                lambda _error: None,
-            )
+        fitting = list(filter(self._fits, rows))
+
+        def on_recorded(_reply: object) -> None:
+            self._proposer.report_again(sorted({row.topic for row in fitting}))
+            self.update(sorted({row.group for row in fitting}))  # Consumers may have come or gone.
+
+        for start in range(0, len(fitting), ROWS_PER_ENTRY_MAX):
+            end = start + ROWS_PER_ENTRY_MAX
+            command = RecordTags(stamped_ms=self._now_ms(), rows=tuple(fitting[start:end]))
+            if end < len(fitting):
+                self._proposer.propose(command)
+            else:  # `update_all` repeats a failed write.
+                self._proposer.submit(encode_command(command), on_recorded, lambda _error: None)
 
     def _fits(self, row: TagRow) -> bool:
         length = max(len(row.tag), len(row.topic))

@@ -136,6 +136,9 @@ class PeerReceiver(SupervisedTask):
         for name, topic in report.topics.items():
             is_copied = topic.subscribed_ms is not None and name in broker.state.topics
             if is_copied:
+                for group, tags in (topic.tags_until_ms or {}).items():
+                    local_tags = {tag: until_ms + clock_offset_ms for tag, until_ms in tags.items()}
+                    broker.tags_in_force.keep(group, name, local_tags)
                 await restore_groups(broker, topic.groups_changed_ms or {}, clock_offset_ms)
                 await copy_subscriptions(broker, name, topic.subscribed_ms or {}, clock_offset_ms)
             rows.append((name, PeerTopic(topic.write_queues, has_sent_subscribers=is_copied)))

@@ -77,6 +77,7 @@ class Reports:
             else:
                 topics[name] = topic = self._reported(config)
                 rows += len(topic.subscribed_ms or ()) + len(topic.groups_changed_ms or ())
+                rows += sum(map(len, (topic.tags_until_ms or {}).values()))
                 if plan := self._planned(config):
                     planned.append(plan)
             if rows >= ROWS_MAX or len(planned) >= PLANS_MAX:
@@ -92,10 +93,16 @@ class Reports:
             for group in subscribed_ms or ()
             if (changed_ms := state.change_times.get(GROUP, group))
         }
+        tags_until_ms = {
+            group: dict(tags)
+            for group in subscribed_ms or ()
+            if (tags := state.group_tags.of(group, config.name))
+        }
         return ReportedTopic(
             write_queues=state.closure.listed_queues(config),
             subscribed_ms=subscribed_ms,
             groups_changed_ms=groups_changed_ms or None,
+            tags_until_ms=tags_until_ms or None,
             changed_ms=state.change_times.get(TOPIC, config.name),
         )
 

@@ -51,6 +51,8 @@ class ReportedTopic:
     """When each consumer group subscribed. It is sent only if the receiver has the topic too."""
     groups_changed_ms: Mapping[str, int] | None = None
     """When those groups were last created or updated, if that is recorded."""
+    tags_until_ms: Mapping[str, Mapping[str, int]] | None = None
+    """Until when each tag of those groups is in force."""
     changed_ms: int | None = None
     """When the topic was last created or updated, if that is recorded."""
 

@@ -98,3 +98,39 @@ async def test_a_group_that_missed_a_deletion_does_not_revive_the_consumer_group
         await cluster.start(A)
 
         assert "workers" not in cluster.leader(B).state.groups
+
+
+def tags_in_force(cluster, name):
+    broker = cluster.leader(name)
+    tags = broker.tags_in_force.of("workers", "jobs", broker.now_ms())
+    return {tag for tag, until_ms in tags.items() if until_ms > broker.now_ms()}
+
+
+@pytest.mark.parametrize("was_down", [False, True], ids=["gets the topic", "was down"])
+async def test_a_broker_group_learns_the_tags_of_a_consumer_that_it_never_saw(tmp_path, was_down):
+    async with open_cluster(tmp_path) as cluster:
+        await cluster.create_topic("jobs", *((A, B) if was_down else (A,)))
+        if was_down:
+            await cluster.stop(B)
+        async with (await cluster.client()).pop_consumer("workers", {"jobs": "a || b"}):
+            await wait_until(lambda: cluster.leader(A).state.group_tags.of("workers", "jobs"))
+
+        await (cluster.start(B) if was_down else cluster.create_topic("jobs", B))
+        await cluster.settle()
+
+        assert {"a", "b"} == tags_in_force(cluster, B)
+
+
+async def test_a_new_tag_is_reported_unless_it_has_expired(tmp_path):
+    async with open_cluster(tmp_path) as cluster:
+        await cluster.create_topic("jobs")
+        await subscribe(cluster, A)
+        await cluster.settle()
+        broker = cluster.leader(A)
+        now_ms = broker.now_ms()
+
+        broker.tags_in_force.keep("workers", "jobs", {"old": now_ms - 1, "new": now_ms + 60_000})
+        broker.flush()
+
+        recorded = cluster.leader(B).state.group_tags
+        assert ["new"] == list(await wait_until(lambda: recorded.of("workers", "jobs")))

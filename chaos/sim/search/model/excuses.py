@@ -455,6 +455,24 @@ def skipped_by_another_filter(case: Case) -> object:
     return False
 
 
+@excuse(*SKIPS, page="reference/pop")
+def tag_known_only_to_an_unreachable_broker_group(case: Case) -> object:
+    """It skips a tag that only unreachable broker groups know"""
+    message, consumers = case.message, case.delivery.consumers
+    owners = [c for c in consumers if c.accepts(message) and c.began_s < message.due_s]
+    if not owners or all(consumer.accepts(message) for consumer in consumers):
+        return False
+    joined_s, left_s = owners[0].joined_s, max(owner.ended_s for owner in owners)
+    has_missed_owners = case.has_command(*QUEUE_COMMANDS, since_s=max(SET_UP_S, joined_s)) or any(
+        fault.began_s < joined_s + 1 and left_s < fault.ended_s + RECOVERY_S
+        for fault in case.faults(0)
+    )
+    return has_missed_owners and any(
+        fault.brokers != {message.broker} and fault.overlaps(left_s - RECOVERY_S, case.ended_s)
+        for fault in case.history.faults
+    )
+
+
 @excuse(Rule.FILTER, page="reference/pop")
 def retry_with_another_filter(case: Case) -> object:
     """Filters do not apply to a retry that has failed, was interrupted or was resent"""

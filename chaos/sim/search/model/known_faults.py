@@ -7,35 +7,14 @@ from __future__ import annotations
 
 from collections.abc import Callable
 
-from chaos.sim.search.model.cases import RECOVERY_S, Case, Rule
-from chaos.sim.search.model.excuses import SKIPS, Excuse
+from chaos.sim.search.model.cases import Case, Rule
+from chaos.sim.search.model.excuses import Excuse
 
 _faults: list[Excuse] = []
 
 
 def fault(*rules: Rule) -> Callable[[Callable[[Case], object]], None]:
     return lambda applies: _faults.append(Excuse(rules, applies))
-
-
-@fault(*SKIPS)
-def tag_in_force_is_unknown_to_a_later_broker_group(case: Case) -> object:
-    """Only running consumers carry the tags, so another consumer skips an absent one's messages."""
-    history, message, consumers = case.history, case.message, case.delivery.consumers
-    owners = [c for c in consumers if c.accepts(message) and c.began_s < message.due_s]
-    if not owners or all(consumer.accepts(message) for consumer in consumers):
-        return False
-    left_s = max(owner.ended_s for owner in owners)
-    was_down = any(
-        fault.began_s < owners[0].joined_s + 1 and left_s < fault.ended_s + RECOVERY_S
-        for fault in case.faults(0)
-    )
-    return was_down or any(
-        message.broker not in route.output
-        for route in history.results("topicRoute")
-        if route.option("-t") == message.topic
-        and left_s - history.route_age_s < route.began_s < message.began_s
-        and not any(fault.overlaps(route.began_s - 3, route.ended_s) for fault in history.faults)
-    )
 
 
 @fault(Rule.MEMBERS)
