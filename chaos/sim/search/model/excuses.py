@@ -201,6 +201,17 @@ def group_forgotten(case: Case) -> object:
     return False
 
 
+@excuse(Rule.LEFTOVER, page="reference/consuming")
+def offsets_deleted_by_a_new_leader(case: Case) -> object:
+    """The messages that it has handled then count as unconsumed"""
+    return any(consumer.kind.pulls for consumer in case.delivery.consumers) and any(
+        fault.overlaps(deletion.began_s - 30, case.history.effect_until_s(deletion))
+        for deletion in case.commands("deleteSubGroup", "unsubscribeGroup", since_s=0)
+        for fault in case.history.disturbances()
+        if case.states == {"inFlight"}
+    )
+
+
 @excuse(*SKIPS, Rule.LEFTOVER, page="guide/operations/topics-and-groups")
 def read_queues_removed(case: Case) -> object:
     """If you reduce `readQueueNums`, the messages in the removed queues are not delivered"""

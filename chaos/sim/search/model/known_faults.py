@@ -26,15 +26,4 @@ def an_interrupted_replacement_leaves_the_member_removed(case: Case) -> object:
     )
 
 
-@fault(Rule.LEFTOVER)
-def push_consumer_does_not_commit_a_deleted_offset_again(case: Case) -> object:
-    """A new leader that does not know the consumers yet deletes their offsets without a reset."""
-    return any(consumer.kind.pulls for consumer in case.delivery.consumers) and any(
-        fault.overlaps(deletion.began_s - 30, case.history.effect_until_s(deletion))
-        for deletion in case.commands("deleteSubGroup", "unsubscribeGroup", since_s=0)
-        for fault in case.history.disturbances()
-        if case.states == {"inFlight"}
-    )
-
-
 KNOWN_FAULTS = tuple(_faults)
