@@ -27,6 +27,7 @@ from dledger_py.broker.errors import ArchiveUnavailable, MessagesTrimmed
 from dledger_py.broker.original_topics import with_retried_topic
 from dledger_py.broker.produce.late_messages import read_queue_for
 from dledger_py.broker.state import names
+from dledger_py.broker.state.commands import Command
 from dledger_py.broker.state.commands.offsets import CommitOffsets, EndResets
 from dledger_py.broker.state.commands.topics_and_groups import EnsureTopics
 from dledger_py.broker.state.feature_level import MODE_CHANGES, SEPARATE_RETRIES
@@ -34,7 +35,7 @@ from dledger_py.broker.state.pops import GroupQueue
 from dledger_py.broker.state.positions import was_unsubscribed
 from dledger_py.broker.state.put_messages import Message
 from dledger_py.broker.state.replies import MessageReply, Reason
-from dledger_py.broker.state.topics import TopicConfig, dead_letter_topic, pop_retry_topic
+from dledger_py.broker.state.topics import dead_letter_topic, pop_retry_topic
 from dledger_py.broker.store.cold_reads import wait_for_read
 from dledger_py.ledger.errors import LedgerError
 from dledger_py.remoting.consumed_topics import consumed_topic
@@ -154,9 +155,13 @@ class StrandedRetries(SupervisedTask):
     async def _copies(
         self, group_queue: GroupQueue, records: Sequence[Record]
     ) -> tuple[list[Message], int | None]:
-        """Return the copies, and the offset of the first retry that has to stay, if any."""
-        broker, (group, topic, _queue_id) = self.broker, group_queue
-        copies, own_retries = list[Message](), own_retries_filter(broker.state, group, topic)
+        """Return the copies, and the offset of the first retry that has to stay, if any.
+
+        This also commits what pop consumers need in order to receive the copies.
+        """
+        state, (group, topic, _queue_id) = self.broker.state, group_queue
+        push_retries = names.retry_topic_name(group)
+        copies, own_retries = list[Message](), own_retries_filter(state, group, topic)
         for stored in records:
             if self._is_settled_by_pops(group_queue, stored.queue_offset):
                 continue
@@ -164,23 +169,49 @@ class StrandedRetries(SupervisedTask):
             properties = props.decode(record.properties)
             if own_retries is not None and not own_retries.matches(properties):
                 continue
-            target = await self._target(group, topic, consumed_topic(properties))
+            target_name = push_retries  # The push consumers' heartbeats create it.
+            if topic == push_retries:
+                target_name, commands = self._plan_for_pops(group, consumed_topic(properties))
+                for command in commands:
+                    await self.broker.proposer.commit(command)
+            target = state.topics.get(target_name)
             if target is None or not target.writable or not target.write_queues:
                 return copies, record.queue_offset
-            properties[props.REAL_TOPIC], properties[props.REAL_QUEUE_ID] = target.name, "0"
-            if names.split_pop_retry_topic(target.name):
-                properties.setdefault(props.FIRST_POP_TIME, str(broker.now_ms()))
-            else:
-                properties.pop(props.FIRST_POP_TIME, None)
-            # The copy increments the count again.
-            record = evolve(record, reconsume_times=max(0, record.reconsume_times) - 1)
-            encoder = RetryEncoder(broker.state, broker.now_ms(), broker.store_host)
-            if names.is_dead_letter_topic(target.name):
-                properties[props.REAL_TOPIC] = topic
-                copies.append(encoder.dead_letter(record, properties, group, NO_TOPIC_REASON))
-            else:
-                copies.append(encoder.retry(record, properties, (target.name, 0)))
+            copies.append(self._copy(group_queue, record, properties, target_name))
         return copies, None
+
+    def _plan_for_pops(self, group: str, original: str) -> tuple[str, list[Command]]:
+        """Return the topic to which a push retry moves, and the commands that make it readable."""
+        broker, state = self.broker, self.broker.state
+        commands: list[Command] = []
+        config = state.topics.get(original)
+        if config is None or names.is_retry_topic(original):
+            target = dead_letter_topic(group)
+        else:
+            target = pop_retry_topic(group, original, state.feature_level)
+            if add_read_queue := read_queue_for(broker, config):
+                commands.append(add_read_queue)
+        if target.name not in state.topics:
+            commands.append(EnsureTopics(stamped_ms=broker.now_ms(), topics=(target,)))
+        return target.name, commands
+
+    def _copy(
+        self, source: GroupQueue, record: Record, properties: dict[str, str], target: str
+    ) -> Message:
+        """Encode a retry for the topic `target`. This changes `properties`."""
+        broker, (group, topic, _queue_id) = self.broker, source
+        properties[props.REAL_TOPIC], properties[props.REAL_QUEUE_ID] = target, "0"
+        if names.split_pop_retry_topic(target):
+            properties.setdefault(props.FIRST_POP_TIME, str(broker.now_ms()))
+        else:
+            properties.pop(props.FIRST_POP_TIME, None)
+        # The encoder increments the count again.
+        record = evolve(record, reconsume_times=max(0, record.reconsume_times) - 1)
+        encoder = RetryEncoder(broker.state, broker.now_ms(), broker.store_host)
+        if names.is_dead_letter_topic(target):
+            properties[props.REAL_TOPIC] = topic
+            return encoder.dead_letter(record, properties, group, NO_TOPIC_REASON)
+        return encoder.retry(record, properties, (target, 0))
 
     def _is_settled_by_pops(self, group_queue: GroupQueue, offset: int) -> bool:
         """Check whether a retry has been acknowledged, or will be redelivered from a checkpoint."""
@@ -191,22 +222,6 @@ class StrandedRetries(SupervisedTask):
             and offset not in popped.order.held
             and popped.order.precedes_deferred(offset)
         )
-
-    async def _target(self, group: str, source: str, original: str) -> TopicConfig | None:
-        """Return the topic to which a retry moves, or None if that topic is missing."""
-        broker, state = self.broker, self.broker.state
-        if source != (pull_retries := names.retry_topic_name(group)):
-            return state.topics.get(pull_retries)
-        config = state.topics.get(original)
-        if config is None or names.is_retry_topic(original):
-            target = dead_letter_topic(group)
-        else:
-            target = pop_retry_topic(group, original, state.feature_level)
-            if command := read_queue_for(broker, config):
-                await broker.proposer.commit(command)
-        if target.name not in state.topics:
-            await broker.proposer.commit(EnsureTopics(stamped_ms=broker.now_ms(), topics=(target,)))
-        return state.topics.get(target.name)
 
     async def _store(self, copies: Sequence[Message]) -> bool:
         """Store the copies, and return whether that has certainly succeeded."""
