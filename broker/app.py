@@ -172,7 +172,7 @@ class Broker:
         self.preferred_leader = PreferredLeader(context, self.clock_monitor)
         self.move_guard = MoveGuard(context, ArchiveGuard(context), self.preferred_leader)
         self.pop_queues = PopQueues(context, components.pop_selection(context, self.redelivery))
-        self.lite_clients = LiteClients(context)
+        self.lite_clients = LiteClients(context.state, context.held_pops)
         self.lite_cleanup = components.lite_cleanup(context)
         self.pop_owners = PopOwners(context)
         self.sharing = ClientSharing(context, ClientCalls(context))

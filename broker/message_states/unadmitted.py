@@ -37,7 +37,7 @@ class Unadmitted:
 
 def is_unreachable(broker: BrokerContext, group: str, queue: PopQueue) -> bool:
     """Check whether the look-ahead is full, so that no pop gets past the admitted messages."""
-    return bool(queue.order.by_key) and admission_room(broker, group, queue.order) <= 0
+    return bool(queue.order.by_key) and admission_room(broker.state.pops, group, queue.order) <= 0
 
 
 @define(eq=False)

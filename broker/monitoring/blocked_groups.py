@@ -41,4 +41,4 @@ def is_look_ahead_full(broker: BrokerContext, group_queue: GroupQueue, queue: Po
     (group, topic, queue_id), queues = group_queue, broker.state.queues
     end, gaps = queues.next_offset(topic, queue_id), queues.gaps(topic, queue_id)
     has_later_messages = bool(queue.order.by_key) and gaps.skip(queue.next_offset) < end
-    return has_later_messages and admission_room(broker, group, queue.order) <= 0
+    return has_later_messages and admission_room(broker.state.pops, group, queue.order) <= 0

@@ -316,7 +316,7 @@ class AckHandler:
 
     def _is_java_push_consumer(self, request: ChangeInvisibleTime, connection: Connection) -> bool:
         """Identify the consumer by its heartbeats, which proxies do not send."""
-        client = consumer_on(self.broker, connection, request.consumer_group)
+        client = consumer_on(self.broker.client_table, connection, request.consumer_group)
         return client is not None and client.language == "JAVA"
 
     def _renewed_handle(

@@ -46,7 +46,7 @@ from dledger_py.broker.state.ordered_pops import (
     OrderedState,
     Refill,
 )
-from dledger_py.broker.state.pops import KEYED_MESSAGES_MAX
+from dledger_py.broker.state.pops import KEYED_MESSAGES_MAX, Pops
 from dledger_py.broker.store.message_reader import MessageReader
 from dledger_py.limits import room
 
@@ -69,9 +69,9 @@ OTHER_TAG_RECHECK_MS: Final = 2_000
 """How often a waiting pop checks whether a tag that blocks a key has expired."""
 
 
-def admission_room(broker: BrokerContext, group: str, order: OrderedQueue) -> int:
+def admission_room(pops: Pops, group: str, order: OrderedQueue) -> int:
     """Return how many more messages a queue may admit."""
-    admitted = broker.state.pops.keyed_messages
+    admitted = pops.keyed_messages
     total_room = room(KEYED_MESSAGES_TOTAL_MAX, total=admitted.total, used=admitted.of(group))
     held = order.places if order.deferred else len(order.held)
     return min(KEYED_MESSAGES_MAX - held, max(total_room, KEYED_MESSAGES_MIN - held))
@@ -222,7 +222,8 @@ class KeyedSelection:
         refills = chain(self._refills, *(lease_request.refills for lease_request in lease_requests))
         pending = sum(len(lease_request.admitted) for lease_request in lease_requests)
         pending += sum(len(refill.offsets) for refill in refills)
-        return admission_room(self.broker, self.query.group_queue[0], self.order) - pending
+        group = self.query.group_queue[0]
+        return admission_room(self.broker.state.pops, group, self.order) - pending
 
     def _share(self, room: int) -> float:
         """Return how many admitted messages one key may have."""

@@ -16,11 +16,12 @@ from typing import Final
 from attrs import define, field
 
 from dledger_py.access.forwarding import FORWARDED_BY
-from dledger_py.broker.context import BrokerContext
+from dledger_py.broker.pop.held_pops import HeldPops
 from dledger_py.broker.pop.lite_evictions import LiteEvictions
 from dledger_py.broker.state.effects import LiteSubscriptionChanged
 from dledger_py.broker.state.lite_subscriptions import LiteClient
 from dledger_py.broker.state.lite_topics import LiteTopic
+from dledger_py.broker.state.tables import Tables
 from dledger_py.remoting.commands.lite import NotifyUnsubscribeLite
 from dledger_py.remoting.router import Connection, RequestContext
 
@@ -56,7 +57,8 @@ class _Wildcard:
 class LiteClients:
     """The candidates and connections of the clients that consume lite topics on this member."""
 
-    broker: BrokerContext
+    _state: Tables
+    _held_pops: HeldPops
     evictions: LiteEvictions = field(factory=LiteEvictions, init=False)
     _candidates: dict[LiteClient, dict[str, None]] = field(factory=dict, init=False)
     _wildcards: dict[str, _Wildcard] = field(factory=dict, init=False)
@@ -66,10 +68,10 @@ class LiteClients:
 
     def record_connection(self, group: str, client_id: str, context: RequestContext) -> None:
         """Remember where to notify a client. For a forwarded request, the follower does this."""
-        is_valid = group in self.broker.state.groups and len(client_id) <= CLIENT_ID_MAX
+        is_valid = group in self._state.groups and len(client_id) <= CLIENT_ID_MAX
         if not is_valid or FORWARDED_BY in context.frame.fields:
             return
-        subscriptions = self.broker.state.lite_subscriptions.by_client
+        subscriptions = self._state.lite_subscriptions.by_client
         if len(self._connections) > 2 * len(subscriptions) + UNUSED_CONNECTIONS_MAX:
             known = self._connections.items()
             self._connections = {key: value for key, value in known if key in subscriptions}
@@ -80,7 +82,7 @@ class LiteClients:
 
         Each yielded lite topic moves to the end of the candidates, so that they all get a turn.
         """
-        state, group = self.broker.state, client[0]
+        state, group = self._state, client[0]
         is_wildcard = state.groups.options(group).is_wildcard
         candidates = (
             self._of_wildcard(group, parent) if is_wildcard else self._of_client(client, parent)
@@ -98,7 +100,7 @@ class LiteClients:
 
     def add_candidate(self, parent: str, name: str, group: str | None = None) -> None:
         """Make a lite topic a candidate in one group or in all groups. Call `wake` afterwards."""
-        for client in self.broker.state.lite_subscriptions.subscribers(parent, name):
+        for client in self._state.lite_subscriptions.subscribers(parent, name):
             if group in (None, client[0]):
                 if client in self._candidates:
                     self._candidates[client][name] = None
@@ -119,12 +121,12 @@ class LiteClients:
         if self._to_wake:
             clients, self._to_wake = self._to_wake, {}
             for client in clients:
-                self.broker.held_pops.wake_lite(*client)
+                self._held_pops.wake_lite(*client)
 
     def subscription_changed(self, change: LiteSubscriptionChanged) -> None:
         """Update a client's candidates, and notify it of the lite topics that it has lost."""
         client = (change.group, change.client_id)
-        subscription = self.broker.state.lite_subscriptions.by_client.get(client)
+        subscription = self._state.lite_subscriptions.by_client.get(client)
         evicted = self.evictions.update(change, subscription.names if subscription else frozenset())
         if connection := self._connections.get(client):
             for name in evicted:
@@ -138,19 +140,19 @@ class LiteClients:
         elif client in self._candidates:
             self._candidates[client].update(dict.fromkeys(change.added))
         if change.added:
-            self.broker.held_pops.wake_lite(*client)
+            self._held_pops.wake_lite(*client)
 
     def group_changed(self, group: str) -> None:
         """Make a group's waiting pops start over, because its attributes may have changed."""
         self._wildcards.pop(group, None)
-        self.broker.held_pops.wake_lite(group)
+        self._held_pops.wake_lite(group)
 
     def _is_unfinished(self, group: str, parent: str, row: LiteTopic) -> bool:
-        offset = self.broker.state.lite_topics.parents[parent].offset(group, row)
+        offset = self._state.lite_topics.parents[parent].offset(group, row)
         return (offset or 0) < row.next_offset
 
     def _of_client(self, client: LiteClient, parent: str) -> dict[str, None]:
-        subscription = self.broker.state.lite_subscriptions.by_client.get(client)
+        subscription = self._state.lite_subscriptions.by_client.get(client)
         if subscription is None or subscription.parent != parent:
             return {}
         if client not in self._candidates:
@@ -174,19 +176,19 @@ class LiteClients:
             return
         if len(wildcard.names) < WILDCARD_CANDIDATES_MAX:
             wildcard.is_scanning = True
-            self.broker.held_pops.call_soon(
+            self._held_pops.call_soon(
                 partial(self._continue_scan, group, wildcard), f"group {group}"
             )
 
     def _continue_scan(self, group: str, wildcard: _Wildcard) -> None:
         wildcard.is_scanning = False
         if self._scan_some(group, wildcard):
-            self.broker.held_pops.wake_lite(group)
+            self._held_pops.wake_lite(group)
         self._schedule_scan(group)
 
     def _scan_some(self, group: str, wildcard: _Wildcard) -> bool:
         """Examine the next few buckets, and return whether they contained new candidates."""
-        lite_topics, count = self.broker.state.lite_topics, len(wildcard.names)
+        lite_topics, count = self._state.lite_topics, len(wildcard.names)
         if not wildcard.unscanned:
             wildcard.unscanned, wildcard.needs_scan = lite_topics.rows.bucket_numbers(), False
         for _ in range(min(SCANNED_BUCKETS, len(wildcard.unscanned))):

@@ -9,7 +9,6 @@ from itertools import chain
 from attrs import define, field
 
 from dledger_py.broker.consume_checks import MessageFilter, check_readable, consuming_group
-from dledger_py.broker.context import BrokerContext
 from dledger_py.broker.errors import GroupNotFound, InvalidParameter
 from dledger_py.broker.pop.lite_clients import CLIENT_ID_MAX, LiteClients
 from dledger_py.broker.pop.lite_requests import lite_client_id
@@ -18,6 +17,7 @@ from dledger_py.broker.pop.selected import QueueQuery
 from dledger_py.broker.produce.message_types import LITE, topic_type
 from dledger_py.broker.state.lite_subscriptions import LiteClient
 from dledger_py.broker.state.lite_topics import LiteTopic
+from dledger_py.broker.state.machine import ReplicatedState
 from dledger_py.broker.state.pops import GroupQueue
 from dledger_py.remoting.commands.attribute_names import LITE_PARENT, MESSAGE_TYPE
 from dledger_py.remoting.commands.lite import lite_queue_name
@@ -30,7 +30,7 @@ from dledger_py.remoting.commands.pop import (
 )
 
 
-def check_lite_consumer(broker: BrokerContext, group: str, client_id: str, parent: str) -> None:
+def check_lite_consumer(state: ReplicatedState, group: str, client_id: str, parent: str) -> None:
     """Check that a client may consume the lite topics of a parent.
 
     **Raises** `Refused` if it may not.
@@ -39,12 +39,12 @@ def check_lite_consumer(broker: BrokerContext, group: str, client_id: str, paren
         raise InvalidParameter(
             f"clientId must have 1 to {CLIENT_ID_MAX} characters, got {len(client_id)}"
         )
-    check_readable(broker.state, parent, None, verb="popping")
-    if topic_type(broker.state.topics.get(parent)) != LITE:
+    check_readable(state, parent, None, verb="popping")
+    if topic_type(state.topics.get(parent)) != LITE:
         raise InvalidParameter(
             f"topic {parent!r} cannot have lite topics; set its attribute {MESSAGE_TYPE} to {LITE}"
         )
-    config = consuming_group(broker.state, group)
+    config = consuming_group(state, group)
     advice = f"set the group's attribute {LITE_PARENT} to {parent}"
     if config is None:
         raise GroupNotFound(group, f"create the group, and {advice}")
@@ -65,7 +65,7 @@ class LiteQueues(PopQueues):
     ) -> None:
         check_message_count(max_msg_nums)
         client_id = lite_client_id(request) or ""
-        check_lite_consumer(self.broker, request.consumer_group, client_id, request.topic)
+        check_lite_consumer(self.broker.state, request.consumer_group, client_id, request.topic)
 
     def knows(self, request: PopMessage) -> bool:
         state = self.broker.state

@@ -136,7 +136,7 @@ class LiteSubscriptionHandler:
             # The subscription may still be in flight, so it need not be in the state yet.
             is_lite_group = bool(state.groups.options(change.group).lite_parent)
             return command if is_lite_group and len(change.client_id) <= CLIENT_ID_MAX else None
-        check_lite_consumer(self.broker, change.group, change.client_id, change.topic)
+        check_lite_consumer(self.broker.state, change.group, change.client_id, change.topic)
         if state.groups.options(change.group).is_wildcard:
             if action is SubscriptionAction.PARTIAL_ADD:
                 raise IllegalOperation(

@@ -34,9 +34,9 @@ from attrs import define, field, frozen
 from dledger_py.broker.clients.client_table import (
     CLOSE_CALLBACK_KEY,
     RECONNECT_GRACE_MS,
+    ClientTable,
     ConnectedClient,
 )
-from dledger_py.broker.context import BrokerContext
 from dledger_py.broker.indexed_dict import IndexedDict
 from dledger_py.broker.leadership.scheduler import Scheduler
 from dledger_py.broker.pop.death_counts import alone_deaths
@@ -241,7 +241,7 @@ class PopOwners(Scheduler[Owner]):
             for rows in self._rows(filter(self.is_leased, owned_pops), POP_FAILURES):
                 self.broker.proposer.propose(self._interruption(rows))
             pops = [pop for pop, is_renewed in owned_pops.items() if not is_renewed]
-            if client := consumer_on(self.broker, connection, owner[1]):
+            if client := consumer_on(self.broker.client_table, connection, owner[1]):
                 self._orphaned_pops.append(_OrphanedPops(due_ms, client.client_id, owner[1], pops))
 
     def _interruption(self, pops: tuple[PopHandle, ...]) -> InterruptPops | InterruptCohort:
@@ -308,12 +308,12 @@ def is_tracked(connection: Connection) -> bool:
 
 
 def consumer_on(
-    broker: BrokerContext, connection: Connection, name: str
+    clients: ClientTable, connection: Connection, name: str
 ) -> ConnectedClient | ReportedConsumer | None:
     """Return the client that sends heartbeats for a consumer group on a connection, if any."""
     reported: Sequence[ReportedConsumer] | None = connection.attributes.get(REPORTED_CONSUMERS_KEY)
     if reported is not None:
         return next((consumer for consumer in reported if consumer.group == name), None)
-    group = broker.client_table.consumer_group(name)
+    group = clients.consumer_group(name)
     client_id = group.consumer_id_on(connection) if group is not None else None
     return group.clients.get(client_id) if group is not None and client_id else None

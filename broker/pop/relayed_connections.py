@@ -211,7 +211,7 @@ class RelayedConnections:
         consumers = tuple(
             ReportedConsumer(group=group, client_id=client.client_id, language=client.language)
             for group in self.broker.client_table.consumer_groups_on(connection)
-            if (client := consumer_on(self.broker, connection, group)) is not None
+            if (client := consumer_on(self.broker.client_table, connection, group)) is not None
         )
         return ConnectionDetails(is_tracked=is_tracked(connection), consumers=consumers)
 

@@ -196,7 +196,7 @@ class PopSelection:
                 return 0
             if (
                 not self._is_keyed(query, queue)
-                or admission_room(broker, query.group_queue[0], queue.order) <= 0
+                or admission_room(broker.state.pops, query.group_queue[0], queue.order) <= 0
             ):
                 return until_ms
         offset, end = self._remaining(query)
