@@ -154,13 +154,11 @@ class PopQueues:
         Only a group with pop consumers is affected. In others, the pops may come from Java's push
         consumers, which follow the request mode of any one broker group.
         """
-        clients, name = self.broker.client_table, request.consumer_group
-        group = clients.consumer_group(name)
-        return (
-            group is not None
-            and group.consumer_subscriptions.has_waiting_pops
-            and request.topic in clients.pushed_topics(name, self.broker.state.request_modes)
-        )
+        group = self.broker.client_table.consumer_group(request.consumer_group)
+        if group is None or not group.consumer_subscriptions.has_waiting_pops:
+            return False
+        modes = self.broker.state.request_modes
+        return request.topic in self.broker.client_table.pushed_topics(group.name, modes)
 
     def has_new_tags(self, request: PopMessage) -> bool:
         """Check whether the group has a tag in force that the pop's consumer does not know."""
@@ -197,12 +195,14 @@ class PopQueues:
         check_readable(self.broker.state, request.topic, queue_id, verb="popping")
         group = consuming_group(self.broker.state, request.consumer_group)
         retry_topic = names.pop_retry_topic_name(request.consumer_group, request.topic)
-        if not names.is_retry_topic(request.topic) and len(retry_topic) > DERIVED_TOPIC_LENGTH_MAX:
+        if len(retry_topic) > DERIVED_TOPIC_LENGTH_MAX and not names.is_retry_topic(request.topic):
             # Only dead-letter topics have names long enough to exceed the limit.
             raise InvalidParameter(
                 f"cannot pop this topic: retry topic name {retry_topic!r:.60}… would be too long"
             )
-        if group is None and isinstance(request, PopMessage):
+        if group is not None:
+            return
+        if isinstance(request, PopMessage):
             ensure_group(self.broker, request.consumer_group)
         elif not exists_or_can_be_created(self.broker, request.consumer_group):
             raise GroupNotFound(request.consumer_group)
