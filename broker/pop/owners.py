@@ -39,7 +39,6 @@ from dledger_py.broker.clients.client_table import (
 )
 from dledger_py.broker.indexed_dict import IndexedDict
 from dledger_py.broker.leadership.scheduler import Scheduler
-from dledger_py.broker.pop.death_counts import alone_deaths
 from dledger_py.broker.pop.invisible_time import INVISIBLE_MS_MAX
 from dledger_py.broker.state.commands.pops import (
     ExpirePops,
@@ -49,10 +48,22 @@ from dledger_py.broker.state.commands.pops import (
     ReleaseMessages,
     RenewPops,
 )
-from dledger_py.broker.state.feature_level import COHORTS, EXACT_ATTEMPTS, LIFECYCLES, POP_FAILURES
+from dledger_py.broker.state.feature_level import (
+    COHORTS,
+    EXACT_ATTEMPTS,
+    LIFECYCLES,
+    POP_FAILURES,
+    FeatureLevel,
+)
 from dledger_py.broker.state.handles import PopHandle
 from dledger_py.remoting.commands.connection_reports import ReportedConsumer
-from dledger_py.remoting.commands.pop import HOLD_INTERVAL_FRACTION, ChangeInvisibleTime, PopMessage
+from dledger_py.remoting.commands.pop import (
+    ALONE_DEATHS,
+    HOLD_INTERVAL_FRACTION,
+    SUSPECT_DEATHS,
+    ChangeInvisibleTime,
+    PopMessage,
+)
 from dledger_py.remoting.router import Connection
 
 POPS_PER_ENTRY_MAX: Final = 1_000
@@ -305,6 +316,11 @@ class PopOwners(Scheduler[Owner]):
 def is_tracked(connection: Connection) -> bool:
     """Check whether the end of a connection is that of a consumer."""
     return CLOSE_CALLBACK_KEY in connection.attributes
+
+
+def alone_deaths(level: FeatureLevel) -> int:
+    """Return after how many deaths a suspect is delivered alone, so that further deaths count."""
+    return ALONE_DEATHS if level.has(COHORTS) else SUSPECT_DEATHS
 
 
 def consumer_on(

@@ -17,7 +17,7 @@ from attrs import define, evolve, field, frozen
 from dledger_py.broker.consume.retry_filters import own_retries_filter
 from dledger_py.broker.consume.retry_messages import RetryEncoder, failed_properties
 from dledger_py.broker.original_topics import with_retried_topic
-from dledger_py.broker.pop.death_counts import alone_deaths
+from dledger_py.broker.pop.owners import alone_deaths
 from dledger_py.broker.pop.retry_queues import FIRST_PRIORITY, ORDINARY, SUSPECTS, retry_queue_count
 from dledger_py.broker.produce.message_types import PRIORITY, topic_type
 from dledger_py.broker.state import names

@@ -22,8 +22,7 @@ from typing import Final
 
 from attrs import define, field
 
-from dledger_py.broker.pop.death_counts import alone_deaths
-from dledger_py.broker.pop.owners import PopOwners, is_tracked
+from dledger_py.broker.pop.owners import PopOwners, alone_deaths, is_tracked
 from dledger_py.broker.pop.selected import SelectedMessages
 from dledger_py.broker.state.handles import PopHandle
 from dledger_py.remoting.commands.pop import (
