@@ -40,24 +40,33 @@ from attrs import define, evolve
 
 from dledger_py.access.forwarding import BORN_HOST, FORWARDED_BY
 from dledger_py.access.permissions import LOOK_UP, SUB
+from dledger_py.broker.clients.client_table import ClientTable
 from dledger_py.broker.clients.group_creation import ensure_group
 from dledger_py.broker.consume import rewinds
 from dledger_py.broker.consume.broadcasters import is_broadcaster, reset_for
 from dledger_py.broker.consume.long_polls import HOLD_MS_MAX, HeldPull
 from dledger_py.broker.consume.queue_ends import needs_leader, waits_for_gap
-from dledger_py.broker.consume.registered_filters import registered_filter
 from dledger_py.broker.consume.retry_filters import own_retries_filter
 from dledger_py.broker.consume_checks import (
     MessageFilter,
     check_readable,
     consuming_group,
     filter_of,
+    is_by_tag,
 )
 from dledger_py.broker.context import BrokerContext
+from dledger_py.broker.errors import (
+    ExpressionUnreadable,
+    FilterMissing,
+    NotPermitted,
+    SubscriptionMissing,
+    SubscriptionOutdated,
+)
 from dledger_py.broker.filters.sql import SqlFilter
 from dledger_py.broker.message_access import MessageAccess, RetryWithheld, matches
 from dledger_py.broker.original_topics import is_retry_topic_of, may_hold_messages_from_other_topics
 from dledger_py.broker.owners import owner_name
+from dledger_py.broker.state.groups import GroupConfig
 from dledger_py.broker.state.names import RETRY_PREFIX
 from dledger_py.broker.state.positions import undecided_history_end
 from dledger_py.broker.state.resets import Reset
@@ -663,7 +672,40 @@ class PullHandler:
             return retry_filter
         if request.sys_flag & CARRIES_SUBSCRIPTION:
             return filter_of(request.expression_type, request.subscription)
-        return registered_filter(self.broker.client_table, request, group)
+        return _registered_filter(self.broker.client_table, request, group)
+
+
+def _registered_filter(
+    clients: ClientTable, request: PullMessage, settings: GroupConfig | None
+) -> MessageFilter:
+    """Return the filter from the group's heartbeats, for a pull that does not carry its own."""
+    group = clients.subscriber(request.consumer_group)
+    if group is None:
+        raise SubscriptionMissing(request.consumer_group, request.topic)
+    if (
+        group.message_model is MessageModel.BROADCASTING
+        and settings is not None
+        and not settings.consume_broadcast_enable
+    ):
+        raise NotPermitted(
+            f"broadcast consumption is disabled for consumer group {request.consumer_group}"
+        )
+    subscription = group.subscriptions.get(request.topic)
+    if subscription is None:
+        raise SubscriptionMissing(request.consumer_group, request.topic)
+    if subscription.sub_version < request.sub_version:
+        # Java consumers increase the subscription version at each rebalance, and sometimes do
+        # not report the new version until the next heartbeat, 20 s later. RocketMQ rejects
+        # their pulls in the meantime. Clients also filter by tag themselves, so it is safe to
+        # send them all messages. Only the broker evaluates SQL92 expressions, so SQL92
+        # subscriptions must be up to date.
+        if not is_by_tag(subscription.expression_type):
+            raise SubscriptionOutdated(request.consumer_group, request.topic)
+        return None
+    try:
+        return filter_of(subscription.expression_type, subscription.sub_string)
+    except ExpressionUnreadable as error:
+        raise FilterMissing(request.consumer_group, request.topic, error.remark) from error
 
 
 @define(eq=False)
