@@ -541,7 +541,8 @@ def kind_of_consumer_changed(case: Case) -> object:
     for one, other in combinations(consumers, 2):
         are_mixed = one.kind.pulls != other.kind.pulls
         share_no_locks = {one.kind, other.kind} == {Kind.PUSH, Kind.ORDERED_PUSH}
-        if (are_mixed or share_no_locks) and one.overlaps(other.began_s, other.ended_s):
+        pops_unregistered = are_mixed and (one.kind.is_grpc or other.kind.is_grpc)
+        if (pops_unregistered or share_no_locks) and one.overlaps(other.began_s, other.ended_s):
             return True
         is_ordered = one.kind.is_ordered or other.kind.is_ordered
         if is_ordered and (are_mixed or (case.rule is Rule.ATTEMPT and one.kind != other.kind)):
@@ -625,9 +626,7 @@ def reading_forbidden(case: Case) -> object:
 def blocked_by_another_tag(case: Case) -> object:
     """In order per queue, a message with an absent tag blocks its queue"""
     consumers = case.delivery.consumers
-    return len({c.tags for c in consumers}) > 1 and any(
-        c.kind.is_ordered or not c.shares_tags for c in consumers
-    )
+    return len({c.tags for c in consumers}) > 1 and any(c.kind.is_ordered for c in consumers)
 
 
 # ---- accidents
