@@ -6,14 +6,16 @@ request then arrives on the connection over which the leader has registered.
 See also: `state.closure` describes the effect.
 """
 
-from collections import deque
-from typing import Any, Final
+from typing import Any
 
 import structlog
-from attrs import define, field, frozen
+from attrs import frozen
 
+from dledger_py.broker.admin.versions import if_unchanged
 from dledger_py.broker.context import BrokerContext
 from dledger_py.broker.errors import InvalidParameter, UpgradeIncomplete
+from dledger_py.broker.state.change_times import CLOSURE
+from dledger_py.broker.state.commands import Command
 from dledger_py.broker.state.commands.closing import AdvanceRetirement, SetClosed
 from dledger_py.broker.state.feature_level import PEERS
 from dledger_py.broker.state.replies import Done, Reply
@@ -27,37 +29,37 @@ from dledger_py.remoting.commands.routing import (
     WipePermReply,
     WipeWritePerm,
 )
-from dledger_py.remoting.router import DeferredResponse, RequestContext, Response, handles, refusal
+from dledger_py.remoting.router import (
+    DeferredResponse,
+    Refused,
+    RequestContext,
+    Response,
+    handles,
+    refusal,
+)
 from dledger_py.remoting.wire import schema
 from dledger_py.remoting.wire.codes import ResponseCode
 from dledger_py.remoting.wire.frame import Frame
 
 log = structlog.get_logger()
 
-CHANGE_IDS_MAX: Final = 1_000
-"""How many changes are remembered. A late copy follows its original within seconds."""
 
-
-@define(eq=False)
+@frozen
 class ClosingHandler:
-    """Handles the requests of name servers, which pass on codes 205 and 327.
-
-    Each name server passes on its own copy of a change. A copy that the network has delayed must
-    not undo a later change, so the leader remembers the changes that it has recorded.
-    """
+    """Handles the requests of name servers, which pass on codes 205 and 327."""
 
     broker: BrokerContext
-    _recorded: deque[str] = field(factory=lambda: deque(maxlen=CHANGE_IDS_MAX), init=False)
 
     def serve(self, connection: Connection, frame: Frame) -> None:
         """Handle a request, and respond once the name servers have the result."""
         if frame.code not in (WipeWritePerm.code, AddWritePerm.code):
             connection.respond_nowait(frame, ResponseCode.REQUEST_CODE_NOT_SUPPORTED)
             return
-        broker, name = self.broker, self.broker.config.broker_name
-        is_closed, change_id = frame.code == WipeWritePerm.code, frame.fields.get("ledgerChangeId")
+        broker, is_closed = self.broker, frame.code == WipeWritePerm.code
 
-        def confirm() -> None:
+        def confirm(reply: Reply) -> None:
+            if reply == Done(changed=True):
+                log.info("write_perm.changed", group=broker.config.broker_name, closed=is_closed)
             count = len(broker.state.topics)
             header = (
                 WipePermReply(wipe_topic_count=count, ledger_recorded=True)
@@ -66,29 +68,33 @@ class ClosingHandler:
             )
             connection.respond_nowait(frame, fields=schema.encode(header))
 
-        def on_applied(reply: Reply) -> None:
-            if reply == Done(changed=True):
-                log.info("write_perm.changed", group=name, closed=is_closed)
-            if change_id is not None:
-                self._recorded.append(change_id)
-            confirm()
-
-        def on_failed(error: Exception) -> None:
+        def refuse(error: Exception) -> None:
             response = refusal(error)
             connection.respond_nowait(frame, response.code, remark=response.remark)
 
-        if change_id in self._recorded:
-            confirm()
-        elif not is_closed and broker.state.closure.stage != Stage.OPEN:
-            remark = (
+        try:
+            if is_closed:
+                version = schema.decode(WipeWritePerm, frame.fields).ledger_version
+            else:
+                version = schema.decode(AddWritePerm, frame.fields).ledger_version
+            command = self._command(is_closed=is_closed, version=version)
+        except (Refused, schema.Malformed) as error:
+            refuse(error)
+        else:
+            broker.proposer.propose(command, confirm, refuse)
+            broker.flush()
+
+    def _command(self, *, is_closed: bool, version: int | None) -> Command:
+        """Return the command for a request. **Raises** Refused if it must not take effect."""
+        broker, name = self.broker, self.broker.config.broker_name
+        if not is_closed and broker.state.closure.stage != Stage.OPEN:
+            raise InvalidParameter(
                 f"broker group {name} is being retired, so reopening it moves keys; to do that, "
                 f"run: dledger admin retireBrokerGroup -b {name} --reopen"
             )
-            connection.respond_nowait(frame, ResponseCode.INVALID_PARAMETER, remark=remark)
-        else:
-            command = SetClosed(stamped_ms=broker.now_ms(), is_closed=is_closed)
-            broker.proposer.propose(command, on_applied, on_failed)
-            broker.flush()
+        change = SetClosed(stamped_ms=broker.now_ms(), is_closed=is_closed)
+        (command,) = if_unchanged(broker.state, (CLOSURE, ""), version, [change])
+        return command
 
 
 @frozen
@@ -108,14 +114,16 @@ class RetirementHandler:
             raise UpgradeIncomplete("retiring a broker group", PEERS)
         if not Stage.OPEN <= request.stage <= Stage.RETIRED:
             raise InvalidParameter(f"invalid stage {request.stage} (expected 0 to {Stage.RETIRED})")
+        command: Command
         if request.stage == Stage.OPEN:
-            reopening = SetClosed(stamped_ms=broker.now_ms(), is_closed=False)
-            return broker.proposer.propose_and_respond([reopening], context)
-        drained = decode_body(TopicList, context.frame.body).topic_list
-        command = AdvanceRetirement(
-            stamped_ms=broker.now_ms(),
-            stage=request.stage,
-            drained=tuple(topic for topic in drained if topic in broker.state.topics),
-            messages_total=request.messages_total,
-        )
-        return broker.proposer.propose_and_respond([command], context)
+            command = SetClosed(stamped_ms=broker.now_ms(), is_closed=False)
+        else:
+            drained = decode_body(TopicList, context.frame.body).topic_list
+            command = AdvanceRetirement(
+                stamped_ms=broker.now_ms(),
+                stage=request.stage,
+                drained=tuple(topic for topic in drained if topic in broker.state.topics),
+                messages_total=request.messages_total,
+            )
+        commands = if_unchanged(broker.state, (CLOSURE, ""), request.ledger_version, [command])
+        return broker.proposer.propose_and_respond(commands, context)

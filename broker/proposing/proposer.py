@@ -39,6 +39,7 @@ from dledger_py.broker.state.commands.topics_and_groups import (
     EnsureTopics,
     PutTopic,
 )
+from dledger_py.broker.state.commands.versions import unconditional
 from dledger_py.broker.state.replies import Declined, Reason, Reply
 from dledger_py.ledger import Ledger
 from dledger_py.ledger.errors import Busy, Indefinite, LedgerError, NotLeader
@@ -226,16 +227,17 @@ class Proposer:
         """
         self.verdicts.propose()
         self.messages.propose()
+        change = unconditional(command)
 
         def complete(reply: Reply) -> None:
             if isinstance(reply, Declined):
                 failed(_declined_error(reply))
-            elif isinstance(command, PutTopic | PlaceTopic | DeleteTopic | RecordResize):
-                if isinstance(command, PutTopic):  # Its time counts, even if nothing has changed.
-                    self.report_again([command.name])
+            elif isinstance(change, PutTopic | PlaceTopic | DeleteTopic | RecordResize):
+                if isinstance(change, PutTopic):  # Its time counts, even if nothing has changed.
+                    self.report_again([change.name])
                 # This group may stop next, so the others must be able to list its queues.
                 self.when_published(lambda: applied(reply))
-            elif isinstance(command, ROUTE_COMMANDS):
+            elif isinstance(change, ROUTE_COMMANDS):
                 self._registrar.when_registered(lambda: applied(reply))
             else:
                 applied(reply)

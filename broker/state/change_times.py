@@ -1,7 +1,7 @@
 """Records when each definition was last changed in this broker group.
 
 Broker groups store their definitions separately, and one of them may miss a change. These times
-show which group has the later decision.
+show which group has the later decision. They are also the versions of `commands.versions`.
 
 Invariants: A time outlives its definition, so the time of an absent definition is that of its
 deletion. A definition that was created automatically has a time only if it replaced a deleted one.
@@ -21,6 +21,8 @@ SUBSCRIPTION: Final = "subscription"
 """The name of a subscription comes from `subscription_name`."""
 BACKLOG_SKIP: Final = "backlog skip"
 """When a subscription's offsets were reset to after the latest loss, or 0 after a further reset."""
+CLOSURE: Final = "closure"
+"""The broker group's closure and retirement, from feature level 9. The name is empty."""
 
 ROWS_PER_KIND_MAX: Final = 200_000
 """This is twice the limit on topics. Each kind has its own limit, so that short-lived topics cannot

@@ -11,10 +11,10 @@ members' states to diverge.
 """
 
 from collections.abc import Callable, Mapping
-from typing import Final
+from typing import Any, Final
 
 from dledger_py.broker.state import put_messages
-from dledger_py.broker.state.cbor import converter, decode, encode
+from dledger_py.broker.state.cbor import Converter, Primitives, converter, decode, encode
 from dledger_py.broker.state.commands import Command
 from dledger_py.broker.state.commands.archive import (
     AbandonChunks,
@@ -107,6 +107,7 @@ from dledger_py.broker.state.commands.users import (
     PutPolicies,
     UpdateUser,
 )
+from dledger_py.broker.state.commands.versions import IfUnchanged, Subject
 from dledger_py.broker.state.commands.writers import RecordWriters
 from dledger_py.broker.state.errors import MalformedCommand, UnknownCommand
 from dledger_py.broker.state.put_messages import PutMessages, decode_put_messages
@@ -176,6 +177,7 @@ COMMANDS: Final[Mapping[int, type[Command]]] = {
     90: RecordTags,
     91: PopSortedMessages,
     92: RecordGroupUse,
+    95: IfUnchanged,
 }
 """The commands that are encoded as CBOR, keyed by tag. All of them have version 1."""
 
@@ -194,7 +196,28 @@ CONDITIONAL_PUT_DECODERS: Final[Mapping[int, Callable[[bytes | memoryview], Cond
 }
 """The decoders of the commands that store messages conditionally, keyed by tag."""
 
-_CONVERTERS: Final = {tag: converter(command) for tag, command in COMMANDS.items()}
+_CONDITION: Final = converter(tuple[Subject, int, bytes])
+"""The fields of `IfUnchanged`, whose command is stored as a payload of its own."""
+
+
+def _flatten_condition(condition: IfUnchanged) -> Primitives:
+    row = condition.subject, condition.version, encode_command(condition.command)
+    return _CONDITION.to_primitives(row)
+
+
+def _build_condition(values: Primitives) -> IfUnchanged:
+    subject, version, payload = _CONDITION.from_primitives(values)
+    command = decode_command(payload)
+    if isinstance(command, PutMessages | ConditionalPut):
+        raise MalformedCommand("malformed command: a command with messages cannot have a version")
+    return IfUnchanged(subject=subject, version=version, command=command)
+
+
+_IF_UNCHANGED: Final[Converter[Any]] = Converter(_flatten_condition, _build_condition)
+_CONVERTERS: Final[Mapping[int, Converter[Command]]] = {
+    tag: _IF_UNCHANGED if command is IfUnchanged else converter(command)
+    for tag, command in COMMANDS.items()
+}
 _TAGS: Final = {command: tag for tag, command in COMMANDS.items()}
 
 

@@ -24,7 +24,6 @@ See also: several modules contain functions that take an `Admin`. They handle in
 """
 
 import logging
-import uuid
 from collections.abc import Sequence
 from functools import partial
 from typing import TypeVar
@@ -104,14 +103,12 @@ class Admin(SiteAdmin, QuotaAdmin, ChunkAdmin, SubscriptionAdmin):
 
         A result of 0 means that no name server knows the group, so nothing has changed.
         """
-        request = WipeWritePerm(broker_name=broker_name, ledger_change_id=uuid.uuid4().hex)
-        replies = await self.ask_every_name_server(request)
+        replies = await self.ask_every_name_server(WipeWritePerm(broker_name=broker_name))
         return max(reply.header.wipe_topic_count for reply in replies)
 
     async def add_write_perm(self, broker_name: str) -> int:
         """Resume routing sends to a broker group. The result is as for `wipe_write_perm`."""
-        request = AddWritePerm(broker_name=broker_name, ledger_change_id=uuid.uuid4().hex)
-        replies = await self.ask_every_name_server(request)
+        replies = await self.ask_every_name_server(AddWritePerm(broker_name=broker_name))
         return max(reply.header.add_topic_count for reply in replies)
 
     # -- topics ------------------------------------------------------------------------------------

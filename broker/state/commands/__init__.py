@@ -16,6 +16,7 @@
     peers               record the other broker groups, place topics, and close this group
     settings            change the broker group's settings, and record those of its members
     copies              store users and consumer groups from another broker group
+    versions            decline a command whose subject has changed since it was requested
     archive             record and drop chunks, and expire messages
     writers             record the numbers that name the group's objects in the bucket
     trims               archive and delete messages, after checking what is still needed

@@ -6,9 +6,10 @@ another group has.
 
 from attrs import evolve, frozen
 
+from dledger_py.broker.state.change_times import CLOSURE
 from dledger_py.broker.state.closure import DRAINED_MAX
 from dledger_py.broker.state.effects import ClosureChanged
-from dledger_py.broker.state.feature_level import PEERS
+from dledger_py.broker.state.feature_level import PEERS, VERSIONS
 from dledger_py.broker.state.replies import Declined, Done, Reason
 from dledger_py.broker.state.tables import Tables
 from dledger_py.broker.state.topics import TopicConfig
@@ -27,7 +28,7 @@ class SetClosed:
     def apply(self, tables: Tables, position: int) -> Applied:
         closure = tables.closure
         if closure.is_closed == self.is_closed or not tables.feature_level.has(PEERS):
-            return Applied(Done(changed=False))
+            return _unchanged(tables, self.stamped_ms)
         if closure.stage == Stage.RETIRED:
             return _declined("the broker group has been retired")
         if closure.stage != Stage.OPEN:  # These topics have gained their queues in the meantime.
@@ -53,7 +54,7 @@ class AdvanceRetirement:
         is_repeated = (self.stage, frozenset(drained)) == (closure.stage, closure.drained)
         is_passed = self.stage < closure.stage or closure.stage == Stage.RETIRED
         if is_repeated or is_passed or not tables.feature_level.has(PEERS):
-            return Applied(Done(changed=False))
+            return _unchanged(tables, self.stamped_ms)
         if self.stage > closure.stage + 1:
             return _declined("the broker group has been reopened")
         if closure.stage == Stage.OPEN and (ordered := _ordered(tables)):
@@ -75,7 +76,19 @@ def _ordered(tables: Tables) -> list[TopicConfig]:
 def _changed(tables: Tables, stamped_ms: int) -> Applied:
     # Name servers keep the permissions that they have unless the data version changes.
     tables.topics.data_version = tables.topics.data_version.next(stamped_ms)
+    _record_decision(tables, stamped_ms)
     return Applied(Done(changed=True), [ClosureChanged()])
+
+
+def _unchanged(tables: Tables, stamped_ms: int) -> Applied:
+    _record_decision(tables, stamped_ms)
+    return Applied(Done(changed=False))
+
+
+def _record_decision(tables: Tables, stamped_ms: int) -> None:
+    """Give the closure a new version, so that no earlier request can overrule this one."""
+    if tables.feature_level.has(VERSIONS):
+        tables.record_change(CLOSURE, "", stamped_ms)
 
 
 def _declined(detail: str) -> Applied:

@@ -26,8 +26,9 @@ from dledger_py.client import deadlines
 from dledger_py.client.environment import ClientEnvironment
 from dledger_py.client.pop import postponements, suspects
 from dledger_py.client.transport.other_protocols import HTTP2_GREETING
+from dledger_py.remoting.commands.versions import UNKNOWN_VERSION
 from dledger_py.remoting.wire.codes import RequestCode
-from dledger_py.remoting.wire.frame import Framer
+from dledger_py.remoting.wire.frame import Frame, Framer
 from dledger_py.worker import periodic, periodic_schedules
 
 PROGRAM: ContextVar[Program] = ContextVar("PROGRAM")
@@ -37,6 +38,10 @@ _QUERIES = frozenset(
     for code in RequestCode
     if code.name.startswith(("GET_", "QUERY_", "VIEW_", "LIST_", "SEARCH_", "PULL_"))
 )
+
+
+def _is_query(frame: Frame) -> bool:
+    return frame.code in _QUERIES or frame.fields.get("ledgerVersion") == str(UNKNOWN_VERSION)
 
 
 @frozen(kw_only=True)
@@ -114,7 +119,7 @@ class _WatchedStream(ByteStream):
 
     async def send(self, item: bytes) -> None:
         frames = () if item == HTTP2_GREETING else self._framer.feed(item)
-        codes = [frame.code for frame in frames if frame.code not in _QUERIES]
+        codes = [frame.code for frame in frames if not _is_query(frame)]
         if not codes:
             return await self.stream.send(item)
         sender = self.program.machine.name

@@ -11,6 +11,7 @@ from collections.abc import (
     Sequence,
 )
 from contextlib import AbstractAsyncContextManager, asynccontextmanager, suppress
+from functools import partial
 from pathlib import Path
 from typing import Final, Self, TypeVar
 
@@ -33,6 +34,7 @@ from dledger_py.admin.requests.missing_groups import (
     report_missing,
     unrouted_groups,
 )
+from dledger_py.admin.requests.versions import send_with_version
 from dledger_py.client.credentials import Credentials, FilePath, find_credentials
 from dledger_py.client.errors import (
     AUTH_ERRORS,
@@ -445,22 +447,27 @@ class Requester:
         error's hint names the name servers that have applied it.
         """
         applied: dict[str, Reply[HeaderT]] = {}
+        recorded: list[Reply[HeaderT]] = []
 
-        def is_recorded() -> bool:
-            return any(getattr(reply.header, "ledger_recorded", None) for reply in applied.values())
+        async def send(address: str, attempt: Request[HeaderT]) -> Reply[HeaderT]:
+            if recorded:  # The broker group passes the change on to every name server.
+                return recorded[0]
+            applied[address] = reply = await self.ask(address, attempt)
+            if getattr(reply.header, "ledger_recorded", None):
+                recorded.append(reply)
+            return reply
 
         async def change(address: str) -> Reply[HeaderT]:
-            applied[address] = await retry(
-                lambda: self.ask(address, request),
-                when=lambda error: is_leader_change(error) and not is_recorded(),
+            return await retry(
+                lambda: send_with_version(request, partial(send, address)),
+                when=is_leader_change,
                 for_s=ELECTION_WAIT_S,
             )
-            return applied[address]
 
         try:
             return await map_concurrently(await expand_names(self.name_servers), change)
         except ClientError as error:
-            if is_recorded():
+            if recorded:
                 return tuple(applied.values())
             if applied:
                 advice = error.hint or "repeat it"
@@ -482,7 +489,8 @@ class Requester:
         **Raises** ResponseError if the response code is not in *accept*.
 
         A request that needs a higher feature level is repeated for a short time, because a new
-        broker group raises its level only after it has elected a leader.
+        broker group raises its level only after it has elected a leader. A request that can carry a
+        version is first sent without a valid one, to find out the current version.
         """
         timeout_s = timeout_s or self.timeout_s
         retries = Retries(
@@ -491,7 +499,11 @@ class Requester:
             retries_max=FEATURE_LEVEL_RETRIES,
             pause_s=FEATURE_LEVEL_PAUSE_S,
         )
-        return await retries.run(lambda: self._ask_once(address, request, body, accept, timeout_s))
+
+        async def send(attempt: Request[HeaderT]) -> Reply[HeaderT]:
+            return await self._ask_once(address, attempt, body, accept, timeout_s)
+
+        return await retries.run(lambda: send_with_version(request, send))
 
     def connect_to(
         self, address: str, timeout_s: float | None = None

@@ -106,3 +106,4 @@ class SetRetirement(Request[None]):
     stage: Int32
     messages_total: int = 0
     """For `Stage.RETIRED`, the value of `putMessageTimesTotal` before the group was found empty."""
+    ledger_version: int | None = None  # See `versions`.

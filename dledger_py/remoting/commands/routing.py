@@ -271,8 +271,7 @@ class WipeWritePerm(Request[WipePermReply]):
 
     code = RequestCode.WIPE_WRITE_PERM_OF_BROKER
     broker_name: str
-    ledger_change_id: str | None = None
-    """A random id that the copies for all name servers share, so that only one is carried out."""
+    ledger_version: int | None = None  # Extension: see `versions`.
 
 
 @frozen(kw_only=True)
@@ -288,8 +287,7 @@ class AddWritePerm(Request[AddPermReply]):
 
     code = RequestCode.ADD_WRITE_PERM_OF_BROKER
     broker_name: str
-    ledger_change_id: str | None = None
-    """See `WipeWritePerm`."""
+    ledger_version: int | None = None  # Extension: see `versions`.
 
 
 @frozen(kw_only=True)

@@ -5,10 +5,14 @@ import trio
 
 from dledger_py.admin import Admin
 from dledger_py.admin.requests import requester
+from dledger_py.broker.proposing.proposer import Proposer
+from dledger_py.broker.state.commands.closing import AdvanceRetirement
+from dledger_py.broker.state.commands.versions import IfUnchanged
 from dledger_py.client import Queue
 from dledger_py.client.errors import NoQueue, ResponseError, SendRefused
 from dledger_py.remoting.commands.groups import CreateGroup, GroupConfig
 from dledger_py.remoting.commands.json_bodies import encode_body
+from dledger_py.remoting.commands.routing import AddWritePerm, WipeWritePerm
 from tests.broker.peers.cluster import A, B, open_cluster
 from tests.polling import PATIENCE_S, wait_until
 
@@ -98,7 +102,7 @@ async def test_closing_and_reopening_wait_for_the_next_leader(tmp_path, monkeypa
         (Admin.add_write_perm, Admin.wipe_write_perm, [A]),
     ],
 )
-async def test_a_late_copy_of_a_change_does_not_undo_the_next_change(
+async def test_a_late_copy_does_not_undo_the_next_change_after_a_leader_change(
     tmp_path, monkeypatch, first, second, writable
 ):
     async with open_cluster(tmp_path) as cluster:
@@ -112,11 +116,45 @@ async def test_a_late_copy_of_a_change_does_not_undo_the_next_change(
 
         monkeypatch.setattr(Admin, "ask", ask_and_record)
         await first(cluster.admin, B)
+        late_copy = requests[-1]
         await second(cluster.admin, B)
+        await cluster.stop(B)
+        await cluster.start(B)
 
-        await cluster.admin.ask(cluster.address, requests[0])
+        with pytest.raises(ResponseError, match="the closure has changed"):
+            await cluster.admin.ask(cluster.address, late_copy)
 
         assert writable == cluster.writable("orders")
+
+
+async def test_a_request_without_a_version_takes_effect_and_overrules_earlier_ones(tmp_path):
+    async with open_cluster(tmp_path) as cluster:
+        await cluster.create_topic("orders")
+        async with cluster.admin.connect_to(cluster.address) as mqadmin:
+            await mqadmin.call(AddWritePerm(broker_name=B), timeout_s=PATIENCE_S)  # It is open.
+            with pytest.raises(ResponseError, match="the closure has changed"):
+                await mqadmin.call(WipeWritePerm(broker_name=B, ledger_version=0))
+            assert [A, B] == cluster.writable("orders")
+
+            await mqadmin.call(WipeWritePerm(broker_name=B), timeout_s=PATIENCE_S)
+            assert [A] == cluster.writable("orders")
+
+
+async def test_a_reopening_is_refused_if_a_retirement_is_applied_first(tmp_path, monkeypatch):
+    async with open_cluster(tmp_path) as cluster:
+        leader, propose = cluster.leader(B), Proposer.propose
+
+        def propose_after_a_retirement(proposer, command, *callbacks):
+            if isinstance(command, IfUnchanged):
+                retirement = AdvanceRetirement(stamped_ms=command.stamped_ms, stage=1)
+                propose(proposer, retirement)
+            propose(proposer, command, *callbacks)
+
+        monkeypatch.setattr(Proposer, "propose", propose_after_a_retirement)
+        with pytest.raises(ResponseError, match="is being retired"):
+            await cluster.admin.add_write_perm(B)
+
+        assert (True, 1) == (leader.state.closure.is_closed, leader.state.closure.stage)
 
 
 async def test_a_group_that_is_down_cannot_be_closed(tmp_path, monkeypatch):

@@ -82,6 +82,7 @@ from dledger_py.broker.state.commands.transactions import (
     Verdict,
 )
 from dledger_py.broker.state.commands.trims import QueueTrim, TrimMessages
+from dledger_py.broker.state.commands.versions import IfUnchanged
 from dledger_py.broker.state.commands.writers import RecordWriters
 from dledger_py.broker.state.feature_level import HIGHEST
 from dledger_py.broker.state.group_tags import TagRow
@@ -447,6 +448,11 @@ EXAMPLES: dict[str, Command] = {
     ),
     "92-record-group-use": RecordGroupUse(
         stamped_ms=1_700_000_010_092, idle=("shop",), used=("billing",)
+    ),
+    "95-if-unchanged": IfUnchanged(
+        subject=("closure", ""),
+        version=1_700_000_010_004,
+        command=SetClosed(stamped_ms=1_700_000_010_095, is_closed=False),
     ),
     "91-pop-sorted-messages": PopSortedMessages(
         stamped_ms=1_700_000_003_000,
@@ -881,6 +887,12 @@ _peering = st.one_of(
     ),
     st.builds(EndPlans, stamped_ms=_times, peer=_peers, topics=_name_lists),
     st.builds(SetClosed, stamped_ms=_times, is_closed=st.booleans()),
+    st.builds(
+        IfUnchanged,
+        subject=st.just(("closure", "")),
+        version=st.just(0) | _times,
+        command=st.builds(SetClosed, stamped_ms=_times, is_closed=st.booleans()),
+    ),
     st.builds(
         AdvanceRetirement,
         stamped_ms=_times,

@@ -91,6 +91,7 @@ class Dledger(Action):
     def _accident(self, stage: Stage, command: Command) -> Accident:
         def deliver_late(request: Request) -> None:
             command.late_until_s = trio.current_time() + self.late_s
+            command.late_code = request.code
             program = stage.new_program(OPERATOR)
             stage.log("!", f"a request of {command} is delayed by {self.late_s:g} s")
 

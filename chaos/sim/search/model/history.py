@@ -29,6 +29,12 @@ SETTLING_S = 0.5
 MOVE_S = 40.0
 """How long a move of a member or a leader may continue after its command."""
 
+VERSIONED_REQUESTS = {
+    "wipeWritePerm": ("-b", 205),
+    "addWritePerm": ("-b", 327),
+}
+"""By command, the option that names its subject, and the code of its request with a version."""
+
 MEMBER_COMMANDS = (
     *("transferLeader", "addMember", "removeMember", "replaceMember"),
     *("machine add", "machine remove", "machine replace", "machine balance", "machine cancel"),
@@ -189,6 +195,8 @@ class Command(Span):
     warnings: str = ""
     late_until_s: float = 0.0
     """When its delayed request arrived, if it had one."""
+    late_code: int = 0
+    """The code of that request."""
     preview: Command | None = None
     """The dry run that directly preceded it."""
 
@@ -362,8 +370,28 @@ class History:
         """Return until when a command may change something. One that succeeded has finished."""
         until_s = command.ended_s
         if command.exit_code != 0:
-            until_s = max(until_s, command.late_until_s) + 1
+            until_s = max(until_s, min(command.late_until_s, self._overruled_s(command))) + 1
             for fault in self.faults:
                 if fault.overlaps(command.began_s, until_s):
                     until_s = max(until_s, fault.ended_s + 5)
         return until_s
+
+    def _overruled_s(self, command: Command) -> float:
+        """Return when a later command had changed the version that a delayed request carries.
+
+        A loss of writes can bring that version back.
+        """
+        flag, code = VERSIONED_REQUESTS.get(command.name, ("", None))
+        if command.late_code != code or any(fault.loses_since_s < inf for fault in self.faults):
+            return inf
+        ends = (
+            later.ended_s
+            for later in self.commands
+            if later.name in VERSIONED_REQUESTS
+            and VERSIONED_REQUESTS[later.name][0] == flag
+            and later.option(flag) == command.option(flag)
+            and later.option("-b") in ("", command.option("-b"))
+            and later.began_s >= command.ended_s
+            and later.succeeded
+        )
+        return min(ends, default=inf)

@@ -293,7 +293,7 @@ BUGS = (
         commit="418f94ce",
         name="addWritePerm ends a retirement without a warning, and health recommends it.",
         edits=(
-            (ClosingHandler.serve, "!= Stage.OPEN", "!= Stage.OPEN and not bug()"),
+            (ClosingHandler._command, "!= Stage.OPEN", "!= Stage.OPEN and not bug()"),
             (
                 health._evaluate_group,
                 'member.index("retirementStage")',

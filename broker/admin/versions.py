@@ -1,0 +1,28 @@
+"""Makes an administrative request depend on the version that it carries.
+
+See also: `state.commands.versions` checks the version when the request is applied.
+"""
+
+from collections.abc import Sequence
+
+from dledger_py.broker.errors import IllegalOperation
+from dledger_py.broker.state.commands import Command
+from dledger_py.broker.state.commands.versions import IfUnchanged, Subject, version_conflict
+from dledger_py.broker.state.feature_level import VERSIONS
+from dledger_py.broker.state.tables import Tables
+
+
+def if_unchanged(
+    state: Tables, subject: Subject, version: int | None, commands: Sequence[Command]
+) -> Sequence[Command]:
+    """Return the commands of a request, each with the request's version if it has one.
+
+    Only the last command may change the subject's version, or the rest would be declined.
+
+    **Raises** IllegalOperation if the version is already outdated, which saves the log entries.
+    """
+    if version is None or not state.feature_level.has(VERSIONS):
+        return commands
+    if conflict := version_conflict(state, subject, version):
+        raise IllegalOperation(conflict)
+    return [IfUnchanged(subject=subject, version=version, command=command) for command in commands]
