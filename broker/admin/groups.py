@@ -11,6 +11,7 @@ from attrs import define, evolve
 from dledger_py.access.permissions import CREATE_GROUP, GET, SUB, UPDATE_GROUP, on_group, on_topic
 from dledger_py.broker.admin.dry_run import dry_run_groups, errors_prefixed_with
 from dledger_py.broker.admin.quota_changes import authorise, propose_authorised
+from dledger_py.broker.admin.versions import if_unchanged
 from dledger_py.broker.clients.client_table import ConsumerGroup
 from dledger_py.broker.clients.group_creation import recreate_group
 from dledger_py.broker.consume import retry_topics as retry_topics
@@ -23,6 +24,7 @@ from dledger_py.broker.state.attributes import (
     InvalidAttributes,
     apply_changes,
 )
+from dledger_py.broker.state.change_times import GROUP
 from dledger_py.broker.state.commands import topics_and_groups as commands
 from dledger_py.broker.state.commands.offsets import ResetOffsets
 from dledger_py.broker.state.feature_level import LITE_TOPICS, QUOTAS
@@ -71,7 +73,8 @@ class GroupHandler:
         if not broker.leadership.leads:
             return broker.leadership.relay(context)
         put = self._put_command(decode_body(GroupConfig, context.frame.body), context)
-        return propose_authorised(broker, [put], context)
+        puts = if_unchanged(broker.state, (GROUP, put.config.name), request.ledger_version, [put])
+        return propose_authorised(broker, puts, context)
 
     @handles(CreateGroups)
     def create_all(
@@ -166,19 +169,20 @@ class GroupHandler:
             )
         now_ms, name, clean_offsets = broker.now_ms(), request.group_name, request.clean_offset
         deletion = commands.DeleteGroup(stamped_ms=now_ms, name=name, clean_offsets=clean_offsets)
-        if not clean_offsets:
-            return propose_authorised(broker, [deletion], context)
+        retry_topic_names = retry_topics.of_group(broker.state, name) if clean_offsets else ()
+        retry_topic_deletions = (
+            commands.DeleteTopic(stamped_ms=now_ms, name=topic) for topic in retry_topic_names
+        )
+        deletions = if_unchanged(
+            broker.state, (GROUP, name), request.ledger_version, [*retry_topic_deletions, deletion]
+        )
         online_group = broker.client_table.consumer_group(name)
         resets = (
             [*reset_commands_for_deleted_group(broker.state, online_group, now_ms)]
-            if online_group
+            if online_group and clean_offsets
             else []
         )
-        retry_topic_deletions = (
-            commands.DeleteTopic(stamped_ms=now_ms, name=topic)
-            for topic in retry_topics.of_group(broker.state, name)
-        )
-        response = propose_authorised(broker, [deletion, *retry_topic_deletions], context)
+        response = propose_authorised(broker, deletions, context)
         if resets:
             recreate_group(broker, name)
         # The state machine rejects these resets if automatic group creation is disabled.

@@ -18,6 +18,7 @@ from dledger_py.broker.state.commands.topics_and_groups import (
     PutGroup,
     PutTopic,
 )
+from dledger_py.broker.state.commands.versions import unconditional
 from dledger_py.broker.state.tables import Tables
 from dledger_py.remoting.router import DeferredResponse, Refused, RequestContext, Response
 
@@ -62,7 +63,7 @@ def authorise(
 def _subjects(state: Tables, commands: Sequence[Command]) -> Iterator[tuple[str, bool]]:
     """Yield the topic or group of each command, and whether the command changes its quota."""
     new: dict[str, str | None]
-    for command in commands:
+    for command in map(unconditional, commands):
         if isinstance(command, PutTopic | DeleteTopic):
             topic = state.topics.get(command.name)
             subject, old = f"topic {command.name!r}", dict(topic.attributes if topic else ())

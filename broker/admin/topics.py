@@ -10,6 +10,7 @@ from attrs import define
 
 from dledger_py.broker.admin.dry_run import dry_run_topics, errors_prefixed_with
 from dledger_py.broker.admin.quota_changes import authorise, propose_authorised
+from dledger_py.broker.admin.versions import if_unchanged
 from dledger_py.broker.consume import retry_topics as retry_topics
 from dledger_py.broker.context import BrokerContext
 from dledger_py.broker.errors import InvalidParameter, NotSupported, UpgradeIncomplete
@@ -23,6 +24,7 @@ from dledger_py.broker.state.attributes import (
     InvalidAttributes,
     parse_changes,
 )
+from dledger_py.broker.state.change_times import TOPIC
 from dledger_py.broker.state.commands import topics_and_groups as commands
 from dledger_py.broker.state.feature_level import (
     ARCHIVE,
@@ -98,11 +100,12 @@ class TopicHandler:
             attribute_changes=self._parse_attributes(request.attributes),
         )
         if request.ledger_everywhere:
-            return self._create_everywhere(command, context)
-        return propose_authorised(broker, [command], context)
+            return self._create_everywhere(command, request.ledger_version, context)
+        puts = if_unchanged(broker.state, (TOPIC, request.topic), request.ledger_version, [command])
+        return propose_authorised(broker, puts, context)
 
     def _create_everywhere(
-        self, put: commands.PutTopic, context: RequestContext
+        self, put: commands.PutTopic, version: int | None, context: RequestContext
     ) -> Response[None] | DeferredResponse[Any]:
         """Create a topic in every broker group of the cluster, unless it exists."""
         broker = self.broker
@@ -114,7 +117,8 @@ class TopicHandler:
         except InvalidAttributes as error:
             raise Refused(str(error)) from error
         creation = creation_of(broker, config, is_automatic=False)
-        return broker.proposer.propose_and_respond([creation], context)
+        creations = if_unchanged(broker.state, (TOPIC, put.name), version, [creation])
+        return broker.proposer.propose_and_respond(creations, context)
 
     @handles(CreateTopics)
     def create_all(
@@ -178,12 +182,15 @@ class TopicHandler:
         if not broker.leadership.leads:
             return broker.leadership.relay(context)
         self._reject_system_topic(request.topic)
-        # The time of the deletion keeps another broker group's plan from creating the topic.
-        if request.topic not in broker.state.topics and not broker.state.peers.by_name:
+        state, version = broker.state, request.ledger_version
+        # The time of the deletion keeps another broker group's plan, or a late request with a
+        # version, from creating the topic.
+        if request.topic not in state.topics and not state.peers.by_name and version is None:
             return Response()
-        topics = (*retry_topics.of_topic(broker.state, request.topic), request.topic)
+        topics = (*retry_topics.of_topic(state, request.topic), request.topic)
         deletions = [commands.DeleteTopic(stamped_ms=broker.now_ms(), name=name) for name in topics]
-        return propose_authorised(broker, deletions, context)
+        changes = if_unchanged(state, (TOPIC, request.topic), version, deletions)
+        return propose_authorised(broker, changes, context)
 
     @handles(GetTopic)
     def get(self, request: GetTopic, context: RequestContext) -> Response[None]:

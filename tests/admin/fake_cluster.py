@@ -323,6 +323,8 @@ class FakeBroker:
     def _change(self, request: object) -> Response[None]:
         if self.refuse is not None:
             raise self.refuse
+        if hasattr(request, "ledger_version"):  # Ignore it, as Apache's brokers do.
+            request = evolve(request, ledger_version=None)
         self.changes.append(request)
         return Response()
 

@@ -52,6 +52,7 @@ class CreateGroup(Request[None]):
     """Create or update a consumer group. The request body is a `GroupConfig`. Code 200."""
 
     code = RequestCode.UPDATE_AND_CREATE_SUBSCRIPTIONGROUP
+    ledger_version: int | None = None  # Extension: see `versions`.
 
 
 @frozen(kw_only=True)
@@ -80,6 +81,7 @@ class DeleteGroup(Request[None]):
     code = RequestCode.DELETE_SUBSCRIPTIONGROUP
     group_name: str
     clean_offset: bool = False
+    ledger_version: int | None = None  # Extension: see `versions`.
 
 
 @frozen(kw_only=True)

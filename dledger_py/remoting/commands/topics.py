@@ -73,6 +73,7 @@ class CreateTopic(Request[None]):
     attributes: str = ""  # "+key=value,-key"
     force: bool = False
     ledger_everywhere: bool | None = None  # Extension: create it in all groups, unless it exists.
+    ledger_version: int | None = None  # Extension: see `versions`.
 
 
 @frozen(kw_only=True)
@@ -103,6 +104,7 @@ class DeleteTopic(Request[None]):
 
     code = RequestCode.DELETE_TOPIC_IN_BROKER
     topic: str
+    ledger_version: int | None = None  # Extension: see `versions`.
 
 
 @frozen(kw_only=True)

@@ -32,6 +32,11 @@ MOVE_S = 40.0
 VERSIONED_REQUESTS = {
     "wipeWritePerm": ("-b", 205),
     "addWritePerm": ("-b", 327),
+    "updateTopic": ("-t", 17),
+    "updateTopicPerm": ("-t", 17),
+    "deleteTopic": ("-t", 215),
+    "updateSubGroup": ("-g", 200),
+    "deleteSubGroup": ("-g", 207),
 }
 """By command, the option that names its subject, and the code of its request with a version."""
 
