@@ -54,6 +54,13 @@ async def test_only_a_missing_leader_delays_the_error(monkeypatch, autojump_cloc
     assert trio.current_time() - started_s == pytest.approx(waited_s, abs=0.2)
 
 
+async def test_a_refusal_does_not_hide_an_earlier_unknown_outcome(monkeypatch, autojump_clock):
+    with pytest.raises(ResponseError) as raised:
+        await close_group(monkeypatch, [NO_LEADER], [DEPOSED, NO_LEADER])
+
+    assert UNCERTAIN == describe(raised.value)[0]
+
+
 def test_a_command_whose_leader_was_deposed_exits_with_an_unknown_outcome() -> None:
     refusal = ResponseError(ResponseCode.SYSTEM_ERROR, "there is no such member")
 

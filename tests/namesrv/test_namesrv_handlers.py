@@ -6,6 +6,7 @@ from types import SimpleNamespace
 from typing import Any
 
 import pytest
+import trio
 from attrs import define, field
 from structlog.testing import capture_logs
 
@@ -22,7 +23,7 @@ from dledger_py.namesrv.registrations import RegistrationHandler
 from dledger_py.namesrv.routes import RouteTable
 from dledger_py.namesrv.write_permissions import WritePermissionHandler
 from dledger_py.remoting.commands import routing
-from dledger_py.remoting.router import routes
+from dledger_py.remoting.router import respond, routes
 from dledger_py.remoting.wire import schema
 from dledger_py.remoting.wire.frame import Frame, Framer, encode_request
 
@@ -112,7 +113,8 @@ class NameServer:
         fields = schema.encode(request) | loose
         (frame,) = Framer().feed(encode_request(request.code, 7, fields, body))
         port = port or self.port
-        assert self.routes.respond(port, frame) is None  # None of these handlers is async.
+        if (pending := self.routes.respond(port, frame)) is not None:
+            respond(port, frame, trio.run(lambda: pending))
         answer = port.sent.pop()
         assert answer.opaque == 7
         return answer

@@ -21,7 +21,7 @@ from attrs import evolve, field, frozen
 from dledger_py.access.cluster_keys import SERVER_USER, ClusterKeys
 from dledger_py.admin.records import MEMBERS_HINT, UnknownName
 from dledger_py.admin.requests.addresses import expand_names
-from dledger_py.admin.requests.leader_changes import is_leader_change, retry
+from dledger_py.admin.requests.leader_changes import is_leader_change, is_outcome_unknown, retry
 from dledger_py.admin.requests.missing_groups import (
     NO_LEADER,
     NO_USERS,
@@ -448,6 +448,7 @@ class Requester:
         """
         applied: dict[str, Reply[HeaderT]] = {}
         recorded: list[Reply[HeaderT]] = []
+        unconfirmed: list[ClientError] = []
 
         async def send(address: str, attempt: Request[HeaderT]) -> Reply[HeaderT]:
             if recorded:  # The broker group passes the change on to every name server.
@@ -457,18 +458,22 @@ class Requester:
                 recorded.append(reply)
             return reply
 
+        def should_repeat(error: ClientError) -> bool:
+            if is_outcome_unknown(error):
+                unconfirmed.append(error)
+            return is_leader_change(error)
+
         async def change(address: str) -> Reply[HeaderT]:
-            return await retry(
-                lambda: send_with_version(request, partial(send, address)),
-                when=is_leader_change,
-                for_s=ELECTION_WAIT_S,
-            )
+            attempt = partial(send_with_version, request, partial(send, address))
+            return await retry(attempt, when=should_repeat, for_s=ELECTION_WAIT_S)
 
         try:
             return await map_concurrently(await expand_names(self.name_servers), change)
         except ClientError as error:
             if recorded:
                 return tuple(applied.values())
+            if unconfirmed and not applied:  # A refusal does not undo an earlier attempt.
+                raise unconfirmed[-1] from None
             if applied:
                 advice = error.hint or "repeat it"
                 servers = ", ".join(sorted(applied))

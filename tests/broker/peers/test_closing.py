@@ -5,11 +5,13 @@ import trio
 
 from dledger_py.admin import Admin
 from dledger_py.admin.requests import requester
+from dledger_py.admin.requests.leader_changes import is_outcome_unknown
 from dledger_py.broker.proposing.proposer import Proposer
-from dledger_py.broker.state.commands.closing import AdvanceRetirement
-from dledger_py.broker.state.commands.versions import IfUnchanged
+from dledger_py.broker.state.commands.closing import AdvanceRetirement, SetClosed
+from dledger_py.broker.state.commands.versions import IfUnchanged, unconditional
 from dledger_py.client import Queue
 from dledger_py.client.errors import NoQueue, ResponseError, SendRefused
+from dledger_py.namesrv import write_permissions
 from dledger_py.remoting.commands.groups import CreateGroup, GroupConfig
 from dledger_py.remoting.commands.json_bodies import encode_body
 from dledger_py.remoting.commands.routing import AddWritePerm, WipeWritePerm
@@ -155,6 +157,29 @@ async def test_a_reopening_is_refused_if_a_retirement_is_applied_first(tmp_path,
             await cluster.admin.add_write_perm(B)
 
         assert (True, 1) == (leader.state.closure.is_closed, leader.state.closure.stage)
+
+
+async def test_a_change_is_repeated_if_the_leader_does_not_respond(tmp_path, monkeypatch):
+    monkeypatch.setattr(requester, "ELECTION_WAIT_S", PATIENCE_S)
+    monkeypatch.setattr(write_permissions, "CONFIRMATION_TIMEOUT_S", 0.2)
+    async with open_cluster(tmp_path) as cluster:
+        await cluster.create_topic("orders")
+        ignored, propose = [], Proposer.propose
+
+        def ignore_two(proposer, change, *callbacks):
+            if len(ignored) < 2 and isinstance(unconditional(change), SetClosed):
+                ignored.append(change)
+            else:
+                propose(proposer, change, *callbacks)
+
+        monkeypatch.setattr(Proposer, "propose", ignore_two)
+        with pytest.raises(ResponseError, match="did not confirm the change") as raised:
+            await cluster.admin.ask(cluster.address, WipeWritePerm(broker_name=B))
+        assert is_outcome_unknown(raised.value)
+
+        await cluster.admin.wipe_write_perm(B)
+
+        assert (2, [A]) == (len(ignored), cluster.writable("orders"))
 
 
 async def test_a_group_that_is_down_cannot_be_closed(tmp_path, monkeypatch):
