@@ -78,6 +78,24 @@ class Survey:
     def queue_list(self) -> str:
         return _format({name: status.listed_queues for name, status in self.statuses.items()})
 
+    def has_ended(self, resize: Resize) -> bool:
+        """Check whether this step ends a resize, and every group is known to have reopened."""
+        return not (resize.phase.is_paused or self.is_paused or self.missing)
+
+    def deciding_group(self, resize: Resize) -> str:
+        """Return the old list's first group, which must accept each step before the others do."""
+        names = sorted({*self.statuses, *self.missing})
+        old_list = parse_queue_list(resize.before)
+        return next((name for name in names if name in old_list), names[0])
+
+    def groups_without(self, resize: Resize) -> list[str]:
+        """Return the groups that need this step. One that is open needs no step that reopens it."""
+        return [
+            name
+            for name, status in self.statuses.items()
+            if status.resize != resize and (resize.phase.is_paused or status.resize.phase.is_paused)
+        ]
+
     async def undelivered(self) -> list[str]:
         """Describe the messages that consumers must finish before any key may move."""
         waits = []
@@ -253,8 +271,10 @@ class Resizer:
             try:
                 names = parse_queue_list(f"{self.resize.before};{self.resize.after}")
                 found = await survey(self.admin, self.topic, names)
-                if (waits := await self._step(found)) is None:
+                self._follow_newest_step(found)
+                if found.has_ended(self.resize):
                     return found.queue_list
+                waits = await self._advance(found)
             except (_Conflict, *AUTH_ERRORS):
                 raise
             except ClientError as error:
@@ -274,46 +294,56 @@ class Resizer:
                 self.report(self.resize.phase, waits)
                 await anyio.sleep(POLL_S)
 
-    async def _step(self, found: Survey) -> list[str] | None:
-        """Take the next step if possible. Return what blocks it, or None if the resize is over."""
+    def _follow_newest_step(self, found: Survey) -> None:
+        """Continue from the newest step that any group has, even if another command took it.
+
+        **Raises** _Conflict if that step belongs to a different resize, or if the queues have
+        changed before this resize could start.
+        """
         if found.newest.version >= self.resize.version and found.newest != self.resize:
             if found.newest.phase.is_paused:
                 _check_same(self.topic, found.newest, self._wanted)
             self.resize, self._published_at = found.newest, None
-        resize, phase = self.resize, self.resize.phase
-        is_new = phase is Phase.DRAINING and not (found.is_paused or found.missing)
-        if is_new and found.queue_list != resize.before:
+        is_new = self.resize.phase is Phase.DRAINING and not (found.is_paused or found.missing)
+        if is_new and found.queue_list != self.resize.before:
             raise _Conflict(f"the queues of {self.topic} have changed; run the command again")
+
+    async def _advance(self, found: Survey) -> list[str]:
+        """Give the current step to the groups that lack it, or else take the next step if possible.
+
+        Return the obstacles, which count against the timeout. The wait for clients is not one.
+        """
+        resize, deciding = self.resize, found.deciding_group(self.resize)
         waits = [f"{name}, which {reason}" for name, reason in sorted(found.missing.items())]
-        names = sorted({*found.statuses, *found.missing})
-        first = next((name for name in names if name in parse_queue_list(resize.before)), names[0])
-        if first in found.missing and phase.is_paused:
+        if deciding in found.missing and resize.phase.is_paused:
             return waits
-        behind = {
-            name: status.resize
-            for name, status in found.statuses.items()
-            if status.resize != resize and (phase.is_paused or status.resize.phase.is_paused)
-        }
-        if behind:
-            if any(other.version == resize.version for other in behind.values()):
-                resize = evolve(resize, version=resize.version + 1)  # A loss let two steps in.
-            self._published_at = None
-            for name in sorted(behind, key=first.__ne__):
-                await self._record(found, name, resize)
+        if behind := found.groups_without(resize):
+            await self._catch_up(found, behind, deciding)
             return []
-        if not phase.is_paused:
-            return waits or None
-        if self.reason_to_abort and phase in _BACK:
-            following = _BACK[phase]
+        if not resize.phase.is_paused:
+            return waits  # Only the missing groups may still be paused.
+        if self.reason_to_abort and resize.phase in _BACK:
+            following = _BACK[resize.phase]
         else:
             waits += await self._obstacles(found)
             if waits or self._remaining_s():
                 return waits
-            following = _NEXT[phase]
-        await self._record(
-            found, first, evolve(resize, version=resize.version + 1, phase=following)
-        )
+            following = _NEXT[resize.phase]
+        next_step = evolve(resize, version=resize.version + 1, phase=following)
+        await self._record(found, deciding, next_step)
         return []
+
+    async def _catch_up(self, found: Survey, behind: Sequence[str], deciding: str) -> None:
+        """Send the current step to these groups, starting with the deciding one if it is behind."""
+        resize, self._published_at = self.resize, None
+        if any(found.statuses[name].resize.version == resize.version for name in behind):
+            # A loss of writes has let in two steps with this version, so only a higher one wins.
+            resize = evolve(resize, version=resize.version + 1)
+        if deciding in behind:
+            await self._record(found, deciding, resize)
+        for name in behind:
+            if name != deciding:
+                await self._record(found, name, resize)
 
     async def _obstacles(self, found: Survey) -> list[str]:
         """Check the routes and the consumers. The latter also covers sends that were in flight."""
