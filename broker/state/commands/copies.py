@@ -3,6 +3,7 @@
 Invariants: A copy never undoes a change that was made in this broker group after it was read.
 """
 
+from collections.abc import Mapping
 from typing import NamedTuple
 
 from attrs import frozen
@@ -31,7 +32,8 @@ class UserCopy(NamedTuple):
 class AdoptDefinitions:
     """Add some of the cluster's definitions to a new broker group. This never deletes anything.
 
-    A name that has been decided here is skipped, and so is a definition that does not fit.
+    A name that has been decided here is skipped. So is a definition that does not fit, because an
+    adoption that failed would never end. `dledger health` reports it as a difference.
     """
 
     stamped_ms: int
@@ -46,29 +48,55 @@ class AdoptDefinitions:
         if not tables.adoption.is_pending:
             return Applied(Done(changed=False))
         tables.adoption.is_pending = not self.is_last
-        users = {copy.user.name: copy for copy in self.users}
-        groups = {config.name: config for config in self.groups}
-        adopted: dict[str, set[str]] = {USER: set(), GROUP: set()}
-        for name, copy in users.items():
-            if _is_unknown(tables, USER, name) and tables.users.has_room(copy.user):
-                _put_user(tables, copy)
-                adopted[USER].add(name)
-        for name, config in groups.items():
-            if _accepts_group(tables, name):
-                tables.groups.put((config,), self.stamped_ms)
-                adopted[GROUP].add(name)
-        for kind, name, changed_ms in self.times:
-            is_deleted = name not in (users if kind == USER else groups)
-            if name in adopted.get(kind, ()) or (is_deleted and _is_unknown(tables, kind, name)):
-                tables.record_change(kind, name, changed_ms)
-        effects: list[Effect] = [UsersChanged()] if adopted[USER] else []
-        if adopted[GROUP]:
-            effects.append(GroupsChanged(tuple(sorted(adopted[GROUP]))))
-        changes = dict(self.settings) | tables.settings.changes
-        if len(tables.settings.changes) < len(changes) <= SETTINGS_MAX:
-            tables.settings.changes = changes
+        users, groups = self._adopt_users(tables), self._adopt_groups(tables)
+        self._adopt_times(tables, adopted={USER: users, GROUP: groups})
+        effects: list[Effect] = []
+        if users:
+            effects.append(UsersChanged())
+        if groups:
+            effects.append(GroupsChanged(tuple(sorted(groups))))
+        if self._adopt_settings(tables):
             effects.append(SettingsChanged())
         return Applied(Done(changed=True), effects)
+
+    def _adopt_users(self, tables: Tables) -> set[str]:
+        """Store the users that are unknown here and fit, and return their names."""
+        adopted = set()
+        for name, copy in {copy.user.name: copy for copy in self.users}.items():
+            if _is_unknown(tables, USER, name) and tables.users.has_room(copy.user):
+                _put_user(tables, copy)
+                adopted.add(name)
+        return adopted
+
+    def _adopt_groups(self, tables: Tables) -> set[str]:
+        """Store the consumer groups that this broker group accepts, and return their names."""
+        adopted = set()
+        for name, config in {config.name: config for config in self.groups}.items():
+            if _accepts_group(tables, name):
+                tables.groups.put((config,), self.stamped_ms)
+                adopted.add(name)
+        return adopted
+
+    def _adopt_times(self, tables: Tables, adopted: Mapping[str, set[str]]) -> None:
+        """Record the times of the adopted definitions, and of the deletions of unknown names."""
+        user_names = {copy.user.name for copy in self.users}
+        group_names = {config.name for config in self.groups}
+        for kind, name, changed_ms in self.times:
+            is_deleted = name not in (user_names if kind == USER else group_names)
+            if name in adopted.get(kind, ()) or (is_deleted and _is_unknown(tables, kind, name)):
+                tables.record_change(kind, name, changed_ms)
+
+    def _adopt_settings(self, tables: Tables) -> bool:
+        """Add all settings that have not been changed here, or none if they do not all fit.
+
+        Return whether any were added.
+        """
+        own = tables.settings.changes
+        added = {name: value for name, value in self.settings if name not in own}
+        if not added or len(own) + len(added) > SETTINGS_MAX:
+            return False
+        tables.settings.changes = added | own
+        return True
 
 
 def _is_unknown(tables: Tables, kind: str, name: str) -> bool:
