@@ -83,20 +83,30 @@ class _RejectionFilter:
     _connection: ResponseWriter
     _request_code: int
     _substitute: Response[Any] | None
+    """What the client receives instead of a rejection. If this is None, it receives nothing."""
 
     def __getattr__(self, name: str) -> Any:
         return getattr(self._connection, name)
 
     def respond(self, request_size: int, head: bytes, body: bytes | memoryview) -> None:
-        for frame in Framer().feed(head + body):  # A one-way request has no response frame.
-            is_denied = frame.code == ResponseCode.NO_PERMISSION
-            if not (_is_final(frame) or (is_denied and self._substitute is _NO_CONSUMERS)):
-                self._log_once(frame)
-                head = body = b""
-                if self._substitute is not None:
-                    head = render_head(self._substitute, frame.opaque, frame.serialization)
-                    body = self._substitute.body
-        self._connection.respond(request_size, head, body)
+        """Pass a response on, unless it is a rejection that the client would misread."""
+        # Every response reaches a connection already encoded, so its code must be parsed again.
+        frames = Framer().feed(head + body)  # A one-way request has no response frame.
+        response = frames[0] if frames else None
+        if response is None or not self._would_be_misread(response):
+            self._connection.respond(request_size, head, body)
+            return
+        self._log_once(response)
+        if self._substitute is None:
+            self._connection.respond(request_size, b"", b"")  # The request is still complete.
+        else:
+            substitute_head = render_head(self._substitute, response.opaque, response.serialization)
+            self._connection.respond(request_size, substitute_head, self._substitute.body)
+
+    def _would_be_misread(self, response: Frame) -> bool:
+        if response.code == ResponseCode.NO_PERMISSION and self._substitute is _NO_CONSUMERS:
+            return False  # ali-ons reports no other sign of wrong credentials.
+        return not _is_final(response)
 
     def _log_once(self, rejection: Frame) -> None:
         """Log the first reason on each connection, because the client cannot report it."""
