@@ -28,7 +28,10 @@ from dledger_py.remoting.router import Refused
 async def restore_groups(
     broker: BrokerContext, changed_ms: Mapping[str, int], clock_offset_ms: int
 ) -> None:
-    """Re-create the deleted consumer groups that the other broker group has changed clearly later.
+    """Re-create the deleted consumer groups that the other broker group has changed since.
+
+    A recent deletion is not undone, because the report may have been sent just before the other
+    group received the same deletion.
 
     A subscription's time cannot show that a name is in use again. It may be unknown, or the
     subscription may have outlived the deletion. **Raises** LedgerError like `copy_subscriptions`.
@@ -37,7 +40,8 @@ async def restore_groups(
         group
         for group, remote_ms in changed_ms.items()
         if (deleted_ms := _deleted_ms(broker.state, group)) is not None
-        and remote_ms + clock_offset_ms > deleted_ms + SIMULTANEOUS_MS
+        and remote_ms + clock_offset_ms > deleted_ms
+        and broker.now_ms() > deleted_ms + SIMULTANEOUS_MS
     ]
     for command in commands_for_missing_groups(broker, returned):
         await broker.proposer.commit(command)

@@ -3,6 +3,7 @@
 import pytest
 
 from dledger_py.broker.clients import copied_subscriptions
+from dledger_py.broker.state.change_times import GROUP
 from dledger_py.remoting.commands.groups import CreateGroup, DeleteGroup, GroupConfig
 from dledger_py.remoting.commands.json_bodies import encode_body
 from dledger_py.remoting.commands.offsets import QueryConsumerOffset, UpdateConsumerOffset
@@ -63,6 +64,27 @@ async def test_a_deleted_consumer_group_that_returns_is_reported(
         monkeypatch.setattr(copied_subscriptions, "SIMULTANEOUS_MS", 0)
 
         await subscribe(cluster, A, request_)
+        await cluster.settle()
+
+        assert ["workers"] == subscribers(cluster, B)
+
+
+@pytest.mark.parametrize("clean_offset", [True, False])
+async def test_a_name_that_is_reused_immediately_is_restored_by_a_later_report(
+    tmp_path, monkeypatch, clean_offset
+):
+    async with open_cluster(tmp_path) as cluster:
+        await cluster.create_topic("jobs", A)
+        await subscribe(cluster, A, COMMIT)
+        for name in (B, A):
+            await cluster.ask(name, DeleteGroup(group_name="workers", clean_offset=clean_offset))
+        await subscribe(cluster, A, COMMIT)
+        await cluster.settle()
+        monkeypatch.setattr(copied_subscriptions, "SIMULTANEOUS_MS", 3_600_000)
+        for name in (A, B):  # The deletion and the reuse were two hours ago.
+            cluster.leader(name).state.change_times.by_kind[GROUP]["workers"] -= 7_200_000
+
+        await cluster.create_topic("jobs", B)
         await cluster.settle()
 
         assert ["workers"] == subscribers(cluster, B)
