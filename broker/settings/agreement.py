@@ -24,6 +24,8 @@ CAUTIOUS_SETTINGS: Final = (
 )
 """The settings for which a higher value keeps data for longer, and 0 keeps it forever."""
 
+_NO_LIMIT: Final = 0
+
 KEEP_UNFINISHED: Final = "keep_unfinished"
 UNDECIDED: Final = -1
 """The value of `keep_unfinished` if it is "auto" and `retention_hours` has its default value."""
@@ -46,7 +48,7 @@ class Agreement:
         """Return the values that apply on a member."""
         values = self._own_values(self.members[node])
         for name in CAUTIOUS_SETTINGS:
-            values[name] = max(self._by_member(name).values(), key=lambda value: value or inf)
+            values[name] = max(self._by_member(name).values(), key=_caution)
         values[KEEP_UNFINISHED] = max(self._by_member(KEEP_UNFINISHED).values(), default=0)
         return values
 
@@ -65,16 +67,27 @@ class Agreement:
         return sorted(node for node in self.voters if node not in self.members)
 
     def unknown_limits(self) -> frozenset[str]:
-        """Return the limits that may be higher in a file that is unknown or unreadable.
+        """Return the limits that must delete nothing, because an unseen file may have raised them.
 
-        A change was saved on every member, so a majority of the files can replace the others.
+        A limit that some member has turned off is never among them, because nothing is higher.
         """
-        names: Collection[str] = ()
+        return frozenset(
+            name
+            for name in self._limits_in_unseen_files()
+            if _NO_LIMIT not in self._by_member(name).values()
+        )
+
+    def _limits_in_unseen_files(self) -> list[str]:
+        """Return the limits that an unknown or unreadable file may set, unless the log does."""
         if self.silent_voters():
-            names = [name for name in CAUTIOUS_SETTINGS if self.changes.get(name) is None]
-        elif 2 * sum(self.members[node].saved is None for node in self.voters) >= len(self.voters):
-            names = [name for name in _SAVED_LIMITS if name not in self.changes]
-        return frozenset(name for name in names if 0 not in self._by_member(name).values())
+            # Their configuration is unknown too, and applies again after a change is reset to None.
+            return [name for name in CAUTIOUS_SETTINGS if self.changes.get(name) is None]
+        readable = [node for node in self.voters if self.members[node].saved is not None]
+        is_majority_readable = len(readable) > len(self.voters) / 2
+        if is_majority_readable:
+            return []  # A change was saved on every member, so these files replace the others.
+        # Any change in the log overrides `settings.json`, even one that was reset.
+        return [name for name in _SAVED_LIMITS if name not in self.changes]
 
     def to_carry_over(self) -> Values:
         """Return the saved changes that belong in the log.
@@ -112,6 +125,11 @@ class Agreement:
     def _changed(self, member: MemberFiles) -> dict[str, int]:
         saved = {name: value for name, value in member.saved or () if name not in self.changes}
         return saved | {name: value for name, value in self.changes.items() if value is not None}
+
+
+def _caution(limit: int) -> float:
+    """Return a number that is higher for a limit that keeps data for longer."""
+    return inf if limit == _NO_LIMIT else limit
 
 
 def merge_files(recorded: Mapping[str, MemberFiles], current: MemberFiles) -> MemberFiles:
