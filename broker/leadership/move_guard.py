@@ -13,11 +13,12 @@ import trio
 from attrs import define, field
 
 from dledger_py.broker.context import BrokerContext
-from dledger_py.broker.leadership.preferred_leader import LAG_ENTRIES_MAX, PreferredLeader
+from dledger_py.broker.leadership.preferred_leader import PreferredLeader
 from dledger_py.broker.leadership.profile import profile_of
 from dledger_py.client.errors import ClientError
 from dledger_py.ledger.config import split_address
 from dledger_py.ledger.membership.updater import MembershipGuard
+from dledger_py.monitoring.health import LAG_ENTRIES_MAX
 from dledger_py.monitoring.succession import Profile
 from dledger_py.remoting.commands.json_bodies import MalformedBody, decode_body
 from dledger_py.remoting.commands.operations import GetBrokerRuntime
@@ -127,8 +128,6 @@ async def serving_objection(
         return f"another broker is at {address}, the client address of {learner}"
     if (lag := applied_index - int(runtime.get("raftAppliedIndex", 0))) > LAG_ENTRIES_MAX:
         return f"{learner} has the log, but has yet to apply {lag} entries"
-    if runtime.get("diskRefusesSends") == "true":
-        return f"the disk of {learner} is nearly full"
     is_same_site = members.site_of(learner) == members.own_site
     profile = Profile.of_runtime(runtime)
     if objection := profile.objection(profile_of(broker), is_same_site=is_same_site):

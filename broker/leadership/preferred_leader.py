@@ -40,6 +40,7 @@ from dledger_py.broker.settings.group_count import default_leader
 from dledger_py.ledger.errors import LedgerError
 from dledger_py.ledger.ledger import LedgerStatistics
 from dledger_py.ledger.membership.moves import preferred_leader
+from dledger_py.monitoring.health import LAG_ENTRIES_MAX
 
 log = structlog.get_logger()
 
@@ -71,12 +72,6 @@ PREPARE_TIMEOUT_S: Final = 9.0
 """How long the successor may take to load its deduplication cache, which it keeps for 10 s.
 
 Large messages take seconds to read. These transfers are not urgent, and writes would wait instead.
-"""
-
-LAG_ENTRIES_MAX: Final = 256
-"""How many entries the preferred member may lag behind the commit index.
-
-A leadership transfer must replicate these entries first.
 """
 
 

@@ -2,21 +2,19 @@
 
 The coordinator keeps no state, so any member of the site can repeat an interrupted promotion.
 
-Invariants: Members that are known to have been removed never complete a majority that the rest of
-the site could do without (see `ledger.membership.arrivals` for the majorities of the others).
-
-See also: `dledger_py.raft.promotion` explains the steps and why they are safe.
+See also: `dledger_py.raft.promotion` explains the steps and why they are safe, and
+`monitoring.succession` decides whether enough members take part.
 """
 
-from collections.abc import Collection, Mapping
 from typing import Final
 
 from attrs import evolve
 
 from dledger_py.broker.context import BrokerContext
 from dledger_py.broker.sites.peers import request_statuses
+from dledger_py.monitoring.succession import Profile, Succession
 from dledger_py.raft.promotion import LogSummary, choose_log
-from dledger_py.remoting.commands.site_rosters import SiteRoster, decode_site_roster, newest_roster
+from dledger_py.remoting.commands.site_rosters import decode_site_roster, newest_roster
 from dledger_py.remoting.commands.sites import (
     FenceMember,
     GetSiteStatus,
@@ -50,37 +48,40 @@ async def promote(broker: BrokerContext, request: PromoteSite) -> SiteStatus:
     roster = newest_roster([decode_site_roster(request.roster), *rosters])
     highest_term = max((request.highest_term, *(status.term for status in statuses.values())))
     local = {node: status for node, status in statuses.items() if status.site == site}
+    succession = Succession(
+        site=site, voters=members.voters_at(site), statuses=local, failures=failures, roster=roster
+    )
     for status in statuses.values():
         if status.leads and status.site != site and epoch_of(status.term) == epoch_of(highest_term):
             raise Refused(
                 f"the site {status.site!r} is running, and {status.node} is its leader; "
-                + _switch_advice(site, local, members.voters_at(site))
+                + _switch_advice(succession, status)
             )
-    advice = "start them, or see 'dledger log rescue' if they are lost"
-    chosen = _choose(site, members.voters_at(site), local, failures, advice, roster)
+    chosen = _choose(succession, "start them, or see 'dledger log rescue' if they are lost")
     if chosen.state == "active" and epoch_of(chosen.term) == epoch_of(highest_term):
         return chosen
     if request.dry_run:
         return _without_contact(evolve(chosen, state="standby", term=highest_term, roster=roster))
     term = promotion_term(site, highest_term)
     fenced, failures = await request_statuses(broker, local, FenceMember(term=term))
-    chosen = _choose(site, members.voters_at(site), fenced, failures, _REPEAT, roster)
+    voters = members.voters_at(site)  # The log may have grown until it was fenced.
+    chosen = _choose(evolve(succession, voters=voters, statuses=fenced, failures=failures), _REPEAT)
     _, failures = await request_statuses(broker, (chosen.node,), TakeOver(term=term))
     if failures:
         raise Refused(f"{chosen.node} did not take over ({failures[chosen.node]}); {_REPEAT}")
     return _without_contact(chosen)
 
 
-def _switch_advice(site: str, local: Mapping[str, SiteStatus], voters: Collection[str]) -> str:
-    """Explain how to move to `site` while the other site is running."""
-    states = [status.state for node, status in local.items() if node in voters]
+def _switch_advice(succession: Succession, leader: SiteStatus) -> str:
+    """Explain how to move to the site while the other site is running."""
+    site = succession.site
     switch = f"use 'dledger site switch {site}'"
-    if 2 * states.count("standby") > len(voters):
+    objection = succession.switch_objection(Profile.of_status(leader))
+    if objection is None:
         return f"{switch}, which loses nothing"
-    switch += f" once 'dledger site status' shows most members at {site} as standby"
-    if "superseded" in states:
-        return f"run 'dledger site export' and 'dledger site rejoin {site}', and {switch}"
-    return switch
+    if any(status.state == "superseded" for status in succession.candidates.values()):
+        return f"run 'dledger site export' and 'dledger site rejoin {site}', and then {switch}"
+    return f"{switch} once the site is ready: {objection}"
 
 
 def _without_contact(status: SiteStatus) -> SiteStatus:
@@ -88,70 +89,14 @@ def _without_contact(status: SiteStatus) -> SiteStatus:
     return evolve(status, lag=evolve(status.lag, in_contact=False)) if status.lag else status
 
 
-def _choose(
-    site: str,
-    voters: Collection[str],
-    statuses: Mapping[str, SiteStatus],
-    failures: Mapping[str, str],
-    advice: str,
-    roster: SiteRoster | None = None,
-) -> SiteStatus:
+def _choose(succession: Succession, advice: str) -> SiteStatus:
     """Return the future voter with the best log. **Raises** Refused without a majority of them."""
-    usable = {
-        node: status
-        for node, status in statuses.items()
-        # A member may have the log, except for the entry that admitted it.
-        if node in voters and (status.state != "joining" or node in status.arrivals)
-    }
-
-    def require_majority(counted: Collection[str]) -> None:
-        absent = [node for node in counted if node not in usable]
-        if 2 * len(absent) >= len(counted):
-            reasons = "; ".join(f"{n}: {failures.get(n, 'it is not ready')}" for n in absent)
-            raise Refused(
-                f"a promotion needs a majority of the {len(counted)} members at the site "
-                f"{site!r} ({reasons or 'none has finished joining'}); {advice}"
-            )
-
-    require_majority(voters)
-    chosen = usable[choose_log({node: _log_of(status) for node, status in usable.items()})]
-    for node, status in tuple(usable.items()):  # The newest roster may be from another history.
-        if chosen.roster and chosen.roster.has_other_directory(node, status.directory_id):
-            del usable[node]
-            failures = {**failures, node: "it has been removed or replaced"}
-    require_majority(chosen.voters or voters)  # Its log may list other members than this one's.
-    counted = chosen.voters or voters
-    current = _current_members(site, statuses, roster, chosen)
-    # A site that has missed a removal can still be promoted if enough of the others take part.
-    if not (
-        _is_majority(current & usable.keys(), counted)
-        or (roster and _is_majority(current, roster.voters_at(site)))
-    ):
-        removed = sorted(usable.keys() - current)
-        raise Refused(
-            f"{', '.join(removed)} {'has' if len(removed) == 1 else 'have'} been removed or "
-            f"replaced, and a promotion needs a majority of the present members at the site "
-            f"{site!r}; {advice}"
-        )
+    logs = {node: _log_of(status) for node, status in succession.candidates.items()}
+    chosen = succession.statuses[choose_log(logs)] if logs else None
+    objection = succession.promotion_objection(chosen)
+    if objection or chosen is None:
+        raise Refused(f"{objection}; {advice}")
     return chosen
-
-
-def _current_members(
-    site: str, statuses: Mapping[str, SiteStatus], roster: SiteRoster | None, chosen: SiteStatus
-) -> set[str]:
-    """Return those of the members that still count, as far as anyone knows."""
-    current = {node for node, status in statuses.items() if not status.knows_of_removal}
-    if roster is None or (not chosen.roster and (roster.term, roster.index) <= chosen.log_end):
-        return current  # The chosen member runs release 0.9, and its log is the newest.
-    return {
-        node
-        for node in current.intersection(roster.voters_at(site))
-        if not roster.has_other_directory(node, statuses[node].directory_id)
-    }
-
-
-def _is_majority(nodes: set[str], voters: Collection[str]) -> bool:
-    return 2 * len(nodes.intersection(voters)) > len(voters)
 
 
 def _log_of(status: SiteStatus) -> LogSummary:

@@ -18,7 +18,7 @@ from dledger_py.broker.leadership.move_guard import serving_objection
 from dledger_py.broker.leadership.profile import profile_of
 from dledger_py.broker.sites.peers import request_statuses
 from dledger_py.monitoring.health import describe_skew
-from dledger_py.monitoring.succession import DISK_LOW, Profile
+from dledger_py.monitoring.succession import Succession, standby_objections
 from dledger_py.remoting.commands.sites import GetSiteStatus, SiteStatus
 from dledger_py.remoting.router import Refused
 
@@ -50,7 +50,7 @@ async def switch(broker: BrokerContext, site: str) -> None:
     if waiting.cancelled_caught:
         raise Refused("the leader is still storing a chunk of the archive; try again")
     try:
-        ready = await _ready_members(broker, voters)
+        ready = await _ready_members(broker, site, voters)
         await broker.leadership.prepare(ready[0])
         await _wait_replicated(broker, voters)
         async with broker.leadership.writes_held():
@@ -63,46 +63,36 @@ async def switch(broker: BrokerContext, site: str) -> None:
     log.info("site.switched", site=site, voters=voters)
 
 
-async def _ready_members(broker: BrokerContext, voters: tuple[str, ...]) -> list[str]:
-    """Return the members that could lead. **Raises** Refused unless they are a majority."""
+async def _ready_members(broker: BrokerContext, site: str, voters: tuple[str, ...]) -> list[str]:
+    """Return the members that could lead. **Raises** Refused unless the site is ready."""
     index, deadline = broker.ledger.applied_index, trio.current_time() + CHUNKS_TIMEOUT_S
-    statuses, objections = await request_statuses(broker, voters, GetSiteStatus())
+    leader = profile_of(broker)
+    statuses, failures = await request_statuses(broker, voters, GetSiteStatus())
     while trio.current_time() < deadline and any(
-        _settings_objection(broker, status) or _archive_objection(broker, status, index)
+        any(standby_objections(status, leader)) or _chunks_objection(broker, status, index)
         for status in statuses.values()
     ):
         await trio.sleep(POLL_INTERVAL_S)
-        statuses, failures = await request_statuses(broker, statuses, GetSiteStatus())
-        objections |= failures
-    for node, status in statuses.items():
-        # Unlike a leader with a wrong clock, one that merely rejects sends does not hand over.
-        disk_objection = DISK_LOW if status.refuses_sends and status.electable else None
-        if objection := _settings_objection(broker, status) or disk_objection:
-            raise Refused(f"{node}, which could be elected, {objection}")
+        statuses, new_failures = await request_statuses(broker, statuses, GetSiteStatus())
+        failures |= new_failures
 
-    async def check(status: SiteStatus) -> None:
-        if objection := await _member_objection(broker, status, index):
-            objections[status.node] = objection
+    async def probe(status: SiteStatus) -> None:
+        node, stable_address = status.node, status.settings.get("stable_address", "")
+        if objection := (
+            await serving_objection(broker, node, stable_address)
+            or await _clock_objection(broker, node)
+            or await ArchiveGuard(broker).new_voter_objection(node)
+            or _chunks_objection(broker, status, index)
+        ):
+            failures[node] = objection
 
     async with trio.open_nursery() as nursery:
         for status in statuses.values():
-            nursery.start_soon(check, status)
-    if 2 * len(objections) >= len(voters):
-        reasons = "; ".join(f"{node}: {reason}" for node, reason in sorted(objections.items()))
-        raise Refused(f"a majority of the standby members must be ready ({reasons})")
-    return [node for node in voters if node not in objections]
-
-
-async def _member_objection(broker: BrokerContext, status: SiteStatus, index: int) -> str | None:
-    """Return the reason why a standby member does not count towards the majority, or None."""
-    if status.state != "standby":
-        return f"it is {status.state}"
-    return (
-        await serving_objection(broker, status.node, status.settings.get("stable_address", ""))
-        or await _clock_objection(broker, status.node)
-        or await ArchiveGuard(broker).new_voter_objection(status.node)
-        or _archive_objection(broker, status, index)
-    )
+            nursery.start_soon(probe, status)
+    succession = Succession(site=site, voters=voters, statuses=statuses, failures=failures)
+    if objection := succession.switch_objection(leader):
+        raise Refused(objection)
+    return [node for node in voters if node not in succession.unready(leader)]
 
 
 async def _clock_objection(broker: BrokerContext, node: str) -> str | None:
@@ -116,19 +106,10 @@ async def _clock_objection(broker: BrokerContext, node: str) -> str | None:
     return None
 
 
-def _settings_objection(broker: BrokerContext, status: SiteStatus) -> str | None:
-    return Profile.of_status(status).objection(profile_of(broker), is_same_site=False)
-
-
-def _archive_objection(broker: BrokerContext, status: SiteStatus, index: int) -> str | None:
-    """Return the reason why a member may be unable to read a chunk that is recorded at `index`."""
-    if not broker.state.archive.chunks:
-        return None
-    if status.lag is None or status.commit_index < index:
-        return "it has not caught up"
-    if status.lag.missing_chunks:
-        return f"it lacks {status.lag.missing_chunks} chunks in its folder or its bucket"
-    return None
+def _chunks_objection(broker: BrokerContext, status: SiteStatus, index: int) -> str | None:
+    """Object to a member whose count of missing chunks omits those recorded up to `index`."""
+    is_behind = status.lag is None or status.commit_index < index
+    return "it has not caught up" if is_behind and broker.state.archive.chunks else None
 
 
 async def _wait_replicated(broker: BrokerContext, voters: tuple[str, ...]) -> None:

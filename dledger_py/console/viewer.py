@@ -19,6 +19,7 @@ from attrs import evolve
 
 from dledger_py.admin import Admin, NameServerState
 from dledger_py.admin.health.health import evaluate_health
+from dledger_py.admin.health.site_health import read_sites
 from dledger_py.admin.requests.missing_groups import partial_results, report_missing
 from dledger_py.client import Client, connect
 from dledger_py.client.credentials import Credentials
@@ -150,8 +151,9 @@ class Viewer:
         stable_states = await self.short_timeout_reader.stable_address_states(
             self._last_name_servers, members
         )
+        sites = await read_sites(self.short_timeout_reader, name_servers, members, stable_states)
         cluster_status = ClusterStatus.of(
-            evaluate_health(name_servers, members, stable=stable_states), members
+            evaluate_health(name_servers, members, stable=stable_states, sites=sites), members
         )
         if any(member.failure is None for member in members):
             now_s = trio.current_time()

@@ -14,13 +14,13 @@ from dledger_py.broker.clients.tags_in_force import TagsInForce
 from dledger_py.broker.consume.stranded_retries import StrandedRetries
 from dledger_py.broker.pop import handovers, selection
 from dledger_py.broker.settings.config import BrokerConfig
-from dledger_py.broker.sites import promotion
 from dledger_py.broker.state import pop_resets
 from dledger_py.broker.state.commands import locks
 from dledger_py.broker.state.feature_level import HIGHEST
 from dledger_py.broker.state.locks import Locks
 from dledger_py.broker.state.snapshot_sections import SECTIONS, SectionKind
 from dledger_py.client.produce import merged_sends, queue_choice
+from dledger_py.monitoring.succession import Succession
 
 NO_PURGED_POPS = evolve(SECTIONS[SectionKind.PURGED_POPS], capture=lambda _state: [])
 BUSY_KEY = """
@@ -118,7 +118,7 @@ MUTANTS = {
         """,
     ),
     "a site that is shown as ready cannot be promoted": (
-        (promotion, "_is_majority", lambda *_args: False),
+        (Succession, "promotion_objection", lambda *_args: "a planted objection"),
         "ready",
         """
         0 Layout standbys=1

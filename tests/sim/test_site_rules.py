@@ -4,8 +4,8 @@ import pytest
 
 from chaos.sim.sites.properties import NEW_MEMBER_STRANDED, REMOVED_MEMBER_PROMOTED
 from chaos.sim.sites.search import Bounds, explore
-from dledger_py.broker.sites import promotion
 from dledger_py.ledger.membership.members import Members
+from dledger_py.monitoring.succession import Succession
 from dledger_py.raft.log_view import LogView
 
 SMALL = Bounds(promotions=1, replacements=1, faults=1, steps=2)
@@ -32,7 +32,7 @@ PLANTED_BUGS = {
         "a rightful member cannot rejoin",
     ),
     "a promotion ignores removals": (
-        (promotion, "_current_members", lambda site, statuses, *_: set(statuses)),
+        (Succession, "present_members", lambda succession, _: set(succession.statuses)),
         Bounds(voters=1, standbys=1, replacements=1, faults=2),
         "two promotions share a term",
     ),

@@ -155,14 +155,17 @@ async def test_a_standby_that_only_the_other_sites_name_server_lists_is_not_read
         assert f"n1 {text}" in (await sites.status()).warnings_about("west")[0]
 
 
-@pytest.mark.parametrize("role", ["leader", "candidate"])
-async def test_a_standby_whose_data_directory_was_replaced_is_not_ready(tmp_path, role):
+@pytest.mark.parametrize("leads", [True, False])
+async def test_a_standby_whose_data_directory_was_replaced_is_not_ready(tmp_path, leads):
     async with two_sites(tmp_path) as sites:
         await wait_health(sites.admin, Severity.NOTE)
-        voter, standby = sorted(await sites.admin.cluster_list(), key=lambda member: member.node)
+        group = await sites.status()
 
-    voter = evolve(voter, runtime={**voter.runtime, "raftRole": role})
-    replaced = evolve(standby, runtime={**standby.runtime, "raftDirectoryId": "1"})
-    assert 1 == evaluate_standby([voter, standby]).members_ready
-    health = evaluate_standby([voter, replaced])
+    voter, standby = evolve(group.statuses["n0"], leads=leads), group.statuses["n1"]
+    group = evolve(group, statuses={"n0": voter, "n1": standby})
+    assert 1 == evaluate_standby(group, "west").members_ready
+    members = {**voter.roster.members, "n1": evolve(voter.roster.members["n1"], directory_id="1")}
+    roster = evolve(voter.roster, index=standby.last_index + 1, members=members)
+    group = evolve(group, statuses={"n0": evolve(voter, roster=roster), "n1": standby})
+    health = evaluate_standby(group, "west")
     assert (0, None) == (health.members_ready, health.lag)

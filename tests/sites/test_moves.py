@@ -55,8 +55,8 @@ async def test_a_move_finishes_at_the_site_of_the_replaced_member(
 async def test_a_switch_is_refused_if_the_standby_members_change_meanwhile(tmp_path, monkeypatch):
     ready_members = switch._ready_members
 
-    async def remove_afterwards(broker, voters):
-        ready = await ready_members(broker, voters)
+    async def remove_afterwards(broker, site, voters):
+        ready = await ready_members(broker, site, voters)
         await broker.ledger.remove_member("n3")
         return ready
 

@@ -20,6 +20,7 @@ from dledger_py.ledger.membership import moves
 from dledger_py.ledger.membership.arrivals import admission_objection
 from dledger_py.ledger.membership.member_info import Details, decode, encode
 from dledger_py.ledger.membership.members import Members
+from dledger_py.monitoring.succession import Succession
 from dledger_py.raft.membership import Configuration
 from dledger_py.remoting.commands.sites import LogPlace, SiteStatus
 from dledger_py.remoting.router import Refused
@@ -158,9 +159,16 @@ class Group:
                 reached = {name: statuses[name] for name in names}
                 for voters in views:
                     with suppress(Refused):
-                        chosen = _choose("west", voters, reached, {}, "", roster)
+                        chosen = choose(voters, reached, roster)
                         if chosen.node in chosen.voters:
                             yield frozenset(names)
+
+
+def choose(voters, statuses, roster=None):
+    succession = Succession(
+        site="west", voters=voters, statuses=statuses, failures={}, roster=roster
+    )
+    return _choose(succession, "")
 
 
 def test_promotion_quorums_intersect_while_members_are_added_removed_and_replaced():
@@ -189,4 +197,4 @@ def test_promotion_quorums_with_removed_members_intersect_if_the_roster_is_known
 def test_an_outdated_coordinator_needs_a_majority_according_to_the_chosen_log():
     status = evolve(Group(0).status("n1"), voters=("n1", "n2", "n3"))
     with pytest.raises(Refused, match="majority of the 3 members"):
-        _choose("west", ("n1",), {"n1": status}, {}, "")
+        choose(("n1",), {"n1": status})

@@ -28,10 +28,10 @@ from dledger_py.namesrv.sites import SiteTable
 from dledger_py.raft.promotion import LogSummary
 from dledger_py.raft.raft import Raft
 from dledger_py.raft.types import Kind
-from dledger_py.remoting.commands.sites import StandbyLag
+from dledger_py.remoting.commands.sites import SiteStatus, StandbyLag
 
 original_lead, original_members_changed = Raft.lead, Registrar.members_changed
-original_probe, original_lag, original_send = SiteAdmin._probe, LagMeter.lag, Client.send
+original_statuses, original_lag, original_send = SiteAdmin._statuses, LagMeter.lag, Client.send
 original_state = vars(SiteControl)["state"].fget
 
 
@@ -68,10 +68,12 @@ async def query_first_responder(
         return await send(addresses[-1])
 
 
-async def probe_or_raise(*args: Any) -> bytes | ClientError:
-    if isinstance(result := await original_probe(*args), AUTH_ERRORS):
-        raise result
-    return result
+async def statuses_or_raise(*args: Any) -> dict[str, SiteStatus | ClientError]:
+    results = await original_statuses(*args)
+    for result in results.values():
+        if isinstance(result, AUTH_ERRORS):
+            raise result
+    return results
 
 
 def state_without_log_while_rejoining(self: SiteControl) -> Any:
@@ -151,7 +153,7 @@ MUTANTS = (
         "an error of one member ends the command",
         "W42",
         EXAMPLES["expired certificate"],
-        (SiteAdmin, "_probe", probe_or_raise),
+        (SiteAdmin, "_statuses", statuses_or_raise),
     ),
     _in_outage(
         "a member that rejoins cannot be promoted",

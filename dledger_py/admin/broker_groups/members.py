@@ -17,6 +17,7 @@ from dledger_py.admin.broker_groups.replacement import advise_addition, plan_add
 from dledger_py.admin.health import stable_addresses
 from dledger_py.admin.health.definition_health import definition_findings
 from dledger_py.admin.health.health import Health, evaluate_health
+from dledger_py.admin.health.site_health import read_sites
 from dledger_py.admin.records import (
     NOT_REGISTERED_ID,
     BrokerState,
@@ -137,7 +138,8 @@ class MemberAdmin(AccessAdmin):
                     raise state.error
         members_to_check = [m for m in members if try_stable_addresses and m.rejection is None]
         stable = await self.stable_address_states(name_servers, members_to_check)
-        report = evaluate_health(name_servers, members, expected=groups, stable=stable)
+        sites = await read_sites(self, name_servers, members, stable)
+        report = evaluate_health(name_servers, members, expected=groups, stable=stable, sites=sites)
         notes = await definition_findings(self, members)
         return evolve(report, findings=(*report.findings, *notes))
 

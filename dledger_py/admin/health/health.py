@@ -12,7 +12,12 @@ from attrs import evolve, frozen
 
 from dledger_py.admin.health.machine_health import differing_group_counts
 from dledger_py.admin.health.settings_health import settings_findings
-from dledger_py.admin.health.site_health import StandbyHealth, evaluate_standby, site_problem
+from dledger_py.admin.health.site_health import (
+    StandbyHealth,
+    evaluate_standby,
+    site_problem,
+    standby_site,
+)
 from dledger_py.admin.health.stable_addresses import (
     evaluate_stable_address,
     evaluate_standby_addresses,
@@ -29,7 +34,11 @@ from dledger_py.admin.requests.membership import (
     of_routed_group,
 )
 from dledger_py.admin.requests.missing_groups import NO_USERS, awaits_users
-from dledger_py.admin.sites.group_sites import describe_misnamed, misnamed_sites, registration_gaps
+from dledger_py.admin.sites.group_sites import (
+    GroupSites,
+    describe_misnamed,
+    misnamed_sites,
+)
 from dledger_py.monitoring.health import (
     LAG_ENTRIES_MAX,
     Finding,
@@ -142,11 +151,12 @@ def evaluate_health(
     *,
     expected: Sequence[str] = (),
     stable: Sequence[StableAddressState] = (),
+    sites: Sequence[GroupSites] = (),
 ) -> Health:
     """Evaluate the health of a cluster.
 
-    *members* is the result of `Admin.cluster_list`, and *stable* is the result of
-    `Admin.stable_address_states`. *expected* names the broker groups that must exist, even if no
+    *members* is the result of `Admin.cluster_list`, *stable* that of `Admin.stable_address_states`,
+    and *sites* that of `read_sites`. *expected* names the broker groups that must exist, even if no
     name server lists them.
     """
     responsive_servers = [server for server in name_servers if server.info is not None]
@@ -156,9 +166,10 @@ def evaluate_health(
         if server.info is None
     ]
     members_by_group = by_group(members)
+    sites_by_group = {own.broker_name: own for own in sites}
     groups = [
         _with_stable_address(
-            _evaluate_group(name, group, responsive_servers),
+            _evaluate_group(name, group, responsive_servers, sites_by_group.get(name)),
             group,
             responsive_servers,
             stable,
@@ -202,11 +213,14 @@ def evaluate_health(
 
 
 def _evaluate_group(
-    name: str, members: Sequence[MemberState], name_servers: Sequence[NameServerState]
+    name: str,
+    members: Sequence[MemberState],
+    name_servers: Sequence[NameServerState],
+    sites: GroupSites | None,
 ) -> GroupHealth:
     leader = leader_among(members) or _master_among(members)
     own = of_routed_group(members)
-    gaps = registration_gaps(name, {server.address: server.info for server in name_servers})
+    gaps = sites.registration_gaps if sites else {}
     reports = [_member_report(member, leader, own, gaps) for member in members]
     routes = {server.address: _route(server, name) for server in name_servers}
     voters = voting_members(reports)
@@ -229,6 +243,7 @@ def _evaluate_group(
         voters=len(voters),
         voters_ready=len(ready_voters),
         findings=findings,
+        standby=evaluate_standby(sites, standby_site(members)) if sites else None,
         active_members=tuple(member.node for member in active),
         active_site=next((member.site for member in active if member.site), ""),
         closed=members[0].closed,
@@ -284,8 +299,6 @@ def _with_stable_address(
     working_state = next((state for state in states if state.failure is None), None)
     if working_state is not None and all(member.failure for member in members):
         group = _evaluate_from_outside(group, members, working_state)
-    gaps = registration_gaps(name, {server.address: server.info for server in name_servers})
-    failed_addresses = {*gaps, *(state.address for state in tried if state.failure)}
     advertised_addresses = (name_server.stable_addresses.get(name) for name_server in name_servers)
     return evolve(
         group,
@@ -294,7 +307,6 @@ def _with_stable_address(
             *evaluate_stable_address(members, name_servers, states),
             *evaluate_standby_addresses(all_members, name_servers, tried),
         ),
-        standby=evaluate_standby(all_members, failed_addresses),
         stable_address=next(filter(None, advertised_addresses), ""),
         reached_node="" if working_state is None else working_state.runtime.get("raftNode", ""),
     )

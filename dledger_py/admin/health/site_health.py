@@ -1,20 +1,27 @@
-"""Evaluates the health of a broker group's standby site. This module does no I/O.
+"""Evaluates the health of a broker group's standby site.
 
 Invariants: A problem at the standby site never makes a broker group unavailable.
 """
 
-from collections.abc import Collection, Mapping, Sequence
+from collections.abc import Mapping, Sequence
 from typing import Final
 
-from attrs import frozen
+from attrs import evolve, frozen
 
-from dledger_py.admin.machines.layout import Group
-from dledger_py.admin.records import MemberState
-from dledger_py.admin.requests.membership import best_informed, leader_among
-from dledger_py.admin.sites.group_sites import describe_loss
+from dledger_py.admin.health.stable_addresses import standby_addresses
+from dledger_py.admin.records import MemberState, NameServerState, StableAddressState
+from dledger_py.admin.requests.membership import by_group
+from dledger_py.admin.requests.requester import (
+    MASTER_ID,
+    Requester,
+    decode_response,
+    map_concurrently,
+)
+from dledger_py.admin.sites.group_sites import GroupSites, describe_loss, registration_gaps
+from dledger_py.client.errors import ClientError
 from dledger_py.monitoring.health import describe_outdated, describe_span
 from dledger_py.monitoring.succession import NOT_REGISTERED, Profile
-from dledger_py.remoting.commands.sites import StandbyLag
+from dledger_py.remoting.commands.sites import GetSiteStatus, SiteStatus, StandbyLag
 from dledger_py.terms import epoch_of
 
 BEHIND_MS_MAX: Final = 10_000
@@ -28,7 +35,7 @@ class StandbyHealth:
     site: str
     """The name of the standby site."""
     members: int
-    """The number of standby members, without new ones that do not count in a promotion yet."""
+    """The number of standby members that count in a promotion."""
     members_ready: int
     """The number of standby members that have a usable log and archive, and could serve clients."""
     lag: StandbyLag | None
@@ -43,49 +50,67 @@ class StandbyHealth:
         return f"{text}; a failover would lose {describe_loss(self.lag)}" if self.lag else text
 
 
-def evaluate_standby(
-    members: Sequence[MemberState], failed_addresses: Collection[str] = ()
-) -> StandbyHealth | None:
-    """Return the state of one broker group's standby site, or None if it has none.
+async def read_sites(
+    admin: Requester,
+    name_servers: Sequence[NameServerState],
+    members: Sequence[MemberState],
+    stable: Sequence[StableAddressState],
+) -> Sequence[GroupSites]:
+    """Return what `Admin.site_status` would, for the broker groups that have standby members.
 
-    *failed_addresses* are the stable or member addresses that clients could not use or find.
+    Only the members that have responded are asked again, so a lost site causes no further delay.
     """
-    standbys = [member for member in members if member.membership == "standby"]
-    if not standbys:
-        return None
-    leader, source = leader_among(members), best_informed(members)
-    usable = [
-        member
-        for member in standbys
-        if member.site_state in ("standby", "fenced")
-        and not (source and Group(source).has_lost_data(member))
-    ]
-    ready = [
-        member
-        for member in usable
-        if {member.address, member.stable_address}.isdisjoint(failed_addresses)
-        and _could_lead(member, leader)
-    ]
-    best = max(usable, key=lambda member: member.index("raftLastIndex") or 0, default=None)
-    arrivals = best.runtime.get("raftArrivals", "").split(",") if best else []
+    registrations = {server.address: server.info for server in name_servers}
+
+    async def read_group(group: Sequence[MemberState]) -> GroupSites:
+        name, own_addresses = group[0].broker_name, standby_addresses(group, name_servers)
+        results = await read_statuses(admin, [m.address for m in group if m.failure is None])
+        routed_leaders = [member.address for member in group if member.broker_id == MASTER_ID]
+        return evolve(
+            GroupSites.of(name, results, routed_leaders),
+            registration_gaps=registration_gaps(name, registrations),
+            address_failures={
+                own_addresses[state.address].site: state.failure
+                for state in stable
+                if state.failure and state.address in own_addresses
+            },
+        )
+
+    return await map_concurrently(filter(standby_site, by_group(members).values()), read_group)
+
+
+async def read_statuses(
+    admin: Requester, addresses: Sequence[str], timeout_s: float | None = None
+) -> dict[str, SiteStatus | ClientError]:
+    """Return each address's status or error, because no failing server may stop a command."""
+
+    async def read(address: str) -> SiteStatus | ClientError:
+        try:
+            reply = await admin.ask(address, GetSiteStatus(), timeout_s=timeout_s)
+            return decode_response(SiteStatus, reply.body, address)
+        except ClientError as error:
+            return error
+
+    return dict(zip(addresses, await map_concurrently(addresses, read), strict=True))
+
+
+def standby_site(members: Sequence[MemberState]) -> str:
+    """Return the name of a broker group's standby site, or an empty string if it has none."""
+    return next((member.site for member in members if member.membership == "standby"), "")
+
+
+def evaluate_standby(sites: GroupSites, site: str) -> StandbyHealth:
+    """Return the state of a broker group's standby site."""
+    readiness, best = sites.readiness_at(site), sites.best_standby
     return StandbyHealth(
-        site=standbys[0].site,
-        members=sum(member.node not in arrivals for member in standbys),
-        members_ready=len(ready),
-        lag=best.standby_lag if best else None,
+        site=site,
+        members=len(readiness),
+        members_ready=sum(readiness.values()),
+        lag=best.lag if best else None,
     )
 
 
-def _could_lead(member: MemberState, leader: MemberState | None) -> bool:
-    lag, theirs = member.standby_lag, Profile.of_runtime(leader.runtime if leader else {})
-    objection = Profile.of_runtime(member.runtime).objection(theirs, is_same_site=False)
-    has_fault = "true" in map(member.runtime.get, ("diskRefusesSends", "clockIsWrong"))
-    return not (objection or has_fault or (lag and lag.missing_chunks))
-
-
-def site_problem(
-    member: MemberState, leader: MemberState | None, registration_gaps: Mapping[str, str]
-) -> str:
+def site_problem(member: MemberState, leader: MemberState | None, gaps: Mapping[str, str]) -> str:
     """Describe what is wrong with a standby or outdated member, to follow its name."""
     leader_epoch = epoch_of(leader.term or 0) if leader else 0
     is_unlisted = not member.membership and epoch_of(member.term or 0) <= leader_epoch
@@ -110,4 +135,4 @@ def site_problem(
     if lag.behind_ms > BEHIND_MS_MAX:
         copying = " and is copying the whole log" if lag.copying else ""
         return f"is {describe_span(lag.behind_ms)} behind its leader{copying}"
-    return registration_gaps.get(member.address, "")
+    return gaps.get(member.address, "")

@@ -7,8 +7,7 @@ from attrs import Factory, asdict, evolve, frozen
 
 from dledger_py.admin.records import MemberState, UnknownName
 from dledger_py.client.errors import ClientError, Refused, Unreachable
-from dledger_py.monitoring.health import describe_skew
-from dledger_py.monitoring.succession import DISK_LOW, Profile
+from dledger_py.monitoring.succession import Profile, Succession, standby_objections
 from dledger_py.remoting.commands.routes import ClusterInfo
 from dledger_py.remoting.commands.site_rosters import SiteRoster, newest_roster
 from dledger_py.remoting.commands.sites import SiteMember, SiteStatus, StandbyLag
@@ -166,7 +165,7 @@ class GroupSites:
         """The status of the standby member that lags least, or None if none responded."""
         members = (s for s in self.statuses.values() if not s.is_removed(self.roster))
         standbys = (s for s in members if s.state == "standby" and s.lag)
-        return max(standbys, key=_recency, default=None)
+        return _newest(standbys)
 
     @property
     def non_members(self) -> tuple[str, ...]:
@@ -223,10 +222,7 @@ class GroupSites:
 
     def warnings_about(self, site: str) -> list[str]:
         """Return the reasons why an inactive site would not serve clients as the leader does."""
-        leader, warnings = self.leader, []
-        theirs = Profile.of_status(leader) if leader else Profile(is_registered=True)
-        if self.actual_site:
-            warnings.append(describe_misnamed(self.actual_site))
+        warnings = [describe_misnamed(self.actual_site)] if self.actual_site else []
         for node, status in sorted(self.statuses.items()):
             if status.site != site or status.state != "standby":
                 continue
@@ -234,15 +230,52 @@ class GroupSites:
                 warnings.append(f"{node} has been removed, so it does not count in a promotion")
             if gap := self.registration_gaps.get(self.address_of(node)):
                 warnings.append(f"{node} {gap}")
-            if status.refuses_sends:
-                warnings.append(f"{node} {DISK_LOW}")
-            if status.clock_skew_ms:
-                warnings.append(f"the clock of {node} {describe_skew(status.clock_skew_ms)}")
-            if objection := Profile.of_status(status).objection(theirs, is_same_site=False):
-                warnings.append(f"{node} {objection}")
-            elif status.lag and (names := status.lag.different_settings):
+            if status.lag and (names := status.lag.different_settings):
                 warnings.append(f"{node} differs from the active site in {', '.join(names)}")
+            warnings += standby_objections(status, self._leader_profile)
         return [*warnings, *filter(None, [self.address_failures.get(site)])]
+
+    def promotion_objection(self, site: str) -> str | None:
+        """Return the reason why *site* could not be promoted once the other is lost, or None."""
+        succession = self._succession(site)
+        return succession.promotion_objection(_newest(succession.candidates.values()))
+
+    def readiness_at(self, site: str) -> dict[str, bool]:
+        """Return the members that count in a promotion of *site*, and whether each is ready.
+
+        A ready member takes part in a promotion, would count in a switch, and clients can find it.
+        """
+        succession = self._succession(site)
+        chosen = _newest(succession.candidates.values())
+        if chosen is None:
+            return dict.fromkeys(succession.voters, False)
+        ready = succession.present_members(chosen).intersection(succession.candidates)
+        ready -= succession.unready(self._leader_profile).keys()
+        return {
+            node: node in ready
+            and site not in self.address_failures
+            and self.address_of(node) not in self.registration_gaps
+            for node in succession.voters_after(chosen)
+        }
+
+    def _succession(self, site: str) -> Succession:
+        """Return what the coordinator of a promotion would find."""
+        nodes = [member.node for member in self.members if member.site == site]
+        statuses = {node: self.statuses[node] for node in nodes if node in self.statuses}
+        coordinator = _newest(status for status in statuses.values() if status.has_log)
+        roster = coordinator.roster if coordinator else self.roster
+        return Succession(
+            site=site,
+            voters=roster.voters_at(site) if roster else nodes,  # Release 0.9 has no rosters.
+            statuses=statuses,
+            failures={node: failure for node in nodes if (failure := self.failure_of(node))},
+            roster=self.roster,
+        )
+
+    @property
+    def _leader_profile(self) -> Profile:
+        """The leader's profile. Without a leader, a successor must at least be registered."""
+        return Profile.of_status(self.leader) if self.leader else Profile(is_registered=True)
 
     def address_of(self, node: str) -> str:
         """Return a member's client address."""
@@ -383,6 +416,10 @@ def _compared(status: SiteStatus, leader: SiteStatus, *, in_contact: bool = Fals
         return status
     messages = max(0, leader.messages - status.messages)
     return evolve(status, lag=evolve(status.lag, messages=messages, in_contact=in_contact))
+
+
+def _newest(statuses: Iterable[SiteStatus]) -> SiteStatus | None:
+    return max(statuses, key=_recency, default=None)
 
 
 def _log_epoch(status: SiteStatus) -> int:

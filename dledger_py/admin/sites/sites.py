@@ -10,13 +10,13 @@ import anyio
 from attrs import evolve, frozen
 
 from dledger_py.admin.broker_groups.members import MemberAdmin
+from dledger_py.admin.health.site_health import read_statuses
 from dledger_py.admin.health.stable_addresses import describe_failure
 from dledger_py.admin.records import UnknownName
 from dledger_py.admin.requests.addresses import expand_names
 from dledger_py.admin.requests.all_groups import read_registrations
 from dledger_py.admin.requests.requester import (
     MASTER_ID,
-    BodyT,
     decode_response,
     map_concurrently,
 )
@@ -40,7 +40,6 @@ from dledger_py.remoting.commands.routes import BrokerData, ClusterInfo
 from dledger_py.remoting.commands.site_rosters import encode_site_roster
 from dledger_py.remoting.commands.sites import (
     AnnouncePromotion,
-    GetSiteStatus,
     PromoteSite,
     RegisterStandby,
     RejoinSite,
@@ -123,10 +122,7 @@ class SiteAdmin(MemberAdmin):
         **Raises** ResponseError if *site* can reach a leader at the other site, or if most of its
         own members are down. Nothing has then been stopped, unless the error says otherwise.
         """
-        coordinator = min(  # A member whose log does not record its directory would refuse.
-            group.responding_at(site),
-            key=lambda status: status.state == "joining" and status.node not in status.arrivals,
-        )
+        coordinator = max(group.responding_at(site), key=lambda status: status.has_log)
         address = group.address_of(coordinator.node)
 
         async def coordinate(request: PromoteSite) -> SiteStatus:
@@ -288,19 +284,7 @@ class SiteAdmin(MemberAdmin):
         return failures
 
     async def _statuses(self, addresses: Sequence[str]) -> dict[str, SiteStatus | ClientError]:
-        results = await map_concurrently(
-            addresses, lambda at: self._query(at, GetSiteStatus(), SiteStatus)
-        )
-        return dict(zip(addresses, results, strict=True))
-
-    async def _query(
-        self, address: str, request: Request[None], kind: type[BodyT]
-    ) -> BodyT | ClientError:
-        result = await self._probe(address, request)
-        try:
-            return decode_response(kind, result, address) if isinstance(result, bytes) else result
-        except ClientError as error:
-            return error
+        return await read_statuses(self, addresses, PROBE_TIMEOUT_S)
 
     async def _probe(self, address: str, request: Request[Any]) -> bytes | ClientError:
         """Return the response or the error, because no server at a failing site may stop a call."""

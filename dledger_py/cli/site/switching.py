@@ -321,11 +321,6 @@ def _summary(group: GroupSites) -> str:
     if best is None or best.lag is None:
         has_standby = len({member.site for member in group.members}) > 1
         return "no standby member is ready" if has_standby else "there is no standby site"
-    nodes = {member.node for member in group.members if member.site == best.site}
-    nodes -= {*group.non_members, *best.arrivals}
-    statuses = (group.statuses[node] for node in nodes & group.statuses.keys())
-    ready = [s for s in statuses if s.state != "joining" and not s.is_removed(group.roster)]
     text = f"promoting {best.site} now would lose {describe_loss(best.lag)}"
-    if 2 * len(ready) <= len(nodes):
-        text += f", but it needs a majority, and {len(ready)} of {len(nodes)} members are ready"
-    return text
+    objection = group.promotion_objection(best.site)
+    return f"{text}, but {objection}" if objection else text

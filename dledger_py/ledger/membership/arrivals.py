@@ -14,7 +14,7 @@ Invariants:
 - A member is admitted before it becomes a voter, also if its site has become active meanwhile.
 
 See also: `updater` admits the members, `raft.promotion` explains the need for a majority, and
-`broker.sites.promotion` checks for removed members.
+`monitoring.succession` checks for removed members.
 """
 
 from dledger_py.ledger.membership.members import Members

@@ -3,7 +3,7 @@
 A member that was removed while it was down finds itself in its own log. Only a newer roster from
 another member shows that it has lost its place.
 
-See also: `broker.sites.promotion` compares the rosters.
+See also: `monitoring.succession` compares the rosters.
 """
 
 from collections.abc import Iterable, Mapping

@@ -200,6 +200,11 @@ class SiteStatus:
         """The term and the index of the last entry, which are higher in a more recent log."""
         return max((place.term for place in self.terms), default=0), self.last_index
 
+    @property
+    def has_log(self) -> bool:
+        """Whether the member has the log, except perhaps for the entry that admitted it."""
+        return self.state != "joining" or self.node in self.arrivals
+
     def is_removed(self, newest: SiteRoster | None) -> bool:
         """Check whether the member or a newer roster shows that the group has removed it."""
         if newest is None or (newest.term, newest.index) <= self.log_end:

@@ -128,7 +128,7 @@ async def test_a_learner_that_could_not_serve_clients_is_not_swapped_in(tmp_path
         await move(group, leader, "n3", old)
         await wait_leader_reports(group, "raftMoveBlockedBy", "n3 has the log, but has yet to")
         overrides = {"diskRefusesSends": "true"}
-        await wait_leader_reports(group, "raftMoveBlockedBy", "the disk of n3 is nearly full")
+        await wait_leader_reports(group, "raftMoveBlockedBy", "n3 has a nearly full disk")
         overrides = {"memberSettings": '{"cluster_name": "other"}'}
         await wait_leader_reports(group, "raftMoveBlockedBy", "n3 has cluster_name = 'other'")
         overrides = {}
