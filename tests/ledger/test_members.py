@@ -99,6 +99,15 @@ def test_an_emptied_member_of_a_restored_group_does_not_vote_before_its_id_is_re
     assert emptied.has_vote
 
 
+@pytest.mark.parametrize(("other_id", "is_accepted"), [(92, True), (102, False)])
+def test_an_unrecorded_member_recognises_its_group_by_another_directory(other_id, is_accepted):
+    newer = encode_configuration(configuration(n0=0, n1=101, n2=other_id))
+    greeting = hello(configuration_index=9, configuration=newer)
+    table = members(n0=90, n1=91, n2=92)
+
+    assert is_accepted == (table.directory_rejection(greeting) is None)
+
+
 @pytest.mark.parametrize("logged_id", [90, 100], ids=["catching up", "returning"])
 def test_a_member_accepts_its_group_after_all_other_directories_were_replaced(logged_id):
     newer = encode_configuration(configuration(n0=100, n1=101, n2=102))

@@ -2,7 +2,7 @@
 
 import pytest
 
-from chaos.sim.sites.properties import NEW_MEMBER_STRANDED, REMOVED_MEMBER_PROMOTED
+from chaos.sim.sites.properties import REMOVED_MEMBER_PROMOTED
 from chaos.sim.sites.search import Bounds, explore
 from dledger_py.ledger.membership.members import Members
 from dledger_py.monitoring.succession import Succession
@@ -58,13 +58,10 @@ def test_a_removed_standby_member_can_still_be_promoted_separately():
     assert {REMOVED_MEMBER_PROMOTED: trace} == traces
 
 
-def test_a_new_member_can_still_be_stranded_by_a_replacement_of_the_leader():
+def test_a_new_member_is_not_stranded_by_a_replacement_of_the_leader():
+    """It stops while it joins, and then another member is replaced and promoted."""
     bounds = Bounds(voters=1, standbys=2, promotions=1, faults=1, steps=3)
-    assert [
-        "m0: replace w0, interrupted at stage 3",
-        "m0: replace w1",
-        "w0' w1': promote west",
-    ] == explore(bounds, until=NEW_MEMBER_STRANDED).traces[NEW_MEMBER_STRANDED]
+    assert {} == explore(bounds).traces
 
 
 def test_interchangeable_members_add_no_states():

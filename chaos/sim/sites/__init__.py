@@ -34,7 +34,7 @@ Restrictions:
   directory of each name. Any other side, and any interrupted step, uses up one of `Bounds.faults`.
 - Commands do not overlap. There are no switches, moves, additional names, rescues, restores, name
   servers, older releases, or directories that were wiped but not replaced.
-- The search does not continue after a violation, not even after one of the known faults.
+- The search does not continue after a violation, not even after the known fault.
 
 See also: tests/sites/test_quorums.py samples growth, moves and changes that an election undoes.
 """

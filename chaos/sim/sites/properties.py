@@ -23,9 +23,8 @@ from chaos.sim.sites.side import (
 from dledger_py.raft.types import NodeId
 
 REMOVED_MEMBER_PROMOTED: Final = "two promotions share a term, and one could not know of a removal"
-NEW_MEMBER_STRANDED: Final = "a member that is not recorded yet rejects a leader's new directory"
-KNOWN_FAULTS: Final = frozenset({REMOVED_MEMBER_PROMOTED, NEW_MEMBER_STRANDED})
-"""docs/reference/recovery.md describes these, under removed and new standby members."""
+KNOWN_FAULTS: Final = frozenset({REMOVED_MEMBER_PROMOTED})
+"""docs/reference/recovery.md describes this one, under removed standby members."""
 
 
 def checked_promotion(everyone: frozenset[Member], side: Side, site: str) -> Stages:
@@ -84,13 +83,6 @@ def _check_recovery(side: Side) -> None:
         raise Violation("no site can be promoted although all members run")
     names = view(leader).members.names
     for member in (m for m in side if m.name in names and m.log is not leader.log):
-        is_unrecorded = has_seat(member, leader) and not is_listed(member, leader)
-        if (
-            is_unrecorded
-            and leader.name in view(member).members.names
-            and not has_seat(leader, member)
-        ):
-            raise Violation(NEW_MEMBER_STRANDED)
         if has_seat(member, leader) or status(member).state == "superseded":
             raise Violation("a rightful member cannot rejoin")
     rivals = (m for m in electable(connected(side)) if m.site != leader.site and m.name in names)

@@ -528,18 +528,31 @@ class Members:
     def _trusted_roster(self, hello: Hello) -> Roster | None:
         """Return the configuration in the hello, if it has one and the sender can be trusted.
 
-        The sender must know this member's directory id, which only its own group has recorded. The
-        sender's id may be recorded in the newer configuration alone, because every directory in the
-        local log may have been replaced since.
+        The sender must be in this member's group. Its own id may be recorded in the newer
+        configuration alone, because every directory in the local log may have been replaced since.
         """
-        if not hello.configuration_index or hello.receiver_directory_id != self.own.directory_id:
+        if not (hello.configuration_index and hello.configuration):
             return None
         try:
             roster = decode_roster(hello.configuration, hello.configuration_index)
         except ValueError as error:
             raise _decode_error(hello, error) from error
+        if not self._is_from_own_group(hello, roster):
+            return None
         recorded = self.known_directory_id_of(hello.sender), roster.directory_id_of(hello.sender)
         return roster if hello.directory_id and hello.directory_id in recorded else None
+
+    def _is_from_own_group(self, hello: Hello, roster: Roster) -> bool:
+        """Check whether the sender knows a directory id that only this group has recorded.
+
+        That must be this member's id, unless the sender has added it and waits to record its id.
+        """
+        if hello.receiver_directory_id:
+            return hello.receiver_directory_id == self.own.directory_id
+        node = self.config.node
+        is_awaited = node in roster.details and not roster.directory_id_of(node)
+        logged_ids = set(map(self.directory_id_of, self.names)) - {0}
+        return is_awaited and not logged_ids.isdisjoint(map(roster.directory_id_of, self.names))
 
     def _has_lost_replacement(self, roster: Roster, name: str) -> bool:
         """Check whether the old site replaced its member in entries that the promotion lost.
