@@ -6,7 +6,7 @@ import pytest
 from attrs import evolve
 
 from dledger_py.admin import GroupSites, SiteMember, SiteStatus
-from dledger_py.client.errors import ResponseError
+from dledger_py.client.errors import Refused, ResponseError
 from dledger_py.remoting.commands.site_rosters import RosterMember, SiteRoster
 from dledger_py.storage import RealFiles
 from dledger_py.storage.hard_state import HARD_STATE_NAME, HardStateFile, read_hard_state
@@ -160,6 +160,28 @@ async def test_a_rejoin_replaces_a_directory_that_the_promoted_site_refuses(tmp_
         await sites.wait_state("active" if case == "switch back" else "standby", "n2")
         await sites.wait_replicated()
         assert [b"new"] == await sites.read("n2")
+
+
+async def test_a_rejoin_that_must_replace_a_member_of_a_move_changes_nothing(tmp_path):
+    async with two_sites(tmp_path, 3, 2, set_up=False) as sites:
+        sites.west = ("n3",)
+        await sites.set_up()
+        commit = sites.context(await sites.leader()).ledger.applied_index
+        await lose_replacement(sites, "n2")
+        forget_commits(tmp_path / "n2", commit)
+        moves = sites.context("n3").ledger.moves
+        await moves.start("n4", sites.group.peer("n4"), "n2")
+        await sites.start(*sites.main)
+        group = await sites.wait_state("superseded", *sites.main)
+
+        with pytest.raises(Refused, match="n4 is taking the place of n2"):
+            await sites.admin.rejoin_site(group, "main")
+        group = await sites.wait_state("superseded", *sites.main)
+        assert not any(status.rejoining for status in group.statuses.values())
+
+        await moves.cancel("n4", "n2")
+        await sites.admin.rejoin_site(group, "main")
+        await sites.wait_state("standby", *sites.main)
 
 
 def test_a_refused_directory_on_another_machine_does_not_displace_the_listed_one():

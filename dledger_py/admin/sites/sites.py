@@ -10,6 +10,7 @@ import anyio
 from attrs import evolve, frozen
 
 from dledger_py.admin.broker_groups.members import MemberAdmin
+from dledger_py.admin.broker_groups.replacement import plan_addition
 from dledger_py.admin.health.site_health import read_statuses
 from dledger_py.admin.health.stable_addresses import describe_failure
 from dledger_py.admin.records import UnknownName
@@ -162,7 +163,10 @@ class SiteAdmin(MemberAdmin):
 
         This **deletes** the messages that only they have. The site's `leftovers` give up their logs
         too, but receive no copy and are not returned. A member whose data directory the promoted
-        site refuses is removed and added again. **Raises** Refused if there is no leader.
+        site refuses is removed and added again.
+
+        **Raises** Refused, before any log is given up, if there is no leader or if such a member is
+        part of a move.
         """
         leftovers = group.leftovers_at(site)
         statuses = group.statuses.values() if leftovers else group.responding_at(site)
@@ -170,10 +174,14 @@ class SiteAdmin(MemberAdmin):
         epoch = epoch_of(group.highest_term)
         if nodes and (group.leader is None or epoch_of(group.leader.term) < epoch):
             raise Refused("the promoted site has no leader from which to copy the log")
+        refused = [n for n in nodes if group.is_refused(n) and n not in group.non_members]
+        if refused and group.leader:
+            runtime = (await self._broker_state(group.address_of(group.leader.node))).table
+            for node in refused:
+                plan_addition(node, None, runtime)  # It raises what the replacement would.
         await map_concurrently([*map(group.address_of, nodes), *leftovers], self._rejoin)
-        for node in nodes:
-            if group.is_refused(node) and node not in group.non_members:
-                await self.replace_member(node, broker_name=group.broker_name)
+        for node in refused:
+            await self.replace_member(node, broker_name=group.broker_name)
         return tuple(nodes)
 
     async def _rejoin(self, address: str) -> None:
