@@ -68,6 +68,22 @@ async def test_the_operator_reaches_a_member_that_knows_of_the_removal(tmp_path)
         assert "n2" == await sites.leader()
 
 
+async def test_a_site_that_was_promoted_twice_is_reported_as_a_split_brain(tmp_path, run):
+    async with replaced_standby(tmp_path) as sites:
+        await sites.stop("n0")
+        await sites.promote()
+        await run(sites, "status")
+        empty = await start_name_server(sites, tmp_path / "empty")
+        await start_registered(sites, "n1", empty)
+        await promote(empty)
+        await sites.wait_registered("n1")
+
+        both = f"{empty};{sites.addresses['west']}"
+        _, errors = await run(both, "status", code=1)
+        assert "SPLIT BRAIN" in errors
+        assert f"stop {sites.context('n1').config.advertised}," in errors
+
+
 async def test_a_promotion_that_was_abandoned_does_not_block_the_next_one(tmp_path):
     async with two_sites(tmp_path, 1, 2, set_up=False) as sites:
         sites.west = ("n1",)

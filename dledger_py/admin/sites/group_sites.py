@@ -38,6 +38,8 @@ class GroupSites:
     """A description of the name servers that lack a standby member, by the member's address."""
     actual_site: str = ""
     """The site of the group's machines, if the other groups show that it is not `main`."""
+    rivals: tuple[str, ...] = ()
+    """The addresses of the members that were promoted apart from the rest of their site."""
 
     @classmethod
     def of(
@@ -94,6 +96,7 @@ class GroupSites:
             members=tuple(sorted(members.values(), key=lambda m: (m.site, m.node))),
             statuses={node: status for node, status in statuses.items() if node in members},
             failures=failures,
+            rivals=_rivals(own),
             routed_leaders=frozenset(filter(None, routed_leaders)),
             leftovers={
                 address: status
@@ -129,6 +132,17 @@ class GroupSites:
             return active_site is not None and member.address in self.routed_leaders
 
         return tuple(member.node for member in self.members if is_outdated(member))
+
+    @property
+    def split_brain(self) -> str:
+        """An explanation of why two parts of the group may accept writes, or an empty string."""
+        if self.rivals:
+            return (
+                "SPLIT BRAIN: a site was promoted twice, and each part may acknowledge writes that "
+                f"the other lacks; stop {', '.join(self.rivals)}, where a removal was missed, and "
+                "save the messages there with 'dledger log backup'"
+            )
+        return self.describe_outdated() if self.outdated else ""
 
     def describe_outdated(self) -> str:
         """Explain what `outdated` means and what to do about it."""
@@ -408,6 +422,21 @@ def _refused_directories(statuses: Mapping[str, SiteStatus]) -> set[str]:
         and status.state != "joining"
         and roster.has_other_directory(status.node, status.directory_id)
     }
+
+
+def _rivals(statuses: Mapping[str, SiteStatus]) -> tuple[str, ...]:
+    """Return the addresses of the members whose latest promotion is not the only one of its epoch.
+
+    Members that have missed a removal can be promoted in the same epoch as those that know of it.
+    Their log was shorter, so they have the earlier fork.
+    """
+    epoch = max(map(_log_epoch, statuses.values()), default=0)
+    forks = {
+        address: (status.fork.term, status.fork.index)
+        for address, status in statuses.items()
+        if status.fork and _log_epoch(status) == epoch
+    }
+    return tuple(sorted(address for address, fork in forks.items() if fork < max(forks.values())))
 
 
 def _compared(status: SiteStatus, leader: SiteStatus, *, in_contact: bool = False) -> SiteStatus:

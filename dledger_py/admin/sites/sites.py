@@ -102,8 +102,8 @@ class SiteAdmin(MemberAdmin):
                 f"a switch needs a leader, but none responded{group.describe_failures()}; if the "
                 f"active site is lost, use 'dledger site promote {site}'"
             )
-        if group.outdated:
-            raise Refused(f"{group.describe_outdated()}; no switch is possible until then")
+        if group.split_brain:
+            raise Refused(f"{group.split_brain}; no switch is possible until then")
         if group.leader is not None and group.leader.site != site:
             if failure := group.address_failures.get(site):
                 raise Refused(failure, hint="this machine must be able to reach that address")

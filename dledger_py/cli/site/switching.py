@@ -103,9 +103,9 @@ def status(name_servers: str, as_json: bool, broker_name: str | None) -> None:
         elif not as_json:
             for line in _explanations(group):
                 say(printable(f"{group.broker_name}: {line}"))
-    if split := [group for group in groups if group.outdated]:
+    if split := [group for group in groups if group.split_brain]:
         for group in split:
-            warning = printable(f"{group.broker_name}: {group.describe_outdated()}")
+            warning = printable(f"{group.broker_name}: {group.split_brain}")
             hint(warning) if as_json else say(warning, style="bold red")
         click.get_current_context().exit(FAILED)
 
@@ -304,7 +304,7 @@ def _explanations(group: GroupSites) -> Iterator[str]:
     yield from map(group.describe_leftover, sorted(group.leftovers))
     for name in sorted({member.site for member in group.members}):
         yield from group.warnings_about(name)
-    if not group.outdated:
+    if not group.split_brain:
         yield _summary(group)
 
 
