@@ -430,18 +430,18 @@ def _rivals(statuses: Mapping[str, SiteStatus]) -> tuple[str, ...]:
     Members that have missed a removal can be promoted in the same epoch as those that know of it.
     Their log was shorter, so they have the earlier fork.
     """
-    epoch = max(map(_log_epoch, statuses.values()), default=0)
+    epoch = max((status.log_epoch for status in statuses.values()), default=0)
     forks = {
         address: (status.fork.term, status.fork.index)
         for address, status in statuses.items()
-        if status.fork and _log_epoch(status) == epoch
+        if status.fork and status.log_epoch == epoch
     }
     return tuple(sorted(address for address, fork in forks.items() if fork < max(forks.values())))
 
 
 def _compared(status: SiteStatus, leader: SiteStatus, *, in_contact: bool = False) -> SiteStatus:
     """Count the messages that a standby member lacks, if it has the same history as a leader."""
-    if status.lag is None or _log_epoch(status) != _log_epoch(leader):
+    if status.lag is None or status.log_epoch != leader.log_epoch:
         return status
     messages = max(0, leader.messages - status.messages)
     return evolve(status, lag=evolve(status.lag, messages=messages, in_contact=in_contact))
@@ -449,10 +449,6 @@ def _compared(status: SiteStatus, leader: SiteStatus, *, in_contact: bool = Fals
 
 def _newest(statuses: Iterable[SiteStatus]) -> SiteStatus | None:
     return max(statuses, key=_recency, default=None)
-
-
-def _log_epoch(status: SiteStatus) -> int:
-    return epoch_of(_recency(status)[0])
 
 
 def _recency(status: SiteStatus) -> tuple[int, int]:

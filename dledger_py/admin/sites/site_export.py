@@ -34,7 +34,7 @@ from dledger_py.remoting.commands.site_exports import (
     ForkReport,
 )
 from dledger_py.remoting.commands.site_resends import message_digest
-from dledger_py.remoting.commands.sites import LogPlace, SiteStatus
+from dledger_py.remoting.commands.sites import LogPlace
 from dledger_py.remoting.wire.codes import ResponseCode
 from dledger_py.remoting.wire.schema import Request
 from dledger_py.runtime.progress import SILENT, ProgressReporter
@@ -125,7 +125,7 @@ def _plan(group: GroupSites, site: str) -> tuple[GroupExport, ExportMessages | N
         responding = group.responding_at(site)
     except Unreachable as error:
         raise Unreachable(f"{name} at the site {site!r}", "no member responded") from error
-    newest = max(group.statuses.values(), key=_log_epoch)
+    newest = max(group.statuses.values(), key=lambda status: status.log_epoch)
     superseded = [status.node for status in responding if status.state == "superseded"]
     if not superseded:
         if any(
@@ -134,7 +134,7 @@ def _plan(group: GroupSites, site: str) -> tuple[GroupExport, ExportMessages | N
             raise Refused(f"{name}: the site {site!r} has not learned of the promotion yet")
         return result, None
     result.member = superseded[0]  # Among a majority of voters, the most recent log is complete.
-    epoch = _log_epoch(group.statuses[result.member])
+    epoch = group.statuses[result.member].log_epoch
     fork, commit_index = newest.fork, newest.fork_commit_index
     if fork is None or newest.state not in ("active", "standby") or epoch_of(newest.term) <= epoch:
         raise Unreachable(f"{name} at the promoted site", "no active member responded")
@@ -154,10 +154,6 @@ def _plan(group: GroupSites, site: str) -> tuple[GroupExport, ExportMessages | N
     return result, ExportMessages(
         fork_index=fork.index, fork_term=fork.term, fork_commit_index=commit_index
     )
-
-
-def _log_epoch(status: SiteStatus) -> int:
-    return epoch_of(status.terms[-1].term)
 
 
 async def _fetch(
@@ -202,7 +198,7 @@ async def _fetch_archive(
     result: GroupExport,
 ) -> None:
     assert result.member is not None
-    promoted = max(group.statuses.values(), key=lambda status: (_log_epoch(status), status.leads))
+    promoted = max(group.statuses.values(), key=lambda status: (status.log_epoch, status.leads))
     request = DescribeFork(index=trimmed[0])
     fork = await _ask(admin, group.address_of(promoted.node), request, ForkReport)
     query, missing, problems = ArchiveQuery(fork=fork), Counter[str](), set[str]()

@@ -8,6 +8,7 @@ from dledger_py.remoting.commands.routing import RegisterReply
 from dledger_py.remoting.commands.site_rosters import SiteRoster
 from dledger_py.remoting.wire.codes import RequestCode
 from dledger_py.remoting.wire.schema import Request
+from dledger_py.terms import epoch_of
 
 
 @frozen(kw_only=True)
@@ -199,6 +200,11 @@ class SiteStatus:
     def log_end(self) -> tuple[int, int]:
         """The term and the index of the last entry, which are higher in a more recent log."""
         return max((place.term for place in self.terms), default=0), self.last_index
+
+    @property
+    def log_epoch(self) -> int:
+        """The epoch in which the log ends. The member's term may already be in a later one."""
+        return epoch_of(self.log_end[0])
 
     @property
     def has_log(self) -> bool:
