@@ -10,10 +10,10 @@ import anyio
 
 from dledger_py.client import sync
 from dledger_py.client.client import Client
-from dledger_py.client.errors import CallTimedOut, MalformedAnswer
+from dledger_py.client.errors import CallTimedOut
 from dledger_py.client.queues import Queue
+from dledger_py.client.transport.queue_requests import decode_response
 from dledger_py.remoting.commands.gaps import OFFSET_GAP_MIN
-from dledger_py.remoting.commands.json_bodies import MalformedBody, decode_body
 from dledger_py.remoting.commands.operations import GetTopicStats
 from dledger_py.remoting.commands.statistics import QueueOffsets, TopicStats
 
@@ -57,10 +57,7 @@ async def _current_offsets(client: Client, queues: Sequence[Queue]) -> Mapping[i
     request, deadline = GetTopicStats(topic=first.topic), anyio.current_time() + timeout_s
     while True:
         reply = await client._services.requester.request(first, request, timeout_s)
-        try:
-            table = decode_body(TopicStats, reply.body).offset_table
-        except MalformedBody as error:
-            raise MalformedAnswer(f"the broker of {first}", str(error)) from error
+        table = decode_response(TopicStats, reply.body, first).offset_table
         found = {key.queue_id: offsets for key, offsets in table.items() if key.queue_id in ends}
         if all(number in found and found[number].max_offset >= ends[number] for number in ends):
             return found

@@ -6,14 +6,15 @@ that its caller can do without.
 
 from collections.abc import Sequence
 from contextlib import suppress
-from typing import Final, TypeVar
+from typing import Final
 
 from dledger_py.client import sync
 from dledger_py.client.client import Client
-from dledger_py.client.errors import AccessDenied, MalformedAnswer, NoRoute, ResponseError
+from dledger_py.client.errors import AccessDenied, NoRoute, ResponseError
 from dledger_py.client.messages import Message
 from dledger_py.client.produce.queue_choice import by_grpc_key, by_key
 from dledger_py.client.queues import Queue
+from dledger_py.client.transport.queue_requests import decode_response
 from dledger_py.remoting.commands.job_actions import (
     GetDeadLetterMarks,
     MarkResent,
@@ -21,13 +22,12 @@ from dledger_py.remoting.commands.job_actions import (
     QueueMarks,
     ResentOffsets,
 )
-from dledger_py.remoting.commands.json_bodies import MalformedBody, decode_body, encode_body
+from dledger_py.remoting.commands.json_bodies import encode_body
 from dledger_py.remoting.commands.message_states import GetMessageCounts, MessageCounts
 from dledger_py.remoting.wire.codes import ResponseCode
 from dledger_py.remoting.wire.properties import GRPC_BORN_HOST
 from dledger_py.remoting.wire.schema import Request
 
-BodyT = TypeVar("BodyT")
 
 FUTURE_DEAD_LETTER_KEY: Final = "kombu-dead-letter"
 """The key of a dead letter that the Kombu transport sends in advance, as a scheduled message."""
@@ -44,7 +44,7 @@ async def dead_letter_marks(client: Client, queue: Queue) -> QueueMarks | None:
     """Return the marks of a dead-letter queue, or None if its broker group records none."""
     request = GetDeadLetterMarks(topic=queue.topic, queue_id=queue.queue_id)
     body = await _request(client, queue, request)
-    return None if body is None else _decode(QueueMarks, body, queue)
+    return None if body is None else decode_response(QueueMarks, body, queue)
 
 
 async def mark_resent(client: Client, group: str, queue: Queue, offsets: Sequence[int]) -> bool:
@@ -86,16 +86,9 @@ async def _purge(client: Client, group: str, topic: str) -> int | None:
         purge = PurgeQueue(consumer_group=group, topic=topic)
         if body is None or await _request(client, queue, purge) is None:
             return None
-        counts = _decode(MessageCounts, body, queue).total
+        counts = decode_response(MessageCounts, body, queue).total
         total += counts.ready + counts.in_flight + counts.retrying + counts.blocked
     return total
-
-
-def _decode(kind: type[BodyT], body: bytes, queue: Queue) -> BodyT:
-    try:
-        return decode_body(kind, body)
-    except MalformedBody as error:
-        raise MalformedAnswer(f"the broker of {queue}", str(error)) from error
 
 
 async def _request(

@@ -18,11 +18,10 @@ from dledger_py.client.errors import (
 from dledger_py.client.messages import Message, as_message
 from dledger_py.client.queues import Queue
 from dledger_py.client.subscriptions import From, Selection, Sql
-from dledger_py.client.transport.queue_requests import QueueRequester
+from dledger_py.client.transport.queue_requests import QueueRequester, decode_response
 from dledger_py.client.transport.routes import RouteCache
 from dledger_py.client.transport.software import APACHE_5_2
 from dledger_py.remoting.commands.heartbeats import SQL_EXPRESSION, TAG_EXPRESSION
-from dledger_py.remoting.commands.json_bodies import MalformedBody, decode_body
 from dledger_py.remoting.commands.offsets import (
     GetMaxOffset,
     GetMinOffset,
@@ -238,19 +237,16 @@ class Puller:
         none is connected or because a queue has no committed offset yet.
         """
         accept = (ResponseCode.SUCCESS, ResponseCode.CONSUMER_NOT_ONLINE)
-        try:
-            reply = await self._requester.request(
-                queue, request, timeout_s, (*accept, ResponseCode.SYSTEM_ERROR)
-            )
-            if reply.code == ResponseCode.SYSTEM_ERROR:
-                if _NO_COMMITTED_OFFSET.search(reply.remark or ""):
-                    return None
-                reply = await self._requester.request(queue, request, timeout_s, accept)
-            if reply.code == ResponseCode.CONSUMER_NOT_ONLINE:
+        reply = await self._requester.request(
+            queue, request, timeout_s, (*accept, ResponseCode.SYSTEM_ERROR)
+        )
+        if reply.code == ResponseCode.SYSTEM_ERROR:
+            if _NO_COMMITTED_OFFSET.search(reply.remark or ""):
                 return None
-            table = decode_body(OffsetsByQueue, reply.body).offset_table
-        except MalformedBody as error:
-            raise MalformedAnswer(f"the broker of {queue}", str(error)) from error
+            reply = await self._requester.request(queue, request, timeout_s, accept)
+        if reply.code == ResponseCode.CONSUMER_NOT_ONLINE:
+            return None
+        table = decode_response(OffsetsByQueue, reply.body, queue).offset_table
         return {
             Queue(message_queue.topic, message_queue.broker_name, message_queue.queue_id): offset
             for message_queue, offset in table.items()

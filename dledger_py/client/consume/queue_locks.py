@@ -16,10 +16,10 @@ from collections.abc import Iterable, Sequence
 
 import anyio
 
-from dledger_py.client.errors import ClientClosed, ClientError, MalformedAnswer
+from dledger_py.client.errors import ClientClosed, ClientError
 from dledger_py.client.queues import Queue
-from dledger_py.client.transport.queue_requests import QueueRequester
-from dledger_py.remoting.commands.json_bodies import MalformedBody, decode_body, encode_body
+from dledger_py.client.transport.queue_requests import QueueRequester, decode_response
+from dledger_py.remoting.commands.json_bodies import encode_body
 from dledger_py.remoting.commands.locks import LockedQueues, LockQueues, QueueLockBody, UnlockQueues
 from dledger_py.remoting.commands.statistics import MessageQueue
 
@@ -130,10 +130,7 @@ class QueueLocks:
         reply = await self._requester.request(
             queues[0], LockQueues(), REQUEST_TIMEOUT_S, body=self._body(queues)
         )
-        try:
-            locked_queues = decode_body(LockedQueues, reply.body)
-        except MalformedBody as error:
-            raise MalformedAnswer(f"the broker of {queues[0]}", str(error)) from error
+        locked_queues = decode_response(LockedQueues, reply.body, queues[0])
         return frozenset(
             Queue(queue.topic, queue.broker_name, queue.queue_id) for queue in locked_queues.queues
         )

@@ -10,6 +10,7 @@ not repeated while the master may still be executing them.
 import random
 from collections.abc import Awaitable, Callable
 from functools import partial
+from typing import TypeVar
 
 import anyio
 
@@ -18,6 +19,7 @@ from dledger_py.client.errors import (
     ClientClosed,
     ClientError,
     ConnectionLost,
+    MalformedAnswer,
     NoRoute,
     ResponseError,
 )
@@ -31,6 +33,7 @@ from dledger_py.client.transport.route_tables import BrokerGroup
 from dledger_py.client.transport.routes import RouteCache
 from dledger_py.client.transport.software import Software
 from dledger_py.remoting.commands.clients import CheckClientConfig
+from dledger_py.remoting.commands.json_bodies import MalformedBody, decode_body
 from dledger_py.remoting.commands.offsets import (
     GetMaxOffset,
     GetMinOffset,
@@ -44,6 +47,8 @@ from dledger_py.remoting.wire.schema import Request
 from dledger_py.retries import Retries
 
 _READS = (PullMessage, GetMinOffset, GetMaxOffset, SearchOffset, QueryMessage, CheckClientConfig)
+
+BodyT = TypeVar("BodyT")
 
 
 def _needs_master(request: object, group: BrokerGroup) -> bool:
@@ -171,6 +176,14 @@ class QueueRequester:
         if retries and retries.last_error:
             raise retries.last_error
         raise CallTimedOut(f"a request for {queue} received no response within {timeout_s:g} s")
+
+
+def decode_response(kind: type[BodyT], body: bytes, queue: Queue) -> BodyT:
+    """Decode the JSON body of a response about *queue*. **Raises** MalformedAnswer."""
+    try:
+        return decode_body(kind, body)
+    except MalformedBody as error:
+        raise MalformedAnswer(f"the broker of {queue}", str(error)) from error
 
 
 def _may_succeed(
