@@ -50,7 +50,14 @@ from dledger_py.client.produce.recall import recall
 from dledger_py.client.produce.request_reply import Replier, Requests
 from dledger_py.client.produce.topic_creation import MessageType, create_topic, ensure_topic
 from dledger_py.client.produce.unique_ids import UniqueIds
-from dledger_py.client.pull import Puller, PullResult, pull_timeout_s
+from dledger_py.client.pull import (
+    Puller,
+    PullResult,
+    committed_offset,
+    offset_at,
+    pull_timeout_s,
+    search_offset,
+)
 from dledger_py.client.queues import Queue
 from dledger_py.client.subscriptions import (
     ConsumeOptions,
@@ -108,7 +115,7 @@ class Client:
         metrics: ClientMetrics | None = None,
     ) -> None:
         members = MemberChooser()
-        requester = QueueRequester(pool, routes, members)
+        requester = self._requester = QueueRequester(pool, routes, members)
         self.client_id = client_id
         self._timeout_s = timeout_s
         self._now_s = surroundings.now_s
@@ -728,7 +735,7 @@ class Client:
         """
         with within(self._timeout_s, "min_offset()"):
             queue = await self._puller.find(topic, queue_id, broker)
-            return await self._puller.min_offset(queue, self._timeout_s)
+            return await offset_at(self._requester, queue, "first", None, self._timeout_s)
 
     async def max_offset(self, topic: str, queue_id: int, *, broker: str | None = None) -> int:
         """Return the offset at which the queue's next message will be stored.
@@ -737,7 +744,7 @@ class Client:
         """
         with within(self._timeout_s, "max_offset()"):
             queue = await self._puller.find(topic, queue_id, broker)
-            return await self._puller.max_offset(queue, self._timeout_s)
+            return await offset_at(self._requester, queue, "last", None, self._timeout_s)
 
     async def search_offset(
         self, topic: str, queue_id: int, at: datetime, *, broker: str | None = None
@@ -749,7 +756,7 @@ class Client:
         """
         with within(self._timeout_s, "search_offset()"):
             queue = await self._puller.find(topic, queue_id, broker)
-            return await self._puller.search_offset(queue, at, None, self._timeout_s)
+            return await search_offset(self._requester, queue, at, None, self._timeout_s)
 
     async def committed_offset(
         self, group: str, topic: str, queue_id: int, *, broker: str | None = None
@@ -761,7 +768,9 @@ class Client:
         """
         with within(self._timeout_s, "committed_offset()"):
             queue = await self._puller.find(topic, queue_id, broker)
-            return await self._puller.committed_offset(queue, checked_group(group), self._timeout_s)
+            return await committed_offset(
+                self._requester, queue, checked_group(group), self._timeout_s
+            )
 
     async def commit_offset(
         self, group: str, topic: str, queue_id: int, offset: int, *, broker: str | None = None

@@ -11,6 +11,7 @@ import anyio
 from dledger_py.client import sync
 from dledger_py.client.client import Client
 from dledger_py.client.errors import CallTimedOut
+from dledger_py.client.pull import offset_at
 from dledger_py.client.queues import Queue
 from dledger_py.client.transport.queue_requests import decode_response
 from dledger_py.remoting.commands.gaps import OFFSET_GAP_MIN
@@ -53,7 +54,10 @@ async def _current_offsets(client: Client, queues: Sequence[Queue]) -> Mapping[i
     reached the ends that the leader reports.
     """
     first, timeout_s = queues[0], client._timeout_s
-    ends = {queue.queue_id: await client._puller.max_offset(queue, timeout_s) for queue in queues}
+    ends = {
+        queue.queue_id: await offset_at(client._requester, queue, "last", None, timeout_s)
+        for queue in queues
+    }
     request, deadline = GetTopicStats(topic=first.topic), anyio.current_time() + timeout_s
     while True:
         reply = await client._services.requester.request(first, request, timeout_s)

@@ -29,12 +29,7 @@ from dledger_py.remoting.commands.offsets import (
     SearchOffset,
     UpdateConsumerOffset,
 )
-from dledger_py.remoting.commands.pull import (
-    CARRIES_SUBSCRIPTION,
-    MAY_SUSPEND,
-    PullMessage,
-    PullReply,
-)
+from dledger_py.remoting.commands.pull import CARRIES_SUBSCRIPTION, MAY_SUSPEND, PullMessage
 from dledger_py.remoting.commands.resets import OffsetsByQueue, ResetOffsets
 from dledger_py.remoting.wire.codes import ResponseCode
 from dledger_py.remoting.wire.inner_batches import INNER_BATCH, unwrap
@@ -165,37 +160,6 @@ class Puller:
             max_offset=reply.header.max_offset,
         )
 
-    async def min_offset(self, queue: Queue, timeout_s: float) -> int:
-        """Return the offset of the oldest message that the queue still stores."""
-        request = GetMinOffset(topic=queue.topic, queue_id=queue.queue_id)
-        return (await self._requester.request(queue, request, timeout_s)).header.offset
-
-    async def max_offset(self, queue: Queue, timeout_s: float) -> int:
-        """Return the offset at which the next message will be stored."""
-        request = GetMaxOffset(topic=queue.topic, queue_id=queue.queue_id)
-        return (await self._requester.request(queue, request, timeout_s)).header.offset
-
-    async def search_offset(
-        self, queue: Queue, at: datetime, group: str | None, timeout_s: float
-    ) -> int:
-        """Return the offset of the first message stored at or after *at*, or the end offset."""
-        return await search_offset(self._requester, queue, at, group, timeout_s)
-
-    async def committed_offset(self, queue: Queue, group: str, timeout_s: float) -> int | None:
-        """Return the offset that *group* has committed for *queue*, or None."""
-        request = QueryConsumerOffset(
-            consumer_group=group,
-            topic=queue.topic,
-            queue_id=queue.queue_id,
-            set_zero_if_not_found=False,
-        )
-        try:
-            return (await self._requester.request(queue, request, timeout_s)).header.offset
-        except ResponseError as error:
-            if error.code == ResponseCode.QUERY_NOT_FOUND:
-                return None
-            raise
-
     async def commit_offset(self, queue: Queue, group: str, offset: int, timeout_s: float) -> None:
         """Move the committed offset of *group* forwards or backwards."""
         request = UpdateConsumerOffset(
@@ -221,7 +185,10 @@ class Puller:
             queues = [queue for queue in route.read_queues if queue.broker == broker]
             offsets = await self._request_reset(queues[-1], request, timeout_s)
             if offsets is None:
-                offsets = {queue: await self._find(queue, to, group, timeout_s) for queue in queues}
+                offsets = {
+                    queue: await offset_at(self._requester, queue, to, group, timeout_s)
+                    for queue in queues
+                }
                 for queue, offset in offsets.items():
                     await self.commit_offset(queue, group, offset, timeout_s)
                 offsets |= await self._request_reset(queues[-1], request, timeout_s) or {}
@@ -252,12 +219,39 @@ class Puller:
             for message_queue, offset in table.items()
         }
 
-    async def _find(self, queue: Queue, position: From, group: str, timeout_s: float) -> int:
-        if isinstance(position, datetime):
-            return await self.search_offset(queue, position, group, timeout_s)
-        if position == "first":
-            return await self.min_offset(queue, timeout_s)
-        return await self.max_offset(queue, timeout_s)
+
+async def committed_offset(
+    requester: QueueRequester,
+    queue: Queue,
+    group: str,
+    timeout_s: float,
+    *,
+    set_zero_if_not_found: bool | None = False,
+) -> int | None:
+    """Return the offset that *group* has committed for *queue*, or None."""
+    request = QueryConsumerOffset(
+        consumer_group=group,
+        topic=queue.topic,
+        queue_id=queue.queue_id,
+        set_zero_if_not_found=set_zero_if_not_found,
+    )
+    try:
+        return (await requester.request(queue, request, timeout_s)).header.offset
+    except ResponseError as error:
+        if error.code == ResponseCode.QUERY_NOT_FOUND:
+            return None
+        raise
+
+
+async def offset_at(
+    requester: QueueRequester, queue: Queue, position: From, group: str | None, timeout_s: float
+) -> int:
+    """Convert *position* to an offset. Only a search for a time uses *group*."""
+    if isinstance(position, datetime):
+        return await search_offset(requester, queue, position, group, timeout_s)
+    query = GetMinOffset if position == "first" else GetMaxOffset
+    request = query(topic=queue.topic, queue_id=queue.queue_id)
+    return (await requester.request(queue, request, timeout_s)).header.offset
 
 
 async def search_offset(
@@ -366,6 +360,3 @@ def as_timestamp_ms(at: datetime) -> int:
     if at.tzinfo is None:
         raise ValueError(f"the time {at} has no time zone; use .astimezone() or datetime.now(UTC)")
     return int(at.timestamp() * 1000)
-
-
-__all__ = ["PullReply", "PullResult", "PullStatus", "Puller"]

@@ -48,9 +48,10 @@ from dledger_py.client.messages import Message, MessageSource, as_message
 from dledger_py.client.pull import (
     LONG_POLL_MARGIN_S,
     PULL_CODES,
+    committed_offset,
+    offset_at,
     pull_request,
     search_by_pulls,
-    search_offset,
     unwrapped_records,
 )
 from dledger_py.client.queues import Queue
@@ -58,17 +59,10 @@ from dledger_py.client.subscriptions import ConsumeOptions, From, Subscription
 from dledger_py.client.transport import retry
 from dledger_py.client.transport.connection import Reply
 from dledger_py.client.transport.queue_requests import QueueRequester
-from dledger_py.remoting.commands.offsets import (
-    GetMaxOffset,
-    GetMinOffset,
-    OffsetReply,
-    QueryConsumerOffset,
-    UpdateConsumerOffset,
-)
+from dledger_py.remoting.commands.offsets import GetMaxOffset, UpdateConsumerOffset
 from dledger_py.remoting.commands.pull import PullReply
 from dledger_py.remoting.commands.topic_prefixes import RETRY_PREFIX
 from dledger_py.remoting.wire.codes import ResponseCode
-from dledger_py.remoting.wire.schema import Request
 
 logger = logging.getLogger(__name__)
 
@@ -403,8 +397,8 @@ class QueueReader:
             max_offset = reply.max_offset
             # Do not fall back to a pull, which clears a pending reset.
             with suppress(AccessDenied):
-                max_offset = await self._query_offset(
-                    GetMaxOffset(topic=self.queue.topic, queue_id=self.queue.queue_id)
+                max_offset = await offset_at(
+                    self._requester, self.queue, "last", self._group, OFFSET_TIMEOUT_S
                 )
             if max_offset >= progress.next_offset:
                 await anyio.sleep(LAGGING_PAUSE_S)
@@ -443,19 +437,16 @@ class QueueReader:
         return await self._first_offset()
 
     async def _committed_offset(self, *, set_zero_if_not_found: bool | None = None) -> int | None:
-        request = QueryConsumerOffset(
-            consumer_group=self._group,
-            topic=self.queue.topic,
-            queue_id=self.queue.queue_id,
+        offset = await committed_offset(
+            self._requester,
+            self.queue,
+            self._group,
+            OFFSET_TIMEOUT_S,
             set_zero_if_not_found=set_zero_if_not_found,
         )
-        try:
-            self._last_commit = await self._query_offset(request)
-            return self._last_commit
-        except ResponseError as error:
-            if error.code != ResponseCode.QUERY_NOT_FOUND:
-                raise
-            return None
+        if offset is not None:
+            self._last_commit = offset
+        return offset
 
     async def _first_offset(self) -> int:
         """Return the start offset for a group that has no committed offset in this queue."""
@@ -466,10 +457,6 @@ class QueueReader:
     async def find(self, position: From) -> int:
         """Convert *position* to an offset. **Raises** ClientError on failure."""
         return await find_offset(self._requester, self.queue, self._group, position)
-
-    async def _query_offset(self, request: Request[OffsetReply]) -> int:
-        reply = await self._requester.request(self.queue, request, OFFSET_TIMEOUT_S)
-        return reply.header.offset
 
     async def commit(self) -> None:
         """Commit the offset if it has changed since the last commit.
@@ -527,11 +514,7 @@ class QueueReader:
 async def find_offset(requester: QueueRequester, queue: Queue, group: str, position: From) -> int:
     """Convert *position* to an offset. **Raises** ClientError on failure."""
     try:
-        if isinstance(position, datetime):
-            return await search_offset(requester, queue, position, group, OFFSET_TIMEOUT_S)
-        query = GetMinOffset if position == "first" else GetMaxOffset
-        request = query(topic=queue.topic, queue_id=queue.queue_id)
-        return (await requester.request(queue, request, OFFSET_TIMEOUT_S)).header.offset
+        return await offset_at(requester, queue, position, group, OFFSET_TIMEOUT_S)
     except AccessDenied:
         return await find_by_pulls(requester, queue, group, position, OFFSET_TIMEOUT_S)
 
