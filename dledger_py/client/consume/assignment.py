@@ -34,7 +34,7 @@ from dledger_py.client.consume.advice import FilterMonitor, LoopLag
 from dledger_py.client.consume.handover import DRAIN_TIMEOUT_S, Handover
 from dledger_py.client.consume.queue_locks import QueueLocks
 from dledger_py.client.consume.queue_reader import MessageSink, QueueReader, find_offset
-from dledger_py.client.consume.rebalance import allocate_evenly, diff_assignment
+from dledger_py.client.consume.rebalance import allocate_evenly
 from dledger_py.client.errors import (
     AUTH_ERRORS,
     ClientClosed,
@@ -411,18 +411,18 @@ class QueueAssignment:
         if share is None:
             await self._register(route)
             return False
-        current_queues = [queue for queue in self._readers if queue.topic == subscription.topic]
-        difference = diff_assignment(current_queues, share)
-        if difference:
+        current_queues = {queue for queue in self._readers if queue.topic == subscription.topic}
+        new_queues = set(share)
+        if new_queues != current_queues:
             logger.info(
                 "consumer group %s: this consumer reads %d queues of %r",
                 self.group,
                 len(share),
                 subscription.topic,
             )
-        self._revoke(difference.lost)
+        self._revoke(sorted(current_queues - new_queues))
         is_complete = True
-        for queue in difference.gained:
+        for queue in sorted(new_queues - current_queues):
             if queue in self._retiring_readers:
                 is_complete = False  # An earlier reader is still finishing.
             else:

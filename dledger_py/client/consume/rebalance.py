@@ -10,8 +10,6 @@ See also: `assignment`, which applies the result.
 
 from collections.abc import Collection
 
-from attrs import frozen
-
 from dledger_py.client.queues import Queue
 
 
@@ -32,22 +30,3 @@ def allocate_evenly(
     size = share + (rank < remainder)
     start = rank * share + min(rank, remainder)
     return tuple(sorted_queues[start : start + size])
-
-
-@frozen
-class AssignmentChange:
-    """The queues that a consumer loses and gains in a rebalance."""
-
-    lost: tuple[Queue, ...]
-    gained: tuple[Queue, ...]
-
-    def __bool__(self) -> bool:
-        return bool(self.lost or self.gained)
-
-
-def diff_assignment(current: Collection[Queue], target: Collection[Queue]) -> AssignmentChange:
-    """Compare *current* with *target*, and return the lost and gained queues in sorted order."""
-    current, target = set(current), set(target)
-    return AssignmentChange(
-        lost=tuple(sorted(current - target)), gained=tuple(sorted(target - current))
-    )

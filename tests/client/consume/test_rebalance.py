@@ -4,7 +4,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from dledger_py.client.consume.rebalance import allocate_evenly, diff_assignment
+from dledger_py.client.consume.rebalance import allocate_evenly
 from dledger_py.client.queues import Queue
 
 
@@ -73,12 +73,3 @@ def test_every_queue_has_exactly_one_consumer_regardless_of_input_order(
 
     assert sorted(queue for share in shares for queue in share) == queues
     assert max(map(len, shares)) - min(map(len, shares)) <= 1
-
-
-def test_a_change_lists_lost_and_gained_queues() -> None:
-    q0, q1, q2 = queues_of(3)
-
-    found = diff_assignment([q0, q1], [q2, q1])
-
-    assert (found.lost, found.gained) == ((q0,), (q2,))
-    assert not diff_assignment([q0, q1], [q1, q0])
