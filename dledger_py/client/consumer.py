@@ -68,9 +68,6 @@ logger = logging.getLogger(__name__)
 CLOSE_TIMEOUT_S = 5.0
 """How long a closing consumer may take to commit and release its queues, even if cancelled."""
 
-SEND_BACK_TIMEOUT_S = 5.0
-"""How long to try sending a message back to the broker before redelivering it locally."""
-
 SHORTEST_DELAY_LEVEL = 1
 """The shortest delay level: 1 s."""
 
@@ -309,8 +306,9 @@ class Consumer:
         after_s: float | None,
         reason: str | None,
     ) -> None:
+        times_max = self._options.max_reconsume_times
         try:
-            await self._request_send_back(message, level, self._options.max_reconsume_times, reason)
+            await send_back(self._services, message, self.group, level, times_max, reason)
         except ClientError as error:
             logger.warning(
                 "consumer group %s could not send message %s back to the broker, and will "
@@ -326,19 +324,6 @@ class Consumer:
             del self._sending_back[id(message)]
             self._changed.set()
 
-    async def _request_send_back(
-        self, message: Message, level: int, times_max: int | None, reason: str | None = None
-    ) -> None:
-        await send_back(
-            self._services,
-            message,
-            group=self.group,
-            level=level,
-            times_max=times_max,
-            timeout_s=SEND_BACK_TIMEOUT_S,
-            reason=reason,
-        )
-
     async def return_stragglers(self, reader: QueueReader) -> None:
         """Send back the unfinished messages that precede acknowledged ones in their queue.
 
@@ -350,7 +335,9 @@ class Consumer:
 
         async def return_one(message: Message) -> None:
             try:
-                await self._request_send_back(message, SHORTEST_DELAY_LEVEL, UNLIMITED_RETRIES)
+                await send_back(
+                    self._services, message, self.group, SHORTEST_DELAY_LEVEL, UNLIMITED_RETRIES
+                )
             except ClientError as error:
                 logger.debug(
                     "consumer group %s could not send message %s back: %s",

@@ -36,6 +36,9 @@ from dledger_py.remoting.wire.message import (
 PRODUCER_GROUP: Final = "CLIENT_INNER_PRODUCER"
 """The producer group with which the Java client sends its copies."""
 
+SEND_BACK_TIMEOUT_S = 5.0
+"""How long to try sending a message back to the broker before redelivering it locally."""
+
 DEAD_LETTER_LEVEL = -1
 """The delay level that makes a message a dead letter."""
 
@@ -58,11 +61,9 @@ _NOT_COPIED: Final = frozenset(
 async def send_back(
     services: Services,
     message: Message,
-    *,
     group: str,
     level: int,
     times_max: int | None,
-    timeout_s: float,
     reason: str | None = None,
 ) -> None:
     """Return *message*. A *level* of 0 lets the broker choose, and -1 makes a dead letter.
@@ -73,12 +74,12 @@ async def send_back(
     request = send_back_request(requester, message, group, level, times_max, reason)
     if not message.sys_flag & INNER_BATCH:
         try:
-            await requester.request(message.queue, request, timeout_s)
+            await requester.request(message.queue, request, SEND_BACK_TIMEOUT_S)
             return
         except ResponseError as error:
             if not _needs_copy(error, is_apache=requester.is_apache(message.queue)):
                 raise
-    await _send_copy(services, message, request, timeout_s)
+    await _send_copy(services, message, request)
 
 
 def _needs_copy(error: ResponseError, *, is_apache: bool) -> bool:
@@ -112,9 +113,7 @@ def send_back_request(
     )
 
 
-async def _send_copy(
-    services: Services, message: Message, request: SendBack, timeout_s: float
-) -> None:
+async def _send_copy(services: Services, message: Message, request: SendBack) -> None:
     topic = RETRY_PREFIX + request.group
     route = await services.routes.refresh(topic, services.routes.get_cached(topic))
     if not route.write_queues:
@@ -152,5 +151,5 @@ async def _send_copy(
         max_reconsume_times=times_max,
     )
     await services.requester.request(
-        queue, copy, timeout_s, retry.STORED_CODES, body=message.stored_body
+        queue, copy, SEND_BACK_TIMEOUT_S, retry.STORED_CODES, body=message.stored_body
     )
