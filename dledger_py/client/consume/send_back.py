@@ -16,6 +16,7 @@ from dledger_py.client.consume.assignment import Services
 from dledger_py.client.errors import AccessDenied, NoRoute, ResponseError
 from dledger_py.client.failures import traceback_of
 from dledger_py.client.messages import Message
+from dledger_py.client.produce.message_properties import DELAY_PROPERTIES
 from dledger_py.client.transport import retry
 from dledger_py.client.transport.queue_requests import QueueRequester
 from dledger_py.client.transport.route_tables import DEFAULT_TOPIC
@@ -45,17 +46,11 @@ DEAD_LETTER_LEVEL = -1
 DEFAULT_RETRIES_MAX: Final = 16
 """The retry limit for a copy if the consumer has none. It is the default of consumer groups."""
 
-_NOT_COPIED: Final = frozenset(
-    {
-        property_text.TRANSACTION_PREPARED,
-        property_text.DELAY,
-        property_text.TIMER_DELAY_SEC,
-        property_text.TIMER_DELAY_MS,
-        property_text.TIMER_DELIVER_MS,
-        property_text.TIMER_OUT_MS,
-        property_text.LAST_ERROR,
-    }
-)
+_NOT_COPIED: Final = DELAY_PROPERTIES | {
+    property_text.TRANSACTION_PREPARED,
+    property_text.TIMER_OUT_MS,
+    property_text.LAST_ERROR,
+}
 
 
 async def send_back(

@@ -34,6 +34,7 @@ from dledger_py.client.logs import escaping_logger
 from dledger_py.client.messages import Message
 from dledger_py.client.pop.handles import OrderKey, PoppedMessage
 from dledger_py.client.pop.order import PopOrder
+from dledger_py.client.produce.message_properties import DELAY_PROPERTIES
 from dledger_py.client.queues import Queue
 from dledger_py.client.transport import retry
 from dledger_py.client.transport.queue_requests import QueueRequester
@@ -42,7 +43,7 @@ from dledger_py.remoting.commands.attribute_names import MESSAGE_TYPE
 from dledger_py.remoting.commands.json_bodies import decode_body
 from dledger_py.remoting.commands.pop import Outcome
 from dledger_py.remoting.commands.topics import GetTopic, TopicConfig
-from dledger_py.remoting.wire import properties as property_text
+from dledger_py.remoting.wire.properties import REAL_TOPIC
 from dledger_py.remoting.wire.schema import Malformed
 
 logger = escaping_logger(__name__)
@@ -72,14 +73,6 @@ handle.
 
 SLOW_LINK_BYTES_PER_S = 125_000
 """The slowest transfer that the consumer allows for, which is 1 Mbit/s."""
-
-_DELAY_PROPERTIES = (
-    property_text.DELAY,
-    property_text.TIMER_DELAY_MS,
-    property_text.TIMER_DELAY_SEC,
-    property_text.TIMER_DELIVER_MS,
-    property_text.REAL_TOPIC,
-)
 
 
 def longest_transit_s(response_bytes: int, waited_s: float) -> float:
@@ -378,7 +371,7 @@ def _age_s(popped: PoppedMessage, now: float, advanced_to_ms: int) -> float:
 
 def _was_delayed(message: Message) -> bool:
     """Check whether *message* has a property that its producer or the broker sets for a delay."""
-    return any(name in message.properties for name in _DELAY_PROPERTIES)
+    return any(name in message.properties for name in (*DELAY_PROPERTIES, REAL_TOPIC))
 
 
 async def _is_priority_topic(requester: QueueRequester, queue: Queue) -> bool:

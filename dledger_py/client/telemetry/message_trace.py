@@ -25,7 +25,7 @@ from attrs import frozen
 from dledger_py.client.errors import ClientError
 from dledger_py.client.messages import Message, Receipt, Received
 from dledger_py.client.produce.encoded_send import EncodedSend, parse_receipt
-from dledger_py.client.produce.message_properties import render_properties
+from dledger_py.client.produce.message_properties import DELAY_PROPERTIES, render_properties
 from dledger_py.client.produce.producer import Producer
 from dledger_py.client.queues import Queue
 from dledger_py.remoting.wire import properties as property_text
@@ -66,15 +66,6 @@ QUEUED_MAX = 10_000
 
 CLOSE_TIMEOUT_S = 1.0
 SEND_TIMEOUT_S = 5.0
-
-_DELAYS = frozenset(
-    {
-        property_text.DELAY,
-        property_text.TIMER_DELAY_SEC,
-        property_text.TIMER_DELAY_MS,
-        property_text.TIMER_DELIVER_MS,
-    }
-)
 
 
 @frozen
@@ -303,7 +294,7 @@ def _parts(encoded: EncodedSend) -> Iterator[tuple[dict[str, str], int]]:
 def _kind(properties: dict[str, str]) -> int:
     if property_text.TRANSACTION_PREPARED in properties:
         return HALF
-    if not _DELAYS.isdisjoint(properties):
+    if not DELAY_PROPERTIES.isdisjoint(properties):
         return DELAYED
     return ORDERED if property_text.SHARDING_KEY in properties else NORMAL
 
