@@ -10,6 +10,7 @@ import threading
 import time
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import contextmanager
+from functools import partial
 from typing import TYPE_CHECKING, Final, TypeAlias
 from weakref import WeakKeyDictionary, ref
 
@@ -44,47 +45,36 @@ class _Instruments:
         send_labels = ("client_id", "topic", "invocation_status")
         receive_labels = ("client_id", "topic", "consumer_group")
         process_labels = (*receive_labels, "invocation_status")
-        histograms = [
-            Histogram(name, description, labels, buckets=buckets, registry=registry)
-            for name, description, labels, buckets in (
-                (
-                    "rocketmq_send_cost_time",
-                    "Send time including retries, in ms.",
-                    send_labels,
-                    NETWORK_BUCKETS_MS,
-                ),
-                (
-                    "rocketmq_delivery_latency",
-                    "Time from storage to receipt, in ms.",
-                    receive_labels,
-                    NETWORK_BUCKETS_MS,
-                ),
-                (
-                    "rocketmq_await_time",
-                    "Time buffered in the client, in ms.",
-                    receive_labels,
-                    AWAIT_BUCKETS_MS,
-                ),
-                (
-                    "rocketmq_process_time",
-                    "Handler time, in ms.",
-                    process_labels,
-                    PROCESS_BUCKETS_MS,
-                ),
-            )
-        ]
-        gauges = [
-            Gauge(
-                name,
-                "Messages received from the broker but not yet delivered to the application.",
-                receive_labels,
-                registry=registry,
-            )
-            for name in ("rocketmq_consumer_cached_messages", "rocketmq_consumer_cached_bytes")
-        ]
-        self.send, self.delivery, self.waiting, self.process = histograms
-        self.cached_messages, self.cached_bytes = gauges
-        self.all = (*histograms, *gauges)
+        histogram, gauge = partial(Histogram, registry=registry), partial(Gauge, registry=registry)
+        self.send = histogram(
+            "rocketmq_send_cost_time",
+            "Send time including retries, in ms.",
+            send_labels,
+            buckets=NETWORK_BUCKETS_MS,
+        )
+        self.delivery = histogram(
+            "rocketmq_delivery_latency",
+            "Time from storage to receipt, in ms.",
+            receive_labels,
+            buckets=NETWORK_BUCKETS_MS,
+        )
+        self.waiting = histogram(
+            "rocketmq_await_time",
+            "Time buffered in the client, in ms.",
+            receive_labels,
+            buckets=AWAIT_BUCKETS_MS,
+        )
+        self.process = histogram(
+            "rocketmq_process_time",
+            "Handler time, in ms.",
+            process_labels,
+            buckets=PROCESS_BUCKETS_MS,
+        )
+        cached = "Messages received from the broker but not yet delivered to the application."
+        self.cached_messages = gauge("rocketmq_consumer_cached_messages", cached, receive_labels)
+        self.cached_bytes = gauge("rocketmq_consumer_cached_bytes", cached, receive_labels)
+        histograms = (self.send, self.delivery, self.waiting, self.process)
+        self.all = (*histograms, self.cached_messages, self.cached_bytes)
 
 
 _instruments: WeakKeyDictionary[CollectorRegistry, _Instruments] = WeakKeyDictionary()
