@@ -23,7 +23,7 @@ Invariants:
 """
 
 import math
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Iterator, Mapping, Sequence
 from contextlib import (
     AbstractAsyncContextManager,
     AbstractContextManager,
@@ -130,11 +130,6 @@ class _ThreadedSource:
     ) -> None:
         await self.source.reply(self.message, body, properties, timeout_s)
 
-    def reply_now(
-        self, body: bytes, properties: Mapping[str, str] | None, timeout_s: float | None
-    ) -> None:
-        self.thread.call(self.source.reply, self.message, body, properties, timeout_s)
-
 
 @frozen
 class _AckScope:
@@ -197,7 +192,7 @@ class Message(Received):
         """
         source = self._checked_source()
         assert isinstance(source, _ThreadedSource)
-        source.reply_now(encode_body(body, json), properties, timeout_s)
+        source.thread.call(source.reply, self, encode_body(body, json), properties, timeout_s)
 
 
 _FIELDS = tuple(
@@ -336,16 +331,17 @@ class Client:
         self._timeout_s = client._timeout_s
         self.client_id = client.client_id
 
-    def _call(self, method: Callable[..., Any], *arguments: Any, **options: Any) -> Any:
+    def _call(self, method: Callable[..., Awaitable[T]], *arguments: Any, **options: Any) -> T:
         """Run *method* of the async client in the event loop thread, and wait for the result."""
         timeout_s, remaining_s = self._timeout_of(options), deadlines.remaining_s()
-        function = partial(method, self._client, *arguments, **options)
+        function: Callable[..., Awaitable[T]] = partial(method, self._client, *arguments, **options)
         if remaining_s < math.inf:
             cancel_after_s = timeout_s = min(timeout_s, remaining_s)
             if "timeout_s" in (method.__kwdefaults__ or ()):  # A send then reports its own outcome.
                 function, cancel_after_s = partial(function, timeout_s=timeout_s), math.inf
             function = partial(deadlines.run_within, cancel_after_s, function)
-        return self._thread.call_within(timeout_s, function)
+        result: T = self._thread.call_within(timeout_s, function)
+        return result
 
     def _timeout_of(self, options: Mapping[str, Any]) -> float:
         """Return how long a call with these keyword arguments may take."""
@@ -357,8 +353,7 @@ class Client:
     @_same_signature_as(AsyncClient.send)
     def send(self, *arguments: Any, **options: Any) -> Receipt:
         """Send one message, and return a `Receipt` that says where it was stored."""
-        receipt: Receipt = self._call(AsyncClient.send, *arguments, **options)
-        return receipt
+        return self._call(AsyncClient.send, *arguments, **options)
 
     @_same_signature_as(AsyncClient.recall)
     def recall(self, receipt: Receipt | str) -> None:
@@ -378,13 +373,12 @@ class Client:
     @_same_signature_as(AsyncClient.send_batch)
     def send_batch(self, *arguments: Any, **options: Any) -> tuple[Receipt, ...]:
         """Send several messages atomically, and return one `Receipt` for each."""
-        receipts: tuple[Receipt, ...] = self._call(AsyncClient.send_batch, *arguments, **options)
-        return receipts
+        return self._call(AsyncClient.send_batch, *arguments, **options)
 
     @_same_signature_as(AsyncClient.send_oneway)
     def send_oneway(self, *arguments: Any, **options: Any) -> str:
         """Send one message without waiting for an acknowledgement, and return its unique id."""
-        return str(self._call(AsyncClient.send_oneway, *arguments, **options))
+        return self._call(AsyncClient.send_oneway, *arguments, **options)
 
     @_same_signature_as(AsyncClient.request)
     def request(self, *arguments: Any, **options: Any) -> Message:
@@ -433,35 +427,32 @@ class Client:
     @_same_signature_as(AsyncClient.queues)
     def queues(self, topic: str) -> tuple[Queue, ...]:
         """Return the readable queues of *topic*."""
-        queues: tuple[Queue, ...] = self._call(AsyncClient.queues, topic)
-        return queues
+        return self._call(AsyncClient.queues, topic)
 
     @_same_signature_as(AsyncClient.pull)
     def pull(self, *arguments: Any, **options: Any) -> PullResult:
         """Read messages from one queue, starting at an offset."""
-        result: PullResult = self._call(AsyncClient.pull, *arguments, **options)
-        return result
+        return self._call(AsyncClient.pull, *arguments, **options)
 
     @_same_signature_as(AsyncClient.min_offset)
     def min_offset(self, *arguments: Any, **options: Any) -> int:
         """Return the offset of the oldest message that the queue still stores."""
-        return int(self._call(AsyncClient.min_offset, *arguments, **options))
+        return self._call(AsyncClient.min_offset, *arguments, **options)
 
     @_same_signature_as(AsyncClient.max_offset)
     def max_offset(self, *arguments: Any, **options: Any) -> int:
         """Return the offset at which the queue's next message will be stored."""
-        return int(self._call(AsyncClient.max_offset, *arguments, **options))
+        return self._call(AsyncClient.max_offset, *arguments, **options)
 
     @_same_signature_as(AsyncClient.search_offset)
     def search_offset(self, *arguments: Any, **options: Any) -> int:
         """Return the offset of the first message that was stored at or after a given time."""
-        return int(self._call(AsyncClient.search_offset, *arguments, **options))
+        return self._call(AsyncClient.search_offset, *arguments, **options)
 
     @_same_signature_as(AsyncClient.committed_offset)
     def committed_offset(self, *arguments: Any, **options: Any) -> int | None:
         """Return the offset that a consumer group has committed for a queue, or None."""
-        offset: int | None = self._call(AsyncClient.committed_offset, *arguments, **options)
-        return offset
+        return self._call(AsyncClient.committed_offset, *arguments, **options)
 
     @_same_signature_as(AsyncClient.commit_offset)
     def commit_offset(self, *arguments: Any, **options: Any) -> None:
@@ -471,8 +462,7 @@ class Client:
     @_same_signature_as(AsyncClient.reset_offset)
     def reset_offset(self, *arguments: Any, **options: Any) -> dict[Queue, int]:
         """Reset a consumer group's offsets in all queues of a topic."""
-        offsets: dict[Queue, int] = self._call(AsyncClient.reset_offset, *arguments, **options)
-        return offsets
+        return self._call(AsyncClient.reset_offset, *arguments, **options)
 
 
 def connect(
