@@ -80,7 +80,7 @@ from dledger_py.client.transport.queue_requests import QueueRequester
 from dledger_py.client.transport.routes import RouteCache
 from dledger_py.client.transport.stable_addresses import StableConnections
 from dledger_py.client.transport.tasks import Starter
-from dledger_py.client.usage import async_context
+from dledger_py.client.usage import AsyncContext
 from dledger_py.remoting.wire.codes import RequestCode, ResponseCode
 from dledger_py.remoting.wire.compression import Compression
 from dledger_py.remoting.wire.frame import Frame
@@ -516,7 +516,7 @@ class Client:
             delay=delay,
         )
         context = self._transactions.open(encoded, timeout_or_default(timeout_s, self._timeout_s))
-        return async_context(context, "mq.transaction(...) as transaction")
+        return AsyncContext(context, "mq.transaction(...) as transaction")
 
     # --- consuming -------------------------------------------------------------------------------
 
@@ -585,7 +585,7 @@ class Client:
             ),
             metrics=self._metrics,
         )
-        return async_context(context, "mq.consumer(...) as messages")
+        return AsyncContext(context, "mq.consumer(...) as messages")
 
     def pop_consumer(
         self,
@@ -634,7 +634,7 @@ class Client:
             now_s=self._now_s,
             metrics=self._metrics,
         )
-        return async_context(context, "mq.pop_consumer(...) as messages")
+        return AsyncContext(context, "mq.pop_consumer(...) as messages")
 
     def lite_consumer(
         self,
@@ -674,7 +674,7 @@ class Client:
             now_s=self._now_s,
             metrics=self._metrics,
         )
-        return async_context(context, "mq.lite_consumer(...) as messages")
+        return AsyncContext(context, "mq.lite_consumer(...) as messages")
 
     # --- pulling ---------------------------------------------------------------------------------
 

@@ -67,7 +67,7 @@ from dledger_py.client.transactions import Transaction, TransactionState
 from dledger_py.client.transport import retry
 from dledger_py.client.transport.loop_thread import LoopThread, run_blocking
 from dledger_py.client.transport.tls import Tls
-from dledger_py.client.usage import sync_context
+from dledger_py.client.usage import SyncContext
 from dledger_py.readers.environment import DEFAULT_NAME_SERVERS
 
 P = ParamSpec("P")
@@ -390,7 +390,7 @@ class Client:
     def transaction(self, *arguments: Any, **options: Any) -> AbstractContextManager[Transaction]:
         """Return a context manager that sends a message if and only if the block succeeds."""
         context = self._thread.open(self._client.transaction(*arguments, **options))
-        return sync_context(context, "mq.transaction(...) as transaction")
+        return SyncContext(context, "mq.transaction(...) as transaction")
 
     # --- consuming -------------------------------------------------------------------------------
 
@@ -398,13 +398,13 @@ class Client:
     def consumer(self, *arguments: Any, **options: Any) -> AbstractContextManager[Consumer]:
         """Return a context manager that joins a consumer group and yields a `Consumer`."""
         context = self._open_consumer(self._client.consumer(*arguments, **options), Consumer)
-        return sync_context(context, "mq.consumer(...) as messages")
+        return SyncContext(context, "mq.consumer(...) as messages")
 
     @_same_signature_as(AsyncClient.pop_consumer)
     def pop_consumer(self, *arguments: Any, **options: Any) -> AbstractContextManager[PopConsumer]:
         """Return a context manager that joins a consumer group and yields a `PopConsumer`."""
         context = self._open_consumer(self._client.pop_consumer(*arguments, **options), PopConsumer)
-        return sync_context(context, "mq.pop_consumer(...) as messages")
+        return SyncContext(context, "mq.pop_consumer(...) as messages")
 
     @_same_signature_as(AsyncClient.lite_consumer)
     def lite_consumer(
@@ -413,7 +413,7 @@ class Client:
         """Return a context manager that subscribes to lite topics and yields a `LiteConsumer`."""
         manager = self._client.lite_consumer(*arguments, **options)
         context = self._open_consumer(manager, LiteConsumer)
-        return sync_context(context, "mq.lite_consumer(...) as messages")
+        return SyncContext(context, "mq.lite_consumer(...) as messages")
 
     @contextmanager
     def _open_consumer(
@@ -506,7 +506,7 @@ def connect(
         credentials_file=credentials_file,
         tls=tls,
     )
-    return sync_context(_ClientContext(client_context, backend), "connect(...) as mq")
+    return SyncContext(_ClientContext(client_context, backend), "connect(...) as mq")
 
 
 class _ClientContext:

@@ -32,7 +32,9 @@ class _UsageErrors:
         raise AttributeError(f"the context manager has no attribute {name!r}; {self._usage}")
 
 
-class _AsyncContext(_UsageErrors, Generic[T]):
+class AsyncContext(_UsageErrors, Generic[T]):
+    """Wraps *manager* so that misusing it suggests `async with <statement>:`."""
+
     def __init__(self, manager: AbstractAsyncContextManager[T], statement: str) -> None:
         self._manager = manager
         self._usage = f"use `async with {statement}:`"
@@ -57,7 +59,9 @@ class _AsyncContext(_UsageErrors, Generic[T]):
     __exit__ = __enter__  # Python requires both methods before it calls either.
 
 
-class _SyncContext(_UsageErrors, Generic[T]):
+class SyncContext(_UsageErrors, Generic[T]):
+    """Wraps *manager* so that misusing it suggests `with <statement>:`."""
+
     def __init__(self, manager: AbstractContextManager[T], statement: str) -> None:
         self._manager = manager
         self._usage = f"use `with {statement}:`"
@@ -82,31 +86,19 @@ class _SyncContext(_UsageErrors, Generic[T]):
     __aexit__ = __aenter__  # Python requires both methods before it calls either.
 
 
-def async_context(
-    manager: AbstractAsyncContextManager[T], statement: str
-) -> AbstractAsyncContextManager[T]:
-    """Wrap *manager* so that misusing it suggests `async with <statement>:`."""
-    return _AsyncContext(manager, statement)
-
-
-def sync_context(manager: AbstractContextManager[T], statement: str) -> AbstractContextManager[T]:
-    """Wrap *manager* so that misusing it suggests `with <statement>:`."""
-    return _SyncContext(manager, statement)
-
-
 def returns_async_context(
     statement: str,
 ) -> Callable[
     [Callable[P, AbstractAsyncContextManager[T]]], Callable[P, AbstractAsyncContextManager[T]]
 ]:
-    """Return a decorator that applies `async_context` to a function's result."""
+    """Return a decorator that applies `AsyncContext` to a function's result."""
 
     def decorate(
         function: Callable[P, AbstractAsyncContextManager[T]],
     ) -> Callable[P, AbstractAsyncContextManager[T]]:
         @wraps(function)
         def wrapper(*arguments: P.args, **keywords: P.kwargs) -> AbstractAsyncContextManager[T]:
-            return async_context(function(*arguments, **keywords), statement)
+            return AsyncContext(function(*arguments, **keywords), statement)
 
         return wrapper
 
