@@ -573,7 +573,7 @@ class Client:
         context = open_consumer(
             self._services,
             group,
-            parse_subscriptions(subscriptions, checked_topic),
+            parse_subscriptions(subscriptions),
             ConsumeOptions(
                 concurrency=concurrency,
                 from_=from_,
@@ -629,7 +629,7 @@ class Client:
         context = open_pop_consumer(
             self._services,
             checked_group(group),
-            parse_subscriptions(subscriptions, checked_topic),
+            parse_subscriptions(subscriptions),
             options,
             now_s=self._now_s,
             metrics=self._metrics,

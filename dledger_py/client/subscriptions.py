@@ -1,6 +1,6 @@
 """Subscriptions: the topics that a consumer group reads, their filters, and where to start."""
 
-from collections.abc import Callable, Iterable, Mapping, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from datetime import datetime
 from typing import Literal
 
@@ -9,7 +9,7 @@ from attrs import evolve, field, frozen
 from dledger_py.client.bodies import checked_text
 from dledger_py.client.consume.advice import check_tag_filter
 from dledger_py.client.consume.pull_budget import PREFETCH_BYTES_MAX
-from dledger_py.client.messages import checked_name
+from dledger_py.client.messages import checked_name, checked_topic
 from dledger_py.remoting.commands.heartbeats import (
     SQL_EXPRESSION,
     TAG_EXPRESSION,
@@ -145,7 +145,7 @@ def retry_subscription(group: str) -> Subscription:
 
 
 def parse_subscriptions(
-    subscriptions: Mapping[str, Selection] | Sequence[str] | str, check: Callable[[str], str]
+    subscriptions: Mapping[str, Selection] | Sequence[str] | str,
 ) -> dict[str, Subscription]:
     """Validate and normalise the *subscriptions* argument of `Client.consumer`."""
     if not isinstance(subscriptions, Iterable):
@@ -161,7 +161,7 @@ def parse_subscriptions(
         raise ValueError("subscriptions is empty; pass at least one topic")
     by_topic = {}
     for topic, selection in subscriptions.items():
-        check(topic)
+        checked_topic(topic)
         if isinstance(selection, Sql):
             by_topic[topic] = Subscription(
                 topic=topic,

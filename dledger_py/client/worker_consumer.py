@@ -23,7 +23,7 @@ from dledger_py.client.client import Client
 from dledger_py.client.errors import ClientError
 from dledger_py.client.failures import FailureReport
 from dledger_py.client.logs import escaping_logger
-from dledger_py.client.messages import Message, Received, checked_topic
+from dledger_py.client.messages import Message, Received
 from dledger_py.client.pop.consumer import PopConsumer
 from dledger_py.client.pop.handles import PoppedMessage
 from dledger_py.client.pop.options import PopOptions, pop_options
@@ -188,7 +188,7 @@ async def open_worker_consumer(
     )
     described = {
         topic: evolve(subscription, own_retries=(own_retries or {}).get(topic))
-        for topic, subscription in parse_subscriptions(subscriptions, checked_topic).items()
+        for topic, subscription in parse_subscriptions(subscriptions).items()
     }
     async with open_tasks() as tasks:
         consumer = WorkerConsumer(client, tasks, group, described, options, hold_s)

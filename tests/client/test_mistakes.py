@@ -37,7 +37,7 @@ SUSPICIOUS = {
 
 @pytest.mark.parametrize("expression", SUSPICIOUS)
 def test_a_suspicious_tag_filter_is_reported_immediately(caplog, expression) -> None:
-    parse_subscriptions({"Orders": expression}, checked_topic)
+    parse_subscriptions({"Orders": expression})
 
     (warning,) = caplog.messages
     assert f"{expression!r} for topic 'Orders'" in warning
@@ -49,7 +49,7 @@ def test_a_suspicious_tag_filter_is_reported_immediately(caplog, expression) -> 
     ["*", "", None, "paid", " a||b || order.paid-v2:eu ", "or", "tag || " * 99, Sql("a > 1")],
 )
 def test_an_ordinary_filter_is_not_reported(caplog, selection) -> None:
-    parse_subscriptions({"Orders": selection}, checked_topic)
+    parse_subscriptions({"Orders": selection})
 
     assert [] == caplog.messages
 
@@ -70,7 +70,7 @@ async def test_repeated_pulls_report_their_filter_once(caplog) -> None:
         ("group", lambda text: render_properties("U", None, (), text, None)),
         ("property 'file':", lambda text: render_properties("U", None, (), None, {"file": text})),
         ("the property name", lambda text: render_properties("U", None, (), None, {text: "v"})),
-        ("tag filter", lambda text: parse_subscriptions({"t": text}, checked_topic)),
+        ("tag filter", lambda text: parse_subscriptions({"t": text})),
         ("expression", Sql),
     ],
 )

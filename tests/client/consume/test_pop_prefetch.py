@@ -12,7 +12,6 @@ import trio
 
 from dledger_py.client.environment import DEFAULT_ENVIRONMENT
 from dledger_py.client.errors import CallTimedOut, ResponseError
-from dledger_py.client.messages import checked_topic
 from dledger_py.client.pop.consumer import open_pop_consumer
 from dledger_py.client.pop.options import pop_options
 from dledger_py.client.queues import Queue
@@ -175,7 +174,7 @@ async def client(broker: Broker, *, clock_error_s: float = 0):
                 return open_worker_consumer(
                     mq, "workers", list(topics), from_="first", hold_s=hold_s, **options
                 )
-            subscriptions = parse_subscriptions(list(topics), checked_topic)
+            subscriptions = parse_subscriptions(list(topics))
             return open_pop_consumer(
                 services, "workers", subscriptions, pop_options(**options), now_s=now_s
             )
