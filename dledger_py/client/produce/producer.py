@@ -112,7 +112,7 @@ class Producer:
         self._routes = routes
         self._members = members
         self._head = SendHeads(group, pool.credentials, routes, now_s).render
-        _, self._now = pending_call.for_running_loop()
+        self._now = pending_call.running_backend().clock()
         self._round_robins: dict[str, queue_choice.RoundRobin] = {}
         self._refreshed_at: dict[str, float] = {}
         self._features = FeatureAdapter()

@@ -94,9 +94,3 @@ def running_backend() -> Backend:
     from dledger_py.client.transport import pending_call_asyncio
 
     return pending_call_asyncio
-
-
-def for_running_loop() -> tuple[type[PendingCall], Callable[[], float]]:
-    """Return the running loop's `PendingCall` class, and a faster `anyio.current_time`."""
-    backend = running_backend()
-    return backend.Call, backend.clock()

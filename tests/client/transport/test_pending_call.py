@@ -10,7 +10,8 @@ from tests.client.fake_servers import on_both_loops
 
 @on_both_loops
 async def test_a_response_wakes_the_waiting_task() -> None:
-    kind, now = pending_call.for_running_loop()
+    backend = pending_call.running_backend()
+    kind, now = backend.Call, backend.clock()
     call = kind(now(), now() + 1)
     got: list[Frame] = []
 
@@ -27,7 +28,8 @@ async def test_a_response_wakes_the_waiting_task() -> None:
 
 @on_both_loops
 async def test_a_failure_is_raised_in_the_waiting_task() -> None:
-    kind, now = pending_call.for_running_loop()
+    backend = pending_call.running_backend()
+    kind, now = backend.Call, backend.clock()
     call = kind(now(), now() + 1)
 
     async def wait() -> None:
@@ -42,7 +44,8 @@ async def test_a_failure_is_raised_in_the_waiting_task() -> None:
 
 @on_both_loops
 async def test_the_result_of_a_cancelled_call_is_dropped() -> None:
-    kind, now = pending_call.for_running_loop()
+    backend = pending_call.running_backend()
+    kind, now = backend.Call, backend.clock()
     ended: list[str] = []
 
     async def wait(call: pending_call.PendingCall) -> None:
@@ -66,7 +69,7 @@ async def test_the_result_of_a_cancelled_call_is_dropped() -> None:
 
 @on_both_loops
 async def test_calls_use_the_event_loop_clock() -> None:
-    _, now = pending_call.for_running_loop()
+    now = pending_call.running_backend().clock()
 
     before, between, after = now(), anyio.current_time(), now()
 
