@@ -134,9 +134,7 @@ class WorkerConsumer(PopConsumer):
     def _release_waiting(self, messages: Sequence[PoppedMessage]) -> None:
         for popped in messages:
             self._slot_waits.pop(popped).cancel()
-            if self._end_delivery(popped.message) is not None:
-                self._release_successors(popped)
-                self._outcomes.release([popped])
+            self.release(popped.message, after_s=0.0)
 
     async def keep_invisible(self) -> None:
         """Extend the delivered messages that have no outcome yet, until cancelled.

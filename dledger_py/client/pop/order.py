@@ -32,13 +32,9 @@ class PopOrder(Generic[ItemT]):
     def __contains__(self, queue: Hashable) -> bool:
         return queue in self._by_queue
 
-    def put(self, queue: Hashable, items: Iterable[ItemT]) -> ItemT | None:
-        """Store the *items* of one pop, and return the first one for delivery."""
-        backlog = deque(items)
-        if not backlog:
-            self._by_queue.pop(queue, None)
-            return None
-        self._by_queue[queue] = backlog
+    def put(self, queue: Hashable, items: Iterable[ItemT]) -> ItemT:
+        """Store the *items* of one pop, at least one, and return the first one for delivery."""
+        backlog = self._by_queue[queue] = deque(items)
         return backlog[0]
 
     def done(self, queue: Hashable, item: ItemT) -> ItemT | None:

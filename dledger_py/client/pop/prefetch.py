@@ -181,8 +181,7 @@ class Prefetch:
                 }
                 self._ready = deque(old for old in self._ready if old.order_key != key)
                 self._delivered_by_key.pop(key, None)
-            self.order.put(key, popped)
-            self._ready.append(popped[0])
+            self._ready.append(self.order.put(key, popped))
         for added in popped:
             self._waiting[added] = size_of(added.message)
         self._may_be_full = True  # `demand` adds up the sizes, once for all the keys of a pop.
