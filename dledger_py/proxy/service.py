@@ -167,9 +167,13 @@ def _start_logging_limits(nursery: trio.Nursery) -> LimitRecorder:
 
 
 def _methods(proxy: ProxyContext, transactions: TransactionHandler) -> dict[str, Method]:
+    """Return the methods by name, and start the task that renews leases on messages."""
+    renewals = Renewals(proxy)
+    proxy.nursery.start_soon(renewals.run)
+    polls = ReceivePolls(proxy, PopSender(proxy, renewals))
     send_handler = SendMessageHandler(proxy, transactions)
     lite_subscriptions = LiteSubscriptionHandler(proxy)
-    telemetry = Telemetry(proxy, lite_subscriptions)
+    telemetry = Telemetry(proxy, lite_subscriptions, renewals, polls)
     return {
         "QueryRoute": Unary(
             rpc.QueryRouteRequest, rpc.QueryRouteResponse, RouteHandler(proxy).query
@@ -186,7 +190,7 @@ def _methods(proxy: ProxyContext, transactions: TransactionHandler) -> dict[str,
         "EndTransaction": Unary(
             rpc.EndTransactionRequest, rpc.EndTransactionResponse, transactions.end
         ),
-        **consumer_methods(proxy),
+        **consumer_methods(proxy, renewals, polls),
         "SyncLiteSubscription": Unary(
             rpc.SyncLiteSubscriptionRequest,
             rpc.SyncLiteSubscriptionResponse,
@@ -202,17 +206,13 @@ def _methods(proxy: ProxyContext, transactions: TransactionHandler) -> dict[str,
     }
 
 
-def consumer_methods(proxy: ProxyContext) -> dict[str, Method]:
-    """Return the consumer methods by name, and start the task that renews leases on messages."""
-    renewals = Renewals(proxy)
-    polls = ReceivePolls(proxy, PopSender(proxy, renewals))
-    proxy.sessions.watchers += [renewals, polls]
-    proxy.nursery.start_soon(renewals.run)
+def consumer_methods(
+    proxy: ProxyContext, renewals: Renewals, polls: ReceivePolls
+) -> dict[str, Method]:
+    """Return the consumer methods by name."""
     receive_handler = ReceiveMessageHandler(proxy, polls, renewals)
-    ack_handler, pull_handler = (
-        AckMessageHandler(proxy.brokers, renewals),
-        PullMessageHandler(proxy),
-    )
+    ack_handler = AckMessageHandler(proxy.brokers, renewals)
+    pull_handler = PullMessageHandler(proxy)
     return {
         "QueryAssignment": Unary(
             rpc.QueryAssignmentRequest,

@@ -2,7 +2,7 @@
 
 import time
 from collections.abc import Iterator
-from typing import Final, Protocol
+from typing import Final
 
 import structlog
 import trio
@@ -36,19 +36,6 @@ _CONSUMER_TYPES: Final = LITE_CLIENT_TYPES | {
 }
 
 
-class Watcher(Protocol):
-    """Receives notifications about the lifecycle of clients."""
-
-    def on_heartbeat(self, caller: Caller, /) -> None:
-        """Handle a heartbeat from the client."""
-
-    def disconnected(self, caller: Caller, /) -> None:
-        """Handle the end of the client's Telemetry stream. The client may continue without one."""
-
-    def terminated(self, caller: Caller, /) -> None:
-        """Handle the shutdown of the client."""
-
-
 @define(eq=False)
 class Session:
     """A Telemetry stream, and the latest settings that were received on it."""
@@ -75,7 +62,6 @@ class Sessions:
     """Tracks each client's current session, which is the last stream on which it sent settings."""
 
     _reached: LimitRecorder = field(factory=ReachedLimits)
-    watchers: list[Watcher] = field(factory=list)
     changed: trio.Event = field(factory=trio.Event)
     """An event that is set and replaced whenever the sessions change."""
     _sessions: dict[tuple[str, str], Session] = field(factory=dict)
@@ -193,20 +179,18 @@ class Sessions:
             session.consumer = evolve(session.consumer, subscription_data_set=subscriptions)
             self._notify_changed()
 
-    def close(self, session: Session) -> None:
-        """Remove a session whose stream has ended."""
+    def close(self, session: Session) -> bool:
+        """Remove a session whose stream has ended, and return whether it was the current one."""
         self._usage.add(session.caller.owner, -session.size_bytes)
-        if self.get(session.caller) is session:
-            del self._sessions[session.caller.key]
-            self._notify_changed()
-            for watcher in self.watchers:
-                watcher.disconnected(session.caller)
+        if self.get(session.caller) is not session:
+            return False
+        del self._sessions[session.caller.key]
+        self._notify_changed()
+        return True
 
     def terminate(self, caller: Caller) -> None:
         if self._sessions.pop(caller.key, None):
             self._notify_changed()
-        for watcher in self.watchers:
-            watcher.terminated(caller)
 
     def _notify_changed(self) -> None:
         self.changed.set()

@@ -7,6 +7,7 @@ import trio
 from dledger_py.proxy.consume import renewals
 from dledger_py.proxy.proto import definition_pb2 as pb
 from dledger_py.proxy.proto import service_pb2 as rpc
+from dledger_py.proxy.service import PATH
 from tests.proxy.harness import message
 
 GROUP, TOPIC = {"name": "shop"}, {"name": "orders"}
@@ -67,10 +68,14 @@ async def forward(client, text):
     return (await client.call(request)).status
 
 
+def telemetry_of(site):
+    """Return the handler that notifies the renewals and the long polls about their clients."""
+    return site.service._methods[PATH + "Telemetry"]
+
+
 async def renew(site, after_s=renewals.RENEW_AFTER_S):
     """Scan for renewals as if `after_s` had passed, and return the number of remaining leases."""
-    watchers = site.service.proxy.sessions.watchers
-    (leases,) = [watcher for watcher in watchers if isinstance(watcher, renewals.Renewals)]
+    leases = telemetry_of(site).renewals
     async with trio.open_nursery() as nursery:
         leases.start_due(nursery, trio.current_time() + after_s)
     return leases.count

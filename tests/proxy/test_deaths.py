@@ -10,7 +10,7 @@ from dledger_py.broker.state.handles import PopHandle
 from dledger_py.proxy.consume import renewals
 from dledger_py.proxy.proto import service_pb2 as rpc
 from dledger_py.remoting.commands.pop import ALONE_DEATHS
-from tests.proxy.consumers import GROUP, receive, renew, seen, send, wait_held
+from tests.proxy.consumers import GROUP, receive, renew, seen, send, telemetry_of, wait_held
 from tests.proxy.harness import open_site, subscribing
 
 
@@ -102,7 +102,7 @@ async def test_a_consumer_that_holds_a_suspect_does_not_keep_the_others_waiting(
     async with trio.open_nursery() as nursery:
         nursery.start_soon(receive, holder, 20)
         await wait_held(site)
-        (wait_list,) = site.service.proxy.sessions.watchers[1]._wait_lists.values()
+        (wait_list,) = telemetry_of(site).polls._wait_lists.values()
 
         async def send_once_both_wait():
             await site.group.wait_until(lambda: len(wait_list.receives) == 2)

@@ -14,6 +14,8 @@ from dledger_py.grpc.calls import GrpcCall, GrpcError, GrpcStatus
 from dledger_py.proxy import client_settings
 from dledger_py.proxy.callers import Caller
 from dledger_py.proxy.consume.lite_subscriptions import LiteSubscriptionHandler
+from dledger_py.proxy.consume.long_polls import ReceivePolls
+from dledger_py.proxy.consume.renewals import Renewals
 from dledger_py.proxy.context import ProxyContext
 from dledger_py.proxy.lite_groups import LITE_CLIENT_TYPES, check_parent
 from dledger_py.proxy.methods import decode
@@ -46,6 +48,8 @@ class Telemetry:
 
     proxy: ProxyContext
     lite_subscriptions: LiteSubscriptionHandler
+    renewals: Renewals
+    polls: ReceivePolls
     response = rpc.TelemetryCommand
 
     async def serve(self, caller: Caller, call: GrpcCall) -> None:
@@ -63,7 +67,8 @@ class Telemetry:
                 f"process client telemetryCommand failed. {error}",
             ) from error
         finally:
-            self.proxy.sessions.close(session)
+            if self.proxy.sessions.close(session):
+                self.renewals.disconnected(caller)  # The client may continue without a stream.
 
     async def heartbeat(
         self, caller: Caller, request: rpc.HeartbeatRequest
@@ -79,8 +84,7 @@ class Telemetry:
             with trio.move_on_after(GROUP_LOOKUP_TIMEOUT_S), suppress(ProxyError):
                 group = await self.proxy.metadata.group(name)
         self.proxy.sessions.admit(caller, request.client_type, group)
-        for watcher in self.proxy.sessions.watchers:
-            watcher.on_heartbeat(caller)
+        self.renewals.on_heartbeat(caller)
         return rpc.HeartbeatResponse(status=OK)
 
     async def terminate(
@@ -89,6 +93,8 @@ class Telemetry:
         """Remove the session and the lite subscriptions of a client that is shutting down."""
         group = caller.group(request.group) if request.group.name else None
         self.proxy.sessions.terminate(caller)
+        self.renewals.terminated(caller)
+        self.polls.terminated(caller)
         if group:
             self.proxy.connection_reporter.end_watches(caller.address)
             await self.lite_subscriptions.remove_all(caller, group)

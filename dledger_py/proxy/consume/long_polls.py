@@ -80,7 +80,7 @@ class _WaitList:
 
 @define(eq=False)
 class ReceivePolls:
-    """Runs the long polls for all receive calls. This class implements `sessions.Watcher`."""
+    """Runs the long polls for all receive calls."""
 
     proxy: ProxyContext
     pops: PopSender
@@ -110,12 +110,6 @@ class ReceivePolls:
             waits.remove(scope)
             if not waits:
                 del self._waits[poll.caller.key]
-
-    def on_heartbeat(self, caller: Caller) -> None:
-        """Do nothing, because waiting does not depend on heartbeats."""
-
-    def disconnected(self, caller: Caller) -> None:
-        """Do nothing, because waiting does not depend on the Telemetry stream."""
 
     def terminated(self, caller: Caller) -> None:
         """Cancel a terminating client's receives, because the client would discard any messages."""

@@ -70,7 +70,7 @@ class _Consumer:
 
 @define(eq=False)
 class Renewals:
-    """Manages the leases on push consumers' messages. It implements `sessions.Watcher`."""
+    """Manages the leases on push consumers' messages."""
 
     proxy: ProxyContext
     _usage: Usage[str] = field(factory=Usage, init=False)
