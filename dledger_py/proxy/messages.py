@@ -93,13 +93,9 @@ def encode_received_message(
     return rpc.ReceiveMessageResponse(message=message).SerializeToString()
 
 
-def to_grpc_message(record: Record, properties: Mapping[str, str] | None = None) -> pb.Message:
-    """Convert a record to a gRPC message without a receipt handle.
-
-    If `properties` is given, it replaces the record's properties.
-    """
-    if properties is None:
-        properties = props.decode(record.properties)
+def to_grpc_message(record: Record) -> pb.Message:
+    """Convert a record to a gRPC message without a receipt handle."""
+    properties = props.decode(record.properties)
     get = properties.get
     body, is_compressed = _readable_body(record)
     message = pb.Message(body=body)

@@ -17,7 +17,7 @@ from dledger_py.proxy.statuses import OK
 from dledger_py.remoting.commands.topics import DeleteTopic, GetAllTopics
 from dledger_py.remoting.wire.compression import compress, sys_flag_of
 from dledger_py.remoting.wire.message import encode_record, tags_code
-from dledger_py.remoting.wire.properties import PRIORITY
+from dledger_py.remoting.wire.properties import PRIORITY, encode
 from tests.proxy.harness import message, open_site
 
 INJECTED = "x\x02REAL_TOPIC\x01wages"
@@ -55,8 +55,9 @@ async def test_the_first_send_creates_its_topic_and_keeps_all_fields(site):
     assert visible == dict(got.user_properties)
     assert "9DD4E461268C8034F5C8564E155C67A6" == got.system_properties.body_digest.checksum
     for odd in ("²", "9" * 18, "9" * 5000):  # Remoting producers can store arbitrary values.
-        odd_record = evolve(record, born_timestamp_ms=2**63 - 1)
-        assert b"x" == to_grpc_message(odd_record, {PRIORITY: odd, "TIMER_DELIVER_MS": odd}).body
+        properties = encode({PRIORITY: odd, "TIMER_DELIVER_MS": odd})
+        odd_record = evolve(record, born_timestamp_ms=2**63 - 1, properties=properties)
+        assert b"x" == to_grpc_message(odd_record).body
 
 
 @pytest.mark.parametrize(
