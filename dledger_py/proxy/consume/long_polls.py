@@ -11,7 +11,6 @@ Invariants:
 See also: docs/decisions/stateless-grpc-proxy.md.
 """
 
-import math
 from collections.abc import Collection
 from contextlib import suppress
 from typing import Final, NamedTuple
@@ -19,8 +18,6 @@ from typing import Final, NamedTuple
 import trio
 from attrs import define, field
 
-from dledger_py.client.transport.retry import CALL_TIMEOUT_S
-from dledger_py.proxy.brokers import DEADLINE_MARGIN_S
 from dledger_py.proxy.callers import Caller
 from dledger_py.proxy.client_settings import LONG_POLLING_S
 from dledger_py.proxy.consume.assignments import readable_queues
@@ -232,13 +229,3 @@ def _request_timeout_s(session: Session | None) -> float:
         return REQUEST_TIMEOUT_S
     timeout = session.settings.request_timeout
     return timeout.seconds + timeout.nanos / 1e9
-
-
-def suspend_timeout_ms(until: float) -> int:
-    """Return how long a broker may suspend the next request of a long poll."""
-    return max(0, math.ceil(1000 * min(SUSPEND_TIMEOUT_S, until - trio.current_time())))
-
-
-def is_out_of_time(caller: Caller, until: float) -> bool:
-    """Check whether a long poll has too little time left for another attempt."""
-    return trio.current_time() >= min(caller.deadline - DEADLINE_MARGIN_S, until + CALL_TIMEOUT_S)

@@ -3,6 +3,7 @@
 These calls are used by consumers that manage their own offsets.
 """
 
+import math
 from typing import Final
 
 import trio
@@ -11,16 +12,16 @@ from attrs import define, evolve
 from dledger_py.access.permissions import SUB, on_topic
 from dledger_py.client.pull import PULL_CODES
 from dledger_py.client.transport.connection import Reply
+from dledger_py.client.transport.retry import CALL_TIMEOUT_S
 from dledger_py.grpc.calls import GrpcCall
+from dledger_py.proxy.brokers import DEADLINE_MARGIN_S
 from dledger_py.proxy.callers import Caller
 from dledger_py.proxy.client_settings import RECEIVE_BATCH, to_subscription
 from dledger_py.proxy.consume.assignments import readable_queues
 from dledger_py.proxy.consume.long_polls import (
     POLL_INTERVAL_S_MIN,
     SUSPEND_TIMEOUT_S,
-    is_out_of_time,
     polling_deadline,
-    suspend_timeout_ms,
 )
 from dledger_py.proxy.context import ProxyContext
 from dledger_py.proxy.messages import to_grpc_message
@@ -158,9 +159,11 @@ class PullMessageHandler:
     async def _poll(
         self, caller: Caller, broker: str, pull: PullMessage, until: float
     ) -> Reply[PullReply]:
+        last_attempt_at = min(caller.deadline - DEADLINE_MARGIN_S, until + CALL_TIMEOUT_S)
         while True:
             started_at = trio.current_time()
-            pull = evolve(pull, suspend_timeout_millis=suspend_timeout_ms(until))
+            suspend_s = min(SUSPEND_TIMEOUT_S, until - started_at)
+            pull = evolve(pull, suspend_timeout_millis=max(0, math.ceil(1000 * suspend_s)))
             try:
                 reply = await self.proxy.brokers.attempt(
                     caller, broker, pull, accept=PULL_CODES, wait_s=SUSPEND_TIMEOUT_S
@@ -168,7 +171,7 @@ class PullMessageHandler:
                 if reply.code != ResponseCode.PULL_NOT_FOUND or trio.current_time() >= until:
                     return reply
             except Transient:
-                if is_out_of_time(caller, until):
+                if trio.current_time() >= last_attempt_at:
                     raise
             await trio.sleep_until(started_at + POLL_INTERVAL_S_MIN)
 
