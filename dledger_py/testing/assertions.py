@@ -11,7 +11,7 @@ from dledger_py.broker.state import names
 from dledger_py.broker.state.timer_wheel import DELAY_TOPICS, LEVELS_MS
 from dledger_py.client import ClientError, Message
 from dledger_py.client.messages import as_datetime, checked_topic
-from dledger_py.client.produce.message_types import checked_lite_topic
+from dledger_py.client.produce.message_properties import checked_lite_topic
 from dledger_py.embedded.clock import span_ms
 from dledger_py.embedded.journal import destination, failures, is_readable_by
 from dledger_py.remoting.wire import properties as props

@@ -25,7 +25,7 @@ from dledger_py.client.errors import (
     ResponseError,
     format_response,
 )
-from dledger_py.client.produce.message_types import checked_lite_topic
+from dledger_py.client.produce.message_properties import checked_lite_topic
 from dledger_py.client.queues import Queue
 from dledger_py.remoting.commands.attribute_names import LITE_PARENT
 from dledger_py.remoting.commands.json_bodies import encode_body

@@ -11,8 +11,8 @@ from dledger_py.client.produce.message_properties import (
     idempotency_properties,
     render_properties,
     with_delay,
+    with_message_type,
 )
-from dledger_py.client.produce.message_types import with_message_type
 from dledger_py.client.queues import Queue
 from dledger_py.client.telemetry.trace_context import with_context
 from dledger_py.remoting.wire.codes import RequestCode

@@ -2,10 +2,16 @@
 
 from collections.abc import Iterable, Mapping
 from datetime import UTC, datetime, timedelta
+from typing import Final
 
 from dledger_py.client.bodies import checked_text
 from dledger_py.client.messages import as_keys, not_a_string
+from dledger_py.remoting.commands.lite import lite_name_error
 from dledger_py.remoting.wire import properties as property_text
+from dledger_py.remoting.wire.properties import LITE_TOPIC, PRIORITY
+
+PRIORITY_MAX: Final = 2**31 - 1
+"""The largest priority that clients in other languages can read."""
 
 _SET_BY_ARGUMENTS = frozenset(
     {
@@ -73,7 +79,7 @@ def render_properties(
             raise TypeError(
                 f"properties must be a mapping such as a dict, not {type(properties).__name__}"
             )
-        if group is not None or property_text.LITE_TOPIC in properties:
+        if group is not None or LITE_TOPIC in properties:
             properties = _without_stale_properties(properties)
         for name, value in properties.items():
             if name in _SET_BY_ARGUMENTS:
@@ -97,8 +103,8 @@ def _without_stale_properties(properties: Mapping[str, str]) -> Mapping[str, str
     A forwarded message can then share a batch. A request keeps `CLUSTER`, which its reply needs.
     """
     stale: set[str] = set()
-    if property_text.LITE_TOPIC not in properties:  # The broker rejects that combination.
-        stale.add(property_text.PRIORITY)
+    if LITE_TOPIC not in properties:  # The broker rejects that combination.
+        stale.add(PRIORITY)
     if property_text.MSG_REGION in properties or property_text.POP_CK in properties:
         stale |= _ADDED_BY_BROKERS
     if property_text.REPLY_TO_CLIENT in properties:
@@ -129,6 +135,47 @@ def _is_resent(text: str) -> bool:
     """Check whether these properties belong to a resent retry or dead letter."""
     names = (property_text.RETRY_TOPIC, property_text.ORIGIN_MESSAGE_ID)
     return any(property_text.find(text, name) for name in names)
+
+
+def with_message_type(
+    properties: Mapping[str, str] | None,
+    priority: int | None,
+    lite_topic: str | None,
+    **conflicting: object,
+) -> dict[str, str]:
+    """Return *properties* with the priority or the lite topic added.
+
+    *conflicting* holds the arguments of the send that must be None. A broker would otherwise reject
+    the message or silently ignore its priority.
+
+    **Raises** ValueError or TypeError if an argument is invalid.
+    """
+    if lite_topic is not None:
+        argument, added = "lite_topic", {LITE_TOPIC: checked_lite_topic(lite_topic)}
+        conflicting["priority"] = priority
+    else:
+        argument, added = "priority", {PRIORITY: str(_checked_priority(priority))}
+    for name, value in conflicting.items():
+        if value is not None:
+            raise ValueError(f"{argument}= cannot be combined with {name}={value!r}; omit one")
+    return {**(properties or {}), **added}
+
+
+def checked_lite_topic(name: str) -> str:
+    """Return *name*, or raise ValueError or TypeError if it is not a valid lite topic name."""
+    if not isinstance(name, str):
+        raise not_a_string("a lite topic name", name)
+    if error := lite_name_error(name):
+        raise ValueError(error)
+    return name
+
+
+def _checked_priority(priority: object) -> int:
+    if not isinstance(priority, int) or isinstance(priority, bool):
+        raise TypeError(f"priority must be an int, not {priority!r:.80}")
+    if not 0 <= priority <= PRIORITY_MAX:
+        raise ValueError(f"priority must be between 0 and {PRIORITY_MAX}, got {priority}")
+    return int(priority)
 
 
 def with_delay(
