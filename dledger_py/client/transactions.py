@@ -167,35 +167,26 @@ class _ReceivedCheck:
         return WAITING_CHECK_BYTES + len(self.message.body)
 
 
+@define(eq=False)
 class TransactionProducer:
     """Runs a client's transactions and responds to transaction checks from brokers."""
 
-    def __init__(
-        self,
-        tasks: Starter,
-        producer: Sender,
-        requester: QueueRequester,
-        membership: Heartbeats,
-        group: str,
-        check: Check | None,
-        tracer: Tracer | None,
-    ) -> None:
-        self._tasks = tasks
-        self._producer = producer
-        self._requester = requester
-        self._membership = membership
-        self._group = group
-        self._check = check
-        self._tracer = tracer
-        self._open: set[str] = set()
-        self._ended: OrderedDict[str, TransactionState] = OrderedDict()
-        self._unconfirmed: list[_HalfMessage] = []
-        self._ids_being_checked: set[str] = set()
-        self._waiting: OrderedDict[str, _ReceivedCheck] = OrderedDict()
-        """The checks that have not started, by unique id, oldest first."""
-        self._waiting_bytes = 0
-        self._responders = 0
-        self._warned = False
+    _tasks: Starter
+    _producer: Sender
+    _requester: QueueRequester
+    _membership: Heartbeats
+    _group: str
+    _check: Check | None
+    _tracer: Tracer | None
+    _open: set[str] = field(factory=set, init=False)
+    _ended: OrderedDict[str, TransactionState] = field(factory=OrderedDict, init=False)
+    _unconfirmed: list[_HalfMessage] = field(factory=list, init=False)
+    _ids_being_checked: set[str] = field(factory=set, init=False)
+    _waiting: OrderedDict[str, _ReceivedCheck] = field(factory=OrderedDict, init=False)
+    """The checks that have not started, by unique id, oldest first."""
+    _waiting_bytes: int = field(default=0, init=False)
+    _responders: int = field(default=0, init=False)
+    _warned: bool = field(default=False, init=False)
 
     def properties(self) -> dict[str, str]:
         """Return the properties that mark a message as a half message."""

@@ -28,6 +28,7 @@ from datetime import datetime
 from typing import Final, Protocol
 
 import anyio
+from attrs import define, field
 
 from dledger_py.client.consume.advice import FilterMonitor
 from dledger_py.client.consume.handover import Handover
@@ -126,49 +127,38 @@ class MessageSink(MessageSource, Protocol):
     def fail(self, error: ConsumerFailed) -> None: ...
 
 
+@define(eq=False)
 class QueueReader:
     """Reads one queue for as long as it is assigned to this consumer."""
 
-    def __init__(
-        self,
-        queue: Queue,
-        group: str,
-        subscription: Subscription,
-        options: ConsumeOptions,
-        requester: QueueRequester,
-        consumer: MessageSink,
-        on_unregistered: Callable[[], None],
-        filter_monitor: FilterMonitor,
-        locks: QueueLocks | None = None,
-        handover: Handover | None = None,
-        resume_at: int | None = None,
-    ) -> None:
-        self.queue = queue
-        self.stopped = False
-        self.retiring = False
-        self._locks = locks
-        self._handover = handover
-        self._group = group
-        self._subscription = subscription
-        self._start_position = options.from_
-        self._broadcast = options.broadcast
-        self._resume_at = resume_at
-        self._requester = requester
-        self._consumer = consumer
-        self._on_unregistered = on_unregistered
-        self._filter_monitor = filter_monitor
-        self._progress: OffsetTracker | None = None
-        self._unfinished: dict[int, Message] = {}
-        self._budget = ReaderBudget(consumer._budget, queue.broker)
-        self._has_backlog = False
-        """Whether the next pull is expected to return messages immediately."""
-        self._last_commit: int | None = None
-        self._has_committed = False
-        self._commit_lock = anyio.Lock()
-        self._capacity_freed = anyio.Event()
-        self._scope = anyio.CancelScope()
-        self._pull_scope = anyio.CancelScope()
-        self._seek_to: int | None = None
+    queue: Queue
+    _group: str
+    _subscription: Subscription
+    _options: ConsumeOptions
+    _requester: QueueRequester
+    _consumer: MessageSink
+    _on_unregistered: Callable[[], None]
+    _filter_monitor: FilterMonitor
+    _locks: QueueLocks | None = None
+    _handover: Handover | None = None
+    _resume_at: int | None = None
+    stopped: bool = field(default=False, init=False)
+    retiring: bool = field(default=False, init=False)
+    _progress: OffsetTracker | None = field(default=None, init=False)
+    _unfinished: dict[int, Message] = field(factory=dict, init=False)
+    _budget: ReaderBudget = field(init=False)
+    _has_backlog: bool = field(default=False, init=False)
+    """Whether the next pull is expected to return messages immediately."""
+    _last_commit: int | None = field(default=None, init=False)
+    _has_committed: bool = field(default=False, init=False)
+    _commit_lock: anyio.Lock = field(factory=anyio.Lock, init=False)
+    _capacity_freed: anyio.Event = field(factory=anyio.Event, init=False)
+    _scope: anyio.CancelScope = field(factory=anyio.CancelScope, init=False)
+    _pull_scope: anyio.CancelScope = field(factory=anyio.CancelScope, init=False)
+    _seek_to: int | None = field(default=None, init=False)
+
+    def __attrs_post_init__(self) -> None:
+        self._budget = ReaderBudget(self._consumer._budget, self.queue.broker)
 
     # --- completing messages ---------------------------------------------------------------------
 
@@ -426,9 +416,9 @@ class QueueReader:
     async def _start_offset(self) -> int:
         if self._resume_at is not None:
             return self._resume_at
-        if not self._broadcast:
+        if not self._options.broadcast:
             committed = await self._committed_offset()
-            may_skip = committed is None and self._start_position != "first"
+            may_skip = committed is None and self._options.from_ != "first"
             if may_skip and self._requester.is_apache(self.queue):
                 # A slave may lack the offset. Only the master can confirm that there is none.
                 committed = await self._committed_offset(set_zero_if_not_found=False)
@@ -451,7 +441,7 @@ class QueueReader:
     async def _first_offset(self) -> int:
         """Return the start offset for a group that has no committed offset in this queue."""
         return await self.find(
-            "first" if self.queue.topic.startswith(RETRY_PREFIX) else self._start_position
+            "first" if self.queue.topic.startswith(RETRY_PREFIX) else self._options.from_
         )
 
     async def find(self, position: From) -> int:
@@ -481,7 +471,7 @@ class QueueReader:
 
     async def _commit(self) -> None:
         offset = self.position
-        if offset is None or self._broadcast:
+        if offset is None or self._options.broadcast:
             return
         if self._locks is not None and not self._locks.owns(self.queue):
             return

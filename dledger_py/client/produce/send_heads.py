@@ -10,6 +10,7 @@ from collections import defaultdict
 from collections.abc import Callable
 
 import msgspec
+from attrs import define, field
 
 from dledger_py.client.credentials import Credentials
 from dledger_py.client.produce.encoded_send import EncodedSend
@@ -30,23 +31,17 @@ _FIELDS = (
 )
 
 
+@define(eq=False)
 class SendHeads:
     """Renders the heads of one producer's requests, and caches a template for each queue."""
 
-    def __init__(
-        self,
-        group: str,
-        credentials: Credentials | None,
-        routes: RouteCache,
-        now_s: Callable[[], float],
-    ) -> None:
-        self._group = group
-        self._credentials = credentials
-        self._routes = routes
-        self._now_s = now_s
-        self._renderers: defaultdict[tuple[int, ...], dict[Queue, Callable[..., bytes]]] = (
-            defaultdict(dict)
-        )
+    _group: str
+    _credentials: Credentials | None
+    _routes: RouteCache
+    _now_s: Callable[[], float]
+    _renderers: defaultdict[tuple[int, ...], dict[Queue, Callable[..., bytes]]] = field(
+        factory=lambda: defaultdict(dict), init=False
+    )
 
     def render(self, encoded: EncodedSend, queue: Queue, opaque: int, flag: int = 0) -> bytes:
         """Return the encoded frame without its body."""

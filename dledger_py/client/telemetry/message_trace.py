@@ -20,7 +20,7 @@ from collections.abc import Callable, Iterable, Iterator
 
 import anyio
 import msgspec
-from attrs import frozen
+from attrs import define, field, frozen
 
 from dledger_py.client.errors import ClientError
 from dledger_py.client.messages import Message, Receipt, Received
@@ -80,27 +80,21 @@ class _Delivery:
     started_s: float
 
 
+@define(eq=False)
 class Tracer:
     """Collects and sends one client's trace records."""
 
-    def __init__(
-        self,
-        producer: Producer,
-        producer_group: str,
-        new_id: Callable[[], str],
-        now_s: Callable[[], float],
-    ) -> None:
-        """Create a tracer that sends records with *producer*, which must not itself be traced."""
-        self._producer = producer
-        self._group = producer_group
-        self._new_id = new_id
-        self._now_s = now_s
-        self._records: deque[_Record] = deque()
-        self._deliveries: dict[int, _Delivery] = {}
-        self._has_records = anyio.Event()
-        self._full = anyio.Event()
-        self._flushing = anyio.Lock()
-        self._warned = False
+    _producer: Producer
+    """Sends the records. It must not itself be traced."""
+    _group: str
+    _new_id: Callable[[], str]
+    _now_s: Callable[[], float]
+    _records: deque[_Record] = field(factory=deque, init=False)
+    _deliveries: dict[int, _Delivery] = field(factory=dict, init=False)
+    _has_records: anyio.Event = field(factory=anyio.Event, init=False)
+    _full: anyio.Event = field(factory=anyio.Event, init=False)
+    _flushing: anyio.Lock = field(factory=anyio.Lock, init=False)
+    _warned: bool = field(default=False, init=False)
 
     # --- recording events ------------------------------------------------------------------------
 

@@ -16,7 +16,9 @@ async def test_a_repeated_commit_succeeds_if_the_message_was_committed(
     halves: list[_HalfMessage] = []
     async with admin_harness(tmp_path) as at:
         transactions = at.client._transactions
-        monkeypatch.setattr(transactions, "_trace", lambda half, state: halves.append(half))
+        monkeypatch.setattr(
+            type(transactions), "_trace", lambda _, half, state: halves.append(half)
+        )
         async with at.client.transaction("orders", b"pay") as transaction:
             if rolled_back:
                 transaction.roll_back()
