@@ -148,10 +148,6 @@ class Client:
         if check is not None:
             self._membership.accept_checks()
 
-    async def _heartbeat(self) -> None:
-        """Send heartbeats to the brokers until the client is closed."""
-        await self._membership.run()
-
     async def _close_trace(self) -> None:
         """Send the remaining trace records."""
         if self._tracer is not None:

@@ -114,7 +114,7 @@ async def connect(
         )
         clients.append(client)
         tasks.start_soon(routes.run, name="routes")
-        tasks.start_soon(client._heartbeat, name="heartbeats")
+        tasks.start_soon(client._membership.run, name="heartbeats")
         try:
             yield client
         finally:

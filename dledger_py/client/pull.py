@@ -266,7 +266,7 @@ async def search_offset(
     request = SearchOffset(topic=topic, queue_id=queue_id, timestamp=as_timestamp_ms(at))
     offset = (await requester.request(queue, request, timeout_s)).header.offset
     software = requester.software(queue)
-    if software is None or not software.is_apache_before(APACHE_5_2):
+    if software is None or not software.is_apache or software.version >= APACHE_5_2:
         return offset
     low = await requester.request(queue, GetMinOffset(topic=topic, queue_id=queue_id), timeout_s)
     high = await requester.request(queue, GetMaxOffset(topic=topic, queue_id=queue_id), timeout_s)

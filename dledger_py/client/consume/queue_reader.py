@@ -164,8 +164,9 @@ class QueueReader:
 
     def complete(self, message: Message) -> bool:
         """Mark *message* as complete. Return False if this reader has already dropped it."""
-        if not self._forget(message):
+        if not self.holds(message):
             return False
+        del self._unfinished[message.queue_offset]
         assert self._progress is not None
         self._progress.complete(message.queue_offset)
         self._capacity_freed.set()
@@ -209,12 +210,6 @@ class QueueReader:
             return []
         offsets = self._progress.stragglers
         return [self._unfinished[offset] for offset in offsets if offset in self._unfinished]
-
-    def _forget(self, message: Message) -> bool:
-        if not self.holds(message):
-            return False
-        del self._unfinished[message.queue_offset]
-        return True
 
     def seek(self, offset: int) -> None:
         """Continue at *offset*, and drop all unfinished messages."""

@@ -101,7 +101,8 @@ class Heartbeats:
         """The number of heartbeats waiting for a connection to each address."""
         self._on_heartbeat: list[Callable[[str], None]] = []
         self._wake = anyio.Event()
-        self._targets_all_brokers = False
+        self.targets_all_brokers = False
+        """Whether this client expects transaction checks or replies from any broker."""
         self._is_round_due = False
         """Whether every broker needs a heartbeat before the interval has passed."""
         self._cluster_brokers: tuple[str, ...] = ()
@@ -118,24 +119,19 @@ class Heartbeats:
 
     def expects_requests_from(self, address: str) -> bool:
         """Check whether this broker may send notifications, replies or transaction checks."""
-        return (self._targets_all_brokers or bool(self._memberships)) and address in self._brokers()
-
-    @property
-    def targets_all_brokers(self) -> bool:
-        """Whether this client expects transaction checks or replies from any broker."""
-        return self._targets_all_brokers
+        return (self.targets_all_brokers or bool(self._memberships)) and address in self._brokers()
 
     def heartbeat_everywhere(self) -> None:
         """Start sending heartbeats to every broker in the cluster immediately."""
-        if not self._targets_all_brokers:
-            self._targets_all_brokers = self._is_round_due = True
+        if not self.targets_all_brokers:
+            self.targets_all_brokers = self._is_round_due = True
             self._wake.set()
 
     def accept_checks(self) -> None:
         """Notify every broker in the cluster that this client responds to transaction checks."""
         if self._producer.ignores_checks:
             self._producer = evolve(self._producer, ignores_checks=None)
-            self._targets_all_brokers = self._is_round_due = True
+            self.targets_all_brokers = self._is_round_due = True
             self._wake.set()
 
     async def register_with(self, addresses: Iterable[str]) -> None:
@@ -376,7 +372,7 @@ class Heartbeats:
         that it is connected to.
         """
         route_addresses = dict.fromkeys(self._routes.addresses())
-        if self._targets_all_brokers:
+        if self.targets_all_brokers:
             return tuple(route_addresses | dict.fromkeys(self._cluster_brokers))
         if self._memberships:
             return tuple(route_addresses)
@@ -408,7 +404,7 @@ class Heartbeats:
                 if anyio.current_time() >= next_round or self._is_round_due:
                     self._is_round_due = False
                     next_round = anyio.current_time() + HEARTBEAT_INTERVAL_S
-                    if self._targets_all_brokers:
+                    if self.targets_all_brokers:
                         self._cluster_brokers = await self._all_brokers()
                     await self._heartbeat_all(self._brokers())
                 else:

@@ -31,7 +31,3 @@ class Software:
     def of(cls, frame: Frame) -> "Software":
         """Identify the sender of *frame*."""
         return cls(is_apache=frame.language == "JAVA", version=frame.version)
-
-    def is_apache_before(self, version: int) -> bool:
-        """Check whether this is one of Apache's releases, and older than *version*."""
-        return self.is_apache and self.version < version
