@@ -191,9 +191,12 @@ class Consumer:
         """Wait for the messages that are still being handled after `stop`."""
         with anyio.move_on_after(DRAIN_TIMEOUT_S):
             while self._stopping and self._in_progress:
-                if self._changed.is_set():
-                    self._changed = anyio.Event()
-                await self._changed.wait()
+                await self._wait()
+
+    async def _wait(self) -> None:
+        if self._changed.is_set():
+            self._changed = anyio.Event()
+        await self._changed.wait()
 
     def acknowledge(self, message: Received) -> None:
         """Record that *message* was handled. Only the first outcome of a delivery takes effect."""
@@ -392,9 +395,7 @@ class Consumer:
         while any(owner is reader for _, owner in self._in_progress.values()) or any(
             owner is reader for owner in self._sending_back.values()
         ):
-            if self._changed.is_set():
-                self._changed = anyio.Event()
-            await self._changed.wait()
+            await self._wait()
 
     wait_settled = wait_completed  # This alias is part of the released API.
 
@@ -446,9 +447,7 @@ class Consumer:
         try:
             with anyio.move_on_after(CLOSE_TIMEOUT_S / 2, shield=True):
                 while self._sending_back:
-                    if self._changed.is_set():
-                        self._changed = anyio.Event()
-                    await self._changed.wait()
+                    await self._wait()
             with anyio.move_on_after(CLOSE_TIMEOUT_S, shield=True):
                 await self._assignment.close()
         finally:  # Otherwise the client's heartbeats would keep a share of the queues for ever.
