@@ -172,8 +172,7 @@ class Metadata:
         if not await self._are_fifo(topics):
             return
         ordered = GroupConfig(group_name=name, consume_message_orderly=True)
-        brokers = self._prefer_groups_with_leader(await self._name_servers.group_names())
-        brokers = sorted({*brokers, *required})
+        brokers = sorted({*await self._preferred_groups(), *required})
         configs = await _responses(brokers, partial(self._group_config, name))
         if not configs.keys() >= {*required}:
             raise Transient(f"broker {required[0]!r} did not respond in time")
@@ -202,9 +201,12 @@ class Metadata:
 
     async def body_bytes_max(self) -> int:
         """Return the largest message body size that any broker group accepts."""
-        names = self._prefer_groups_with_leader(await self._name_servers.group_names())
+        names = await self._preferred_groups()
         responses = await _responses(names, self._settings.get)
         return max(settings.body_bytes_max for settings in responses.values())
+
+    async def _preferred_groups(self) -> list[str]:
+        return self._prefer_groups_with_leader(await self._name_servers.group_names())
 
     def _prefer_groups_with_leader(self, brokers: list[str]) -> list[str]:
         """Return the broker groups that have a leader. If there are none, return all groups.
@@ -291,17 +293,11 @@ class Metadata:
         return None if reply.code else decode_body(TopicConfig, reply.body)
 
     async def _load_group(self, key: tuple[str, str | None]) -> _Group:
-        config = await self._find_group(*key)
-        return _Group(config or GroupConfig(group_name=key[0]), exists=config is not None)
-
-    async def _find_group(self, name: str, broker: str | None) -> GroupConfig | None:
-        brokers = (
-            [broker]
-            if broker
-            else self._prefer_groups_with_leader(await self._name_servers.group_names())
-        )
+        name, broker = key
+        brokers = [broker] if broker else await self._preferred_groups()
         result = await _first_found(brokers, partial(self._group_config, name), OTHERS_WAIT_S)
-        return result[1] if result else None
+        config = result[1] if result else GroupConfig(group_name=name)
+        return _Group(config, exists=result is not None)
 
     async def _group_config(self, name: str, broker: str) -> GroupConfig | None:
         brokers, accept = self._brokers, (0, ResponseCode.SUBSCRIPTION_GROUP_NOT_EXIST)
