@@ -398,17 +398,10 @@ class Connection:
         """Drop the handler of a request that was sent with `try_start`."""
         self._pending.pop(opaque, None)
 
-    async def send_oneway(self, request: schema.Request[HeaderT], body: bytes = b"") -> None:
-        """Send *request* one-way. There is no response, and the request may be lost.
-
-        **Blocks** only while the send buffer is full.
-        """
-        if self._out_bytes > OUT_BYTES_MAX:
-            await self.wait_capacity(CALL_TIMEOUT_S)
-        self.send_oneway_nowait(request, body)
-
     def send_oneway_nowait(self, request: schema.Request[HeaderT], body: bytes = b"") -> None:
         """Send *request* one-way, even if the send buffer is full.
+
+        There is no response, and the request may be lost.
 
         **Raises** ClientClosed or ConnectionLost if the connection has closed.
         """
@@ -417,7 +410,7 @@ class Connection:
         self._write_nowait(data)
 
     async def send_oneway_encoded(self, data: bytes) -> None:
-        """Send the encoded one-way request *data*."""
+        """Send the encoded one-way request *data*. **Blocks** while the send buffer is full."""
         if self._out_bytes > OUT_BYTES_MAX:
             await self.wait_capacity(CALL_TIMEOUT_S)
         self._write_nowait(data)
@@ -707,8 +700,8 @@ async def open_connection(
 ) -> AsyncIterator[Connection]:
     """Open a connection for the duration of the block. It is not reopened if it breaks.
 
-    With *credentials*, `call` and `send_oneway` sign their requests. Environment variables are
-    ignored.
+    With *credentials*, `call` and `send_oneway_nowait` sign their requests. Environment variables
+    are ignored.
 
     **Raises** Unreachable if the connection cannot be opened within *connect_timeout_s*, and
     TlsFailed if the TLS handshake fails.

@@ -122,7 +122,10 @@ async def test_the_leader_knows_who_commits_through_a_follower(tmp_path, monkeyp
     async with stable_group(tmp_path) as group:
         follower, _ = await group.wait_followers()
         async with dial(follower) as client:
-            await (client.send_oneway if is_one_way else client.call)(commit)
+            if is_one_way:
+                client.send_oneway_nowait(commit)
+            else:
+                await client.call(commit)
 
             assert [is_one_way] == await wait_until(lambda: senders)
 
