@@ -164,7 +164,7 @@ class _ReceivedCheck:
 
     @property
     def size_bytes(self) -> int:
-        return WAITING_CHECK_BYTES + len(self.message.body)
+        return WAITING_CHECK_BYTES + len(self.message.stored_body)
 
 
 @define(eq=False)

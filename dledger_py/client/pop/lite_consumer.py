@@ -11,7 +11,7 @@ A lite consumer is a keyed `PopConsumer` with a different pop request and a set 
 Invariant: Once a subscription has ended, no further message of that lite topic is delivered. A
 message that the application already has can still be acknowledged.
 
-See also: `consume.lite_subscriptions`.
+See also: `lite_subscriptions`.
 """
 
 from collections.abc import AsyncIterator, Callable, Container, Sequence

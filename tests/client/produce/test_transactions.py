@@ -24,7 +24,7 @@ from dledger_py.client.transport import retry
 from dledger_py.client.transport.loop_thread import run_blocking
 from dledger_py.remoting.commands.heartbeats import decode_heartbeat
 from dledger_py.remoting.wire.frame import Frame, Framer, encode_response
-from dledger_py.remoting.wire.message import decode_record
+from dledger_py.remoting.wire.message import COMPRESSED, decode_record
 from dledger_py.remoting.wire.properties import decode
 from tests.client.fake_broker import BEAT, SEND, FakeBroker, running_cluster
 from tests.client.fake_servers import Peer, on_both_loops, running
@@ -372,6 +372,24 @@ def test_checks_beyond_the_concurrency_limit_wait_within_a_memory_limit(
             assert started == [f"u{number}" for number in range(expected)]
 
     anyio.run(main)
+
+
+@on_both_loops
+async def test_a_check_is_answered_although_its_body_cannot_be_decompressed() -> None:
+    async def check(message: Message) -> TransactionState:
+        return TransactionState.COMMIT
+
+    async with harness(producer_group="payers", check=check) as (broker, _mq):
+        server, store = broker.cluster.broker, broker.cluster.store
+        await server.wait_for(lambda: bool(server.requests_of(BEAT)))
+        store.sys_flag = COMPRESSED
+        store.append("t", 0, b"not zlib", "PGROUP\x01payers\x02UNIQ_KEY\x01u0\x02")
+        broker.halves[0] = store.queues["t", 0][-1]
+
+        await broker.ask(0)
+
+        with anyio.fail_after(5):
+            await server.wait_for(lambda: broker.verdicts == [COMMIT])
 
 
 @on_both_loops
