@@ -50,6 +50,7 @@ from __future__ import annotations
 
 from bisect import bisect_left, bisect_right
 from collections.abc import Iterable, Sequence
+from contextlib import closing
 from operator import attrgetter
 
 from attrs import define, field
@@ -321,12 +322,9 @@ def create_segment(
 
 def mark_successor(files: FileSystem, path: str, mark: bytes) -> None:
     """Durably set or erase a segment's successor mark."""
-    file = files.open(path, write=True)
-    try:
+    with closing(files.open(path, write=True)) as file:
         file.pwrite(mark, SUCCESSOR_OFFSET)
         file.fdatasync()
-    finally:
-        file.close()
 
 
 def _end_before(batch: Batch, entry: int) -> End:

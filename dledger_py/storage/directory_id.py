@@ -26,6 +26,7 @@ from __future__ import annotations
 
 import struct
 from collections.abc import Callable
+from contextlib import closing
 from hashlib import blake2b
 from typing import Final
 
@@ -107,13 +108,10 @@ def read_directory_id(files: FileSystem, directory: str) -> DirectoryId:
 
 
 def _write(files: FileSystem, path: str, directory_id: DirectoryId) -> None:
-    file = files.create(path)
-    try:
+    with closing(files.create(path)) as file:
         for at in _COPIES:
             file.pwrite(encode_directory_id(directory_id), at)
         file.fsync()
-    finally:
-        file.close()
 
 
 def encode_directory_id(directory_id: DirectoryId) -> bytes:

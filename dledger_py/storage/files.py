@@ -17,6 +17,7 @@ import fcntl
 import os
 import shutil
 import threading
+from contextlib import closing
 from typing import Protocol
 
 from dledger_py.runtime import system
@@ -129,12 +130,9 @@ def replace_file(files: FileSystem, directory: str, name: str, content: bytes) -
     temporary_name = f"{name}.new"
     if temporary_name in files.list(directory):
         files.remove(f"{directory}/{temporary_name}")
-    file = files.create(f"{directory}/{temporary_name}")
-    try:
+    with closing(files.create(f"{directory}/{temporary_name}")) as file:
         file.pwrite(content, 0)
         file.fsync()
-    finally:
-        file.close()
     files.rename(f"{directory}/{temporary_name}", f"{directory}/{name}")
     files.fsync_directory(directory)
 

@@ -18,6 +18,7 @@ committed, and `log_replacement` replaces the member's log with the copy.
 from __future__ import annotations
 
 from collections.abc import Iterator
+from contextlib import closing
 from typing import Final
 
 from attrs import define, field
@@ -121,21 +122,16 @@ class IncomingLog:
         """Return the number of bytes of the snapshot body that have been received."""
         if BODY_NAME not in self._files.list(self._directory):
             return 0
-        file = self._files.open(f"{self._directory}/{BODY_NAME}")
-        try:
+        with closing(self._files.open(f"{self._directory}/{BODY_NAME}")) as file:
             return file.size()
-        finally:
-            file.close()
 
     def append_body(self, offset: int, chunk: bytes) -> None:
         """Store a chunk of the snapshot body. No sync is needed, as the body is verified later."""
         path = f"{self._directory}/{BODY_NAME}"
         exists = BODY_NAME in self._files.list(self._directory)
         file = self._files.open(path, write=True) if exists else self._files.create(path)
-        try:
+        with closing(file):
             file.pwrite(chunk, offset)
-        finally:
-            file.close()
 
     def drop_body(self) -> None:
         """Remove the body, because it is corrupt or belongs to another snapshot."""
@@ -220,12 +216,9 @@ class IncomingLog:
     def _body(self, size: int) -> Iterator[bytes]:
         if not size:
             return
-        file = self._files.open(f"{self._directory}/{BODY_NAME}")
-        try:
+        with closing(self._files.open(f"{self._directory}/{BODY_NAME}")) as file:
             for at in range(0, size, READ_BYTES):
                 yield file.pread(min(READ_BYTES, size - at), at)
-        finally:
-            file.close()
 
 
 def begin_incoming(

@@ -22,6 +22,7 @@ builds the copy.
 
 from __future__ import annotations
 
+from contextlib import closing
 from typing import Final
 
 from dledger_py.storage.files import FileSystem, replace_file
@@ -138,11 +139,8 @@ def _raise_term(files: FileSystem, directory: str, marker: Marker) -> None:
     term, vote = state.term, state.vote
     if term < marker.last_term:
         term, vote = marker.last_term, None
-    file = files.open(f"{directory}/{HARD_STATE_NAME}", write=True)
-    try:
+    with closing(files.open(f"{directory}/{HARD_STATE_NAME}", write=True)) as file:
         HardStateFile(file, record).save(term, vote, marker.last_index)
-    finally:
-        file.close()
 
 
 def _read(files: FileSystem, path: str) -> bytes | None:

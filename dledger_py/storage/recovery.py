@@ -29,7 +29,7 @@ writes on which recovery relies.
 from __future__ import annotations
 
 from collections.abc import Callable
-from contextlib import ExitStack
+from contextlib import ExitStack, closing
 from itertools import pairwise, zip_longest
 from secrets import randbits
 
@@ -281,8 +281,7 @@ class _Recovery:
         buffer = memoryview(bytearray(SCAN_BYTES))
         for segment, next_segment in zip_longest(segments, segments[1:]):
             check_continues(segment, scan.end)
-            file = self._files.open(segment.path)
-            try:
+            with closing(self._files.open(segment.path)) as file:
                 if next_segment is not None:
                     summary = self._summary_of(segment, next_segment, file, watermark)
                     if summary is not None:
@@ -290,8 +289,6 @@ class _Recovery:
                         self._unverified_end = scan.end.position
                         continue
                 scan_segment(file, segment.start, scan, buffer)
-            finally:
-                file.close()
             self._checked_bytes += scan.end.position - segment.start
             bad = scan.bad
             if bad is not None and (bad.is_unsupported or next_segment is not None):
@@ -337,11 +334,8 @@ class _Recovery:
         remove_trimmed(self._files, self._directory, self._trimmed_paths)
         self._repair_summaries(segments)
         last = segments[-1]
-        file = self._files.open(last.path, write=True)
-        try:
+        with closing(self._files.open(last.path, write=True)) as file:
             torn_tail = _truncate_torn_tail(file, last.start, scan)
-        finally:
-            file.close()
         # Only the last segment needs to be rewritten. The others were synced before their
         # successors were created.
         self._rewrite_unsynced(last, scan.watermark.position, scan.end.position)
@@ -363,8 +357,7 @@ class _Recovery:
 
     def _rewrite_unsynced(self, segment: ScannedSegment, watermark: int, stop: int) -> None:
         """Rewrite and sync the bytes that may never have reached the disk."""
-        file = self._files.open(segment.path, write=True)
-        try:
+        with closing(self._files.open(segment.path, write=True)) as file:
             file.pwrite(encode_segment_header(segment.header), 0)
             position = max(watermark, segment.start)
             while position < stop:
@@ -373,8 +366,6 @@ class _Recovery:
                 file.pwrite(content, at)
                 position += len(content)
             file.fsync()
-        finally:
-            file.close()
 
     def _build_result(
         self,

@@ -12,6 +12,7 @@ new group.
 
 from __future__ import annotations
 
+from contextlib import closing
 from typing import Final
 
 from dledger_py.storage.files import FileSystem, replace_file
@@ -31,10 +32,8 @@ def read_refusal_file(files: FileSystem, directory: str) -> str | None:
         file = files.open(f"{directory}/{REFUSAL_NAME}")
     except FileNotFoundError:
         return None
-    try:
+    with closing(file):
         return file.pread(REASON_MAX_BYTES, 0).decode(errors="replace").strip()
-    finally:
-        file.close()
 
 
 def remove_refusal_file(files: FileSystem, directory: str) -> None:

@@ -6,6 +6,7 @@ promotion gives the member. A damaged file matches no log, and the operator repe
 
 from __future__ import annotations
 
+from contextlib import closing
 from typing import Final
 
 from dledger_py.storage.files import FileSystem, replace_file
@@ -22,10 +23,7 @@ def mark_for_rejoin(files: FileSystem, directory: str, last_term: int) -> None:
 def is_marked_for_rejoin(files: FileSystem, directory: str, last_term: int) -> bool:
     """Check whether the log that ends in this term was given up. Read errors count as no."""
     try:
-        file = files.open(f"{directory}/{REJOIN_NAME}")
-        try:
+        with closing(files.open(f"{directory}/{REJOIN_NAME}")) as file:
             return file.pread(_BYTES_MAX, 0) == b"%d\n" % last_term
-        finally:
-            file.close()
     except OSError:
         return False

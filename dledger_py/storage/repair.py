@@ -223,11 +223,9 @@ class SegmentRepair:
         """
         record = read_hard_state(self._files, self._directory)
         if self.end.term > record.state.term:
-            file = self._files.open(f"{self._directory}/{HARD_STATE_NAME}", write=True)
-            try:
+            path = f"{self._directory}/{HARD_STATE_NAME}"
+            with closing(self._files.open(path, write=True)) as file:
                 HardStateFile(file, record).save(self.end.term, None, record.state.commit)
-            finally:
-                file.close()
 
     def abandon(self) -> None:
         """Close the new file without finishing it."""
@@ -247,15 +245,11 @@ class SegmentRepair:
             path, start = next(
                 source for source in reversed(self._sources) if source[1] <= before.position
             )
-            file = self._files.open(path)
-            try:
+            # A read error is treated as damage.
+            with closing(self._files.open(path)) as file, suppress(Corrupt):
                 buffer = memoryview(bytearray(SCAN_BYTES))
                 for walk_result, view, _offset, _bad in walk_segment(file, start, before, buffer):
                     self._append(bytes(view[: walk_result.at]), walk_result.end)
-            except Corrupt:
-                pass  # A read error is treated as damage.
-            finally:
-                file.close()
 
     def _append(self, raw: bytes, end: End) -> None:
         assert self._new_file is not None
@@ -267,11 +261,8 @@ class SegmentRepair:
 
     def _header_block(self) -> bytes:
         """Return the old header block, with updated watermarks if this is the last file."""
-        file = self._files.open(self.segment.path)
-        try:
+        with closing(self._files.open(self.segment.path)) as file:
             block = bytearray(read_at(file, HEADER_BLOCK_BYTES, 0))
-        finally:
-            file.close()
         if self.target.exact_end is None:
             end = self.end
             for seq in (self.target.watermark.seq + 1, self.target.watermark.seq + 2):

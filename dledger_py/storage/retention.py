@@ -40,6 +40,7 @@ ledger allows entries to be trimmed once they are applied and no consumer or pee
 from __future__ import annotations
 
 from collections.abc import Sequence
+from contextlib import closing
 
 from dledger_py.storage.files import FileSystem
 from dledger_py.storage.formats import START_OFFSETS, End, encode_start
@@ -47,13 +48,10 @@ from dledger_py.storage.formats import START_OFFSETS, End, encode_start
 
 def mark_start(files: FileSystem, path: str, before: End) -> None:
     """Durably mark this segment as the start of the log. This function is idempotent."""
-    file = files.open(path, write=True)
-    try:
+    with closing(files.open(path, write=True)) as file:
         for offset in START_OFFSETS:
             file.pwrite(encode_start(before), offset)
         file.fdatasync()
-    finally:
-        file.close()
 
 
 def remove_trimmed(files: FileSystem, directory: str, paths: Sequence[str]) -> None:

@@ -109,11 +109,8 @@ class Snapshots:
             raise LogFailed(f"cannot write to {self._directory}: an earlier snapshot write failed")
         self._broken = True
         path = self._path(place.index)
-        file = self._files.create(path)
-        try:
+        with closing(self._files.create(path)) as file:
             self._write_file(file, place, chunks)
-        finally:
-            file.close()
         self._files.fsync_directory(self._directory)
         self._broken = False
         self._indices.append(place.index)
@@ -178,7 +175,7 @@ class Snapshots:
             file = self._files.open(path)
         except FileNotFoundError as error:
             raise LookupError(f"the snapshot at index {index} no longer exists") from error
-        try:
+        with closing(file):
             header = decode_header(file.pread(HEADER_BLOCK_BYTES, 0), path)
             if header is None:
                 raise Corrupt(path, 0, _HEADER_LOST)
@@ -186,8 +183,6 @@ class Snapshots:
             if offset < 0 or size <= 0:
                 return header, b""
             chunk = file.pread(size, HEADER_BLOCK_BYTES + offset)
-        finally:
-            file.close()
         return header, chunk
 
     def _write_file(self, file: File, place: SnapshotPoint, chunks: Iterable[bytes]) -> None:

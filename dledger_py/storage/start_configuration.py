@@ -21,6 +21,7 @@ See also: `dledger_py.raft.membership` defines the payload.
 from __future__ import annotations
 
 import struct
+from contextlib import closing
 from typing import Final
 
 from crc32c import crc32c
@@ -58,12 +59,9 @@ def write_start_configuration(
         if _read(files, path) == (index, payload):
             return
         files.remove(path)
-    file = files.create(path)
-    try:
+    with closing(files.create(path)) as file:
         file.pwrite(encode(index, payload), 0)
         file.fsync()
-    finally:
-        file.close()
     files.fsync_directory(directory)
 
 

@@ -46,6 +46,7 @@ from __future__ import annotations
 
 import struct
 from collections.abc import Sequence
+from contextlib import closing, suppress
 from typing import Final
 
 from attrs import frozen
@@ -180,11 +181,8 @@ def write_summary(files: FileSystem, directory: str, summary: Summary) -> None:
     """Replace the segment's summary, without syncing. **Raises** OSError if I/O fails."""
     name = summary_name(summary.before.position)
     remove_summaries(files, directory, [summary.before.position])
-    file = files.create(f"{directory}/{name}")
-    try:
+    with closing(files.create(f"{directory}/{name}")) as file:
         file.pwrite(encode(summary), 0)
-    finally:
-        file.close()
 
 
 def read_summary(files: FileSystem, directory: str, start: int) -> Summary | None:
@@ -193,12 +191,9 @@ def read_summary(files: FileSystem, directory: str, start: int) -> Summary | Non
         file = files.open(f"{directory}/{summary_name(start)}")
     except OSError:
         return None
-    try:
+    with closing(file), suppress(OSError):
         return decode(file.pread(file.size(), 0))
-    except OSError:
-        return None
-    finally:
-        file.close()
+    return None
 
 
 def matches_segment(summary: Summary, before: End, end: End, segment: File) -> bool:
