@@ -35,6 +35,7 @@ from crc32c import crc32c
 
 from dledger_py.storage.files import FileSystem
 from dledger_py.storage.formats import ADVICE_UPGRADE, SECTOR_BYTES, Corrupt
+from dledger_py.storage.scan import read_at
 
 DIRECTORY_ID_NAME: Final = "birth"
 _NEW_NAME: Final = "birth.new"
@@ -97,13 +98,8 @@ def read_directory_id(files: FileSystem, directory: str) -> DirectoryId:
     **Raises** FileNotFoundError if the file is missing, and Corrupt if it is unreadable.
     """
     path = f"{directory}/{DIRECTORY_ID_NAME}"
-    file = files.open(path)
-    try:
-        content = file.pread(_COPIES[-1] + _RECORD.size, 0)
-    except OSError as error:
-        raise Corrupt(path, 0, f"read error: {error}") from error
-    finally:
-        file.close()
+    with closing(files.open(path)) as file:
+        content = read_at(file, _COPIES[-1] + _RECORD.size, 0)
     return decode_directory_id(content, path)
 
 

@@ -11,6 +11,8 @@ Raft's `Persist` specifies what must be saved before a message is sent.
 
 from __future__ import annotations
 
+from contextlib import closing
+
 from dledger_py.storage.files import File, FileSystem
 from dledger_py.storage.formats import (
     HARD_FILE_BYTES,
@@ -24,6 +26,7 @@ from dledger_py.storage.formats import (
     encode_hard_slot,
     hard_slot_offset,
 )
+from dledger_py.storage.scan import read_at
 
 HARD_STATE_NAME = "hard-state"
 
@@ -116,10 +119,5 @@ def read_hard_state(files: FileSystem, directory: str) -> HardRecord:
     **Raises** FileNotFoundError if the file is missing, and Corrupt if it is unreadable.
     """
     path = f"{directory}/{HARD_STATE_NAME}"
-    file = files.open(path)
-    try:
-        return decode_hard_state(file.pread(HARD_FILE_BYTES, 0), path)
-    except OSError as error:
-        raise Corrupt(path, 0, f"read error: {error}") from error
-    finally:
-        file.close()
+    with closing(files.open(path)) as file:
+        return decode_hard_state(read_at(file, HARD_FILE_BYTES, 0), path)

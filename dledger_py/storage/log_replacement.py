@@ -30,6 +30,7 @@ from dledger_py.storage.formats import Corrupt, segment_name, segment_start
 from dledger_py.storage.hard_state import HARD_STATE_NAME, HardStateFile, read_hard_state
 from dledger_py.storage.install_format import Marker, Phase, decode_marker, encode_marker
 from dledger_py.storage.rejoin_mark import REJOIN_NAME
+from dledger_py.storage.scan import read_all
 from dledger_py.storage.snapshot_format import snapshot_index, snapshot_name
 from dledger_py.storage.start_configuration import configuration_index, configuration_name
 from dledger_py.storage.summaries import summary_start
@@ -67,8 +68,12 @@ def read_marker(files: FileSystem, directory: str) -> Marker | None:
     **Raises** Corrupt if the file is damaged.
     """
     path = f"{directory}/{INSTALL_NAME}"
-    content = _read(files, path)
-    return None if content is None else decode_marker(content, path)
+    try:
+        file = files.open(path)
+    except FileNotFoundError:
+        return None
+    with closing(file):
+        return decode_marker(read_all(file), path)
 
 
 def begin_switch(files: FileSystem, directory: str, marker: Marker) -> None:
@@ -141,16 +146,3 @@ def _raise_term(files: FileSystem, directory: str, marker: Marker) -> None:
         term, vote = marker.last_term, None
     with closing(files.open(f"{directory}/{HARD_STATE_NAME}", write=True)) as file:
         HardStateFile(file, record).save(term, vote, marker.last_index)
-
-
-def _read(files: FileSystem, path: str) -> bytes | None:
-    try:
-        file = files.open(path)
-    except FileNotFoundError:
-        return None
-    try:
-        return file.pread(file.size(), 0)
-    except OSError as error:
-        raise Corrupt(path, 0, f"read error: {error}") from error
-    finally:
-        file.close()

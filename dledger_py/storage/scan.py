@@ -312,6 +312,13 @@ def read_at(file: File, size: int, offset: int) -> bytes:
         raise Corrupt(file.path, offset, f"read error: {error}") from error
 
 
+def read_all(file: File) -> bytes:
+    try:
+        return file.pread(file.size(), 0)
+    except OSError as error:
+        raise Corrupt(file.path, 0, f"read error: {error}") from error
+
+
 def read_into(file: File, buffer: memoryview, offset: int) -> int:
     try:
         return file.pread_into(buffer, offset)

@@ -28,6 +28,7 @@ from crc32c import crc32c
 
 from dledger_py.storage.files import FileSystem
 from dledger_py.storage.formats import ADVICE_UPGRADE, Corrupt
+from dledger_py.storage.scan import read_all
 
 _MAGIC: Final = b"DLEDGCFG"
 _VERSION: Final = 1
@@ -98,13 +99,8 @@ def _indices(files: FileSystem, directory: str) -> list[int]:
 
 def _read(files: FileSystem, path: str) -> tuple[int, bytes] | None:
     """Return the file's (index, payload), or None if it is torn."""
-    file = files.open(path)
-    try:
-        content = file.pread(file.size(), 0)
-    except OSError as error:
-        raise Corrupt(path, 0, f"read error: {error}") from error
-    finally:
-        file.close()
+    with closing(files.open(path)) as file:
+        content = read_all(file)
     if len(content) < _HEAD.size + _CRC.size:
         return None
     magic, version, flags, index, length = _HEAD.unpack_from(content)
