@@ -72,10 +72,7 @@ def restore_of(number: int) -> int:
 
 def create_directory_id(files: FileSystem, directory: str, directory_id: DirectoryId) -> None:
     """Durably create the id file, replacing a partial file that a crash left behind."""
-    path = f"{directory}/{DIRECTORY_ID_NAME}"
-    if DIRECTORY_ID_NAME in files.list(directory):
-        files.remove(path)
-    _write(files, path, directory_id)
+    _write(files, directory, DIRECTORY_ID_NAME, directory_id)
     files.fsync_directory(directory)
 
 
@@ -84,11 +81,8 @@ def replace_directory_id(files: FileSystem, directory: str, directory_id: Direct
 
     Members that knew the old id treat this member as an unknown peer from then on.
     """
-    new_path = f"{directory}/{_NEW_NAME}"
-    if _NEW_NAME in files.list(directory):
-        files.remove(new_path)
-    _write(files, new_path, directory_id)
-    files.rename(new_path, f"{directory}/{DIRECTORY_ID_NAME}")
+    _write(files, directory, _NEW_NAME, directory_id)
+    files.rename(f"{directory}/{_NEW_NAME}", f"{directory}/{DIRECTORY_ID_NAME}")
     files.fsync_directory(directory)
 
 
@@ -103,7 +97,10 @@ def read_directory_id(files: FileSystem, directory: str) -> DirectoryId:
     return decode_directory_id(content, path)
 
 
-def _write(files: FileSystem, path: str, directory_id: DirectoryId) -> None:
+def _write(files: FileSystem, directory: str, name: str, directory_id: DirectoryId) -> None:
+    path = f"{directory}/{name}"
+    if name in files.list(directory):
+        files.remove(path)
     with closing(files.create(path)) as file:
         for at in _COPIES:
             file.pwrite(encode_directory_id(directory_id), at)

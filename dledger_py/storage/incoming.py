@@ -176,7 +176,7 @@ class IncomingLog:
             last_term=log.last_term,
             snapshot_index=snapshot_index,
             configuration_index=configuration,
-            starts=self._starts(),
+            starts=tuple(segment_starts(self._files.list(self._directory))),
         )
         self.close()  # Closing syncs the copy.
         data_directory = self._directory.removesuffix(f"/{INCOMING_NAME}")
@@ -208,10 +208,6 @@ class IncomingLog:
             return None
         (entry,) = log.read(index, 1)
         return End(index, entry.term, entry.position + len(entry.raw), entry_crc(entry.raw))
-
-    def _starts(self) -> tuple[int, ...]:
-        names = self._files.list(self._directory)
-        return tuple(segment_starts(names))
 
     def _body(self, size: int) -> Iterator[bytes]:
         if not size:

@@ -208,10 +208,8 @@ class Snapshots:
 
     def drop_old(self) -> None:
         """Remove all snapshots except the newest `RETAINED_SNAPSHOTS`."""
-        obsolete_indices, self._indices = (
-            self._indices[:-RETAINED_SNAPSHOTS],
-            self._indices[-RETAINED_SNAPSHOTS:],
-        )
+        obsolete_indices = self._indices[:-RETAINED_SNAPSHOTS]
+        self._indices = self._indices[-RETAINED_SNAPSHOTS:]
         for index in obsolete_indices:
             self._files.remove(self._path(index))
 
