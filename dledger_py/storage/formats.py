@@ -411,14 +411,8 @@ def watermark_offset(seq: int) -> int:
 
 def decode_watermarks(block: bytes) -> list[Watermark]:
     """Return the readable watermarks of a header block, skipping torn or corrupt slots."""
-    watermarks = []
-    for offset in WATERMARK_OFFSETS:
-        if len(block) < offset + WATERMARK_BYTES:
-            continue
-        magic, seq, position, index, term, crc = WATERMARK.unpack_from(block, offset)
-        if magic == WATERMARK_MAGIC and crc32c(block[offset : offset + WATERMARK_BYTES - 4]) == crc:
-            watermarks.append(Watermark(seq, position, index, term))
-    return watermarks
+    slots = (_decode_mark(block, offset, WATERMARK_MAGIC) for offset in WATERMARK_OFFSETS)
+    return [watermark for watermark in slots if watermark is not None]
 
 
 def encode_trailer(watermark: Watermark, position: int) -> bytes:
@@ -447,8 +441,7 @@ def encode_successor(end: End) -> bytes:
     The mark has the layout of a watermark with sequence number 0. If the last file is lost, so are
     its watermarks. Without the mark, the remaining files would look like a shorter but intact log.
     """
-    packed = WATERMARK.pack(SUCCESSOR_MAGIC, 0, end.position, end.index, end.term, 0)
-    return packed[:-4] + _U32.pack(crc32c(packed[:-4]))
+    return _encode_mark(SUCCESSOR_MAGIC, end)
 
 
 NO_SUCCESSOR = bytes(WATERMARK_BYTES)
@@ -456,11 +449,7 @@ NO_SUCCESSOR = bytes(WATERMARK_BYTES)
 
 def decode_successor(block: bytes) -> bool:
     """Check whether the block has a successor mark. An unreadable mark counts as absent."""
-    mark = block[SUCCESSOR_OFFSET : SUCCESSOR_OFFSET + WATERMARK_BYTES]
-    if len(mark) < WATERMARK_BYTES:
-        return False
-    magic, _seq, _position, _index, _term, crc = WATERMARK.unpack(mark)
-    return bool(magic == SUCCESSOR_MAGIC and crc32c(mark[:-4]) == crc)
+    return _decode_mark(block, SUCCESSOR_OFFSET, SUCCESSOR_MAGIC) is not None
 
 
 def encode_start(before: End) -> bytes:
@@ -469,23 +458,28 @@ def encode_start(before: End) -> bytes:
     The mark has the layout of a watermark with sequence number 0, and is stored at both
     START_OFFSETS. See `retention`.
     """
-    packed = WATERMARK.pack(START_MAGIC, 0, before.position, before.index, before.term, 0)
-    return packed[:-4] + _U32.pack(crc32c(packed[:-4]))
+    return _encode_mark(START_MAGIC, before)
 
 
 def count_starts(block: bytes, start_position: int) -> int:
     """Count the readable copies of the start mark, ignoring marks for another segment."""
-    return sum(
-        _is_start(block[offset : offset + WATERMARK_BYTES], start_position)
-        for offset in START_OFFSETS
-    )
+    marks = (_decode_mark(block, offset, START_MAGIC) for offset in START_OFFSETS)
+    return sum(mark is not None and mark.position == start_position for mark in marks)
 
 
-def _is_start(mark: bytes, start_position: int) -> bool:
+def _encode_mark(magic: int, end: End) -> bytes:
+    packed = _WATERMARK_CHECKED.pack(magic, 0, end.position, end.index, end.term)
+    return packed + _U32.pack(crc32c(packed))
+
+
+def _decode_mark(block: bytes, offset: int, magic: int) -> Watermark | None:
+    """Decode a record with the layout of a watermark, or return None if it is unreadable."""
+    mark = block[offset : offset + WATERMARK_BYTES]
     if len(mark) < WATERMARK_BYTES:
-        return False
-    magic, _seq, position, _index, _term, crc = WATERMARK.unpack(mark)
-    return bool(magic == START_MAGIC and crc32c(mark[:-4]) == crc and position == start_position)
+        return None
+    found_magic, seq, position, index, term, crc = WATERMARK.unpack(mark)
+    is_intact = found_magic == magic and crc32c(mark[:-4]) == crc
+    return Watermark(seq, position, index, term) if is_intact else None
 
 
 def encode_header_block(header: SegmentHeader, watermark: Watermark) -> bytes:
