@@ -280,7 +280,7 @@ SEGMENT_HEADER_BYTES = 236
 SEGMENT_MAGIC = b"DLEDGPY\0"
 SEGMENT_VERSION = 1
 SEGMENT_SUFFIX = ".log"
-SEGMENT_NAME_DIGITS = 20  # 2**64 has 20 digits, so names sort in position order.
+NAME_DIGITS = 20  # 2**64 has 20 digits, so names sort in numerical order.
 
 assert SEGMENT_HEADER.size == SEGMENT_HEADER_BYTES
 assert SEGMENT_HEADER_BYTES <= SECTOR_BYTES
@@ -298,16 +298,20 @@ class SegmentHeader:
     before: End
 
 
+def number_in_name(name: str, *, prefix: str = "", suffix: str = "") -> int | None:
+    """Return the number between a file name's prefix and suffix, or None for any other name."""
+    digits = name.removeprefix(prefix).removesuffix(suffix)
+    is_number = len(digits) == NAME_DIGITS and digits.isdecimal()
+    return int(digits) if is_number and name == prefix + digits + suffix else None
+
+
 def segment_name(start_position: int) -> str:
-    return f"{start_position:0{SEGMENT_NAME_DIGITS}d}{SEGMENT_SUFFIX}"
+    return f"{start_position:0{NAME_DIGITS}d}{SEGMENT_SUFFIX}"
 
 
 def segment_start(name: str) -> int | None:
     """Return the start position from a segment's file name, or None for any other name."""
-    digits = name.removesuffix(SEGMENT_SUFFIX)
-    if name == digits or len(digits) != SEGMENT_NAME_DIGITS or not digits.isdecimal():
-        return None
-    return int(digits)
+    return number_in_name(name, suffix=SEGMENT_SUFFIX)
 
 
 def segment_starts(names: Sequence[str]) -> list[int]:

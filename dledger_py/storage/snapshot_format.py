@@ -29,7 +29,13 @@ from typing import Final
 from attrs import frozen
 from crc32c import crc32c
 
-from dledger_py.storage.formats import ADVICE_UPGRADE, Corrupt, Identity
+from dledger_py.storage.formats import (
+    ADVICE_UPGRADE,
+    NAME_DIGITS,
+    Corrupt,
+    Identity,
+    number_in_name,
+)
 
 HEADER_BLOCK_BYTES: Final = 4096
 MAGIC: Final = b"DLEDGSNP"
@@ -40,7 +46,6 @@ COPIES: Final = (0, 512)
 _HEADER = struct.Struct(">8sHHQQQQII64s64s64sI")
 assert _HEADER.size == 248
 _CHECKED_BYTES: Final = _HEADER.size - 4
-_NAME_DIGITS: Final = 20
 _SUFFIX: Final = ".snapshot"
 
 
@@ -59,15 +64,12 @@ class SnapshotHeader:
 
 def snapshot_name(index: int) -> str:
     """Return the file name of the snapshot at this index. Names sort in index order."""
-    return f"{index:0{_NAME_DIGITS}d}{_SUFFIX}"
+    return f"{index:0{NAME_DIGITS}d}{_SUFFIX}"
 
 
 def snapshot_index(name: str) -> int | None:
     """Return the index from a snapshot's file name, or None for any other name."""
-    digits = name.removesuffix(_SUFFIX)
-    if name == digits or len(digits) != _NAME_DIGITS or not digits.isdecimal():
-        return None
-    return int(digits)
+    return number_in_name(name, suffix=_SUFFIX)
 
 
 def encode_header(header: SnapshotHeader) -> bytes:

@@ -27,7 +27,7 @@ from typing import Final
 from crc32c import crc32c
 
 from dledger_py.storage.files import FileSystem
-from dledger_py.storage.formats import ADVICE_UPGRADE, Corrupt
+from dledger_py.storage.formats import ADVICE_UPGRADE, NAME_DIGITS, Corrupt, number_in_name
 from dledger_py.storage.scan import read_all
 
 _MAGIC: Final = b"DLEDGCFG"
@@ -35,20 +35,16 @@ _VERSION: Final = 1
 _HEAD: Final = struct.Struct(">8sHHQI")
 _CRC: Final = struct.Struct(">I")
 _PREFIX: Final = "configuration-"
-_NAME_DIGITS: Final = 20
 assert _HEAD.size == 24
 
 
 def configuration_name(index: int) -> str:
-    return f"{_PREFIX}{index:0{_NAME_DIGITS}d}"
+    return f"{_PREFIX}{index:0{NAME_DIGITS}d}"
 
 
 def configuration_index(name: str) -> int | None:
     """Return the index from a configuration file's name, or None for any other name."""
-    digits = name.removeprefix(_PREFIX)
-    if name == digits or len(digits) != _NAME_DIGITS or not digits.isdecimal():
-        return None
-    return int(digits)
+    return number_in_name(name, prefix=_PREFIX)
 
 
 def write_start_configuration(

@@ -58,9 +58,9 @@ from dledger_py.storage.formats import (
     HEADER_BLOCK_BYTES,
     SEGMENT_SUFFIX,
     End,
+    number_in_name,
     peek_entry_header,
     segment_name,
-    segment_start,
     walk,
 )
 from dledger_py.storage.sparse_index import SparseIndex
@@ -173,8 +173,7 @@ def summary_name(start: int) -> str:
 
 def summary_start(name: str) -> int | None:
     """Return the start position from a summary's file name, or None for any other name."""
-    digits = name.removesuffix(_SUFFIX)
-    return None if digits == name else segment_start(digits + SEGMENT_SUFFIX)
+    return number_in_name(name, suffix=_SUFFIX)
 
 
 def write_summary(files: FileSystem, directory: str, summary: Summary) -> None:
