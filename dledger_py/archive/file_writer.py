@@ -4,8 +4,6 @@ from collections.abc import Iterable
 from contextlib import suppress
 from typing import Final
 
-from attrs import define, field
-
 from dledger_py.storage.files import File, FileSystem
 
 TEMPORARY_SUFFIX: Final = ".new"
@@ -22,65 +20,41 @@ def write_file(files: FileSystem, directory: str, name: str, parts: Iterable[byt
 
     **Raises** OSError if I/O fails.
     """
-    writer = FileWriter.create(files, directory, name)
+    path = f"{directory}/{name}{TEMPORARY_SUFFIX}"
     try:
-        for part in parts:
-            writer.write(part)
-        writer.commit()
+        file = files.create(path)
+    except FileExistsError:
+        files.remove(path)
+        file = files.create(path)
+    try:
+        _write_parts(file, parts)
+        _commit(files, file, directory, name)
     except Exception:
-        writer.abort()
+        with suppress(OSError):
+            file.close()
+            files.remove(path)
         raise
 
 
-@define(eq=False)
-class FileWriter:
-    """Writes a file in pieces under a temporary name. All methods block. See `write_file`."""
+def _write_parts(file: File, parts: Iterable[bytes]) -> None:
+    pending: list[bytes] = []
+    size_bytes = written_bytes = synced_bytes = 0
+    for part in parts:
+        pending.append(part)
+        size_bytes += len(part)
+        if size_bytes - written_bytes >= _WRITE_BYTES:
+            file.pwrite(b"".join(pending), written_bytes)
+            pending, written_bytes = [], size_bytes
+        if written_bytes - synced_bytes >= SYNC_BYTES:
+            file.fdatasync()
+            synced_bytes = written_bytes
+    if size_bytes > written_bytes:
+        file.pwrite(b"".join(pending), written_bytes)
 
-    _files: FileSystem
-    _directory: str
-    _name: str
-    file: File
-    """The temporary file, which can be read after `flush`."""
-    _pending: list[bytes] = field(factory=list, init=False)
-    size_bytes: int = field(default=0, init=False)
-    _written_bytes: int = field(default=0, init=False)
-    _synced_bytes: int = field(default=0, init=False)
 
-    @classmethod
-    def create(cls, files: FileSystem, directory: str, name: str) -> "FileWriter":
-        path = f"{directory}/{name}{TEMPORARY_SUFFIX}"
-        try:
-            file = files.create(path)
-        except FileExistsError:
-            files.remove(path)
-            file = files.create(path)
-        return cls(files, directory, name, file)
-
-    def write(self, part: bytes) -> None:
-        self._pending.append(part)
-        self.size_bytes += len(part)
-        if self.size_bytes - self._written_bytes >= _WRITE_BYTES:
-            self.flush()
-        if self._written_bytes - self._synced_bytes >= SYNC_BYTES:
-            self.file.fdatasync()
-            self._synced_bytes = self._written_bytes
-
-    def flush(self) -> None:
-        if self.size_bytes > self._written_bytes:
-            self.file.pwrite(b"".join(self._pending), self._written_bytes)
-        self._pending.clear()
-        self._written_bytes = self.size_bytes
-
-    def commit(self) -> None:
-        """Make the file durable under its final name."""
-        self.flush()
-        self.file.fsync()
-        self.file.close()
-        self._files.rename(self.file.path, f"{self._directory}/{self._name}")
-        self._files.fsync_directory(self._directory)
-
-    def abort(self) -> None:
-        """Remove the temporary file, if possible."""
-        with suppress(OSError):
-            self.file.close()
-            self._files.remove(self.file.path)
+def _commit(files: FileSystem, file: File, directory: str, name: str) -> None:
+    """Make the temporary file durable under its final name."""
+    file.fsync()
+    file.close()
+    files.rename(file.path, f"{directory}/{name}")
+    files.fsync_directory(directory)

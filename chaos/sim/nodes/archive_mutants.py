@@ -14,8 +14,8 @@ from chaos.sim.nodes.members import DISK_FLOOR_BYTES
 from chaos.sim.nodes.mix import Feature, Mix, Workload
 from chaos.sim.nodes.mutants import Mutant
 from chaos.sim.nodes.plan import LEADER, Fault
+from dledger_py.archive import file_writer
 from dledger_py.archive.chunk_format import Run
-from dledger_py.archive.file_writer import FileWriter
 from dledger_py.archive.folder import ArchiveFolder
 from dledger_py.archive.object_store import ObjectStoreError
 from dledger_py.broker.archive import archive, claims, compaction
@@ -36,6 +36,7 @@ from dledger_py.broker.state.names import HALF_TOPIC
 from dledger_py.broker.state.rule_changes import RuleChanges
 from dledger_py.broker.state.tables import Tables
 from dledger_py.broker.state.timer_wheel import DELAY_TOPICS
+from dledger_py.storage.files import File, FileSystem
 
 FOLDER = Mix.of(Workload.ARCHIVE)
 BUCKET = Mix.of(Workload.ARCHIVE, Feature.BUCKET)
@@ -78,12 +79,11 @@ async def do_nothing(*_args: Any) -> None:
     """Report success immediately."""
 
 
-def commit_without_sync(self: FileWriter) -> None:
+def commit_without_sync(files: FileSystem, file: File, directory: str, name: str) -> None:
     """Give the file its final name while its content is only in the page cache."""
-    self.flush()
-    self.file.close()
-    self._files.rename(self.file.path, f"{self._directory}/{self._name}")
-    self._files.fsync_directory(self._directory)
+    file.close()
+    files.rename(file.path, f"{directory}/{name}")
+    files.fsync_directory(directory)
 
 
 def put_and_ignore_errors(self: Bucket, name: str, parts: Sequence[bytes]) -> None:
@@ -165,7 +165,7 @@ MUTANTS = (
     _mutant(
         "the leader does not sync a chunk",
         "W21|W22",
-        (FileWriter, "commit", commit_without_sync),
+        (file_writer, "_commit", commit_without_sync),
         faults=(_fault("kill", "n1", at_s=6, for_s=3),),
     ),
     _mutant(
