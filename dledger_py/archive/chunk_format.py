@@ -245,16 +245,10 @@ class ChunkBuilder:
     """
 
     topic: str
-    target_bytes: int = CHUNK_BYTES_TARGET
     messages: int = field(default=0, init=False)
     size_bytes: int = field(default=0, init=False)
     """The approximate size of the chunk so far, including its index."""
     _queues: dict[int, _QueueColumns] = field(factory=dict, init=False)
-
-    @property
-    def is_full(self) -> bool:
-        """Whether the caller should finish this chunk and start another."""
-        return self.size_bytes >= self.target_bytes
 
     def add(self, run: Run) -> None:
         """Add a run, which must follow the earlier runs of its queue. An empty run is ignored.

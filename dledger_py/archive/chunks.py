@@ -4,9 +4,10 @@ Invariants: Every byte that a reader returns has been verified against its check
 thread-safe. An open index keeps only its summary in memory, and reads the rest through a
 `ChunkCache`.
 
-Every method that has a `nowait` parameter **blocks** on the disk or the bucket. With `nowait`, it
-raises `BlockingIOError` instead, and the caller repeats the call in a worker thread. These methods
-**raise** `CorruptChunk` for damage, and OSError (including `ObjectStoreError`) if a read fails.
+`open` and every method that has a `nowait` parameter **block** on the disk or the bucket. With
+`nowait`, a method raises `BlockingIOError` instead, and the caller repeats the call in a worker
+thread. These methods **raise** `CorruptChunk` for damage, and OSError (including
+`ObjectStoreError`) if a read fails.
 
 See also: `chunk_format` defines the layout and builds chunks, and `file_writer` writes them.
 """
@@ -216,9 +217,7 @@ class ChunkIndex:
         self._queue_starts = list(accumulate(sizes, initial=len(HEADER)))
 
     @classmethod
-    def open(
-        cls, source: Source, cache: ChunkCache | None = None, *, nowait: bool = False
-    ) -> "ChunkIndex":
+    def open(cls, source: Source, cache: ChunkCache | None = None) -> "ChunkIndex":
         """Read the summary from a complete chunk, or from a copy of its index.
 
         The caller should compare `summary.chunk_id` and `summary.checksum` with what it expects.
@@ -227,7 +226,7 @@ class ChunkIndex:
         if size < TRAILER_BYTES:
             raise CorruptChunk(source.name, f"it has only {size} bytes")
         try:
-            raw = source.read(size - TRAILER_BYTES, TRAILER_BYTES, nowait=nowait)
+            raw = source.read(size - TRAILER_BYTES, TRAILER_BYTES)
             trailer = decode_trailer(source.name, raw)
             index_bytes, summary_bytes = trailer.index_bytes, trailer.summary_bytes
             if size not in (index_bytes, trailer.data_bytes + index_bytes):
@@ -236,7 +235,7 @@ class ChunkIndex:
                     f"it has {size} bytes, expected {trailer.data_bytes + index_bytes} for the "
                     f"chunk or {index_bytes} for its index",
                 )
-            raw = source.read(size - TRAILER_BYTES - summary_bytes, summary_bytes, nowait=nowait)
+            raw = source.read(size - TRAILER_BYTES - summary_bytes, summary_bytes)
             summary, page_crcs = decode_summary(source.name, trailer, raw)
         except CorruptChunk:
             source.forget(0, size)
@@ -328,12 +327,6 @@ class ChunkIndex:
         if (queue := self._queues.get(queue_id)) is None:
             return None
         return self._offset_of(queue, self._number_since(queue, time_ms + 1, nowait) - 1, nowait)
-
-    def first_at(self, queue_id: int, position: int, *, nowait: bool = False) -> int | None:
-        """Return the offset of the first message at or after this log position, or None."""
-        if (queue := self._queues.get(queue_id)) is None:
-            return None
-        return self._offset_of(queue, self._number_at(queue, position, nowait), nowait)
 
     def find_position(self, position: int, *, nowait: bool = False) -> tuple[int, int] | None:
         """Return the queue id and the offset of the record at this log position, or None."""
@@ -459,11 +452,9 @@ class ChunkReader:
     source: Source
 
     @classmethod
-    def open(
-        cls, source: Source, cache: ChunkCache | None = None, *, nowait: bool = False
-    ) -> "ChunkReader":
+    def open(cls, source: Source, cache: ChunkCache | None = None) -> "ChunkReader":
         """Open a complete chunk, and use the index at its end."""
-        return cls(ChunkIndex.open(source, cache, nowait=nowait), source)
+        return cls(ChunkIndex.open(source, cache), source)
 
     def read(self, queue_id: int, offset: int, count: int, *, nowait: bool = False) -> bytes:
         """Look up `count` concatenated records from `offset` on. Nothing is read ahead."""

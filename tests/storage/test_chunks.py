@@ -130,7 +130,6 @@ def test_every_lookup_agrees_with_a_list_of_the_messages(seed: int) -> None:
     for message in everything:
         assert index.find_position(message.position) == message[:2]
         assert index.find_position(message.position + 1) is None
-        assert index.first_at(message.queue_id, message.position - 1) == message.offset
     for key in (0, 1, 5, 6, 1 << 31, 0xFFFFFFFF):
         assert index.find_key(key) == [m[:2] for m in everything if key in m.hashes]
 
@@ -200,7 +199,7 @@ def test_a_chunk_of_a_newer_version_is_rejected() -> None:
 
 def test_the_builder_rejects_bad_runs_and_stays_usable(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(chunk_format, "CHUNK_BYTES_MAX", 1000)
-    builder = ChunkBuilder("Orders", target_bytes=100)
+    builder = ChunkBuilder("Orders")
     builder.add(run_from([Stored(0, 5, 0, 0, b"kept")]))
     short = run_from([Stored(1, 0, 9, 0, b"record")])
     short.records = b"rec"
@@ -211,9 +210,9 @@ def test_the_builder_rejects_bad_runs_and_stays_usable(monkeypatch: pytest.Monke
         builder.add(run_from([Stored(0, 5, 9, 0, b"again")]))
     with pytest.raises(ValueError, match="cannot exceed 1000 bytes"):
         builder.add(run_from([Stored(1, 0, 9, 0, bytes(1000))]))
-    assert not builder.is_full
+    assert builder.size_bytes < 100
     builder.add(run_from([Stored(0, 6, 9, 0, bytes(100))]))
-    assert builder.is_full
+    assert builder.size_bytes >= 100
     assert reader_of(b"".join(builder.finish((1, 1)).parts)).read(0, 5, 2) == b"kept" + bytes(100)
 
 
