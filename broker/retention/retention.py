@@ -31,7 +31,7 @@ See also: `consume.pull_handler` handles reads at the start of the log, and
 
 from collections.abc import Mapping
 from math import inf
-from typing import Final, Protocol
+from typing import Final
 
 import structlog
 import trio
@@ -54,9 +54,10 @@ from dledger_py.broker.state.commands.trims import QueueTrim
 from dledger_py.broker.state.feature_level import ARCHIVE
 from dledger_py.broker.state.names import LITE_INDEX
 from dledger_py.broker.state.replies import Declined
-from dledger_py.broker.store.entry_times import EntrySource, timestamp_after
+from dledger_py.broker.store.entry_times import timestamp_after
 from dledger_py.ledger.errors import LedgerError
 from dledger_py.remoting.commands.lite import QUEUE_NAME_PREFIX
+from dledger_py.storage import Log
 from dledger_py.storage.formats import End
 
 log = structlog.get_logger()
@@ -74,17 +75,6 @@ topics are read through an index of the log, so their messages cannot move to th
 
 QUEUES_MAX: Final = 100
 """The number of queues per `TrimLog` command. Each needs a binary search on the event loop."""
-
-
-class Boundaries(EntrySource, Protocol):
-    """The view of the log that retention needs: its entries, and the points where it can be cut."""
-
-    @property
-    def boundaries(self) -> tuple[End, ...]: ...
-    @property
-    def start(self) -> End: ...
-    @property
-    def end_position(self) -> int: ...
 
 
 @frozen(kw_only=True)
@@ -293,7 +283,7 @@ class Retention(SupervisedTask):
         self._is_delayed = cause is not None
         self.rewriter.needed_rows = cause.needed_rows if isinstance(cause, TableFull) else 0
 
-    async def _read_timestamps(self, entry_log: Boundaries, boundaries: tuple[End, ...]) -> None:
+    async def _read_timestamps(self, entry_log: Log, boundaries: tuple[End, ...]) -> None:
         if not self.limits.age_ms:
             return
         cached_timestamps = self._timestamps
@@ -361,7 +351,7 @@ class Retention(SupervisedTask):
         )
 
     def _limit_for_lagging_members(
-        self, entry_log: Boundaries, boundaries: tuple[End, ...], trim_point: End
+        self, entry_log: Log, boundaries: tuple[End, ...], trim_point: End
     ) -> End | None:
         name, needed_index = self.broker.ledger.furthest_behind()
         if needed_index >= trim_point.index:

@@ -25,10 +25,11 @@ from dledger_py.broker.state.commands.log import QueueStart
 from dledger_py.broker.state.needs import consumed_offset
 from dledger_py.broker.state.retention_rules import rule_sources
 from dledger_py.broker.store.consume_queues import Boundary
-from dledger_py.broker.store.entry_times import EntrySource, command_after, timestamp_after
+from dledger_py.broker.store.entry_times import command_after, timestamp_after
 from dledger_py.monitoring.samples import Yielder
 from dledger_py.remoting.commands.retention_rules import RetentionRule
 from dledger_py.remoting.router import Refused
+from dledger_py.storage import Log
 
 SIZE_PRECISION: Final = 64
 """In the log, a size limit is exceeded by at most this fraction of itself, plus one message."""
@@ -108,7 +109,7 @@ class LogAges:
         return max(end, expired.position)
 
 
-def _search(entry_log: EntrySource, after_index: int, last_index: int, cutoff_ms: int) -> int:
+def _search(entry_log: Log, after_index: int, last_index: int, cutoff_ms: int) -> int:
     """Return the end of the last expired command in a range of entries, or 0. This blocks."""
     position = 0
     while after_index < last_index:

@@ -1,10 +1,10 @@
 """Estimates the age of a log entry from nearby timestamps and messages."""
 
-from typing import Any, Final, NamedTuple, Protocol
+from typing import Final, NamedTuple
 
 from dledger_py.broker.state.codec import first_record_at, timestamp_of
 from dledger_py.ledger.errors import as_fail_stop
-from dledger_py.storage import Corrupt
+from dledger_py.storage import Corrupt, Log, StoredEntry
 from dledger_py.storage.formats import KIND_COMMAND
 
 MESSAGE_SEARCH_BYTES: Final = 64 * 1024
@@ -26,13 +26,7 @@ class CommandPlace(NamedTuple):
     end_position: int
 
 
-class EntrySource(Protocol):
-    """A log whose entries can be read by index."""
-
-    def read(self, first_index: int, max_bytes: int) -> tuple[Any, ...]: ...
-
-
-def timestamp_after(log: EntrySource, index: int) -> int | None:
+def timestamp_after(log: Log, index: int) -> int | None:
     """Return the timestamp of the first command after `index`, or None if none is nearby.
 
     This function blocks. **Raises** `FailStop` if the log cannot be read.
@@ -41,9 +35,7 @@ def timestamp_after(log: EntrySource, index: int) -> int | None:
     return None if command is None else command.stamped_ms
 
 
-def command_after(
-    log: EntrySource, index: int, search_bytes: int = PROBE_BYTES
-) -> CommandPlace | None:
+def command_after(log: Log, index: int, search_bytes: int = PROBE_BYTES) -> CommandPlace | None:
     """Find the first command after `index`, like `timestamp_after`."""
     for entry in _read(log, index + 1, search_bytes):
         if entry.kind == KIND_COMMAND and (stamped_ms := timestamp_of(entry.payload)) is not None:
@@ -51,7 +43,7 @@ def command_after(
     return None
 
 
-def first_message(log: EntrySource, first_index: int) -> int | None:
+def first_message(log: Log, first_index: int) -> int | None:
     """Return the log position of the oldest message, or None if it is not near `first_index`.
 
     This function blocks. **Raises** `FailStop` if the log cannot be read.
@@ -61,11 +53,11 @@ def first_message(log: EntrySource, first_index: int) -> int | None:
             entry.kind == KIND_COMMAND
             and (record_offset := first_record_at(entry.payload)) is not None
         ):
-            return int(entry.payload_position + record_offset)
+            return entry.payload_position + record_offset
     return None
 
 
-def _read(log: EntrySource, first_index: int, max_bytes: int) -> tuple[Any, ...]:
+def _read(log: Log, first_index: int, max_bytes: int) -> tuple[StoredEntry, ...]:
     """Return the entries starting at `first_index`, or () if that entry does not exist."""
     try:
         return log.read(first_index, max_bytes)

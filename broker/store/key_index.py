@@ -24,7 +24,7 @@ See also: `key_files` defines the file format, and `key_ranges` defines the cont
 from collections.abc import Callable
 from contextlib import suppress
 from pathlib import Path
-from typing import Any, Final, Protocol
+from typing import Any, Final
 
 import structlog
 import trio
@@ -33,9 +33,9 @@ from attrs import define, field
 from dledger_py.actors import SupervisedTask
 from dledger_py.broker.context import BrokerContext
 from dledger_py.broker.store.key_files import KeyFile, key_files, remove, write_key_file
-from dledger_py.broker.store.key_ranges import RANGE_BYTES, KeyRange, LogEntries, read_range
+from dledger_py.broker.store.key_ranges import RANGE_BYTES, KeyRange, read_range
 from dledger_py.runtime import reactor
-from dledger_py.storage import Corrupt
+from dledger_py.storage import Corrupt, Log
 from dledger_py.storage.formats import entry_crc
 
 log = structlog.get_logger()
@@ -75,15 +75,6 @@ until the file is full, and because a search reads the entire file.
 
 ERROR_PAUSE_S: Final = 60.0
 """How long to wait before retrying after an error."""
-
-
-class IndexedLog(LogEntries, Protocol):
-    """The part of the log's interface that the index uses."""
-
-    @property
-    def first_index(self) -> int: ...
-    @property
-    def first_position(self) -> int: ...
 
 
 @define(eq=False)
@@ -251,7 +242,7 @@ def indexing_time_share(*, bytes_per_s: float, behind_bytes: int) -> float:
 
 
 def _matching_files(
-    entries: IndexedLog, files: list[KeyFile], last_index: int
+    entries: Log, files: list[KeyFile], last_index: int
 ) -> tuple[list[KeyFile], int]:
     """Return the files that belong to this log, and their end position in the log.
 
@@ -269,7 +260,7 @@ def _matching_files(
     return [], 0
 
 
-def _entry_crc_and_end(entries: IndexedLog, index: int) -> tuple[int | None, int]:
+def _entry_crc_and_end(entries: Log, index: int) -> tuple[int | None, int]:
     """Return an entry's CRC and the log position after it, or (None, 0) if it does not exist."""
     try:
         (entry, *_) = entries.read(index, 1)

@@ -17,14 +17,14 @@ See also: `stored_records` searches a range, and `key_files` stores ranges on di
 import sys
 from array import array
 from collections.abc import Sequence
-from typing import Final, Protocol
+from typing import Final
 from zlib import crc32
 
 from attrs import frozen
 
 from dledger_py import native
 from dledger_py.broker.state.codec import messages_in
-from dledger_py.broker.store.stored_records import SearchedEntry
+from dledger_py.storage import Log
 from dledger_py.storage.formats import KIND_COMMAND, entry_crc
 
 RANGE_BYTES: Final = 128 * 1024
@@ -41,12 +41,6 @@ _KEYS: Final = b"KEYS\x01"
 _UNIQUE_KEY: Final = b"UNIQ_KEY\x01"
 
 assert array("I").itemsize == 4
-
-
-class LogEntries(Protocol):
-    """The part of the log's interface that this module uses."""
-
-    def read(self, first_index: int, max_bytes: int) -> Sequence[SearchedEntry]: ...
 
 
 @frozen(kw_only=True)
@@ -78,7 +72,7 @@ def hash_of(key: str) -> bytes:
     return crc32(key.encode()).to_bytes(4, "big")
 
 
-def read_range(log: LogEntries, first_index: int, through_index: int) -> KeyRange | None:
+def read_range(log: Log, first_index: int, through_index: int) -> KeyRange | None:
     """Index the range that starts at `first_index` and ends no later than `through_index`.
 
     Return None if the log does not contain the first entry yet. This function blocks, and

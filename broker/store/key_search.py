@@ -33,11 +33,11 @@ from dledger_py.broker.errors import (
 from dledger_py.broker.owners import BROKER, FairSemaphore
 from dledger_py.broker.store.archived_keys import ArchivedKeySearch
 from dledger_py.broker.store.key_files import CorruptKeyFile, KeyFile, candidate_ranges_in_file
-from dledger_py.broker.store.key_index import IndexedLog, KeyIndex
+from dledger_py.broker.store.key_index import KeyIndex
 from dledger_py.broker.store.key_ranges import KeyRange, candidate_ranges, hash_of, may_overlap
 from dledger_py.broker.store.message_lookup import record_in_log
 from dledger_py.broker.store.stored_records import KeyQuery, matches
-from dledger_py.storage import Corrupt
+from dledger_py.storage import Corrupt, Log
 
 log = structlog.get_logger()
 
@@ -279,7 +279,7 @@ class _ResultCollector:
 
 
 def _search_slice(
-    source: IndexedLog, first_index: int, last_index: int, query: KeyQuery
+    source: Log, first_index: int, last_index: int, query: KeyQuery
 ) -> tuple[list[int], int, int]:
     """Search one slice of the log, starting at `first_index`.
 
@@ -300,7 +300,7 @@ def _search_slice(
     return matches(entries, query), entries[-1].index + 1, sum(len(entry.raw) for entry in entries)
 
 
-def _entry_at(source: IndexedLog, position: int, first_index: int, last_index: int) -> int:
+def _entry_at(source: Log, position: int, first_index: int, last_index: int) -> int:
     """Return the index of the first entry that starts at or after a log position."""
     while first_index < last_index:
         middle = (first_index + last_index) // 2

@@ -6,7 +6,7 @@ assigned an offset (see `message_lookup.confirm_record`).
 """
 
 from collections.abc import Iterator, Sequence
-from typing import Final, Protocol
+from typing import Final
 
 from attrs import frozen
 
@@ -20,25 +20,10 @@ from dledger_py.remoting.wire.message import (
     Record,
     decode_record,
 )
+from dledger_py.storage import StoredEntry
 from dledger_py.storage.formats import KIND_COMMAND
 
 LOG_POSITION_MAX: Final = 2**63 - 1
-
-
-class SearchedEntry(Protocol):
-    """The parts of a log entry that a search needs."""
-
-    @property
-    def index(self) -> int: ...
-    @property
-    def kind(self) -> int: ...
-    @property
-    def payload(self) -> memoryview: ...
-    @property
-    def payload_position(self) -> int: ...
-    @property
-    def raw(self) -> memoryview:
-        """The entry's header, followed by its payload."""
 
 
 @frozen(kw_only=True)
@@ -74,7 +59,7 @@ class KeyQuery:
         return not self.unique and self.key in words
 
 
-def matches(entries: Sequence[SearchedEntry], query: KeyQuery) -> list[int]:
+def matches(entries: Sequence[StoredEntry], query: KeyQuery) -> list[int]:
     """Return the log positions of the matching records in ascending order.
 
     Entries that do not contain the key are skipped with a fast substring search.
