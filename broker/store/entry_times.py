@@ -37,7 +37,7 @@ def timestamp_after(log: Log, index: int) -> int | None:
 
 def command_after(log: Log, index: int, search_bytes: int = PROBE_BYTES) -> CommandPlace | None:
     """Find the first command after `index`, like `timestamp_after`."""
-    for entry in _read(log, index + 1, search_bytes):
+    for entry in read_entries(log, index + 1, search_bytes):
         if entry.kind == KIND_COMMAND and (stamped_ms := timestamp_of(entry.payload)) is not None:
             return CommandPlace(stamped_ms, entry.payload_position + len(entry.payload))
     return None
@@ -48,7 +48,7 @@ def first_message(log: Log, first_index: int) -> int | None:
 
     This function blocks. **Raises** `FailStop` if the log cannot be read.
     """
-    for entry in _read(log, first_index, MESSAGE_SEARCH_BYTES):
+    for entry in read_entries(log, first_index, MESSAGE_SEARCH_BYTES):
         if (
             entry.kind == KIND_COMMAND
             and (record_offset := first_record_at(entry.payload)) is not None
@@ -57,7 +57,7 @@ def first_message(log: Log, first_index: int) -> int | None:
     return None
 
 
-def _read(log: Log, first_index: int, max_bytes: int) -> tuple[StoredEntry, ...]:
+def read_entries(log: Log, first_index: int, max_bytes: int) -> tuple[StoredEntry, ...]:
     """Return the entries starting at `first_index`, or () if that entry does not exist."""
     try:
         return log.read(first_index, max_bytes)

@@ -28,6 +28,7 @@ from dledger_py.broker.owners import FairSemaphore
 from dledger_py.broker.state.log_losses import LogLosses
 from dledger_py.broker.store.cold_reads import THREADS
 from dledger_py.broker.store.consume_queues import Boundary, ConsumeQueues
+from dledger_py.broker.store.entry_times import read_entries
 from dledger_py.broker.store.units import GAP_BYTES_MAX, ArchivedRecords, Units
 from dledger_py.ledger.errors import Reopen, as_fail_stop
 from dledger_py.ledger.ledger import Ledger
@@ -437,12 +438,7 @@ class LogReader:
         This method blocks.
         """
         log = self.ledger.log
-        try:
-            entries = log.read(max(index, log.first_index), 1)
-        except LookupError:
-            entries = ()
-        except (Corrupt, OSError) as error:
-            raise as_fail_stop(error, f"cannot read the log: {error}") from error
+        entries = read_entries(log, max(index, log.first_index), 1)
         return entries[0].position if entries else log.end_position
 
 
