@@ -30,11 +30,12 @@ from itertools import accumulate
 from pathlib import Path
 from typing import Final
 
-from attrs import frozen
+from attrs import astuple, frozen
 from crc32c import crc32c
 
 from dledger_py.broker.store.key_ranges import KeyRange, find_hash, may_overlap
 from dledger_py.runtime import system
+from dledger_py.storage import RealFiles
 
 MAGIC: Final = b"DLEDGKI\0"
 VERSION: Final = 1
@@ -55,9 +56,9 @@ class CorruptKeyFile(Exception):
     """Raised when a file is corrupt. Once it is removed, the index rebuilds it from the log."""
 
 
-@frozen(kw_only=True)
+@frozen
 class KeyFile:
-    """The path and the header fields of a key index file."""
+    """The path of a key index file, followed by its header fields in their order on disk."""
 
     path: Path
     first_index: int
@@ -109,7 +110,7 @@ def write_key_file(directory: Path, ranges: Sequence[KeyRange]) -> KeyFile:
         output.flush()
         system.sync_data(output.fileno())
     temporary_path.rename(file.path)
-    _sync_directory(directory)
+    RealFiles().fsync_directory(str(directory))
     return file
 
 
@@ -169,19 +170,8 @@ def candidate_ranges_in_file(
 
 
 def _encode(file: KeyFile) -> bytes:
-    head = HEADER.pack(
-        MAGIC,
-        VERSION,
-        0,
-        file.first_index,
-        file.last_index,
-        file.last_crc,
-        file.first_ms,
-        file.last_ms,
-        file.ranges,
-        file.hashes,
-        file.body_crc,
-    )
+    _path, *fields = astuple(file)
+    head = HEADER.pack(MAGIC, VERSION, 0, *fields)
     return head + _CRC.pack(crc32c(head))
 
 
@@ -195,28 +185,8 @@ def _read_header(path: Path) -> KeyFile | None:
         size = os.fstat(source.fileno()).st_size
     if len(raw) < HEADER_BYTES or _CRC.unpack(raw[-4:])[0] != crc32c(raw[:-4]):
         return None
-    magic, version, flags, first, last, last_crc, first_ms, last_ms, ranges, hashes, body_crc = (
-        HEADER.unpack(raw[:-4])
-    )
+    magic, version, flags, *fields = HEADER.unpack(raw[:-4])
     if (magic, version, flags) != (MAGIC, VERSION, 0):
         return None
-    file = KeyFile(
-        path=path,
-        first_index=first,
-        last_index=last,
-        last_crc=last_crc,
-        first_ms=first_ms,
-        last_ms=last_ms,
-        ranges=ranges,
-        hashes=hashes,
-        body_crc=body_crc,
-    )
-    return file if path.name == f"{first:020d}" and size == file.size_bytes else None
-
-
-def _sync_directory(directory: Path) -> None:
-    descriptor = os.open(directory, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)
-    try:
-        os.fsync(descriptor)
-    finally:
-        os.close(descriptor)
+    file = KeyFile(path, *fields)
+    return file if path.name == f"{file.first_index:020d}" and size == file.size_bytes else None
