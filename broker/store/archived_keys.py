@@ -12,7 +12,6 @@ from functools import partial
 from itertools import groupby, islice
 from operator import attrgetter, itemgetter
 from typing import Final, NamedTuple
-from zlib import crc32
 
 import trio
 from attrs import define, field
@@ -23,6 +22,7 @@ from dledger_py.broker.errors import ArchiveUnavailable, SearchAborted
 from dledger_py.broker.formats import UNIT_LOCATION
 from dledger_py.broker.owners import BROKER
 from dledger_py.broker.state.archive import Chunk
+from dledger_py.broker.store.chunk_runs import key_hash
 from dledger_py.broker.store.cold_reads import wait_for_read
 from dledger_py.broker.store.stored_records import KeyQuery
 from dledger_py.remoting.commands.queries import ANY_TOPIC
@@ -120,12 +120,12 @@ class ArchivedKeySearch:
 
     def _search(self, chunks: Sequence[Chunk]) -> list[_Candidate]:
         """Search the indexes of these chunks. This method blocks."""
-        key_hash = crc32(self.query.key.encode())
+        wanted = key_hash(self.query.key)
         candidates: list[_Candidate] = []
         for chunk in chunks:
             with self._postponing_failure(), self.broker.archive.open(chunk) as reader:
                 index = reader.index
-                for _queue_id, places in groupby(index.find_key(key_hash)[::-1], itemgetter(0)):
+                for _queue_id, places in groupby(index.find_key(wanted)[::-1], itemgetter(0)):
                     found = (self._candidate(index, *place) for place in places)
                     candidates += islice(filter(None, found), CANDIDATES_MAX)
         return candidates

@@ -112,10 +112,9 @@ class KeySearch:
         """
         results = _ResultCollector(min(messages_max, MESSAGES_MAX), accepts, owner)
         async with self._turn(self._log_searches, owner):
-            result = await self._find(query, results)
-        if results.full or not result.complete or not self.broker.state.archive.chunks:
-            return result
-        complete = await self._search_archive(query, results)
+            complete = await self._search_log(query, results)
+        if complete and not results.full and self.broker.state.archive.chunks:
+            complete = await self._search_archive(query, results)
         return SearchResult(records=tuple(results.records), complete=complete)
 
     def _turn(self, searches: FairSemaphore, owner: str) -> AbstractAsyncContextManager[None]:
@@ -143,7 +142,8 @@ class KeySearch:
             return False
         return True
 
-    async def _find(self, query: KeyQuery, results: "_ResultCollector") -> SearchResult:
+    async def _search_log(self, query: KeyQuery, results: "_ResultCollector") -> bool:
+        """Add records from the log. Return False if the search had to skip a part of it."""
         # Copy both lists together, because indexing continues while the search awaits.
         files, ranges = self.index.files[:], self.index.ranges[:]
         newest_index, end = await self._search_end(query)
@@ -157,14 +157,14 @@ class KeySearch:
                 continue
             for first_index, last_index in candidates:
                 if results.full:
-                    return SearchResult(records=tuple(results.records), complete=True)
+                    return True
                 if budget <= 0:
-                    return SearchResult(records=tuple(results.records), complete=False)
+                    return False
                 last_index = min(last_index, newest_index)
                 positions, searched_bytes = await self._search(first_index, last_index, query)
                 budget -= searched_bytes
                 await self._collect(reversed(positions), results)
-        return SearchResult(records=tuple(results.records), complete=complete or results.full)
+        return complete or results.full
 
     async def _search_end(self, query: KeyQuery) -> tuple[int, int]:
         """Return the last entry index and the log position at which the search ends."""
@@ -290,12 +290,8 @@ def _search_slice(
         entries = [
             entry for entry in source.read(first_index, SLICE_BYTES) if entry.index <= last_index
         ]
-    except LookupError:
-        return (
-            [],
-            max(first_index + 1, source.first_index),
-            0,
-        )  # Retention has just deleted the entry.
+    except LookupError:  # Retention has just deleted the entry.
+        return [], max(first_index + 1, source.first_index), 0
     assert entries, f"applied entry {first_index} is not in the log"
     return matches(entries, query), entries[-1].index + 1, sum(len(entry.raw) for entry in entries)
 

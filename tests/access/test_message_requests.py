@@ -5,7 +5,7 @@ from contextlib import suppress
 import pytest
 
 from dledger_py.access.permissions import MESSAGE_RULES
-from dledger_py.broker.store.key_search import KeySearch, SearchResult
+from dledger_py.broker.store.key_search import KeySearch
 from dledger_py.proxy.proto import service_pb2 as rpc
 from dledger_py.remoting.commands.json_bodies import encode_body
 from dledger_py.remoting.commands.message_states import GetRecordStates, RecordPlace, RecordPlaces
@@ -93,9 +93,9 @@ async def test_no_request_shows_a_message_of_a_denied_topic(broker, monkeypatch)
     async def scan(search, wanted, found):  # The harness has no key index.
         places = payroll.stored_places(broker)
         await search._collect([place[3] for place in places if place[0] == wanted.topic], found)
-        return SearchResult(records=tuple(found.records), complete=True)
+        return True  # The search is complete.
 
-    monkeypatch.setattr(KeySearch, "_find", scan)
+    monkeypatch.setattr(KeySearch, "_search_log", scan)
     await payroll.fill(broker)
     shown = [row async for row in responses(broker, broker.client)]
     shown_to_eve = [row async for row in responses(broker, eve(broker))]

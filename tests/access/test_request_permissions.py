@@ -7,7 +7,7 @@ import pytest
 
 from dledger_py.access.guard import AccessDenied
 from dledger_py.access.permissions import RULES, required_permissions
-from dledger_py.broker.store.key_search import KeySearch, SearchResult
+from dledger_py.broker.store.key_search import KeySearch
 from dledger_py.remoting.commands.groups import CreateGroup
 from dledger_py.remoting.commands.pop import Notification, PeekMessage
 from dledger_py.remoting.router import Refused
@@ -53,9 +53,9 @@ def fields_for(variant, position):
 
 async def test_no_handler_requires_more_than_the_rule_of_its_request(tmp_path, monkeypatch):
     async def find_nothing(*_arguments):  # The harness has no key index.
-        return SearchResult(records=(), complete=True)
+        return True  # The search is complete.
 
-    monkeypatch.setattr(KeySearch, "_find", find_nothing)
+    monkeypatch.setattr(KeySearch, "_search_log", find_nothing)
     broker = payroll.guarded_broker(tmp_path)
     position, body = payroll.send(broker, "orders"), json.dumps(BODY).encode()
     codes = {
@@ -97,9 +97,9 @@ async def test_no_request_changes_the_state_for_a_user_who_may_only_look(
     tmp_path, monkeypatch, group
 ):
     async def find_nothing(*_arguments):
-        return SearchResult(records=(), complete=True)
+        return True  # The search is complete.
 
-    monkeypatch.setattr(KeySearch, "_find", find_nothing)
+    monkeypatch.setattr(KeySearch, "_search_log", find_nothing)
     broker = payroll.guarded_broker(tmp_path)
     broker.ask(CreateGroup(), json.dumps({"groupName": "idle"}).encode())
     position = payroll.send(broker, "orders")
