@@ -25,6 +25,7 @@ syncing does not change their contents.
 
 import os
 from collections.abc import Callable, Iterator, Mapping
+from contextlib import suppress
 from functools import partial
 from pathlib import Path
 from typing import Final
@@ -47,6 +48,7 @@ from dledger_py.broker.store.queue_files import (
     QueueFiles,
     directory_name,
     remove,
+    stop_on_os_error,
 )
 from dledger_py.ledger.errors import Reopen
 from dledger_py.runtime import system
@@ -256,12 +258,8 @@ def resume(
         to_restore.append((aside_path, live_path))
     for aside_path, live_path in to_restore:
         remove(live_path)
-        try:
+        with stop_on_os_error(f"cannot restore the consume queues from {aside_path}"):
             aside_path.rename(live_path)
-        except OSError as error:
-            raise FailStop(
-                f"cannot restore the consume queues from {aside_path}: {error}"
-            ) from error
     # The directory entries of the remaining files are already durable, so later checkpoints need to
     # sync directories only for new files.
     topics_by_directory = {directory_name(topic): topic for topic in topics}
@@ -283,10 +281,8 @@ def require_checksums(files: QueueFiles) -> None:
     """
     if files.checksums_directory.exists():
         return
-    try:
+    with stop_on_os_error(f"cannot create a directory in {files.directory}"):
         files.checksums_directory.mkdir(parents=True, exist_ok=True)
-    except OSError as error:
-        raise FailStop(f"cannot create a directory in {files.directory}: {error}") from error
     _sync_directory(files.directory)
 
 
@@ -296,19 +292,15 @@ def remove_checksums(files: QueueFiles, *, keep: str | None = None) -> None:
     **Raises** `FailStop` if that fails.
     """
     for path in _list_directory(files.checksums_directory):
-        try:
+        with stop_on_os_error(f"cannot remove {path}"):
             if path.name != keep:
                 path.unlink()
-        except OSError as error:
-            raise FailStop(f"cannot remove {path}: {error}") from error
 
 
 def _save_checksums(path: Path, content: bytes) -> None:
-    try:
+    with stop_on_os_error(f"cannot write {path}"):
         path.parent.mkdir(exist_ok=True)
         path.write_bytes(content)
-    except OSError as error:
-        raise FailStop(f"cannot write {path}: {error}") from error
     _sync_file(path)
     _sync_directory(path.parent)
 
@@ -357,12 +349,10 @@ def _remove_unneeded_files(directory: Path, queues: Mapping[int, OffsetRange]) -
             remove(queue)
             continue
         expected_names = {name for name, _size in _expected_files(ranges_by_directory[queue.name])}
-        try:
+        with stop_on_os_error(f"cannot remove files from consume queue {queue}"):
             for name in os.listdir(queue):
                 if name not in expected_names:
                     os.unlink(queue / name)
-        except OSError as error:
-            raise FailStop(f"cannot remove files from consume queue {queue}: {error}") from error
 
 
 def _topic_error(
@@ -448,9 +438,6 @@ def _aside_directories(directory: Path) -> list[tuple[int, Path]]:
 
 
 def _list_directory(directory: Path) -> list[Path]:
-    try:
+    with stop_on_os_error(f"cannot list directory {directory}"), suppress(FileNotFoundError):
         return list(directory.iterdir())
-    except FileNotFoundError:
-        return []
-    except OSError as error:
-        raise FailStop(f"cannot list directory {directory}: {error}") from error
+    return []

@@ -18,8 +18,8 @@ import os
 import re
 import shutil
 from collections import OrderedDict
-from collections.abc import Iterable, Mapping
-from contextlib import suppress
+from collections.abc import Iterable, Iterator, Mapping
+from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import Final
 
@@ -164,7 +164,8 @@ class QueueFiles:
         first_needed_name = queue_file_name(first_offset)
         if checksums := self.checksums.get(topic, {}).get(queue_id):
             checksums.trim(first_offset)
-        try:
+        failure = f"cannot remove files from consume queue {directory}"
+        with stop_on_os_error(failure), suppress(FileNotFoundError):  # It may have no files yet.
             obsolete_names = [name for name in os.listdir(directory) if name < first_needed_name]
             for name in obsolete_names:
                 descriptor = self._descriptors.pop((topic, queue_id, name), None)
@@ -172,12 +173,6 @@ class QueueFiles:
                     os.close(descriptor)
                 self._unsynced.pop((topic, queue_id, name), None)
                 os.unlink(f"{directory}/{name}")
-        except FileNotFoundError:
-            pass  # The queue has no files yet.
-        except OSError as error:
-            raise FailStop(
-                f"cannot remove files from consume queue {directory}: {error}"
-            ) from error
 
     def delete(self, topic: str) -> None:
         """Remove a topic's files. **Raises** `FailStop` if the removal fails."""
@@ -187,10 +182,8 @@ class QueueFiles:
 
     def create_set_aside_directory(self) -> None:
         """Create the directory for set-aside topics. **Raises** `FailStop` if that fails."""
-        try:
+        with stop_on_os_error(f"cannot create a directory in {self.directory}"):
             (self.directory / ASIDE_DIRECTORY).mkdir(parents=True, exist_ok=True)
-        except OSError as error:
-            raise FailStop(f"cannot create a directory in {self.directory}: {error}") from error
 
     def next_aside(self, topic: str) -> Path:
         """Return the destination that the next call to `set_aside` would use for a topic."""
@@ -209,15 +202,10 @@ class QueueFiles:
         self._forget(topic)
         aside_path = self.next_aside(topic)
         self._next_set_aside_number += 1
-        try:
+        failure = f"cannot move the consume queues of deleted topic {topic!r}"
+        with stop_on_os_error(failure), suppress(FileNotFoundError):  # It may never have had files.
             aside_path.parent.mkdir(parents=True, exist_ok=True)
             self.topic_directory(topic).rename(aside_path)
-        except FileNotFoundError:
-            pass  # The topic never had any files.
-        except OSError as error:
-            raise FailStop(
-                f"cannot move the consume queues of deleted topic {topic!r}: {error}"
-            ) from error
 
     def take_unsynced(self, topic: str | None = None) -> dict[Key, bool]:
         """Return the unsynced files of one topic or of all topics, and mark them as synced."""
@@ -284,14 +272,20 @@ class QueueFiles:
             os.close(self._descriptors.pop(key))
 
 
+@contextmanager
+def stop_on_os_error(failure: str) -> Iterator[None]:
+    """Turn an OSError into `FailStop`, with a message that starts with `failure`."""
+    try:
+        yield
+    except OSError as error:
+        raise FailStop(f"{failure}: {error}") from error
+
+
 def remove(directory: Path) -> None:
     """Remove a directory tree if it exists. **Raises** `FailStop` if the removal fails."""
-    try:
+    failure = f"cannot remove the consume queues in {directory}"
+    with stop_on_os_error(failure), suppress(FileNotFoundError):
         shutil.rmtree(directory)
-    except FileNotFoundError:
-        pass
-    except OSError as error:
-        raise FailStop(f"cannot remove the consume queues in {directory}: {error}") from error
 
 
 def directory_name(topic: str) -> str:
