@@ -37,7 +37,7 @@ class ArchiveHealth:
     unreported_damage: deque[str] = field(factory=lambda: deque(maxlen=REPORTS_MAX), init=False)
     copied_files: int = field(default=0, init=False)
     trimming_delay: str | None = field(default=None, init=False)
-    """The reason why a trim that is due has not happened."""
+    """The reason why a trim that is due has not happened, or None if no trim is waiting."""
     lacks_room: bool = field(default=False, init=False)
     """Whether the leader is running out of room for backlogs."""
     _failing: dict[str, tuple[float, str]] = field(factory=dict, init=False)
@@ -71,14 +71,6 @@ class ArchiveHealth:
             if failed_s > since_s and operation in (None, failed_operation):
                 return reason
         return None
-
-    def trimming_delayed(self, reason: str) -> None:
-        """Report that the log should be trimmed, but its messages cannot be archived."""
-        self.trimming_delay = reason
-
-    def trimming_resumed(self) -> None:
-        """Report that the log has been trimmed, or does not need to be."""
-        self.trimming_delay = None
 
     def found_damaged_file(self, chunk_id: ChunkId, reason: str) -> None:
         self._found(self.damaged_files, chunk_id, reason)

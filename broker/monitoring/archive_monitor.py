@@ -53,7 +53,7 @@ class ArchiveMonitor:
             self.events.report,
         )
         if not self.broker.leadership.leads:
-            health.trimming_resumed()
+            health.trimming_delay = None
             self.broker.disk.backlogs, health.lacks_room = (), False
         failure, delay = health.failure(), health.trimming_delay
         if failure is not None and not self._is_failing:

@@ -277,9 +277,9 @@ class Retention(SupervisedTask):
 
     def _set_delay(self, cause: Exception | None) -> None:
         if cause is not None:
-            self.broker.archive.health.trimming_delayed(str(cause))
+            self.broker.archive.health.trimming_delay = str(cause)
         elif self._is_delayed:
-            self.broker.archive.health.trimming_resumed()
+            self.broker.archive.health.trimming_delay = None
         self._is_delayed = cause is not None
         self.rewriter.needed_rows = cause.needed_rows if isinstance(cause, TableFull) else 0
 

@@ -58,7 +58,8 @@ class QueueFiles:
     _descriptors: OrderedDict[Key, int] = field(factory=OrderedDict, init=False)
     _unsynced: IndexedDict[Key, bool] = field(factory=IndexedDict, init=False)
     """The files written since the last sync. The value is true if the file is new."""
-    _next_set_aside_number: int = field(default=0, init=False)
+    next_set_aside_number: int = field(default=0, init=False)
+    """The sequence number for the next topic that is set aside. It is reset at startup."""
     checksums: ChecksumTable = field(factory=dict, init=False)
     """The checksums of the units that have been written."""
     is_damaged: bool = field(default=False, init=False)
@@ -73,11 +74,6 @@ class QueueFiles:
     def unsynced_files(self) -> int:
         """The number of files written since the last checkpoint."""
         return len(self._unsynced)
-
-    @property
-    def next_set_aside_number(self) -> int:
-        """The sequence number for the next topic that is set aside. It is reset at startup."""
-        return self._next_set_aside_number
 
     def clear(self) -> None:
         """Remove all topics. **Raises** `FailStop` if the removal fails."""
@@ -190,7 +186,7 @@ class QueueFiles:
         return (
             self.directory
             / ASIDE_DIRECTORY
-            / f"{self._next_set_aside_number:020d}"
+            / f"{self.next_set_aside_number:020d}"
             / directory_name(topic)
         )
 
@@ -201,7 +197,7 @@ class QueueFiles:
         """
         self._forget(topic)
         aside_path = self.next_aside(topic)
-        self._next_set_aside_number += 1
+        self.next_set_aside_number += 1
         failure = f"cannot move the consume queues of deleted topic {topic!r}"
         with stop_on_os_error(failure), suppress(FileNotFoundError):  # It may never have had files.
             aside_path.parent.mkdir(parents=True, exist_ok=True)
