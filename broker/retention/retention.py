@@ -35,7 +35,7 @@ from typing import Final
 
 import structlog
 import trio
-from attrs import Factory, define, field, frozen
+from attrs import define, field, frozen
 
 from dledger_py.actors import SupervisedTask
 from dledger_py.broker.archive.errors import StoreFailed
@@ -134,22 +134,10 @@ class Retention(SupervisedTask):
     deliveries: Deliveries
     redelivery: Redelivery
     losses: UnreadLosses
-    rules: Rules = field(
-        default=Factory(lambda self: Rules(self.broker), takes_self=True), init=False
-    )
-    unfinished: Unfinished = field(
-        default=Factory(lambda self: Unfinished(self.broker, self.rules), takes_self=True),
-        init=False,
-    )
-    rewriter: Rewriter = field(
-        default=Factory(lambda self: Rewriter(self.broker), takes_self=True), init=False
-    )
-    _archiver: Archiver = field(
-        default=Factory(
-            lambda self: Archiver(self.broker, self.unfinished, self.losses), takes_self=True
-        ),
-        init=False,
-    )
+    rules: Rules = field(init=False)
+    unfinished: Unfinished = field(init=False)
+    rewriter: Rewriter = field(init=False)
+    _archiver: Archiver = field(init=False)
     due_position: float = field(default=inf, init=False)
     """The log position at which the size limit needs a check. Call `check_soon` when it is applied.
     """
@@ -160,6 +148,12 @@ class Retention(SupervisedTask):
     _timestamps: dict[int, int] = field(factory=dict, init=False)
     _check_requested: trio.Event = field(factory=trio.Event, init=False)
     _checked: trio.Event = field(factory=trio.Event, init=False)
+
+    def __attrs_post_init__(self) -> None:
+        self.rules = Rules(self.broker)
+        self.unfinished = Unfinished(self.broker, self.rules)
+        self.rewriter = Rewriter(self.broker)
+        self._archiver = Archiver(self.broker, self.unfinished, self.losses)
 
     async def work(self) -> None:
         async with trio.open_nursery() as nursery:
