@@ -11,8 +11,8 @@ tails together exceed `TAILS_BYTES_MAX`. Only one thread may use the queues.
 Below the first offset in the log, `range`, `min_offset`, `bounds` and `offset_by_time` continue
 into the archive (see `archived_queues`). The other methods cover only the log.
 
-At startup, a member either creates empty queues (`create`) and replays the entire log, or resumes
-from a checkpoint (`open`) and replays the entries after it.
+At startup, a member either creates empty queues (`clear`) and replays the entire log, or resumes
+from a checkpoint (`resume`) and replays the entries after it.
 
 See also: `queue_files` manages the files, `checkpoints` makes them durable, and `message_reader`
 reads the records. Offsets are assigned by the replicated state (`state.queues`), and this index
@@ -21,7 +21,6 @@ only records them.
 
 from collections.abc import Callable, Mapping, Sequence
 from enum import Enum
-from pathlib import Path
 from types import MappingProxyType
 from typing import Final
 
@@ -101,7 +100,7 @@ _NO_QUEUES: Final[Mapping[int, ConsumeQueue]] = MappingProxyType({})
 
 @define(eq=False)
 class ConsumeQueues:
-    """All consume queues of this member. Use `create` or `open` to construct an instance."""
+    """All consume queues of this member. Call `clear` or `resume` before using them."""
 
     _files: QueueFiles
     tail_units_max: int = TAIL_UNITS_MAX
@@ -122,26 +121,6 @@ class ConsumeQueues:
     """Like `_pending_trims`, but for the queues trimmed before the current checkpoint started."""
     _has_checkpoint: bool = field(default=False, init=False)
     """Whether a restart may need the files of a checkpoint."""
-
-    @classmethod
-    def create(cls, directory: Path) -> "ConsumeQueues":
-        """Create empty queues, and remove any existing files. Replaying the log rebuilds them."""
-        queues = cls(QueueFiles(directory))
-        queues.clear()
-        return queues
-
-    @classmethod
-    def open(
-        cls,
-        directory: Path,
-        ranges: Mapping[tuple[str, int], OffsetRange],
-        *,
-        snapshot_position: int,
-    ) -> "ConsumeQueues":
-        """Open the queues from a checkpoint. See `resume` for details."""
-        queues = cls(QueueFiles(directory))
-        queues.resume(ranges, snapshot_position=snapshot_position)
-        return queues
 
     def resume(
         self,

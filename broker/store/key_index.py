@@ -111,14 +111,6 @@ class KeyIndex(SupervisedTask):
                 log.warning("key_index.put_off", reason=str(error))
             await trio.sleep(ERROR_PAUSE_S)
 
-    async def catch_up(self) -> None:
-        """Index all complete ranges.
-
-        **Raises** `OSError` if a file operation fails, and `Corrupt` if the log is corrupt.
-        """
-        while self._backlog_bytes() >= RANGE_BYTES:
-            await self._advance()
-
     async def open(self) -> None:
         """Load the existing files, and resume indexing after them.
 

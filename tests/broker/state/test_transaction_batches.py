@@ -22,9 +22,9 @@ from dledger_py.broker.state.put_messages import encode_put_messages
 from dledger_py.broker.state.replies import Declined
 from dledger_py.broker.state.snapshot import SnapshotPoint, encode_snapshot, restore_snapshot
 from dledger_py.broker.state.topics import TopicConfig
-from dledger_py.broker.store.consume_queues import ConsumeQueues
 from dledger_py.broker.store.rebuild import rebuild_queues
 from tests.broker.state.example_commands import Entry
+from tests.broker.store.queue_builders import empty_queues
 
 GOLDEN = Path(__file__).parents[2] / "golden" / "state" / "35-end-transactions.hex"
 STEP_BYTES = 10_000
@@ -135,7 +135,7 @@ def test_a_rebuild_skips_exactly_the_declined_messages(tmp_path_factory, steps, 
     member = Member()
     member.run(steps, member.end_together)
     snapshot = encode_snapshot(member.state, SnapshotPoint(index=1, term=1, position=1))
-    queues = ConsumeQueues.create(tmp_path_factory.mktemp("queues"))
+    queues = empty_queues(tmp_path_factory.mktemp("queues"))
     kept = member.entries[trimmed:]
     rebuild_queues(queues, restore_snapshot(snapshot)[0], lambda: kept)
     start = kept[0].position if kept else len(member.data)

@@ -24,6 +24,7 @@ from dledger_py.broker.formats import UNIT, queue_file_name
 from dledger_py.broker.store.checkpoints import CannotResume, OffsetRange, QueueCheckpoint
 from dledger_py.broker.store.consume_queues import ConsumeQueues
 from dledger_py.broker.store.queue_files import ASIDE_DIRECTORY, QueueFiles
+from tests.broker.store.queue_builders import empty_queues, resumed_queues
 
 Key = tuple[str, int]
 
@@ -209,7 +210,7 @@ def test_startup_resumes_from_a_checkpoint(
     life.index("orders", 0, 3)
     life.index("refunds", 0, 5)
 
-    again = ConsumeQueues.open(
+    again = resumed_queues(
         after_a_power_cut(tmp_path, disk), saved.reached, snapshot_position=saved.snapshot_position
     )
 
@@ -254,7 +255,7 @@ def test_a_tail_that_was_written_early_is_also_synced(
     assert 0 == life.queues.statistics().tail_bytes
     finish(life.queues, work)
 
-    again = ConsumeQueues.open(
+    again = resumed_queues(
         after_a_power_cut(tmp_path, disk), saved.reached, snapshot_position=saved.snapshot_position
     )
     life.reborn(again, saved).check()
@@ -286,7 +287,7 @@ def test_the_next_checkpoint_syncs_the_files_of_an_aborted_one(
     saved = life.save()
     finish(life.queues, life.queues.checkpoint())
 
-    again = ConsumeQueues.open(
+    again = resumed_queues(
         after_a_power_cut(tmp_path, disk), saved.reached, snapshot_position=saved.snapshot_position
     )
     life.reborn(again, saved).check()
@@ -316,7 +317,7 @@ def test_units_after_the_checkpoint_are_overwritten_in_place(
         file.seek(6 * UNIT.size)
         file.write(b"\xee" * 15 * UNIT.size)
 
-    again = ConsumeQueues.open(directory, saved.reached, snapshot_position=saved.snapshot_position)
+    again = resumed_queues(directory, saved.reached, snapshot_position=saved.snapshot_position)
 
     assert 6 == again.next_offset("orders", 0)
     assert units([0, 10, 20, 30, 40, 50]) == again.range("orders", 0, 0, 99).data
@@ -339,7 +340,7 @@ def test_files_created_after_the_checkpoint_are_removed(
     life.index("bills", 0, 5)
     directory = tmp_path / "life" / "q"
 
-    again = ConsumeQueues.open(directory, saved.reached, snapshot_position=saved.snapshot_position)
+    again = resumed_queues(directory, saved.reached, snapshot_position=saved.snapshot_position)
 
     left = sorted(path.relative_to(directory) for path in directory.rglob("*") if path.is_file())
     assert [Path("orders", "0", queue_file_name(offset)) for offset in (0, 3)] == left
@@ -357,7 +358,7 @@ def test_a_queue_may_start_at_any_offset(tmp_path: Path, monkeypatch: pytest.Mon
     finish(queues, queues.checkpoint())
     reached = {("orders", 0): OffsetRange(min_offset=7, next_offset=11)}
 
-    again = ConsumeQueues.open(tmp_path / "q", reached, snapshot_position=110)
+    again = resumed_queues(tmp_path / "q", reached, snapshot_position=110)
 
     assert (7, 11) == (again.min_offset("orders", 0), again.next_offset("orders", 0))
     assert units([70, 80, 90, 100]) == again.range("orders", 0, 7, 99).data
@@ -366,7 +367,7 @@ def test_a_queue_may_start_at_any_offset(tmp_path: Path, monkeypatch: pytest.Mon
 def test_an_empty_queue_needs_no_file(tmp_path: Path) -> None:
     reached = {("orders", 0): OffsetRange(min_offset=7, next_offset=7)}
 
-    again = ConsumeQueues.open(tmp_path / "q", reached, snapshot_position=110)
+    again = resumed_queues(tmp_path / "q", reached, snapshot_position=110)
 
     assert 7 == again.next_offset("orders", 0)
     again.index("orders", 0, 7, units([110]))
@@ -411,10 +412,10 @@ def test_files_that_are_too_short_are_rejected_and_left_unchanged(
     before = sorted(directory.rglob("*"))
 
     with pytest.raises(CannotResume, match=rf"bills/0.*{reason}"):
-        ConsumeQueues.open(directory, saved.reached, snapshot_position=saved.snapshot_position)
+        resumed_queues(directory, saved.reached, snapshot_position=saved.snapshot_position)
 
     assert before == sorted(directory.rglob("*"))
-    assert b"" == ConsumeQueues.create(directory).range("orders", 0, 0, 1).data
+    assert b"" == empty_queues(directory).range("orders", 0, 0, 1).data
 
 
 def test_an_earlier_file_that_is_too_short_is_rejected(
@@ -429,7 +430,7 @@ def test_an_earlier_file_that_is_too_short_is_rejected(
     os.truncate(path, 59)
 
     with pytest.raises(CannotResume, match="59 bytes, but the checkpoint requires 60"):
-        ConsumeQueues.open(
+        resumed_queues(
             tmp_path / "life" / "q", saved.reached, snapshot_position=saved.snapshot_position
         )
 
@@ -450,7 +451,7 @@ def test_a_topic_deleted_after_the_checkpoint_is_restored(
     assert not (directory / "bills").exists()
 
     after = life.reborn(
-        ConsumeQueues.open(directory, saved.reached, snapshot_position=saved.snapshot_position),
+        resumed_queues(directory, saved.reached, snapshot_position=saved.snapshot_position),
         saved,
     )
 
@@ -472,7 +473,7 @@ def test_a_snapshot_restores_the_latest_earlier_incarnation_of_a_topic(
     finish(life.queues, life.queues.checkpoint())
     life.drop("orders")
 
-    again = ConsumeQueues.open(
+    again = resumed_queues(
         tmp_path / "life" / "q", saved.reached, snapshot_position=saved.snapshot_position
     )
 
@@ -566,7 +567,7 @@ def test_topics_may_be_deleted_at_any_moment_of_a_checkpoint(
     life.queues.end_checkpoint()
     work.release()
 
-    again = ConsumeQueues.open(
+    again = resumed_queues(
         after_a_power_cut(tmp_path, disk), saved.reached, snapshot_position=saved.snapshot_position
     )
     after = life.reborn(again, saved)
@@ -605,7 +606,7 @@ def test_preallocated_files_get_durable_names(tmp_path, disk, life) -> None:
     assert work.next_file_creation_job() is None
     finish(life.queues, work)
 
-    again = ConsumeQueues.open(
+    again = resumed_queues(
         after_a_power_cut(tmp_path, disk), saved.reached, snapshot_position=saved.snapshot_position
     )
     life.reborn(again, saved).check()
@@ -655,7 +656,7 @@ def test_the_open_file_limit_also_applies_after_a_restart(
     finish(life.queues, life.queues.checkpoint())
     before = len(os.listdir("/proc/self/fd"))
 
-    again = ConsumeQueues.open(
+    again = resumed_queues(
         tmp_path / "life" / "q", saved.reached, snapshot_position=saved.snapshot_position
     )
 
@@ -730,7 +731,7 @@ def test_after_any_crash_the_last_finished_checkpoint_can_be_resumed(
                     lives += 1
                     disk.power_cut(directory.parent, root / str(lives))
                     directory = root / str(lives) / "q"
-                queues = ConsumeQueues.open(
+                queues = resumed_queues(
                     directory, saved.reached, snapshot_position=saved.snapshot_position
                 )
                 queues.tail_units_max = 4

@@ -14,6 +14,7 @@ from dledger_py.broker.formats import UNIT, position_in_file, queue_file_name
 from dledger_py.broker.state.effects import IndexMessages
 from dledger_py.broker.store.consume_queues import FULL_TAILS_PER_ENTRY, Boundary, ConsumeQueues
 from dledger_py.broker.store.queue_files import QueueFiles
+from tests.broker.store.queue_builders import empty_queues
 
 
 def unit(position: int, size: int = 100, tags_code: int = 0) -> bytes:
@@ -190,12 +191,12 @@ def test_a_deleted_topic_can_be_recreated(tmp_path: Path) -> None:
 
 def test_creating_queues_removes_old_files(tmp_path: Path) -> None:
     directory = tmp_path / "consumequeue"
-    queues = ConsumeQueues.create(directory)
+    queues = empty_queues(directory)
     queues.index("orders", 0, 0, dense(0, 512))
     queues.close()
     assert (directory / "orders").exists()
 
-    again = ConsumeQueues.create(directory)
+    again = empty_queues(directory)
 
     assert not (directory / "orders").exists()
     assert b"" == again.range("orders", 0, 0, 1).data
@@ -303,7 +304,7 @@ steps = st.lists(
 @settings(suppress_health_check=[HealthCheck.function_scoped_fixture], max_examples=50)
 def test_queues_behave_like_lists(tmp_path: Path, steps: list[tuple[str, int, int]]) -> None:
     """After random changes, each queue equals a list."""
-    queues = ConsumeQueues.create(tmp_path / "q")
+    queues = empty_queues(tmp_path / "q")
     queues.tail_units_max, queues.tails_bytes_max = 5, 150
     model: dict[tuple[str, int], int] = {}
     for topic, queue_id, count in steps:

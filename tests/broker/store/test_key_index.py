@@ -45,10 +45,16 @@ def index_of(log: ListLog, folder, *, applied: int | None = None) -> KeyIndex:
     return KeyIndex(broker, folder)
 
 
+async def catch_up(index: KeyIndex) -> None:
+    """Index all complete ranges."""
+    while index._backlog_bytes() >= key_index.RANGE_BYTES:
+        await index._advance()
+
+
 async def indexed(log: ListLog, folder, **how) -> KeyIndex:
     index = index_of(log, folder, **how)
     await index.open()
-    await index.catch_up()
+    await catch_up(index)
     return index
 
 
@@ -130,7 +136,7 @@ async def test_an_index_overtaken_by_retention_restarts_at_the_first_entry(
     await index._advance()
     begun = (index.next_index, index.files[:], index.ranges[:])
     index.broker.applied_index_and_position = lambda: (log.end.index, log.end.position)
-    await index.catch_up()
+    await catch_up(index)
     again = index_of(log, tmp_path)
     await again.open()
 
@@ -145,7 +151,7 @@ async def test_a_damaged_file_is_indexed_again(tmp_path, small_index) -> None:
     index.drop_from(index.files[1])
     dropped = spans(index)
     index.drop_from(evolve(index.files[0], path=tmp_path / "unknown"))
-    await index.catch_up()
+    await catch_up(index)
 
     assert [(1, 4)] == dropped
     assert before == spans(index)

@@ -8,10 +8,10 @@ from dledger_py.broker.state.commands.lite import CleanUpLiteTopics
 from dledger_py.broker.state.commands.log import RaiseFeatureLevel
 from dledger_py.broker.state.commands.topics_and_groups import DeleteTopic, PutTopic
 from dledger_py.broker.state.machine import ReplicatedState
-from dledger_py.broker.store.consume_queues import ConsumeQueues
 from dledger_py.broker.store.lite_index import LiteIndex
 from dledger_py.broker.store.rebuild import rebuild_queues
 from tests.broker.state.example_commands import lite_message, log_of, put_lite
+from tests.broker.store.queue_builders import empty_queues
 
 CREATE = encode_command(
     PutTopic(stamped_ms=1, name="p", attribute_changes=(("message.type", "LITE"),))
@@ -36,7 +36,7 @@ def test_the_rebuilt_index_finds_the_remaining_messages(tmp_path, trimmed, kept,
     log = log_of([level, CREATE, *trimmed, *kept])
     replies = [state.apply(entry).reply for entry in log]
     positions = [reply[0][1] for reply in replies if isinstance(reply, list)]
-    queues = ConsumeQueues.create(tmp_path / "queues")
+    queues = empty_queues(tmp_path / "queues")
 
     rebuild_queues(queues, state, lambda: log[-len(kept) :])
 

@@ -7,7 +7,6 @@ from attrs import define, field
 
 from dledger_py.actors import FailStop
 from dledger_py.broker.formats import UNIT
-from dledger_py.broker.store.consume_queues import ConsumeQueues
 from dledger_py.broker.store.message_lookup import RECORD_BYTES_MAX, candidate_at, confirm_record
 from dledger_py.broker.store.message_reader import (
     GAP_BYTES_MAX,
@@ -26,6 +25,7 @@ from dledger_py.remoting.wire.message import (
     pack_host,
     tags_code,
 )
+from tests.broker.store.queue_builders import empty_queues
 
 
 def record(
@@ -268,7 +268,7 @@ def test_a_position_from_a_client_is_validated_against_the_index(tmp_path: Path)
     log = FakeLog()
     forged = record(b"I was never sent")
     units = stored(log, record(b"first"), record(b"evil " + forged, queue_id=0))
-    queues = ConsumeQueues.create(tmp_path)
+    queues = empty_queues(tmp_path)
     queues.index("orders", 0, 7, units)
     inner = bytes(log.stored).index(forged)
 

@@ -9,6 +9,7 @@ from dledger_py.broker.store.checkpoints import CannotResume, OffsetRange
 from dledger_py.broker.store.consume_queues import ConsumeQueues
 from dledger_py.broker.store.queue_files import QueueFiles
 from dledger_py.ledger.errors import Reopen
+from tests.broker.store.queue_builders import empty_queues
 
 pytestmark = pytest.mark.usefixtures("instant_syncs")
 
@@ -31,7 +32,7 @@ def save(queues, name, *, meanwhile=lambda: None):
 
 
 def filled(directory):
-    queues = ConsumeQueues.create(directory)
+    queues = empty_queues(directory)
     queues.index("orders", 0, FIRST, units(FIRST, END))
     return queues
 

@@ -36,6 +36,7 @@ from dledger_py.raft.membership import Configuration, encode
 from dledger_py.storage import Identity, RealFiles, recover
 from tests.broker.running_brokers import brokers, dial, pull, send
 from tests.broker.state.example_commands import Entry, log_of
+from tests.broker.store.queue_builders import empty_queues
 from tests.broker.supervised_brokers import DialTarget, Nodes
 from tests.polling import wait_until
 
@@ -115,7 +116,7 @@ _end = st.tuples(_topic, st.integers(0, 3))
 )
 def test_rebuilt_queues_have_the_same_offsets(tmp_path_factory, steps, kept) -> None:
     folder: Path = tmp_path_factory.mktemp("queues")
-    machine, queues = ReplicatedState(), ConsumeQueues.create(folder / "whole")
+    machine, queues = ReplicatedState(), empty_queues(folder / "whole")
     half_topic = EnsureTopics(stamped_ms=1, topics=(HALF_TOPIC,))
     payloads = [encode_command(half_topic)]
     machine.apply(log_of(payloads)[0])
@@ -141,7 +142,7 @@ def test_rebuilt_queues_have_the_same_offsets(tmp_path_factory, steps, kept) -> 
             elif isinstance(effect, IndexMessages) and len(payloads) > kept:
                 firsts.setdefault((effect.topic, effect.queue_id), effect.first_offset)
     log = log_of(payloads)
-    again = ConsumeQueues.create(folder / "again")
+    again = empty_queues(folder / "again")
     rebuild_queues(again, machine, lambda: log[kept:])
 
     for topic in machine.topics.names():
@@ -167,7 +168,7 @@ def test_a_rebuild_indexes_moved_messages_and_skips_declined_ones(
     tmp_path_factory, moved, kept
 ) -> None:
     folder: Path = tmp_path_factory.mktemp("queues")
-    machine, queues = ReplicatedState(), ConsumeQueues.create(folder / "whole")
+    machine, queues = ReplicatedState(), empty_queues(folder / "whole")
     topics = tuple(TopicConfig(name=name) for name in ("later", *TOPICS))
     waiting = [("later", 0, 5, b"waits")] * 6
     payloads = [encode_command(EnsureTopics(stamped_ms=1, topics=topics))]
@@ -189,7 +190,7 @@ def test_a_rebuild_indexes_moved_messages_and_skips_declined_ones(
         perform(queues, machine.apply(entry).effects)
     body = b"".join(capture(machine, SnapshotPoint(index=9, term=1, position=9)).chunks())
     restored, _at = restore_snapshot(body)
-    again = ConsumeQueues.create(folder / "again")
+    again = empty_queues(folder / "again")
     rebuild_queues(again, restored, lambda: log[kept:])
 
     for queue_id in machine.queues.queue_ids("a"):
@@ -211,7 +212,7 @@ def test_a_rebuild_indexes_redelivered_messages_and_skips_declined_ones(
     tmp_path_factory, redelivered, kept
 ) -> None:
     folder: Path = tmp_path_factory.mktemp("queues")
-    machine, queues = ReplicatedState(), ConsumeQueues.create(folder / "whole")
+    machine, queues = ReplicatedState(), empty_queues(folder / "whole")
     topics = tuple(TopicConfig(name=name) for name in TOPICS)
     lease_requests = tuple(
         LeaseRequest(topic="b", queue_id=0, first_offset=at, next_offset=at + 1, runs=((at, 1),))
@@ -241,7 +242,7 @@ def test_a_rebuild_indexes_redelivered_messages_and_skips_declined_ones(
         perform(queues, machine.apply(entry).effects)
     body = b"".join(capture(machine, SnapshotPoint(index=9, term=1, position=9)).chunks())
     restored, _at = restore_snapshot(body)
-    again = ConsumeQueues.create(folder / "again")
+    again = empty_queues(folder / "again")
     rebuild_queues(again, restored, lambda: log[kept:])
 
     for queue_id in machine.queues.queue_ids("a"):
@@ -263,7 +264,7 @@ def test_a_log_with_more_messages_than_the_snapshot_is_rejected(tmp_path) -> Non
         machine.apply(entry)
 
     with pytest.raises(FailStop, match=r"2 messages for topic 'a', queue 0, .* a total of 1;"):
-        rebuild_queues(ConsumeQueues.create(tmp_path), machine, lambda: log[1:])
+        rebuild_queues(empty_queues(tmp_path), machine, lambda: log[1:])
 
 
 def test_a_committed_message_is_indexed_once_if_its_half_message_was_trimmed(tmp_path) -> None:
@@ -283,7 +284,7 @@ def test_a_committed_message_is_indexed_once_if_its_half_message_was_trimmed(tmp
     log = log_of([*payloads, encode_command(end), encode_command(end), put])
     for entry in log[4:]:
         machine.apply(entry)
-    queues = ConsumeQueues.create(tmp_path)
+    queues = empty_queues(tmp_path)
     rebuild_queues(queues, machine, lambda: log[3:])
 
     assert (1, 4) == (queues.min_offset("a", 0), queues.next_offset("a", 0))
@@ -301,7 +302,7 @@ def test_queues_can_be_rebuilt_with_a_restored_state(tmp_path) -> None:
         machine.apply(entry)
     body = b"".join(capture(machine, SnapshotPoint(index=6, term=1, position=999)).chunks())
     restored, _at = restore_snapshot(body)
-    queues = ConsumeQueues.create(tmp_path)
+    queues = empty_queues(tmp_path)
     rebuild_queues(queues, restored, lambda: log[4:])
 
     assert (3, 5) == (queues.min_offset("a", 3), queues.next_offset("a", 3))
@@ -315,7 +316,7 @@ def test_trimmed_queues_start_at_the_offsets_in_the_state(tmp_path) -> None:
     log = log_of([topic, *puts, encode_command(trim)])
     for entry in log:
         machine.apply(entry)
-    queues = ConsumeQueues.create(tmp_path)
+    queues = empty_queues(tmp_path)
     rebuild_queues(queues, machine, lambda: log[3:])
 
     assert (3, 5) == (queues.min_offset("a", 3), queues.next_offset("a", 3))
@@ -385,7 +386,7 @@ def test_a_rebuild_does_not_depend_on_attributes_that_were_set_before_the_trim(t
         )
         payloads.append(encode_command(put))
     log = log_of([*payloads, encode_put_messages(2, [("a", 3, 0, b"kept")])])
-    machine, queues = ReplicatedState(), ConsumeQueues.create(tmp_path / "queues")
+    machine, queues = ReplicatedState(), empty_queues(tmp_path / "queues")
     for entry in log:
         machine.apply(entry)
 
