@@ -20,9 +20,8 @@ from attrs import define, field, frozen
 
 from dledger_py.broker.context import BrokerContext
 from dledger_py.broker.delay.deliveries import MoveBuilder
-from dledger_py.broker.formats import UNIT
 from dledger_py.broker.message_states import leases
-from dledger_py.broker.message_states.delayed import destination
+from dledger_py.broker.message_states.delayed import delivery_ms, destination
 from dledger_py.broker.message_states.summaries import BLOCK_MESSAGES_MAX, Properties
 from dledger_py.broker.state import names
 from dledger_py.broker.state.codec import encode_command
@@ -229,13 +228,12 @@ class JobSearch:
         return None
 
     def _is_delayed_job(self, units: Units, number: int, message: Properties) -> bool:
-        position, _size, queue_due_ms = UNIT.unpack_from(units.data, number * UNIT.size)
         topic = message.get(props.REAL_TOPIC, "")
         return (
-            int(message.get(props.TIMER_OUT_MS) or queue_due_ms) == self.job_id.due_ms
+            delivery_ms(message, units, number) == self.job_id.due_ms
             and (not names.is_retry_topic(topic) or names.group_of_retry_topic(topic) == self.group)
             and self._is_named(topic, message)
-            and destination(self.broker.state, position, message) is not None
+            and destination(self.broker.state, units.location(number)[0], message) is not None
         )
 
     def _is_named(self, topic: str, message: Properties) -> bool:

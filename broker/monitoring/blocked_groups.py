@@ -9,7 +9,7 @@ from typing import NamedTuple
 
 from dledger_py.broker.context import BrokerContext
 from dledger_py.broker.message_states.leases import failures
-from dledger_py.broker.pop.keyed_selection import admission_room
+from dledger_py.broker.message_states.unadmitted import is_unreachable
 from dledger_py.broker.state.ordered_pops import NEVER_POPPED
 from dledger_py.broker.state.pops import GroupQueue, PopQueue
 
@@ -40,5 +40,4 @@ def is_look_ahead_full(broker: BrokerContext, group_queue: GroupQueue, queue: Po
     """Check whether the queue has later messages that pops cannot reach."""
     (group, topic, queue_id), queues = group_queue, broker.state.queues
     end, gaps = queues.next_offset(topic, queue_id), queues.gaps(topic, queue_id)
-    has_later_messages = bool(queue.order.by_key) and gaps.skip(queue.next_offset) < end
-    return has_later_messages and admission_room(broker.state.pops, group, queue.order) <= 0
+    return gaps.skip(queue.next_offset) < end and is_unreachable(broker, group, queue)
