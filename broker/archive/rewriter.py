@@ -227,19 +227,15 @@ class Rewriter:
         async with broker.archive.writing:
             if not all(chunk_id in table for chunk_id in replaced):
                 return False
+            command: RecordChunk | DropChunks
             if builder.messages:
                 chunk = await self._store(builder, all(chunk.pending_only for chunk in group))
-                await broker.proposer.commit(
-                    RecordChunk(stamped_ms=broker.now_ms(), chunk=chunk, replaces=replaced)
-                )
+                command = RecordChunk(stamped_ms=broker.now_ms(), chunk=chunk, replaces=replaced)
             else:  # Compaction cannot be switched off, so no change of the rule matters.
-                await broker.proposer.commit(
-                    DropChunks(
-                        stamped_ms=broker.now_ms(),
-                        rules_version=table.rules_version,
-                        chunks=replaced,
-                    )
+                command = DropChunks(
+                    stamped_ms=broker.now_ms(), rules_version=table.rules_version, chunks=replaced
                 )
+            await broker.proposer.commit(command)
         if any(chunk_id in table for chunk_id in replaced):
             raise _Outdated("the topic's chunks have changed")
         log.info("archive.rewritten", topic=topic, chunks=len(group), removed_messages=removed)
