@@ -28,7 +28,6 @@ from dledger_py.remoting.wire.codes import ResponseCode
 from dledger_py.remoting.wire.properties import GRPC_BORN_HOST
 from dledger_py.remoting.wire.schema import Request
 
-
 FUTURE_DEAD_LETTER_KEY: Final = "kombu-dead-letter"
 """The key of a dead letter that the Kombu transport sends in advance, as a scheduled message."""
 
