@@ -40,6 +40,7 @@ from dledger_py.ledger.errors import (
 )
 from dledger_py.ledger.hooks import Hooks
 from dledger_py.ledger.machine import Applied, Committed, Machine, RoleView, SnapshottingMachine
+from dledger_py.ledger.membership.arrivals import needs_admission
 from dledger_py.ledger.membership.member_changes import (
     CHANGE_RETRY_DELAY_S,
     commit_change,
@@ -307,10 +308,8 @@ class Ledger:
         split_address(address, owner=name)
         site = self.members.active_site if site is None else site
         check_site(site, [member.site for member in self.members.views()])
-        arriving = may_arrive and not stays_learner and site != self.members.active_site
-        details = Details(
-            address=address, stays_learner=stays_learner, site=site, arriving=arriving
-        )
+        details = Details(address=address, stays_learner=stays_learner, site=site)
+        details = evolve(details, arriving=may_arrive and needs_admission(self.members, details))
         await record_sole_member(self.parts.driver, self.members)
         await commit_change(self.parts.driver, lambda: addition(self.members, name, details))
 

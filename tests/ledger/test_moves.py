@@ -99,17 +99,27 @@ async def test_of_two_concurrent_moves_one_is_refused_and_the_other_can_be_cance
         assert set(INITIAL_MEMBERS) == set(members_of(leader).names)
 
 
-async def test_removing_the_replaced_voter_leaves_no_extra_voter(open_group, monkeypatch):
+async def test_removing_the_replaced_voter_leaves_no_extra_voter(open_group):
     async with open_group(4) as group:
         leader, old, other = await start_group(group)
         await leader.ledger.moves.start("n3", group.peers["n3"], old)
         await leader.ledger.remove_member(old)
-        monkeypatch.setattr("dledger_py.ledger.membership.member_changes.CHANGE_WAIT_S", 0)
-        with pytest.raises(ChangeRefused, match=f"n3 is taking the place of {old}"):
-            await leader.ledger.add_member(old, group.peers[old])
         await start_joining(group, "n3")
 
         await wait_finished(group, [leader.name, other, "n3"])
+
+
+async def test_a_move_ends_with_its_old_member_although_the_new_one_never_starts(open_group):
+    async with open_group(4) as group:
+        leader, old, _ = await start_group(group)
+        await leader.ledger.moves.start("n3", group.peers["n3"], old)
+        await leader.ledger.remove_member(old)
+
+        await leader.ledger.add_member(old, group.peers[old])
+
+        assert {} == members_of(leader).moves
+        await wait_voters(group, INITIAL_MEMBERS, *INITIAL_MEMBERS)
+        assert ("n3",) == members_of(leader).learners
 
 
 async def test_a_swap_counts_the_new_member_towards_the_majority(open_group):

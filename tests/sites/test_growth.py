@@ -130,3 +130,19 @@ async def test_a_member_that_is_not_recorded_yet_does_not_block_a_promotion(tmp_
         await sites.start("n2")
         await sites.wait_state("standby", "n2")
         assert "n2" == (await sites.promote()).node
+
+
+async def test_cancelling_removes_the_new_member_of_a_move_without_an_old_one(tmp_path):
+    async with two_sites(tmp_path, 1, 3, set_up=False) as sites:
+        sites.west = ("n1", "n2")
+        await sites.set_up()
+        leader = sites.context("n0").ledger
+        await leader.moves.start("n3", sites.group.peer("n3"), "n2")
+        await sites.admin.remove_member("n2")
+        await wait_until(lambda: not leader.members.moves)
+        assert ("n3",) == leader.members.arrivals
+
+        layout = await survey(sites.admin, None)
+        await Execution(sites.admin, layout, plan_cancellation(layout), SILENT, print, print).run()
+
+        assert ("n0", "n1") == leader.members.names

@@ -60,6 +60,10 @@ class Group:
         details = self.members.details
         self.append(details | {name: evolve(details[name], **changes)})
 
+    def apply(self, change):
+        changed = self.members._configuration.changed(change)
+        self.append({name: decode(raw) for name, raw in changed.details})
+
     def remove(self, name):
         self.removed.add(name)
         self.append({node: value for node, value in self.members.details.items() if node != name})
@@ -100,8 +104,6 @@ class Group:
             self.describe(name, directory_id=1)
         elif members.moves.get(name) in members.names:
             self.remove(members.moves[name])
-        elif name in members.moves:
-            self.describe(name, replaces="")
         elif name in members.arrivals and not admission_objection(members, self.core(), name):
             self.describe(name, arriving=False)
 
@@ -119,6 +121,8 @@ class Group:
                 self.elect()
             case "cut":
                 self.reachable = [name for name in names if random.random() < 0.6]
+            case _ if step := moves.last_step(self.members):
+                self.apply(step)
             case _ if (name := random.choice(names)) in self.reachable:
                 self.advance(name)
         for name in self.reachable:

@@ -17,8 +17,14 @@ See also: `updater` admits the members, `raft.promotion` explains the need for a
 `monitoring.succession` checks for removed members.
 """
 
+from dledger_py.ledger.membership.member_info import Details
 from dledger_py.ledger.membership.members import Members
 from dledger_py.raft.raft import Raft
+
+
+def needs_admission(members: Members, details: Details) -> bool:
+    """Check whether a member that joins now with this metadata must be marked as arriving."""
+    return details.site != members.active_site and not details.stays_learner
 
 
 def admission_objection(members: Members, core: Raft, name: str) -> str | None:

@@ -8,11 +8,12 @@ the current configuration, so any leader can continue a move, also after a chang
    A sole voter is joined by the new member and removed later, so that it can hand over first.
 3. The leader clears `replaces`. Until then, the old name cannot be added again.
 
-If the old member is removed by other means, the new one becomes a voter like any other learner. If
-the new member is removed, the move is cancelled.
+If the old member is removed by other means, the last step follows too, and the new member continues
+like any other that has been added. If the new member is removed, the move is cancelled.
 
 Invariants:
 - A group has at most one move.
+- A move ends when either of its members has left. Its last step waits for no member.
 - A change of sites never makes voters of both members of a move (see `Members.voters_at`).
 - Each site has at most one preferred leader. Both members of a move carry its flag, so the
   preference outlasts the removal of either.
@@ -27,6 +28,7 @@ from collections.abc import Mapping
 from attrs import evolve
 
 from dledger_py.ledger.errors import ChangeRefused
+from dledger_py.ledger.membership.arrivals import needs_admission
 from dledger_py.ledger.membership.member_info import Details, encode
 from dledger_py.ledger.membership.members import Members
 from dledger_py.raft.types import AddLearner, Describe, MakeVoter, NodeId, Remove, Replace
@@ -83,18 +85,25 @@ def cancellation(members: Members, new: str, old: str) -> Remove:
     return Remove(node=NodeId(new))
 
 
-def next_step(members: Members, new: str) -> Describe | MakeVoter | Remove | Replace:
-    """Return the change to make once the new member of a move is ready."""
+def next_step(members: Members, new: str) -> MakeVoter | Remove | Replace:
+    """Return the change to make once the new member of a move is ready to relieve the old one."""
     old, voters = members.moves[new], members.voters
-    if old not in members.names:
-        if new not in voters and new in members.voters_at(members.active_site):
-            return MakeVoter(node=NodeId(new))
-        return description({new: evolve(members.details[new], replaces="")})
     if new in voters or old not in voters:
         return Remove(node=NodeId(old))
     if len(voters) == 1:
         return MakeVoter(node=NodeId(new))
     return Replace(old=NodeId(old), new=NodeId(new))
+
+
+def last_step(members: Members) -> Describe | None:
+    """Return the change that ends a move whose old member has left, or None if there is none."""
+    for new, old in members.moves.items():
+        if old not in members.names:
+            details = members.details[new]
+            # With a recorded directory, it has counted at its site since the old member left.
+            arriving = not details.directory_id and needs_admission(members, details)
+            return description({new: evolve(details, replaces="", arriving=arriving)})
+    return None
 
 
 def preferred_leader(members: Members, site: str, configured: str) -> str:

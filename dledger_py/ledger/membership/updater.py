@@ -114,13 +114,14 @@ class MembershipUpdater(SupervisedTask):
         members = self.members
         if members.changing:
             return None
+        if (last_step := moves.last_step(members)) is not None:
+            return last_step
         outdated = members.outdated_details()
         if outdated and self._may_record_metadata():
             return moves.description({str(node): details for node, details in outdated})
         configuration, view, objections = self.core.configuration, self.driver.view, []
         for name, step in self._next_steps().items():
-            is_finished = name in members.voters and isinstance(step, Describe)
-            objection = None if is_finished else await self._objection(name)
+            objection = await self._objection(name)
             if self.core.configuration is not configuration or self.driver.view != view:
                 return None  # The step is outdated, and the change has woken this task.
             if objection is None:
