@@ -50,6 +50,7 @@ from dledger_py.raft.types import (
     Replace,
     RequestVote,
     RequestVoteNow,
+    Reset,
     Send,
     Switch,
     Term,
@@ -275,6 +276,8 @@ class Checker:
                 is_done = name not in after.members
             case Replace(old=old, new=new):
                 is_done = new in after.voters and old not in after.members
+            case Reset(node=name):
+                is_done = name in after.learners
             case Switch(voters=voters):
                 is_done = after.voters == voters and node.name in after.learners
         self._require(is_done and not after.is_joint, "I15", node, f"{change} led to {after}")

@@ -22,6 +22,7 @@ from dledger_py.raft.types import (
     PeerUnreachable,
     Remove,
     Replace,
+    Reset,
     StandbysChanged,
     Switch,
 )
@@ -164,8 +165,10 @@ class Nemesis:
             change = MakeVoter(node=pick(configuration.learners))
         elif others and (chance < 0.7 or len(configuration.voters) < 3):
             change = AddLearner(node=pick(others))
-        elif chance < 0.95:
+        elif chance < 0.9:
             change = Remove(node=voter)
+        elif chance < 0.96:
+            change = Reset(node=pick(configuration.members), details=b"reset")
         self._world.change_members(node, change)
 
     def _switch(self) -> None:

@@ -42,6 +42,7 @@ from dledger_py.raft.types import (
     NodeId,
     NotLeader,
     Replace,
+    Reset,
     Switch,
     Ticket,
     Transferring,
@@ -87,6 +88,8 @@ def begin(raft: "Raft", event: ChangeMembers) -> None:
     except membership.Forbidden as error:
         raft.emit(Complete(ticket=ticket, outcome=ChangeRefused(reason=str(error))))
         return
+    if type(event.change) is Reset and not configuration.is_joint:
+        _forget_follower(leader, event.change.node)  # The append starts to replicate to it anew.
     raft.change = PendingChange(ticket=ticket, index=raft.log.last_index + 1)
     append(raft, leader, configuration)
 
@@ -152,8 +155,12 @@ def update_followers(raft: "Raft", leader: Leader) -> None:
             leader.match[peer] = leader.acknowledged_round[peer] = 0
             leader.last_contact_tick[peer] = raft.now
     for removed in [peer for peer in leader.followers if peer not in raft.peers]:
-        del leader.followers[removed], leader.match[removed]
-        del leader.acknowledged_round[removed], leader.last_contact_tick[removed]
+        _forget_follower(leader, removed)
+
+
+def _forget_follower(leader: Leader, peer: NodeId) -> None:
+    del leader.followers[peer], leader.match[peer]
+    del leader.acknowledged_round[peer], leader.last_contact_tick[peer]
 
 
 def continue_change(raft: "Raft", leader: Leader) -> None:

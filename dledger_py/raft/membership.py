@@ -2,8 +2,8 @@
 
 Adding a learner or updating member metadata (`AddLearner`, `Describe`) requires only one log entry,
 because it does not affect majorities. Changing the voters (`MakeVoter`, `Remove`, `Replace`,
-`Switch`) requires two entries: a joint configuration of the old and the new voters, followed by the
-new configuration. The leader appends the second entry once the first is committed.
+`Reset`, `Switch`) requires two entries: a joint configuration of the old and the new voters,
+followed by the new configuration. The leader appends the second entry once the first is committed.
 
 Invariants:
 - A configuration takes effect as soon as its entry is in the log, whether or not it is committed.
@@ -35,6 +35,7 @@ from dledger_py.raft.types import (
     NodeId,
     Remove,
     Replace,
+    Reset,
     Switch,
 )
 
@@ -136,10 +137,7 @@ class Configuration:
         match change:
             case AddLearner(node=node, details=details):
                 _require(node not in self.members, f"{node} is already a member")
-                _require(
-                    len(learners) < MEMBERS_MAX,
-                    f"the group already has the maximum of {MEMBERS_MAX} learners",
-                )
+                _require_room_for_learner(learners)
                 _require(
                     0 < len(node.encode()) <= NAME_BYTES_MAX,
                     f"invalid member name {node!r} (expected 1 to {NAME_BYTES_MAX} bytes)",
@@ -172,6 +170,14 @@ class Configuration:
                 _require(old in voters, f"{old} is not a voter")
                 _require(new in learners, f"{new} is not a learner")
                 return self._joint((*_without(voters, old), new), _without(learners, new))
+            case Reset(node=node, details=details):
+                _require(node in self.members, f"{node} is not a member")
+                described = self.changed(Describe(details=((node, details),)))
+                if node in learners:
+                    return described
+                _require(len(voters) > 1, f"cannot replace {node}: it is the last voter")
+                _require_room_for_learner(learners)
+                return described._joint(_without(voters, node), (*learners, node))
             case Switch(voters=new_voters):
                 _require(
                     0 < len(new_voters) == len(set(new_voters).intersection(learners)),
@@ -281,6 +287,12 @@ def _details_without(
     details: tuple[tuple[NodeId, bytes], ...], nodes: tuple[NodeId, ...]
 ) -> tuple[tuple[NodeId, bytes], ...]:
     return tuple(pair for pair in details if pair[0] not in nodes)
+
+
+def _require_room_for_learner(learners: tuple[NodeId, ...]) -> None:
+    _require(
+        len(learners) < MEMBERS_MAX, f"the group already has the maximum of {MEMBERS_MAX} learners"
+    )
 
 
 def _require(condition: bool, message: str) -> None:

@@ -423,6 +423,16 @@ class Replace(Struct, frozen=True, kw_only=True):
     new: NodeId
 
 
+class Reset(Struct, frozen=True, kw_only=True):
+    """Makes the member `node` a learner with new metadata. The leader may reset itself.
+
+    If it is a learner already, the leader forgets which entries it has, as if it had been added.
+    """
+
+    node: NodeId
+    details: bytes
+
+
 class Switch(Struct, frozen=True, kw_only=True):
     """Makes these learners the voters, and the current voters learners, in one change.
 
@@ -441,7 +451,7 @@ class Describe(Struct, frozen=True, kw_only=True):
     details: tuple[tuple[NodeId, bytes], ...]
 
 
-Change: TypeAlias = AddLearner | MakeVoter | Remove | Replace | Switch | Describe
+Change: TypeAlias = AddLearner | MakeVoter | Remove | Replace | Reset | Switch | Describe
 
 
 class ChangeMembers(Struct, frozen=True, kw_only=True):

@@ -33,6 +33,7 @@ from dledger_py.raft.types import (
     Remove,
     Replace,
     RequestVote,
+    Reset,
     RoleName,
     Send,
     Tick,
@@ -342,6 +343,34 @@ def test_outcome_of_a_change_is_unknown_if_the_leader_loses_leadership(led: Buil
     effects = raft.step(Received(sender=N2, message=VoteRefused(term=9)))
 
     assert [Lost(index=2, term=1)] == outcomes(effects)
+
+
+def test_a_leader_that_resets_itself_becomes_a_learner(led: Build) -> None:
+    harness = led()
+    harness.step("n1", ChangeMembers(ticket=1, change=Reset(node=N1, details=b"new")))
+    assert (N1, N2, N3) == harness.cores["n1"].configuration.voters_old
+    harness.run_until_idle()
+
+    expected = Configuration(voters=(N2, N3), learners=(N1,), details=((N1, b"new"),))
+    assert expected == harness.leader().configuration
+    assert RoleName.FOLLOWER == harness.cores["n1"].role.name
+
+
+def test_the_leader_forgets_the_log_of_a_learner_that_is_reset(led: Build) -> None:
+    harness = led()
+    leader, matches = harness.cores["n1"].role, []
+    for _ in range(2):
+        harness.step("n1", ChangeMembers(ticket=1, change=Reset(node=N3, details=b"new")))
+        matches.append(leader.match[N3])
+        harness.run_until_idle()
+
+    assert [1, 0] == matches
+    assert harness.cores["n1"].log.last_index == leader.match[N3]
+
+
+def test_the_last_voter_cannot_be_reset() -> None:
+    with pytest.raises(Forbidden, match="n1: it is the last voter"):
+        Configuration(voters=(N1,), learners=(N2,)).changed(Reset(node=N1, details=b""))
 
 
 def test_one_voter_replaces_another_in_one_change(led: Build) -> None:
