@@ -7,7 +7,7 @@ from attrs import define
 
 from dledger_py.broker.context import BrokerContext
 from dledger_py.broker.errors import InvalidParameter, NoLeader, OutcomeUnknown, UpgradeIncomplete
-from dledger_py.broker.state.feature_level import HIGHEST, MOVES, SITES
+from dledger_py.broker.state.feature_level import HIGHEST, MOVES, REPLACEMENTS, SITES
 from dledger_py.ledger.errors import ChangeRefused, Indefinite, NotLeader, TransferFailed
 from dledger_py.remoting.commands.operations import (
     ChangeMembers,
@@ -65,10 +65,11 @@ class MemberHandler:
     async def change_members(
         self, request: ChangeMembers, context: RequestContext
     ) -> Response[Any]:
-        """Add, move, remove or prefer a member, and wait until the change is committed."""
-        if request.change not in ("add", "remove", "prefer", "site"):
+        """Add, move, remove, replace or prefer a member, and wait until that is committed."""
+        if request.change not in ("add", "remove", "replace", "prefer", "site"):
             raise InvalidParameter(
-                f"change must be 'add', 'remove', 'prefer' or 'site', got {request.change!r}"
+                "change must be 'add', 'remove', 'replace', 'prefer' or 'site', got "
+                f"{request.change!r}"
             )
         if not _NODE.fullmatch(request.node):
             raise InvalidParameter(
@@ -96,6 +97,10 @@ class MemberHandler:
             await ledger.moves.cancel(node, request.replaces)
         elif request.change == "remove":
             await ledger.remove_member(node, only_silent=request.only_silent)
+        elif request.change == "replace":
+            if not self.broker.state.feature_level.has(REPLACEMENTS):
+                raise UpgradeIncomplete("replacing a member in one change", REPLACEMENTS)
+            await ledger.replace_member(node, request.address, only_silent=request.only_silent)
         elif request.change == "add" and not request.replaces:
             await ledger.add_member(
                 node,

@@ -21,6 +21,7 @@ from dledger_py.broker.monitoring.archive_monitor import room_warning
 from dledger_py.broker.pop.redelivery import Redelivery
 from dledger_py.broker.sites.lag import LagMeter
 from dledger_py.broker.state.archive import WARNING_SHARE
+from dledger_py.broker.state.feature_level import REPLACEMENTS
 from dledger_py.broker.state.names import SCHEDULE_TOPIC, TIMER_TOPIC
 from dledger_py.broker.store.oldest_message import OldestMessage
 from dledger_py.remoting.commands.definitions import SUPPORT_KEY
@@ -212,6 +213,7 @@ class RuntimeTable:
             archive_bytes = sum(c.disk_bytes for c in chunks if file_name(c) in broker.archive.held)
         return {
             "raftReplaces": ",".join(f"{new}={old}" for new, old in ledger.members.moves.items()),
+            "raftRecordsReplacements": str(broker.state.feature_level.has(REPLACEMENTS)).lower(),
             "raftArrivals": ",".join(ledger.members.arrivals),
             "raftPermanentLearners": ",".join(
                 filter(ledger.members.stays_learner, ledger.members.learners)

@@ -154,6 +154,9 @@ RESET_STARTS: Final = 9
 VERSIONS: Final = 9
 """An administrative request can depend on the version of what it changes (`IfUnchanged`)."""
 
+REPLACEMENTS: Final = 9
+"""The replacement of a member's data directory is one recorded change (see `membership.moves`)."""
+
 HIGHEST: Final = 9
 """The highest level that this build supports."""
 

@@ -52,7 +52,7 @@ from dledger_py.ledger.membership.member_changes import (
 from dledger_py.ledger.membership.member_info import Details
 from dledger_py.ledger.membership.members import Members
 from dledger_py.ledger.membership.move_control import MoveControl
-from dledger_py.ledger.membership.moves import addition
+from dledger_py.ledger.membership.moves import addition, replacement
 from dledger_py.ledger.membership.site_control import SiteControl
 from dledger_py.ledger.membership.sites import StandbyGuard, check_site
 from dledger_py.ledger.membership.updater import MembershipGuard
@@ -327,16 +327,36 @@ class Ledger:
         if self._parts is None:
             raise NotLeader(None)
         removal = plan_removal(self.members, name)
+        await self._check_dispensable(name, only_silent=only_silent)
+        await commit_change(self.parts.driver, removal)
+
+    async def replace_member(self, name: str, address: str, *, only_silent: bool = False) -> None:
+        """Let a member rejoin as a learner with a new data directory, at the peer `address`.
+
+        Once this returns, any leader completes the replacement (see `membership.moves`). All
+        members must run release 0.11.0 or later.
+
+        **Raises** ValueError if the address is invalid, `ChangeRefused` if the member is part of a
+        move, and otherwise the same errors as `remove_member`.
+        """
+        split_address(address, owner=name)
+        if self._parts is None:
+            raise NotLeader(None)
+        await self._check_dispensable(name, only_silent=only_silent)
+        await commit_change(self.parts.driver, lambda: replacement(self.members, name, address))
+
+    async def _check_dispensable(self, name: str, *, only_silent: bool) -> None:
+        """**Raises** ChangeRefused unless the group can do without this member's vote and data."""
         # Measure time in ticks, so that a stall of this process does not make a peer look
         # unresponsive.
-        config, ticker, writer = self.config, self._parts.ticker, self._parts.writer
+        config, ticker, writer = self.config, self.parts.ticker, self.parts.writer
         silent_ticks = MISSED_HEARTBEATS_MAX * config.heartbeat_ms // config.tick_ms
         refused_at = ticker.ticks
         deadline = ticker.ticks + config.election_timeout_ms // config.tick_ms + 2
         while True:
             if writer.ended:
                 raise NotLeader(None)
-            if reason := quorum_loss_reason(self._parts.core, name) or (
+            if reason := quorum_loss_reason(self.parts.core, name) or (
                 self._still_active_reason(name) if only_silent else None
             ):
                 refused_at = ticker.ticks
@@ -344,12 +364,10 @@ class Ledger:
                     raise ChangeRefused(reason)
             elif not only_silent or ticker.ticks - refused_at >= silent_ticks:
                 break
-            await trio.sleep(
-                CHANGE_RETRY_DELAY_S
-            )  # A new leader may not have heard from all members.
+            # A new leader may not have heard from all members.
+            await trio.sleep(CHANGE_RETRY_DELAY_S)
         if self._guard is not None and (objection := await self._guard.removal_objection(name)):
             raise ChangeRefused(objection)
-        await commit_change(self._parts.driver, removal)
 
     def apply_in_groups(self, *, unless: Callable[[], bool]) -> None:
         """Let a follower stay a few entries behind while appends arrive, which saves CPU time.

@@ -4,6 +4,8 @@ import pytest
 
 from dledger_py.admin import Admin
 from dledger_py.admin.broker_groups import members
+from dledger_py.broker.leadership import feature_levels
+from dledger_py.broker.state.feature_level import REPLACEMENTS
 from dledger_py.client.errors import (
     ClientError,
     ConnectionLost,
@@ -14,8 +16,22 @@ from dledger_py.client.errors import (
 )
 from dledger_py.remoting.commands.operations import ChangeMembers
 from dledger_py.remoting.wire.codes import OUTCOME_UNKNOWN, ResponseCode
+from dledger_py.runtime.addresses import join_address
 from tests.broker.peers.growing_cluster import growing_cluster
 from tests.polling import wait_until
+
+
+@pytest.fixture
+def old_level(monkeypatch):
+    """Keep the groups at the last level at which the tool removes the member and then adds it."""
+    monkeypatch.setattr(feature_levels, "HIGHEST", REPLACEMENTS - 1)
+    monkeypatch.setattr("tests.broker.running_brokers.HIGHEST", REPLACEMENTS - 1)
+
+
+@pytest.fixture(params=["old level", "current level"])
+def any_level(request):
+    if request.param == "old level":
+        request.getfixturevalue("old_level")
 
 
 async def settled_group(cluster):
@@ -25,9 +41,11 @@ async def settled_group(cluster):
     leader = await group.wait_leader()
     known = leader.broker.context.ledger.members
     await wait_until(lambda: all(map(known.directory_id_of, group.names)))
+    await group.wait_upgraded()
     return group, leader
 
 
+@pytest.mark.usefixtures("any_level")
 async def test_a_replaced_leader_is_added_again_by_its_successor(tmp_path, monkeypatch):
     async with growing_cluster(tmp_path, monkeypatch) as cluster:
         group, first = await settled_group(cluster)
@@ -62,6 +80,7 @@ def fail_changes(monkeypatch, change, error):
     return attempts
 
 
+@pytest.mark.usefixtures("any_level")
 async def test_a_replaced_permanent_learner_does_not_become_a_voter(tmp_path, monkeypatch):
     async with growing_cluster(tmp_path, monkeypatch) as cluster:
         group, leader = await settled_group(cluster)
@@ -72,6 +91,7 @@ async def test_a_replaced_permanent_learner_does_not_become_a_voter(tmp_path, mo
         assert leader.broker.context.ledger.members.stays_learner(node)
 
 
+@pytest.mark.usefixtures("old_level")
 async def test_a_failed_addition_says_how_to_complete_the_replacement(tmp_path, monkeypatch):
     async with growing_cluster(tmp_path, monkeypatch) as cluster:
         group, leader = await settled_group(cluster)
@@ -88,6 +108,7 @@ async def test_a_failed_addition_says_how_to_complete_the_replacement(tmp_path, 
         assert node not in leader.broker.context.ledger.members.names
 
 
+@pytest.mark.usefixtures("old_level")
 async def test_a_rejected_certificate_is_reported_immediately_with_its_hint(tmp_path, monkeypatch):
     async with growing_cluster(tmp_path, monkeypatch) as cluster:
         group, leader = await settled_group(cluster)
@@ -101,6 +122,7 @@ async def test_a_rejected_certificate_is_reported_immediately_with_its_hint(tmp_
         assert 1 == len(attempts)
 
 
+@pytest.mark.usefixtures("old_level")
 async def test_only_a_removal_that_may_have_happened_advises_an_addition(tmp_path, monkeypatch):
     advised = {
         ConnectionLost("it has closed the connection"): True,
@@ -130,3 +152,25 @@ async def test_an_invalid_address_removes_no_member(tmp_path, monkeypatch):
             )
 
         assert node in leader.broker.context.ledger.members.voters
+
+
+async def test_a_replaced_member_remains_the_preferred_leader(tmp_path, monkeypatch):
+    async with growing_cluster(tmp_path, monkeypatch) as cluster:
+        _, leader = await settled_group(cluster)
+        ledger = leader.broker.context.ledger
+        await ledger.moves.prefer(leader.node)
+
+        await cluster.admin.replace_member(leader.node, broker_name="broker-b", force=True)
+
+        assert ledger.members.details[leader.node].preferred
+        await wait_until(lambda: leader.node in ledger.members.voters and ledger.view.ready)
+
+
+@pytest.mark.usefixtures("old_level")
+async def test_a_leader_records_no_replacement_below_its_feature_level(tmp_path, monkeypatch):
+    async with growing_cluster(tmp_path, monkeypatch) as cluster:
+        group, leader = await settled_group(cluster)
+        request = ChangeMembers(change="replace", node="n1", address=group.peer("n1"))
+
+        with pytest.raises(ResponseError, match="replacing a member in one change"):
+            await cluster.admin.ask(join_address(*leader.address), request)

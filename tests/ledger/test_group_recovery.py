@@ -43,6 +43,7 @@ def described(name, directory_id):
             directory_id=directory_id,
             contact=f"c{directory_id}",
             stays_learner=True,
+            replaces=name,
         )
     )
 

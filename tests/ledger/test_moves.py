@@ -1,11 +1,15 @@
 """A new member takes another's place, whatever else happens to the group meanwhile."""
 
+import shutil
+from functools import partial
+
 import pytest
 import trio
 
 from dledger_py.ledger.errors import ChangeRefused
 from dledger_py.ledger.membership import moves
 from dledger_py.ledger.membership.member_changes import quorum_loss_reason, recently_active_members
+from dledger_py.ledger.membership.updater import MembershipUpdater
 from dledger_py.raft.membership import decode
 from dledger_py.raft.types import Kind
 from tests.ledger.member_changes import (
@@ -134,3 +138,60 @@ async def test_a_swap_counts_the_new_member_towards_the_majority(open_group):
         await wait_voters(group, [leader.name, dead, "n3"], leader.name, "n3")
 
         assert 1 == await (await group.wait_leader()).ledger.commit(b"two of three")
+
+
+async def test_a_new_directory_is_rejected_until_any_leader_ends_the_replacement(
+    open_group, tmp_path, monkeypatch
+):
+    async def no_change(_updater):
+        return None
+
+    async with open_group(3) as group:
+        leader, wiped, successor = await start_group(group)
+        await commit_all(leader, commands(5))
+        old_id = members_of(leader).directory_id_of(wiped)
+        await group.stop(wiped)
+        shutil.rmtree(tmp_path / wiped)
+        await group.start(wiped)
+
+        with monkeypatch.context() as holding:
+            holding.setattr(MembershipUpdater, "_next_change", no_change)
+            await leader.ledger.replace_member(wiped, group.peers[wiped], only_silent=True)
+            await leader.ledger.transfer_leadership(successor)
+            members = members_of(group.members[successor])
+            assert (wiped,) == members.learners == members.replacements
+            assert old_id == members.directory_id_of(wiped)
+            assert wiped not in members.voters_at("main")
+            assert [] == group.members[wiped].machine.commands
+
+        await wait_voters(group, INITIAL_MEMBERS, *INITIAL_MEMBERS)
+        await group.wait_applied(5, wiped)
+        assert members_of(group.members[wiped]).own.directory_id == members.directory_id_of(wiped)
+
+
+async def test_only_the_members_outside_a_move_can_be_replaced(open_group):
+    async with open_group(4) as group:
+        leader, old, other = await start_group(group)
+        await leader.ledger.moves.start("n3", group.peers["n3"], old)
+
+        for name in (old, "n3"):
+            with pytest.raises(ChangeRefused, match=f"n3 is taking the place of {old}"):
+                await leader.ledger.replace_member(name, group.peers[name])
+        await leader.ledger.replace_member(other, group.peers[other])
+
+        await wait_voters(group, INITIAL_MEMBERS, *INITIAL_MEMBERS)
+        assert {"n3": old} == members_of(leader).moves
+
+
+async def test_a_replacement_is_refused_like_a_removal(open_group):
+    async with open_group(3, election_timeout_ms=400) as group:
+        leader, follower, dead = await start_group(group)
+        replace = partial(leader.ledger.replace_member, address=group.peers[follower])
+        with pytest.raises(ChangeRefused, match="n7 is not a member"):
+            await replace("n7")
+        with pytest.raises(ChangeRefused, match="is an active follower"):
+            await replace(follower, only_silent=True)
+        await group.stop(dead)
+        await wait_until(lambda: dead not in recently_active_members(leader.ledger.parts.core))
+        with pytest.raises(ChangeRefused, match="no majority"):
+            await replace(follower)

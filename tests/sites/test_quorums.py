@@ -4,6 +4,7 @@ The simulation keeps only the logs. The rules for changes and promotions are the
 samples what `chaos.sim.sites` does not enumerate: growth, moves, and changes that are undone.
 """
 
+from collections import defaultdict
 from contextlib import suppress
 from itertools import combinations
 from random import Random
@@ -41,6 +42,7 @@ class Group:
         self.append({"n0": LEADER} | dict.fromkeys(self.reachable, STANDBY))
         self.logs = dict.fromkeys(self.reachable, self.log)
         self.committed, self.removed = 1, set()
+        self.directories = defaultdict(lambda: 1)
 
     @property
     def members(self):
@@ -67,6 +69,13 @@ class Group:
     def remove(self, name):
         self.removed.add(name)
         self.append({node: value for node, value in self.members.details.items() if node != name})
+
+    def replace(self, name):
+        """Empty a member's directory, and start its replacement."""
+        self.logs[name] = ()
+        self.directories[name] += 1
+        with suppress(ChangeRefused):
+            self.apply(moves.replacement(self.members, name, "h:1"))
 
     def add(self, replaces=None):
         if len(self.members.standbys) >= STANDBYS_MAX:
@@ -101,7 +110,7 @@ class Group:
         """Take the next step for a reachable member, as `MembershipUpdater` does."""
         members = self.members
         if not members.directory_id_of(name):
-            self.describe(name, directory_id=1)
+            self.describe(name, directory_id=self.directories[name])
         elif members.moves.get(name) in members.names:
             self.remove(members.moves[name])
         elif name in members.arrivals and not admission_objection(members, self.core(), name):
@@ -110,6 +119,7 @@ class Group:
     def step(self):
         random, names = self.random, self.members.standbys
         weights = {"add": 2, "move": 1, "remove": 1, "elect": 2, "cut": 3, "advance": 12}
+        weights["replace"] = 1
         match random.choices([*weights], [*weights.values()])[0] if names else "add":
             case "add":
                 self.add()
@@ -117,6 +127,8 @@ class Group:
                 self.add(replaces=random.choice(names))
             case "remove":
                 self.remove(random.choice(names))
+            case "replace":
+                self.replace(random.choice(names))
             case "elect":
                 self.elect()
             case "cut":
@@ -126,7 +138,8 @@ class Group:
             case _ if (name := random.choice(names)) in self.reachable:
                 self.advance(name)
         for name in self.reachable:
-            if random.random() < 0.6:
+            is_accepted = self.members.directory_id_of(name) in (0, self.directories[name])
+            if is_accepted and random.random() < 0.6:
                 self.logs[name] = self.log
 
     def status(self, name):
@@ -137,6 +150,7 @@ class Group:
             node=name,
             site="west",
             state="fenced",
+            directory_id=f"{self.directories[name]:x}",
             leads=False,
             term=term,
             commit_index=0,
@@ -155,7 +169,8 @@ class Group:
         statuses = {
             name: self.status(name)
             for name, log in self.logs.items()
-            if log and log[-1][1].directory_id_of(name) and (roster or name not in self.removed)
+            if log and log[-1][1].directory_id_of(name) == self.directories[name]
+            if roster or name not in self.removed
         }
         views = {status.voters for status in statuses.values()}
         for size in range(1, min(len(statuses), STANDBYS_MAX + 1)):

@@ -280,15 +280,15 @@ class Clients:
         body = b"enableMixedMessageType=true"
         await self._request(member, UpdateBrokerConfig(), "change a setting", body)
 
-    async def change(self, leader: str, request: ChangeMembers) -> None:
-        """Ask the leader to change the members."""
+    async def change(self, leader: str, request: ChangeMembers) -> bool:
+        """Ask the leader to change the members, and return whether it has confirmed that."""
         replaced = f" in place of {request.replaces}" if request.replaces else ""
-        await self._request(leader, request, f"{request.change} {request.node}{replaced}")
+        return await self._request(leader, request, f"{request.change} {request.node}{replaced}")
 
     async def _request(
         self, leader: str, request: Request[None], description: str, body: bytes = b""
-    ) -> None:
-        """Send a request and log the outcome, which is not checked."""
+    ) -> bool:
+        """Send a request, log the outcome, and return whether it has succeeded."""
         outcome = "done"
         try:
             async with self.dial(leader) as connection:
@@ -296,6 +296,7 @@ class Clients:
         except ClientError as error:
             outcome = str(error)
         self.event_log.add(self.machine.name, f"asked {leader} to {description}: {outcome}")
+        return outcome == "done"
 
     def _add(self, event: Event) -> None:
         self.recorder.add(event)

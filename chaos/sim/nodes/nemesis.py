@@ -335,7 +335,12 @@ async def _remove_and_add_back(world: World, fault: Fault, member: Member, other
     """Have the operator remove the member from the broker group and add it back later.
 
     Half of the members return by a move, after which the member that they replace is added back.
+    A quarter are not removed, but replaced although they have their data.
     """
+    if fault.size > 0.75:
+        world.operator.forced[member.name] = None
+        world.exercised.add(Feature.MEMBER_CHANGES)
+        return
     excluded = world.operator.excluded
     excluded[member.name] = None
     if fault.size < 0.5 and other.site == member.site:

@@ -1,4 +1,4 @@
-"""A simulated operator that removes members from the broker group and re-adds missing ones.
+"""A simulated operator that removes and replaces members, and adds the missing ones again.
 
 The injected faults determine the desired membership, and the leader's log shows the actual
 membership. The operator uses the normal protocol and retries each request, because a response may
@@ -12,6 +12,7 @@ from attrs import define, field, frozen
 
 from chaos.sim.nodes.clients import Clients
 from chaos.sim.nodes.members import Member, newest_leader, peer_address_of
+from dledger_py.broker.state.feature_level import REPLACEMENTS
 from dledger_py.remoting.commands.operations import ChangeMembers
 
 POLL_INTERVAL_S = 0.3
@@ -20,7 +21,7 @@ POLL_INTERVAL_S = 0.3
 @frozen
 class _Step:
     change: str
-    """One of "add", "remove" and "prefer"."""
+    """One of "add", "remove", "replace" and "prefer"."""
     node: str
     replaces: str | None = None
 
@@ -45,9 +46,11 @@ class Operator:
     """The members whose directories were emptied, with the old directory ids."""
     moves: dict[str, Move] = field(factory=dict)
     """The moves to attempt, by the name of the returning member."""
+    forced: dict[str, None] = field(factory=dict)
+    """The members to replace although they have their directories. Each gets one attempt."""
     _removed: dict[str, None] = field(factory=dict)
-    """The members in `lost` that have since been removed. Each is removed only once, to verify that
-    one removal is sufficient.
+    """The members in `lost` that have since been removed or replaced. That is done only once, to
+    verify that once is sufficient.
     """
     _request_in_flight: bool = False
     has_requested_change: bool = False
@@ -60,12 +63,13 @@ class Operator:
     def group_replaced(self) -> None:
         """Forget the old group after a restore or a rescue."""
         self.lost.clear()
+        self.forced.clear()
         self._removed.clear()
         self.is_rebuilding = self._awaits_voters = self.has_requested_change = True
         self._term = 0
 
     def replace(self, name: str) -> None:
-        """Remove a member whose directory was emptied, and add it again. This needs a leader."""
+        """Replace a member whose directory was emptied. This needs a leader."""
         self.lost[name] = self.directory_id_of(name)
         self._removed.pop(name, None)
 
@@ -78,17 +82,20 @@ class Operator:
             leader = self.leader()
             step = self._next(leader) if leader is not None else None
             if leader is not None and step is not None:
-                address = peer_address_of(step.node) if step.change == "add" else ""
+                address = peer_address_of(step.node) if step.change in ("add", "replace") else ""
+                is_lost = step.node in self.lost and step.node not in self._removed
                 self._request_in_flight = self.has_requested_change = True
                 site = self.members[step.node].site
                 request = ChangeMembers(
                     change=step.change,
                     node=step.node,
                     address=address,
-                    site=site if address else None,
+                    site=site if step.change == "add" else None,
                     replaces=step.replaces,
                 )
-                await self.clients[0].change(leader.name, request)
+                is_done = await self.clients[0].change(leader.name, request)
+                if is_done and step.change == "replace" and is_lost:
+                    self._removed[step.node] = None
                 self._request_in_flight = False
 
     def leader(self) -> Member | None:
@@ -106,14 +113,29 @@ class Operator:
         assert leader.broker is not None
         members = leader.broker.context.ledger.members
         for name in self.members:
+            if self.lost.get(name) and members.directory_id_of(name) not in (0, self.lost[name]):
+                self._removed[name] = None  # The response to its replacement was lost.
             if name not in members.names:
                 if name in self.lost:
                     self._removed[name] = None
                 if name not in self.excluded:
                     return self._addition(name)
-            elif name in self.excluded or (name in self.lost and name not in self._removed):
+            elif name in self.excluded:
                 return _Step("remove", name)
+            elif name in self.lost and name not in self._removed:
+                return _Step("replace" if self._uses_one_change(leader, name) else "remove", name)
+            elif name in self.forced:
+                del self.forced[name]
+                return _Step("replace", name)
         return None
+
+    def _uses_one_change(self, leader: Member, name: str) -> bool:
+        """Decide between a replacement, and the removal and addition that older tools request."""
+        assert leader.broker is not None
+        context = leader.broker.context
+        is_moving = any(name in move for move in context.ledger.members.moves.items())
+        is_old_tool = self.lost[name] % 4 == 0  # Directory ids are random.
+        return context.state.feature_level.has(REPLACEMENTS) and not (is_moving or is_old_tool)
 
     def _addition(self, name: str) -> _Step:
         move = self.moves.get(name)
@@ -141,11 +163,12 @@ class Operator:
         The voters must be exactly the members at the leader's site.
         """
         leader = self.leader()
-        if leader is None or leader.broker is None or self.excluded or self._request_in_flight:
+        is_busy = self.excluded or self.forced or self._request_in_flight
+        if leader is None or leader.broker is None or is_busy:
             return False
         members = leader.broker.context.ledger.members
         return (
-            not (members.changing or members.moves or members.arrivals)
+            not (members.changing or members.moves or members.replacements or members.arrivals)
             and set(members.names) == set(self.members)
             and set(members.voters)
             == {m.name for m in self.members.values() if m.site == leader.site}

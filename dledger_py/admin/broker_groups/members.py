@@ -264,7 +264,7 @@ class MemberAdmin(AccessAdmin):
         broker_name: str | None = None,
         force: bool = False,
     ) -> str:
-        """Remove and re-add a member that lost its data, and return the broker group's name.
+        """Let a member that lost its data rejoin, and return the broker group's name.
 
         *address* is the member's new peer address. By default, the previous address is used. Set
         *force* to replace a member that still has its data directory. Such a member can vote again
@@ -273,13 +273,17 @@ class MemberAdmin(AccessAdmin):
 
         **Raises** UnknownName if the group or the peer address is unknown, Refused if the address
         is invalid or the member is part of a move, and ResponseError if the member could not be
-        removed or re-added. If it may have been removed, the error's hint has the command that
-        completes the replacement.
+        replaced. Below feature level 9, the member is removed and then added. If only the removal
+        may have happened, the error's hint has the command that completes the replacement.
         """
         async with self._group(broker_name) as group:
             leader = leader_of(group)
-            addition = plan_addition(node, address, (await self._broker_state(leader)).table)
+            runtime = (await self._broker_state(leader)).table
+            addition = plan_addition(node, address, runtime)
             removal = ChangeMembers(change="remove", node=node, only_silent=not force)
+            if runtime.get("raftRecordsReplacements") == "true":
+                await self.ask(leader, evolve(removal, change="replace", address=addition.address))
+                return group.broker_name
             try:
                 await self.ask(leader, removal)
             except ClientError as error:
@@ -291,7 +295,7 @@ class MemberAdmin(AccessAdmin):
         return group.broker_name
 
     async def _add_again(self, broker_name: str, addition: ChangeMembers) -> None:
-        """Complete a replacement. If the leader was removed, its successor must be awaited."""
+        """Complete a replacement below feature level 9. A removed leader needs a successor."""
 
         async def add() -> None:
             async with self._group(broker_name) as group:

@@ -1,4 +1,7 @@
-"""Plans the addition that completes a member's replacement, before the member is removed."""
+"""Checks a member's replacement, and plans the addition that completes it below feature level 9.
+
+See also: `ledger.membership.moves` for the replacement that a leader records as one change.
+"""
 
 from collections.abc import Mapping
 

@@ -237,9 +237,9 @@ def replace_member(
 ) -> None:
     """Re-add a member after data loss (not in mqadmin).
 
-    The member is removed from its broker group and added again. You can run this command while the
-    member is running. A member with an empty data directory has lost its record of past votes, so
-    the group ignores it until you run this command.
+    The member rejoins its broker group as a learner. You can run this command while the member is
+    running. A member with an empty data directory has lost its record of past votes, so the group
+    ignores it until you run this command.
 
     If the member still has its data, --force is required. A replaced member cannot vote until it
     has received the log again.

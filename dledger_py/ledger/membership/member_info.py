@@ -5,7 +5,7 @@ This module does no I/O. Integers are unsigned and big-endian.
     offset  size  field
     0       1     version (1)
     1       1     flags: 1 = the member is a permanent learner, 2 = it has a site, 4 = it has a
-                  fork, 8 = it replaces another member, 16 = it is its site's preferred leader,
+                  fork, 8 = it replaces a member, 16 = it is its site's preferred leader,
                   32 = it is arriving
     2       8     data directory id, or 0 if it is not known yet
     10      2     length of the peer address, followed by host:port in UTF-8
@@ -73,7 +73,7 @@ class Details:
     fork: Fork | None = None
     """The fork of the last promotion, if the member belonged to the group at that time."""
     replaces: str = ""
-    """The member whose place this one is taking, until the move has finished (see `moves`)."""
+    """The member whose place this one is taking, or its own name in a replacement (see `moves`)."""
     preferred: bool = False
     """Whether the member is the preferred leader of its site."""
     arriving: bool = False

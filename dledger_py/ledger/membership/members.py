@@ -8,7 +8,7 @@ records both values in the configuration.
 Invariants:
 - *A member whose data directory has been wiped is rejected.* Its directory id differs from the id
   in the log, and it has lost its voting record and the entries that it acknowledged. To rejoin, it
-  must be removed and then added again as a learner.
+  must be replaced (see `moves`), or removed and then added again.
 - *Once the log contains directory ids, a member whose id is not recorded cannot vote,* because its
   directory may have been wiped. Such a member ignores vote requests and does not stand for
   election. It still accepts entries, so that its id can be recorded quickly. The initial
@@ -135,13 +135,12 @@ class Members:
     def use(self, configuration: Configuration, index: int) -> tuple[str, ...]:
         """Switch to `configuration`, which is at `index` in the log.
 
-        Return the other members that were added or re-added. These members have no directory id in
-        the new configuration, and were either absent from the previous configuration or had an id
-        in it.
+        Return the other members that were added, re-added or replaced. The new configuration awaits
+        their directory ids, and the previous one did not.
 
         **Raises** ValueError if the member metadata was written by a newer release.
         """
-        previously_unrecorded = {name for name in self.names if not self.directory_id_of(name)}
+        previously_awaited = self._awaiting_directory_id()
         if not self.is_recorded or self.config.node in self.arrivals:
             self.admission_index = index
         self._configuration = configuration
@@ -167,13 +166,19 @@ class Members:
         self._moved = moved
         if self.is_recorded:
             self._admitted = True
-        unrecorded = [
-            name for name in self.names if name != own_name and not self.directory_id_of(name)
-        ]
-        added = tuple(name for name in unrecorded if name not in previously_unrecorded)
+        added = tuple(
+            name for name in self._awaiting_directory_id() if name not in previously_awaited
+        )
         for name in added:
             self._reported_details.pop(name, None)
         return added
+
+    def _awaiting_directory_id(self) -> list[str]:
+        """Return the other members whose directory id the leader will record from their hello."""
+        excluded = (self.config.node, *self.replacements)
+        return [
+            name for name in self.names if name not in excluded and not self.directory_id_of(name)
+        ]
 
     @property
     def position(self) -> tuple[int, int]:
@@ -213,7 +218,16 @@ class Members:
     @property
     def moves(self) -> dict[str, str]:
         """The member that each new member replaces (see `moves`)."""
-        return {name: value.replaces for name, value in self._details.items() if value.replaces}
+        return {
+            name: value.replaces
+            for name, value in self._details.items()
+            if value.replaces not in ("", name)
+        }
+
+    @property
+    def replacements(self) -> tuple[str, ...]:
+        """The members whose directory ids are about to be cleared (see `moves`)."""
+        return tuple(name for name, value in self._details.items() if value.replaces == name)
 
     @property
     def arrivals(self) -> tuple[str, ...]:

@@ -1,4 +1,4 @@
-"""The rules for moving a member, and for the preferred leader. This module does no I/O.
+"""The rules for moves, replacements and the preferred leader. This module does no I/O.
 
 A *move* is a new member whose metadata names the member that it `replaces`. Every step follows from
 the current configuration, so any leader can continue a move, also after a change of sites:
@@ -11,8 +11,18 @@ the current configuration, so any leader can continue a move, also after a chang
 If the old member is removed by other means, the last step follows too, and the new member continues
 like any other that has been added. If the new member is removed, the move is cancelled.
 
+A *replacement* is a member whose metadata says that it `replaces` itself, because it is to get a
+new data directory. It never leaves the configuration, so it keeps its site, role and preference:
+
+1. One change marks the member and makes it a learner. Only its old directory may still connect.
+2. The leader clears `replaces` and the directory id. The member continues like an added one.
+
 Invariants:
-- A group has at most one move.
+- *A replaced directory never votes or counts, and a new one never inherits its vote.* A marked
+  member counts at no site (see `Members.voters_at`), and clearing the mark precedes every other
+  automatic change. The id is cleared only once the first step is committed, so no truncation can
+  give the name its vote back while another directory is connected under it.
+- A group has at most one move, and neither of its members is being replaced.
 - A move ends when either of its members has left. Its last step waits for no member.
 - A change of sites never makes voters of both members of a move (see `Members.voters_at`).
 - Each site has at most one preferred leader. Both members of a move carry its flag, so the
@@ -31,7 +41,7 @@ from dledger_py.ledger.errors import ChangeRefused
 from dledger_py.ledger.membership.arrivals import needs_admission
 from dledger_py.ledger.membership.member_info import Details, encode
 from dledger_py.ledger.membership.members import Members
-from dledger_py.raft.types import AddLearner, Describe, MakeVoter, NodeId, Remove, Replace
+from dledger_py.raft.types import AddLearner, Describe, MakeVoter, NodeId, Remove, Replace, Reset
 
 
 def addition(members: Members, name: str, details: Details) -> AddLearner:
@@ -59,14 +69,10 @@ def first_step(
         return Describe(details=())
     if old not in members.names:
         raise ChangeRefused(f"{old} is not a member")
-    if old in members.arrivals:  # It has no seat that the new member could take.
+    if old in (*members.arrivals, *members.replacements):  # It has no seat to hand over.
         raise ChangeRefused(f"{old} has not finished joining; remove it, and add {new}")
     for other_new, other_old in members.moves.items():
-        raise ChangeRefused(
-            f"{other_new} is taking the place of {other_old}; wait until it has finished, or "
-            f"remove {other_new} to cancel that move",
-            passing=other_old not in members.names,
-        )
+        raise _move_in_progress(members, other_new, other_old)
     site = members.site_of(old)
     details = Details(
         address=address,
@@ -76,6 +82,29 @@ def first_step(
         preferred=preferred_leader(members, site, configured_leader) == old,
     )
     return addition(members, new, details)
+
+
+def replacement(members: Members, name: str, address: str) -> Reset:
+    """Return the change that starts a replacement. **Raises** ChangeRefused during its move."""
+    for new, old in members.moves.items():
+        if name in (new, old):
+            raise _move_in_progress(members, new, old)
+    details = members.details.get(name, Details(address=address))
+    return _reset(members, name, evolve(details, address=address, replaces=name))
+
+
+def _reset(members: Members, name: str, details: Details) -> Reset:
+    """Return the change that makes a member a learner, which must earn its seat again."""
+    details = evolve(details, arriving=needs_admission(members, details))
+    return Reset(node=NodeId(name), details=encode(details))
+
+
+def _move_in_progress(members: Members, new: str, old: str) -> ChangeRefused:
+    return ChangeRefused(
+        f"{new} is taking the place of {old}; wait until it has finished, or remove {new} to "
+        "cancel that move",
+        passing=old not in members.names,
+    )
 
 
 def cancellation(members: Members, new: str, old: str) -> Remove:
@@ -95,8 +124,11 @@ def next_step(members: Members, new: str) -> MakeVoter | Remove | Replace:
     return Replace(old=NodeId(old), new=NodeId(new))
 
 
-def last_step(members: Members) -> Describe | None:
-    """Return the change that ends a move whose old member has left, or None if there is none."""
+def last_step(members: Members) -> Describe | Reset | None:
+    """Return the change that ends a replacement, or a move whose old member has left, if any."""
+    for name in members.replacements:
+        details = evolve(members.details[name], replaces="", directory_id=0, contact="", fork=None)
+        return _reset(members, name, details)
     for new, old in members.moves.items():
         if old not in members.names:
             details = members.details[new]

@@ -31,11 +31,11 @@ from dledger_py.ledger.membership.member_info import decode
 from dledger_py.ledger.membership.members import Members
 from dledger_py.ledger.peers.links import Links
 from dledger_py.raft.raft import Raft
-from dledger_py.raft.types import Describe, MakeVoter, NodeId, Remove, Replace
+from dledger_py.raft.types import Describe, MakeVoter, NodeId, Remove, Replace, Reset
 
 log = structlog.get_logger()
 
-Step: TypeAlias = Describe | MakeVoter | Remove | Replace
+Step: TypeAlias = Describe | MakeVoter | Remove | Replace | Reset
 
 POLL_INTERVAL_S: Final = 0.1
 """The interval at which learners are checked and rejected changes are retried."""
@@ -186,5 +186,7 @@ def _log_fields(change: Step) -> dict[str, object]:
             return {"removed": node}
         case Replace(old=old, new=new):
             return {"promoted": new, "removed": old}
+        case Reset(node=node):
+            return {"replaced": node}
         case Describe(details=details):
             return {"described": {node: decode(raw).address for node, raw in details}}

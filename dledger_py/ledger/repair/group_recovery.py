@@ -287,5 +287,7 @@ def _single_member_configuration(
 ) -> Configuration:
     encoded = dict(previous.details).get(node) if previous is not None else None
     details = decode_details(encoded) if encoded is not None else Details(address="")
-    details = evolve(details, directory_id=directory_id.number, stays_learner=False, arriving=False)
+    details = evolve(
+        details, directory_id=directory_id.number, stays_learner=False, arriving=False, replaces=""
+    )
     return Configuration(voters=(node,), details=((node, encode_details(details)),))

@@ -161,19 +161,19 @@ class TransferLeadership(Request[None]):
 
 @frozen(kw_only=True)
 class ChangeMembers(Request[None]):
-    """Add, move or remove a member of a broker group, or choose its preferred leader. The response
-    is sent once the change is committed. Code 59001.
+    """Add, move, replace or remove a member of a broker group, or choose its preferred leader. The
+    response is sent once the change is committed. Code 59001.
 
     This is an extension to RocketMQ's protocol. A new member first receives the log, and becomes a
     voter once it has caught up.
     """
 
     code = RequestCode.CHANGE_MEMBERS
-    change: str  # add, remove, prefer, or site (give the group's only site the name in `site`)
+    change: str  # add, remove, replace, prefer, or site (rename the group's only site to `site`)
     node: str  # such as n3
-    address: str = ""  # For `add`: the host:port on which the member listens for its peers.
+    address: str = ""  # For `add` and `replace`: the host:port on which it listens for its peers.
     stays_learner: bool = False  # For `add`: never make the member a voter.
-    only_silent: bool = False  # For `remove`: remove the member only if it is unresponsive.
+    only_silent: bool = False  # For `remove` and `replace`: refuse if the member is responsive.
     site: str | None = None  # For `add`: the member's site, by default that of the voters.
     # For `add`: the member to remove once this one has caught up. For `remove`: cancel that move,
     # and refuse if it has already happened.

@@ -17,13 +17,4 @@ def fault(*rules: Rule) -> Callable[[Callable[[Case], object]], None]:
     return lambda applies: _faults.append(Excuse(rules, applies))
 
 
-@fault(Rule.MEMBERS)
-def an_interrupted_replacement_leaves_the_member_removed(case: Case) -> object:
-    """The tool removes the member and then adds it, and a repeated command does not know it."""
-    return case.after is None and any(
-        not command.succeeded and f"{command.option('-b')}/{command.option('-m')}" == case.broker
-        for command in case.commands("replaceMember")
-    )
-
-
 KNOWN_FAULTS = tuple(_faults)

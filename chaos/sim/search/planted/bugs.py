@@ -33,6 +33,7 @@ from dledger_py.broker.transaction.end_handler import EndTransactionHandler
 from dledger_py.cli.admin import catch_up
 from dledger_py.client.job_requests import broker_of_key
 from dledger_py.client.produce.encoded_send import extend_recall_handle
+from dledger_py.ledger.membership import moves
 from dledger_py.remoting.consumed_topics import consumed_topic
 
 BUGS = (
@@ -309,6 +310,11 @@ BUGS = (
                 replacement.plan_addition,
                 "in permanent_learners(runtime)",
                 "in permanent_learners(runtime) and not bug()",
+            ),
+            (
+                moves.replacement,
+                "replaces=name",
+                "replaces=name, stays_learner=bug(details.stays_learner, False)",
             ),
             (catch_up._has_final_role, "(leader.runtime)", "(leader.runtime) and not bug()"),
             (replacement.advise_addition, "if error.hint", "if error.hint and not bug()"),
