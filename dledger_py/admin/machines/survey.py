@@ -1,7 +1,6 @@
 """Reads the layout of a cluster from its members and from the processes that wait beside them."""
 
 from collections.abc import Iterable, Sequence
-from math import inf
 from typing import Final
 
 import anyio
@@ -25,34 +24,56 @@ async def survey(admin: Admin, cluster: str | None, more: Sequence[MemberState] 
 
     **Raises** UnknownName if *cluster* is None and there are several clusters.
     """
-    cluster = cluster or await admin.only_cluster()
-    deadline = inf
-    while True:
-        members = [
-            down_if_displaced(member) for member in await admin.cluster_list(cluster=cluster)
-        ]
-        leaders = {name: leader_among(group) for name, group in by_group(members).items()}
-        # The wait starts after the first pass, which takes long if a member does not respond.
-        deadline = min(deadline, anyio.current_time() + ELECTION_WAIT_S)
-        if all(leaders.values()) or anyio.current_time() >= deadline:
-            break
-        await anyio.sleep(RETRY_DELAY_S)
-    processes = {(member.broker_name, member.node, member.address): member for member in members}
-    siblings = {
-        (name, process.node, address)
-        for process in (*members, *more)
-        for name, address in parse_pairs(process.runtime.get("machineGroups", ""), "=").items()
-        if name in leaders
-    }
-    others = [  # A new member is listed without an address until it has connected to its group.
-        evolve(processes.pop((name, node, ""), _waiting(name, node)), address=address)
-        for name, node, address in sorted(siblings - processes.keys())
-    ]
+    members = await _members_after_elections(admin, cluster or await admin.only_cluster())
+    leaders = _leaders(members)
     return Layout(
-        machines=machines_of((*await query_all(admin, others), *processes.values())),
+        machines=machines_of(await _all_processes(admin, members, more)),
         groups={name: Group(leader) for name, leader in leaders.items() if leader is not None},
         leaderless=tuple(name for name, leader in leaders.items() if leader is None),
     )
+
+
+async def _members_after_elections(admin: Admin, cluster: str) -> list[MemberState]:
+    """List the members once every broker group has a leader, or after `ELECTION_WAIT_S`."""
+
+    async def list_members() -> list[MemberState]:
+        return [down_if_displaced(member) for member in await admin.cluster_list(cluster=cluster)]
+
+    members = await list_members()
+    # The wait starts after the first listing, which takes long if a member does not respond.
+    deadline = anyio.current_time() + ELECTION_WAIT_S
+    while None in _leaders(members).values() and anyio.current_time() < deadline:
+        await anyio.sleep(RETRY_DELAY_S)
+        members = await list_members()
+    return members
+
+
+def _leaders(members: Sequence[MemberState]) -> dict[str, MemberState | None]:
+    return {name: leader_among(group) for name, group in by_group(members).items()}
+
+
+async def _all_processes(
+    admin: Admin, members: Sequence[MemberState], more: Sequence[MemberState]
+) -> list[MemberState]:
+    """Return the members, and the other processes that run on their machines or those of *more*.
+
+    Each process reports where its machine runs the process of every broker group. At an address
+    that no member has, the process either waits to be added, or is a new member. A new member is
+    listed without an address until it has connected to its group.
+    """
+    groups = {member.broker_name for member in members}
+    reported = {
+        (group, process.node, address)
+        for process in (*members, *more)
+        for group, address in parse_pairs(process.runtime.get("machineGroups", ""), "=").items()
+        if group in groups
+    }
+    listed = {(member.broker_name, member.node, member.address): member for member in members}
+    found = []
+    for group, node, address in sorted(reported - listed.keys()):
+        new_member = listed.pop((group, node, ""), None)
+        found.append(evolve(new_member or _waiting(group, node), address=address))
+    return [*await query_all(admin, found), *listed.values()]
 
 
 async def identify(admin: Admin, address: str) -> MemberState:
