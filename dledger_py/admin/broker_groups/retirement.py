@@ -21,18 +21,17 @@ from dledger_py.admin.definitions.broker_group import BrokerGroup, read_broker_g
 from dledger_py.admin.machines.layout import UNEXPORTED
 from dledger_py.admin.records import UnknownName
 from dledger_py.admin.requests.membership import parse_pairs
-from dledger_py.admin.requests.requester import decode_response, map_concurrently
+from dledger_py.admin.requests.requester import map_concurrently
 from dledger_py.admin.wording import listing
 from dledger_py.client.errors import AUTH_ERRORS, ClientError, Refused
 from dledger_py.remoting.commands.json_bodies import encode_body
 from dledger_py.remoting.commands.message_states import GetMessageCounts, MessageCounts
-from dledger_py.remoting.commands.operations import DiscardMember, GetBrokerRuntime
+from dledger_py.remoting.commands.operations import DiscardMember
 from dledger_py.remoting.commands.peers import SetRetirement, Stage
 from dledger_py.remoting.commands.queue_lists import is_ordered, queue_counts
 from dledger_py.remoting.commands.resizes import PAUSED_KEY
 from dledger_py.remoting.commands.routes import TopicList
 from dledger_py.remoting.commands.sites import RejoinSite
-from dledger_py.remoting.commands.statistics import KeyValueTable
 from dledger_py.remoting.commands.topic_prefixes import DEAD_LETTER_PREFIX, RETRY_PREFIX
 from dledger_py.terms import epoch_of, is_promoted_in
 
@@ -142,11 +141,12 @@ async def _runtimes(admin: Admin, addresses: Collection[str]) -> dict[str, Runti
 
     async def read(address: str) -> None:
         try:
-            reply = await admin.ask(address, GetBrokerRuntime())
-            tables[address] = decode_response(KeyValueTable, reply.body, address).table
-        except ClientError as error:
-            if isinstance(error, AUTH_ERRORS):
-                raise
+            (state,) = await admin.broker_status(broker_address=address)
+        except AUTH_ERRORS:
+            raise
+        except ClientError:
+            return
+        tables[address] = state.table
 
     await map_concurrently(addresses, read)
     return tables

@@ -5,14 +5,13 @@ from __future__ import annotations
 from collections.abc import Callable, Sequence
 from typing import Final
 
-import trio
-
 from dledger_py.ledger.consensus.driver import Driver
 from dledger_py.ledger.errors import ChangeRefused
 from dledger_py.ledger.membership.member_info import encode
 from dledger_py.ledger.membership.members import Members
 from dledger_py.raft.raft import Raft
 from dledger_py.raft.types import Change, Describe, NodeId, Remove
+from dledger_py.retries import Retries
 
 CHANGE_WAIT_S: Final = 5.0
 """How long a membership change waits for the previous one. This is enough for a few elections."""
@@ -26,15 +25,13 @@ async def commit_change(driver: Driver, plan: Callable[[], Change]) -> None:
 
     `plan` is called for each attempt, so it sees the configuration to which its change applies.
     """
-    deadline = trio.current_time() + CHANGE_WAIT_S
-    while True:
-        try:
-            await driver.change_members(plan())
-            return
-        except ChangeRefused as error:
-            if not error.passing or trio.current_time() >= deadline:
-                raise
-        await trio.sleep(CHANGE_RETRY_DELAY_S)
+    retries = Retries(
+        ChangeRefused,
+        when=lambda refusal: refusal.passing,
+        for_s=CHANGE_WAIT_S,
+        pause_s=CHANGE_RETRY_DELAY_S,
+    )
+    await retries.run(lambda: driver.change_members(plan()))
 
 
 def plan_removal(members: Members, name: str) -> Callable[[], Change]:
