@@ -20,6 +20,8 @@ from chaos.sim.sites.side import (
     site_status,
     updated,
 )
+from dledger_py.ledger.membership.member_info import decode
+from dledger_py.raft.membership import Configuration
 from dledger_py.raft.types import NodeId
 
 REMOVED_MEMBER_PROMOTED: Final = "two promotions share a term, and one could not know of a removal"
@@ -60,7 +62,13 @@ def _removals(promoted: Member, witnesses: Iterable[Member]) -> set[NodeId]:
         if term == promoted.log.entries[-1][0]
     )
     entries = (entry for witness in witnesses for entry in witness.log.entries[fork:])
-    return {name for _, configuration in entries for name in voters - set(configuration.members)}
+    return {name for _, configuration in entries for name in voters - _seats(configuration)}
+
+
+def _seats(configuration: Configuration) -> set[NodeId]:
+    """Return the members, except those whose replacement has started."""
+    replaced = {name for name, raw in configuration.details if decode(raw).replaces == name}
+    return set(configuration.members) - replaced
 
 
 def check_recovery(everyone: frozenset[Member]) -> None:

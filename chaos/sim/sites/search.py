@@ -207,6 +207,7 @@ def _renamings(log: Log, sizes: tuple[int, int]) -> list[tuple[tuple[NodeId, ...
             details = decode(raw)
             generation = details.directory_id and 1 + details.directory_id % GENERATIONS_MAX
             nameless = evolve(details, address="", directory_id=generation)
+            nameless = evolve(nameless, replaces="itself" if details.replaces else "")
             histories[name].append((index, term, name in configuration.voters, nameless))
     numbers = {name: _number(tuple(history)) for name, history in histories.items()}
     orders = product(permutations(names[: sizes[0]]), permutations(names[sizes[0] :]))

@@ -196,8 +196,11 @@ def add(side: Side, new: Member) -> Stages:
 
 def replace(side: Side, new: Member) -> Stages:
     """Return the stages of `Admin.replace_member`, as for `remove`."""
-    stages = remove(side, new.name)
-    return stages and stages + add(stages[-1], new)
+    if leader := leader_of(side):
+        change = moves.replacement(view(leader).members, new.name, new.details.address)
+        with suppress(Forbidden):
+            return run(updated(restarted(_committed(connected(side), leader, change)), new))
+    return ()
 
 
 def site_status(side: Side, leader: str = "") -> GroupSites:
