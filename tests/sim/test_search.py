@@ -16,8 +16,6 @@ from chaos.sim.search.actions.servers import BadLink, LoseDisk, Mishap, Outage, 
 from chaos.sim.search.cluster import Layout
 from chaos.sim.search.command_lines import COMMANDS, NOT_DRAWN
 from chaos.sim.search.generator import draw_story
-from chaos.sim.search.model.excuses import EXCUSES
-from chaos.sim.search.model.known_faults import KNOWN_FAULTS
 from chaos.sim.search.run import run
 from chaos.sim.search.shrinker import shrink
 from chaos.sim.search.story import ACTIONS, Step, Story
@@ -61,20 +59,9 @@ def test_a_generated_story_keeps_all_rules() -> None:
     assert "0 of 2 stories failed" in search("--seed", 2, "--runs", 2)
 
 
-@pytest.mark.sampled(1)
-@pytest.mark.parametrize("fault", KNOWN_FAULTS, ids=lambda fault: fault.name)
-def test_the_story_of_a_known_fault_still_shows_it(fault) -> None:
-    path = Path(__file__).with_name("known_faults") / f"{fault.name}.story"
-
-    result = run(Story.parse(path.read_text()))
-
-    assert not result.violation
-    assert result.excused[fault.name]
-
-
 @pytest.mark.parametrize("path", sorted(FIXED_FAULTS.iterdir()), ids=lambda path: path.stem)
 def test_the_story_of_a_fixed_fault_keeps_all_rules(path: Path) -> None:
-    result = run(Story.parse(path.read_text()), EXCUSES)
+    result = run(Story.parse(path.read_text()))
 
     assert not result.violation, "\n".join(result.lines)
 

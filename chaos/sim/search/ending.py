@@ -16,7 +16,6 @@ from chaos.sim.search.actions.commands import Dledger
 from chaos.sim.search.actions.consumers import KEYS, Consume
 from chaos.sim.search.actions.producers import Send, producer_named, send
 from chaos.sim.search.model.cases import RECOVERY_S, Case, Rule
-from chaos.sim.search.model.excuses import Excuse
 from chaos.sim.search.model.history import (
     LITE_GROUP,
     LITE_TOPIC,
@@ -39,21 +38,17 @@ _TEMPORARY = (Rule.LOSS, Rule.LEFTOVER, Rule.DEAD_COUNT, Rule.RECOVERY)
 """The rules whose violations may still end."""
 
 
-async def end(
-    story: Story, stage: Stage, excuses: tuple[Excuse, ...]
-) -> tuple[list[Case], Counter[str]]:
+async def end(story: Story, stage: Stage) -> tuple[list[Case], Counter[str]]:
     """Return the violations and the excuses, once all work has finished or the time is up."""
     await _tidy_up(stage)
     _complete_consumers(story, stage)
-    cases, excused = await _wait_for_consumers(story, stage, excuses)
+    cases, excused = await _wait_for_consumers(story, stage)
     if not cases and await _use_the_calm(stage):
-        return await _wait_for_consumers(story, stage, excuses)
+        return await _wait_for_consumers(story, stage)
     return cases, excused
 
 
-async def _wait_for_consumers(
-    story: Story, stage: Stage, excuses: tuple[Excuse, ...]
-) -> tuple[list[Case], Counter[str]]:
+async def _wait_for_consumers(story: Story, stage: Stage) -> tuple[list[Case], Counter[str]]:
     deadline_s, pause_s = trio.current_time() + BOUND_S, 1.0
     async with trio.open_nursery() as nursery:
         for topic in _existing_topics(stage):
@@ -66,7 +61,7 @@ async def _wait_for_consumers(
         await trio.sleep(pause_s)
         pause_s = min(1.5 * pause_s + 2, 30)
         await _inspect(stage)
-        model = Model(stage.history, excuses)
+        model = Model(stage.history)
         cases = model.violations()
         lasting = [case for case in cases if case.rule not in _TEMPORARY]
         if lasting or not cases or trio.current_time() > deadline_s:

@@ -23,9 +23,7 @@ from chaos.sim.nodes.server_logs import ServerLogs
 from chaos.sim.search import programs, terminal
 from chaos.sim.search.cluster import Cluster
 from chaos.sim.search.ending import end, observe
-from chaos.sim.search.model.excuses import EXCUSES, Excuse
 from chaos.sim.search.model.history import SETTLING_S, History
-from chaos.sim.search.model.known_faults import KNOWN_FAULTS
 from chaos.sim.search.stage import Stage
 from chaos.sim.search.story import Story
 from dledger_py.broker import ticker
@@ -78,17 +76,15 @@ def fix_hash_seed() -> None:
         os.execve(sys.executable, sys.orig_argv, os.environ | {"PYTHONHASHSEED": "0"})
 
 
-def run(story: Story, excuses: tuple[Excuse, ...] = (*EXCUSES, *KNOWN_FAULTS)) -> Result:
+def run(story: Story) -> Result:
     event_log = EventLog()
     with tempfile.TemporaryDirectory(dir="/dev/shm") as folder:
         event_log.folder = folder
         with event_log.listening(), DataDirectories(Path(folder)).watched():
-            return scheduling.run(_run, story, excuses, event_log, seed=str(story.seed))
+            return scheduling.run(_run, story, event_log, seed=str(story.seed))
 
 
-async def _run(
-    agenda: scheduling.Agenda, story: Story, excuses: tuple[Excuse, ...], event_log: EventLog
-) -> Result:
+async def _run(agenda: scheduling.Agenda, story: Story, event_log: EventLog) -> Result:
     seed, history = (
         str(story.seed),
         History(is_trimmed=story.layout.trims, route_age_s=story.layout.route_age_s),
@@ -120,7 +116,7 @@ async def _run(
                 ).observe
                 try:
                     await _perform(story, stage)
-                    cases, excused = await end(story, stage, excuses)
+                    cases, excused = await end(story, stage)
                     violations += map(str, cases)
                 finally:
                     event_log.has_failed = True

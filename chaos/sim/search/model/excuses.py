@@ -48,7 +48,7 @@ _KEYS_MOVE = re.compile("Changing the queues of|keys (also )?move ")
 class Excuse:
     rules: tuple[Rule, ...]
     applies: Callable[[Case], object]
-    page: str = ""
+    page: str
 
     @property
     def name(self) -> str:

@@ -32,7 +32,6 @@ class Model:
     """Judges a history whose ending has had time to finish."""
 
     history: History
-    excuses: tuple[Excuse, ...] = EXCUSES
     excused: Counter[str] = field(factory=Counter)
     """How often each excuse has applied."""
     deliveries: list[Delivery] = field(init=False)
@@ -71,7 +70,7 @@ class Model:
         return sorted((case for case, excuse in verdicts if not excuse), key=lambda c: c.ended_s)
 
     def _excuse_for(self, case: Case) -> Excuse | None:
-        return next((e for e in self.excuses if case.rule in e.rules and e.applies(case)), None)
+        return next((e for e in EXCUSES if case.rule in e.rules and e.applies(case)), None)
 
     def _surely_owed(self, command: Command, rule: Rule) -> Iterator[Delivery]:
         """Yield what was unfinished throughout a command, and what it has no excuse to omit."""
