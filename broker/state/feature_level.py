@@ -15,7 +15,7 @@ Once all members support a higher level, the leader raises the group's level wit
 | 6 | 0.8.0 | retention rules and the archive; compaction; quotas |
 | 7 | 0.9.0 | positions in every queue; gaps after a loss; lost chunks; trims per topic; sites |
 | 8 | 0.10.0 | other broker groups' topics; closed groups; the times of changes; settings |
-| 9 | 0.11.0 | idle consumer groups; locks that outlive their topic |
+| 9 | 0.11.0 | idle consumer groups; failure reports; request versions; recorded replacements |
 
 Invariants: The level never decreases, and the meaning of a level never changes. A member stops if
 it does not support its group's level.
