@@ -92,13 +92,10 @@ class SettingsError(ValueError):
     exit_code = EXIT_SETTINGS
 
 
-def setting(default: T, *, doc: str, reloadable: bool = False) -> T:
-    """Declare one setting of an attrs class. `doc` describes the setting and its unit.
-
-    A `reloadable` setting can be changed with `reload` while the process runs.
-    """
+def setting(default: T, *, doc: str) -> T:
+    """Declare one setting of an attrs class. `doc` describes the setting and its unit."""
     # As in attrs' stubs, the return type is the field's type, so the assignment type-checks.
-    return field(default=default, metadata={"doc": doc, "reloadable": reloadable})
+    return field(default=default, metadata={"doc": doc})
 
 
 def derived(default: T, *, eq: bool = True) -> T:
@@ -174,28 +171,14 @@ def load_with_origins(
     other_format: FileFormat | None = None,
 ) -> LoadedSettings[T]:
     """Load the settings like `load`, and also return the source of each value."""
-    merge = _Merge(cls, other_format)
+    merge = _Merge(dict(_leaves(cls)), other_format)
     notes: list[str] = []
     if toml_path is not None:
         notes += merge.apply_file(toml_path)
     notes += merge.apply_environment(environ or {})
     for override in overrides:
         merge.apply_override(override)
-    return LoadedSettings(config=merge.build(), origins=merge.origins, notes=tuple(notes))
-
-
-def reload(config: T, overrides: Sequence[str]) -> T:
-    """Return a copy of `config` with the `key=value` overrides applied.
-
-    **Raises** SettingsError if an override is invalid or its setting is not reloadable. In that
-    case nothing is changed.
-    """
-    merge = _Merge(type(config))
-    for override in overrides:
-        key = merge.apply_override(override)
-        if not merge.fields[key].metadata.get("reloadable", False):
-            raise SettingsError(f"{'.'.join(key)}: changing this setting requires a restart")
-    return merge.build(config)
+    return LoadedSettings(config=merge.build(cls), origins=merge.origins, notes=tuple(notes))
 
 
 def print_config(loaded: LoadedSettings[Any]) -> str:
@@ -205,17 +188,13 @@ def print_config(loaded: LoadedSettings[Any]) -> str:
 
 
 @define
-class _Merge(Generic[T]):
+class _Merge:
     """Collects and validates the values from all sources. Later sources override earlier ones."""
 
-    cls: type[T]
-    other_format: FileFormat | None = None
-    fields: dict[Key, attrs.Attribute[Any]] = field(init=False)
+    fields: dict[Key, attrs.Attribute[Any]]
+    other_format: FileFormat | None
     values: dict[Key, Any] = field(factory=dict, init=False)
     origins: dict[Key, str] = field(factory=dict, init=False)
-
-    def __attrs_post_init__(self) -> None:
-        self.fields = dict(_leaves(self.cls))
 
     def apply_file(self, path: Path) -> tuple[str, ...]:
         """Apply the settings in a file, and return notes for the user."""
@@ -276,50 +255,36 @@ class _Merge(Generic[T]):
             else:
                 raise self._unknown(key, source, section=isinstance(value, dict))
 
-    def apply_text(self, key: Key, text: str, source: str) -> Key:
-        """Apply a value given as a string, and return the key of the setting that changed.
-
-        `key` may name a single entry of a table setting.
-        """
+    def apply_text(self, key: Key, text: str, source: str) -> None:
+        """Apply a value given as a string. `key` may name a single entry of a table setting."""
         text = decode_os_text(text, source)
         if key in self.fields:
             self._put(key, _parse_value(text, _type(self.fields[key]), source), source)
-            return key
-        parent, entry = key[:-1], key[-1]
-        if self._is_entry(key):
+        elif self._is_entry(key):
+            parent, entry = key[:-1], key[-1]
             entry_type = get_args(_type(self.fields[parent]))[1]
             table = dict(self.values.get(parent, {}))
             table[entry] = _parse_value(text, entry_type, source)
             self._put(parent, table, source)
-            return parent
-        raise self._unknown(key, source)
+        else:
+            raise self._unknown(key, source)
 
-    def apply_override(self, override: str) -> Key:
+    def apply_override(self, override: str) -> None:
         name, equals, text = override.partition("=")
         source = f"--set {name}"
         if not equals:
             raise SettingsError(f"{source}: expected key=value")
-        return self.apply_text(tuple(name.strip().split(".")), text, source)
+        self.apply_text(tuple(name.strip().split(".")), text, source)
 
-    def build(self, base: T | None = None) -> T:
-        config: T = self._build(self.cls, (), base)
-        return config
-
-    def _build(self, cls: type[Any], prefix: Key, base: Any) -> Any:
-        """Build an instance of `cls` from the collected values.
-
-        Settings without a collected value come from `base` or the defaults.
-        """
+    def build(self, cls: type[Any], prefix: Key = ()) -> Any:
+        """Build an instance of `cls` from the collected values and the defaults."""
         arguments: dict[str, Any] = {}
         for attribute in attrs.fields(cls):
             key = (*prefix, attribute.name)
-            base_value = getattr(base, attribute.name, None)
             if _is_settings(_type(attribute)):
-                arguments[attribute.name] = self._build(_type(attribute), key, base_value)
+                arguments[attribute.name] = self.build(_type(attribute), key)
             elif key in self.values:
                 arguments[attribute.name] = self.values[key]
-            elif base is not None:
-                arguments[attribute.name] = base_value
         try:
             return cls(**arguments)
         except SettingsError:
@@ -573,8 +538,6 @@ def _print_class(
         if "derived" in attribute.metadata:
             continue
         doc, key = attribute.metadata.get("doc", ""), (*prefix, attribute.name)
-        if attribute.metadata.get("reloadable", False):
-            doc += " (reloadable)"
         is_default = value == getattr(defaults, attribute.name)
         origin = origins.get(key, DEFAULT if is_default else DERIVED)
         yield f"# {doc}"

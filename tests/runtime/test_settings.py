@@ -25,7 +25,6 @@ from dledger_py.runtime.settings import (
     load,
     load_with_origins,
     print_config,
-    reload,
     setting,
     setting_names,
 )
@@ -54,7 +53,7 @@ class Shed:
 
 @frozen(kw_only=True)
 class Config:
-    name: str = setting("broker-a", doc="name of the group", reloadable=True)
+    name: str = setting("broker-a", doc="name of the group")
     vip: bool = setting(True, doc="listen on port - 2 too")
     ratio: float = setting(0.5, doc="a share")
     data_dir: Path = setting(Path("data"), doc="folder")
@@ -305,14 +304,6 @@ def test_readiness_variable_is_not_a_setting() -> None:
     assert Config() == load(Config, environ={"DLEDGER_READY_FD": "3"})
 
 
-def test_only_reloadable_settings_may_change() -> None:
-    config = load(Config, overrides=["ratio=0.1"])
-
-    assert Config(name="new", ratio=0.1) == reload(config, ["name=new"])
-    with pytest.raises(SettingsError, match="vip: changing this setting requires a restart"):
-        reload(config, ["name=new", "vip=false"])
-
-
 def test_list_of_tables_can_come_from_a_file_or_an_override(toml: Any) -> None:
     expected = (Shed(gates={"front": 2}), Shed(colour=Colour.BLUE))
     path = toml('[[sheds]]\ngates = { front = 2 }\n[[sheds]]\ncolour = "blue"')
@@ -342,7 +333,7 @@ def test_printed_settings_show_values_and_sources(toml: Any) -> None:
 
     printed = print_config(load_with_origins(Config, path, {"DLEDGER_VIP": "false"}, ["limit=3"]))
 
-    assert '# name of the group (reloadable)\nname = "broker-a"  # default\n' in printed
+    assert '# name of the group\nname = "broker-a"  # default\n' in printed
     assert "vip = false  # environment DLEDGER_VIP\n" in printed
     assert "limit = 3  # --set limit\n" in printed
     assert f"[ledger]\n# pause between heartbeats, in ms\nheartbeat_ms = 10  # {path}\n" in printed
