@@ -235,15 +235,10 @@ class _Merge:
                 ignored_names.append(name + hint)
         if not ignored_names:
             return ()
-        shown_names = ignored_names[:NAMES_SHOWN_MAX]
-        remainder_note = (
-            f" and {len(ignored_names) - len(shown_names)} more"
-            if len(ignored_names) > len(shown_names)
-            else ""
-        )
-        return (
-            f"ignoring unknown environment variables: {', '.join(shown_names)}{remainder_note}",
-        )
+        shown_names = ", ".join(ignored_names[:NAMES_SHOWN_MAX])
+        if len(ignored_names) > NAMES_SHOWN_MAX:
+            shown_names += f" and {len(ignored_names) - NAMES_SHOWN_MAX} more"
+        return (f"ignoring unknown environment variables: {shown_names}",)
 
     def apply_table(self, table: Mapping[str, Any], source: str, prefix: Key = ()) -> None:
         for name, value in table.items():
@@ -313,21 +308,7 @@ class _Merge:
                 raise TypeError(type(value).__name__)  # cattrs would split a string into letters.
             self.values[key] = _CONVERTER.structure(value, expected_type)
         except Exception as error:  # cattrs and its hooks raise many exception types.
-            reasons = (
-                ", ".join(_reasons(error))
-                if _is_table_list_type(expected_type) and _is_table_list(value)
-                else ""
-            )
-            if isinstance(value, str) and _is_valid_without_quotes(value, expected_type):
-                reasons = "write it without quotes"
-            elif _is_table_list_type(expected_type) and isinstance(value, dict):
-                reasons = f"write [[{'.'.join(key)}]], in double brackets"
-            elif (
-                isinstance(value, str)
-                and get_origin(expected_type) is tuple
-                and not _is_table_list_type(expected_type)
-            ):
-                reasons = f"write {_to_toml(_parse_value(value, expected_type, source))}"
+            reasons = _explain_mismatch(key, value, expected_type, source, error)
             raise SettingsError(
                 f"{source}: {'.'.join(key)} = {value!r}: expected {_describe(expected_type)}"
                 + (f" ({reasons})" if reasons else "")
@@ -446,13 +427,20 @@ def _is_table_list_type(kind: Any) -> bool:
     return get_origin(kind) is tuple and _is_settings(get_args(kind)[0])
 
 
-def _is_table_list(value: Any) -> bool:
-    return isinstance(value, list) and all(isinstance(item, dict) for item in value)
-
-
-def _reasons(error: Exception) -> list[str]:
-    """Return the errors that cattrs found in a list of tables, each with its location."""
-    return [str(reason) for reason in cattrs.transform_error(error, path="")]
+def _explain_mismatch(key: Key, value: Any, kind: Any, source: str, error: Exception) -> str:
+    """Explain why `value` is not of type `kind`, or return an empty string if that is obvious."""
+    if _is_table_list_type(kind):
+        if isinstance(value, dict):
+            return f"write [[{'.'.join(key)}]], in double brackets"
+        if isinstance(value, list) and all(isinstance(item, dict) for item in value):
+            # These are the errors that cattrs found in the tables, each with its location.
+            return ", ".join(cattrs.transform_error(error, path=""))
+    elif isinstance(value, str):
+        if _is_valid_without_quotes(value, kind):
+            return "write it without quotes"
+        if get_origin(kind) is tuple:
+            return f"write {_to_toml(_parse_value(value, kind, source))}"
+    return ""
 
 
 def _is_valid_without_quotes(text: str, kind: Any) -> bool:
