@@ -162,9 +162,8 @@ class Ref(Generic[M_contra]):
 class Inbox(Generic[M]):
     """The receiving end of the mailbox for one incarnation. Only the actor may iterate over it.
 
-    `async for message in inbox` and `async for batch in inbox.batches(limit)` finish once a stop
-    has been requested and all earlier messages have been received. The first iteration notifies the
-    supervisor that the actor is ready.
+    `async for message in inbox` finishes once a stop has been requested and all earlier messages
+    have been received. The first iteration notifies the supervisor that the actor is ready.
     """
 
     ref: Ref[M]
@@ -193,28 +192,7 @@ class Inbox(Generic[M]):
 
     async def __anext__(self) -> M:
         self._on_ready()
-        return (await self._mailbox.receive(self, 1))[0]
-
-    def batches(self, limit: int) -> Batches[M]:
-        """Iterate over the messages in order, in batches of between one and `limit` messages."""
-        if limit < 1:
-            raise ValueError(f"the batch limit must be at least 1, got {limit}")
-        return Batches(self, limit)
-
-
-@define(eq=False)
-class Batches(Generic[M]):
-    """The iterator returned by `Inbox.batches`. Unlike an async generator, it needs no closing."""
-
-    _inbox: Inbox[M]
-    _limit: int
-
-    def __aiter__(self) -> Batches[M]:
-        return self
-
-    async def __anext__(self) -> list[M]:
-        self._inbox.ready()
-        return await self._inbox._mailbox.receive(self._inbox, self._limit)
+        return await self._mailbox.receive(self)
 
 
 @define(eq=False)
@@ -294,8 +272,8 @@ class Mailbox(Generic[M]):
                 await self._space.park()
             self.put_nowait(message)
 
-    async def receive(self, reader: Inbox[M], limit: int) -> list[M]:
-        """Wait for messages and return up to `limit` of them. This is always a checkpoint.
+    async def receive(self, reader: Inbox[M]) -> M:
+        """Wait for a message and return it. This is always a checkpoint.
 
         **Raises** `StopAsyncIteration` if the mailbox is closed and empty.
         """
@@ -305,14 +283,13 @@ class Mailbox(Generic[M]):
             if self.closed:
                 raise StopAsyncIteration
             await self._arrival.park()
-        messages = [self._queue.popleft() for _ in range(min(limit, len(self._queue)))]
-        for message in messages:
-            if isinstance(message, Call) and not message.answered:
-                self._in_progress.add(message)
-                message._tracked_in = self._in_progress
-        self.received_total += len(messages)
+        message = self._queue.popleft()
+        if isinstance(message, Call) and not message.answered:
+            self._in_progress.add(message)
+            message._tracked_in = self._in_progress
+        self.received_total += 1
         self._space.unpark()
-        return messages
+        return message
 
     async def wait_closed(self) -> None:
         await trio.lowlevel.checkpoint()

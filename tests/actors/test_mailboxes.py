@@ -208,22 +208,3 @@ async def test_a_cancelled_call_stays_in_the_mailbox(autojump_clock: Any) -> Non
         assert scope.cancelled_caught
 
     assert [5] == taken
-
-
-async def test_batch_contains_all_queued_messages_up_to_the_limit(autojump_clock: Any) -> None:
-    sizes: list[int] = []
-
-    class Batching:
-        async def run(self, inbox: Inbox[Note]) -> None:
-            async for batch in inbox.batches(limit=4):
-                size = len(batch)
-                sizes.append(size)
-
-    child = Child("batching", Batching)
-    for number in range(6):
-        child.ref.tell_nowait(Note(str(number)))
-    async with running(child):
-        await trio.testing.wait_all_tasks_blocked()
-        child.ref.tell_nowait(Note("later"))
-
-    assert [4, 2, 1] == sizes
