@@ -68,7 +68,6 @@ class Restart(enum.Enum):
     """The policy for restarting a child that exited without being asked to."""
 
     ALWAYS = "always"
-    ON_FAILURE = "on failure"
     NEVER = "never"
 
 

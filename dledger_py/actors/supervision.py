@@ -60,8 +60,6 @@ class Strategy(enum.Enum):
     """Restart only the child that exited."""
     REST_FOR_ONE = "rest for one"
     """Restart the child that exited and all later children, because they depend on it."""
-    ONE_FOR_ALL = "one for all"
-    """Restart all children."""
 
 
 class RestartsExhausted(Exception):
@@ -286,7 +284,7 @@ class Supervisor:
         if (
             exited_slot.state in ALIVE_STATES
             or exited_slot in self._pending_starts
-            or not _should_restart(exited_slot)
+            or exited_slot.child.restart is Restart.NEVER
         ):
             return
         if not self._children.may_restart(exited_slot):
@@ -311,8 +309,6 @@ class Supervisor:
                 return []
             case Strategy.REST_FOR_ONE:
                 return slots[slots.index(exited_slot) + 1 :]
-            case Strategy.ONE_FOR_ALL:
-                return [slot for slot in slots if slot is not exited_slot]
 
 
 @define(eq=False)
@@ -393,18 +389,8 @@ class DynamicSupervisor:
     def _on_end(self, slot: Slot) -> None:
         if self._children.is_fatal(slot) or self._children.stopping or slot.stop_requested:
             return
-        if not _should_restart(slot):
+        if slot.child.restart is Restart.NEVER:
             self._children.slots.pop(slot.child.name, None)
         elif self._children.may_restart(slot):
             log.info("actor.restarted", supervisor=self.name, actor=slot.child.name)
             slot.spawn(self._children.nursery)
-
-
-def _should_restart(slot: Slot) -> bool:
-    match slot.child.restart:
-        case Restart.ALWAYS:
-            return True
-        case Restart.ON_FAILURE:
-            return slot.state is State.CRASHED
-        case Restart.NEVER:
-            return False

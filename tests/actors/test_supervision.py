@@ -151,7 +151,6 @@ async def test_actor_that_never_reads_its_inbox_reports_readiness_explicitly(
         (Strategy.REST_FOR_ONE, "a", ["-c", "-b", "+a", "+b", "+c"]),
         (Strategy.REST_FOR_ONE, "b", ["-c", "+b", "+c"]),
         (Strategy.REST_FOR_ONE, "c", ["+c"]),
-        (Strategy.ONE_FOR_ALL, "b", ["-c", "-a", "+a", "+b", "+c"]),
     ],
 )
 async def test_crash_restarts_the_affected_children_in_order(
@@ -163,7 +162,7 @@ async def test_crash_restarts_the_affected_children_in_order(
 async def test_never_restarted_child_stays_down_when_its_siblings_restart(
     autojump_clock: Any,
 ) -> None:
-    lifecycle = await events_after_crash(Strategy.ONE_FOR_ALL, "a", restart_of_c=Restart.NEVER)
+    lifecycle = await events_after_crash(Strategy.REST_FOR_ONE, "a", restart_of_c=Restart.NEVER)
 
     assert ["-c", "-b", "+a", "+b"] == lifecycle
 
@@ -173,8 +172,6 @@ async def test_never_restarted_child_stays_down_when_its_siblings_restart(
     [
         (Restart.ALWAYS, True, 2),
         (Restart.ALWAYS, False, 2),
-        (Restart.ON_FAILURE, True, 1),
-        (Restart.ON_FAILURE, False, 2),
         (Restart.NEVER, True, 1),
         (Restart.NEVER, False, 1),
     ],
