@@ -23,9 +23,10 @@ See also: `incarnation` runs the incarnations of one child.
 from __future__ import annotations
 
 import enum
+from abc import ABC, abstractmethod
 from collections import deque
-from collections.abc import Awaitable, Callable, Sequence
-from typing import Any, Never
+from collections.abc import Sequence
+from typing import Any, Generic, Never, TypeVar
 
 import structlog
 import trio
@@ -42,6 +43,7 @@ from dledger_py.actors.incarnation import (
     fail_stop_in,
 )
 
+M = TypeVar("M")
 log = structlog.get_logger()
 
 RESTARTS_MAX = 3
@@ -86,35 +88,39 @@ class SupervisorStatistics:
     restarts: int
 
 
-@define(eq=False)
-class _Children:
+@define(eq=False, repr=False)
+class _BaseSupervisor(ABC, Generic[M]):
     """The nursery, restart limit and shutdown logic that both kinds of supervisor share."""
 
     name: str
-    max_restarts: int
-    period_s: float
-    restarts: int = field(default=0, init=False)
-    slots: dict[str, Slot] = field(factory=dict, init=False)
-    stopping: bool = field(default=False, init=False)
-    nursery: trio.Nursery = field(init=False)
+    max_restarts: int = field(default=RESTARTS_MAX, kw_only=True)
+    period_s: float = field(default=PERIOD_S, kw_only=True)
+    _restarts: int = field(default=0, init=False)
+    _slots: dict[str, Slot] = field(factory=dict, init=False)
+    _stopping: bool = field(default=False, init=False)
+    _nursery: trio.Nursery = field(init=False)
     _restart_times: deque[float] = field(factory=deque, init=False)
     _fatal: BaseException | None = field(default=None, init=False)
     _exhausted: RestartsExhausted | None = field(default=None, init=False)
     _scope: trio.CancelScope = field(factory=trio.CancelScope, init=False)
 
-    async def run(self, inbox: Inbox[Any], supervise: Callable[[], Awaitable[None]]) -> None:
-        """Run `supervise`, and then stop all children.
+    @abstractmethod
+    async def _supervise(self, inbox: Inbox[M]) -> None:
+        """Start and restart the children."""
 
-        `supervise` runs until it returns, a stop is requested, or a child fails permanently.
+    async def run(self, inbox: Inbox[M]) -> None:
+        """Run `_supervise`, and then stop all children.
+
+        `_supervise` runs until it returns, a stop is requested, or a child fails permanently.
         """
         try:
-            async with trio.open_nursery() as self.nursery:
-                self.nursery.start_soon(self._cancel_when_closed, inbox)
+            async with trio.open_nursery() as self._nursery:
+                self._nursery.start_soon(self._cancel_when_closed, inbox)
                 try:
                     with self._scope:
-                        await supervise()
+                        await self._supervise(inbox)
                 finally:
-                    self.stopping = True
+                    self._stopping = True
                     try:
                         # If the inbox is open, the whole tree was cancelled from outside, and the
                         # children should still stop gracefully. If the inbox is closed, a graceful
@@ -123,14 +129,14 @@ class _Children:
                             await self._stop_all()
                     finally:
                         self._cancel_all()
-                        self.nursery.cancel_scope.cancel()
+                        self._nursery.cancel_scope.cancel()
         finally:
             if self._fatal is not None:
                 raise self._fatal
         if self._exhausted is not None:
             raise self._exhausted
 
-    def is_fatal(self, slot: Slot) -> bool:
+    def _is_fatal(self, slot: Slot) -> bool:
         """Check whether `slot` failed with a fatal error, and if so, cancel all children."""
         if slot.error is None:
             return False
@@ -139,12 +145,12 @@ class _Children:
             return False
         if self._fatal is None:
             self._fatal = fatal or slot.error
-        self.stopping = True
+        self._stopping = True
         self._scope.cancel()
         self._cancel_all()
         return True
 
-    def may_restart(self, slot: Slot) -> bool:
+    def _may_restart(self, slot: Slot) -> bool:
         """Record one restart. If the limit is exceeded, stop supervising and return False."""
         now = trio.current_time()
         while self._restart_times and self._restart_times[0] <= now - self.period_s:
@@ -154,39 +160,40 @@ class _Children:
                 self.name, slot.child.name, max_restarts=self.max_restarts, period_s=self.period_s
             )
             self._exhausted.__cause__ = slot.error
-            self.stopping = True
+            self._stopping = True
             self._scope.cancel()
             return False
         self._restart_times.append(now)
-        self.restarts += 1
+        self._restarts += 1
         return True
 
     def statistics(self) -> SupervisorStatistics:
-        running = sum(slot.state is State.RUNNING for slot in self.slots.values())
+        running = sum(slot.state is State.RUNNING for slot in self._slots.values())
         return SupervisorStatistics(
-            children=len(self.slots), running=running, restarts=self.restarts
+            children=len(self._slots), running=running, restarts=self._restarts
         )
 
     def tree(self) -> TreeNode:
+        """Return the current state of this supervisor and all its descendants."""
         failure = self._fatal or self._exhausted
         return TreeNode(
             name=self.name,
-            state=State.STOPPING if self.stopping else State.RUNNING,
+            state=State.STOPPING if self._stopping else State.RUNNING,
             incarnations=1,
             mailbox_length=0,
             mailbox_length_max=0,
             messages_taken=0,
             last_error=None if failure is None else repr(failure),
             statistics=self.statistics(),
-            children=tuple(slot.node() for slot in self.slots.values()),
+            children=tuple(slot.node() for slot in self._slots.values()),
         )
 
     async def _stop_all(self) -> None:
-        for slot in reversed(list(self.slots.values())):
+        for slot in reversed(list(self._slots.values())):
             await slot.stop()
 
     def _cancel_all(self) -> None:
-        for slot in self.slots.values():
+        for slot in self._slots.values():
             slot.cancel()
 
     async def _cancel_when_closed(self, inbox: Inbox[Any]) -> None:
@@ -194,24 +201,7 @@ class _Children:
         self._scope.cancel()
 
 
-async def _serve(
-    actor: Supervisor | DynamicSupervisor, mailbox: Mailbox[Any], task_status: trio.TaskStatus[None]
-) -> None:
-    started = False
-
-    def report_ready() -> None:
-        nonlocal started
-        if not started:
-            started = True
-            task_status.started()
-
-    try:
-        await actor.run(mailbox.open(report_ready))
-    finally:
-        mailbox.end(closed=True)
-
-
-class Supervisor:
+class Supervisor(_BaseSupervisor[Never]):
     """Supervises a fixed list of children, given in dependency order."""
 
     def __init__(
@@ -223,16 +213,15 @@ class Supervisor:
         max_restarts: int = RESTARTS_MAX,
         period_s: float = PERIOD_S,
     ) -> None:
-        self.name = name
+        super().__init__(name, max_restarts=max_restarts, period_s=period_s)
         self.strategy = strategy
-        self._children = _Children(name, max_restarts, period_s)
         self._pending_starts: set[Slot] = set()
         self._exited_slots: deque[Slot] = deque()
         self._child_exited = trio.Event()
         for child in children:
-            if child.name in self._children.slots:
+            if child.name in self._slots:
                 raise ValueError(f"supervisor {name!r} has two children named {child.name!r}")
-            self._children.slots[child.name] = Slot(child, name, self._on_end)
+            self._slots[child.name] = Slot(child, name, self._on_end)
 
     async def serve(self, *, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
         """Run as the outermost supervisor, and report `started` once every child is ready.
@@ -242,40 +231,42 @@ class Supervisor:
         **Raises** `FailStop` if a child raises it, and `RestartsExhausted` if a child crashes too
         often.
         """
-        await _serve(self, Mailbox[Never](self.name, 1), task_status)
+        started = False
 
-    async def run(self, inbox: Inbox[Never]) -> None:
-        self._pending_starts = set(self._children.slots.values())
-        await self._children.run(inbox, lambda: self._supervise(inbox))
+        def report_ready() -> None:
+            nonlocal started
+            if not started:
+                started = True
+                task_status.started()
 
-    def statistics(self) -> SupervisorStatistics:
-        return self._children.statistics()
-
-    def tree(self) -> TreeNode:
-        """Return the current state of this supervisor and all its descendants."""
-        return self._children.tree()
+        mailbox = Mailbox[Never](self.name, 1)
+        try:
+            await self.run(mailbox.open(report_ready))
+        finally:
+            mailbox.end(closed=True)
 
     async def _supervise(self, inbox: Inbox[Never]) -> None:
         """Handle children that have exited, and start the pending children in order."""
+        self._pending_starts = set(self._slots.values())
         while True:
             if self._exited_slots:
                 await self._handle_exit(self._exited_slots.popleft())
                 continue
             next_slot = next(
-                (slot for slot in self._children.slots.values() if slot in self._pending_starts),
+                (slot for slot in self._slots.values() if slot in self._pending_starts),
                 None,
             )
             if next_slot is not None:
                 await trio.lowlevel.checkpoint_if_cancelled()  # A child may have failed fatally.
                 self._pending_starts.discard(next_slot)
-                await next_slot.start(self._children.nursery)
+                await next_slot.start(self._nursery)
                 continue
             inbox.ready()
             self._child_exited = trio.Event()
             await self._child_exited.wait()
 
     def _on_end(self, slot: Slot) -> None:
-        if self._children.is_fatal(slot) or self._children.stopping or slot.stop_requested:
+        if self._is_fatal(slot) or self._stopping or slot.stop_requested:
             return
         self._exited_slots.append(slot)
         self._child_exited.set()
@@ -287,7 +278,7 @@ class Supervisor:
             or exited_slot.child.restart is Restart.NEVER
         ):
             return
-        if not self._children.may_restart(exited_slot):
+        if not self._may_restart(exited_slot):
             await trio.sleep_forever()  # The enclosing scope has been cancelled.
         log.info(
             "actor.restart_decided",
@@ -303,7 +294,7 @@ class Supervisor:
 
     def _restarted_with(self, exited_slot: Slot) -> list[Slot]:
         """Return the other children that must be restarted with `exited_slot`, in start order."""
-        slots = list(self._children.slots.values())
+        slots = list(self._slots.values())
         match self.strategy:
             case Strategy.ONE_FOR_ONE:
                 return []
@@ -334,27 +325,11 @@ class StopChild(Call[None]):
     name: str
 
 
-class DynamicSupervisor:
+class DynamicSupervisor(_BaseSupervisor[StartChild | StopChild]):
     """Supervises children that are added and removed at runtime, and restarts each independently.
 
     The supervisor always starts with no children, even after it has itself been restarted.
     """
-
-    def __init__(
-        self, name: str, *, max_restarts: int = RESTARTS_MAX, period_s: float = PERIOD_S
-    ) -> None:
-        self.name = name
-        self._children = _Children(name, max_restarts, period_s)
-
-    async def run(self, inbox: Inbox[StartChild | StopChild]) -> None:
-        await self._children.run(inbox, lambda: self._supervise(inbox))
-
-    def statistics(self) -> SupervisorStatistics:
-        return self._children.statistics()
-
-    def tree(self) -> TreeNode:
-        """Return the current state of this supervisor and all its descendants."""
-        return self._children.tree()
 
     async def _supervise(self, inbox: Inbox[StartChild | StopChild]) -> None:
         async for call in inbox:
@@ -365,32 +340,32 @@ class DynamicSupervisor:
                     await self._stop(name, call)
 
     async def _start(self, child: Child[Any], call: StartChild) -> None:
-        if child.name in self._children.slots:
+        if child.name in self._slots:
             call.refuse(
                 ValueError(f"supervisor {self.name!r} already has a child named {child.name!r}")
             )
             return
-        slot = self._children.slots[child.name] = Slot(child, self.name, self._on_end)
-        await slot.start(self._children.nursery)
+        slot = self._slots[child.name] = Slot(child, self.name, self._on_end)
+        await slot.start(self._nursery)
         if slot.state is State.RUNNING:
             call.reply(None)
         else:
             call.refuse(ActorDown(child.name, definite=False))
 
     async def _stop(self, name: str, call: StopChild) -> None:
-        slot = self._children.slots.get(name)
+        slot = self._slots.get(name)
         if slot is None:
             call.refuse(ValueError(f"supervisor {self.name!r} has no child named {name!r}"))
             return
         await slot.stop()
-        self._children.slots.pop(name, None)
+        self._slots.pop(name, None)
         call.reply(None)
 
     def _on_end(self, slot: Slot) -> None:
-        if self._children.is_fatal(slot) or self._children.stopping or slot.stop_requested:
+        if self._is_fatal(slot) or self._stopping or slot.stop_requested:
             return
         if slot.child.restart is Restart.NEVER:
-            self._children.slots.pop(slot.child.name, None)
-        elif self._children.may_restart(slot):
+            self._slots.pop(slot.child.name, None)
+        elif self._may_restart(slot):
             log.info("actor.restarted", supervisor=self.name, actor=slot.child.name)
-            slot.spawn(self._children.nursery)
+            slot.spawn(self._nursery)

@@ -395,7 +395,7 @@ async def test_a_ledger_that_exits_unexpectedly_stops_the_process(tmp_path) -> N
     async with brokers(tmp_path, 1) as group:
         await group.start()
         member = await group.wait_leader()
-        member.broker.context.ledger.parts.supervisor._children._scope.cancel()
+        member.broker.context.ledger.parts.supervisor._scope.cancel()
         await member.ended.wait()
 
     assert isinstance(member.error, FailStop)
