@@ -383,11 +383,10 @@ class Routes:
         return None
 
 
-def routes(handlers: Iterable[object], *, required: Iterable[type[Request[Any]]] = ()) -> Routes:
+def routes(handlers: Iterable[object]) -> Routes:
     """Build the routes for *handlers*, with one route for each code of each request class.
 
-    **Raises** TypeError if two methods handle the same class, or a class in *required* has no
-    handler.
+    **Raises** TypeError if two methods handle the same class.
     """
     methods: dict[type, Callable[[Any, RequestContext], Any]] = {}
     bulk = None
@@ -399,9 +398,6 @@ def routes(handlers: Iterable[object], *, required: Iterable[type[Request[Any]]]
             if request in methods:
                 raise TypeError(f"duplicate handler for {request.__name__}: {handler!r}")
             methods[request] = getattr(handler, name)
-    missing_names = [request.__name__ for request in required if request not in methods]
-    if missing_names:
-        raise TypeError(f"no handler for {', '.join(missing_names)}")
     table = {
         variant.code: Route(
             variant.request,

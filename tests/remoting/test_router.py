@@ -244,11 +244,6 @@ def test_two_handlers_for_one_request_are_rejected() -> None:
         routes([Handlers(), Handlers()])
 
 
-def test_a_required_request_must_be_handled() -> None:
-    with pytest.raises(TypeError, match="no handler for GetMinOffset"):
-        routes([Handlers()], required=[GetMinOffset, SendMessage])
-
-
 def test_handler_must_accept_the_request_type_it_handles() -> None:
     with pytest.raises(
         TypeError, match="handles GetMinOffset, but its parameter is annotated with"
