@@ -30,6 +30,7 @@ import math
 import re
 from collections.abc import Callable, Mapping
 from enum import IntEnum
+from functools import cache
 from types import UnionType
 from typing import Any, Final, TypeVar, Union, get_args, get_origin, get_type_hints
 
@@ -111,8 +112,6 @@ def parse(body: bytes, dialect_bytes_max: int = DIALECT_BYTES_MAX) -> Any:
 
 _Writer = Callable[[Any], dict[str, Any]]
 
-_WRITERS: dict[type, _Writer] = {}
-
 
 def plain(value: Any) -> Any:
     """Convert `value` to types that the JSON encoder supports.
@@ -144,14 +143,6 @@ def _map_of_records(value: Mapping[Any, Any]) -> Raw:
     return Raw(b"{" + b",".join(items) + b"}")
 
 
-def _writer(body_type: type) -> _Writer:
-    """Return the cached writer for a class, creating it on first use."""
-    writer = _WRITERS.get(body_type)
-    if writer is None:
-        writer = _WRITERS[body_type] = _make_writer(body_type)
-    return writer
-
-
 def _make_writer(body_type: type) -> _Writer:
     names = sorted((wire_name(field), field.name) for field in attrs.fields(body_type))
 
@@ -162,19 +153,13 @@ def _make_writer(body_type: type) -> _Writer:
     return write
 
 
+_writer: Final[Callable[[Any], _Writer]] = cache(_make_writer)
+"""Returns the cached writer for a class, creating it on first use."""
+
+
 # --- reading -------------------------------------------------------------------------------------
 
 _Reader = Callable[[Any, str], Any]  # (value, path of the value for error messages)
-
-_READERS: dict[Any, _Reader] = {}
-
-
-def _reader(kind: Any) -> _Reader:
-    """Return the cached reader for a class or annotation, creating it on first use."""
-    reader = _READERS.get(kind)
-    if reader is None:
-        reader = _READERS[kind] = _make_reader(kind)
-    return reader
 
 
 def _make_reader(kind: Any) -> _Reader:
@@ -191,6 +176,10 @@ def _make_reader(kind: Any) -> _Reader:
     if isinstance(kind, type) and issubclass(kind, IntEnum):
         return _enum_reader(kind)
     return _record_reader(kind)
+
+
+_reader: Final[Callable[[Any], _Reader]] = cache(_make_reader)
+"""Returns the cached reader for a class or annotation, creating it on first use."""
 
 
 def _record_reader(kind: type) -> _Reader:
