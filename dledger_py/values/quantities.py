@@ -56,7 +56,6 @@ COUNT_RATE: Final = _per_second(COUNT)
 SIZE_RATE: Final = _per_second(SIZE)
 MILLISECONDS: Final = _duration("ms")
 SECONDS: Final = _duration("s")
-MINUTES: Final = _duration("m")
 HOURS: Final = Quantity(_parse_hours, partial(format_duration, unit="h"))
 
 ROCKETMQ_SETTINGS: Final[Mapping[str, Quantity]] = {

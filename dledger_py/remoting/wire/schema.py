@@ -42,9 +42,8 @@ from attrs import define, frozen
 
 from dledger_py.remoting.wire.codes import RequestCode
 
-# Java's int and long, which mypy treats as plain int. A field declared as `int` is a long.
+# Java's int, which mypy treats as plain int. A field declared as `int` is a long.
 Int32 = Annotated[int, 32]
-Int64 = Annotated[int, 64]
 
 _WIRE_NAME: Final = "wire_name"
 _OTHER_NAME: Final = "other_wire_name"
@@ -236,7 +235,7 @@ def _default_codecs(header: type[Header]) -> tuple[Decode, Encode]:
 # Most integers in a header are small, and a lookup costs a third as much as parsing and checking.
 _SMALL_INTEGERS: Final = {str(number): number for number in range(-1, 256)}
 
-_BITS: Final[dict[Any, int]] = {int: 64, Int32: 32, Int64: 64}
+_BITS: Final[dict[Any, int]] = {int: 64, Int32: 32}
 
 
 def value_type(hint: Any) -> tuple[Any, bool]:
