@@ -21,13 +21,13 @@ handshakes. The `accepted_tls` and `proxy_protocol` modules implement the two pr
 
 import socket
 from collections import OrderedDict
-from typing import Final, Protocol
+from typing import TYPE_CHECKING, Final
 
 import trio
 from attrs import define
 
 from dledger_py.remoting.accepted_tls import AcceptedTls
-from dledger_py.remoting.inbound import InboundConnection, ServerLimits
+from dledger_py.remoting.inbound import InboundConnection
 from dledger_py.remoting.pending import PendingConnections
 from dledger_py.remoting.proxy_protocol import HeaderReader, TrustedBalancers
 from dledger_py.remoting.wire.codes import ResponseCode
@@ -35,13 +35,15 @@ from dledger_py.remoting.wire.frame import ONE_WAY, RESPONSE, FrameError, Framer
 from dledger_py.remoting.wire.proxy_header import (
     DETECTION_BYTES,
     UNEXPECTED_HEADER,
-    Endpoints,
     ProxyHeaderError,
     starts_header,
 )
 from dledger_py.runtime.client_tls import ClientTls
 from dledger_py.runtime.host import Host
 from dledger_py.runtime.tls import TlsError
+
+if TYPE_CHECKING:
+    from dledger_py.remoting.connections import ConnectionTable
 
 STEPS_MAX: Final = 32
 """The maximum number of handshake steps to pass to the worker thread in one batch.
@@ -58,20 +60,6 @@ PLAINTEXT_REMARK: Final = "this server accepts only TLS: enable TLS in the clien
 PLAINTEXT_HEAD_BYTES_MAX: Final = 64 << 10  # The properties of a send use at most half of this.
 
 
-class ConnectionOwner(Protocol):
-    """The methods of `ConnectionTable` that `Handshakes` uses."""
-
-    limits: ServerLimits
-
-    def watch(self, connection: InboundConnection) -> None: ...
-    def establish(self, connection: InboundConnection) -> None: ...
-    def set_endpoints(self, connection: InboundConnection, endpoints: Endpoints) -> None: ...
-    def evict(self, connection: InboundConnection, limit: str, reason: str) -> None: ...
-    def close(
-        self, connection: InboundConnection, reason: str, *, broken: bool = False
-    ) -> None: ...
-
-
 @define(eq=False)
 class _Handshake:
     tls: AcceptedTls
@@ -84,7 +72,11 @@ class Handshakes:
     """Manages a server's connections until they are established."""
 
     def __init__(
-        self, table: ConnectionOwner, tls: ClientTls | None, balancers: TrustedBalancers, host: Host
+        self,
+        table: "ConnectionTable",
+        tls: ClientTls | None,
+        balancers: TrustedBalancers,
+        host: Host,
     ) -> None:
         """Pass None for `tls` if the port does not serve TLS."""
         self.unfinished = PendingConnections[InboundConnection]()

@@ -15,7 +15,7 @@ from collections import deque
 from collections.abc import Callable, Iterable
 from contextlib import suppress
 from math import inf
-from typing import Any, Final, Protocol
+from typing import TYPE_CHECKING, Any, Final
 
 import structlog
 from attrs import define, frozen
@@ -32,6 +32,9 @@ from dledger_py.runtime import system
 from dledger_py.runtime.addresses import join_address, unmapped
 from dledger_py.runtime.descriptors import ConnectionSlot
 from dledger_py.runtime.host import Socket
+
+if TYPE_CHECKING:
+    from dledger_py.remoting.connections import ConnectionTable
 
 log = structlog.get_logger()
 
@@ -133,21 +136,6 @@ def enable_probes(sock: Socket) -> None:
                 sock.setsockopt(level, option, value)
 
 
-class ServerView(Protocol):
-    """The part of the server's interface that a connection uses."""
-
-    quota: "ConnectionQuota"
-
-    def mark_dirty(self, connection: "InboundConnection", *, wake: bool = True) -> None:
-        """Schedule the connection for the next flush."""
-
-    def mark_authenticated(self, connection: "InboundConnection", user: str) -> None:
-        """Implement `Connection.mark_authenticated`."""
-
-    def quota_for(self, connection: "InboundConnection") -> "ConnectionQuota":
-        """Return `quota`, or a larger one if other owners have used up the memory budget."""
-
-
 class InboundConnection:
     """A connection from a client. `router.Connection` documents the interface for handlers."""
 
@@ -193,7 +181,7 @@ class InboundConnection:
 
     slot: ConnectionSlot  # The server sets this when it admits the connection.
 
-    def __init__(self, number: int, sock: Socket, peer: Any, server: ServerView) -> None:
+    def __init__(self, number: int, sock: Socket, peer: Any, server: "ConnectionTable") -> None:
         self.id = number
         self.socket = sock
         self.tls: AcceptedTls | None = None  # the same object as `socket` after a TLS handshake
