@@ -14,6 +14,7 @@ import socket
 from collections import deque
 from collections.abc import Callable, Iterable
 from contextlib import suppress
+from functools import partial
 from math import inf
 from typing import TYPE_CHECKING, Any, Final
 
@@ -406,10 +407,10 @@ class InboundConnection:
         self.queued = False
         self.backlog.clear()
         self.backlog_bytes = 0
-        replies = [_notify_no_reply(callback) for callback in self._reply_callbacks.values()]
+        replies = [partial(callback, None) for callback in self._reply_callbacks.values()]
         self._reply_callbacks.clear()
         callbacks, self._close_callbacks = self._close_callbacks, []
-        return replies + callbacks
+        return [*replies, *callbacks]
 
     def next_chunk(self, size_max: int) -> bytes | memoryview:
         """Remove and return the data for one send call, up to about *size_max* bytes.
@@ -446,10 +447,6 @@ class InboundConnection:
             self.out_bytes += len(body)
         if not self.dirty:
             self._server.mark_dirty(self)
-
-
-def _notify_no_reply(callback: Callable[[Frame | None], None]) -> Callable[[], None]:
-    return lambda: callback(None)
 
 
 def log_failure(connection: InboundConnection, frame: Frame, error: Exception) -> None:
