@@ -17,9 +17,9 @@ from typing import Final, Literal
 
 from attrs import evolve, frozen
 
-from dledger_py.runtime.certificates import Expiry, WatchedFiles, check_dates, first_expiry
+from dledger_py.runtime.certificates import WatchedFiles, check_dates, first_expiry
 from dledger_py.runtime.settings import SettingsError, setting
-from dledger_py.runtime.tls import TlsFiles
+from dledger_py.runtime.tls import Contexts, TlsFiles
 
 TLS_1_2_CIPHERS: Final = "@SECLEVEL=2:ECDHE+AESGCM:ECDHE+CHACHA20"
 
@@ -70,13 +70,6 @@ class TlsSettings:
             )
 
 
-@frozen(kw_only=True)
-class _Contexts:
-    listening: ssl.SSLContext
-    outgoing: ssl.SSLContext
-    expires: Expiry | None
-
-
 class ClientTls:
     """The SSL contexts built from `TlsSettings`. A `Server` reloads them when the files change."""
 
@@ -112,9 +105,9 @@ class ClientTls:
     def outgoing(self) -> ssl.SSLContext | None:
         """The context for the next connection to a server, or None unless `connect` is set."""
         assert self.files.loaded is not None
-        return self.files.loaded.outgoing if self.settings.connect else None
+        return self.files.loaded.dialling if self.settings.connect else None
 
-    def _load(self) -> _Contexts:
+    def _load(self) -> Contexts:
         settings = self.settings
         files = TlsFiles(settings.certificate, settings.key, settings.ca, prefix="")
         # Load the CA only if it is needed to verify clients. With a CA, OpenSSL also verifies the
@@ -134,7 +127,7 @@ class ClientTls:
             peer = make_context(files, ssl.PROTOCOL_TLS_CLIENT)
             peer.check_hostname = False
             files.do_tls_handshake(peer, listening)
-        return _Contexts(listening=listening, outgoing=outgoing, expires=expires)
+        return Contexts(dialling=outgoing, listening=listening, expires=expires)
 
 
 def make_context(files: TlsFiles, protocol: int) -> ssl.SSLContext:
