@@ -8,6 +8,8 @@ likely code page (see `code_pages`).
 
 import codecs
 import io
+import os
+import stat
 import sys
 from pathlib import Path
 from typing import Final
@@ -68,6 +70,20 @@ def read_text(path: Path, *, is_secret: bool = False) -> str:
     be decoded.
     """
     return decode_text(read_file(path), is_secret=is_secret)
+
+
+def check_private(name: str, status: os.stat_result) -> None:
+    """Raise ValueError if other users can access a secret file. The message starts with *name*.
+
+    A file owned by root may be group-readable, because Kubernetes and systemd mount secrets with
+    those permissions.
+    """
+    mode = stat.S_IMODE(status.st_mode)
+    if os.name == "posix" and mode & (0o037 if status.st_uid == 0 else 0o077):
+        raise ValueError(
+            f"{name} is accessible to other users (mode {mode:o}); run chmod 600 on the file, or "
+            "mount the Kubernetes secret with defaultMode 0440"
+        )
 
 
 def decode_text(data: bytes, *, is_secret: bool = False) -> str:

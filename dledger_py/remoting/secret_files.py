@@ -1,11 +1,10 @@
 """Reads and creates secret files, which other local users must not be able to read."""
 
 import os
-import stat
 from pathlib import Path
 from typing import Final
 
-from dledger_py.readers.text_files import NotText, decode_text
+from dledger_py.readers.text_files import NotText, check_private, decode_text
 
 SIZE_MAX_BYTES: Final = 64 * 1024
 
@@ -18,7 +17,7 @@ def read_secret_file(path: Path) -> str:
     """
     try:
         with path.open("rb") as file:
-            _check_mode(path, os.fstat(file.fileno()))
+            check_private(str(path), os.fstat(file.fileno()))
             data = file.read(SIZE_MAX_BYTES + 1)
     except OSError as error:
         raise ValueError(f"cannot read {path}: {error.strerror}") from error
@@ -28,20 +27,6 @@ def read_secret_file(path: Path) -> str:
         return decode_text(data, is_secret=True)
     except NotText as error:
         raise ValueError(f"{path}, {error}") from None
-
-
-def _check_mode(path: Path, status: os.stat_result) -> None:
-    """Reject a file that other users can access.
-
-    A file owned by root may be group-readable, because Kubernetes and systemd mount secrets with
-    those permissions.
-    """
-    mode = stat.S_IMODE(status.st_mode)
-    if os.name == "posix" and mode & (0o037 if status.st_uid == 0 else 0o077):
-        raise ValueError(
-            f"{path} is accessible to other users (mode {mode:o}); run chmod 600 on the file, or "
-            "mount the Kubernetes secret with defaultMode 0440"
-        )
 
 
 def create_secret_file(path: Path, text: str) -> None:

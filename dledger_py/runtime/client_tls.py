@@ -12,11 +12,11 @@ from __future__ import annotations
 
 import os
 import ssl
-import stat
 from typing import Final, Literal
 
 from attrs import evolve, frozen
 
+from dledger_py.readers.text_files import check_private
 from dledger_py.runtime.certificates import WatchedFiles, check_dates, first_expiry
 from dledger_py.runtime.settings import SettingsError, setting
 from dledger_py.runtime.tls import Contexts, TlsFiles
@@ -119,7 +119,7 @@ class ClientTls:
         outgoing = make_context(files, ssl.PROTOCOL_TLS_CLIENT)
         expires = None
         if settings.certificate:
-            _check_mode(settings.key)
+            check_private(f"key = {settings.key!r}", os.stat(settings.key))
             check_dates(settings.certificate)
             expires = first_expiry(settings.certificate, settings.ca)
         if settings.connect and settings.mode != "disabled":
@@ -141,17 +141,3 @@ def make_context(files: TlsFiles, protocol: int) -> ssl.SSLContext:
     context.set_ciphers(TLS_1_2_CIPHERS)
     files.load_into(context)
     return context
-
-
-def _check_mode(key: str) -> None:
-    """Raise ValueError if other users have access to the key file.
-
-    A file owned by root may be group-readable, because Kubernetes mounts secrets that way.
-    """
-    status = os.stat(key)
-    mode = stat.S_IMODE(status.st_mode)
-    if mode & (0o037 if status.st_uid == 0 else 0o077):
-        raise ValueError(
-            f"key = {key!r} is accessible to other users (mode {mode:o}); run chmod 600 on the "
-            "file, or mount the Kubernetes secret with defaultMode 0440"
-        )
