@@ -31,8 +31,7 @@ import re
 from collections.abc import Callable, Mapping
 from enum import IntEnum
 from functools import cache
-from types import UnionType
-from typing import Any, Final, TypeVar, Union, get_args, get_origin, get_type_hints
+from typing import Any, Final, TypeVar, get_args, get_origin, get_type_hints
 
 import attrs
 from msgspec import DecodeError, Raw
@@ -40,7 +39,7 @@ from msgspec.json import Decoder
 from msgspec.json import encode as json_encode
 
 from dledger_py.remoting.wire.headers_json import text as java_text
-from dledger_py.remoting.wire.schema import Int32, Malformed, other_wire_name, wire_name
+from dledger_py.remoting.wire.schema import Int32, Malformed, other_wire_name, value_type, wire_name
 
 BodyT = TypeVar("BodyT")
 
@@ -163,10 +162,8 @@ _Reader = Callable[[Any, str], Any]  # (value, path of the value for error messa
 
 
 def _make_reader(kind: Any) -> _Reader:
+    kind, _is_optional = value_type(kind)
     origin = get_origin(kind)
-    if origin in (Union, UnionType):
-        (value_type,) = (member for member in get_args(kind) if member is not type(None))
-        return _reader(value_type)
     if origin is tuple:
         return _array_reader(get_args(kind)[0])
     if origin in (Mapping, dict) or (isinstance(origin, type) and issubclass(origin, Mapping)):
