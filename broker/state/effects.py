@@ -6,21 +6,11 @@ tables. `IndexMessages` also wakes the long polls whose filters match the tag co
 messages.
 """
 
-from enum import Enum
-from typing import ClassVar
-
 from attrs import frozen
 from msgspec import Struct
 
 from dledger_py.broker.state.archive import ChunkId
 from dledger_py.remoting.commands.gaps import NO_GAPS, Gaps
-
-
-class Audience(Enum):
-    """The members that perform an effect."""
-
-    EVERYWHERE = "everywhere"
-    LEADER = "leader"
 
 
 class IndexMessages(Struct, frozen=True, gc=False):
@@ -30,7 +20,6 @@ class IndexMessages(Struct, frozen=True, gc=False):
     attrs instance would take a microsecond.
     """
 
-    audience: ClassVar[Audience] = Audience.EVERYWHERE
     topic: str
     queue_id: int
     first_offset: int
@@ -44,7 +33,6 @@ class IndexMessages(Struct, frozen=True, gc=False):
 class IndexLiteMessages:
     """Messages were stored in lite topics. Index them, and wake the subscribers' long polls."""
 
-    audience: ClassVar[Audience] = Audience.EVERYWHERE
     first_offset: int
     units: bytes
     """The units for consecutive offsets of the queue `names.LITE_INDEX`."""
@@ -56,7 +44,6 @@ class IndexLiteMessages:
 class LiteSubscriptionChanged:
     """A client's set of lite topics changed, or the client was denied an exclusive lite topic."""
 
-    audience: ClassVar[Audience] = Audience.EVERYWHERE
     group: str
     client_id: str
     added: tuple[str, ...] = ()
@@ -74,7 +61,6 @@ class LiteSubscriptionChanged:
 class DropQueues:
     """A topic was deleted. Delete its index, and wake its long polls."""
 
-    audience: ClassVar[Audience] = Audience.EVERYWHERE
     topic: str
 
 
@@ -82,7 +68,6 @@ class DropQueues:
 class BeginQueues:
     """A topic was re-created. Its queues start at these (queue id, first offset) pairs."""
 
-    audience: ClassVar[Audience] = Audience.EVERYWHERE
     topic: str
     queues: tuple[tuple[int, int], ...]
 
@@ -91,7 +76,6 @@ class BeginQueues:
 class TrimQueues:
     """Queues were trimmed. Each item is (topic, queue id, new first offset)."""
 
-    audience: ClassVar[Audience] = Audience.EVERYWHERE
     queues: tuple[tuple[str, int, int], ...]
 
 
@@ -99,7 +83,6 @@ class TrimQueues:
 class GapsChanged:
     """Queues have left out offsets. Each item is (topic, queue id, all gaps of the queue)."""
 
-    audience: ClassVar[Audience] = Audience.EVERYWHERE
     queues: tuple[tuple[str, int, Gaps], ...]
 
 
@@ -107,7 +90,6 @@ class GapsChanged:
 class LossCovered:
     """The log may have lost acknowledged entries, and queues continue at this offset."""
 
-    audience: ClassVar[Audience] = Audience.EVERYWHERE
     offset: int
 
 
@@ -115,28 +97,21 @@ class LossCovered:
 class GapsEnabled:
     """The feature level allows gaps, so the ledger can start to track losses."""
 
-    audience: ClassVar[Audience] = Audience.EVERYWHERE
-
 
 @frozen
 class PeersEnabled:
     """The feature level allows peers, so the leader can start to report to them."""
-
-    audience: ClassVar[Audience] = Audience.EVERYWHERE
 
 
 @frozen
 class ClosureChanged:
     """The broker group was closed or reopened, or its retirement has advanced."""
 
-    audience: ClassVar[Audience] = Audience.EVERYWHERE
-
 
 @frozen
 class DropEntries:
     """The log entries up to this index can be deleted."""
 
-    audience: ClassVar[Audience] = Audience.EVERYWHERE
     index: int
 
 
@@ -144,7 +119,6 @@ class DropEntries:
 class ChunksChanged:
     """Chunks were recorded or removed. Fetch the missing ones, and delete the others later."""
 
-    audience: ClassVar[Audience] = Audience.EVERYWHERE
     recorded: tuple[ChunkId, ...] = ()
     dropped: tuple[ChunkId, ...] = ()
 
@@ -153,7 +127,6 @@ class ChunksChanged:
 class TopicsChanged:
     """These topics were created, updated or deleted. The leader re-registers immediately."""
 
-    audience: ClassVar[Audience] = Audience.EVERYWHERE
     topics: tuple[str, ...]
 
 
@@ -161,7 +134,6 @@ class TopicsChanged:
 class GroupsChanged:
     """These consumer groups were created, updated or deleted."""
 
-    audience: ClassVar[Audience] = Audience.EVERYWHERE
     groups: tuple[str, ...]
 
 
@@ -169,14 +141,11 @@ class GroupsChanged:
 class UsersChanged:
     """A user or a policy changed. Notify the name servers."""
 
-    audience: ClassVar[Audience] = Audience.EVERYWHERE
-
 
 @frozen
 class PeerChanged:
     """Another broker group was added or removed, or its part in these topics changed."""
 
-    audience: ClassVar[Audience] = Audience.EVERYWHERE
     peer: str
     topics: tuple[str, ...]
 
@@ -185,14 +154,11 @@ class PeerChanged:
 class SettingsChanged:
     """The recorded settings changed. Derive the values that apply."""
 
-    audience: ClassVar[Audience] = Audience.EVERYWHERE
-
 
 @frozen
 class SubscribersAdded:
-    """Consumer groups have subscribed to these topics. Report that to the other broker groups."""
+    """Consumer groups have subscribed to these topics. The leader reports that to its peers."""
 
-    audience: ClassVar[Audience] = Audience.LEADER
     topics: tuple[str, ...]
 
 
@@ -200,7 +166,6 @@ class SubscribersAdded:
 class OffsetsReset:
     """A consumer group's offsets were reset. Wake the topic's long polls."""
 
-    audience: ClassVar[Audience] = Audience.EVERYWHERE
     group: str
     topic: str
 
@@ -209,7 +174,6 @@ class OffsetsReset:
 class DueTimeAdvanced:
     """The group's next redelivery from this queue has moved to an earlier time."""
 
-    audience: ClassVar[Audience] = Audience.EVERYWHERE
     group: str
     topic: str
     queue_id: int
@@ -219,7 +183,6 @@ class DueTimeAdvanced:
 class QueueFreed:
     """A waiting pop may now succeed, because ordered leases changed or an offset was moved."""
 
-    audience: ClassVar[Audience] = Audience.EVERYWHERE
     group: str
     topic: str
     queue_id: int
@@ -229,7 +192,6 @@ class QueueFreed:
 class LimitReached:
     """The command was declined, in whole or in part, because its owner's share is used up."""
 
-    audience: ClassVar[Audience] = Audience.LEADER
     limit: str
     owner: str
 
