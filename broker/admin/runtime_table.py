@@ -288,7 +288,7 @@ class RuntimeTable:
 
     def _rates(self) -> dict[str, str]:
         broker = self.broker
-        rates, totals = broker.rates, broker.state.queues.totals()
+        rates, queues = broker.rates, broker.state.queues
         delivery_rates = rates.delivered.text()
         table = {
             "putTps": rates.put.text(),
@@ -297,8 +297,8 @@ class RuntimeTable:
             "getTotalTps": delivery_rates,
             "getTransferredTps": delivery_rates,
             "getTransferedTps": delivery_rates,
-            "putMessageTimesTotal": str(totals.messages),
-            "putMessageSizeTotal": str(totals.bytes),
+            "putMessageTimesTotal": str(queues.messages_total),
+            "putMessageSizeTotal": str(queues.bytes_total),
             "putMessageFailedTimes": str(rates.put_refused.total),
             "putMessageDuplicateTimes": str(rates.put_duplicates.total),
             "putMessageDistributeTime": broker.put_durations.text(),
@@ -307,7 +307,7 @@ class RuntimeTable:
             "putLatency999": f"{broker.put_durations.percentile(0.999):.2f}",
             "getMessageEntireTimeMax": str(rates.longest_read_ms),
             "putMessageRecognised": str(len(broker.deduplication_cache or ())),
-            "putMessageAverageSize": f"{totals.bytes / max(1, totals.messages):.1f}",
+            "putMessageAverageSize": f"{queues.bytes_total / max(1, queues.messages_total):.1f}",
             "forwardedTimes": str(broker.leadership.statistics().forwarded),
         }
         # As in RocketMQ, these totals are cumulative since the process started.

@@ -11,7 +11,7 @@ import struct
 from collections.abc import Iterable, Mapping
 from typing import Final
 
-from attrs import define, field, frozen
+from attrs import define, field
 
 from dledger_py import native
 from dledger_py.broker.formats import UNIT
@@ -43,14 +43,6 @@ class QueueRange:
         self.min_offset, self.next_offset = self.gaps.skip(self.min_offset), offset
 
 
-@frozen(kw_only=True)
-class QueueTotals:
-    """The number of messages and bytes stored since the log was created."""
-
-    messages: int
-    bytes: int
-
-
 _EMPTY_RANGE = QueueRange()
 
 _WITHOUT_GAPS: Final = DELAY_TOPICS | {HALF_TOPIC, LITE_INDEX}
@@ -63,6 +55,7 @@ class Queues:
 
     messages_total: int = 0
     bytes_total: int = 0
+    """The number of messages and bytes stored since the log was created."""
     by_topic: dict[str, dict[int, QueueRange]] = field(factory=dict)
     lowest_new_offset: int = 0
     """The end of the latest gap. No new message has a lower offset."""
@@ -97,10 +90,6 @@ class Queues:
     def queue_ids(self, topic: str) -> tuple[int, ...]:
         """Return the sorted ids of the topic's queues that have been used."""
         return tuple(sorted(self.by_topic.get(topic, ())))
-
-    def totals(self) -> QueueTotals:
-        """Return the totals for statistics."""
-        return QueueTotals(messages=self.messages_total, bytes=self.bytes_total)
 
     def state(self) -> Primitives:
         """Return the totals and all rows as primitives."""

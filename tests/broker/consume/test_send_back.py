@@ -174,10 +174,10 @@ def test_a_lower_retry_limit_produces_dead_letters_sooner(harness) -> None:
 
 def test_a_group_without_retry_queues_gets_no_retries(harness) -> None:
     group(harness, retryQueueNums=0)
-    messages = harness.machine.queues.totals().messages
+    messages = harness.machine.queues.messages_total
     answer = send_back(harness, consumed(harness))
 
-    assert (0, messages + 1) == (answer.code, harness.machine.queues.totals().messages)
+    assert (0, messages + 1) == (answer.code, harness.machine.queues.messages_total)
 
 
 def test_all_queues_of_the_retry_topic_are_used(harness) -> None:
@@ -286,11 +286,11 @@ def test_a_message_sent_back_is_read_by_a_thread(harness) -> None:
 
 @pytest.mark.parametrize("offset", [-1, 7, 10**12])
 def test_an_offset_without_a_message_cannot_be_sent_back(harness, offset) -> None:
-    messages = harness.machine.queues.totals().messages
+    messages = harness.machine.queues.messages_total
     answer = harness.ask(SendBack(offset=offset, delay_level=0, group="shop"))
 
     assert (1, f"look message by offset failed, {offset}") == (answer.code, answer.remark)
-    assert messages == harness.machine.queues.totals().messages
+    assert messages == harness.machine.queues.messages_total
 
 
 def test_a_missing_group_cannot_send_messages_back(harness) -> None:

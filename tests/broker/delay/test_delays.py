@@ -203,7 +203,7 @@ def test_an_invalid_delivery_time_is_rejected(harness, text) -> None:
 
     assert 13 == answer.code
     assert "TIMER_DELIVER_MS" in answer.remark
-    assert 0 == harness.machine.queues.totals().messages
+    assert 0 == harness.machine.queues.messages_total
 
 
 def test_a_batch_with_a_delayed_message_is_rejected(harness) -> None:

@@ -485,8 +485,8 @@ class ScriptRunner:
                 after = self.machine.queues.next_offset(topic, queue_id)
                 newest = self.machine.queues.last_stored_ms(topic, queue_id)
                 yield f"{topic}/{queue_id} {first}..{after}, newest of {newest}"
-        totals = self.machine.queues.totals()
-        yield f"{totals.messages} messages, {totals.bytes} bytes"
+        queues = self.machine.queues
+        yield f"{queues.messages_total} messages, {queues.bytes_total} bytes"
 
     def do_offsets(self) -> Iterator[str]:
         offsets = self.machine.offsets
