@@ -14,15 +14,12 @@ See also: `mode_changes` keeps locks and ordered pops apart.
 from collections.abc import Iterable
 from typing import Final
 
-from attrs import define, field
+from attrs import define
 
-from dledger_py.broker.indexed_dict import IndexedDict
 from dledger_py.broker.state.cbor import Primitives
+from dledger_py.broker.state.queue_tables import Queue as Queue
+from dledger_py.broker.state.queue_tables import QueueTable
 from dledger_py.broker.state.teams import Shares
-from dledger_py.limits import Usage
-
-Queue = tuple[str, int]
-"""(topic, queue id)."""
 
 LEASE_MS: Final = 60_000
 
@@ -47,18 +44,8 @@ class QueueLock:
 
 
 @define
-class Locks:
-    """The queue locks of each consumer group."""
-
-    _groups: dict[str, dict[Queue, QueueLock]] = field(factory=dict)
-    _keys: IndexedDict[tuple[str, str, int], None] = field(factory=IndexedDict)
-    """The (group, topic, queue id) of each lock."""
-    _usage: Usage[str] = field(factory=Usage)
-
-    def get(self, group: str, topic: str, queue_id: int) -> QueueLock | None:
-        """Return a queue's lock, even if it has expired."""
-        locks = self._groups.get(group)
-        return locks.get((topic, queue_id)) if locks else None
+class Locks(QueueTable[QueueLock]):
+    """The queue locks of each consumer group. `get` also returns a lock that has expired."""
 
     def consumes_in_order(self, group: str, now_ms: int) -> bool:
         """Check whether any consumer in the group currently owns a queue."""
@@ -77,22 +64,18 @@ class Locks:
     ) -> tuple[Queue, ...]:
         """Lock the queues that have no other owner, and return the queues that were locked."""
         self.sweep(group, stamped_ms)
-        locks = self._groups.setdefault(group, {})
         locked_queues: list[Queue] = []
         for queue in dict.fromkeys(queues):
-            lock = locks.get(queue)
+            lock = self._groups.get(group, {}).get(queue)
             if lock is None:
                 if not self.has_room(group, shares):
                     continue
-                locks[queue] = QueueLock(owner, stamped_ms)
-                self._keys[group, *queue] = None
-                self._usage.add(group)
+                self.put(group, *queue, QueueLock(owner, stamped_ms))
             elif lock.owner == owner:
                 lock.renewed_ms = stamped_ms
             else:
                 continue
             locked_queues.append(queue)
-        self._forget_if_empty(group)
         return tuple(locked_queues)
 
     def release(self, group: str, owner: str, queues: Iterable[Queue]) -> bool:
@@ -106,38 +89,19 @@ class Locks:
         self._drop(group, released_queues)
         return bool(released_queues)
 
-    def drop(self, group: str, topic: str) -> None:
-        """Remove a group's locks on one topic."""
-        self._drop(group, [queue for queue in self._groups.get(group, ()) if queue[0] == topic])
-
-    def drop_topic(self, topic: str) -> None:
-        """Remove every group's locks on a deleted topic."""
-        for group, _topic, queue_id in self._keys.keys_with(1, topic):
-            self._drop(group, [(topic, queue_id)])
-
     def sweep_topic(self, topic: str, stamped_ms: int) -> None:
         """Remove every group's expired locks on a topic."""
         for group, _topic, queue_id in self._keys.keys_with(1, topic):
             if not _is_valid(self._groups[group][topic, queue_id], stamped_ms):
                 self._drop(group, [(topic, queue_id)])
 
-    def drop_group(self, group: str) -> None:
-        """Remove the locks of a deleted group."""
-        self._drop(group, list(self._groups.get(group, ())))
-
     def state(self) -> Primitives:
         """Return all rows as sorted primitives."""
         return [
             [group, topic, queue_id, lock.owner, lock.renewed_ms]
             for group, locks in sorted(self._groups.items())
-            for (topic, queue_id), lock in sorted(locks.items(), key=_queue)
+            for (topic, queue_id), lock in sorted(locks.items())
         ]
-
-    def restore(self, group: str, queue: Queue, lock: QueueLock) -> None:
-        """Restore one lock from a snapshot."""
-        self._groups.setdefault(group, {})[queue] = lock
-        self._keys[group, *queue] = None
-        self._usage.add(group)
 
     def sweep(self, group: str, stamped_ms: int) -> None:
         """Release the expired locks of this group, or of all groups if the table is full."""
@@ -152,23 +116,6 @@ class Locks:
             ]
             self._drop(name, expired_queues)
 
-    def _drop(self, group: str, queues: Iterable[Queue]) -> None:
-        locks = self._groups.get(group)
-        if locks is None:
-            return
-        for queue in queues:
-            del locks[queue], self._keys[group, *queue]
-            self._usage.add(group, -1)
-        self._forget_if_empty(group)
-
-    def _forget_if_empty(self, group: str) -> None:
-        if not self._groups.get(group, True):
-            del self._groups[group]
-
 
 def _is_valid(lock: QueueLock, now_ms: int) -> bool:
     return now_ms < lock.until_ms
-
-
-def _queue(item: tuple[Queue, QueueLock]) -> Queue:
-    return item[0]

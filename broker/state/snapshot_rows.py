@@ -153,7 +153,7 @@ def restore_offset(tables: Tables, row: tuple[str, str, int, int]) -> None:
 
 
 def restore_lock(tables: Tables, row: LockRow) -> None:
-    tables.locks.restore(row.group, (row.topic, row.queue_id), QueueLock(row.owner, row.renewed_ms))
+    tables.locks.put(row.group, row.topic, row.queue_id, QueueLock(row.owner, row.renewed_ms))
 
 
 def restore_cursor(tables: Tables, row: tuple[str, int, int]) -> None:

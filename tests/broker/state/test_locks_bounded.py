@@ -39,7 +39,7 @@ def test_a_full_lock_table_frees_expired_leases_of_every_group(table) -> None:
 
 
 def test_restored_locks_count_towards_the_limit(table) -> None:
-    table.restore("shop", A, locks.QueueLock("one", 0))
-    table.restore("shop", B, locks.QueueLock("one", 0))
+    table.put("shop", *A, locks.QueueLock("one", 0))
+    table.put("shop", *B, locks.QueueLock("one", 0))
 
     assert () == table.acquire("audit", "two", (C,), 0, SHARES)
