@@ -129,8 +129,7 @@ class Section:
 
 def _bodies(rows: Sequence[Primitives]) -> Iterator[bytes]:
     """Encode the rows of a table as bodies, each limited by `ROWS_MAX` and `BODY_BYTES_MAX`."""
-    for first in range(0, len(rows), ROWS_MAX):
-        yield from _encode_in_halves(rows[first : first + ROWS_MAX])
+    return _lazy_bodies(iter(rows), ROWS_MAX)
 
 
 def _encode_in_halves(rows: Sequence[Primitives]) -> Iterator[bytes]:
@@ -166,9 +165,7 @@ def _config_section(
     to_primitives, name = converter(value_type).to_primitives, attrgetter("name")
 
     def bodies(configs: Sequence[Any]) -> Iterator[bytes]:
-        configs = sorted(configs, key=name)
-        for first in range(0, len(configs), ROWS_MAX):
-            yield from _encode_in_halves([*map(to_primitives, configs[first : first + ROWS_MAX])])
+        return _lazy_bodies(map(to_primitives, sorted(configs, key=name)), ROWS_MAX)
 
     return _table_section(value_type, capture, restore, key=name, bodies=bodies)
 
