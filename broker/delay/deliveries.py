@@ -85,16 +85,6 @@ _SLOW_PATH_MARKERS: Final = (PACKED_SIZE_PROPERTY.encode(),)
 
 
 @frozen(kw_only=True)
-class DeliveryStatistics:
-    """Delivery metrics, counted since this process started."""
-
-    delivered: int
-    rescheduled: int
-    dropped: int
-    waiting_queues: int
-
-
-@frozen(kw_only=True)
 class _DueRange:
     """The messages of a delay queue that are due."""
 
@@ -132,6 +122,7 @@ class Deliveries(Scheduler[Queue]):
     delivered: int = field(default=0, init=False)
     rescheduled: int = field(default=0, init=False)
     dropped: int = field(default=0, init=False)
+    """These three count messages since this process started."""
     _moving: dict[Queue, _DueRange] = field(factory=dict, init=False)
     """The messages that are being read or moved."""
     _unproposed_offsets: dict[Queue, int] = field(factory=dict, init=False)
@@ -176,15 +167,6 @@ class Deliveries(Scheduler[Queue]):
                 if waiting and (unit := broker.queues.range(topic, queue_id, waiting[0][0], 1)):
                     positions.append(unit.location()[0])
         return min(positions, default=None)
-
-    def statistics(self) -> DeliveryStatistics:
-        """Return the counters that are exported as metrics."""
-        return DeliveryStatistics(
-            delivered=self.delivered,
-            rescheduled=self.rescheduled,
-            dropped=self.dropped,
-            waiting_queues=len(self.due),
-        )
 
     def may_start(self) -> bool:
         return (

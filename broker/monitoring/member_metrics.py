@@ -190,11 +190,11 @@ def collect_requests(out: Samples, broker: BrokerContext, ledger: LedgerStatisti
 
 def collect_timers(out: Samples, deliveries: Deliveries, pops: RedeliveryStatistics) -> None:
     """Add the metrics for delayed messages, popped messages and transactions."""
-    broker, state, delays = deliveries.broker, deliveries.broker.state, deliveries.statistics()
+    broker, state = deliveries.broker, deliveries.broker.state
     gauge, counter = out.gauge, out.counter
     expired_count = broker.rates.transactions_expired.total
-    counter("rocketmq_timer_dequeue_total", "Delayed messages delivered.", delays.delivered)
-    counter("dledger_timer_dropped_total", "Delayed messages dropped.", delays.dropped)
+    counter("rocketmq_timer_dequeue_total", "Delayed messages delivered.", deliveries.delivered)
+    counter("dledger_timer_dropped_total", "Delayed messages dropped.", deliveries.dropped)
     counter("rocketmq_pop_revive_retry_messages_total", "Popped messages retried.", pops.retried)
     counter(
         "dledger_transactions_expired_total",

@@ -120,12 +120,11 @@ def test_delivered_and_moved_messages_are_counted(harness) -> None:
     send(harness, b"1", DELAY="1")
     send(harness, b"2", TIMER_DELAY_MS="25000")
     advance_clock(harness, 1000)
-    at_first = harness.deliveries.statistics()
+    at_first = (harness.deliveries.delivered, harness.deliveries.rescheduled)
     advance_clock(harness, 24_000)
-    in_the_end = harness.deliveries.statistics()
 
-    assert (1, 0) == (at_first.delivered, at_first.rescheduled)
-    assert (2, 1) == (in_the_end.delivered, in_the_end.rescheduled)
+    assert (1, 0) == at_first
+    assert (2, 1) == (harness.deliveries.delivered, harness.deliveries.rescheduled)
 
 
 def test_a_delay_level_above_the_maximum_uses_the_last_level(harness) -> None:
@@ -577,14 +576,14 @@ def test_a_trimmed_delayed_message_does_not_block_others(harness, monkeypatch) -
     with monkeypatch.context() as without:
         without.setattr(FakeLedger, "read_bytes", gone)
         advance_clock(harness, 1000)
-    assert 0 == harness.deliveries.statistics().dropped  # It might be in the archive.
+    assert 0 == harness.deliveries.dropped  # It might be in the archive.
     trim = TrimLog(stamped_ms=harness.now_ms, index=0, position=0, queues=((SCHEDULE_TOPIC, 0, 1),))
     harness.ledger.apply(encode_command(trim))
     send(harness, b"2", DELAY="1")
     advance_clock(harness, 1000)
 
     assert [b"2"] == bodies(harness)
-    assert 1 == harness.deliveries.statistics().dropped
+    assert 1 == harness.deliveries.dropped
 
 
 async def test_a_new_delayed_message_wakes_the_task(harness, autojump_clock) -> None:
@@ -614,7 +613,7 @@ def test_a_delayed_message_for_a_deleted_topic_is_dropped_and_the_next_delivered
     advance_clock(harness, 1000)
 
     assert [b"2"] == bodies(harness)
-    assert 1 == harness.deliveries.statistics().dropped
+    assert 1 == harness.deliveries.dropped
 
 
 def test_a_topic_may_be_deleted_between_reading_and_moving_a_message(harness) -> None:
@@ -647,7 +646,7 @@ def test_a_delayed_message_to_a_topic_without_queues_is_dropped(harness) -> None
     advance_clock(harness, 1000)
 
     assert 0 == harness.machine.topics.get("orders").queues
-    assert 1 == harness.deliveries.statistics().dropped
+    assert 1 == harness.deliveries.dropped
 
 
 def test_foreign_messages_in_a_waiting_topic_are_dropped(harness) -> None:
@@ -742,10 +741,9 @@ def test_a_message_in_flight_can_be_recalled(harness) -> None:
     harness.now_ms += 1
     start_due(harness)
 
-    statistics = harness.deliveries.statistics()
     assert 0 == answer.code
     assert [] == bodies(harness)
-    assert (0, 1) == (statistics.delivered, statistics.dropped)
+    assert (0, 1) == (harness.deliveries.delivered, harness.deliveries.dropped)
 
 
 @pytest.mark.parametrize("index, left", [(0, [b"2"]), (1, [b"1"])])
