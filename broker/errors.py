@@ -69,11 +69,15 @@ class TooBusy(Refused):
         )
 
 
-class DiskLow(Refused):
-    """A disk is nearly full."""
+class UnavailableOnAnyLeader(Refused):
+    """Clients may try again, but a member that has forwarded the request does not."""
 
     code = ResponseCode.SERVICE_NOT_AVAILABLE
     fields: ClassVar[Mapping[str, str]] = {PERMANENT_FIELD: "true"}
+
+
+class DiskLow(UnavailableOnAnyLeader):
+    """A disk is nearly full."""
 
     def __init__(self, reason: str) -> None:
         super().__init__(f"{reason}; nothing was stored")
@@ -91,11 +95,8 @@ class NoRoomForPops(Refused):
         )
 
 
-class ArchiveShareUsed(Refused):
+class ArchiveShareUsed(UnavailableOnAnyLeader):
     """A topic has filled the archive's table."""
-
-    code = ResponseCode.SERVICE_NOT_AVAILABLE
-    fields: ClassVar[Mapping[str, str]] = {PERMANENT_FIELD: "true"}
 
     def __init__(self, topic: str) -> None:
         super().__init__(
@@ -104,11 +105,8 @@ class ArchiveShareUsed(Refused):
         )
 
 
-class TopicPaused(Refused):
+class TopicPaused(UnavailableOnAnyLeader):
     """The topic is being resized."""
-
-    code = ResponseCode.SERVICE_NOT_AVAILABLE
-    fields: ClassVar[Mapping[str, str]] = {PERMANENT_FIELD: "true"}
 
     def __init__(self, topic: str) -> None:
         super().__init__(
@@ -117,11 +115,8 @@ class TopicPaused(Refused):
         )
 
 
-class TooManyHalfMessages(Refused):
+class TooManyHalfMessages(UnavailableOnAnyLeader):
     """Too many transactions are waiting for a commit or a rollback."""
-
-    code = ResponseCode.SERVICE_NOT_AVAILABLE
-    fields: ClassVar[Mapping[str, str]] = {PERMANENT_FIELD: "true"}
 
     def __init__(self, topic: str, half_messages_max: int) -> None:
         super().__init__(
@@ -131,11 +126,8 @@ class TooManyHalfMessages(Refused):
         )
 
 
-class TooManyIdempotencyKeys(Refused):
+class TooManyIdempotencyKeys(UnavailableOnAnyLeader):
     """Too many sends with new idempotency keys have arrived in the current half hour."""
-
-    code = ResponseCode.SERVICE_NOT_AVAILABLE
-    fields: ClassVar[Mapping[str, str]] = {PERMANENT_FIELD: "true"}
 
     def __init__(self, topic: str, keys_max: int) -> None:
         super().__init__(
