@@ -17,13 +17,13 @@ See also: `start_checks` has the checks that depend on the machine, such as whet
 
 import re
 from collections.abc import Iterator, Mapping, Sequence
-from contextlib import contextmanager
 from ipaddress import IPv6Address, ip_address
 from typing import Final
 
 from attrs import frozen
 
 from dledger_py.ledger.config import split_address
+from dledger_py.runtime.addresses import is_ip
 
 LISTEN: Final = "127.0.0.1:10911"  # The default for a single member.
 VIP_PORT_DISTANCE: Final = 2
@@ -129,7 +129,7 @@ def vip_port(port: int) -> int | None:
 def parse_address(address: str, *, owner: str) -> tuple[str, int]:
     """Split `host:port`. **Raises** ValueError if the host or the port is invalid."""
     host, port = split_address(address, owner=owner)
-    if host in ANY_ADDRESS or _is_ip(host):
+    if host in ANY_ADDRESS or is_ip(host):
         return host, port
     if not _HOST.fullmatch(host) or _NUMBERS.fullmatch(host):
         raise ValueError(
@@ -148,7 +148,7 @@ def normalise_address(address: str) -> tuple[str, int]:
 def normalise_host(host: str) -> str:
     """Normalise a host so that different spellings compare equal, without resolving names."""
     host = host.lower().removesuffix(".")
-    if _is_ip(host):
+    if is_ip(host):
         ip = ip_address(host)
         ipv4_address = ip.ipv4_mapped if isinstance(ip, IPv6Address) else None
         host = (ipv4_address or ip).compressed
@@ -211,7 +211,7 @@ def _check_members(node: str, group: GroupAddresses) -> None:
             f"members lists {', '.join(members)} but not this node, {node!r}; set node to one of "
             f"the listed names, or add {node!r} and its address to members on all nodes"
         )
-    with _group_errors(group):
+    try:
         for name, address in members.items():
             host, port = _parse_entry("members", name, address)
             if not is_node_name(name):
@@ -224,6 +224,8 @@ def _check_members(node: str, group: GroupAddresses) -> None:
                     f"members.{name} = {address!r} is not an address that clients can connect "
                     f"to; give a specific host and port, for example {EXAMPLE}"
                 )
+    except ValueError as error:
+        raise ValueError(f"{group.error_prefix}{error}") from error
 
 
 def _check_peers(
@@ -347,14 +349,6 @@ def _check_distinct(uses: Iterator[_AddressUse]) -> None:
             )
 
 
-@contextmanager
-def _group_errors(group: GroupAddresses) -> Iterator[None]:
-    try:
-        yield
-    except ValueError as error:
-        raise ValueError(f"{group.error_prefix}{error}") from error
-
-
 def _overlap(host: str, other: str) -> bool:
     return normalise_host(host) == normalise_host(other) or bool(ANY_ADDRESS & {host, other})
 
@@ -366,11 +360,3 @@ def _toml_table(addresses: Mapping[str, str]) -> str:
 
 def _port(address: str) -> int:
     return int(address.rpartition(":")[2])
-
-
-def _is_ip(host: str) -> bool:
-    try:
-        ip_address(host)
-    except ValueError:
-        return False
-    return True
