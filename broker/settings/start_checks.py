@@ -47,19 +47,11 @@ async def wait_for_names(config: BrokerConfig) -> None:
         for group in groups:
             await names.wait_resolved(_advertised(group))
             if group.stable_address:  # Message ids contain the IP address of the stable address.
-                host, port = split_address(group.stable_address, owner="stable_address")
-                await names.wait_resolved(
-                    ListenAddress(setting="stable_address", host=host, port=port)
-                )
+                await names.wait_resolved(_address_in("stable_address", group.stable_address))
             if await trio.to_thread.run_sync(_other_node_here, group, abandon_on_cancel=True):
                 return  # `check_start` reports the wrong node name.
-        clients = [address for group in groups for address in _client_addresses(group)]
-        others = [
-            *_peer_addresses(config),
-            *_grpc_addresses(config),
-            *config.metrics.configured_addresses(),
-        ]
-        first_by_host = {address.host: address for address in reversed([*clients, *others])}
+        listeners = [*_listen_addresses(config), *config.metrics.configured_addresses()]
+        first_by_host = {address.host: address for address in reversed(listeners)}
         for listen_address in first_by_host.values():
             await names.wait_local(listen_address)
 
@@ -72,9 +64,8 @@ def check_start(config: BrokerConfig) -> None:
     groups = config.by_group()
     for group in groups:
         _check_node(group)
-    client_addresses = [address for group in groups for address in _client_addresses(group)]
     try:
-        check_listening([*client_addresses, *_peer_addresses(config), *_grpc_addresses(config)])
+        check_listening(_listen_addresses(config))
     except CannotListen as error:
         advice = f"; {_NAT_ADVICE}" if error.absent else ""
         raise FailStop(f"{config.node} {error}{advice}") from error
@@ -100,8 +91,7 @@ def proxy_settings_error(config: BrokerConfig) -> str | None:
             "the proxy connects to this broker as a client, and the broker enforces TLS; set "
             "tls.connect = true"
         )
-    clients = (address for group in config.by_group() for address in _client_addresses(group))
-    for listener in (*clients, *_peer_addresses(config)):
+    for listener in (*_client_addresses(config), *_peer_addresses(config)):
         if listener.port == DEFAULT_PORT and not config.grpc.listen:
             return (
                 f"port {listener.port} is already used by {listener.setting}; set grpc.listen to "
@@ -112,15 +102,12 @@ def proxy_settings_error(config: BrokerConfig) -> str | None:
 
 def open_metrics_port(config: BrokerConfig) -> socket.socket | None:
     """Open the broker's metrics port with `MetricsSettings.open_port`."""
-    clients = [address for group in config.by_group() for address in _client_addresses(group)]
+    listeners = _listen_addresses(config)
     return config.metrics.open_port(
-        clients[0].host,
+        listeners[0].host,
         config.metrics_port,
         protected=config.access.mode != "disabled" or config.tls.mode == "enforcing",
-        own_ports=[
-            listener.port
-            for listener in (*clients, *_peer_addresses(config), *_grpc_addresses(config))
-        ],
+        own_ports=[listener.port for listener in listeners],
     )
 
 
@@ -132,17 +119,27 @@ _NAT_ADVICE = (
 )
 
 
-def _advertised(config: BrokerConfig) -> ListenAddress:
-    setting = f"members.{config.node}" if config.node in config.members else "listen"
-    host, port = split_address(config.advertised, owner=setting)
+def _address_in(setting: str, address: str) -> ListenAddress:
+    host, port = split_address(address, owner=setting)
     return ListenAddress(setting=setting, host=host, port=port)
 
 
+def _advertised(config: BrokerConfig) -> ListenAddress:
+    setting = f"members.{config.node}" if config.node in config.members else "listen"
+    return _address_in(setting, config.advertised)
+
+
+def _listen_addresses(config: BrokerConfig) -> list[ListenAddress]:
+    """Return the addresses for clients, for peers and for gRPC, in that order."""
+    return [*_client_addresses(config), *_peer_addresses(config), *_grpc_addresses(config)]
+
+
 def _client_addresses(config: BrokerConfig) -> Iterator[ListenAddress]:
-    is_derived = config.listen == config.members.get(config.node)
-    settings = (f"members.{config.node}" if is_derived else "listen", "vip, the listen port - 2")
-    for setting, (host, port) in zip(settings, config.listen_addresses(), strict=False):
-        yield ListenAddress(setting=setting, host=host, port=port)
+    for group in config.by_group():
+        is_derived = group.listen == group.members.get(group.node)
+        settings = (f"members.{group.node}" if is_derived else "listen", "vip, the listen port - 2")
+        for setting, (host, port) in zip(settings, group.listen_addresses(), strict=False):
+            yield ListenAddress(setting=setting, host=host, port=port)
 
 
 def _peer_addresses(config: BrokerConfig) -> Iterator[ListenAddress]:
@@ -150,8 +147,7 @@ def _peer_addresses(config: BrokerConfig) -> Iterator[ListenAddress]:
     setting = "ledger.listen" if ledger.listen else f"ledger.peers.{config.node}"
     address = ledger.listen or ledger.peers.get(config.node)
     if address is not None:
-        host, port = split_address(address, owner=setting)
-        yield ListenAddress(setting=setting, host=host, port=port)
+        yield _address_in(setting, address)
 
 
 def _grpc_addresses(config: BrokerConfig) -> Iterator[ListenAddress]:
@@ -160,8 +156,7 @@ def _grpc_addresses(config: BrokerConfig) -> Iterator[ListenAddress]:
     The broker starts even if the default gRPC port is unavailable.
     """
     if config.grpc.enabled and config.grpc.listen:
-        host, port = split_address(config.grpc.listen, owner="grpc.listen")
-        yield ListenAddress(setting="grpc.listen", host=host, port=port)
+        yield _address_in("grpc.listen", config.grpc.listen)
 
 
 def _report_open_peer_port(config: BrokerConfig) -> None:
