@@ -48,17 +48,11 @@ _DECIMAL: Final = re.compile(
 _JAVA_WHITESPACE: Final = "".join(map(chr, range(0x21)))  # String.trim removes these characters.
 
 
-def parse_integer(text: str) -> int:
-    """Parse like Java's Integer.valueOf. **Raises** `Incomparable` if the text is invalid."""
-    return _parse_integer_up_to(text, INTEGER_MAX)
+def parse_integer(text: str, maximum: int) -> int:
+    """Parse like Java's Integer.valueOf or Long.valueOf, depending on `maximum`.
 
-
-def parse_long(text: str) -> int:
-    """Parse like Java's Long.valueOf. **Raises** `Incomparable` if the text is invalid."""
-    return _parse_integer_up_to(text, LONG_MAX)
-
-
-def _parse_integer_up_to(text: str, maximum: int) -> int:
+    **Raises** `Incomparable` if the text is invalid.
+    """
     if len(text) < 10 and text.isascii() and text.isdigit():  # This is the common case.
         return int(text)
     match = _INTEGER.fullmatch(text)
@@ -122,20 +116,19 @@ def compare(left: Any, right: Any) -> int:
 
     **Raises** `Incomparable` if a string cannot be converted to the type of the other value.
     """
-    kinds = type(left), type(right)
-    match kinds:
-        case (left_type, right_type) if left_type is str and right_type is not str:
+    kinds = left_type, right_type = type(left), type(right)
+    if left_type is not right_type:
+        if left_type is str:
             return _compare_parsed(left, right)
-        case (left_type, right_type) if left_type is bool and right_type is str:
+        if left_type is bool and right_type is str:
             raise Incomparable  # In Java, a cast fails at this point.
-        case (left_type, right_type) if right_type is str and left_type is not str:
+        if right_type is str:
             return -_compare_parsed(right, left)
-        case (left_type, right_type) if left_type is not right_type and bool in kinds:
+        if bool in kinds:
             return -1
-        case _ if float in kinds:
-            return compare_doubles(float(left), float(right))
-        case _:
-            return int(left > right) - int(left < right)
+    if float in kinds:
+        return compare_doubles(float(left), float(right))
+    return int(left > right) - int(left < right)
 
 
 def _compare_parsed(text: str, value: Any) -> int:
@@ -144,5 +137,5 @@ def _compare_parsed(text: str, value: Any) -> int:
         return parse_boolean(text) - value
     if isinstance(value, float):
         return compare_doubles(parse_double(text), value)
-    number = parse_integer(text) if isinstance(value, Integer) else parse_long(text)
+    number = parse_integer(text, INTEGER_MAX if isinstance(value, Integer) else LONG_MAX)
     return int(number > value) - int(number < value)
