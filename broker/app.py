@@ -208,7 +208,7 @@ class Broker:
                 adopter=self.adopter,
             )
         )
-        self._client_listener = ClientListener(context, on_ready or _no_op)
+        self._client_listener = ClientListener(context, on_ready)
         self.archive_garbage = GarbageCollector(context)
         self._install_callbacks()
         self.supervisor = self._tree(standalone=peer_acceptor is None)
@@ -427,7 +427,3 @@ class Broker:
         if self.context.leadership.leads:
             # This creates the template for automatically created topics.
             create_standard_tables(self.context)
-
-
-def _no_op() -> None:
-    """Do nothing. This is the default `on_ready` callback."""

@@ -106,9 +106,8 @@ class ClientListener:
     """
 
     broker: BrokerContext
-    on_ready: Callable[[], None]
+    on_ready: Callable[[], None] | None
     """Called once, when the member first starts serving clients."""
-    _ready_reported: bool = False
     _refusal: str | None = None
     _name_conflict: str | None = None
 
@@ -132,9 +131,9 @@ class ClientListener:
             except AddressUnavailable as error:
                 raise FailStop(str(error)) from error
             inbox.ready()
-            if not self._ready_reported:
-                self._ready_reported = True
-                self.on_ready()
+            on_ready, self.on_ready = self.on_ready, None
+            if on_ready is not None:
+                on_ready()
             async with trio.open_nursery() as watcher_nursery:
                 if broker.config.stable_address:
                     watcher_nursery.start_soon(self._drain_when_isolated)
