@@ -120,8 +120,8 @@ class HeartbeatHandler:
         case.
         """
         broker = self.broker
-        if error := body_size_error(len(context.frame.body)):
-            raise Refused(error)
+        if (size := len(context.frame.body)) > BODY_BYTES_MAX:
+            raise Refused(f"the heartbeat is {size} bytes, but the limit is {BODY_BYTES_MAX}")
         full_heartbeat = decode_heartbeat(context.frame.body)
         data = self._without_rejected_groups(full_heartbeat)
         if error := heartbeat_error(data):
@@ -369,13 +369,6 @@ def _log_problems(changes: HeartbeatChanges) -> None:
             advice="the consumer group will miss messages; give all its consumers the same "
             "subscriptions",
         )
-
-
-def body_size_error(size: int) -> str | None:
-    """Return an error message if the heartbeat is too large to decode, or None."""
-    if size > BODY_BYTES_MAX:
-        return f"the heartbeat is {size} bytes, but the limit is {BODY_BYTES_MAX}"
-    return None
 
 
 def heartbeat_error(data: HeartbeatData) -> str | None:
