@@ -51,7 +51,6 @@ from dledger_py.broker.produce.half_records import (
     immunity_ms,
     read_half,
 )
-from dledger_py.broker.settings.config import BrokerConfig
 from dledger_py.broker.state.archive import ChunkId
 from dledger_py.broker.state.codec import encode_command
 from dledger_py.broker.state.commands.topics_and_groups import EnsureTopics
@@ -101,16 +100,6 @@ class CheckTimes:
     checks_max: int = 15
     age_max_ms: int = 72 * 3_600_000
 
-    @classmethod
-    def of(cls, config: BrokerConfig) -> "CheckTimes":
-        """Return the schedule that the broker's settings specify."""
-        return cls(
-            timeout_ms=config.transaction_timeout_ms,
-            interval_ms=config.transaction_check_interval_ms,
-            checks_max=config.transaction_check_max,
-            age_max_ms=config.transaction_hours_max * 3_600_000,
-        )
-
     def pause_ms(self, checks: int) -> int:
         """Return how long to wait for a response after this many checks."""
         factor: int = 2 ** max(0, checks - CHECKS_BEFORE_BACKOFF)
@@ -158,10 +147,11 @@ class CheckBack(SupervisedTask):
     @property
     def times(self) -> CheckTimes:
         """The current schedule, with expiry postponed for unknown limits and for clock error."""
-        settings = self.broker.settings
+        config, settings = self.broker.config, self.broker.settings
         age_max_ms = settings.limit("transaction_hours_max") * 3_600_000
-        return evolve(
-            CheckTimes.of(self.broker.config),
+        return CheckTimes(
+            timeout_ms=config.transaction_timeout_ms,
+            interval_ms=config.transaction_check_interval_ms,
             checks_max=settings.limit("transaction_check_max"),
             age_max_ms=self.broker.clock.age_limit_ms(age_max_ms),
         )
@@ -382,11 +372,10 @@ class CheckBack(SupervisedTask):
         broker = self.broker
         if broker.state.transactions.get(position) is None:
             self._drop_metadata(position)
-        elif broker.half_messages.verdict_in_flight(position) is not None:
-            self._due.add(position, broker.now_ms() + self.times.interval_ms)
-        else:
+            return
+        if broker.half_messages.verdict_in_flight(position) is None:
             broker.half_messages.end(position, Verdict.ROLLED_BACK, None, lambda _error: None)
-            self._due.add(position, broker.now_ms() + self.times.interval_ms)
+        self._due.add(position, broker.now_ms() + self.times.interval_ms)
 
     # --- expiry ----------------------------------------------------------------------------------
 

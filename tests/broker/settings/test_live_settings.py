@@ -5,7 +5,6 @@ from typing import Any
 
 import pytest
 
-from dledger_py.broker.transaction.check_back import CheckTimes
 from dledger_py.client.errors import ResponseError
 from dledger_py.client.transport.connection import Connection
 from dledger_py.remoting.commands.operations import GetBrokerConfig, UpdateBrokerConfig
@@ -89,7 +88,7 @@ async def test_each_setting_takes_effect(tmp_path: Path) -> None:
         limits = broker.retention.limits
         assert (3_600_000, 1_000_000) == (limits.age_ms, limits.bytes)
         assert 4096 == broker.context.disk.floor_bytes
-        times = CheckTimes.of(broker.context.config)
+        times = broker.check_back.times
         assert (1000, 2000, 3) == (times.timeout_ms, times.interval_ms, times.checks_max)
         found = await shown(leader)
 
