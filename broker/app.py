@@ -16,6 +16,7 @@ log, and a command that this release does not understand. Tasks marked * work on
     ├─ redelivery           * moves popped messages whose invisible time has expired
     ├─ stranded retries     * moves retries after a group has switched between push and pop
     ├─ future pops          * expires invisible times that were set by a wrong clock
+    ├─ held leases          * renews the leases of consumers that are silent but connected
     ├─ clock                expires long polls and clients, flushes offsets and samples rates
     ├─ standby chunks       fetches the chunks that a standby member's log waits for
     ├─ standby objects      looks for the recorded objects at a standby member's endpoint
@@ -30,12 +31,12 @@ log, and a command that this release does not understand. Tasks marked * work on
     ├─ key index            indexes the log in the background for lookups by key
     ├─ check back           * asks producers for the state of open transactions
     ├─ feature level        * raises the group's feature level once all members support it
+    ├─ preferred leader     * transfers leadership to the preferred member
     ├─ subscription reports sends the leader the subscriptions that it has not recorded
     ├─ peer receiver        * records the other broker groups' topics and subscriptions
     ├─ peer reporter        * reports this group's topics and subscriptions to the others
     ├─ new group checks     * asks the other broker groups whether a consumer group is new
     ├─ adoption             * obtains users and consumer groups from the older broker groups
-    ├─ preferred leader     * transfers leadership to the preferred member
     ├─ client sharing       copies the other members' clients, if the group has a stable address
     ├─ lost pulls           restarts consumers that have reconnected to a stable address
     ├─ shared listeners     accepts connections at a stable address on this machine

@@ -83,7 +83,6 @@ DELAY_BYTES_MAX: Final = 64
 """
 
 
-# The fast path is skipped if any of these strings appears anywhere in the properties.
 UNSUPPORTED_PROPERTIES: Final = {
     "INNER_MULTI_DISPATCH": "light message queues; use lite topics instead",
     "TIMER_DEL_UNIQKEY": "deleting a delayed message by sending another message; recall it instead",
@@ -94,6 +93,7 @@ If the broker stored such a message, the send would succeed and the feature woul
 ignored. Source: RocketMQ's MessageConst.java, SendMessageProcessor.java and MultiDispatch.java.
 """
 
+# The fast path is skipped if any of these strings appears anywhere in the properties.
 _SLOW_PATH_MARKERS: Final = tuple(
     word.encode()
     for word in (

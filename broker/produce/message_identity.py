@@ -150,8 +150,8 @@ def scattered_identities(
 ) -> list[int] | None:
     """Return the identities in a `PutMessages` command that has few messages per queue.
 
-    The command's queue table starts at `at`, and `hashes` caches the hashes of topic names. Return
-    None if any record would have to be read to find its destination topic.
+    The command's queue table starts at `offset`, and `hashes` caches the hashes of topic names.
+    Return None if any record would have to be read to find its destination topic.
     """
     topics = []
     for _ in range(queues):
