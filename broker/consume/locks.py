@@ -16,7 +16,7 @@ from dledger_py.broker.context import BrokerContext
 from dledger_py.broker.errors import GroupNotFound, InvalidParameter
 from dledger_py.broker.state import names
 from dledger_py.broker.state.commands import locks as commands
-from dledger_py.broker.state.locks import Queue
+from dledger_py.broker.state.queue_tables import Queue
 from dledger_py.broker.state.replies import LocksGranted, Reply
 from dledger_py.remoting.commands.json_bodies import decode_body, encode_body
 from dledger_py.remoting.commands.locks import LockedQueues, LockQueues, QueueLockBody, UnlockQueues

@@ -17,8 +17,7 @@ from typing import Final
 from attrs import define
 
 from dledger_py.broker.state.cbor import Primitives
-from dledger_py.broker.state.queue_tables import Queue as Queue
-from dledger_py.broker.state.queue_tables import QueueTable
+from dledger_py.broker.state.queue_tables import Queue, QueueTable
 from dledger_py.broker.state.teams import Shares
 
 LEASE_MS: Final = 60_000

@@ -28,10 +28,10 @@ from dledger_py.broker.state.commands.transaction_batches import EndTransactions
 from dledger_py.broker.state.declined_puts import DeclinedPuts
 from dledger_py.broker.state.effects import DropQueues, Effect, IndexLiteMessages, IndexMessages
 from dledger_py.broker.state.feature_level import LIFECYCLES
-from dledger_py.broker.state.locks import Queue
 from dledger_py.broker.state.machine import ReplicatedState
 from dledger_py.broker.state.names import LITE_INDEX
 from dledger_py.broker.state.put_messages import PutMessages
+from dledger_py.broker.state.queue_tables import Queue
 from dledger_py.broker.state.topics import QUEUES_MAX, TopicConfig
 from dledger_py.broker.store.consume_queues import ConsumeQueues
 from dledger_py.ledger.machine import Committed

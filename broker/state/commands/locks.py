@@ -3,8 +3,8 @@
 from attrs import frozen
 
 from dledger_py.broker.state.effects import LimitReached, QueueFreed
-from dledger_py.broker.state.locks import Queue
 from dledger_py.broker.state.mode_changes import blocking_lock, may_lock
+from dledger_py.broker.state.queue_tables import Queue
 from dledger_py.broker.state.replies import Done, LocksGranted
 from dledger_py.broker.state.tables import Tables
 from dledger_py.ledger.machine import Applied

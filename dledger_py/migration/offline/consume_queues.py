@@ -17,7 +17,7 @@ from typing import Final
 from attrs import frozen
 
 from dledger_py.broker.formats import UNIT, UNIT_LOCATION
-from dledger_py.broker.state.locks import Queue
+from dledger_py.broker.state.queue_tables import Queue
 from dledger_py.migration.metadata.rocksdb import is_database, open_database
 from dledger_py.migration.offline.store_files import LogFile, Store, numbered_files
 

@@ -5,7 +5,7 @@ from collections.abc import Iterable, Mapping
 
 from attrs import frozen
 
-from dledger_py.broker.state.locks import Queue
+from dledger_py.broker.state.queue_tables import Queue
 from dledger_py.broker.state.topics import QUEUES_MAX, TopicConfig
 from dledger_py.migration.offline.commit_log import read_record
 from dledger_py.migration.offline.consume_queues import ConsumeQueueEnds

@@ -13,7 +13,7 @@ from attrs import define, field
 from zlib_ng.zlib_ng import crc32
 
 from dledger_py import native
-from dledger_py.broker.state.locks import Queue
+from dledger_py.broker.state.queue_tables import Queue
 from dledger_py.migration.errors import UnreadableStore
 from dledger_py.migration.offline import conversion
 from dledger_py.migration.offline.commit_log import (

@@ -16,8 +16,8 @@ from zlib_ng.zlib_ng import crc32
 
 from dledger_py.broker.formats import UNIT_LOCATION
 from dledger_py.broker.state.effects import IndexMessages
-from dledger_py.broker.state.locks import Queue
 from dledger_py.broker.state.machine import ReplicatedState
+from dledger_py.broker.state.queue_tables import Queue
 from dledger_py.broker.store.consume_queues import ConsumeQueues
 from dledger_py.broker.store.queue_files import DIRECTORY_NAME, QueueFiles
 from dledger_py.broker.store.state_machine import BrokerStateMachine
