@@ -171,7 +171,9 @@ async def test_a_rejoin_that_must_replace_a_member_of_a_move_changes_nothing(tmp
         forget_commits(tmp_path / "n2", commit)
         moves = sites.context("n3").ledger.moves
         await moves.start("n4", sites.group.peer("n4"), "n2")
-        await sites.start(*sites.main)
+        await sites.start("n0", "n1")  # If they elected a leader, n2 would learn the commit index.
+        await sites.wait_state("superseded", "n0", "n1")
+        await sites.start("n2")
         group = await sites.wait_state("superseded", *sites.main)
 
         with pytest.raises(Refused, match="n4 is taking the place of n2"):
