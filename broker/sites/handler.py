@@ -14,10 +14,11 @@ from dledger_py.broker.errors import NoLeader, NotPermitted, OutcomeUnknown
 from dledger_py.broker.leadership.profile import profile_of
 from dledger_py.broker.sites.lag import LagMeter
 from dledger_py.broker.sites.promotion import promote
-from dledger_py.broker.sites.roster import roster_of
 from dledger_py.broker.sites.switch import switch
 from dledger_py.ledger import errors
+from dledger_py.ledger.membership.members import Members
 from dledger_py.remoting.commands.json_bodies import encode_body
+from dledger_py.remoting.commands.site_rosters import RosterMember, SiteRoster
 from dledger_py.remoting.commands.sites import (
     AnnouncePromotion,
     FenceMember,
@@ -167,3 +168,20 @@ def _translated_errors() -> Iterator[None]:
         raise Refused(str(error)) from error
     except errors.Indefinite as error:
         raise OutcomeUnknown from error
+
+
+def roster_of(members: Members) -> SiteRoster:
+    """Describe the configuration in the local log to a promotion."""
+    term, index = members.position
+    return SiteRoster(
+        term=term,
+        index=index,
+        members={
+            name: RosterMember(
+                site=details.site,
+                directory_id=f"{details.directory_id:x}" if details.directory_id else "",
+                counts=name in members.voters_at(details.site),
+            )
+            for name, details in members.details.items()
+        },
+    )

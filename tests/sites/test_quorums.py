@@ -13,8 +13,8 @@ from types import SimpleNamespace
 import pytest
 from attrs import evolve
 
+from dledger_py.broker.sites.handler import roster_of
 from dledger_py.broker.sites.promotion import _choose
-from dledger_py.broker.sites.roster import roster_of
 from dledger_py.ledger.config import LedgerConfig
 from dledger_py.ledger.errors import ChangeRefused
 from dledger_py.ledger.membership import moves

@@ -8,7 +8,7 @@ from typing import Any, Final, NamedTuple, TypeVar, cast
 
 from attrs import evolve, frozen
 
-from dledger_py.broker.sites.roster import roster_of
+from dledger_py.broker.sites.handler import roster_of
 from dledger_py.ledger.config import LedgerConfig
 from dledger_py.ledger.consensus.driver import Driver
 from dledger_py.ledger.consensus.site_gate import SiteGate
