@@ -5,7 +5,7 @@ from __future__ import annotations
 import trio
 
 from dledger_py.actors import fail_stop_in
-from dledger_py.ledger.consensus.postponement import POSTPONED_ENTRIES_MAX, POSTPONED_TICKS_MAX
+from dledger_py.ledger.consensus.driver import POSTPONED_ENTRIES_MAX, POSTPONED_TICKS_MAX
 from dledger_py.ledger.peers.peer_frames import encode_head
 from dledger_py.ledger.peers.peer_link import PARTS_LIMIT
 from dledger_py.raft.types import AppendEntries, Entry

@@ -25,10 +25,11 @@ from __future__ import annotations
 
 from collections import deque
 from collections.abc import Callable, Sequence
-from typing import Any, Never
+from typing import Any, Final, Never
 
 import structlog
 import trio
+from attrs import define, field
 
 from dledger_py.actors import ActorDown, Inbox, Ref
 from dledger_py.ledger import errors
@@ -36,7 +37,6 @@ from dledger_py.ledger.config import LedgerConfig
 from dledger_py.ledger.consensus.applier import Applier
 from dledger_py.ledger.consensus.outbox import Outbox
 from dledger_py.ledger.consensus.pending_proposals import PendingProposals, Waiter
-from dledger_py.ledger.consensus.postponement import POSTPONED_TICKS_MAX, Postponement
 from dledger_py.ledger.consensus.site_gate import SiteGate
 from dledger_py.ledger.consensus.ticker import RaftTicker
 from dledger_py.ledger.errors import as_fail_stop
@@ -74,6 +74,10 @@ STEP_DOWN_TIMEOUT_S = 2.0
 _TICK = raft.Tick()
 
 _VOTE_REQUESTS = frozenset((raft.PreVote, raft.RequestVote, raft.RequestVoteNow))
+
+POSTPONED_ENTRIES_MAX: Final = 8
+POSTPONED_TICKS_MAX: Final = 3
+POSTPONED_APPEND_BYTES_MAX: Final = 16 << 10
 
 
 class Driver:
@@ -671,3 +675,28 @@ def _report_fell_behind(node: str, last_index: int, effect: raft.FellBehind) -> 
         f"the log of {node} ends at entry {last_index}, but the leader's log starts at entry "
         f"{index}, so {node} must copy the log from another member"
     )
+
+
+@define(eq=False)
+class Postponement:
+    """Whether a follower is holding back committed entries.
+
+    While a follower receives small appends and no request waits for its state, it applies the
+    entries in groups, which halves their cost. The driver also ends a group after
+    `POSTPONED_TICKS_MAX` ticks, when the role changes, and before the state is read.
+    """
+
+    _is_state_awaited: Callable[[], bool]
+    is_active: bool = field(default=False, init=False)
+
+    def review(self, is_from_leader: bool, append_bytes: int, unapplied_entries: int) -> None:
+        """Start, continue or end the postponement, because an append has arrived."""
+        self.is_active = (
+            is_from_leader
+            and 0 < append_bytes <= POSTPONED_APPEND_BYTES_MAX
+            and unapplied_entries < POSTPONED_ENTRIES_MAX
+            and not self._is_state_awaited()
+        )
+
+    def end(self) -> None:
+        self.is_active = False
