@@ -564,16 +564,12 @@ class Driver:
         self._update_view(RoleView(role=role, term=effect.term, leader=effect.leader, ready=ready))
 
     def _read(self, effect: raft.ReadEntries) -> None:
-        if not self._read_entries(effect):
-            # Report an empty result. The core retries the read at a later heartbeat.
-            self.post(raft.EntriesRead(peer=effect.peer, first=effect.first, entries=()))
-
-    def _read_entries(self, request: raft.ReadEntries) -> bool:
         try:
-            self._entry_reader.tell_nowait(request)
+            self._entry_reader.tell_nowait(effect)
         except (trio.WouldBlock, ActorDown):
-            return False  # The reader is stopping, or its mailbox is full.
-        return True
+            # The reader is stopping, or its mailbox is full, so report an empty result. The core
+            # retries the read at a later heartbeat.
+            self.post(raft.EntriesRead(peer=effect.peer, first=effect.first, entries=()))
 
     def _fell_behind(self, effect: raft.FellBehind) -> None:
         error = _report_fell_behind(self._node, self._log.last_index, effect)

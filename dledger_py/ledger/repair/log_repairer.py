@@ -146,16 +146,18 @@ class LogRepairer:
             reasons: list[str] = []
             permanent_failures = 0
             for peer in self._others.names:
-                failure = await self._try_peer(peer, segment_repair, sources)
-                if failure is None:
+                try:
+                    await self._fetch_from(peer, segment_repair, sources)
+                except ConflictingEntries:
+                    # All members have the same committed entries, so no other peer can help.
+                    raise NeedsCopy(self._others, DamagedLog(end_position=end_position)) from None
+                except (FetchFailed, BadBatch) as error:
+                    reasons.append(f"{peer}: {error}")
+                    # One peer's data may fail to match because it is corrupt, so give up only if
+                    # every peer fails permanently.
+                    permanent_failures += isinstance(error, _AlreadyTrimmed | BadBatch)
+                else:
                     return list(sources)
-                # All members have the same committed entries, so no other peer can help.
-                if isinstance(failure, ConflictingEntries):
-                    raise NeedsCopy(self._others, DamagedLog(end_position=end_position))
-                reasons.append(f"{peer}: {failure}")
-                # One peer's data may fail to match because it is corrupt, so give up only if every
-                # peer fails permanently.
-                permanent_failures += isinstance(failure, _AlreadyTrimmed | BadBatch)
             if permanent_failures == len(reasons):
                 raise NeedsCopy(self._others, DamagedLog(end_position=end_position))
             if trio.current_time() - logged_at >= WARNING_INTERVAL_S:
@@ -170,16 +172,6 @@ class LogRepairer:
                     reasons=reasons,
                 )
             await trio.sleep(RETRY_DELAY_S)
-
-    async def _try_peer(
-        self, peer: str, segment_repair: SegmentRepair, sources: dict[str, None]
-    ) -> FetchFailed | BadBatch | ConflictingEntries | None:
-        """Fetch what `peer` can supply. Return the error that ended the attempt, or None."""
-        try:
-            await self._fetch_from(peer, segment_repair, sources)
-        except (FetchFailed, BadBatch, ConflictingEntries) as error:
-            return error
-        return None
 
     async def _fetch_from(
         self, peer: str, segment_repair: SegmentRepair, sources: dict[str, None]
