@@ -7,7 +7,7 @@ from typing import Literal
 from attrs import frozen
 
 from dledger_py.runtime.tls import TlsFiles
-from dledger_py.storage.formats import PAYLOAD_MAX_BYTES
+from dledger_py.storage.formats import PAYLOAD_MAX_BYTES, Identity
 
 FETCH_MIN_BYTES_PER_S = 64 << 10
 """The lowest allowed value of `fetch_max_bytes_per_s`.
@@ -251,6 +251,11 @@ class LedgerConfig:
     def others(self) -> tuple[str, ...]:
         """The ids of all members in `peers` except this one."""
         return tuple(name for name in self.peers if name != self.node)
+
+
+def identity_of(config: LedgerConfig) -> Identity:
+    """Return the identity that the member's files must have."""
+    return Identity(cluster=config.cluster, group=config.group, member=config.node)
 
 
 def split_address(address: str, *, owner: str) -> tuple[str, int]:

@@ -14,7 +14,7 @@ import trio
 from attrs import define
 
 from dledger_py.actors import FailStop
-from dledger_py.ledger.config import LedgerConfig
+from dledger_py.ledger.config import LedgerConfig, identity_of
 from dledger_py.ledger.errors import MemberRejected, Reopen
 from dledger_py.ledger.repair.fetch_client import FetchSources
 from dledger_py.ledger.repair.log_installer import DamagedLog, LogInstaller
@@ -26,7 +26,6 @@ from dledger_py.storage import (
     Corrupt,
     DirectoryInUse,
     FileSystem,
-    Identity,
     RecoveryResult,
     WrongIdentity,
     is_marked_for_replacement,
@@ -94,40 +93,35 @@ class LogOpener:
             await self.host.run_in_thread(recovered.close)
 
     async def _recover(self) -> RecoveryResult:
+        for _ in range(OPENINGS_MAX):
+            try:
+                recovered = await self._recover_or_repair()
+                if await self._is_marked(recovered):
+                    await self._install(recovered)
+                    continue
+                if self.has_snapshots:
+                    await self._repair_snapshots(recovered)
+                return recovered
+            except NeedsCopy as needs_copy:
+                # No mark is needed. After a crash, the same damage leads here again.
+                await self._new_installer(needs_copy.others, needs_copy.damaged_log).run()
+        raise FailStop(
+            f"the data directory of {self.config.node} is still damaged after it has been replaced "
+            "with a copy; check the disk"
+        )
+
+    async def _recover_or_repair(self) -> RecoveryResult:
         config = self.config
-        identity = Identity(cluster=config.cluster, group=config.group, member=config.node)
         run_recovery = partial(
             recover,
             self.files,
             config.data_dir,
-            identity,
+            identity_of(config),
             config.segment_size_bytes,
             check_all=not config.scrub_max_bytes_per_s,
             random_bits=self.host.random.getrandbits,
         )
-        for _ in range(OPENINGS_MAX):
-            try:
-                recovered = await self._recover_or_repair(run_recovery, identity)
-                if await self._is_marked(recovered):
-                    await self._install(recovered, identity)
-                    continue
-                if self.has_snapshots:
-                    await self._repair_snapshots(recovered, identity)
-                return recovered
-            except NeedsCopy as needs_copy:
-                # No mark is needed. After a crash, the same damage leads here again.
-                await self._new_installer(identity, needs_copy.others, needs_copy.damaged_log).run()
-        raise FailStop(
-            f"the data directory of {config.node} is still damaged after it has been replaced with "
-            "a copy; check the disk"
-        )
-
-    async def _recover_or_repair(
-        self, run_recovery: Callable[[], RecoveryResult], identity: Identity
-    ) -> RecoveryResult:
-        repairer = LogRepairer(
-            config=self.config, identity=identity, files=self.files, host=self.host
-        )
+        repairer = LogRepairer(config=config, files=self.files, host=self.host)
         for _ in range(REPAIRS_MAX):
             try:
                 return await self.host.run_in_thread(run_recovery)
@@ -147,11 +141,10 @@ class LogOpener:
             await self.close(recovered)
             raise
 
-    async def _repair_snapshots(self, recovered: RecoveryResult, identity: Identity) -> None:
+    async def _repair_snapshots(self, recovered: RecoveryResult) -> None:
         """Ensure that the log continues an intact snapshot. On failure, close the directory."""
         repairer = SnapshotRepairer(
             config=self.config,
-            identity=identity,
             files=self.files,
             host=self.host,
             local_log=recovered.log,
@@ -171,7 +164,7 @@ class LogOpener:
             await self.close(recovered)
             raise
 
-    async def _install(self, recovered: RecoveryResult, identity: Identity) -> None:
+    async def _install(self, recovered: RecoveryResult) -> None:
         local_log = recovered.log
         view = LogView(
             first_index=local_log.first_index,
@@ -182,7 +175,7 @@ class LogOpener:
         others = self._others(recovered, recovered.hard_state.term)
         await self.close(recovered)
         self.on_delay()
-        await self._new_installer(identity, others, view).run()
+        await self._new_installer(others, view).run()
 
     def _others(self, recovered: RecoveryResult, term: int) -> FetchSources:
         latest_configuration = recovered.configurations[-1][1] if recovered.configurations else None
@@ -190,12 +183,9 @@ class LogOpener:
             self.config, recovered.directory_id.number, latest_configuration, term
         )
 
-    def _new_installer(
-        self, identity: Identity, others: FetchSources, local_log: LogView | DamagedLog
-    ) -> LogInstaller:
+    def _new_installer(self, others: FetchSources, local_log: LogView | DamagedLog) -> LogInstaller:
         return LogInstaller(
             config=self.config,
-            identity=identity,
             files=self.files,
             host=self.host,
             others=others,

@@ -23,7 +23,7 @@ import trio
 from attrs import frozen
 
 from dledger_py.actors import FailStop, Inbox
-from dledger_py.ledger.config import LedgerConfig
+from dledger_py.ledger.config import LedgerConfig, identity_of
 from dledger_py.ledger.consensus.applier import Applier
 from dledger_py.ledger.consensus.driver import Driver
 from dledger_py.ledger.errors import Reopen
@@ -103,7 +103,7 @@ async def restore_machine(
     """
     if not isinstance(machine, SnapshottingMachine):
         return None
-    identity = Identity(cluster=config.cluster, group=config.group, member=config.node)
+    identity = identity_of(config)
     try:
         snapshots, stored_snapshot = await host.run_in_thread(
             load_latest_snapshot, files, config.data_dir, identity, raft_log

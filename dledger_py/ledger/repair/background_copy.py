@@ -33,7 +33,7 @@ from dledger_py.ledger.repair.log_installer import LogInstaller
 from dledger_py.raft.membership import encode
 from dledger_py.raft.raft import Raft
 from dledger_py.runtime.host import Host
-from dledger_py.storage import FileSystem, Identity
+from dledger_py.storage import FileSystem
 from dledger_py.storage.incoming import abandon_incoming
 from dledger_py.storage.rejoin_mark import is_marked_for_rejoin, mark_for_rejoin
 from dledger_py.terms import epoch_of
@@ -138,10 +138,9 @@ class BackgroundCopy(SupervisedTask):
         return epoch_of(core.term), core.log.last_term, core.log.last_index
 
     def _new_installer(self) -> LogInstaller:
-        config, core = self._members.config, self._core
+        core = self._core
         return LogInstaller(
-            config=config,
-            identity=Identity(cluster=config.cluster, group=config.group, member=config.node),
+            config=self._members.config,
             files=self._files,
             host=self._host,
             others=self._sources(),

@@ -35,7 +35,7 @@ import structlog
 import trio
 from attrs import define, field, frozen
 
-from dledger_py.ledger.config import LedgerConfig
+from dledger_py.ledger.config import LedgerConfig, identity_of
 from dledger_py.ledger.logged_progress import LoggedProgress
 from dledger_py.ledger.repair.fetch_client import (
     FetchConnection,
@@ -51,7 +51,6 @@ from dledger_py.storage import (
     BadBatch,
     BadSnapshot,
     FileSystem,
-    Identity,
     IncomingLog,
     begin_incoming,
     drop_installation,
@@ -110,7 +109,6 @@ class LogInstaller:
     """Copies another member's log into this member's data directory, in place of `local_log`."""
 
     config: LedgerConfig
-    identity: Identity
     files: FileSystem
     host: Host
     others: FetchSources
@@ -197,7 +195,11 @@ class LogInstaller:
         """
         config = self.config
         self._incoming = await self.host.run_in_thread(
-            open_incoming, self.files, config.data_dir, self.identity, config.segment_size_bytes
+            open_incoming,
+            self.files,
+            config.data_dir,
+            identity_of(config),
+            config.segment_size_bytes,
         )
         logged_at = trio.current_time()
         while True:
@@ -333,7 +335,7 @@ class LogInstaller:
             begin_incoming,
             self.files,
             self.config.data_dir,
-            self.identity,
+            identity_of(self.config),
             remote_log.start,
             (remote_log.configuration_index, remote_log.configuration),
             self.config.segment_size_bytes,

@@ -27,7 +27,7 @@ import structlog
 import trio
 from attrs import define, field
 
-from dledger_py.ledger.config import LedgerConfig
+from dledger_py.ledger.config import LedgerConfig, identity_of
 from dledger_py.ledger.repair.fetch_client import FetchFailed, FetchSources
 from dledger_py.ledger.repair.log_installer import DamagedLog
 from dledger_py.runtime.host import Host
@@ -36,7 +36,6 @@ from dledger_py.storage import (
     ConflictingEntries,
     Corrupt,
     FileSystem,
-    Identity,
     Repair,
     SegmentRepair,
     open_repair,
@@ -76,7 +75,6 @@ class LogRepairer:
     """Repairs the log in one member's data directory."""
 
     config: LedgerConfig
-    identity: Identity
     files: FileSystem
     host: Host
     _others: FetchSources = field(init=False)
@@ -91,7 +89,7 @@ class LogRepairer:
         fails. If there are no other members, or the hard state or the directory id is damaged,
         the method raises Corrupt (possibly `error` itself).
         """
-        arguments = (self.files, self.config.data_dir, self.identity)
+        arguments = (self.files, self.config.data_dir, identity_of(self.config))
         try:
             repair = await self.host.run_in_thread(open_repair, *arguments)
         except Corrupt as structural_error:

@@ -24,13 +24,13 @@ import trio
 from attrs import define
 from crc32c import crc32c
 
-from dledger_py.ledger.config import LedgerConfig
+from dledger_py.ledger.config import LedgerConfig, identity_of
 from dledger_py.ledger.errors import Reopen
 from dledger_py.ledger.repair.fetch_client import FetchFailed, FetchSources, snapshot_of
 from dledger_py.ledger.repair.log_installer import DamagedLog
 from dledger_py.ledger.repair.log_repairer import RETRY_DELAY_S, WARNING_INTERVAL_S, NeedsCopy
 from dledger_py.runtime.host import Host
-from dledger_py.storage import Corrupt, FileSystem, Identity, Log, StoredSnapshot, open_snapshots
+from dledger_py.storage import Corrupt, FileSystem, Log, StoredSnapshot, open_snapshots
 from dledger_py.storage.formats import entry_crc
 from dledger_py.storage.log_replacement import SNAPSHOTS_NAME
 from dledger_py.storage.snapshots import SnapshotPoint, examine_snapshots, set_aside
@@ -43,7 +43,6 @@ class SnapshotRepairer:
     """Repairs the snapshots in one member's data directory, which the caller has opened."""
 
     config: LedgerConfig
-    identity: Identity
     files: FileSystem
     host: Host
     local_log: Log
@@ -55,7 +54,7 @@ class SnapshotRepairer:
         and OSError if a disk operation fails.
         """
         index, damaged = await self.host.run_in_thread(
-            examine_snapshots, self.files, self._directory, self.identity
+            examine_snapshots, self.files, self._directory, identity_of(self.config)
         )
         for error in damaged:
             log.warning(
@@ -125,9 +124,10 @@ class SnapshotRepairer:
         return StoredSnapshot(place=place, body=bytes(body))
 
     def _store(self, snapshot: StoredSnapshot) -> None:
-        _index, damaged = examine_snapshots(self.files, self._directory, self.identity)
+        identity = identity_of(self.config)
+        _index, damaged = examine_snapshots(self.files, self._directory, identity)
         set_aside(self.files, self._directory, damaged)
-        snapshots = open_snapshots(self.files, self._directory, self.identity)
+        snapshots = open_snapshots(self.files, self._directory, identity)
         snapshots.write(snapshot.place, [snapshot.body])
 
 
