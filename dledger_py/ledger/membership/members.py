@@ -77,6 +77,9 @@ EXPECTS_OTHER_DIRECTORY = "expects a different data directory"
 LOCATION_HASH_BIT = 1 << 63
 """The bit that distinguishes location hashes (set) from directory ids (clear)."""
 
+_NO_DETAILS = Details(address="")
+"""Stands for the metadata of a member that the log does not describe."""
+
 
 @frozen(kw_only=True)
 class MemberView:
@@ -273,19 +276,16 @@ class Members:
     def _logged_addresses(self) -> dict[str, str]:
         return {node: details.address for node, details in self._details.items()}
 
-    def _logged_address(self, name: str) -> str | None:
-        details = self._details.get(name)
-        return details.address if details is not None else None
+    def _details_of(self, name: str) -> Details:
+        return self._details.get(name, _NO_DETAILS)
 
     def contact_of(self, name: str) -> str | None:
         """Return the `contact` setting (usually a client address) of `name`, or None if unknown."""
-        details = self._details.get(name)
-        return (details.contact or None) if details is not None else None
+        return self._details_of(name).contact or None
 
     def directory_id_of(self, name: str) -> int:
         """Return the member's data directory id according to the log, or 0 if none is recorded."""
-        details = self._details.get(name)
-        return details.directory_id if details is not None else 0
+        return self._details_of(name).directory_id
 
     def known_directory_id_of(self, name: str) -> int:
         """Return the member's directory id, preferring a newer configuration from a hello."""
@@ -339,12 +339,10 @@ class Members:
         return ",".join(f"{number:x}" for number in self.folders())
 
     def stays_learner(self, name: str) -> bool:
-        details = self._details.get(name)
-        return details is not None and details.stays_learner
+        return self._details_of(name).stays_learner
 
     def site_of(self, name: str) -> str:
-        details = self._details.get(name)
-        return details.site if details is not None else MAIN_SITE
+        return self._details_of(name).site
 
     @property
     def own_site(self) -> str:
@@ -409,8 +407,8 @@ class Members:
         return MemberView(
             name=name,
             role=role,
-            address=self._logged_address(name) or self.config.peers.get(name, ""),
-            contact=self.contact_of(name) or "",
+            address=self._details_of(name).address or self.config.peers.get(name, ""),
+            contact=self._details_of(name).contact,
             stays_learner=self.stays_learner(name),
             site=self.site_of(name),
         )
@@ -574,7 +572,7 @@ class Members:
         That member must connect to learn that it is superseded. The leader then records its id
         without the fork, so that no other directory can take its place in the same way.
         """
-        fork = self._details[name].fork if name in self._details else None
+        fork = self._details_of(name).fork
         return (
             name in self.standbys
             and fork is not None
