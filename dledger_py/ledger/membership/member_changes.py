@@ -72,19 +72,6 @@ def recently_active_members(core: Raft) -> tuple[str, ...]:
     )
 
 
-def is_caught_up(core: Raft, peer: str) -> bool:
-    """Check whether `peer` is caught up, so that it receives new entries without delay."""
-    statistics = core.statistics()
-    return any(
-        follower.peer == peer
-        and (
-            follower.state == "streaming"
-            or (follower.state == "catching-up" and follower.match == statistics.last_index)
-        )
-        for follower in statistics.peers
-    )
-
-
 def quorum_loss_reason(core: Raft, removed: str, added: Sequence[str] = ()) -> str | None:
     """Return the reason why the group would lose its quorum without `removed`, or None."""
     voters = core.configuration.voters

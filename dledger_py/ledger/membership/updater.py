@@ -22,11 +22,7 @@ from dledger_py.ledger.consensus.driver import Driver
 from dledger_py.ledger.errors import LedgerError
 from dledger_py.ledger.membership import moves
 from dledger_py.ledger.membership.arrivals import admission_objection
-from dledger_py.ledger.membership.member_changes import (
-    is_caught_up,
-    quorum_loss_reason,
-    recently_active_members,
-)
+from dledger_py.ledger.membership.member_changes import quorum_loss_reason, recently_active_members
 from dledger_py.ledger.membership.member_info import decode
 from dledger_py.ledger.membership.members import Members
 from dledger_py.ledger.peers.links import Links
@@ -170,7 +166,11 @@ class MembershipUpdater(SupervisedTask):
             return f"{name} does not respond at {address}; it is stopped, starting or unreachable"
         if peer.state == "too-far-behind":
             return f"{name} is copying the log"
-        if name not in recently_active_members(self.core) or not is_caught_up(self.core, name):
+        # A member that is caught up receives new entries without delay.
+        is_caught_up = peer.state == "streaming" or (
+            peer.state == "catching-up" and peer.match == statistics.last_index
+        )
+        if name not in recently_active_members(self.core) or not is_caught_up:
             return (
                 f"{name} is copying the log, and lacks {statistics.last_index - peer.match} entries"
             )
