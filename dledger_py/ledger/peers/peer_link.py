@@ -28,7 +28,7 @@ from collections.abc import Callable, Sequence
 
 import structlog
 import trio
-from attrs import frozen
+from attrs import define, field, frozen
 
 from dledger_py.actors import SupervisedTask
 from dledger_py.ledger.peers.credentials import PeerCredentials
@@ -83,50 +83,36 @@ class LinkStatistics:
     dials: int
 
 
+@define(eq=False)
 class PeerLink(SupervisedTask):
     """Maintains the outgoing connection to one peer, and sends frames on it after the hello."""
 
-    def __init__(
-        self,
-        peer: str,
-        addresses: Sequence[tuple[str, int]],
-        hello: Callable[[], bytes],
-        *,
-        buffer_max_bytes: int,
-        connect_timeout_s: float,
-        redial_max_s: float,
-        on_lost: Callable[[str], None],
-        on_refused: Callable[[str, str], None] = lambda peer, reason: None,
-        host: Host,
-        credentials: PeerCredentials | None = None,
-    ) -> None:
-        """Create a link without connecting it.
-
-        `on_refused` is called with the peer's name and its reason for rejecting a connection. The
-        link uses TLS only if `credentials` is given.
-        """
-        self.peer = peer
-        self._addresses = addresses
-        self._address = 0  # The index of the current address.
-        self._hello = hello
-        self._buffer_max_bytes = buffer_max_bytes
-        self._connect_timeout_s = connect_timeout_s
-        self._redial_max_s = redial_max_s
-        self._on_lost = on_lost
-        self._on_refused = on_refused
-        self._host = host
-        self._credentials = credentials
-        self._socket: Socket | None = None
-        self._backlog: deque[memoryview] = deque()
-        self._backlog_bytes = 0
-        self._has_backlog = trio.Event()
-        self._redial_now = trio.Event()
-        self._frames_sent = 0
-        self._frames_dropped = 0
-        self._dials = 0
-        self.refusal = ""  # The last rejection reason that was logged.
-        self._unreachable_since: float | None = None
-        self._unreachable_logged = False
+    peer: str
+    _addresses: Sequence[tuple[str, int]]
+    _hello: Callable[[], bytes]
+    _buffer_max_bytes: int
+    _connect_timeout_s: float
+    _redial_max_s: float
+    _host: Host
+    _on_lost: Callable[[str], None]
+    _on_refused: Callable[[str, str], None] = lambda peer, reason: None
+    """Called with the peer's name and its reason for rejecting a connection."""
+    _credentials: PeerCredentials | None = None
+    """The link uses TLS only if it has credentials."""
+    refusal: str = field(default="", init=False)
+    """The last rejection reason that was logged."""
+    _address: int = field(default=0, init=False)
+    """The index of the current address."""
+    _socket: Socket | None = field(default=None, init=False)
+    _backlog: deque[memoryview] = field(factory=deque, init=False)
+    _backlog_bytes: int = field(default=0, init=False)
+    _has_backlog: trio.Event = field(factory=trio.Event, init=False)
+    _redial_now: trio.Event = field(factory=trio.Event, init=False)
+    _frames_sent: int = field(default=0, init=False)
+    _frames_dropped: int = field(default=0, init=False)
+    _dials: int = field(default=0, init=False)
+    _unreachable_since: float | None = field(default=None, init=False)
+    _unreachable_logged: bool = field(default=False, init=False)
 
     def send(self, parts: Sequence[bytes | memoryview], size_bytes: int) -> None:
         """Send the frame that consists of `parts`, and buffer what the socket does not accept.
