@@ -12,7 +12,7 @@ from typing import Final
 
 import msgspec
 import structlog
-from attrs import asdict, define, evolve, field, frozen
+from attrs import define, evolve, field, fields, frozen
 
 from dledger_py import __version__
 from dledger_py.namesrv.records import RoutePolicy
@@ -23,6 +23,7 @@ from dledger_py.remoting.commands.routing import GetNamesrvConfig, UpdateNamesrv
 from dledger_py.remoting.commands.settings_text import decode_settings, encode_settings
 from dledger_py.remoting.router import Refused, RequestContext, Response, handles
 from dledger_py.remoting.wire.codes import ResponseCode
+from dledger_py.remoting.wire.schema import wire_name
 from dledger_py.storage import RealFiles
 from dledger_py.storage.files import replace_file
 
@@ -35,13 +36,8 @@ VERSION_KEY: Final = "dledgerVersion"
 """The key under which a name server reports its version, alongside its settings."""
 
 
-def _camel(name: str) -> str:
-    first, *others = name.split("_")
-    return first + "".join(word.capitalize() for word in others)
-
-
 CHANGEABLE_SETTINGS: Final[Mapping[str, str]] = {
-    _camel(name): name for name in asdict(RoutePolicy())
+    wire_name(setting): setting.name for setting in fields(RoutePolicy)
 }
 """The fields of `RoutePolicy`, keyed by their RocketMQ names."""
 
@@ -102,7 +98,9 @@ class PolicySettings:
 
     @handles(GetNamesrvConfig)
     def show(self, request: GetNamesrvConfig, context: RequestContext) -> Response[None]:
-        policy = {_camel(name): value for name, value in asdict(self.table.policy).items()}
+        policy = {
+            key: getattr(self.table.policy, name) for key, name in CHANGEABLE_SETTINGS.items()
+        }
         return Response(body=encode_settings({**self.fixed, **policy, VERSION_KEY: __version__}))
 
     @handles(UpdateNamesrvConfig)
