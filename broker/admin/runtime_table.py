@@ -7,21 +7,24 @@ Source: docs/internals/protocol/admin.md, which lists the keys that each tool re
 """
 
 import shutil
+from collections.abc import Iterator
 from typing import Final
 
 from attrs import define, field
 
 from dledger_py import __version__
-from dledger_py.broker.admin.settings_report import settings_report
 from dledger_py.broker.archive.open_chunks import file_name
 from dledger_py.broker.context import BrokerContext
 from dledger_py.broker.leadership.move_guard import is_probed
 from dledger_py.broker.leadership.preferred_leader import preferred_leader_of
+from dledger_py.broker.leadership.profile import profile_of
 from dledger_py.broker.monitoring.archive_monitor import room_warning
 from dledger_py.broker.pop.redelivery import Redelivery
+from dledger_py.broker.settings.agreement import CAUTIOUS_SETTINGS
+from dledger_py.broker.settings.live import FILE_NAME, ROCKETMQ_NAMES, LiveSettings
 from dledger_py.broker.sites.lag import LagMeter
 from dledger_py.broker.state.archive import WARNING_SHARE
-from dledger_py.broker.state.feature_level import REPLACEMENTS
+from dledger_py.broker.state.feature_level import REPLACEMENTS, SETTINGS
 from dledger_py.broker.state.names import SCHEDULE_TOPIC, TIMER_TOPIC
 from dledger_py.broker.store.oldest_message import OldestMessage
 from dledger_py.remoting.commands.definitions import SUPPORT_KEY
@@ -339,3 +342,63 @@ def _duration_text(milliseconds: int) -> str:
     hours, minutes = divmod(minutes, 60)
     days, hours = divmod(hours, 24)
     return f"[ {days} days, {hours} hours, {minutes} minutes, {seconds} seconds ]"
+
+
+def settings_report(broker: BrokerContext) -> dict[str, str]:
+    """Describe the problems with the broker group's settings, for `dledger health`.
+
+    RocketMQ does not have these keys. A difference is only a note, because every rolling change of
+    the configuration causes one.
+    """
+    problems, notes = [], []
+    if broker.settings.is_file_unreadable:
+        if broker.state.feature_level.has(SETTINGS):
+            notes.append(f"its {FILE_NAME} is unreadable; delete that file, and restart the member")
+        else:
+            problems.append(
+                f"its {FILE_NAME} is unreadable; repeat your changes with updateBrokerConfig"
+            )
+    if broker.leadership.leads:
+        problems += _unknown_limits(broker.settings)
+        notes += _setting_differences(broker.settings)
+        if warning := broker.settings.unfinished_warning():
+            notes.append(warning)
+    return {
+        "settingsProblems": " | ".join(problems),
+        "settingsNotes": " | ".join(notes),
+        "groupSettings": " ".join(map("=".join, broker.settings.of_group().items())),
+    } | profile_of(broker).to_runtime()
+
+
+def _unknown_limits(settings: LiveSettings) -> Iterator[str]:
+    if not settings.unknown_limits:
+        return
+    if not (silent_voters := settings.agreement().silent_voters()):
+        names = ", ".join(sorted(ROCKETMQ_NAMES[name] for name in settings.unknown_limits))
+        yield (
+            f"it does not enforce {names}, because an unreadable {FILE_NAME} may have raised "
+            "them; set each of them with updateBrokerConfig, if only to an empty value"
+        )
+    elif settings.is_survey_late:
+        yield (
+            f"it does not enforce its retention limits until {', '.join(silent_voters)} has "
+            "reported its settings; start that member, or remove it"
+        )
+
+
+def _setting_differences(settings: LiveSettings) -> Iterator[str]:
+    agreement = settings.agreement()
+    applying = agreement.values_of(settings.config.node)
+    for name, by_member in agreement.differences().items():
+        is_flag = isinstance(getattr(settings.config, name, None), bool)
+        values = ", ".join(
+            f"{node}: {str(bool(value)).lower() if is_flag else value}"
+            for node, value in by_member.items()
+        )
+        text = f"its group's members disagree about {name} ({values})"
+        if name in CAUTIOUS_SETTINGS:
+            text += f", so the most cautious value, {applying[name]}, applies"
+        text += "; give them the same configuration"
+        if name in ROCKETMQ_NAMES:
+            text += f", or set {ROCKETMQ_NAMES[name]} with updateBrokerConfig"
+        yield text

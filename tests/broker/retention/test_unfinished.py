@@ -4,7 +4,7 @@ import pytest
 from structlog.testing import capture_logs
 
 from dledger_py.admin import Admin
-from dledger_py.broker.admin.settings_report import settings_report
+from dledger_py.broker.admin.runtime_table import settings_report
 from dledger_py.broker.clients.tags_in_force import IN_FORCE_MS
 from dledger_py.broker.leadership import feature_levels
 from dledger_py.broker.settings.apache import broker_conf
