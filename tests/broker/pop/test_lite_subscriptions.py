@@ -2,7 +2,7 @@
 
 import pytest
 
-from dledger_py.broker.pop import lite_clients, lite_evictions
+from dledger_py.broker.pop import lite_clients
 from dledger_py.broker.state.commands import lite as lite_commands
 from dledger_py.ledger.errors import Busy
 from dledger_py.remoting.commands.lite import (
@@ -151,7 +151,7 @@ def test_an_eviction_is_forgotten(with_lite, monkeypatch, reason):
     elif reason == "shared":
         harness.set_attributes({"+lite.sub.model": "Shared"}, LITE_GROUP)
     else:
-        monkeypatch.setattr(lite_evictions, "REMEMBERED_MAX", 1)
+        monkeypatch.setattr(lite_clients, "REMEMBERED_MAX", 1)
         harness.subscribe("z", "b")
         take_over_and_leave(harness, "b")
     reconnected = harness.connect()
