@@ -6,7 +6,7 @@ from unittest.mock import AsyncMock
 import pytest
 from attrs import evolve
 
-from dledger_py.broker.admin import lite_resets
+from dledger_py.broker.admin import resets
 from dledger_py.broker.formats import UNIT
 from dledger_py.broker.monitoring.events import Events
 from dledger_py.broker.monitoring.lag import LagSurvey
@@ -118,7 +118,7 @@ def test_the_lite_index_converts_offsets_in_both_directions(broker):
 
 
 def test_a_reset_moves_every_lite_topic_or_one(broker, monkeypatch):
-    monkeypatch.setattr(lite_resets, "MOVES_PER_ENTRY", 1)
+    monkeypatch.setattr(resets, "LITE_MOVES_PER_ENTRY", 1)
     broker.send_lite("a1 b1 c1")
     broker.advance(1000)
     broker.send_lite("a2 b2")
@@ -161,7 +161,7 @@ def test_a_reset_moves_every_lite_topic_or_one(broker, monkeypatch):
     ],
 )
 def test_requests_that_cannot_work_are_refused(broker, monkeypatch, request_, remark):
-    monkeypatch.setattr(lite_resets, "RESET_TOPICS_MAX", 1)
+    monkeypatch.setattr(resets, "LITE_TOPICS_PER_RESET_MAX", 1)
     broker.send_lite("a1 b1")
 
     assert remark in broker.answer(request_).remark
