@@ -4,8 +4,9 @@ Each check returns the value that it looked up, or raises an error.
 """
 
 from dledger_py.access.forwarding import BORN_HOST
-from dledger_py.broker.errors import InvalidParameter, QueueNotFound, TopicNotFound
+from dledger_py.broker.errors import GroupNotFound, InvalidParameter, QueueNotFound, TopicNotFound
 from dledger_py.broker.state import names
+from dledger_py.broker.state.groups import GroupConfig
 from dledger_py.broker.state.machine import ReplicatedState
 from dledger_py.broker.state.positions import was_unsubscribed
 from dledger_py.broker.state.tables import Tables
@@ -32,6 +33,20 @@ def known_queue(state: ReplicatedState, name: str, queue_id: int) -> TopicConfig
     if not 0 <= queue_id < topic.queues:
         raise QueueNotFound(name, queue_id, topic.queues)
     return topic
+
+
+def known_group(state: ReplicatedState, name: str) -> GroupConfig:
+    """Return a consumer group's settings. **Raises** GroupNotFound if it does not exist."""
+    group = state.groups.get(name)
+    if group is None:
+        raise GroupNotFound(name)
+    return group
+
+
+def check_group_name(state: ReplicatedState, name: str) -> None:
+    """Check that a consumer group exists or has a valid name. **Raises** GroupNotFound if not."""
+    if name not in state.groups.by_name and (error := names.group_name_error(name)) is not None:
+        raise GroupNotFound(name[: names.GROUP_LENGTH_MAX], error)
 
 
 def client_host(context: RequestContext) -> bytes:

@@ -8,15 +8,10 @@ from attrs import define, evolve
 
 from dledger_py.access.permissions import LOOK_UP
 from dledger_py.broker.context import BrokerContext
-from dledger_py.broker.errors import (
-    ArchiveUnavailable,
-    GroupNotFound,
-    InvalidParameter,
-    MessagesTrimmed,
-)
+from dledger_py.broker.errors import ArchiveUnavailable, InvalidParameter, MessagesTrimmed
 from dledger_py.broker.message_access import MessageAccess
 from dledger_py.broker.monitoring.blocked_groups import is_look_ahead_full, key_backlogs
-from dledger_py.broker.request_checks import known_topic
+from dledger_py.broker.request_checks import known_group, known_topic
 from dledger_py.broker.store.cold_reads import wait_for_read
 from dledger_py.remoting.commands.json_bodies import encode_body
 from dledger_py.remoting.commands.message_groups import (
@@ -40,8 +35,7 @@ class BlockedGroupHandler:
         """Return the totals, and the message groups with the most failed attempts."""
         broker, topic, limit = self.broker, request.topic, request.max_count
         known_topic(broker.state, topic)
-        if request.consumer_group not in broker.state.groups:
-            raise GroupNotFound(request.consumer_group)
+        known_group(broker.state, request.consumer_group)
         if not 0 <= limit <= BLOCKED_GROUPS_MAX:
             raise InvalidParameter(f"invalid maxCount {limit} (expected 0 to {BLOCKED_GROUPS_MAX})")
         count = waiting = full_queues = 0

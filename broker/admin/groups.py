@@ -16,7 +16,8 @@ from dledger_py.broker.clients.client_table import ConsumerGroup
 from dledger_py.broker.clients.group_creation import recreate_group
 from dledger_py.broker.consume import retry_topics as retry_topics
 from dledger_py.broker.context import BrokerContext
-from dledger_py.broker.errors import GroupNotFound, InvalidParameter, UpgradeIncomplete
+from dledger_py.broker.errors import InvalidParameter, UpgradeIncomplete
+from dledger_py.broker.request_checks import known_group
 from dledger_py.broker.state import names
 from dledger_py.broker.state.attributes import (
     QUOTA_ATTRIBUTES,
@@ -193,9 +194,7 @@ class GroupHandler:
     @handles(GetGroup)
     def get(self, request: GetGroup, context: RequestContext) -> Response[None]:
         """Return the settings of one consumer group."""
-        group = self.broker.state.groups.get(request.group)
-        if group is None:
-            raise GroupNotFound(request.group)
+        group = known_group(self.broker.state, request.group)
         return Response(body=encode_body(group_on_wire(group)))
 
     @handles(GetAllGroups)

@@ -17,7 +17,7 @@ from attrs import define, field
 
 from dledger_py.access.permissions import GET, on_topic
 from dledger_py.broker.context import BrokerContext
-from dledger_py.broker.errors import GroupNotFound, InvalidParameter, MessagesTrimmed
+from dledger_py.broker.errors import InvalidParameter, MessagesTrimmed
 from dledger_py.broker.message_states.lite_progress import (
     LOOKUP_STEPS,
     count_in_flight,
@@ -25,7 +25,7 @@ from dledger_py.broker.message_states.lite_progress import (
     scan_lite_topics,
 )
 from dledger_py.broker.produce.message_types import LITE, topic_type
-from dledger_py.broker.request_checks import known_topic
+from dledger_py.broker.request_checks import known_group, known_topic
 from dledger_py.broker.state.lite_topics import LiteTopic
 from dledger_py.broker.state.names import LITE_INDEX
 from dledger_py.broker.state.readers import lite_groups
@@ -203,9 +203,7 @@ class LiteAdminHandler:
         return topic
 
     def _parent_of(self, group: str) -> str:
-        if group not in self.broker.state.groups:
-            raise GroupNotFound(group)
-        if parent := self.broker.state.groups.options(group).lite_parent:
+        if parent := known_group(self.broker.state, group).options.lite_parent:
             return parent
         raise InvalidParameter(
             f"consumer group {group!r} is not a lite group, because it has no {LITE_PARENT}"

@@ -10,8 +10,8 @@ from dledger_py.access.users import check_name
 from dledger_py.broker.admin.quota_changes import propose_authorised
 from dledger_py.broker.admin.whole_group import combine_responses
 from dledger_py.broker.context import BrokerContext
-from dledger_py.broker.errors import GroupNotFound, InvalidParameter, UpgradeIncomplete
-from dledger_py.broker.request_checks import known_topic
+from dledger_py.broker.errors import InvalidParameter, UpgradeIncomplete
+from dledger_py.broker.request_checks import known_group, known_topic
 from dledger_py.broker.state import names
 from dledger_py.broker.state.attributes import Attributes, Change, apply_changes
 from dledger_py.broker.state.commands.quotas import PutUserQuota
@@ -107,9 +107,7 @@ class QuotaHandler:
         )
 
     def _group_command(self, request: SetQuota) -> PutGroup:
-        group = self.broker.state.groups.get(request.name)
-        if group is None:
-            raise GroupNotFound(request.name)
+        group = known_group(self.broker.state, request.name)
         changes = _changes(group.attributes, request)
         attributes = apply_changes(group.attributes, changes, GROUP_ATTRIBUTES)
         config = evolve(group, attributes=attributes)

@@ -27,7 +27,6 @@ from dledger_py.access.permissions import PUB, UPDATE, on_topic
 from dledger_py.broker.admin.lite_topics import checked_lite_name
 from dledger_py.broker.context import BrokerContext
 from dledger_py.broker.errors import (
-    GroupNotFound,
     InvalidParameter,
     MessagesTrimmed,
     NoLeader,
@@ -39,6 +38,7 @@ from dledger_py.broker.original_topics import is_retry_topic_of
 from dledger_py.broker.request_checks import (
     check_has_queue_offsets,
     check_not_unsubscribed,
+    known_group,
     known_queue,
     known_topic,
 )
@@ -126,9 +126,7 @@ class ResetHandler:
         if not broker.leadership.leads:
             return broker.leadership.relay(context)
         topic = known_topic(broker.state, request.topic)
-        if request.group not in broker.state.groups:
-            raise GroupNotFound(request.group)
-        is_lite_group = broker.state.groups.options(request.group).lite_parent == topic.name
+        is_lite_group = known_group(broker.state, request.group).options.lite_parent == topic.name
         if is_lite_group or request.lite_topic is not None:
             return self._reset_lite_group(request, context)
         if not broker.config.server_side_reset:
@@ -163,10 +161,8 @@ class ResetHandler:
             raise InvalidParameter("a retry topic cannot be purged; purge the original topic")
         known_topic(broker.state, topic)
         check_not_unsubscribed(broker.state, group, topic)
-        if group not in broker.state.groups:
-            raise GroupNotFound(group)
         reset = ResetOffsets(group=group, topic=topic, timestamp=-1)
-        if is_lite_group := broker.state.groups.options(group).lite_parent == topic:
+        if is_lite_group := known_group(broker.state, group).options.lite_parent == topic:
             check_lite_reset(broker, reset)
         if request.check_only:
             return Response()
@@ -200,8 +196,7 @@ class ResetHandler:
         broker = self.broker
         if not broker.leadership.leads:
             return broker.leadership.relay(context)
-        if request.dest_group not in broker.state.groups:
-            raise GroupNotFound(request.dest_group)
+        known_group(broker.state, request.dest_group)
         for group in (request.src_group, request.dest_group):
             check_has_queue_offsets(broker.state, group, request.topic)
         deferred = context.deferred()

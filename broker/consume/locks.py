@@ -13,8 +13,8 @@ from typing import Any, Final
 from attrs import define
 
 from dledger_py.broker.context import BrokerContext
-from dledger_py.broker.errors import GroupNotFound, InvalidParameter
-from dledger_py.broker.state import names
+from dledger_py.broker.errors import InvalidParameter
+from dledger_py.broker.request_checks import check_group_name
 from dledger_py.broker.state.commands import locks as commands
 from dledger_py.broker.state.queue_tables import Queue
 from dledger_py.broker.state.replies import LocksGranted, Reply
@@ -44,12 +44,9 @@ class LockHandler:
             return broker.leadership.relay(context)
         lock_request = self._parse_request(context)
         group = lock_request.consumer_group
-        if group not in broker.state.groups:
-            # An unknown consumer group is accepted, because the first pull will create the group.
-            # Apache's proxy sends no heartbeat before this request.
-            error = names.group_name_error(group)
-            if error is not None:
-                raise GroupNotFound(group[: names.GROUP_LENGTH_MAX], error)
+        # An unknown consumer group is accepted, because the first pull will create the group.
+        # Apache's proxy sends no heartbeat before this request.
+        check_group_name(broker.state, group)
         deferred = context.deferred()
 
         def on_reply(reply: Reply) -> None:

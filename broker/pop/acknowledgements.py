@@ -19,7 +19,6 @@ from attrs import define, evolve
 
 from dledger_py.broker.context import BrokerContext
 from dledger_py.broker.errors import (
-    GroupNotFound,
     HandleOutdated,
     IllegalMessage,
     InvalidParameter,
@@ -31,7 +30,7 @@ from dledger_py.broker.pop.owners import PopOwners, consumer_on
 from dledger_py.broker.pop.redelivered_copies import Delivery
 from dledger_py.broker.pop.redelivery import Redelivery
 from dledger_py.broker.pop.relayed_connections import RelayedConnections
-from dledger_py.broker.request_checks import known_topic
+from dledger_py.broker.request_checks import check_group_name, known_topic
 from dledger_py.broker.state import names
 from dledger_py.broker.state.commands.pops import HandleChange
 from dledger_py.broker.state.failures import exceeds_group_limit, is_retried, policy_delay_ms
@@ -378,7 +377,7 @@ class AckHandler:
         """
         state = self.broker.state
         parent = known_topic(state, request.topic).name
-        self._check_group(request.consumer_group)
+        check_group_name(state, request.consumer_group)
         row = state.lite_topics.get(parent, name)
         if row is None or not 0 <= request.offset < row.next_offset:
             raise NothingFound(
@@ -387,20 +386,14 @@ class AckHandler:
             )
         return evolve(request, topic=lite_queue_name(parent, name), queue_id=row.queue_id)
 
-    def _check_group(self, group: str) -> None:
-        """Accept any valid group name. An unknown group simply has no messages in flight."""
-        if group not in self.broker.state.groups.by_name:
-            error = names.group_name_error(group)
-            if error is not None:
-                raise GroupNotFound(group[: names.GROUP_LENGTH_MAX], error)
-
     def _check_location(self, request: _HandleRequest) -> None:
         """Validate the consumer group, topic, queue id and offset of the request.
 
         **Raises** `Refused` if any of them is invalid.
         """
         broker = self.broker
-        self._check_group(request.consumer_group)
+        # An unknown group is accepted. It simply has no messages in flight.
+        check_group_name(broker.state, request.consumer_group)
         topic, queue_id = known_topic(broker.state, request.topic), request.queue_id
         if not 0 <= queue_id < topic.queues:
             raise IllegalMessage(
