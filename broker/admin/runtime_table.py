@@ -280,13 +280,13 @@ class RuntimeTable:
 
         RocketMQ does not have these keys.
         """
-        pops, redelivery_statistics = self.broker.state.pops, self.redelivery.statistics()
+        pops = self.broker.state.pops
         return {
             "popInFlight": str(sum(queue.in_flight for _key, queue in pops.queues())),
             "popCheckpoints": str(pops.count),
             "popsWaiting": str(self.broker.held_pops.waiting),
-            "popRetried": str(redelivery_statistics.retried),
-            "popGivenUp": str(redelivery_statistics.dead_lettered),
+            "popRetried": str(self.redelivery.retried),
+            "popGivenUp": str(self.redelivery.dead_lettered),
         }
 
     def _rates(self) -> dict[str, str]:

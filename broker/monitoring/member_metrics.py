@@ -10,7 +10,7 @@ from dledger_py.broker.clock.group_clock import GroupClock
 from dledger_py.broker.context import BrokerContext
 from dledger_py.broker.delay.deliveries import Deliveries
 from dledger_py.broker.monitoring.readiness import findings, followers_up
-from dledger_py.broker.pop.redelivery import RedeliveryStatistics
+from dledger_py.broker.pop.redelivery import Redelivery
 from dledger_py.broker.state.topics import PERM_READ, PERM_WRITE
 from dledger_py.ledger.ledger import LedgerStatistics
 from dledger_py.monitoring.samples import Samples
@@ -188,7 +188,7 @@ def collect_requests(out: Samples, broker: BrokerContext, ledger: LedgerStatisti
     )
 
 
-def collect_timers(out: Samples, deliveries: Deliveries, pops: RedeliveryStatistics) -> None:
+def collect_timers(out: Samples, deliveries: Deliveries, pops: Redelivery) -> None:
     """Add the metrics for delayed messages, popped messages and transactions."""
     broker, state = deliveries.broker, deliveries.broker.state
     gauge, counter = out.gauge, out.counter

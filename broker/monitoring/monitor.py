@@ -129,7 +129,7 @@ class BrokerMonitor(SupervisedTask):
         self._archive.collect(out)
         self.sites.collect(out)
         member_metrics.collect_requests(out, broker, ledger)
-        member_metrics.collect_timers(out, self._deliveries, self._redelivery.statistics())
+        member_metrics.collect_timers(out, self._deliveries, self._redelivery)
         for purpose, expiry in self._expiries().items():
             collect_expiry(out, purpose, expiry.at.timestamp())
         with trio.CancelScope() as self._scrape_scope:

@@ -91,15 +91,6 @@ The pause is long because declined entries use up space in the log.
 
 
 @frozen(kw_only=True)
-class RedeliveryStatistics:
-    """Redelivery metrics, counted since this process started."""
-
-    retried: int
-    dead_lettered: int
-    waiting_queues: int
-
-
-@frozen(kw_only=True)
 class _DueBatch:
     """The messages of one queue that are due for redelivery."""
 
@@ -121,6 +112,7 @@ class Redelivery(Scheduler[GroupQueue]):
     due: DueTurns[GroupQueue] = field(factory=lambda: DueTurns(itemgetter(0)), init=False)
     retried: int = field(default=0, init=False)
     dead_lettered: int = field(default=0, init=False)
+    """This and `retried` count messages since this process started, for the metrics."""
     _unreadable: PassedOver = field(factory=PassedOver, init=False)
     _moving_early: set[GroupQueue] = field(factory=set, init=False)
 
@@ -167,12 +159,6 @@ class Redelivery(Scheduler[GroupQueue]):
             if offset < queue.next_offset and (unit := index.range(topic, queue_id, offset, 1)):
                 positions.append(unit.location()[0])
         return min(positions, default=None)
-
-    def statistics(self) -> RedeliveryStatistics:
-        """Return the counters that are exported as metrics."""
-        return RedeliveryStatistics(
-            retried=self.retried, dead_lettered=self.dead_lettered, waiting_queues=len(self.due)
-        )
 
     def begin(self, group_queue: GroupQueue, now_ms: int) -> None:
         """Read the due messages of a queue, and then propose moving them."""

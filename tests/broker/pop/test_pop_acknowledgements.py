@@ -366,8 +366,8 @@ def test_a_failed_retry_stays_in_the_same_topic_until_it_becomes_a_dead_letter(h
     assert 210 == harness.pop().code
     assert 1 == harness.queues.next_offset("%DLQ%shop", 0)
     assert 2 == harness.queues.next_offset(RETRIES, 0)
-    statistics = harness.redelivery.statistics()
-    assert (2, 1, 0) == (statistics.retried, statistics.dead_lettered, statistics.waiting_queues)
+    redelivery = harness.redelivery
+    assert (2, 1, 0) == (redelivery.retried, redelivery.dead_lettered, len(redelivery.due))
     dead_letter = harness.pop(topic="%DLQ%shop", consumer_group="audit").records[0]
     assert (b"0", 3, "orders") == (
         dead_letter.body,
