@@ -612,31 +612,36 @@ class PullHandler:
         )
         message_filter = None if pull.access_context else pull.message_filter
         if isinstance(message_filter, SqlFilter):
-            filtered_scan = _FilteredScan(self, request, message_filter, pull.offset)
-            held_pull.has_match = filtered_scan.scan
-            held_pull.resume = lambda: self._rerun(pull, filtered_scan.offset, connection)
+            self._filter_while_held(held_pull, pull, message_filter, connection)
         else:
             held_pull.tag_codes = message_filter
         broker.long_polls.hold(held_pull)
         return held_pull
 
-    def scan(
-        self, request: PullMessage, message_filter: SqlFilter, offset: int
-    ) -> tuple[bool, int]:
-        """Evaluate a suspended pull's filter against messages, starting at `offset`.
+    def _filter_while_held(
+        self, held_pull: HeldPull, pull: _Pull, message_filter: SqlFilter, connection: Connection
+    ) -> None:
+        """Make a suspended pull evaluate its filter against new messages.
 
-        Return whether the pull should be resumed, and the offset at which the next scan should
-        start. If the scan is inconclusive, the pull is resumed and evaluates the filter again.
+        If a scan is inconclusive, the pull is resumed and evaluates the filter again.
         """
-        try:
-            units = self.broker.queues.range(request.topic, request.queue_id, offset, SCANNED_MAX)
-            result = self._select(units, message_filter, 1, nowait=True)
-        except (BlockingIOError, Refused):
-            return True, offset
-        if result.messages or not units:
-            return True, offset
-        end = self.broker.queues.next_offset(request.topic, request.queue_id)
-        return result.next_offset < end, result.next_offset
+        queues, topic, queue_id = self.broker.queues, held_pull.topic, held_pull.queue_id
+        offset = pull.offset  # The next scan starts here, and so does the resumed pull.
+
+        def should_resume() -> bool:
+            nonlocal offset
+            try:
+                units = queues.range(topic, queue_id, offset, SCANNED_MAX)
+                result = self._select(units, message_filter, 1, nowait=True)
+            except (BlockingIOError, Refused):
+                return True
+            if result.messages or not units:
+                return True
+            offset = result.next_offset
+            return offset < queues.next_offset(topic, queue_id)
+
+        held_pull.has_match = should_resume
+        held_pull.resume = lambda: self._rerun(pull, offset, connection)
 
     def _respond_empty(
         self, pull: _Pull, code: ResponseCode, status: str, next_offset: int
@@ -706,19 +711,3 @@ def _registered_filter(
         return filter_of(subscription.expression_type, subscription.sub_string)
     except ExpressionUnreadable as error:
         raise FilterMissing(request.consumer_group, request.topic, error.remark) from error
-
-
-@define(eq=False)
-class _FilteredScan:
-    """Tracks which new messages have been checked against a suspended pull's filter."""
-
-    handler: PullHandler
-    request: PullMessage
-    message_filter: SqlFilter
-    offset: int
-
-    def scan(self) -> bool:
-        should_resume, self.offset = self.handler.scan(
-            self.request, self.message_filter, self.offset
-        )
-        return should_resume
