@@ -5,17 +5,19 @@ See also: `state.mode_changes` lists the cases.
 
 from collections.abc import Sequence
 
-from attrs import evolve
+from attrs import asdict, evolve
 
 from dledger_py.broker.context import BrokerContext
 from dledger_py.broker.pop.running_keys import NO_GROUP, keys_of
-from dledger_py.broker.pop.selected import QueueQuery, SelectedMessages, spans_of
-from dledger_py.broker.state.feature_level import MODE_CHANGES
-from dledger_py.broker.state.lease_requests import (
-    DeferringLeaseRequest,
-    LeaseRequest,
-    offsets_to_runs,
+from dledger_py.broker.pop.selected import (
+    QueueIndex,
+    QueueQuery,
+    SelectedMessages,
+    skip_to,
+    spans_of,
 )
+from dledger_py.broker.state.feature_level import MODE_CHANGES
+from dledger_py.broker.state.lease_requests import DeferringLeaseRequest, offsets_to_runs
 from dledger_py.broker.state.mode_changes import waiting_sequences
 from dledger_py.broker.state.pops import PopQueue
 
@@ -36,31 +38,19 @@ def needs_early_move(broker: BrokerContext, query: QueueQuery, queue: PopQueue) 
     return is_blocked and any(queue.returned(broker.state.feature_level))
 
 
-def handover(broker: BrokerContext, query: QueueQuery, queue: PopQueue) -> SelectedMessages:
+def handover(index: QueueIndex, query: QueueQuery, queue: PopQueue) -> SelectedMessages:
     """Return the lease request that hands over the queue. A keyed pop must apply `with_keys`."""
-    _group, topic, queue_id = query.group_queue
     offset = queue.order.first_offset(queue.next_offset)
     runs = offsets_to_runs(queue.order.held) if query.keyed else ()
-    return SelectedMessages(
-        group_queue=query.group_queue,
-        origin=query.origin,
-        lease_request=LeaseRequest(
-            topic=topic, queue_id=queue_id, first_offset=offset, next_offset=offset, runs=()
-        ),
-        spans=spans_of(broker.queues, query.group_queue, runs),
-    )
+    return evolve(skip_to(query, offset, offset), spans=spans_of(index, query.group_queue, runs))
 
 
 def with_keys(part: SelectedMessages, offsets: Sequence[int], records: bytes) -> SelectedMessages:
     """Add the keys of these offsets to a handover. `records` are those that still exist."""
     stored = (span.units.offsets[index] for span in part.spans for index in span.chosen)
-    keys, request = dict(zip(stored, keys_of(records), strict=True)), part.lease_request
+    keys = dict(zip(stored, keys_of(records), strict=True))
     keyed_request = DeferringLeaseRequest(
-        topic=request.topic,
-        queue_id=request.queue_id,
-        first_offset=request.first_offset,
-        next_offset=request.next_offset,
-        runs=(),
+        **asdict(part.lease_request, recurse=False),
         admitted=tuple((offset, keys.get(offset, NO_GROUP)) for offset in offsets),
     )
     return evolve(part, lease_request=keyed_request, spans=(), fetched=None)

@@ -151,6 +151,17 @@ class Cursor:
         return self.unmatched.stop if is_scanned else offset
 
 
+def skip_to(query: QueueQuery, first: int, next_offset: int) -> SelectedMessages:
+    """Return a selection that leases nothing, and only moves the group to `next_offset`."""
+    _group, topic, queue_id = query.group_queue
+    lease_request = LeaseRequest(
+        topic=topic, queue_id=queue_id, first_offset=first, next_offset=next_offset, runs=()
+    )
+    return SelectedMessages(
+        group_queue=query.group_queue, origin=query.origin, lease_request=lease_request
+    )
+
+
 def unit_sizes(units: Units, indexes: Sequence[int]) -> Sequence[int]:
     """Return the sizes of the records that the units at these indexes refer to."""
     return pick(units.sizes(), indexes)

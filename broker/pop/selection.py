@@ -41,6 +41,7 @@ from dledger_py.broker.pop.selected import (
     Span,
     leading_offsets,
     pick,
+    skip_to,
     spans_of,
     unit_sizes,
 )
@@ -123,7 +124,7 @@ class PopSelection:
             return self._select_released(query, queue, limit, bytes_max)
         offset, end = self._remaining(query)
         if offset > end:
-            return self._skip_to(query, end, end)
+            return skip_to(query, end, end)
         if offset == end:
             return None
         if self._must_wait_for_proposals(query):
@@ -168,7 +169,9 @@ class PopSelection:
             return None
         if needs_early_move(broker, query, queue):
             self.redelivery.move_early(query.group_queue)
-        return handover(broker, query, queue) if needs_handover(broker, query, queue) else None
+        if needs_handover(broker, query, queue):
+            return handover(broker.queues, query, queue)
+        return None
 
     def running_keys(self, query: QueueQuery) -> RunningKeys | None:
         """Return the keys that an ordered pop must leave, because other queues are running them."""
@@ -254,7 +257,7 @@ class PopSelection:
             return None
         offset = self._next_offset(query)
         scanned_to = cursor.scan_start(offset, query.message_filter)
-        return self._skip_to(query, offset, scanned_to) if offset < scanned_to else None
+        return skip_to(query, offset, scanned_to) if offset < scanned_to else None
 
     def mark_proposed(self, part: SelectedMessages) -> Cursor:
         """Record that these messages have been proposed. Return the cursor for `mark_completed`."""
@@ -368,15 +371,6 @@ class PopSelection:
             cursor = self._cursors[group_queue] = Cursor(0)
         return cursor
 
-    def _skip_to(self, query: QueueQuery, first: int, next_offset: int) -> SelectedMessages:
-        _group, topic, queue_id = query.group_queue
-        lease_request = LeaseRequest(
-            topic=topic, queue_id=queue_id, first_offset=first, next_offset=next_offset, runs=()
-        )
-        return SelectedMessages(
-            group_queue=query.group_queue, origin=query.origin, lease_request=lease_request
-        )
-
     def _skip_trimmed_lite(self, query: QueueQuery) -> SelectedMessages | QueueBlocked | None:
         """Return a lease request that skips a lite topic's trimmed messages, if the group has to.
 
@@ -391,14 +385,14 @@ class PopSelection:
         offset, end = self._remaining(query)
         if offset >= end or index.range(topic, queue_id, offset, 1):
             return None
-        return self._skip_to(query, offset, index.min_offset(topic, queue_id))
+        return skip_to(query, offset, index.min_offset(topic, queue_id))
 
     def _select_keyed(
         self, query: QueueQuery, queue: PopQueue | None, limit: int, bytes_max: int
     ) -> SelectedMessages | QueueBlocked | None:
         offset, end = self._remaining(query)
         if offset > end:
-            return self._skip_to(query, end, end)
+            return skip_to(query, end, end)
         now_ms = self.broker.now_ms()
         if offset == end and (until_ms := self.blocked_until_ms(query)) > now_ms:
             # Each change wakes every waiting pop, and most find no new message and no free key.
@@ -438,7 +432,7 @@ class PopSelection:
         scan_count = limit if query.message_filter is None else SCANNED_MAX
         units = self._index(query.group_queue).range(topic, queue_id, scanned_to, scan_count)
         if not units.data and units.next_offset > scanned_to:  # The offset is in a gap.
-            return self._skip_to(query, offset, units.next_offset)
+            return skip_to(query, offset, units.next_offset)
         if units.chunks is not None:
             units = units.before(units.offsets[0] + OFFSET_SPREAD_MAX)
         selected_indexes, next_offset, fetched = self._apply_filter(query, units, limit, bytes_max)
@@ -447,7 +441,7 @@ class PopSelection:
             # does not cover retries.
             is_retry = query.origin is not Origin.TOPIC
             if next_offset < end or next_offset - offset >= SKIPPED_MESSAGES_MAX or is_retry:
-                return self._skip_to(query, offset, next_offset)
+                return skip_to(query, offset, next_offset)
             cursor = self._cursor(query.group_queue)
             cursor.unmatched = range(offset, next_offset)
             cursor.message_filter = query.message_filter
