@@ -13,7 +13,6 @@ from typing import Any, Final
 import trio
 from attrs import define, evolve, field
 
-from dledger_py.access.forwarding import FORWARDED_BY
 from dledger_py.broker.admin.whole_group import combine_responses, relay_to_leader
 from dledger_py.broker.archive.errors import StoreFailed
 from dledger_py.broker.archive.examination import Examination, examine
@@ -60,8 +59,6 @@ class LostChunkHandler:
             async with self._examining:
                 loss = await self._loss(await examine(self.broker, self._chunk(request.chunk)))
             return Response(body=encode_body(loss))
-        if FORWARDED_BY in context.frame.fields:
-            return await self._own_list()
         return await combine_responses(_join_lists, self.broker, context, self._own_list)
 
     @handles(GiveUpChunk)

@@ -5,7 +5,6 @@ from typing import Any
 
 from attrs import define, evolve
 
-from dledger_py.access.forwarding import FORWARDED_BY
 from dledger_py.access.users import check_name
 from dledger_py.broker.admin.quota_changes import propose_authorised
 from dledger_py.broker.admin.whole_group import combine_responses
@@ -62,8 +61,6 @@ class QuotaHandler:
     @handles(GetQuotas)
     async def get_quotas(self, request: GetQuotas, context: RequestContext) -> Response[None]:
         """Return the leader's quotas, with the throttled requests of all reachable members."""
-        if FORWARDED_BY in context.frame.fields:
-            return await self._local_quotas()
         return await combine_responses(_add_counts, self.broker, context, self._local_quotas)
 
     async def _local_quotas(self) -> Response[None]:

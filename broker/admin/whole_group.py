@@ -169,9 +169,11 @@ async def combine_responses(
 ) -> Response[Any]:
     """Query all members, and pass their successful responses to `combine`.
 
-    The leader's response comes first.
+    The leader's response comes first. A forwarded request receives only this member's response.
     """
     own_response = await local_response()
+    if FORWARDED_BY in context.frame.fields:
+        return own_response
     responses = {broker.config.node: own_response}
     for member, frame in (await _query_other_members(broker, context)).items():
         responses[member] = relayed_response(frame)
