@@ -188,10 +188,7 @@ class LiteAdminHandler:
         RocketMQ needs this request because it can drop events. This broker does not drop any.
         """
         self._parent_of(request.group)
-        if request.client_id:
-            self.broker.held_pops.wake_lite(request.group, request.client_id)
-        else:
-            self.broker.held_pops.wake_lite(request.group)
+        self.broker.held_pops.wake_lite(request.group, request.client_id or None)
         return Response()
 
     def _parent(self, name: str) -> TopicConfig:

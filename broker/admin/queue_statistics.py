@@ -289,8 +289,7 @@ class QueueStatisticsHandler:
 
     async def _time_span(self, topic: str, queue_id: int, group: str) -> TimeSpan:
         broker = self.broker
-        first = broker.queues.min_offset(topic, queue_id)
-        end = broker.queues.next_offset(topic, queue_id)
+        first, end = broker.queues.bounds(topic, queue_id)
         offset = broker.state.offsets.get(group, topic, queue_id) or 0
         oldest_ms = await self._stored_ms(topic, queue_id, first)
         unconsumed_ms = await self._stored_ms(topic, queue_id, max(first, offset))

@@ -253,9 +253,7 @@ class ResetHandler:
         RocketMQ also accepts the offset after the end. It is treated as the end, because it would
         otherwise skip the next message.
         """
-        topic, queue_id = request.topic, request.queue_id
-        first = self.broker.queues.min_offset(topic, queue_id)
-        end = self.broker.queues.next_offset(topic, queue_id)
+        first, end = self.broker.queues.bounds(request.topic, request.queue_id)
         if not first <= offset <= end + 1:
             raise Refused(f"Target offset {offset} not in consume queue range [{first}-{end}]")
         return min(offset, end)
@@ -333,14 +331,9 @@ class ResetHandler:
             command = PurgeMessages(
                 stamped_ms=now_ms, group=group, topic=topic, pull_retries=False, scheduled=False
             )
-
-        def on_done(refusal: Exception | None) -> None:
-            if refusal is None:
-                deferred.respond(self._respond(search))
-            else:
-                deferred.refuse(refusal)
-
-        self.broker.proposer.propose(command, lambda _reply: on_done(None), on_done)
+        self.broker.proposer.propose(
+            command, lambda _reply: deferred.respond(self._respond(search)), deferred.refuse
+        )
 
     def _respond(self, search: _Search) -> Response[Any]:
         return Response(body=encode_body(OffsetsByQueue(offset_table=self._offset_table(search))))

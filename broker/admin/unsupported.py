@@ -7,7 +7,7 @@ See also: `docs/reference/requests.md` lists the supported and unsupported codes
 """
 
 from collections.abc import Mapping
-from typing import Any, Final, Never
+from typing import Final, Never
 
 from attrs import evolve, frozen
 
@@ -22,6 +22,9 @@ class UnsupportedRequest:
 
     what: str
     instead: str
+
+    def reject(self, _request: None, _context: RequestContext) -> Never:
+        raise NotSupported(self.what, self.instead)
 
 
 _ELECTION_ADVICE: Final = "a broker group elects its leader with Raft; see raftStatus and haStatus"
@@ -103,14 +106,7 @@ def with_unsupported_routes(routes: Routes) -> Routes:
         )
     rejecting_routes = {
         # The fields are not decoded, because the response does not depend on them.
-        code: Route(Request, lambda fields: None, _rejecting_handler(unsupported), False)
+        code: Route(Request, lambda fields: None, unsupported.reject, False)
         for code, unsupported in UNSUPPORTED.items()
     }
     return evolve(routes, by_code={**routes.by_code, **rejecting_routes})
-
-
-def _rejecting_handler(unsupported: UnsupportedRequest) -> Any:
-    def reject(_request: None, _context: RequestContext) -> Never:
-        raise NotSupported(unsupported.what, unsupported.instead)
-
-    return reject
