@@ -8,7 +8,6 @@ Source: docs/internals/protocol/consuming.md; ConsumerManageProcessor.java.
 """
 
 from collections.abc import Callable
-from typing import Final
 
 from attrs import define
 
@@ -40,10 +39,6 @@ from dledger_py.remoting.commands.offsets import (
 from dledger_py.remoting.misread_rejections import UNKNOWN_OFFSET
 from dledger_py.remoting.router import DeferredResponse, RequestContext, Response, handles
 from dledger_py.remoting.wire.frame import ONE_WAY, WAS_ONE_WAY
-
-_OFFSET_TEMPLATE: Final = b'{"offset":"%d"}'
-
-ReadBarrier = Callable[[Callable[[object], None]], None]
 
 
 @define(eq=False)
@@ -145,7 +140,7 @@ class OffsetHandler:
             if (popped := state.pops.get(key)) is not None and self._receives_pop_retries(request):
                 offset = popped.pull_offset
             offset = state.queues.gaps(topic, queue_id).skip(offset)
-            return Response(rendered=_OFFSET_TEMPLATE % offset)
+            return _offset_response(offset)
         config = state.topics.get(topic)
         exists = config is not None and 0 <= queue_id < config.queues
         # A subscription also covers a queue that is created just after this response.
@@ -157,9 +152,9 @@ class OffsetHandler:
         if (end := history_end(state, *key)) is None:
             deleted_end = state.deletions.first_offset(topic, queue_id)
             offset = max(deleted_end, state.first_readable_offset(topic, queue_id))
-            return Response(rendered=_OFFSET_TEMPLATE % offset)
+            return _offset_response(offset)
         if (group, topic) in state.subscribers.by_pair and self._starts_at_end(group):
-            return Response(rendered=_OFFSET_TEMPLATE % end)
+            return _offset_response(end)
         raise OffsetNotFound  # The consumer chooses, and its first pull records the choice.
 
     def _receives_pop_retries(self, request: QueryConsumerOffset) -> bool:
@@ -194,20 +189,14 @@ class OffsetHandler:
         known_queue(broker.state, request.topic, request.queue_id)
         return self._respond_after_barrier(
             context.deferred(),
-            lambda: Response(
-                rendered=_OFFSET_TEMPLATE
-                % broker.queues.next_offset(request.topic, request.queue_id)
-            ),
+            lambda: _offset_response(broker.queues.next_offset(request.topic, request.queue_id)),
         )
 
     @handles(GetMinOffset)
     def begin(self, request: GetMinOffset, context: RequestContext) -> Response[OffsetReply]:
         """Return the offset of the first message that can still be read."""
         known_queue(self.broker.state, request.topic, request.queue_id)
-        return Response(
-            rendered=_OFFSET_TEMPLATE
-            % self.broker.queues.min_offset(request.topic, request.queue_id)
-        )
+        return _offset_response(self.broker.queues.min_offset(request.topic, request.queue_id))
 
     @handles(SearchOffset)
     async def by_time(
@@ -259,6 +248,10 @@ class OffsetHandler:
         else:
             self.broker.ledger.read_barrier_nowait(on_barrier)
         return deferred
+
+
+def _offset_response(offset: int) -> Response[OffsetReply]:
+    return Response(rendered=b'{"offset":"%d"}' % offset)
 
 
 def _is_consumer_commit(request: UpdateConsumerOffset, context: RequestContext) -> bool:
