@@ -25,7 +25,6 @@ from dledger_py.broker.request_checks import check_has_queue_offsets, known_queu
 from dledger_py.broker.state import names
 from dledger_py.broker.state.timer_wheel import LEVELS_MS
 from dledger_py.broker.state.topics import TopicConfig
-from dledger_py.remoting.commands.heartbeats import SubscriptionData
 from dledger_py.remoting.commands.json_bodies import encode_body
 from dledger_py.remoting.commands.lite_admin import ALL_LITE_TOPICS
 from dledger_py.remoting.commands.operations import GetConsumeStats, GetTopicStats
@@ -155,10 +154,9 @@ class QueueStatisticsHandler:
     @handles(QuerySubscription)
     def subscription(self, request: QuerySubscription, context: RequestContext) -> Response[None]:
         """Return a consumer group's current subscription to a topic."""
+        subscription = self.broker.client_table.subscriptions_of(request.group).get(request.topic)
         body = GroupSubscription(
-            group=request.group,
-            topic=request.topic,
-            subscription_data=self._subscription(request.group, request.topic),
+            group=request.group, topic=request.topic, subscription_data=subscription
         )
         return Response(body=encode_body(body))
 
@@ -253,7 +251,8 @@ class QueueStatisticsHandler:
             raise Refused(f"Index {request.index} of {request.queue_id}@{topic.name} is not exist!")
         subscription = filter_data = None
         if request.consumer_group:
-            subscription = self._subscription(request.consumer_group, topic.name)
+            subscriptions = broker.client_table.subscriptions_of(request.consumer_group)
+            subscription = subscriptions.get(topic.name)
             if subscription is None:
                 filter_data = f"{request.consumer_group}@{topic.name} is not online!"
         # The consume queue does not record a message's original topic.
@@ -282,10 +281,6 @@ class QueueStatisticsHandler:
         return MessageQueue(
             topic=topic, broker_name=self.broker.config.broker_name, queue_id=queue_id
         )
-
-    def _subscription(self, group: str, topic: str) -> SubscriptionData | None:
-        online_group = self.broker.client_table.consumer_group(group)
-        return online_group.subscriptions.get(topic) if online_group else None
 
     async def _time_span(self, topic: str, queue_id: int, group: str) -> TimeSpan:
         broker = self.broker
@@ -371,8 +366,7 @@ class QueueStatisticsHandler:
 
     def _topics_of(self, group: str) -> list[str]:
         """Return the topics that a consumer group reads or is consuming."""
-        online_group = self.broker.client_table.consumer_group(group)
-        consuming = online_group.subscriptions if online_group else ()
+        consuming = self.broker.client_table.subscriptions_of(group)
         return sorted({*current_topics(self.broker, group), *consuming})
 
     def _queues_of(

@@ -136,11 +136,8 @@ class RelayHandler:
         for permission in (topic_permission, *permissions_for_record(broker, record, SUB)):
             if client.behind_proxy:
                 # The connection belongs to the proxy, which has checked the subscriptions.
-                online_group = broker.client_table.consumer_group(group)
-                topics = (
-                    names.retry_topic_name(group),
-                    *(online_group.subscriptions if online_group else ()),
-                )
+                subscriptions = broker.client_table.subscriptions_of(group)
+                topics = (names.retry_topic_name(group), *subscriptions)
                 is_allowed = any(permission == on_topic(topic, SUB) for topic in topics)
             else:
                 is_allowed = broker.guard.connection_has_permission(client.connection, permission)

@@ -628,6 +628,11 @@ class ClientTable:
             return disconnected.group
         return group
 
+    def subscriptions_of(self, name: str) -> Mapping[str, SubscriptionData]:
+        """Return a group's subscriptions by topic. It has none unless a consumer is connected."""
+        group = self._consumers.get(name)
+        return group.subscriptions if group else {}
+
     def pushed_topics(self, name: str, modes: RequestModes) -> set[str]:
         """Return the topics that a group's push consumers pull, along with its retry topic."""
         group = self._consumers.get(name)
