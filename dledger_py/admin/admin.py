@@ -32,7 +32,7 @@ from attrs import frozen
 
 from dledger_py.admin.access.quotas import QuotaAdmin
 from dledger_py.admin.broker_groups.lost_chunks import ChunkAdmin
-from dledger_py.admin.consumers.subscriptions import SubscriptionAdmin
+from dledger_py.admin.consumers.subscriptions import SubscriptionAdmin, connected_consumers
 from dledger_py.admin.records import (
     GroupProgress,
     QueueLag,
@@ -43,6 +43,9 @@ from dledger_py.admin.requests.config_tables import read_groups
 from dledger_py.admin.requests.missing_groups import GroupsMissing, report_missing
 from dledger_py.admin.requests.requester import (
     absent_groups,
+    ask_each_for,
+    ask_for,
+    ask_for_optional,
     decode_response,
     groups_of,
     map_concurrently,
@@ -52,10 +55,8 @@ from dledger_py.admin.sites.sites import SiteAdmin
 from dledger_py.client.errors import (
     ClientError,
     NoRoute,
-    ResponseError,
 )
 from dledger_py.remoting.commands.operations import (
-    GetConsumerConnections,
     GetConsumeStats,
     GetTopicStats,
 )
@@ -148,12 +149,7 @@ class Admin(SiteAdmin, QuotaAdmin, ChunkAdmin, SubscriptionAdmin):
     async def topic_status_and_rate(self, topic: str) -> tuple[tuple[QueueState, ...], float]:
         """Return the result of `topic_status` and the number of messages stored per second."""
         addresses = [preferred_address(group) for group in await self.topic_hosts(topic)]
-
-        async def query(address: str) -> TopicStats:
-            reply = await self.ask(address, GetTopicStats(topic=topic))
-            return decode_response(TopicStats, reply.body, address)
-
-        responses = await map_concurrently(addresses, query)
+        responses = await ask_each_for(self, addresses, GetTopicStats(topic=topic), TopicStats)
         queues = tuple(
             QueueState(
                 broker_name=queue.broker_name,
@@ -235,8 +231,7 @@ class Admin(SiteAdmin, QuotaAdmin, ChunkAdmin, SubscriptionAdmin):
         addresses = await self.masters(cluster, broker_address, topic=topic)
 
         async def change(address: str) -> None:
-            reply = await self.ask(address, GetTopic(topic=topic))
-            config = decode_response(TopicConfig, reply.body, address)
+            config = await ask_for(self, address, GetTopic(topic=topic), TopicConfig)
             request = CreateTopic(
                 topic=topic,
                 read_queue_nums=config.read_queue_nums,
@@ -315,12 +310,8 @@ class Admin(SiteAdmin, QuotaAdmin, ChunkAdmin, SubscriptionAdmin):
         """
         groups = await self.broker_groups(cluster, topic=topic)
         addresses = [preferred_address(brokers) for brokers in groups]
-
-        async def query(address: str) -> ConsumeStats:
-            request = GetConsumeStats(consumer_group=group, topic=topic)
-            return decode_response(ConsumeStats, (await self.ask(address, request)).body, address)
-
-        responses = await map_concurrently(addresses, query)
+        request = GetConsumeStats(consumer_group=group, topic=topic)
+        responses = await ask_each_for(self, addresses, request, ConsumeStats)
         connections = await map_concurrently(addresses, lambda a: self._consumers(a, group))
         idle_topics = _idle_topics(responses, connections)
         # A group that reads the topic nowhere is shown with the backlog that it would have.
@@ -361,13 +352,8 @@ class Admin(SiteAdmin, QuotaAdmin, ChunkAdmin, SubscriptionAdmin):
 
     async def topic_config(self, address: str, topic: str) -> TopicConfig | None:
         """Return a topic's settings on the broker at *address*, or None for an unknown topic."""
-        try:
-            reply = await self.ask(address, GetTopic(topic=topic))
-        except ResponseError as error:
-            if error.code == ResponseCode.TOPIC_NOT_EXIST:
-                return None
-            raise
-        return decode_response(TopicConfig, reply.body, address)
+        request, none_code = GetTopic(topic=topic), ResponseCode.TOPIC_NOT_EXIST
+        return await ask_for_optional(self, address, request, TopicConfig, none_code)
 
     async def _groups_of_topic(self, topic: str) -> tuple[str, ...]:
         try:
@@ -376,13 +362,7 @@ class Admin(SiteAdmin, QuotaAdmin, ChunkAdmin, SubscriptionAdmin):
             return ()
 
     async def _consumers(self, address: str, group: str) -> ConsumerConnections:
-        try:
-            reply = await self.ask(address, GetConsumerConnections(consumer_group=group))
-        except ResponseError as error:
-            if error.code == ResponseCode.CONSUMER_NOT_ONLINE:
-                return ConsumerConnections()
-            raise
-        return decode_response(ConsumerConnections, reply.body, address)
+        return await connected_consumers(self, address, group) or ConsumerConnections()
 
 
 def new_topic_config(topic: str) -> TopicConfig:

@@ -13,11 +13,13 @@ from typing import Any
 from attrs import evolve, frozen
 
 from dledger_py.admin.admin import Admin
+from dledger_py.admin.consumers.subscriptions import connected_consumers
 from dledger_py.admin.records import UnknownName
 from dledger_py.admin.requests.config_tables import read_groups
 from dledger_py.admin.requests.missing_groups import any_group_suffices
 from dledger_py.admin.requests.requester import (
-    decode_response,
+    ask_for,
+    ask_for_optional,
     leader_of,
     map_concurrently,
     preferred_address,
@@ -34,7 +36,6 @@ from dledger_py.remoting.commands.json_bodies import MalformedBody, encode_body,
 from dledger_py.remoting.commands.lite_admin import GetLiteGroupInfo, LiteGroupInfo
 from dledger_py.remoting.commands.operations import (
     GetAllProducers,
-    GetConsumerConnections,
     GetProducerConnections,
 )
 from dledger_py.remoting.commands.progress import QueryGroupTopics
@@ -242,19 +243,9 @@ async def consumers(admin: Admin, group: str, *, cluster: str | None = None) -> 
 
     **Raises** UnknownName if no consumer is connected.
     """
-    brokers = await admin.broker_groups(cluster)
-
-    async def query(broker: BrokerData) -> ConsumerConnections | None:
-        address = preferred_address(broker)
-        try:
-            reply = await admin.ask(address, GetConsumerConnections(consumer_group=group))
-        except ResponseError as error:
-            if error.code == ResponseCode.CONSUMER_NOT_ONLINE:
-                return None
-            raise
-        return decode_response(ConsumerConnections, reply.body, address)
-
-    responses = [result for result in await map_concurrently(brokers, query) if result is not None]
+    addresses = map(preferred_address, await admin.broker_groups(cluster))
+    results = await map_concurrently(addresses, lambda at: connected_consumers(admin, at, group))
+    responses = [result for result in results if result is not None]
     if not responses:
         raise UnknownName(f"group {group!r} has no connected consumers")
     clients = {
@@ -316,30 +307,21 @@ async def consumer_running_info(
 async def group_producers(admin: Admin, group: str, topic: str) -> tuple[ClientConnection, ...]:
     """Return the group's producers that are connected to any broker that hosts the topic."""
     addresses = [preferred_address(broker) for broker in await admin.topic_hosts(topic)]
-
-    async def query(address: str) -> ProducerConnections:
-        try:
-            reply = await admin.ask(address, GetProducerConnections(producer_group=group))
-        except ResponseError as error:
-            if error.code == ResponseCode.SYSTEM_ERROR:
-                return ProducerConnections()
-            raise
-        return decode_response(ProducerConnections, reply.body, address)
-
-    responses = await map_concurrently(addresses, query)
-    return tuple(
-        {
-            client.client_id: client
-            for connections in responses
-            for client in connections.connection_set
-        }.values()
+    request, none_code = GetProducerConnections(producer_group=group), ResponseCode.SYSTEM_ERROR
+    responses = await map_concurrently(
+        addresses, lambda at: ask_for_optional(admin, at, request, ProducerConnections, none_code)
     )
+    clients = {
+        client.client_id: client
+        for connections in filter(None, responses)
+        for client in connections.connection_set
+    }
+    return tuple(clients.values())
 
 
 async def producers(admin: Admin, address: str) -> Mapping[str, Sequence[ProducerInfo]]:
     """Return the producers that are connected to a broker, keyed by producer group."""
-    reply = await admin.ask(address, GetAllProducers())
-    return decode_response(ProducerTable, reply.body, address).data
+    return (await ask_for(admin, address, GetAllProducers(), ProducerTable)).data
 
 
 async def reset(
@@ -376,12 +358,9 @@ async def reset(
     brokers = writable(await admin.topic_hosts(topic, broker_name))
     if lite_topic is not None:
         brokers = await _hosts_of_lite_topic(admin, brokers, group, lite_topic)
-
-    async def reset_at(broker: BrokerData) -> OffsetsByQueue:
-        address = leader_of(broker)
-        return decode_response(OffsetsByQueue, (await admin.ask(address, request)).body, address)
-
-    responses = await map_concurrently(brokers, reset_at)
+    responses = await map_concurrently(
+        brokers, lambda broker: ask_for(admin, leader_of(broker), request, OffsetsByQueue)
+    )
     return tuple(
         NewOffset(broker_name=queue.broker_name, queue_id=queue.queue_id, offset=new_offset)
         for offsets in responses
@@ -398,8 +377,7 @@ async def _hosts_of_lite_topic(
     """
     hosts, request = [], GetLiteGroupInfo(group=group, lite_topic=name)
     for broker in brokers:
-        address = leader_of(broker)
-        info = decode_response(LiteGroupInfo, (await admin.ask(address, request)).body, address)
+        info = await ask_for(admin, leader_of(broker), request, LiteGroupInfo)
         if info.total_lag_count >= 0:
             hosts.append(broker)
     if not hosts:
@@ -442,8 +420,7 @@ async def is_known(admin: Admin, group: str) -> bool:
 
 async def _has_leftovers(admin: Admin, address: str, group: str) -> bool:
     """Check whether a group without settings still has offsets, retries or dead letters."""
-    reply = await admin.ask(address, QueryGroupTopics(group=group))
-    if decode_response(TopicList, reply.body, address).topic_list:
+    if (await ask_for(admin, address, QueryGroupTopics(group=group), TopicList)).topic_list:
         return True
     for prefix in ("%RETRY%", "%DLQ%"):
         if await admin.topic_config(address, prefix + group) is not None:
@@ -452,10 +429,5 @@ async def _has_leftovers(admin: Admin, address: str, group: str) -> bool:
 
 
 async def _settings_at(admin: Admin, address: str, group: str) -> GroupConfig | None:
-    try:
-        reply = await admin.ask(address, GetGroup(group=group))
-    except ResponseError as error:
-        if error.code == ResponseCode.SUBSCRIPTION_GROUP_NOT_EXIST:
-            return None
-        raise
-    return decode_response(GroupConfig, reply.body, address)
+    none_code = ResponseCode.SUBSCRIPTION_GROUP_NOT_EXIST
+    return await ask_for_optional(admin, address, GetGroup(group=group), GroupConfig, none_code)

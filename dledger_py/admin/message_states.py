@@ -20,6 +20,7 @@ from dledger_py.admin.messages import lookups
 from dledger_py.admin.messages.dead_letters import resent_copies
 from dledger_py.admin.requests.missing_groups import GroupsMissing
 from dledger_py.admin.requests.requester import (
+    ask_each_for,
     decode_response,
     map_concurrently,
     preferred_address,
@@ -129,12 +130,9 @@ async def scheduled(admin: Admin, topic: str) -> MessageCounts | None:
 async def _count(
     admin: Admin, request: GetMessageCounts, cluster: str | None
 ) -> MessageCounts | None:
-    async def query(address: str) -> MessageCounts:
-        return decode_response(MessageCounts, (await admin.ask(address, request)).body, address)
-
     addresses = map(preferred_address, await admin.broker_groups(cluster, topic=request.topic))
     try:
-        parts = await map_concurrently(list(addresses), query)
+        parts = await ask_each_for(admin, addresses, request, MessageCounts)
     except AccessDenied:  # Older brokers deny the requests that they do not know.
         return None
     except ResponseError as error:

@@ -6,7 +6,7 @@ from dledger_py.admin.records import UnknownName
 from dledger_py.admin.requests.all_groups import GroupEndpoint, all_groups, change_all
 from dledger_py.admin.requests.requester import (
     Requester,
-    decode_response,
+    ask_for_optional,
     map_concurrently,
     preferred_address,
 )
@@ -19,7 +19,6 @@ from dledger_py.remoting.commands.quotas import (
     QuotaStatus,
     SetQuota,
 )
-from dledger_py.remoting.commands.routes import BrokerData
 from dledger_py.remoting.wire.codes import ResponseCode
 
 _MISSING_CODES = (
@@ -35,7 +34,15 @@ class QuotaAdmin(Requester):
 
     async def quotas(self, *, cluster: str | None = None) -> list[QuotaStatus]:
         """Return each broker group's quotas, and how often they have throttled requests."""
-        return await _list_quotas(self, cluster)
+        none_code = ResponseCode.REQUEST_CODE_NOT_SUPPORTED  # Apache's brokers and earlier releases
+        addresses = map(preferred_address, await self.broker_groups(cluster))
+        parts = await map_concurrently(
+            addresses, lambda at: ask_for_optional(self, at, GetQuotas(), QuotaList, none_code)
+        )
+        return sorted(
+            (row for part in filter(None, parts) for row in part.quotas),
+            key=lambda row: (row.kind, row.name, row.direction, row.broker_name),
+        )
 
     async def set_quota(
         self,
@@ -57,22 +64,6 @@ class QuotaAdmin(Requester):
         """
         request = quota_request(kind, name, direction, messages_per_second, bytes_per_second)
         return await store_quota(self, request, cluster)
-
-
-async def _list_quotas(requester: Requester, cluster: str | None) -> list[QuotaStatus]:
-    async def query(group: BrokerData) -> tuple[QuotaStatus, ...]:
-        address = preferred_address(group)
-        accept = (ResponseCode.SUCCESS, ResponseCode.REQUEST_CODE_NOT_SUPPORTED)
-        reply = await requester.ask(address, GetQuotas(), accept=accept)
-        if reply.code != ResponseCode.SUCCESS:  # Apache's brokers and earlier releases have none.
-            return ()
-        return decode_response(QuotaList, reply.body, address).quotas
-
-    parts = await map_concurrently(await requester.broker_groups(cluster), query)
-    return sorted(
-        (row for part in parts for row in part),
-        key=lambda row: (row.kind, row.name, row.direction, row.broker_name),
-    )
 
 
 def quota_request(

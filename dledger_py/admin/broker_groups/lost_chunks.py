@@ -5,7 +5,8 @@ from attrs import evolve, frozen
 from dledger_py.admin.records import UnknownName
 from dledger_py.admin.requests.requester import (
     Requester,
-    decode_response,
+    ask_for,
+    ask_for_optional,
     map_concurrently,
     preferred_address,
 )
@@ -17,7 +18,6 @@ from dledger_py.remoting.commands.lost_chunks import (
     GiveUpChunk,
     UnreadableChunk,
 )
-from dledger_py.remoting.commands.routes import BrokerData
 from dledger_py.remoting.wire.codes import ResponseCode
 
 
@@ -27,17 +27,13 @@ class ChunkAdmin(Requester):
 
     async def unreadable_chunks(self, *, cluster: str | None = None) -> list[UnreadableChunk]:
         """Return the chunks that any reachable member has found to be missing or damaged."""
-
-        async def query(group: BrokerData) -> tuple[UnreadableChunk, ...]:
-            address = preferred_address(group)
-            accept = (ResponseCode.SUCCESS, ResponseCode.REQUEST_CODE_NOT_SUPPORTED)
-            reply = await self.ask(address, GetUnreadableChunks(), accept=accept)
-            if reply.code != ResponseCode.SUCCESS:  # Apache's brokers and earlier releases.
-                return ()
-            return decode_response(ChunkList, reply.body, address).chunks
-
-        parts = await map_concurrently(await self.broker_groups(cluster), query)
-        return [chunk for part in parts for chunk in part]
+        request = GetUnreadableChunks()
+        none_code = ResponseCode.REQUEST_CODE_NOT_SUPPORTED  # Apache's brokers and earlier releases
+        addresses = map(preferred_address, await self.broker_groups(cluster))
+        parts = await map_concurrently(
+            addresses, lambda at: ask_for_optional(self, at, request, ChunkList, none_code)
+        )
+        return [chunk for part in filter(None, parts) for chunk in part.chunks]
 
     async def examine_chunk(self, broker_name: str, chunk: str) -> ChunkLoss:
         """Read every copy of a chunk, and return what giving it up would lose. Nothing is changed.
@@ -70,4 +66,4 @@ async def _ask_about(
         )
     address = preferred_address(groups[broker_name])
     patient = evolve(requester, timeout_s=max(requester.timeout_s, EXAMINATION_TIMEOUT_S))
-    return decode_response(ChunkLoss, (await patient.ask(address, request)).body, address)
+    return await ask_for(patient, address, request, ChunkLoss)

@@ -47,7 +47,7 @@ from dledger_py.admin.requests.missing_groups import (
 )
 from dledger_py.admin.requests.requester import (
     absent_groups,
-    decode_response,
+    ask_for,
     groups_of,
     leader_of,
     map_concurrently,
@@ -338,8 +338,7 @@ class MemberAdmin(AccessAdmin):
 
     async def _name_server_state(self, address: str) -> NameServerState:
         try:
-            reply = await self.ask(address, GetClusterInfo())
-            info = decode_response(ClusterInfo, reply.body, address)
+            info = await ask_for(self, address, GetClusterInfo(), ClusterInfo)
         except ClientError as error:
             return NameServerState(address=address, error=error)
         try:
@@ -458,8 +457,7 @@ class MemberAdmin(AccessAdmin):
 
         async def events(address: str) -> tuple[Event, ...] | None:
             try:
-                reply = await self.ask(address, GetEvents())
-                return decode_response(EventList, reply.body, address).events
+                return (await ask_for(self, address, GetEvents(), EventList)).events
             except AUTH_ERRORS as error:
                 rejections.append(error)
             except ResponseError as error:  # An earlier release does not record events.
@@ -474,8 +472,7 @@ class MemberAdmin(AccessAdmin):
         return dict(zip(addresses, results, strict=True))
 
     async def _broker_state(self, address: str) -> BrokerState:
-        reply = await self.ask(address, GetBrokerRuntime())
-        table = decode_response(KeyValueTable, reply.body, address).table
+        table = (await ask_for(self, address, GetBrokerRuntime(), KeyValueTable)).table
         return BrokerState(address=address, table=table)
 
 

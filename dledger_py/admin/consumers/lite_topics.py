@@ -12,8 +12,7 @@ from dledger_py.admin.admin import Admin
 from dledger_py.admin.groups import any_settings
 from dledger_py.admin.records import UnknownName
 from dledger_py.admin.requests.requester import (
-    decode_response,
-    map_concurrently,
+    ask_each_for,
     preferred_address,
 )
 from dledger_py.remoting.commands import lite_admin as wire
@@ -94,10 +93,6 @@ async def query_groups(
     admin: Admin, brokers: Sequence[BrokerData], request: Request[None], kind: type[BodyT]
 ) -> dict[str, BodyT]:
     """Send a request to each broker group, and return the decoded responses by broker name."""
-
-    async def query(broker: BrokerData) -> tuple[str, BodyT]:
-        address = preferred_address(broker)
-        reply = await admin.ask(address, request)
-        return broker.broker_name, decode_response(kind, reply.body, address)
-
-    return dict(await map_concurrently(sorted(brokers, key=lambda data: data.broker_name), query))
+    brokers = sorted(brokers, key=lambda broker: broker.broker_name)
+    responses = await ask_each_for(admin, map(preferred_address, brokers), request, kind)
+    return dict(zip((broker.broker_name for broker in brokers), responses, strict=True))

@@ -5,7 +5,7 @@ from attrs import frozen
 from dledger_py.admin.admin import Admin
 from dledger_py.admin.groups import NO_OFFSET, any_settings
 from dledger_py.admin.records import UnknownName
-from dledger_py.admin.requests.requester import decode_response, map_concurrently, preferred_address
+from dledger_py.admin.requests.requester import ask_for, map_concurrently, preferred_address
 from dledger_py.client.errors import Refused
 from dledger_py.remoting.commands import lite_admin
 from dledger_py.remoting.commands.gaps import NO_END, NO_GAPS, Gaps, Range
@@ -134,8 +134,8 @@ async def _progress(
     )
     progress = {}
     for address in addresses.values():
-        reply = await admin.ask(address, request)
-        for queue, row in decode_response(ConsumeStats, reply.body, address).offset_table.items():
+        stats = await ask_for(admin, address, request, ConsumeStats)
+        for queue, row in stats.offset_table.items():
             if queue.queue_id < read_queue_counts.get(queue.broker_name, 0):
                 progress[queue.broker_name, queue.queue_id] = row
     return addresses, progress
@@ -152,16 +152,14 @@ async def _lite_move(
     offset: int,
 ) -> OffsetMove | None:
     """Preview the reset in one lite topic, or return None if this broker group does not have it."""
-    reply = await admin.ask(address, lite_admin.GetLiteGroupInfo(group=group, lite_topic=name))
-    info = decode_response(lite_admin.LiteGroupInfo, reply.body, address)
+    group_request = lite_admin.GetLiteGroupInfo(group=group, lite_topic=name)
+    info = await ask_for(admin, address, group_request, lite_admin.LiteGroupInfo)
     if info.parent_topic != parent:
         raise Refused(f"consumer group {group!r} is not bound to topic {parent!r}")
     if (progress := info.lite_topic_offset_wrapper) is None:
         return None
-    reply = await admin.ask(
-        address, lite_admin.GetLiteTopicInfo(parent_topic=parent, lite_topic=name)
-    )
-    stored = decode_response(lite_admin.LiteTopicInfo, reply.body, address).topic_offset
+    topic_request = lite_admin.GetLiteTopicInfo(parent_topic=parent, lite_topic=name)
+    stored = (await ask_for(admin, address, topic_request, lite_admin.LiteTopicInfo)).topic_offset
     after = None
     if offset != NO_OFFSET:
         after = _checked(offset, stored.min_offset, stored.max_offset)

@@ -4,13 +4,15 @@ from attrs import evolve, frozen
 
 from dledger_py.admin.requests.requester import (
     Requester,
-    decode_response,
+    ask_each_for,
+    ask_for_optional,
     map_concurrently,
     preferred_address,
 )
 from dledger_py.remoting.commands.groups import UnsubscribeGroup
-from dledger_py.remoting.commands.operations import QueryTopicGroups
-from dledger_py.remoting.commands.statistics import GroupList
+from dledger_py.remoting.commands.operations import GetConsumerConnections, QueryTopicGroups
+from dledger_py.remoting.commands.statistics import ConsumerConnections, GroupList
+from dledger_py.remoting.wire.codes import ResponseCode
 
 
 @frozen
@@ -22,14 +24,10 @@ class SubscriptionAdmin(Requester):
 
         **Raises** NoRoute if the topic does not exist.
         """
-
-        async def query(address: str) -> tuple[str, ...]:
-            reply = await self.ask(address, QueryTopicGroups(topic=topic))
-            return decode_response(GroupList, reply.body, address).group_list
-
         hosts = [host for host in await self.topic_hosts(topic) if cluster in (None, host.cluster)]
-        lists = await map_concurrently(map(preferred_address, hosts), query)
-        return tuple(sorted(set().union(*lists)))
+        request = QueryTopicGroups(topic=topic)
+        lists = await ask_each_for(self, map(preferred_address, hosts), request, GroupList)
+        return tuple(sorted({group for readers in lists for group in readers.group_list}))
 
     async def unsubscribe(
         self, group: str, topic: str, *, cluster: str | None = None, dry_run: bool = False
@@ -52,3 +50,12 @@ class SubscriptionAdmin(Requester):
             reply.header.unconsumed_messages for reply in replies if reply.header.is_subscribed
         ]
         return sum(counts) if counts else None
+
+
+async def connected_consumers(
+    requester: Requester, address: str, group: str
+) -> ConsumerConnections | None:
+    """Return a group's consumers at one broker, or None if it reports the group as offline."""
+    request = GetConsumerConnections(consumer_group=group)
+    none_code = ResponseCode.CONSUMER_NOT_ONLINE
+    return await ask_for_optional(requester, address, request, ConsumerConnections, none_code)

@@ -11,7 +11,7 @@ from attrs import evolve, frozen
 
 from dledger_py.admin.admin import Admin
 from dledger_py.admin.records import QueueLag
-from dledger_py.admin.requests.requester import decode_response, map_concurrently, preferred_address
+from dledger_py.admin.requests.requester import ask_for, map_concurrently, preferred_address
 from dledger_py.remoting.commands.operations import (
     GetConsumeStats,
     GetTopicStats,
@@ -58,30 +58,25 @@ async def unread_queues(
 
     async def query(broker: BrokerData) -> UnreadQueues:
         address = preferred_address(broker)
-        config = await _config(admin, address, topic)
+        config = await ask_for(admin, address, GetTopic(topic=topic), TopicConfig)
         if read_queues is not None:
             config = evolve(config, read_queue_nums=read_queues)
-        reply = await admin.ask(address, GetTopicStats(topic=topic))
+        stats = await ask_for(admin, address, GetTopicStats(topic=topic), TopicStats)
         offsets_by_queue = {
             queue.queue_id: offsets
-            for queue, offsets in decode_response(
-                TopicStats, reply.body, address
-            ).offset_table.items()
+            for queue, offsets in stats.offset_table.items()
             if queue.queue_id >= config.read_queue_nums and offsets.max_offset > offsets.min_offset
         }
-        reply = await admin.ask(address, QueryTopicGroups(topic=topic))
-        groups = (
-            decode_response(GroupList, reply.body, address).group_list if offsets_by_queue else ()
-        )
+        readers = await ask_for(admin, address, QueryTopicGroups(topic=topic), GroupList)
+        groups = readers.group_list if offsets_by_queue else ()
         waiting = {
             queue_id: 0 if groups else offsets.count_from(0)
             for queue_id, offsets in offsets_by_queue.items()
         }
         for group in groups:
-            reply = await admin.ask(address, GetConsumeStats(consumer_group=group, topic=topic))
-            for queue, progress in decode_response(
-                ConsumeStats, reply.body, address
-            ).offset_table.items():
+            request = GetConsumeStats(consumer_group=group, topic=topic)
+            consumed = await ask_for(admin, address, request, ConsumeStats)
+            for queue, progress in consumed.offset_table.items():
                 if queue.queue_id in offsets_by_queue:
                     first = offsets_by_queue[queue.queue_id].min_offset
                     expired = max(0, progress.distance_to(first))
@@ -105,16 +100,12 @@ async def unread_lagging_queues(
 
     async def query(key: tuple[str, str]) -> UnreadQueues:
         topic, broker = key
-        config = await _config(admin, preferred_address(brokers[broker]), topic)
+        address = preferred_address(brokers[broker])
+        config = await ask_for(admin, address, GetTopic(topic=topic), TopicConfig)
         return _unread(broker, config, lags[key])
 
     results = await map_concurrently([key for key in lags if key[1] in brokers], query)
     return tuple(unread for unread in results if unread.messages)
-
-
-async def _config(admin: Admin, address: str, topic: str) -> TopicConfig:
-    reply = await admin.ask(address, GetTopic(topic=topic))
-    return decode_response(TopicConfig, reply.body, address)
 
 
 def _unread(broker: str, config: TopicConfig, waiting: Mapping[int, int]) -> UnreadQueues:

@@ -1,23 +1,23 @@
 """Reads and changes the definitions of one broker group, whether Apache's or this project's."""
 
 from collections.abc import Iterable, Mapping
+from functools import partial
 from typing import Any, Final, TypeVar
 
 from attrs import evolve, frozen
 
 from dledger_py.admin.admin import Admin
 from dledger_py.admin.broker_groups.settings import read_settings
+from dledger_py.admin.consumers.subscriptions import connected_consumers
 from dledger_py.admin.definitions import definitions
 from dledger_py.admin.definitions.definition_files import GROUP, TOPIC
-from dledger_py.admin.requests.requester import decode_response, map_concurrently
-from dledger_py.client.errors import ResponseError
+from dledger_py.admin.requests.requester import ask_for, map_concurrently
 from dledger_py.remoting.commands.groups import GetAllGroups, GroupConfig, GroupTable
 from dledger_py.remoting.commands.heartbeats import MessageModel
 from dledger_py.remoting.commands.json_bodies import plain
 from dledger_py.remoting.commands.offsets import GetMaxOffset, GetMinOffset
 from dledger_py.remoting.commands.operations import (
     GetBrokerRuntime,
-    GetConsumerConnections,
     GetSystemTopics,
     GetTopicStats,
     QueryTopicGroups,
@@ -32,7 +32,6 @@ from dledger_py.remoting.commands.statistics import (
     TopicStats,
 )
 from dledger_py.remoting.commands.topics import PERM_WRITE, GetAllTopics, TopicConfig, TopicTable
-from dledger_py.remoting.wire.codes import ResponseCode
 from dledger_py.remoting.wire.schema import Request
 
 BodyT = TypeVar("BodyT")
@@ -99,7 +98,7 @@ class BrokerGroup:
         ]
 
     async def query(self, request: Request[Any], body_type: type[BodyT]) -> BodyT:
-        return await _query(self.admin, self.address, request, body_type)
+        return await ask_for(self.admin, self.address, request, body_type)
 
     async def queues(self, topic: str, count_min: int = 0) -> dict[int, QueueOffsets]:
         """Return the offsets of a topic's queues, including at least the first `count_min`."""
@@ -148,16 +147,16 @@ class BrokerGroup:
 async def read_broker_group(admin: Admin, name: str, address: str) -> BrokerGroup:
     """Read the state of the broker group whose leader is at `address`."""
     ((_, settings),) = await read_settings(admin, broker_address=address)
-    runtime = await _query(admin, address, GetBrokerRuntime(), KeyValueTable)
-    topic_table = await _query(admin, address, GetAllTopics(), TopicTable)
-    group_table = await _query(admin, address, GetAllGroups(), GroupTable)
+    runtime = await ask_for(admin, address, GetBrokerRuntime(), KeyValueTable)
+    topic_table = await ask_for(admin, address, GetAllTopics(), TopicTable)
+    group_table = await ask_for(admin, address, GetAllGroups(), GroupTable)
     system_topics = definitions.SYSTEM_TOPICS.union(
-        (await _query(admin, address, GetSystemTopics(), TopicList)).topic_list
+        (await ask_for(admin, address, GetSystemTopics(), TopicList)).topic_list
     )
     static_topics = frozenset(topic_table.topic_queue_mapping_detail_map or ())
     offsets: dict[str, dict[str, Mapping[int, int]]] = {}
     tracked = set()
-    offset_table = await _query(admin, address, GetAllOffsets(), OffsetTable)
+    offset_table = await ask_for(admin, address, GetAllOffsets(), OffsetTable)
     for key, queue_offsets in sorted(offset_table.offset_table.items()):
         # RocketMQ 5 records how far broadcasting consumers have read under a separate name.
         topic, _, group = key.removesuffix("@broadcast").partition("@")
@@ -213,20 +212,6 @@ async def _readers(broker_group: BrokerGroup) -> dict[str, GroupList]:
 async def _connected_consumers(
     admin: Admin, address: str, groups: list[str]
 ) -> dict[str, ConsumerConnections]:
-    async def query(group: str) -> ConsumerConnections | None:
-        request = GetConsumerConnections(consumer_group=group)
-        try:
-            return await _query(admin, address, request, ConsumerConnections)
-        except ResponseError as error:
-            if error.code != ResponseCode.CONSUMER_NOT_ONLINE:
-                raise
-            return None
-
-    responses = zip(groups, await map_concurrently(groups, query), strict=True)
+    results = await map_concurrently(groups, partial(connected_consumers, admin, address))
+    responses = zip(groups, results, strict=True)
     return {group: online for group, online in responses if online and online.connection_set}
-
-
-async def _query(
-    admin: Admin, address: str, request: Request[Any], body_type: type[BodyT]
-) -> BodyT:
-    return decode_response(body_type, (await admin.ask(address, request)).body, address)

@@ -31,7 +31,12 @@ from dledger_py.admin.definitions.definition_files import (
 )
 from dledger_py.admin.requests.config_tables import read_groups, read_topics
 from dledger_py.admin.requests.missing_groups import missing_so_far
-from dledger_py.admin.requests.requester import Requester, decode_response, map_concurrently
+from dledger_py.admin.requests.requester import (
+    Requester,
+    ask_for,
+    decode_response,
+    map_concurrently,
+)
 from dledger_py.client.errors import AccessDenied, ResponseError
 from dledger_py.remoting.commands.access import ListUsers, UserInfo
 from dledger_py.remoting.commands.groups import (
@@ -399,9 +404,7 @@ async def _read_tables(
         progress.advance(1)
         groups = await read_groups(admin, address)
         progress.advance(1)
-        system_topics = decode_response(
-            TopicList, (await admin.ask(address, GetSystemTopics())).body, address
-        )
+        system_topics = await ask_for(admin, address, GetSystemTopics(), TopicList)
         return _Tables(
             topics=plain(topics),
             groups=plain(groups),

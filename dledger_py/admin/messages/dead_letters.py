@@ -37,7 +37,7 @@ from dledger_py.admin.messages import lookups, queue_browser
 from dledger_py.admin.messages.topic_reader import available_queues, read_range
 from dledger_py.admin.records import UnknownName
 from dledger_py.admin.requests.missing_groups import partial_results
-from dledger_py.admin.requests.requester import decode_response
+from dledger_py.admin.requests.requester import ask_for
 from dledger_py.client import Client, Message, Queue, Receipt, job_requests
 from dledger_py.client.errors import AccessDenied, ClientError, NoRoute, ResponseError
 from dledger_py.remoting.commands.gaps import Range
@@ -321,7 +321,7 @@ async def find_marks(admin: Admin, queue: Queue, offsets: Iterable[int]) -> dict
         address = await queue_browser.address_of(admin, queue.broker)
         request = GetDeadLetterMarks(topic=queue.topic, queue_id=queue.queue_id)
         with suppress(ResponseError):
-            marks = decode_response(QueueMarks, (await admin.ask(address, request)).body, address)
+            marks = await ask_for(admin, address, request, QueueMarks)
             return {
                 offset: "discarded" if contains(marks.discarded, offset) else "resent"
                 for offset in offsets

@@ -16,7 +16,12 @@ from attrs import evolve, frozen
 from dledger_py.admin.admin import Admin
 from dledger_py.admin.messages.traces import Trace, trace_of
 from dledger_py.admin.requests.addresses import resolves_to
-from dledger_py.admin.requests.requester import decode_response, map_concurrently, preferred_address
+from dledger_py.admin.requests.requester import (
+    ask_for,
+    decode_response,
+    map_concurrently,
+    preferred_address,
+)
 from dledger_py.client.errors import (
     ClientError,
     MalformedAnswer,
@@ -238,8 +243,7 @@ async def tracks(admin: Admin, message: Message) -> tuple[Track, ...]:
     if not broker_groups:
         raise NoRoute(topic, f"it is not currently available on broker group {broker!r}")
     address = preferred_address(broker_groups[0])
-    reply = await admin.ask(address, QueryTopicGroups(topic=topic))
-    groups = decode_response(GroupList, reply.body, address).group_list
+    groups = (await ask_for(admin, address, QueryTopicGroups(topic=topic), GroupList)).group_list
 
     async def query(group: str) -> Track:
         try:
@@ -321,8 +325,7 @@ async def _track(admin: Admin, broker: BrokerData, message: Message, group: str)
     address = preferred_address(broker)
     # Without `topic_list`, Apache's and older brokers omit a topic that the consumers have left.
     request = GetConsumeStats(consumer_group=group, topic=queue.topic, topic_list=queue.topic)
-    reply = await admin.ask(address, request)
-    table = decode_response(ConsumeStats, reply.body, address).offset_table
+    table = (await ask_for(admin, address, request, ConsumeStats)).offset_table
     if any(key.queue_id == ALL_LITE_TOPICS for key in table):
         detail = "a lite group; getLiteGroupInfo shows its offset in the message's lite topic"
         return Track(group=group, status=ConsumeStatus.UNKNOWN, detail=detail)

@@ -18,7 +18,7 @@ from dledger_py.admin.records import QueueState, UnknownName
 from dledger_py.admin.requests.missing_groups import partial_results, report_missing
 from dledger_py.admin.requests.requester import (
     absent_groups,
-    decode_response,
+    ask_for_optional,
     map_concurrently,
     preferred_address,
 )
@@ -189,15 +189,10 @@ async def _list_entries(
     request = QueryConsumeQueue(
         topic=queue.topic, queue_id=queue.queue_id, index=offset, count=count
     )
-    try:
-        reply = await admin.ask(address, request)
-    except ResponseError as error:
-        # SYSTEM_ERROR means that the offset is outside the queue.
-        if error.code != ResponseCode.SYSTEM_ERROR:
-            raise
-        return []
+    none_code = ResponseCode.SYSTEM_ERROR  # The offset is outside the queue.
+    listed = await ask_for_optional(admin, address, request, QueueEntries, none_code)
     entries = []
-    for entry in decode_response(QueueEntries, reply.body, address).queue_data:
+    for entry in listed.queue_data if listed else ():
         offset = offset if entry.queue_offset is None else entry.queue_offset
         entries.append(
             ListedMessage(

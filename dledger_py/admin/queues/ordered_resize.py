@@ -24,7 +24,12 @@ from dledger_py.admin.admin import Admin
 from dledger_py.admin.queues import resizing, spreading
 from dledger_py.admin.requests.addresses import expand_names
 from dledger_py.admin.requests.missing_groups import NOT_RUNNING, GroupsMissing, unrouted_groups
-from dledger_py.admin.requests.requester import decode_response, map_concurrently, preferred_address
+from dledger_py.admin.requests.requester import (
+    ask_for,
+    decode_response,
+    map_concurrently,
+    preferred_address,
+)
 from dledger_py.client.errors import AUTH_ERRORS, ClientError, Indefinite, Refused, ResponseError
 from dledger_py.client.transport.retry import is_transient
 from dledger_py.remoting.commands.attribute_names import MESSAGE_TYPE
@@ -166,8 +171,7 @@ async def survey(admin: Admin, topic: str, also: Collection[str] = ()) -> Survey
     async def query(name: str) -> None:
         address = preferred_address(groups[name])
         try:
-            reply = await admin.ask(address, GetResize(topic=topic))
-            statuses[name] = decode_response(ResizeStatus, reply.body, address)
+            statuses[name] = await ask_for(admin, address, GetResize(topic=topic), ResizeStatus)
         except ClientError as error:
             if isinstance(error, ResponseError) and error.code == _NOT_SUPPORTED:
                 error.hint = f"a resize requires {name} to run dledger-py 0.10.0 or later"

@@ -3,11 +3,11 @@
 import re
 from typing import Final
 
+from dledger_py.admin.consumers.subscriptions import connected_consumers
 from dledger_py.admin.requests.requester import Requester, decode_response
 from dledger_py.client.errors import ClientError
 from dledger_py.remoting.commands.attribute_names import MESSAGE_TYPE
 from dledger_py.remoting.commands.groups import GetGroup, GroupConfig
-from dledger_py.remoting.commands.operations import GetConsumerConnections
 from dledger_py.remoting.commands.queue_lists import is_ordered
 from dledger_py.remoting.commands.relays import GetConsumerRunningInfo
 from dledger_py.remoting.commands.retention_rules import parse_rule
@@ -48,11 +48,8 @@ async def consumes_in_order(
         return True
     if readers.in_order is not None:
         return readers.in_order.get(group)
-    request = GetConsumerConnections(consumer_group=group)
-    reply = await requester.ask(address, request, accept=(Code.SUCCESS, Code.CONSUMER_NOT_ONLINE))
-    if reply.code:
+    if (consumers := await connected_consumers(requester, address, group)) is None:
         return None
-    consumers = decode_response(ConsumerConnections, reply.body, address)
     return await reports_order(requester, address, group, consumers)
 
 

@@ -26,7 +26,7 @@ from dledger_py.admin.requests.missing_groups import (
     partial_results,
     unrouted_groups,
 )
-from dledger_py.admin.requests.requester import decode_response, map_concurrently, preferred_address
+from dledger_py.admin.requests.requester import ask_for, map_concurrently, preferred_address
 from dledger_py.client import Queue
 from dledger_py.client.errors import ClientError, NoRoute
 from dledger_py.remoting.commands.gaps import Gaps
@@ -259,8 +259,8 @@ class _Survey:
         self.is_compacted |= ordering.is_compacted(config)
         if reason := ordering.declared_reason(config, name):
             self.reasons.append(reason)
-        reply = await self.admin.ask(address, GetTopicStats(topic=self.topic))
-        table = decode_response(TopicStats, reply.body, address).offset_table
+        stats = await ask_for(self.admin, address, GetTopicStats(topic=self.topic), TopicStats)
+        table = stats.offset_table
         stored = [(queue.queue_id, row) for queue, row in table.items() if row.count_from(0)]
         self.has_messages |= bool(stored)
         stored = [item for item in stored if item[0] < config.read_queue_nums]
@@ -279,12 +279,10 @@ class _Survey:
             self.has_idempotency_keys = True
 
     async def _read_consumer_groups(self, address: str) -> None:
-        reply = await self.admin.ask(address, QueryTopicGroups(topic=self.topic))
-        readers = decode_response(GroupList, reply.body, address)
+        readers = await ask_for(self.admin, address, QueryTopicGroups(topic=self.topic), GroupList)
         for group in readers.group_list:
             request = GetConsumeStats(consumer_group=group, topic=self.topic)
-            reply = await self.admin.ask(address, request)
-            rows = decode_response(ConsumeStats, reply.body, address).offset_table.values()
+            rows = (await ask_for(self.admin, address, request, ConsumeStats)).offset_table.values()
             self.lags[group] += sum(max(0, row.distance_to(row.broker_offset)) for row in rows)
             answer = await ordering.consumes_in_order(self.admin, address, group, readers)
             self.is_ordered.setdefault(group, set()).add(answer)

@@ -24,7 +24,8 @@ from dledger_py.admin.health.settings_health import Runtimes, shorter_retention
 from dledger_py.admin.records import UnknownName
 from dledger_py.admin.requests.config_tables import read_groups, read_topics
 from dledger_py.admin.requests.requester import (
-    decode_response,
+    ask_for,
+    ask_for_optional,
     map_concurrently,
     preferred_address,
     writable,
@@ -224,8 +225,7 @@ async def _read_versions(admin: Admin, cluster: str) -> _Versions:
     addresses, runtimes = {}, {}
     for group in writable(await admin.broker_groups(cluster)):
         address = preferred_address(group)
-        reply = await admin.ask(address, GetBrokerRuntime())
-        runtime = decode_response(KeyValueTable, reply.body, address).table
+        runtime = (await ask_for(admin, address, GetBrokerRuntime(), KeyValueTable)).table
         if compared.SUPPORT_KEY in runtime:
             addresses[group.broker_name], runtimes[group.broker_name] = address, runtime
 
@@ -286,14 +286,13 @@ async def _request_modes(
     admin: Admin, addresses: Sequence[str]
 ) -> dict[str, dict[tuple[str, str], RequestMode]]:
     """Return the modes at each address, keyed by topic and consumer group."""
-    accept = (ResponseCode.SUCCESS, ResponseCode.REQUEST_CODE_NOT_SUPPORTED)  # as in RocketMQ 4
+    none_code = ResponseCode.REQUEST_CODE_NOT_SUPPORTED  # as in RocketMQ 4
     modes = {}
     for address in addresses:
-        reply = await admin.ask(address, GetRequestModes(), accept=accept)
-        table = RequestModes() if reply.code else decode_response(RequestModes, reply.body, address)
+        table = await ask_for_optional(admin, address, GetRequestModes(), RequestModes, none_code)
         modes[address] = {
             (topic, group): mode
-            for topic, by_group in table.message_request_mode_map.items()
+            for topic, by_group in (table or RequestModes()).message_request_mode_map.items()
             for group, mode in by_group.items()
         }
     return modes
@@ -306,8 +305,8 @@ async def _lacking(admin: Admin, address: str, imported: Sequence[Change]) -> li
         if change.old is None:
             changes.append(change)
         elif change.kind is TOPIC and change.old[_WRITE_QUEUES] == 0 < change.new[_WRITE_QUEUES]:
-            reply = await admin.ask(address, GetTopicStats(topic=change.name))
-            queues = decode_response(TopicStats, reply.body, address).offset_table.values()
+            stats = await ask_for(admin, address, GetTopicStats(topic=change.name), TopicStats)
+            queues = stats.offset_table.values()
             if not any(queue.count_from(0) for queue in queues):  # Otherwise, it is being drained.
                 read = change.old["readQueueNums"] or change.new["readQueueNums"]  # after a resize
                 counts = {

@@ -13,7 +13,7 @@ from collections.abc import (
 from contextlib import AbstractAsyncContextManager, asynccontextmanager, suppress
 from functools import partial
 from pathlib import Path
-from typing import Final, Self, TypeVar
+from typing import Any, Final, Self, TypeVar
 
 import anyio
 from attrs import evolve, field, frozen
@@ -541,3 +541,29 @@ class Requester:
                         f"{address} is the right kind of server"
                     )
                 raise
+
+
+async def ask_for(
+    requester: Requester, address: str, request: Request[Any], kind: type[BodyT]
+) -> BodyT:
+    """Send a request like `Requester.ask`, and decode the body of the response as *kind*."""
+    return decode_response(kind, (await requester.ask(address, request)).body, address)
+
+
+async def ask_for_optional(
+    requester: Requester, address: str, request: Request[Any], kind: type[BodyT], none_code: int
+) -> BodyT | None:
+    """Like `ask_for`, but return None if the response code is *none_code*."""
+    try:
+        return await ask_for(requester, address, request, kind)
+    except ResponseError as error:
+        if error.code != none_code:
+            raise
+        return None
+
+
+async def ask_each_for(
+    requester: Requester, addresses: Iterable[str], request: Request[Any], kind: type[BodyT]
+) -> tuple[BodyT, ...]:
+    """Call `ask_for` for all addresses in parallel, and return the results in the same order."""
+    return await map_concurrently(addresses, lambda at: ask_for(requester, at, request, kind))
