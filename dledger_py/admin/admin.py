@@ -26,9 +26,9 @@ See also: several modules contain functions that take an `Admin`. They handle in
 import logging
 from collections.abc import Sequence
 from functools import partial
-from typing import TypeVar
+from typing import Any
 
-from attrs import frozen
+from attrs import evolve, frozen
 
 from dledger_py.admin.access.quotas import QuotaAdmin
 from dledger_py.admin.broker_groups.lost_chunks import ChunkAdmin
@@ -79,9 +79,6 @@ from dledger_py.remoting.wire.codes import ResponseCode
 from dledger_py.remoting.wire.schema import Request
 
 logger = logging.getLogger(__name__)
-
-
-ValueT = TypeVar("ValueT")
 
 
 @frozen
@@ -193,19 +190,15 @@ class Admin(SiteAdmin, QuotaAdmin, ChunkAdmin, SubscriptionAdmin):
         current = dict(zip(addresses, configs, strict=True))
 
         async def change(address: str) -> None:
-            config = current[address] or new_topic_config(topic)
-            request = CreateTopic(
-                topic=topic,
-                default_topic="TBW102",
-                read_queue_nums=_or_current(read_queues, config.read_queue_nums),
-                write_queue_nums=_or_current(write_queues, config.write_queue_nums),
-                perm=_or_current(perm, config.perm),
-                topic_filter_type=config.topic_filter_type,
-                topic_sys_flag=config.topic_sys_flag,
-                order=_or_current(order, config.order),
-                attributes=attributes,
+            config = with_settings(
+                current[address] or new_topic_config(topic),
+                read_queue_nums=read_queues,
+                write_queue_nums=write_queues,
+                perm=perm,
+                order=order,
             )
-            await self.ask(address, request)
+            request = topic_request(config, attributes)
+            await self.ask(address, evolve(request, default_topic="TBW102"))
 
         # A group that has deleted the topic must be able to refuse before an update elsewhere
         # supersedes that deletion.
@@ -232,16 +225,7 @@ class Admin(SiteAdmin, QuotaAdmin, ChunkAdmin, SubscriptionAdmin):
 
         async def change(address: str) -> None:
             config = await ask_for(self, address, GetTopic(topic=topic), TopicConfig)
-            request = CreateTopic(
-                topic=topic,
-                read_queue_nums=config.read_queue_nums,
-                write_queue_nums=config.write_queue_nums,
-                perm=perm,
-                topic_filter_type=config.topic_filter_type,
-                topic_sys_flag=config.topic_sys_flag,
-                order=config.order,
-            )
-            await self.ask(address, request)
+            await self.ask(address, topic_request(evolve(config, perm=perm)))
 
         await map_concurrently(addresses, change)
         return addresses
@@ -370,6 +354,26 @@ def new_topic_config(topic: str) -> TopicConfig:
     return TopicConfig(topic_name=topic, read_queue_nums=8, write_queue_nums=8)
 
 
+def with_settings(config: TopicConfig, **settings: int | None) -> TopicConfig:
+    """Replace some fields of a topic's settings. A value of None keeps the current value."""
+    given: dict[str, Any] = {name: value for name, value in settings.items() if value is not None}
+    return evolve(config, **given)
+
+
+def topic_request(config: TopicConfig, attributes: str = "") -> CreateTopic:
+    """Return the request that stores these settings. Only *attributes* changes the attributes."""
+    return CreateTopic(
+        topic=config.topic_name,
+        read_queue_nums=config.read_queue_nums,
+        write_queue_nums=config.write_queue_nums,
+        perm=config.perm,
+        topic_filter_type=config.topic_filter_type,
+        topic_sys_flag=config.topic_sys_flag,
+        order=config.order,
+        attributes=attributes,
+    )
+
+
 def _idle_topics(
     responses: Sequence[ConsumeStats], connections: Sequence[ConsumerConnections]
 ) -> tuple[str, ...]:
@@ -386,7 +390,3 @@ def _idle_topics(
     }
     idle = {topic for stats in responses for topic in stats.idle_topics or ()}
     return tuple(sorted(idle - consumed))
-
-
-def _or_current(new_value: ValueT | None, current: ValueT) -> ValueT:
-    return current if new_value is None else new_value

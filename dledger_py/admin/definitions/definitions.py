@@ -16,10 +16,10 @@ from collections.abc import Collection, Iterator, Mapping, Sequence
 from contextlib import suppress
 from typing import Any, Final
 
-from attrs import field, frozen
+from attrs import evolve, field, frozen
 
 from dledger_py.admin.access.quotas import quota_request
-from dledger_py.admin.admin import Admin, new_topic_config
+from dledger_py.admin.admin import Admin, new_topic_config, topic_request
 from dledger_py.admin.definitions.definition_files import (
     GROUP,
     TOPIC,
@@ -58,7 +58,6 @@ from dledger_py.remoting.commands.retention_rules import RetentionRule, parse_ru
 from dledger_py.remoting.commands.routes import TopicList
 from dledger_py.remoting.commands.topic_prefixes import DEAD_LETTER_PREFIX
 from dledger_py.remoting.commands.topics import (
-    CreateTopic,
     CreateTopics,
     TopicConfig,
     TopicConfigs,
@@ -357,18 +356,8 @@ async def _put_topics(admin: Admin, address: str, configs: tuple[TopicConfig, ..
     if await _try_batch(admin, address, CreateTopics(), TopicConfigs(topic_config_list=configs)):
         return
     for config in configs:
-        request = CreateTopic(
-            topic=config.topic_name,
-            default_topic="TBW102",
-            read_queue_nums=config.read_queue_nums,
-            write_queue_nums=config.write_queue_nums,
-            perm=config.perm,
-            topic_filter_type=config.topic_filter_type,
-            topic_sys_flag=config.topic_sys_flag,
-            order=config.order,
-            attributes=format_attributes(config.attributes),
-        )
-        await admin.ask(address, request)
+        request = topic_request(config, format_attributes(config.attributes))
+        await admin.ask(address, evolve(request, default_topic="TBW102"))
 
 
 async def _put_groups(admin: Admin, address: str, configs: tuple[GroupConfig, ...]) -> None:
