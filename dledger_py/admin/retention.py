@@ -171,7 +171,7 @@ async def preview_update(
                 new = with_changes(new, attributes)
             before, after = {"attributes": old}, {"attributes": new}
             changes[address] = [definitions.Change(kind=TOPIC, name=topic, old=before, new=after)]
-    shortenings = await preview_plan(admin, definitions.Plan(changes=changes, left_out=()))
+    shortenings = await preview_plan(admin, definitions.Plan(changes=changes))
     return TopicUpdate(attributes=texts, existing=frozenset(changes), shortenings=shortenings)
 
 

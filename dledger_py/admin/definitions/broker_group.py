@@ -135,7 +135,7 @@ class BrokerGroup:
                         kind=GROUP, name=group.group_name, old=plain(old_group), new=new
                     )
                 )
-        return definitions.Plan(changes={self.address: changes}, left_out=())
+        return definitions.Plan(changes={self.address: changes})
 
     async def put_topics(self, topics: Iterable[TopicConfig]) -> None:
         await definitions.apply(self.admin, self.plan(topics))

@@ -146,7 +146,7 @@ async def _settings(
                     new = {**old, "order": new["order"], "attributes": new["attributes"]}
                 change = definitions.Change(kind=file_kind, name=repair.name, old=old, new=new)
                 changes[addresses[target]].append(change)
-    return definitions.Plan(changes=changes, left_out=())
+    return definitions.Plan(changes=changes)
 
 
 async def apply(

@@ -137,7 +137,7 @@ class Plan:
 
     changes: Mapping[str, Sequence[Change]]
     """The changes for each broker group, keyed by the address of one member."""
-    left_out: tuple[str, ...]
+    left_out: tuple[str, ...] = ()
     """The topics and consumer groups that are skipped because the brokers manage them."""
     missing_users: tuple[str, ...] = ()
     """The users whose quotas are skipped in a broker group, because they do not exist there."""

@@ -35,7 +35,7 @@ class StoredSettings:
             for broker, settings in new.items()
             if settings != self.by_broker.get(broker)
         }
-        return Plan(changes=changes, left_out=())
+        return Plan(changes=changes)
 
 
 async def of_topic(admin: Admin, topic: str, cluster: str | None = None) -> StoredSettings:

@@ -154,7 +154,7 @@ async def _preview_updates(
             if settings := old or initial:
                 new = {**settings, **updates}
                 changes[address] = [Change(kind=TOPIC, name=topic, old=old, new=new)]
-    return await preview_plan(admin, Plan(changes=changes, left_out=()))
+    return await preview_plan(admin, Plan(changes=changes))
 
 
 async def _preview_by_address(

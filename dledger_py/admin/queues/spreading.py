@@ -149,7 +149,7 @@ async def plan(
         warnings += _retention_warnings(versions, name, changes[address])
     return Spread(
         names=names,
-        plan=Plan(changes=changes, left_out=()),
+        plan=Plan(changes=changes),
         modes={
             address: [mode for key, mode in wanted_modes.items() if key not in modes[address]]
             for address in names
@@ -180,7 +180,7 @@ async def apply(admin: Admin, spread: Spread) -> None:
             await admin.ask(address, SetRequestMode(), encode_body(mode))
     if spread.broadcast:
         await anyio.sleep(NOTICE_S)
-        await definitions.apply(admin, Plan(changes=openings, left_out=()))
+        await definitions.apply(admin, Plan(changes=openings))
 
 
 def without_queues(spread: Spread, topic: str) -> Spread:
@@ -195,11 +195,11 @@ def without_queues(spread: Spread, topic: str) -> Spread:
         ]
         for address, at in spread.plan.changes.items()
     }
-    return evolve(spread, plan=Plan(changes=changes, left_out=()), broadcast=frozenset())
+    return evolve(spread, plan=Plan(changes=changes), broadcast=frozenset())
 
 
 async def _put(admin: Admin, address: str, changes: Sequence[Change]) -> None:
-    await definitions.apply(admin, Plan(changes={address: changes}, left_out=()))
+    await definitions.apply(admin, Plan(changes={address: changes}))
 
 
 async def _targets(
