@@ -150,8 +150,7 @@ class MemberState:
     @property
     def term(self) -> int | None:
         """The member's Raft term, or None if it did not report one."""
-        term = self.runtime.get("raftTerm", "")
-        return int(term) if term.isdecimal() else None
+        return self.index("raftTerm")
 
     @property
     def put_per_s(self) -> float:

@@ -10,7 +10,12 @@ from functools import cached_property
 from attrs import evolve, frozen
 
 from dledger_py.admin.records import MemberState, RaftState, raft_states
-from dledger_py.admin.requests.membership import parse_names, parse_pairs, permanent_learners
+from dledger_py.admin.requests.membership import (
+    fingerprint_of,
+    parse_names,
+    parse_pairs,
+    permanent_learners,
+)
 
 VOTING = ("voter", "joining", "leaving")
 
@@ -153,7 +158,7 @@ class Group:
         counts_itself_as_member = process.role == "leader" or (
             process.runtime.get("raftDirectoryId") in own_view.directory_ids.values()
         )
-        if counts_itself_as_member and self._fingerprint.isdisjoint(own_view._fingerprint):
+        if counts_itself_as_member and not fingerprint_of(self.leader) & fingerprint_of(process):
             advice = (
                 f"run `dledger machine remove {process.address}`"
                 if is_unused
@@ -164,10 +169,6 @@ class Group:
                 f"not needed, {advice}"
             )
         return None
-
-    @property
-    def _fingerprint(self) -> set[str]:
-        return parse_names(self.leader.runtime.get("raftFingerprint", ""))
 
     def _pairs(self, key: str, separator: str = "=") -> dict[str, str]:
         return parse_pairs(self.leader.runtime.get(key, ""), separator)

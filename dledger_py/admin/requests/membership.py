@@ -99,7 +99,7 @@ def of_routed_group(members: Sequence[MemberState]) -> list[MemberState]:
 
 def fingerprint_of(member: MemberState) -> set[str]:
     """Return the numbers that identify a member's group, or none if it does not know them."""
-    return set(member.runtime.get("raftFingerprint", "").split(",")) - {""}
+    return parse_names(member.runtime.get("raftFingerprint", ""))
 
 
 def best_informed(members: Sequence[MemberState]) -> MemberState | None:
@@ -181,9 +181,8 @@ def unregistered_members(members: Sequence[MemberState]) -> tuple[MemberState, .
 
 
 def _progress(member: MemberState) -> tuple[bool, int, int]:
-    last = member.runtime.get("raftLastIndex", "")
     has_usable_log = not member.is_outdated and member.site_state != "joining"
-    return has_usable_log, member.term or 0, int(last) if last.isdecimal() else 0
+    return has_usable_log, member.term or 0, member.index("raftLastIndex") or 0
 
 
 def permanent_learners(runtime: Mapping[str, str]) -> set[str]:
