@@ -34,7 +34,6 @@ from dledger_py.admin.requests.missing_groups import (
     report_missing,
     unrouted_groups,
 )
-from dledger_py.admin.requests.versions import send_with_version
 from dledger_py.client.credentials import Credentials, FilePath, find_credentials
 from dledger_py.client.errors import (
     AUTH_ERRORS,
@@ -55,6 +54,7 @@ from dledger_py.remoting.commands.operations import GetFeatureLevel
 from dledger_py.remoting.commands.queue_lists import listed_hosts, queue_counts
 from dledger_py.remoting.commands.routes import BrokerData, ClusterInfo, TopicRoute
 from dledger_py.remoting.commands.routing import GetClusterInfo, GetRoute
+from dledger_py.remoting.commands.versions import UNKNOWN_VERSION, reported_version
 from dledger_py.remoting.wire.codes import ResponseCode
 from dledger_py.remoting.wire.schema import Request
 from dledger_py.retries import Retries
@@ -65,6 +65,9 @@ FEATURE_LEVEL_PAUSE_S: Final = 0.25
 
 ELECTION_WAIT_S: Final = 5.0
 """How long a change that name servers pass to a broker group waits for that group's next leader."""
+
+VERSION_CONFLICTS_MAX: Final = 100
+"""After the first conflict, each one means that another request has changed the same subject."""
 
 PARALLEL_REQUESTS_MAX = 16
 """The maximum number of parallel requests, so that a command cannot overload a large cluster."""
@@ -464,7 +467,7 @@ class Requester:
             return is_leader_change(error)
 
         async def change(address: str) -> Reply[HeaderT]:
-            attempt = partial(send_with_version, request, partial(send, address))
+            attempt = partial(_send_with_version, request, partial(send, address))
             return await retry(attempt, when=should_repeat, for_s=ELECTION_WAIT_S)
 
         try:
@@ -508,7 +511,7 @@ class Requester:
         async def send(attempt: Request[HeaderT]) -> Reply[HeaderT]:
             return await self._ask_once(address, attempt, body, accept, timeout_s)
 
-        return await retries.run(lambda: send_with_version(request, send))
+        return await retries.run(lambda: _send_with_version(request, send))
 
     def connect_to(
         self, address: str, timeout_s: float | None = None
@@ -567,3 +570,30 @@ async def ask_each_for(
 ) -> tuple[BodyT, ...]:
     """Call `ask_for` for all addresses in parallel, and return the results in the same order."""
     return await map_concurrently(addresses, lambda at: ask_for(requester, at, request, kind))
+
+
+# Any: a request of any class, which may have the field `ledger_version`.
+async def _send_with_version(request: Any, send: Callable[[Any], Awaitable[ResultT]]) -> ResultT:
+    """Send a request, and repeat it with the version that each refusal reports.
+
+    Only a sender that is still waiting learns the current version. A late copy of an attempt that
+    it has given up therefore cannot undo a later change. `remoting.commands.versions` describes the
+    protocol.
+
+    A request that cannot have a version, or that already has one, is sent once as it is.
+    """
+    if not hasattr(request, "ledger_version") or request.ledger_version is not None:
+        return await send(request)
+    retries = Retries(
+        ResponseError,
+        when=lambda error: reported_version(error.remark) is not None,
+        retries_max=VERSION_CONFLICTS_MAX,
+        pause_s=0,
+    )
+
+    async def attempt() -> ResultT:
+        refusal = retries.last_error
+        version = UNKNOWN_VERSION if refusal is None else reported_version(refusal.remark)
+        return await send(evolve(request, ledger_version=version))
+
+    return await retries.run(attempt)
