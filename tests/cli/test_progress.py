@@ -6,7 +6,7 @@ from types import SimpleNamespace
 import pytest
 
 from dledger_py.admin import MemberState
-from dledger_py.cli.admin.catch_up import wait_caught_up
+from dledger_py.cli.admin.members import wait_caught_up
 from dledger_py.cli.terminal import progress
 from tests.cli.data_directories import made
 from tests.runtime.recorded_progress import Recorded

@@ -30,7 +30,7 @@ from dledger_py.broker.state.commands.topics_and_groups import DeleteGroup
 from dledger_py.broker.state.positions import start_after_hidden_messages
 from dledger_py.broker.state.tables import Tables
 from dledger_py.broker.transaction.end_handler import EndTransactionHandler
-from dledger_py.cli.admin import catch_up
+from dledger_py.cli.admin import members
 from dledger_py.client.job_requests import broker_of_key
 from dledger_py.client.produce.encoded_send import extend_recall_handle
 from dledger_py.ledger.membership import moves
@@ -316,7 +316,7 @@ BUGS = (
                 "replaces=name",
                 "replaces=name, stays_learner=bug(details.stays_learner, False)",
             ),
-            (catch_up._has_final_role, "(leader.runtime)", "(leader.runtime) and not bug()"),
+            (members._has_final_role, "(leader.runtime)", "(leader.runtime) and not bug()"),
             (replacement.advise_addition, "if error.hint", "if error.hint and not bug()"),
             (
                 leader_changes.found_no_leader,
