@@ -192,14 +192,8 @@ def _check_member(
     kind = {"learner": ", a learner,", "standby": ", a standby member,"}.get(member.membership, "")
     subject = f"{member.node or member.address} of {member.broker_name}"
     is_degraded = is_voter or is_standby or member.is_of_other_group
-    return Finding(
-        severity=Severity.DEGRADED if is_degraded else Severity.NOTE,
-        about="member",
-        text=f"{subject}{kind} {text}",
-        broker_name=member.broker_name,
-        node=member.node,
-        address=member.address,
-    )
+    severity = Severity.DEGRADED if is_degraded else Severity.NOTE
+    return _member_finding(member, severity, "member", f"{subject}{kind} {text}")
 
 
 def _check_disk(member: MemberReport, leader: MemberReport | None) -> Finding | None:
@@ -209,29 +203,20 @@ def _check_disk(member: MemberReport, leader: MemberReport | None) -> Finding | 
     consequence = (
         "it rejects messages" if member is leader else "it would reject messages as the leader"
     )
-    return Finding(
-        severity=Severity.UNAVAILABLE if member is leader else Severity.DEGRADED,
-        about="disk",
-        text=f"{member.node} of {member.broker_name} has {free_bytes >> 20} MiB of disk space "
-        f"left and must keep {floor_bytes >> 20} MiB free, so {consequence}",
-        broker_name=member.broker_name,
-        node=member.node,
-        address=member.address,
+    text = (
+        f"{member.node} of {member.broker_name} has {free_bytes >> 20} MiB of disk space "
+        f"left and must keep {floor_bytes >> 20} MiB free, so {consequence}"
     )
+    severity = Severity.UNAVAILABLE if member is leader else Severity.DEGRADED
+    return _member_finding(member, severity, "disk", text)
 
 
 def _check_clock(member: MemberReport) -> Finding | None:
     if not member.clock_skew_ms:
         return None
-    return Finding(
-        severity=Severity.DEGRADED,
-        about="clock",
-        text=f"the clock of {member.node} of {member.broker_name}"
-        f" {describe_skew(member.clock_skew_ms)}",
-        broker_name=member.broker_name,
-        node=member.node,
-        address=member.address,
-    )
+    skew = describe_skew(member.clock_skew_ms)
+    text = f"the clock of {member.node} of {member.broker_name} {skew}"
+    return _member_finding(member, Severity.DEGRADED, "clock", text)
 
 
 def _check_archive(member: MemberReport, *, is_voter: bool) -> Finding | None:
@@ -254,10 +239,16 @@ def _check_archive(member: MemberReport, *, is_voter: bool) -> Finding | None:
         )
     elif member.damaged_chunks:  # Release 0.8 does not name them.
         text += " (see 'dledger events')"
+    text = f"the archive of {member.node} of {member.broker_name} {text}"
+    severity = Severity.DEGRADED if is_voter or member.membership == "standby" else Severity.NOTE
+    return _member_finding(member, severity, "archive", text)
+
+
+def _member_finding(member: MemberReport, severity: Severity, about: str, text: str) -> Finding:
     return Finding(
-        severity=Severity.DEGRADED if is_voter or member.membership == "standby" else Severity.NOTE,
-        about="archive",
-        text=f"the archive of {member.node} of {member.broker_name} {text}",
+        severity=severity,
+        about=about,
+        text=text,
         broker_name=member.broker_name,
         node=member.node,
         address=member.address,
