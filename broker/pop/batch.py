@@ -15,7 +15,6 @@ from attrs import define, field
 
 from dledger_py.broker.proposing.proposer import Proposer
 from dledger_py.broker.state.codec import encode_command
-from dledger_py.broker.state.commands.pop_errors import ReturnWithErrors
 from dledger_py.broker.state.commands.pops import (
     Ack,
     AcknowledgeMessages,
@@ -27,6 +26,7 @@ from dledger_py.broker.state.commands.pops import (
     PopKeyedMessages,
     PopMessages,
     ReleaseMessages,
+    ReturnWithErrors,
 )
 from dledger_py.broker.state.commands.tags import PopSortedMessages, SortingPop
 from dledger_py.broker.state.handles import PopHandle

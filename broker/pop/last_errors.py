@@ -1,4 +1,4 @@
-"""Reads the errors of popped messages, which `state.commands.pop_errors` leaves in the log."""
+"""Reads the errors of popped messages, which `ReturnWithErrors` leaves in the log."""
 
 from dledger_py.broker.state.handles import StoredError
 from dledger_py.broker.store.message_reader import ReadableLog

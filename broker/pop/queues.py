@@ -68,9 +68,7 @@ This ensures that neither topic starves the other.
 """
 
 REMEMBERED_WARNINGS_MAX: Final = 10_000
-"""How many (consumer group, topic) pairs are remembered to avoid duplicate warnings. Beyond this
-limit, warnings may be repeated.
-"""
+"""How many warnings are remembered to avoid duplicates. Beyond this limit, they may be repeated."""
 
 
 def check_message_count(count: int) -> None:
@@ -87,7 +85,7 @@ class PopQueues:
 
     broker: BrokerContext
     selection: PopSelection
-    _warned_pairs: set[tuple[str, str]] = field(factory=set, init=False)
+    _warnings: set[tuple[str, str, str]] = field(factory=set, init=False)
 
     def validate(self, request: PopMessage) -> MessageFilter:
         """Validate the request, in the same order as RocketMQ, and return its filter.
@@ -158,7 +156,11 @@ class PopQueues:
         if group is None or not group.consumer_subscriptions.has_waiting_pops:
             return False
         modes = self.broker.state.request_modes
-        return request.topic in self.broker.client_table.pushed_topics(group.name, modes)
+        if request.topic not in self.broker.client_table.pushed_topics(group.name, modes):
+            return False
+        advice = "workers and pop consumers receive nothing until the group's push consumers stop"
+        self._warn_once("group.pop_consumers_waiting", group.name, request.topic, advice)
+        return True
 
     def has_new_tags(self, request: PopMessage) -> bool:
         """Check whether the group has a tag in force that the pop's consumer does not know."""
@@ -166,20 +168,23 @@ class PopQueues:
         return bool(tags) and not tags.keys() <= parse_group_tags(request.group_tags).keys()
 
     def _warn_if_fifo(self, group: str, topic: str) -> None:
-        """Log a warning, once, if a consumer group makes unordered pops on a FIFO topic."""
-        if not is_fifo(self.broker.state.topics.get(topic)) or (group, topic) in self._warned_pairs:
+        """Log a warning if a consumer group makes unordered pops on a FIFO topic."""
+        if is_fifo(self.broker.state.topics.get(topic)):
+            advice = (
+                "this group ignores a FIFO topic's ordering, so messages in one message group"
+                " may be handled at the same time. For gRPC consumers, run `dledger admin"
+                f" updateSubGroup -g {group} -o true` and restart them; in Python, pass"
+                " ordered=True"
+            )
+            self._warn_once("group.order_ignored", group, topic, advice)
+
+    def _warn_once(self, event: str, group: str, topic: str, advice: str) -> None:
+        if (event, group, topic) in self._warnings:
             return
-        if len(self._warned_pairs) >= REMEMBERED_WARNINGS_MAX:
-            self._warned_pairs.clear()
-        self._warned_pairs.add((group, topic))
-        log.warning(
-            "group.order_ignored",
-            group=group,
-            topic=topic,
-            advice="this group ignores a FIFO topic's ordering, so messages in one message group"
-            " may be handled at the same time. For gRPC consumers, run `dledger admin"
-            f" updateSubGroup -g {group} -o true` and restart them; in Python, pass ordered=True",
-        )
+        if len(self._warnings) >= REMEMBERED_WARNINGS_MAX:
+            self._warnings.clear()
+        self._warnings.add((event, group, topic))
+        log.warning(event, group=group, topic=topic, advice=advice)
 
     def check(
         self, request: PopMessage | PeekMessage | Notification, max_msg_nums: int = 1

@@ -54,7 +54,6 @@ from dledger_py.broker.state.commands.peers import (
     RecordPeerTopics,
     RemovePeer,
 )
-from dledger_py.broker.state.commands.pop_errors import ReturnWithErrors
 from dledger_py.broker.state.commands.pops import (
     REDELIVER_TAG,
     REPLACE_TAG,
@@ -70,6 +69,7 @@ from dledger_py.broker.state.commands.pops import (
     ReleaseMessages,
     RenewPops,
     ReplaceMessage,
+    ReturnWithErrors,
     SetRequestMode,
     decode_redelivery,
     decode_replacement,

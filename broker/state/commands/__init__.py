@@ -8,7 +8,6 @@
     transactions        resolve half messages, and count transaction checks
     transaction_batches resolve many half messages in one entry
     pops                pop, acknowledge and redeliver messages
-    pop_errors          return popped messages together with their errors
     tags                record a group's tags, and set aside the messages of other consumers
     lite                subscribe to lite topics, and delete expired ones
     users               create, update and delete users and their policies

@@ -12,7 +12,7 @@ from typing import Final, NamedTuple
 
 from attrs import frozen
 
-from dledger_py.broker.state.cbor import converter
+from dledger_py.broker.state.cbor import converter, encode
 from dledger_py.broker.state.commands.idle_groups import end_idleness
 from dledger_py.broker.state.conditional_puts import encode_conditional_put, split_conditional_put
 from dledger_py.broker.state.effects import DueTimeAdvanced, Effect, LimitReached, QueueFreed
@@ -23,11 +23,12 @@ from dledger_py.broker.state.feature_level import (
     EXACT_ATTEMPTS,
     FAILURE_REPORTS,
     KEYED_POPS,
+    LAST_ERRORS,
     LOST_CHUNKS,
     POP_FAILURES,
     TRIMMED_ATTEMPTS,
 )
-from dledger_py.broker.state.handles import PopHandle, PopId
+from dledger_py.broker.state.handles import PopHandle, PopId, StoredError
 from dledger_py.broker.state.lease_checks import (
     are_ascending,
     continues,
@@ -230,6 +231,47 @@ class FailMessages:
             if (queue := tables.pops.get(group_queue)) and tables.pops.has_too_many_failed(queue):
                 effects.append(DueTimeAdvanced(*group_queue))
         return Applied(Completed(acked=0, changed=changed), effects)
+
+
+_TAG_AND_VERSION_BYTES: Final = 2
+
+
+@frozen(kw_only=True)
+class ReturnWithErrors:
+    """Like `FailMessages` or `ReleaseMessages`, with errors. This requires feature level 8.
+
+    The texts stay in the log entry. The table of pops holds only their positions, which disappear
+    with the deliveries, so errors need no table, no limit and no cleanup of their own (see
+    docs/decisions/pop-retry-topics.md).
+    """
+
+    stamped_ms: int
+    errors: bytes
+    """The concatenated errors, in UTF-8."""
+    sizes: tuple[int, ...]
+    """The size of the error of each change, which is 0 if it has none."""
+    has_failed: bool
+    changes: tuple[HandleChange, ...]
+
+    def apply(self, tables: Tables, position: int) -> Applied:
+        command_type = FailMessages if self.has_failed else ReleaseMessages
+        command = command_type(stamped_ms=self.stamped_ms, changes=self.changes)
+        applied = command.apply(tables, position)
+        is_well_formed = sum(self.sizes) == len(self.errors) and min(self.sizes, default=0) >= 0
+        if not (is_well_formed and tables.feature_level.has(LAST_ERRORS)):
+            return applied
+        # The encoding is canonical, and the head of any short array has one byte.
+        errors_end = _TAG_AND_VERSION_BYTES + len(encode([self.stamped_ms, self.errors]))
+        position += errors_end - len(self.errors)
+        for change, size, pop_ms in zip(
+            self.changes, self.sizes, applied.reply.changed, strict=False
+        ):
+            queue = tables.pops.get((change.group, change.topic, change.queue_id))
+            is_changed = size and not isinstance(pop_ms, Reason)
+            if is_changed and queue and (delivery := queue.delivery(PopId(change.offset, pop_ms))):
+                delivery.error = StoredError(position, size)
+            position += size
+        return applied
 
 
 @frozen(kw_only=True)

@@ -43,7 +43,6 @@ from dledger_py.broker.state.commands.peers import (
     RecordPeerTopics,
     RemovePeer,
 )
-from dledger_py.broker.state.commands.pop_errors import ReturnWithErrors
 from dledger_py.broker.state.commands.pops import (
     Ack,
     AcknowledgeMessages,
@@ -61,6 +60,7 @@ from dledger_py.broker.state.commands.pops import (
     PopMessages,
     ReleaseMessages,
     RenewPops,
+    ReturnWithErrors,
     SetRequestMode,
     encode_redelivery,
 )

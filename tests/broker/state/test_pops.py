@@ -10,12 +10,12 @@ from hypothesis import strategies as st
 from dledger_py.broker.state import pops
 from dledger_py.broker.state.codec import encode_command
 from dledger_py.broker.state.commands.offsets import ResetOffsets
-from dledger_py.broker.state.commands.pop_errors import ReturnWithErrors
 from dledger_py.broker.state.commands.pops import (
     AcknowledgeMessages,
     DueMessages,
     Pop,
     PopMessages,
+    ReturnWithErrors,
     encode_redelivery,
     next_pop_offset,
 )
