@@ -203,10 +203,11 @@ OTHERS: Final[tuple[tuple[int, Row], ...]] = (
 )
 
 
-VALID: Final[Mapping[int, dict[str, str]]] = {
+VALID: Final[Mapping[int, dict[str, str | None]]] = {
     222: {"liteTopic": None},
     11: {"sysFlag": "4", "subscription": "*", "maxMsgNums": "32"},
-    17: {"perm": "6", "readQueueNums": "4", "writeQueueNums": "4"},
+    17: {"perm": "6", "readQueueNums": "4", "writeQueueNums": "4", "ledgerVersion": None},
+    200: {"ledgerVersion": None},
 }
 """Overrides for requests that would be rejected for an unrelated reason with `DEFAULTS`."""
 

@@ -7,10 +7,11 @@ import pytest
 import trio
 from click.testing import CliRunner
 
+from dledger_py.cli.main import cli
 from dledger_py.client import connect
 from dledger_py.remoting.commands.pop import FROM_FIRST
 from tests.broker.pop.pop_harness import pop
-from tests.console.scenes import admin_command, open_orders
+from tests.console.scenes import open_orders
 from tests.placement import create_in_one_group, first_group
 
 pytestmark = pytest.mark.usefixtures("patient_console")
@@ -19,7 +20,7 @@ pytestmark = pytest.mark.usefixtures("patient_console")
 async def table(admin, line):
     """Return the lines of a command's standard output, without the broker's log."""
     words = [*line.split(), "-n", admin.name_servers[0]]
-    result = await trio.to_thread.run_sync(CliRunner().invoke, admin_command, words)
+    result = await trio.to_thread.run_sync(CliRunner().invoke, cli.commands["admin"], words)
     assert 0 == result.exit_code, result.output
     return [line for line in result.stdout.splitlines() if not re.match(r"\[\w+ *\]", line)]
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import threading
+from types import SimpleNamespace
 
 import pytest
 import trio
@@ -326,16 +327,16 @@ async def test_disk_read_is_retried_when_the_reader_is_behind(open_group, monkey
         payloads = [b"%04d" % number + bytes(1000) for number in range(60)]
         await commit_all(leader, payloads)
         driver = leader.ledger.parts.driver
-        ask = driver._read_entries
+        reader = driver._entry_reader
         refusals = []
 
         def refuse_twice(request):
             if len(refusals) < 2:
                 refusals.append(request)
-                return False
-            return ask(request)
+                raise trio.WouldBlock
+            reader.tell_nowait(request)
 
-        monkeypatch.setattr(driver, "_read_entries", refuse_twice)
+        monkeypatch.setattr(driver, "_entry_reader", SimpleNamespace(tell_nowait=refuse_twice))
         await group.start(name)
         await group.wait_applied(60)
 

@@ -3,9 +3,9 @@
 from typing import Any
 
 from dledger_py.client.transport.connection import Connection
+from dledger_py.remoting.commands.offsets import GetMaxOffset
 from dledger_py.remoting.commands.send import SendMessage
-from dledger_py.remoting.wire.message import decode_records
-from tests.broker.running_brokers import pull, send
+from tests.broker.running_brokers import send
 
 
 def text(number: int, more: dict[str, str]) -> str:
@@ -23,7 +23,8 @@ async def send_one(
 
 
 async def count_stored(client: Connection) -> int:
+    """Count the leader's messages. A pull would be served by a follower, which may lag."""
     found = 0
     for queue_id in (0, 1):
-        found += len(decode_records((await pull(client, "orders", queue_id=queue_id)).body))
+        found += (await client.call(GetMaxOffset(topic="orders", queue_id=queue_id))).header.offset
     return found
