@@ -8,7 +8,8 @@ from chaos.sim.nodes.run import run
 from dledger_py.broker.state.commands.lost_chunks import GiveUpChunk
 from dledger_py.broker.state.moves import Moves
 
-SEED = 3
+SEEDS = range(1, 9)
+"""Only some seeds lead to an overtaking, so the test stops at the first that does."""
 
 
 def test_pending_messages_overtake_lost_chunks_and_survive_their_removal(monkeypatch) -> None:
@@ -30,7 +31,11 @@ def test_pending_messages_overtake_lost_chunks_and_survive_their_removal(monkeyp
     ]
     kill = Fault(at_s=15, kind="kill", target=LEADER, other="n1", for_s=1)
 
-    result = run(SEED, 3, 18.0, (*ruins, kill), mix=FOLDER)
+    for seed in SEEDS:
+        seen.clear()
+        result = run(seed, 3, 18.0, (*ruins, kill), mix=FOLDER)
+        assert not result.violation, f"{result.event_log}\n{result.violation}"
+        if seen["overtaken"]:
+            break
 
-    assert not result.violation, f"{result.event_log}\n{result.violation}"
     assert {"given up", "overtaken"} == set(+seen)
