@@ -337,7 +337,7 @@ class Redelivery(Scheduler[GroupQueue]):
         broker, (group, topic, queue_id) = self.broker, handle.group_queue
         outdated = HandleOutdated(topic, queue_id, offset)
         queue = broker.state.pops.get(handle.group_queue)
-        if queue is None or offset not in queue.offsets_in_flight(handle.pop_id):
+        if queue is None or not queue.is_in_flight(handle.pop_id, offset):
             raise outdated
         broker.disk.admit(is_retry=True)
         if held := queue.order.held.get(offset):

@@ -205,6 +205,16 @@ class PopQueue:
         """Check whether any message is in flight under this handle."""
         return pop_id in self.checkpoints or any(self.order.delivered_by(pop_id))
 
+    def is_in_flight(self, pop_id: PopId, offset: int) -> bool:
+        """Check whether this handle can acknowledge the message.
+
+        An ordered message is identified by the time of its pop alone, because a renewal changes the
+        first offset of the consumer's handle.
+        """
+        if (message := self.order.held.get(offset)) and message.pop_ms == pop_id.pop_ms:
+            return message.pop_ms != NEVER_POPPED
+        return pop_id in self.checkpoints and bool(self.checkpoints[pop_id].bit(offset))
+
     def offsets_in_flight(self, pop_id: PopId) -> Sequence[int]:
         """Return the offsets of the messages that are in flight under this handle."""
         if pop_id in self.checkpoints:

@@ -1,6 +1,7 @@
 """Tests that the broker follows a reported failure with a retry or a dead letter."""
 
 import pytest
+from attrs import evolve
 
 from dledger_py.remoting.commands.groups import CreateGroup, GroupConfig
 from dledger_py.remoting.commands.json_bodies import encode_body
@@ -55,6 +56,16 @@ def test_the_consumers_limit_applies_or_else_the_groups(harness, order, limit, a
     assert "why" == letter.property(props.DEAD_LETTER_REASON)
     assert "where" == letter.property(props.DEAD_LETTER_TRACEBACK)
     assert not harness.pop(order=order).bodies
+
+
+def test_the_last_failure_of_a_keyed_message_is_accepted_after_a_renewal(harness) -> None:
+    harness.send(b"second")
+    *_, handle = harness.pop(order=True, by_message_group=True).handles
+    renewed = evolve(handle, first_offset=handle.offset)  # As clients do after a renewal.
+
+    assert handle != renewed
+    assert "true" == fail(harness, renewed, 1, 1).fields["isDeadLetter"]
+    assert [b"second"] == harness.pop(topic=DEAD_LETTERS).bodies
 
 
 def test_a_higher_limit_also_applies_to_attempts_whose_leases_expire(harness) -> None:

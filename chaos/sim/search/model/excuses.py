@@ -63,6 +63,10 @@ def excuse(*rules: Rule, page: str) -> Callable[[Callable[[Case], object]], None
     return lambda applies: _excuses.append(Excuse(rules, applies, page))
 
 
+def _breaks_an_ordered_lease(case: Case) -> bool:
+    return case.rule is Rule.OVERLAP and case.runs[0].consumer.kind.is_ordered
+
+
 # ---- decisions of operators
 
 
@@ -98,7 +102,10 @@ def skipped_by_a_reset(case: Case) -> object:
 )
 def replayed(case: Case) -> object:
     """To process messages again, reset the group's offsets"""
-    if case.rule is Rule.OVERLAP and case.runs[0].consumer.kind.is_ordered:
+    # If its dead letter is resent too, there are two copies, and only order keeps them apart.
+    is_unordered = not all(run.consumer.kind.is_ordered for run in case.runs)
+    has_copy = is_unordered and case.has_command("resendDeadLetters", since_s=case.message.began_s)
+    if _breaks_an_ordered_lease(case) and not has_copy:
         return False
     message = case.message
     return case.has_command("cloneGroupOffset", since_s=message.began_s) or any(
@@ -183,9 +190,9 @@ def topic_deleted(case: Case) -> object:
 )
 def group_forgotten(case: Case) -> object:
     """the command also removes the subscriptions, offsets, retries, dead letters and in-flight"""
-    if case.rule is Rule.OVERLAP and case.runs[0].consumer.kind.is_ordered:
-        return False
     source = case.message.topic.removeprefix(DEAD_LETTERS)
+    if _breaks_an_ordered_lease(case) and source == case.message.topic:
+        return False
     for command in case.history.commands:
         drops = command.name == "unsubscribeGroup" or command.option("-r") == "true"
         if (
