@@ -21,6 +21,7 @@ CODES_WITHOUT_RULE = {
     Code.LITE_PULL_MESSAGE: CONSUMES,
     Code.QUERY_ASSIGNMENT: CONSUMES,
     Code.BATCH_ACK_MESSAGE: CONSUMES,
+    Code.REPORT_FAILURE: CONSUMES,
     Code.SEND_ONCE: {("Topic:{topic}", "Pub")},
     Code.GET_DELIVERY_TIMES: {("Topic:{topic}", "Pub")},
     Code.UPDATE_AND_CREATE_TOPIC_LIST: {("Topic:{topic}", "Create")},
@@ -145,6 +146,12 @@ def expected_needs(frame: Frame, apache: Needs, version: str) -> Needs:
     match frame.code:
         case code if code in SENT_TO_CLIENTS:
             return UPDATES
+        case Code.ACK_MESSAGE | Code.CHANGE_MESSAGE_INVISIBLETIME | Code.REPORT_FAILURE if (
+            topic.startswith(prefix := f"{RETRY}{group}_")
+        ):
+            # Apache treats the pop retry topic %RETRY%group_topic as the retry topic of a group
+            # named "group_topic".
+            return {(f"Topic:{topic.removeprefix(prefix)}", "Sub"), (f"Group:{group}", "Sub")}
         case code if code in CODES_WITHOUT_RULE and not apache:
             rule = CODES_WITHOUT_RULE[code]
             return _retry_as_group({(on.format(topic=topic, group=group), do) for on, do in rule})
@@ -169,12 +176,6 @@ def expected_needs(frame: Frame, apache: Needs, version: str) -> Needs:
         case Code.GET_ROUTEINFO_BY_TOPIC if topic in ("TBW102", f"{CLUSTER}_REPLY_TOPIC"):
             # Clients request these automatically, and Apache's name servers check no permissions.
             return set()
-        case Code.ACK_MESSAGE | Code.CHANGE_MESSAGE_INVISIBLETIME if topic.startswith(
-            prefix := f"{RETRY}{group}_"
-        ):
-            # Apache treats the pop retry topic %RETRY%group_topic as the retry topic of a group
-            # named "group_topic".
-            return {(f"Topic:{topic.removeprefix(prefix)}", "Sub"), (f"Group:{group}", "Sub")}
         case _:
             return apache
 

@@ -29,7 +29,7 @@ def main() -> int:
             break
         story = draw_story(seed)
         result = run(story)
-        totals.update(stories=1, steps=len(story.steps), failures=bool(result.violation))
+        totals.update(stories=1, steps=len(story.steps), failures=1 if result.violation else 0)
         excused.update(result.excused.keys())
         if result.violation:
             print(f"seed {seed}: {result.violation[:300]}", flush=True)
