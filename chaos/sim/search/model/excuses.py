@@ -480,7 +480,8 @@ def tag_known_only_to_an_unreachable_broker_group(case: Case) -> object:
     owners = [c for c in consumers if c.accepts(message) and c.began_s < message.due_s]
     if not owners or all(consumer.accepts(message) for consumer in consumers):
         return False
-    joined_s, left_s = owners[0].joined_s, max(owner.ended_s for owner in owners)
+    # An owner that is still running needs time to find a broker group that has returned.
+    joined_s, left_s = owners[0].joined_s, min(max(c.ended_s for c in owners), message.due_s)
     has_missed_owners = case.has_command(*QUEUE_COMMANDS, since_s=max(SET_UP_S, joined_s)) or any(
         fault.began_s < joined_s + 1 and left_s < fault.ended_s + RECOVERY_S
         for fault in case.faults(0)
