@@ -51,7 +51,7 @@ from dledger_py.remoting.commands.groups import (
     GroupConfigs,
     GroupTableReply,
 )
-from dledger_py.remoting.commands.heartbeats import ConsumeFromWhere, MessageModel
+from dledger_py.remoting.commands.heartbeats import ConsumeFromWhere
 from dledger_py.remoting.commands.json_bodies import decode_body, encode_body
 from dledger_py.remoting.retry_policies import InvalidPolicy, checked_policy
 from dledger_py.remoting.router import DeferredResponse, Refused, RequestContext, Response, handles
@@ -223,7 +223,7 @@ def reset_commands_for_deleted_group(
 
     The caller must propose these commands after the group's deletion.
     """
-    if group.message_model is MessageModel.BROADCASTING:
+    if not group.consumer_subscriptions.clustering():  # The others keep their own offsets.
         return
     from_first = group.consume_from_where is ConsumeFromWhere.CONSUME_FROM_FIRST_OFFSET
     for topic in state.subscribed_topics(group.name):
