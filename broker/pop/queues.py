@@ -158,8 +158,13 @@ class PopQueues:
         modes = self.broker.state.request_modes
         if request.topic not in self.broker.client_table.pushed_topics(group.name, modes):
             return False
-        advice = "workers and pop consumers receive nothing until the group's push consumers stop"
-        self._warn_once("group.pop_consumers_waiting", group.name, request.topic, advice)
+        if self._is_new_warning("waiting", group.name, request.topic):
+            log.warning(
+                "group.pop_consumers_waiting",
+                group=group.name,
+                topic=request.topic,
+                advice="workers and pop consumers receive nothing until the push consumers stop",
+            )
         return True
 
     def has_new_tags(self, request: PopMessage) -> bool:
@@ -168,23 +173,28 @@ class PopQueues:
         return bool(tags) and not tags.keys() <= parse_group_tags(request.group_tags).keys()
 
     def _warn_if_fifo(self, group: str, topic: str) -> None:
-        """Log a warning if a consumer group makes unordered pops on a FIFO topic."""
-        if is_fifo(self.broker.state.topics.get(topic)):
-            advice = (
-                "this group ignores a FIFO topic's ordering, so messages in one message group"
-                " may be handled at the same time. For gRPC consumers, run `dledger admin"
-                f" updateSubGroup -g {group} -o true` and restart them; in Python, pass"
-                " ordered=True"
-            )
-            self._warn_once("group.order_ignored", group, topic, advice)
-
-    def _warn_once(self, event: str, group: str, topic: str, advice: str) -> None:
-        if (event, group, topic) in self._warnings:
+        """Log a warning, once, if a consumer group makes unordered pops on a FIFO topic."""
+        if not is_fifo(self.broker.state.topics.get(topic)):
             return
+        if self._is_new_warning("unordered", group, topic):
+            log.warning(
+                "group.order_ignored",
+                group=group,
+                topic=topic,
+                advice="this group ignores a FIFO topic's ordering, so messages in one message"
+                " group may be handled at the same time. For gRPC consumers, run `dledger admin"
+                f" updateSubGroup -g {group} -o true` and restart them; in Python, pass"
+                " ordered=True",
+            )
+
+    def _is_new_warning(self, kind: str, group: str, topic: str) -> bool:
+        """Remember a warning, and return whether it has yet to be logged."""
+        if (kind, group, topic) in self._warnings:
+            return False
         if len(self._warnings) >= REMEMBERED_WARNINGS_MAX:
             self._warnings.clear()
-        self._warnings.add((event, group, topic))
-        log.warning(event, group=group, topic=topic, advice=advice)
+        self._warnings.add((kind, group, topic))
+        return True
 
     def check(
         self, request: PopMessage | PeekMessage | Notification, max_msg_nums: int = 1
