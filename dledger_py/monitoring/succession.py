@@ -111,7 +111,7 @@ class Succession:
 
     site: str
     voters: Collection[str]
-    """The members that would become the voters, according to the log of whoever decides."""
+    """The members that would become the voters, according to the configuration in use."""
     statuses: Mapping[str, SiteStatus]
     """The status of each member of the site that has responded."""
     failures: Mapping[str, str]
