@@ -48,7 +48,6 @@ from dledger_py.client.client import Client as AsyncClient
 from dledger_py.client.credentials import FilePath
 from dledger_py.client.messages import (
     MessageSource,
-    Receipt,
     Received,
     as_extension_s,
     as_seconds,
@@ -58,7 +57,7 @@ from dledger_py.client.messages import (
 from dledger_py.client.pop import consumer as async_pop_consumer
 from dledger_py.client.pop import lite_consumer as async_lite_consumer
 from dledger_py.client.pop.lite_subscriptions import LiteFrom
-from dledger_py.client.pull import PullResult, pull_timeout_s
+from dledger_py.client.pull import pull_timeout_s
 from dledger_py.client.queues import Queue
 from dledger_py.client.subscriptions import From
 from dledger_py.client.telemetry.metrics import Metrics
@@ -90,6 +89,18 @@ def _same_signature_as(
         return update_wrapper(function, method)
 
     return declare
+
+
+def _blocking(
+    method: Callable[Concatenate[AsyncClient, P], Awaitable[T]],
+) -> Callable[Concatenate["Client", P], T]:
+    """Return a method that calls *method* of the async client, and waits for its result."""
+
+    @_same_signature_as(method)
+    def call(self: "Client", *arguments: Any, **options: Any) -> T:
+        return self._call(method, *arguments, **options)
+
+    return call
 
 
 @frozen
@@ -350,35 +361,12 @@ class Client:
 
     # --- sending ---------------------------------------------------------------------------------
 
-    @_same_signature_as(AsyncClient.send)
-    def send(self, *arguments: Any, **options: Any) -> Receipt:
-        """Send one message, and return a `Receipt` that says where it was stored."""
-        return self._call(AsyncClient.send, *arguments, **options)
-
-    @_same_signature_as(AsyncClient.recall)
-    def recall(self, receipt: Receipt | str) -> None:
-        """Cancel a delayed message that is not due yet."""
-        self._call(AsyncClient.recall, receipt)
-
-    @_same_signature_as(AsyncClient.create_topic)
-    def create_topic(self, *arguments: Any, **options: Any) -> None:
-        """Create a topic on every broker group, unless it exists, and wait for its route."""
-        self._call(AsyncClient.create_topic, *arguments, **options)
-
-    @_same_signature_as(AsyncClient.ensure_topic)
-    def ensure_topic(self, *arguments: Any, **options: Any) -> None:
-        """Create a topic, or give an existing one this type and at least this many queues."""
-        self._call(AsyncClient.ensure_topic, *arguments, **options)
-
-    @_same_signature_as(AsyncClient.send_batch)
-    def send_batch(self, *arguments: Any, **options: Any) -> tuple[Receipt, ...]:
-        """Send several messages atomically, and return one `Receipt` for each."""
-        return self._call(AsyncClient.send_batch, *arguments, **options)
-
-    @_same_signature_as(AsyncClient.send_oneway)
-    def send_oneway(self, *arguments: Any, **options: Any) -> str:
-        """Send one message without waiting for an acknowledgement, and return its unique id."""
-        return self._call(AsyncClient.send_oneway, *arguments, **options)
+    send = _blocking(AsyncClient.send)
+    recall = _blocking(AsyncClient.recall)
+    create_topic = _blocking(AsyncClient.create_topic)
+    ensure_topic = _blocking(AsyncClient.ensure_topic)
+    send_batch = _blocking(AsyncClient.send_batch)
+    send_oneway = _blocking(AsyncClient.send_oneway)
 
     @_same_signature_as(AsyncClient.request)
     def request(self, *arguments: Any, **options: Any) -> Message:
@@ -424,45 +412,14 @@ class Client:
 
     # --- pulling ---------------------------------------------------------------------------------
 
-    @_same_signature_as(AsyncClient.queues)
-    def queues(self, topic: str) -> tuple[Queue, ...]:
-        """Return the readable queues of *topic*."""
-        return self._call(AsyncClient.queues, topic)
-
-    @_same_signature_as(AsyncClient.pull)
-    def pull(self, *arguments: Any, **options: Any) -> PullResult:
-        """Read messages from one queue, starting at an offset."""
-        return self._call(AsyncClient.pull, *arguments, **options)
-
-    @_same_signature_as(AsyncClient.min_offset)
-    def min_offset(self, *arguments: Any, **options: Any) -> int:
-        """Return the offset of the oldest message that the queue still stores."""
-        return self._call(AsyncClient.min_offset, *arguments, **options)
-
-    @_same_signature_as(AsyncClient.max_offset)
-    def max_offset(self, *arguments: Any, **options: Any) -> int:
-        """Return the offset at which the queue's next message will be stored."""
-        return self._call(AsyncClient.max_offset, *arguments, **options)
-
-    @_same_signature_as(AsyncClient.search_offset)
-    def search_offset(self, *arguments: Any, **options: Any) -> int:
-        """Return the offset of the first message that was stored at or after a given time."""
-        return self._call(AsyncClient.search_offset, *arguments, **options)
-
-    @_same_signature_as(AsyncClient.committed_offset)
-    def committed_offset(self, *arguments: Any, **options: Any) -> int | None:
-        """Return the offset that a consumer group has committed for a queue, or None."""
-        return self._call(AsyncClient.committed_offset, *arguments, **options)
-
-    @_same_signature_as(AsyncClient.commit_offset)
-    def commit_offset(self, *arguments: Any, **options: Any) -> None:
-        """Set the offset at which a consumer group continues reading a queue."""
-        self._call(AsyncClient.commit_offset, *arguments, **options)
-
-    @_same_signature_as(AsyncClient.reset_offset)
-    def reset_offset(self, *arguments: Any, **options: Any) -> dict[Queue, int]:
-        """Reset a consumer group's offsets in all queues of a topic."""
-        return self._call(AsyncClient.reset_offset, *arguments, **options)
+    queues = _blocking(AsyncClient.queues)
+    pull = _blocking(AsyncClient.pull)
+    min_offset = _blocking(AsyncClient.min_offset)
+    max_offset = _blocking(AsyncClient.max_offset)
+    search_offset = _blocking(AsyncClient.search_offset)
+    committed_offset = _blocking(AsyncClient.committed_offset)
+    commit_offset = _blocking(AsyncClient.commit_offset)
+    reset_offset = _blocking(AsyncClient.reset_offset)
 
 
 def connect(
