@@ -483,14 +483,9 @@ class _ClientContext:
             self._stack = stack.pop_all()
         return Client(self._thread, client)
 
-    def __exit__(
-        self,
-        kind: type[BaseException] | None,
-        error: BaseException | None,
-        trace: TracebackType | None,
-    ) -> bool | None:
+    def __exit__(self, *exception: Any) -> bool | None:
         if self._thread.forked:
             self._stack.pop_all()  # The client belongs to the parent process.
             return None
         self._thread.ended = True
-        return self._stack.__exit__(kind, error, trace)
+        return self._stack.__exit__(*exception)

@@ -8,8 +8,7 @@ mistakes.
 from collections.abc import Callable
 from contextlib import AbstractAsyncContextManager, AbstractContextManager
 from functools import wraps
-from types import TracebackType
-from typing import Generic, NoReturn, ParamSpec, TypeVar
+from typing import Any, Generic, NoReturn, ParamSpec, TypeVar
 
 P = ParamSpec("P")
 T = TypeVar("T")
@@ -42,13 +41,8 @@ class AsyncContext(_UsageErrors, Generic[T]):
     async def __aenter__(self) -> T:
         return await self._manager.__aenter__()
 
-    async def __aexit__(
-        self,
-        kind: type[BaseException] | None,
-        error: BaseException | None,
-        trace: TracebackType | None,
-    ) -> bool | None:
-        return await self._manager.__aexit__(kind, error, trace)
+    async def __aexit__(self, *exception: Any) -> bool | None:
+        return await self._manager.__aexit__(*exception)
 
     def __enter__(self, *_exception: object) -> NoReturn:
         raise TypeError(
@@ -69,13 +63,8 @@ class SyncContext(_UsageErrors, Generic[T]):
     def __enter__(self) -> T:
         return self._manager.__enter__()
 
-    def __exit__(
-        self,
-        kind: type[BaseException] | None,
-        error: BaseException | None,
-        trace: TracebackType | None,
-    ) -> bool | None:
-        return self._manager.__exit__(kind, error, trace)
+    def __exit__(self, *exception: Any) -> bool | None:
+        return self._manager.__exit__(*exception)
 
     async def __aenter__(self, *_exception: object) -> NoReturn:
         raise TypeError(

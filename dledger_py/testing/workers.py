@@ -15,7 +15,6 @@ from contextlib import (
     contextmanager,
 )
 from copy import copy
-from types import TracebackType
 from typing import TYPE_CHECKING, Any, Literal, NoReturn
 
 import anyio
@@ -234,24 +233,14 @@ class _WorkerContext:
     def __enter__(self) -> WorkerUnderTest:
         return self._blocking.__enter__()
 
-    def __exit__(
-        self,
-        kind: type[BaseException] | None,
-        error: BaseException | None,
-        trace: TracebackType | None,
-    ) -> bool | None:
-        return self._blocking.__exit__(kind, error, trace)
+    def __exit__(self, *exception: Any) -> bool | None:
+        return self._blocking.__exit__(*exception)
 
     async def __aenter__(self) -> AsyncWorkerUnderTest:
         return await self._awaitable.__aenter__()
 
-    async def __aexit__(
-        self,
-        kind: type[BaseException] | None,
-        error: BaseException | None,
-        trace: TracebackType | None,
-    ) -> bool | None:
-        return await self._awaitable.__aexit__(kind, error, trace)
+    async def __aexit__(self, *exception: Any) -> bool | None:
+        return await self._awaitable.__aexit__(*exception)
 
     if not TYPE_CHECKING:  # Type checkers should still report unknown attributes.
 

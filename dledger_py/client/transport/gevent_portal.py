@@ -18,7 +18,6 @@ from concurrent.futures import CancelledError, Future, ThreadPoolExecutor
 from contextlib import AbstractAsyncContextManager, AbstractContextManager, closing, suppress
 from functools import partial
 from inspect import isawaitable
-from types import TracebackType
 from typing import Any, Generic, ParamSpec, TypeVar
 
 import anyio
@@ -203,13 +202,8 @@ class _Context(Generic[T]):
             raise
         return await self._manager.__aexit__(*self._exception)
 
-    def __exit__(
-        self,
-        kind: type[BaseException] | None,
-        error: BaseException | None,
-        trace: TracebackType | None,
-    ) -> bool:
-        self._exception = (kind, error, trace)
+    def __exit__(self, *exception: Any) -> bool:
+        self._exception = exception
         self._portal.start(self._exit_requested.set)
         return bool(self._holder.result())
 

@@ -14,7 +14,6 @@ from concurrent.futures import CancelledError, Future
 from contextlib import AbstractAsyncContextManager, AbstractContextManager
 from functools import partial
 from threading import Thread
-from types import TracebackType
 from typing import Any, Generic, Protocol, TypeVar
 
 import anyio
@@ -202,16 +201,11 @@ class _BlockingContext(Generic[T]):
         self._wrapped = self._portal.wrap(self._manager)
         return self._wrapped.__enter__()
 
-    def __exit__(
-        self,
-        kind: type[BaseException] | None,
-        error: BaseException | None,
-        trace: TracebackType | None,
-    ) -> bool | None:
+    def __exit__(self, *exception: Any) -> bool | None:
         if self._thread.forked:
             return None  # The context belongs to the parent process.
         try:
-            return self._wrapped.__exit__(kind, error, trace)
+            return self._wrapped.__exit__(*exception)
         except (RuntimeError, CancelledError):
             if self._thread.ended:  # Stopping the loop has already exited the context manager.
                 return None
