@@ -40,8 +40,7 @@ from dledger_py.client.pop.consumer import PopConsumer, open_pop_consumer
 from dledger_py.client.pop.lite_consumer import LiteConsumer, open_lite_consumer
 from dledger_py.client.pop.lite_subscriptions import checked_names
 from dledger_py.client.pop.options import OrderBy, pop_options
-from dledger_py.client.produce.encoded_send import EncodedSend, parse_receipt
-from dledger_py.client.produce.message_encoding import encode_message
+from dledger_py.client.produce.encoded_send import EncodedSend, encode_message, parse_receipt
 from dledger_py.client.produce.message_properties import (
     render_properties,
 )

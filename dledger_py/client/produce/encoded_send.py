@@ -1,20 +1,30 @@
-"""An encoded send request, and the receipt that is built from its response."""
+"""Encodes the arguments of a send as a request, and builds the receipt from its response."""
 
-from collections.abc import Iterable
+from collections.abc import Iterable, Mapping
+from datetime import datetime, timedelta
 
 import msgspec
 from attrs import define
 
 from dledger_py.client.bodies import compress_bodies
 from dledger_py.client.errors import SendUncertain
-from dledger_py.client.messages import Receipt
-from dledger_py.client.produce.message_properties import DURATION_PROPERTIES
+from dledger_py.client.messages import Receipt, checked_topic
+from dledger_py.client.produce.message_properties import (
+    DURATION_PROPERTIES,
+    idempotency_properties,
+    render_properties,
+    with_delay,
+    with_message_type,
+)
 from dledger_py.client.queues import Queue
+from dledger_py.client.telemetry.trace_context import with_context
 from dledger_py.remoting.commands.recall_handles import RecallHandle
 from dledger_py.remoting.wire import properties as props
 from dledger_py.remoting.wire.codes import RequestCode
 from dledger_py.remoting.wire.compression import Compression
 from dledger_py.remoting.wire.frame import Frame
+
+_render = msgspec.json.encode
 
 
 @define
@@ -40,22 +50,59 @@ class EncodedSend:
     compression: Compression | None = None
     """The format that the caller chose. `sys_flag` says whether it was worth using."""
 
-    def send_once(self, idempotency_key: str) -> None:
-        """Send every repetition to the same broker group. A message group already ensures that."""
-        self.code = RequestCode.SEND_ONCE
-        if self.key is None:
-            self.key, self.is_ordered = idempotency_key, False
-
     def add_property(self, name: str, value: str) -> None:
         """Add a property to a single message."""
         text = msgspec.json.decode(self.properties, type=str)
-        self.properties = msgspec.json.encode(props.encode(props.decode(text) | {name: value}))
+        self.properties = _render(props.encode(props.decode(text) | {name: value}))
 
-    def compress(self, compression: Compression) -> None:
-        """Compress the body of a single message, if that makes it smaller."""
-        (self.body,), sys_flag = compress_bodies([self.body], compression)
-        self.sys_flag |= sys_flag
-        self.compression = compression
+
+def encode_message(
+    unique_id: str,
+    topic: str,
+    body: bytes,
+    tag: str | None,
+    keys: Iterable[str],
+    group: str | None,
+    properties: Mapping[str, str] | None,
+    queue: int | Queue | None,
+    compression: Compression | None,
+    priority: int | None = None,
+    lite_topic: str | None = None,
+    delay: float | timedelta | datetime | None = None,
+    idempotency_key: str | None = None,
+) -> EncodedSend:
+    """Encode a message. See `Client.send`. **Raises** ValueError or TypeError."""
+    broker = None
+    if isinstance(queue, Queue):
+        broker, queue = queue.broker, queue.queue_id
+    if priority is not None or lite_topic is not None:
+        properties = with_message_type(
+            properties, priority, lite_topic, group=group, queue=queue, delay=delay
+        )
+    if delay is not None:
+        properties = with_delay(properties or {}, delay)
+    if idempotency_key is not None:
+        properties = {**(properties or {}), **idempotency_properties(idempotency_key)}
+    encoded = EncodedSend(
+        RequestCode.SEND_MESSAGE_V2,
+        checked_topic(topic),
+        unique_id,
+        _render(render_properties(unique_id, tag, keys, group, with_context(properties))),
+        body,
+        lite_topic or group,
+        queue,
+        0,
+        broker,
+    )
+    if idempotency_key is not None:
+        encoded.code = RequestCode.SEND_ONCE
+        # Every repetition must go to the same broker group. A message group already ensures that.
+        if encoded.key is None:
+            encoded.key, encoded.is_ordered = idempotency_key, False
+    if compression is not None:
+        (encoded.body,), encoded.sys_flag = compress_bodies([body], compression)
+        encoded.compression = compression
+    return encoded
 
 
 def extend_recall_handle(encoded: EncodedSend, frame: Frame, brokers: Iterable[str]) -> None:

@@ -13,8 +13,8 @@ from attrs import define, field
 from dledger_py.client import ClientError, QuotaExceeded, SendRefused, SendUncertain, connect
 from dledger_py.client.bodies import decompress_body
 from dledger_py.client.errors import ConnectionLost
+from dledger_py.client.produce.encoded_send import encode_message
 from dledger_py.client.produce.key_order import KeyOrder
-from dledger_py.client.produce.message_encoding import encode_message
 from dledger_py.client.transport import retry
 from dledger_py.client.transport.connection import Connection
 from dledger_py.remoting.commands.lite import NO_LITE_BATCHES
