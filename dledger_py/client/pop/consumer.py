@@ -71,7 +71,6 @@ from dledger_py.client.pop.suspects import CHECK_S, SuspectGuard
 from dledger_py.client.pull import LONG_POLL_MARGIN_S
 from dledger_py.client.queues import Queue
 from dledger_py.client.subscriptions import Subscription, pop_consumer_data
-from dledger_py.client.telemetry.deliveries import DeliveryRecorder
 from dledger_py.client.telemetry.metrics import ClientMetrics
 from dledger_py.client.telemetry.probes import Activity, Probe, watched
 from dledger_py.client.transport import retry
@@ -165,7 +164,7 @@ class PopConsumer:
         self._concurrency = concurrency
         self._init_mode = FROM_FIRST if from_first else FROM_LAST
         self._now_s = now_s
-        self._recorder = DeliveryRecorder(group, metrics, services.tracer)
+        self._metrics = metrics
         self._outcomes = OutcomeReporter(
             requester=services.requester,
             tasks=tasks,
@@ -292,7 +291,10 @@ class PopConsumer:
         if popped is None:
             return None
         self._in_progress[id(popped.message)] = popped
-        self._recorder.delivered(popped.message)
+        if self._metrics is not None:
+            self._metrics.record_delivery(popped.message, self.group)
+        if (tracer := self._services.tracer) is not None:
+            tracer.record_delivery(popped.message, self.group)
         return popped.message
 
     def _free_slots(self) -> int:
@@ -324,8 +326,7 @@ class PopConsumer:
 
     def acknowledge(self, message: Received) -> None:
         """Acknowledge *message* to the broker."""
-        self._recorder.completed(message, success=True)
-        if (popped := self._end_delivery(message)) is not None:
+        if (popped := self._end_delivery(message, success=True)) is not None:
             self._outcomes.acknowledge(popped)
             self._advance_order(popped)
 
@@ -411,9 +412,12 @@ class PopConsumer:
             self._release_successors(popped)
             self._outcomes.fail(popped, report)
 
-    def _end_delivery(self, message: Received) -> PoppedMessage | None:
+    def _end_delivery(self, message: Received, *, success: bool = False) -> PoppedMessage | None:
         """End the delivery and return the message's state, or None if it was not in progress."""
-        self._recorder.completed(message, success=False)
+        if self._metrics is not None:
+            self._metrics.completed(message, self.group, success=success)
+        if (tracer := self._services.tracer) is not None:
+            tracer.completed(message, self.group, success=success)
         self._stall.completed += 1
         popped = self._in_progress.pop(id(message), None)
         if popped is not None and popped.expires_at < self._now():
@@ -617,7 +621,8 @@ class PopConsumer:
             else:  # No consumer subscribes to the tag, which usually matched by a hash collision.
                 self._outcomes.acknowledge(popped)
         for key, messages in by_key.items():
-            self._recorder.received(popped.message for popped in messages)
+            if self._metrics is not None:
+                self._metrics.record_received((popped.message for popped in messages), self.group)
             self._prefetch.add(key, messages)
         self._dispatch_ready()
 
