@@ -419,7 +419,12 @@ class QueueReader:
                 committed = await self._committed_offset(set_zero_if_not_found=False)
             if committed is not None:
                 return committed
-        return await self._first_offset()
+        is_retry_queue = self.queue.topic.startswith(RETRY_PREFIX)
+        return await self.find("first" if is_retry_queue else self._options.from_)
+
+    async def find(self, position: From) -> int:
+        """Convert *position* to an offset. **Raises** ClientError on failure."""
+        return await find_offset(self._requester, self.queue, self._group, position)
 
     async def _committed_offset(self, *, set_zero_if_not_found: bool | None = None) -> int | None:
         offset = await committed_offset(
@@ -432,16 +437,6 @@ class QueueReader:
         if offset is not None:
             self._last_commit = offset
         return offset
-
-    async def _first_offset(self) -> int:
-        """Return the start offset for a group that has no committed offset in this queue."""
-        return await self.find(
-            "first" if self.queue.topic.startswith(RETRY_PREFIX) else self._options.from_
-        )
-
-    async def find(self, position: From) -> int:
-        """Convert *position* to an offset. **Raises** ClientError on failure."""
-        return await find_offset(self._requester, self.queue, self._group, position)
 
     async def commit(self) -> None:
         """Commit the offset if it has changed since the last commit.
@@ -497,30 +492,19 @@ class QueueReader:
 
 
 async def find_offset(requester: QueueRequester, queue: Queue, group: str, position: From) -> int:
-    """Convert *position* to an offset. **Raises** ClientError on failure."""
-    try:
-        return await offset_at(requester, queue, position, group, OFFSET_TIMEOUT_S)
-    except AccessDenied:
-        return await find_by_pulls(requester, queue, group, position, OFFSET_TIMEOUT_S)
+    """Convert *position* to an offset. **Raises** ClientError on failure.
 
-
-async def find_by_pulls(
-    requester: QueueRequester, queue: Queue, group: str, position: From, timeout_s: float
-) -> int:
-    """Convert *position* to an offset using only pulls. *timeout_s* applies to each pull.
-
-    This is for users who have the Sub permission but not Get.
-
-    As in RocketMQ, offset queries require Get. However, every pull response includes the queue's
-    minimum and maximum offsets. A binary search between them finds the offset for a timestamp.
-
-    **Raises** ClientError if a pull fails.
+    As in RocketMQ, offset queries require the Get permission. A user who has only Sub needs pulls
+    instead: every pull response includes the queue's minimum and maximum offsets, and a binary
+    search between them finds the offset for a timestamp.
     """
+    with suppress(AccessDenied):
+        return await offset_at(requester, queue, position, group, OFFSET_TIMEOUT_S)
     request = pull_request(
         queue, OFFSET_PAST_END, group=group, max_messages=1, selection="*", wait_s=0
     )
-    bounds = (await requester.request(queue, request, timeout_s, PULL_CODES)).header
-    low, high = bounds.min_offset, bounds.max_offset
+    bounds = (await requester.request(queue, request, OFFSET_TIMEOUT_S, PULL_CODES)).header
+    offsets = range(bounds.min_offset, bounds.max_offset)
     if not isinstance(position, datetime):
-        return low if position == "first" else high
-    return await search_by_pulls(requester, queue, position, group, range(low, high), timeout_s)
+        return offsets.start if position == "first" else offsets.stop
+    return await search_by_pulls(requester, queue, position, group, offsets, OFFSET_TIMEOUT_S)
