@@ -27,7 +27,7 @@ from dledger_py.remoting.commands.operations import GetBrokerConfig
 from dledger_py.remoting.commands.queue_lists import queue_counts
 from dledger_py.remoting.commands.routes import QueueData, TopicRoute
 from dledger_py.remoting.commands.settings_text import decode_settings
-from dledger_py.remoting.commands.topics import PERM_WRITE, GetTopic, TopicConfig
+from dledger_py.remoting.commands.topics import PERM_READ, PERM_WRITE, GetTopic, TopicConfig
 from dledger_py.remoting.wire.codes import ResponseCode
 
 MIXED: Final = "MIXED"
@@ -83,6 +83,20 @@ class Topic:
             if data.perm & PERM_WRITE
             for queue_id in range(data.write_queue_nums)
         )
+
+    def readable_queues(self) -> dict[str, QueueData]:
+        """Return the readable queues, keyed by broker group.
+
+        **Raises** ProxyError if there are none.
+        """
+        queues = {
+            broker: data
+            for broker, data in self.queues.items()
+            if data.perm & PERM_READ and data.read_queue_nums
+        }
+        if not queues:
+            raise ProxyError(pb.FORBIDDEN, "no readable queue")
+        return queues
 
     def check_type(self, actual: str) -> None:
         """Check a message type.

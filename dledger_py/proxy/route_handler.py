@@ -1,6 +1,6 @@
-"""Handles QueryRoute.
+"""Handles QueryRoute and QueryAssignment.
 
-Every queue in the response has broker id 0, and its endpoints are copied from the client's request.
+Every queue in a response has broker id 0, and its endpoints are copied from the client's request.
 A route therefore does not change when the leader changes, and a client that is configured with
 several proxies keeps using all of them.
 
@@ -14,10 +14,12 @@ from attrs import define
 from dledger_py.access.permissions import PUB, SUB
 from dledger_py.proxy.callers import Caller
 from dledger_py.proxy.context import ProxyContext
+from dledger_py.proxy.lite_groups import lite_parent
 from dledger_py.proxy.metadata import MIXED
 from dledger_py.proxy.proto import definition_pb2 as pb
 from dledger_py.proxy.proto import service_pb2 as rpc
 from dledger_py.proxy.statuses import OK, ProxyError
+from dledger_py.remoting.commands.pop import ANY_QUEUE
 from dledger_py.remoting.commands.routes import QueueData
 from dledger_py.remoting.commands.topics import PERM_READ, PERM_WRITE
 
@@ -48,13 +50,15 @@ class RouteHandler:
 
     proxy: ProxyContext
 
-    async def query(self, caller: Caller, request: rpc.QueryRouteRequest) -> rpc.QueryRouteResponse:
+    async def query_route(
+        self, caller: Caller, request: rpc.QueryRouteRequest
+    ) -> rpc.QueryRouteResponse:
         """Return the route of a topic.
 
         **Raises** ProxyError if the topic is invalid, unknown or not accessible to the caller.
         """
         name = caller.topic(request.topic, PUB + SUB)
-        check_repeated_fields(request.topic, request.endpoints)
+        _check_repeated_fields(request.topic, request.endpoints)
         topic = await self.proxy.metadata.current_topic(name)
         accepted_types = _ACCEPTED_TYPES.get(topic.message_type, [])
         response = rpc.QueryRouteResponse(status=OK)
@@ -69,8 +73,35 @@ class RouteHandler:
                 )
         return response
 
+    async def query_assignment(
+        self, caller: Caller, request: rpc.QueryAssignmentRequest
+    ) -> rpc.QueryAssignmentResponse:
+        """Return one assignment per broker group, or one per queue for a FIFO consumer group.
 
-def check_repeated_fields(topic: pb.Resource, endpoints: pb.Endpoints) -> None:
+        Every push consumer in a group is assigned all queues, because the brokers distribute the
+        messages among the consumers. A lite group is never assigned single queues, because it
+        consumes lite topics instead.
+        """
+        self.proxy.sessions.check_supported(caller)
+        name, group = caller.topic(request.topic, SUB), caller.group(request.group)
+        _check_repeated_fields(request.topic, request.endpoints)
+        queues = (await self.proxy.metadata.topic(name)).readable_queues()
+        config = await self.proxy.metadata.group(group)
+        is_fifo = config.consume_message_orderly and not lite_parent(config)
+        response = rpc.QueryAssignmentResponse(status=OK)
+        for broker, data in queues.items():
+            for queue_id in range(data.read_queue_nums) if is_fifo else [ANY_QUEUE]:
+                queue = pb.MessageQueue(
+                    topic=request.topic,
+                    id=queue_id,
+                    permission=pb.READ_WRITE if data.perm & PERM_WRITE else pb.READ,
+                    broker=pb.Broker(name=broker, endpoints=request.endpoints),
+                )
+                response.assignments.add(message_queue=queue)
+        return response
+
+
+def _check_repeated_fields(topic: pb.Resource, endpoints: pb.Endpoints) -> None:
     """Check the size of the request fields that the response repeats for each queue.
 
     **Raises** ProxyError if they are too large.

@@ -19,7 +19,6 @@ from dledger_py.proxy.clients.relays import ClientRelays
 from dledger_py.proxy.clients.telemetry import Telemetry
 from dledger_py.proxy.connections import Connections, FairConnections
 from dledger_py.proxy.consume.acknowledgements import AckMessageHandler
-from dledger_py.proxy.consume.assignments import QueryAssignmentHandler
 from dledger_py.proxy.consume.lite_subscriptions import LiteSubscriptionHandler
 from dledger_py.proxy.consume.long_polls import ReceivePolls
 from dledger_py.proxy.consume.pops import PopSender
@@ -176,7 +175,7 @@ def _methods(proxy: ProxyContext, transactions: TransactionHandler) -> dict[str,
     telemetry = Telemetry(proxy, lite_subscriptions, renewals, polls)
     return {
         "QueryRoute": Unary(
-            rpc.QueryRouteRequest, rpc.QueryRouteResponse, RouteHandler(proxy).query
+            rpc.QueryRouteRequest, rpc.QueryRouteResponse, RouteHandler(proxy).query_route
         ),
         "SendMessage": Unary(
             rpc.SendMessageRequest,
@@ -217,7 +216,7 @@ def consumer_methods(
         "QueryAssignment": Unary(
             rpc.QueryAssignmentRequest,
             rpc.QueryAssignmentResponse,
-            QueryAssignmentHandler(proxy).query,
+            RouteHandler(proxy).query_assignment,
         ),
         "ReceiveMessage": Streaming(
             rpc.ReceiveMessageRequest, rpc.ReceiveMessageResponse, receive_handler.receive

@@ -16,7 +16,6 @@ from attrs import define
 
 from dledger_py.access.permissions import SUB
 from dledger_py.proxy.callers import Caller
-from dledger_py.proxy.consume.assignments import readable_queues
 from dledger_py.proxy.context import ProxyContext
 from dledger_py.proxy.lite_groups import check_parent, lite_parent
 from dledger_py.proxy.names import check_lite_topic
@@ -75,7 +74,7 @@ class LiteSubscriptionHandler:
 
     async def _send_to_all(self, caller: Caller, change: SubscriptionChange) -> None:
         """Send the change to the broker groups concurrently, so that one cannot delay another."""
-        brokers = readable_queues(await self.proxy.metadata.topic(change.topic))
+        brokers = (await self.proxy.metadata.topic(change.topic)).readable_queues()
         body = encode_body(SubscriptionChanges(subscription_set=(change,)))
         # A client's calls may overlap, so each has its own sequence, which covers our retries.
         request = ChangeLiteSubscriptions(sequence_id=secrets.randbits(63), sequence_number=1)

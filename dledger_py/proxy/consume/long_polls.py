@@ -20,7 +20,6 @@ from attrs import define, field
 
 from dledger_py.proxy.callers import Caller
 from dledger_py.proxy.client_settings import LONG_POLLING_S
-from dledger_py.proxy.consume.assignments import readable_queues
 from dledger_py.proxy.consume.polls import Poll, Receive, ReceivedBatch
 from dledger_py.proxy.consume.pops import PopSender
 from dledger_py.proxy.context import ProxyContext
@@ -158,7 +157,7 @@ class ReceivePolls:
                 # If the topic is deleted or unreadable, the next pop fails.
                 with suppress(ProxyError):
                     topic = await self.proxy.metadata.topic(key.topic)
-                    self._watch_all(wait_list, readable_queues(topic))
+                    self._watch_all(wait_list, topic.readable_queues())
         del self._wait_lists[key]
 
     def _watch_all(self, wait_list: _WaitList, brokers: Collection[str]) -> None:

@@ -17,7 +17,6 @@ from dledger_py.grpc.calls import GrpcCall
 from dledger_py.proxy.brokers import DEADLINE_MARGIN_S
 from dledger_py.proxy.callers import Caller
 from dledger_py.proxy.client_settings import RECEIVE_BATCH, to_subscription
-from dledger_py.proxy.consume.assignments import readable_queues
 from dledger_py.proxy.consume.long_polls import (
     POLL_INTERVAL_S_MIN,
     SUSPEND_TIMEOUT_S,
@@ -149,7 +148,7 @@ class PullMessageHandler:
     async def _resolve_queue(self, caller: Caller, queue: pb.MessageQueue) -> tuple[str, str, int]:
         """Check that a queue is readable, and return its broker group, topic and queue id."""
         topic, broker = caller.topic(queue.topic, SUB), queue.broker.name
-        data = readable_queues(await self.proxy.metadata.topic(topic)).get(broker)
+        data = (await self.proxy.metadata.topic(topic)).readable_queues().get(broker)
         if data is None or not 0 <= queue.id < data.read_queue_nums:
             raise ProxyError(
                 pb.BAD_REQUEST, f"{topic!r} has no readable queue {queue.id} at {broker[:127]!r}"

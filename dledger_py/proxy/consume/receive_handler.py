@@ -18,7 +18,6 @@ from dledger_py.access.permissions import SUB
 from dledger_py.grpc.calls import GrpcCall
 from dledger_py.proxy.callers import Caller
 from dledger_py.proxy.client_settings import RECEIVE_BATCH, to_subscription
-from dledger_py.proxy.consume.assignments import readable_queues
 from dledger_py.proxy.consume.deliveries import Delivery
 from dledger_py.proxy.consume.long_polls import ReceivePolls, polling_deadline
 from dledger_py.proxy.consume.polls import Poll
@@ -114,7 +113,7 @@ class ReceiveMessageHandler:
             invisible_ms = checked_invisible_ms(request.invisible_duration, min_ms=INVISIBLE_MS_MIN)
         subscription = to_subscription(name, request.filter_expression)
         topic = await self.proxy.metadata.topic(name)
-        queues = readable_queues(topic)
+        queues = topic.readable_queues()
         # A push consumer makes one receive call per assignment. A simple consumer makes one call at
         # a time, and cycles through the queues. Ignore the simple consumer's choice of queue, so
         # that it does not wait on an empty queue while other queues have messages.
