@@ -170,13 +170,15 @@ def _methods(proxy: ProxyContext, transactions: TransactionHandler) -> dict[str,
     renewals = Renewals(proxy)
     proxy.nursery.start_soon(renewals.run)
     polls = ReceivePolls(proxy, PopSender(proxy, renewals))
+    routes = RouteHandler(proxy)
     send_handler = SendMessageHandler(proxy, transactions)
+    receive_handler = ReceiveMessageHandler(proxy, polls, renewals)
+    ack_handler = AckMessageHandler(proxy.brokers, renewals)
+    pull_handler = PullMessageHandler(proxy)
     lite_subscriptions = LiteSubscriptionHandler(proxy)
     telemetry = Telemetry(proxy, lite_subscriptions, renewals, polls)
     return {
-        "QueryRoute": Unary(
-            rpc.QueryRouteRequest, rpc.QueryRouteResponse, RouteHandler(proxy).query_route
-        ),
+        "QueryRoute": Unary(rpc.QueryRouteRequest, rpc.QueryRouteResponse, routes.query_route),
         "SendMessage": Unary(
             rpc.SendMessageRequest,
             rpc.SendMessageResponse,
@@ -189,34 +191,8 @@ def _methods(proxy: ProxyContext, transactions: TransactionHandler) -> dict[str,
         "EndTransaction": Unary(
             rpc.EndTransactionRequest, rpc.EndTransactionResponse, transactions.end
         ),
-        **consumer_methods(proxy, renewals, polls),
-        "SyncLiteSubscription": Unary(
-            rpc.SyncLiteSubscriptionRequest,
-            rpc.SyncLiteSubscriptionResponse,
-            lite_subscriptions.sync,
-        ),
-        "Telemetry": telemetry,
-        "Heartbeat": Unary(rpc.HeartbeatRequest, rpc.HeartbeatResponse, telemetry.heartbeat),
-        "NotifyClientTermination": Unary(
-            rpc.NotifyClientTerminationRequest,
-            rpc.NotifyClientTerminationResponse,
-            telemetry.terminate,
-        ),
-    }
-
-
-def consumer_methods(
-    proxy: ProxyContext, renewals: Renewals, polls: ReceivePolls
-) -> dict[str, Method]:
-    """Return the consumer methods by name."""
-    receive_handler = ReceiveMessageHandler(proxy, polls, renewals)
-    ack_handler = AckMessageHandler(proxy.brokers, renewals)
-    pull_handler = PullMessageHandler(proxy)
-    return {
         "QueryAssignment": Unary(
-            rpc.QueryAssignmentRequest,
-            rpc.QueryAssignmentResponse,
-            RouteHandler(proxy).query_assignment,
+            rpc.QueryAssignmentRequest, rpc.QueryAssignmentResponse, routes.query_assignment
         ),
         "ReceiveMessage": Streaming(
             rpc.ReceiveMessageRequest, rpc.ReceiveMessageResponse, receive_handler.receive
@@ -242,4 +218,16 @@ def consumer_methods(
         ),
         "GetOffset": Unary(rpc.GetOffsetRequest, rpc.GetOffsetResponse, pull_handler.committed),
         "QueryOffset": Unary(rpc.QueryOffsetRequest, rpc.QueryOffsetResponse, pull_handler.search),
+        "SyncLiteSubscription": Unary(
+            rpc.SyncLiteSubscriptionRequest,
+            rpc.SyncLiteSubscriptionResponse,
+            lite_subscriptions.sync,
+        ),
+        "Telemetry": telemetry,
+        "Heartbeat": Unary(rpc.HeartbeatRequest, rpc.HeartbeatResponse, telemetry.heartbeat),
+        "NotifyClientTermination": Unary(
+            rpc.NotifyClientTerminationRequest,
+            rpc.NotifyClientTerminationResponse,
+            telemetry.terminate,
+        ),
     }

@@ -1,1 +1,1 @@
-"""Handles the calls that consumers make. `service.consumer_methods` lists them."""
+"""Handles the calls that consumers make. `service` lists all the calls."""
