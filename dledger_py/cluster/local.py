@@ -34,6 +34,7 @@ from collections.abc import (
     Mapping,
 )
 from contextlib import asynccontextmanager, contextmanager
+from functools import partial
 from pathlib import Path
 from typing import Literal
 
@@ -630,45 +631,37 @@ class LocalCluster:
     def _write_state(self) -> None:
         keeper = ProcessId.of(os.getpid())
         assert keeper is not None, "the current process was not found in /proc"
-        layout = self.layout
-        name_servers = [
-            self._state_of(NAMESRV_OF_SITE[site], layout.namesrv_at(site), None, {})
-            for site in layout.sites
-        ]
-        brokers = [
-            self._state_of(
-                member.node,
-                member.address,
-                member.peer_address,
-                dict(zip(layout.broker_names, member.addresses, strict=True)),
-            )
-            for member in layout.members
-        ]
+        layout, servers = self.layout, map(self._state_of, self._servers.values())
         write_state(
             self.directory,
             ClusterState(
                 keeper=keeper,
                 cluster_name=self.cluster_name,
                 broker_name=layout.broker_names[0],
-                servers=tuple(sorted((*name_servers, *brokers), key=lambda server: server.site)),
+                servers=tuple(sorted(servers, key=lambda server: server.site)),
                 security=self._security(),
                 stable_addresses=layout.stable_addresses,
                 west_stable_addresses=layout.west_stable_addresses,
             ),
         )
 
-    def _state_of(
-        self, name: str, address: str, peer_address: str | None, groups: Mapping[str, str]
-    ) -> ServerState:
-        return ServerState(
-            name=name,
-            address=address,
-            peer_address=peer_address,
-            log_path=str(self.layout.log_path(name)),
-            process=self._servers[name].process,
-            groups=groups,
-            grpc_address=self.layout.member(name).grpc_address if groups else None,
-            site=self.layout.site_of(name),
+    def _state_of(self, server: ServerProcess) -> ServerState:
+        layout, site = self.layout, self.layout.site_of(server.name)
+        state = partial(
+            ServerState,
+            name=server.name,
+            log_path=str(server.log_path),
+            process=server.process,
+            site=site,
+        )
+        if server.name == NAMESRV_OF_SITE[site]:
+            return state(address=layout.namesrv_at(site), peer_address=None)
+        member = layout.member(server.name)
+        return state(
+            address=member.address,
+            peer_address=member.peer_address,
+            groups=dict(zip(layout.broker_names, member.addresses, strict=True)),
+            grpc_address=member.grpc_address,
         )
 
     def _no_leader(self, timeout_s: float, other_than: str | None) -> NoLeader:

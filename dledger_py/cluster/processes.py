@@ -52,7 +52,7 @@ class ProcessId:
         state, ticks = _state_and_start(pid)
         if state in "ZX":
             return None
-        return cls(pid=pid, start_ticks=ticks, boot=_boot_id())
+        return cls(pid=pid, start_ticks=ticks, boot=system.boot_id())
 
     @property
     def alive(self) -> bool:
@@ -118,7 +118,3 @@ def _state_and_start(pid: int) -> tuple[str, int]:
     # last closing parenthesis.
     state, *fields = stat.rpartition(")")[2].split()
     return state, int(fields[18])
-
-
-def _boot_id() -> str:
-    return Path("/proc/sys/kernel/random/boot_id").read_text().strip()
