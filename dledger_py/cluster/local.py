@@ -667,10 +667,7 @@ class LocalCluster:
     def _no_leader(self, timeout_s: float, other_than: str | None) -> NoLeader:
         problem = "no leader" if other_than is None else f"no leader other than {other_than}"
         states = ", ".join(f"{member.node} {member.state}" for member in self.members.values())
-        tails = "\n".join(
-            f"last lines of {self._servers[node].log_path}:\n{self._servers[node].tail()}"
-            for node in self.members
-        )
+        tails = "\n".join(self._servers[node].tail() for node in self.members)
         return NoLeader(f"{problem} was elected within {timeout_s:g} s ({states})", hint=tails)
 
 

@@ -129,8 +129,8 @@ class ServerProcess:
         return self._require_popen().pid
 
     def tail(self) -> str:
-        """Return the last lines of the server's log."""
-        return log_tail(self.log_path)
+        """Return the last lines of the server's log, with a heading that names the file."""
+        return f"last lines of {self.log_path}:\n{log_tail(self.log_path)}"
 
     def _require_popen(self) -> "subprocess.Popen[bytes]":
         if self._popen is None:
@@ -183,11 +183,10 @@ class ServerProcess:
             await self._exit_event.wait()
         if self.running:
             await self.kill()
-            raise self._startup_error(f"{self.name} did not become ready within {timeout_s:g} s")
-        raise self._startup_error(f"{self.name} terminated with {describe_exit(self.exit_code)}")
-
-    def _startup_error(self, message: str) -> ServerFailed:
-        return ServerFailed(message, hint=f"last lines of {self.log_path}:\n{self.tail()}")
+            problem = f"did not become ready within {timeout_s:g} s"
+        else:
+            problem = f"terminated with {describe_exit(self.exit_code)}"
+        raise ServerFailed(f"{self.name} {problem}", hint=self.tail())
 
     async def _watch(self, popen: "subprocess.Popen[bytes]", pidfd: int) -> None:
         try:
