@@ -298,7 +298,7 @@ def reserve_fixed(
     namesrv_port: int,
     base_port: int,
     derived: bool = False,
-) -> tuple[int, tuple[MemberPorts, ...]]:
+) -> tuple[MemberPorts, ...]:
     """Reserve fixed ports for all servers. **Raises** PortTaken if a port is not available.
 
     Here and below, *derived* means that each broker group has its own process and ports.
@@ -319,30 +319,7 @@ def reserve_fixed(
         members.append(
             MemberPorts(node=node, host=reservations.host, ports=ports, peer_port=peer_port)
         )
-    return namesrv_port, tuple(members)
-
-
-def reserve_free(
-    reservations: PortReservations,
-    nodes: tuple[str, ...],
-    previous_ports: Mapping[str, PreviousPorts],
-    *,
-    groups: int = 1,
-    derived: bool = False,
-) -> tuple[int, tuple[MemberPorts, ...]]:
-    """Reserve ports that the kernel chooses, reusing each server's previous ports if they are free.
-
-    *previous_ports* is keyed by server name. Message ids contain addresses, so reusing the ports
-    keeps old ids valid.
-    """
-    namesrv_port = reserve_free_namesrv(reservations, previous_ports.get(NAMESRV))
-    members = [
-        reserve_free_member(
-            reservations, node, previous_ports.get(node), groups=groups, derived=derived
-        )
-        for node in nodes
-    ]
-    return namesrv_port, tuple(members)
+    return tuple(members)
 
 
 def reserve_free_namesrv(reservations: PortReservations, previous: PreviousPorts | None) -> int:
@@ -358,7 +335,10 @@ def reserve_free_member(
     groups: int = 1,
     derived: bool = False,
 ) -> MemberPorts:
-    """Reserve the ports of one member, reusing its previous ports if they are free."""
+    """Reserve the ports of one member, reusing its previous ports if they are free.
+
+    Message ids contain addresses, so reusing the ports keeps old ids valid.
+    """
     if derived:
         ports = reservations.reserve_series(previous.ports[0] if previous else 0, groups, vip=True)
         peer_port = reservations.reserve_series(previous.peer_port if previous else 0, groups)[0]

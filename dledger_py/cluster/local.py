@@ -46,6 +46,7 @@ from dledger_py.admin.requests.requester import TIMEOUT_S
 from dledger_py.cluster.errors import AlreadyRunning, ClusterError, NoLeader, NotRunning
 from dledger_py.cluster.layout import (
     BROKER_BASE_PORT,
+    NAMESRV,
     NAMESRV_OF_SITE,
     NAMESRV_PORT,
     AddressMapper,
@@ -59,7 +60,6 @@ from dledger_py.cluster.layout import (
     node_names,
     reachable_host,
     reserve_fixed,
-    reserve_free,
     reserve_free_member,
     reserve_free_namesrv,
     reserve_grpc,
@@ -488,12 +488,12 @@ class LocalCluster:
         loopback = PortReservations()
         try:
             match self.ports:
-                case FixedPorts(namesrv=namesrv, brokers=brokers):
-                    namesrv_port, members = reserve_fixed(
+                case FixedPorts(namesrv=namesrv_port, brokers=brokers):
+                    members = reserve_fixed(
                         reservations,
                         nodes,
                         groups=self.groups,
-                        namesrv_port=namesrv,
+                        namesrv_port=namesrv_port,
                         base_port=brokers,
                         derived=derived,
                     )
@@ -502,11 +502,20 @@ class LocalCluster:
                         site: fixed_stable_ports(broker_names, members[0], site) for site in sites
                     }
                     if self.standby:
-                        west_port = reservations.reserve(namesrv + 1, purpose=NAMESRV_OF_SITE[WEST])
+                        west_port = namesrv_port + 1
+                        reservations.reserve(west_port, purpose=NAMESRV_OF_SITE[WEST])
                 case FreePorts():
                     previous_ports = known_ports(self.directory)
-                    namesrv_port, members = reserve_free(
-                        reservations, nodes, previous_ports, groups=self.groups, derived=derived
+                    namesrv_port = reserve_free_namesrv(reservations, previous_ports.get(NAMESRV))
+                    members = tuple(
+                        reserve_free_member(
+                            reservations,
+                            node,
+                            previous_ports.get(node),
+                            groups=self.groups,
+                            derived=derived,
+                        )
+                        for node in nodes
                     )
                     grpc_ports = {
                         name: previous.grpc_port for name, previous in previous_ports.items()

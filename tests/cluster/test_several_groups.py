@@ -182,7 +182,7 @@ class Reservations:
 def test_the_fixed_ports_of_nine_nodes_with_nine_groups_do_not_collide() -> None:
     reservations = Reservations()
     nodes = tuple(f"n{number}" for number in range(9))
-    _, members = reserve_fixed(
+    members = reserve_fixed(
         reservations,  # type: ignore[arg-type]
         nodes,
         groups=9,
