@@ -8,19 +8,18 @@ from contextlib import AbstractAsyncContextManager
 from datetime import UTC, datetime
 
 import click
-import trio
 
 from dledger_py.admin.messages.topic_reader import open_tail
 from dledger_py.admin.requests.missing_groups import describe_missing, missing_so_far
 from dledger_py.cli.admin.command_group import report_missing_hosts
 from dledger_py.cli.admin.messages import body_bytes, message_as_json
-from dledger_py.cli.options.connection import name_servers_option, security_options
-from dledger_py.cli.options.declarations import JSON_LINES
+from dledger_py.cli.options.connection import name_servers_option, run_client
+from dledger_py.cli.options.declarations import JSON_LINES, usage_errors
 from dledger_py.cli.options.quantities import Integer
 from dledger_py.cli.options.timestamps import TIMESTAMP
 from dledger_py.cli.terminal.output import hint, printable
 from dledger_py.cli.terminal.partial_results import naming_missing_groups
-from dledger_py.client import ClientError, Message, Sql, connect
+from dledger_py.client import Client, ClientError, Message, Sql
 from dledger_py.client.messages import as_datetime
 from dledger_py.client.subscriptions import Selection
 
@@ -63,7 +62,6 @@ from dledger_py.client.subscriptions import Selection
 @JSON_LINES
 @naming_missing_groups
 def consume(
-    name_servers: str,
     topic: str,
     group: str | None,
     begin: str | None,
@@ -94,41 +92,39 @@ def consume(
     selection: Selection = Sql(sql) if sql is not None else tag or "*"
     start = _start(begin, stored=stored)
 
-    async def run() -> None:
+    async def run(client: Client) -> None:
         remaining = count
-        async with connect(name_servers, **security_options()) as client:
-            if group is None:
-                message_source: AbstractAsyncContextManager[AsyncIterable[Message]] = open_tail(
-                    client,
-                    topic,
-                    start=start,
-                    selection=selection,
-                    to_the_end=stored,
-                    on_failure=_report_failure,
-                )
-            else:
-                subscription = {topic: selection}
-                message_source = client.consumer(group, subscription, from_=start or "last")
-            async with message_source as messages:
-                async for message in messages:
-                    _print(message, verbose=verbose, as_json=as_json)
-                    if group is not None:
-                        message.ack()
-                    if remaining is not None:
-                        remaining -= 1
-                        if not remaining:
-                            return
+        if group is None:
+            message_source: AbstractAsyncContextManager[AsyncIterable[Message]] = open_tail(
+                client,
+                topic,
+                start=start,
+                selection=selection,
+                to_the_end=stored,
+                on_failure=_report_failure,
+            )
+        else:
+            subscription = {topic: selection}
+            message_source = client.consumer(group, subscription, from_=start or "last")
+        async with message_source as messages:
+            async for message in messages:
+                _print(message, verbose=verbose, as_json=as_json)
+                if group is not None:
+                    message.ack()
+                if remaining is not None:
+                    remaining -= 1
+                    if not remaining:
+                        return
 
     if group is None:  # A consumer finds the queues of a broker group that returns.
-        report_missing_hosts(name_servers, topic)
+        report_missing_hosts(topic)
         if not stored and (missing := missing_so_far()):
             hint(f"some queues are not read: {describe_missing(missing)}")
     try:
-        trio.run(run)
+        with usage_errors():
+            run_client(run)
     except BrokenPipeError:  # The reader closed the pipe, as in `… | head`.
         os.dup2(os.open(os.devnull, os.O_WRONLY), sys.stdout.fileno())
-    except ValueError as error:
-        raise click.UsageError(str(error)) from error
 
 
 def _start(begin: str | None, *, stored: bool) -> datetime | None:

@@ -41,9 +41,7 @@ OTHER_FORMATS: Final = (".toml", ".yaml", ".yml", ".xml", ".csv", ".ini", ".prop
 @click.argument(
     "file", type=click.Path(dir_okay=False, allow_dash=True, path_type=Path), required=False
 )
-def export_definitions(
-    name_servers: str, as_json: bool, cluster: str | None, file: Path | None
-) -> None:
+def export_definitions(as_json: bool, cluster: str | None, file: Path | None) -> None:
     """Export topics, consumer groups and quotas to FILE.
 
     The export contains settings only, not messages or offsets. If FILE is omitted or is -, the
@@ -51,7 +49,7 @@ def export_definitions(
     output of `mqadmin exportMetadata`.
     """
     with progress_reporter(as_json=as_json) as progress:
-        cluster_definitions = run_admin(name_servers, definitions.read_cluster, cluster, progress)
+        cluster_definitions = run_admin(definitions.read_cluster, cluster, progress)
     if file is None or file == STDIO_PATH:
         click.echo(cluster_definitions.as_text(), nl=False)
         return
@@ -79,7 +77,7 @@ def export_definitions(
     "file", type=click.Path(exists=True, dir_okay=False, allow_dash=True, path_type=Path)
 )
 def import_definitions(
-    name_servers: str, as_json: bool, cluster: str | None, dry_run: bool, force: bool, file: Path
+    as_json: bool, cluster: str | None, dry_run: bool, force: bool, file: Path
 ) -> None:
     """Create or update topics, groups and quotas from FILE.
 
@@ -105,15 +103,15 @@ def import_definitions(
         content = sys.stdin.buffer.read() if is_piped else read_file(file, limit)
         file_definitions = definition_files.from_text(decode_text(content))
         with progress_reporter(as_json=as_json) as progress:
-            plan, shortenings = run_admin(name_servers, prepare)
+            plan, shortenings = run_admin(prepare)
     except (NotText, definition_files.DefinitionsError) as error:
         _warn_about_extension(file)
         raise click.UsageError(f"{file}: {error}\nNothing was changed.") from error
-    moves = run_admin(name_servers, resizing.preview_plan, plan)
+    moves = run_admin(resizing.preview_plan, plan)
     confirm_changes(shortenings=shortenings, moves=moves, ask=not (force or dry_run))
     if not dry_run:
         with progress_reporter(as_json=as_json) as progress:
-            run_admin(name_servers, definitions.apply, plan, progress)
+            run_admin(definitions.apply, plan, progress)
     for note in file_definitions.notes:
         hint(f"{file}: {note}")
     changes = _change_documents(plan)

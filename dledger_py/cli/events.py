@@ -21,6 +21,6 @@ EVENT = (
 
 @click.command()
 @common_options
-def events(name_servers: str, as_json: bool) -> None:
+def events(as_json: bool) -> None:
     """List recent events of all running members, oldest first."""
-    print_records(run_admin(name_servers, Admin.events), EVENT, as_json=as_json)
+    print_records(run_admin(Admin.events), EVENT, as_json=as_json)

@@ -9,13 +9,16 @@ from typing import Any
 import click
 import trio
 from attrs import evolve
-from click.core import ParameterSource
 
 from dledger_py.admin import Admin, GroupHealth, Health, StandbyHealth
 from dledger_py.admin.health.machine_health import survey_processes
 from dledger_py.cli.admin.command_group import common_options
 from dledger_py.cli.options.broker_settings import broker_admin
-from dledger_py.cli.options.connection import security_options
+from dledger_py.cli.options.connection import (
+    are_name_servers_given,
+    security_options,
+    selected_name_servers,
+)
 from dledger_py.cli.options.declarations import usage_errors
 from dledger_py.cli.options.durations import Duration
 from dledger_py.cli.terminal.exits import DONE, FAILED
@@ -71,14 +74,13 @@ POLL_INTERVAL_S = 0.5
     "configuration file. With group_count, all of that machine's processes must respond.",
 )
 def health(
-    name_servers: str,
     as_json: bool,
     wait_s: float,
     groups: tuple[str, ...],
     serving: bool,
     broker_config: Path | None,
-    try_stable_addresses: bool = True,
-    site: str | None = None,
+    try_stable_addresses: bool,
+    site: str | None,
 ) -> None:
     """Check the health of a cluster.
 
@@ -90,10 +92,10 @@ def health(
         raise click.UsageError("use either --serving or --voters-at")
     with usage_errors():
         if broker_config is None:
-            admin, processes = Admin(name_servers, **security_options()), []
+            admin, processes = Admin(selected_name_servers(), **security_options()), []
         else:
             settings = _broker_settings(broker_config)
-            admin, processes = _connect_as_broker(settings, name_servers), _processes(settings)
+            admin, processes = _connect_as_broker(settings), _processes(settings)
 
     def is_acceptable(report: Health) -> bool:
         if site is not None:
@@ -133,7 +135,7 @@ def _processes(settings: dict[str, Any]) -> list[str]:
     return [group_address(first, number) for number in range(count) if count > 1]
 
 
-def _connect_as_broker(settings: dict[str, Any], name_servers: str) -> Admin:
+def _connect_as_broker(settings: dict[str, Any]) -> Admin:
     """Return an `Admin` that connects with the settings in a broker's configuration file.
 
     Command-line options take precedence over the file. **Raises** ValueError if the settings are
@@ -141,8 +143,7 @@ def _connect_as_broker(settings: dict[str, Any], name_servers: str) -> Admin:
     """
     from dledger_py.runtime.client_tls import TlsSettings
 
-    source = click.get_current_context().get_parameter_source("name_servers")
-    addresses = name_servers if source is ParameterSource.COMMANDLINE else settings["namesrv"]
+    addresses = selected_name_servers() if are_name_servers_given() else settings["namesrv"]
     return broker_admin(addresses, settings["access"]["key_file"], TlsSettings(**settings["tls"]))
 
 

@@ -76,7 +76,6 @@ READ_BYTES: Final = 64 << 10
 )
 @JSON
 def send(
-    name_servers: str,
     topic: str,
     body: str | None,
     tag: str | None,
@@ -133,7 +132,7 @@ def send(
         # Send exactly the bytes of the argument.
         return await send_body(body.encode(errors="surrogateescape"))
 
-    result = run_sender(name_servers, run)
+    result = run_sender(run)
     if delay:
         due = format_time(round(time.time() + delay) * 1000)
         hint(f"delivery is delayed by {format_duration(delay)}, until about {due}")
@@ -151,10 +150,10 @@ def send(
     print_result(document, f"stored in {location}; id {result.message_id}", as_json=as_json)
 
 
-def run_sender(name_servers: str, send: Callable[[Client], Awaitable[T]]) -> T:
+def run_sender(send: Callable[[Client], Awaitable[T]]) -> T:
     """Call `run_client`, and report an invalid message as a usage error."""
     with usage_errors():
-        return run_client(name_servers, send)
+        return run_client(send)
 
 
 async def input_lines() -> AsyncIterator[bytes]:

@@ -91,7 +91,7 @@ def test_send_passes_the_delay_to_the_client(dledger, monkeypatch) -> None:
             delays.append(delay)
             return 1
 
-    monkeypatch.setattr(send_command, "run_client", lambda _, send: trio.run(send, Client()))
+    monkeypatch.setattr(send_command, "run_client", lambda send: trio.run(send, Client()))
 
     result = dledger("send", "Orders", "hello", "--delay", "90m")
     assert 0 == result.code

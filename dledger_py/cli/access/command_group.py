@@ -58,8 +58,8 @@ def with_target(command: Callable[..., None]) -> Callable[..., None]:
     )
     @naming_missing_groups
     @wraps(command)
-    def run(name_servers: str, cluster: str | None, key_file: Path | None, **options: Any) -> None:
-        admin = new_admin(name_servers, key_file)
+    def run(cluster: str | None, key_file: Path | None, **options: Any) -> None:
+        admin = new_admin(key_file)
         target = AccessTarget(admin=admin, cluster=cluster, has_cluster_key=bool(key_file))
         with usage_errors():
             command(target, **options)

@@ -29,9 +29,7 @@ from dledger_py.values.quantities import ROCKETMQ_SETTINGS
 @admin.command("getBrokerConfig")
 @common_options
 @target_options
-def broker_config(
-    name_servers: str, as_json: bool, broker: str | None, cluster: str | None
-) -> None:
+def broker_config(as_json: bool, broker: str | None, cluster: str | None) -> None:
     """Show the settings of brokers.
 
     The command queries one broker, or all leaders in a cluster. Settings are shown under their
@@ -43,7 +41,7 @@ def broker_config(
             return await settings.read_settings(admin, cluster=cluster, broker_address=broker)
         return await settings.read_settings(admin, cluster=cluster, broker_address=broker)
 
-    broker_settings = run_admin(name_servers, read)
+    broker_settings = run_admin(read)
     if as_json:
         print_json(
             [{"address": address, "settings": dict(table)} for address, table in broker_settings]
@@ -66,7 +64,7 @@ def broker_config(
     "configuration file.",
 )
 def update_broker_config(
-    name_servers: str, as_json: bool, broker: str | None, cluster: str | None, key: str, value: str
+    as_json: bool, broker: str | None, cluster: str | None, key: str, value: str
 ) -> None:
     """Change a setting on running brokers.
 
@@ -80,9 +78,7 @@ def update_broker_config(
         )
 
     value, description = _plain_setting(key, value)
-    addresses = run_admin(
-        name_servers, settings.update, {key: value}, cluster=cluster, broker_address=broker
-    )
+    addresses = run_admin(settings.update, {key: value}, cluster=cluster, broker_address=broker)
     print_result(
         {"key": key, "value": value, "brokers": addresses},
         *(f"update broker config success, {address}" for address in addresses),
@@ -116,7 +112,6 @@ def _plain_setting(key: str, value: str) -> tuple[str, str]:
 @DRY_RUN
 @FORCE
 def update_topic_perm(
-    name_servers: str,
     as_json: bool,
     broker: str | None,
     cluster: str | None,
@@ -143,8 +138,8 @@ def update_topic_perm(
             topic, int(perm), cluster=cluster, broker_address=broker
         )
 
-    confirm_changes(moves=run_admin(name_servers, preview), ask=not (force or dry_run))
-    addresses = run_admin(name_servers, change)
+    confirm_changes(moves=run_admin(preview), ask=not (force or dry_run))
+    addresses = run_admin(change)
     if not addresses:
         fail(f"topic {topic!r} does not exist")
     if dry_run:
@@ -157,15 +152,15 @@ def update_topic_perm(
 @admin.command("wipeWritePerm")
 @common_options
 @click.option("-b", "--brokerName", "broker", required=True, help="Broker group name.")
-def wipe_write_perm(name_servers: str, as_json: bool, broker: str) -> None:
+def wipe_write_perm(as_json: bool, broker: str) -> None:
     """Close a broker group to producers.
 
     The group stays closed until you run addWritePerm. Its keys do not move to other groups, so
     their sends fail.
     """
-    count = run_admin(name_servers, lambda admin: admin.wipe_write_perm(broker))
+    count = run_admin(Admin.wipe_write_perm, broker)
     _report_routing_change(as_json, broker, count, "sends are no longer routed to")
-    run_admin(name_servers, lambda admin: _explain_closure(admin, broker))
+    run_admin(_explain_closure, broker)
 
 
 async def _explain_closure(admin: Admin, broker: str) -> None:
@@ -192,12 +187,12 @@ async def _explain_closure(admin: Admin, broker: str) -> None:
 @admin.command("addWritePerm")
 @common_options
 @click.option("-b", "--brokerName", "broker", required=True, help="Broker group name.")
-def add_write_perm(name_servers: str, as_json: bool, broker: str) -> None:
+def add_write_perm(as_json: bool, broker: str) -> None:
     """Resume routing sends to a broker group.
 
     A group that is being retired rejects this command; use retireBrokerGroup --reopen instead.
     """
-    count = run_admin(name_servers, lambda admin: admin.add_write_perm(broker))
+    count = run_admin(Admin.add_write_perm, broker)
     _report_routing_change(as_json, broker, count, "sends are again routed to")
 
 
@@ -211,13 +206,13 @@ def add_write_perm(name_servers: str, as_json: bool, broker: str) -> None:
     help="Offset message id of the expired message in TRANS_CHECK_MAX_TIME_TOPIC, as shown by "
     "printMsg --json.",
 )
-def resume_transaction(name_servers: str, as_json: bool, message_id: str) -> None:
+def resume_transaction(as_json: bool, message_id: str) -> None:
     """Recheck an expired transaction (not in mqadmin).
 
     The broker asks the producer for the state of the transaction. Running the command twice creates
     two half messages, and the producer may commit both.
     """
-    address = run_admin(name_servers, settings.resume_transaction, message_id)
+    address = run_admin(settings.resume_transaction, message_id)
     text = f"{address} will check transaction {message_id} with its producer again"
     print_result({"messageId": message_id, "broker": address}, text, as_json=as_json)
 

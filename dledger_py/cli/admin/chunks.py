@@ -57,17 +57,15 @@ DUE: Final = (
 @common_options
 @click.option("-b", "--brokerName", "broker_name", help="Broker group name.")
 @click.option("--chunk", help="Show which messages of this chunk are lost. Requires -b.")
-def unreadable_chunks(
-    name_servers: str, as_json: bool, broker_name: str | None, chunk: str | None
-) -> None:
+def unreadable_chunks(as_json: bool, broker_name: str | None, chunk: str | None) -> None:
     """List the chunks of the archive that are missing or damaged."""
     if chunk is not None:
         if broker_name is None:
             raise click.UsageError("--chunk requires -b")
-        loss = run_admin(name_servers, Admin.examine_chunk, broker_name, chunk)
+        loss = run_admin(Admin.examine_chunk, broker_name, chunk)
         _print_loss(loss, as_json=as_json)
         return
-    found = run_admin(name_servers, Admin.unreadable_chunks)
+    found = run_admin(Admin.unreadable_chunks)
     chunks = [row for row in found if broker_name in (None, row.broker_name)]
     print_records(chunks, CHUNK, as_json=as_json)
     if chunks and not as_json:
@@ -80,14 +78,12 @@ def unreadable_chunks(
 @click.option("-b", "--brokerName", "broker_name", required=True, help="Broker group name.")
 @click.option("--chunk", required=True, help="Chunk id, as shown by unreadableChunks.")
 @NO_CONFIRMATION
-def give_up_chunk(
-    name_servers: str, as_json: bool, broker_name: str, chunk: str, force: bool
-) -> None:
+def give_up_chunk(as_json: bool, broker_name: str, chunk: str, force: bool) -> None:
     """Delete the unreadable messages of a chunk, so that consumers continue.
 
     The intact messages of the chunk are kept. The command is refused if a complete copy exists.
     """
-    loss = run_admin(name_servers, Admin.examine_chunk, broker_name, chunk)
+    loss = run_admin(Admin.examine_chunk, broker_name, chunk)
     if not as_json:
         _print_loss(loss, as_json=False)
     if loss.intact_copies:
@@ -98,7 +94,7 @@ def give_up_chunk(
     count = loss.lost_messages
     if not force:
         confirm(f"Give up {count} messages permanently?", purpose="give up these messages")
-    loss = run_admin(name_servers, Admin.give_up_chunk, broker_name, chunk, lost_messages_max=count)
+    loss = run_admin(Admin.give_up_chunk, broker_name, chunk, lost_messages_max=count)
     if as_json:
         _print_loss(loss, as_json=True)
     else:

@@ -24,12 +24,12 @@ from dledger_py.remoting.commands.statistics import ClientConnection, ConsumerCo
 @common_options
 @GROUP
 @QUERIED_CLUSTER
-def consumer_connection(name_servers: str, as_json: bool, group: str, cluster: str | None) -> None:
+def consumer_connection(as_json: bool, group: str, cluster: str | None) -> None:
     """List a group's consumers and their subscriptions.
 
     The exit code is 1 if no consumer is connected.
     """
-    connections = run_admin(name_servers, groups.consumers, group, cluster=cluster)
+    connections = run_admin(groups.consumers, group, cluster=cluster)
     _warn_about_differences(group, connections)
     if as_json:
         print_json(plain(connections))
@@ -64,9 +64,7 @@ def consumer_connection(name_servers: str, as_json: bool, group: str, cluster: s
     is_flag=True,
     help="Include thread stacks, if the consumers report them.",
 )
-def consumer_status(
-    name_servers: str, as_json: bool, group: str, client_id: str | None, stacks: bool
-) -> None:
+def consumer_status(as_json: bool, group: str, client_id: str | None, stacks: bool) -> None:
     """Show the state reported by a group's consumers.
 
     The exit code is 1 if no consumer is online.
@@ -86,7 +84,7 @@ def consumer_status(
         }
         return group_connections, states
 
-    group_connections, consumer_states = run_admin(name_servers, request)
+    group_connections, consumer_states = run_admin(request)
     _warn_about_differences(group, group_connections)
     if as_json:
         print_json(consumer_states)
@@ -100,12 +98,12 @@ def consumer_status(
 @common_options
 @click.option("-g", "--producerGroup", "group", required=True, help="Producer group name.")
 @click.option("-t", "--topic", required=True, help="A topic that the producer group sends to.")
-def producer_connection(name_servers: str, as_json: bool, group: str, topic: str) -> None:
+def producer_connection(as_json: bool, group: str, topic: str) -> None:
     """List the online producers of a producer group.
 
     The exit code is 1 if there are none.
     """
-    producers = run_admin(name_servers, groups.group_producers, group, topic)
+    producers = run_admin(groups.group_producers, group, topic)
     if not producers:
         raise not_found(
             f"no producer of group {group} is connected to a broker that hosts topic {topic}"
@@ -119,9 +117,9 @@ def producer_connection(name_servers: str, as_json: bool, group: str, topic: str
 @admin.command("producer")
 @common_options
 @broker_option("Broker group name or broker address.", required=True)
-def list_producers(name_servers: str, as_json: bool, broker: str) -> None:
+def list_producers(as_json: bool, broker: str) -> None:
     """List all producers that are connected to a broker."""
-    producers = run_admin(name_servers, groups.producers, broker)
+    producers = run_admin(groups.producers, broker)
     if as_json:
         print_json(plain(producers))
         return

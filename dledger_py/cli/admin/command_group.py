@@ -15,7 +15,12 @@ import trio
 from dledger_py.admin import Admin, GroupsMissing
 from dledger_py.admin.definitions.units import plain_attribute_changes
 from dledger_py.admin.requests.requester import absent_groups, preferred_address
-from dledger_py.cli.options.connection import given_key_file, name_servers_option, security_options
+from dledger_py.cli.options.connection import (
+    given_key_file,
+    name_servers_option,
+    security_options,
+    selected_name_servers,
+)
 from dledger_py.cli.options.declarations import JSON, Decorator, Parsed, combined, usage_errors
 from dledger_py.cli.sections import AdminGroup
 from dledger_py.cli.terminal.partial_results import naming_missing_groups
@@ -49,14 +54,13 @@ def common_options(command: Callable[..., None]) -> Callable[..., None]:
 
 
 def run_admin(
-    name_servers: str,
     function: Callable[Concatenate[Admin, P], Awaitable[T]],
     /,
     *arguments: P.args,
     **options: P.kwargs,
 ) -> T:
     """Call an async function with a new `Admin` and these arguments, and return its result."""
-    client = new_admin(name_servers)
+    client = new_admin()
 
     async def call() -> T:
         return await function(client, *arguments, **options)
@@ -64,22 +68,22 @@ def run_admin(
     return trio.run(call)
 
 
-def new_admin(name_servers: str, key_file: Path | str | None = None) -> Admin:
+def new_admin(key_file: Path | str | None = None) -> Admin:
     """Create an `Admin` that signs with a cluster key, or with the command line's credentials."""
     security, key_file = security_options(), key_file or given_key_file()
     with usage_errors():
         if key_file is None:
-            return Admin(name_servers, **security)
-        return Admin.with_cluster_key(name_servers, key_file, tls=security["tls"])
+            return Admin(selected_name_servers(), **security)
+        return Admin.with_cluster_key(selected_name_servers(), key_file, tls=security["tls"])
 
 
-def report_missing_hosts(name_servers: str, topic: str, broker_name: str | None = None) -> None:
+def report_missing_hosts(topic: str, broker_name: str | None = None) -> None:
     """Report a topic's missing broker groups, for a command that does not call them with `Admin`.
 
     Other errors are left to the command, which describes them better.
     """
     try:
-        run_admin(name_servers, Admin.topic_hosts, topic, broker_name)
+        run_admin(Admin.topic_hosts, topic, broker_name)
     except ClientError as error:
         if isinstance(error, GroupsMissing):
             raise
@@ -102,12 +106,12 @@ def broker_option(help_text: str, *, required: bool = False) -> Decorator:
 
     def add_option(command: Callable[..., None]) -> Callable[..., None]:
         @wraps(command)
-        def run(*, name_servers: str, broker: str | None, **options: Any) -> None:
+        def run(*, broker: str | None, **options: Any) -> None:
             if broker is not None:
                 if options.get("cluster") is not None:
                     raise click.UsageError("-b and -c cannot be used together")
-                broker = _broker_address(name_servers, broker)
-            command(name_servers=name_servers, broker=broker, **options)
+                broker = _broker_address(broker)
+            command(broker=broker, **options)
 
         return click.option(
             "-b",
@@ -121,11 +125,11 @@ def broker_option(help_text: str, *, required: bool = False) -> Decorator:
     return add_option
 
 
-def _broker_address(name_servers: str, broker: str) -> str:
+def _broker_address(broker: str) -> str:
     """Return *broker* if it is an address, or else the address that clients use for that group."""
     if ":" in broker:
         return str(BROKER_ADDRESS.convert(broker, None, None))
-    info = run_admin(name_servers, Admin.cluster_routes)
+    info = run_admin(Admin.cluster_routes)
     if group := info.broker_addr_table.get(broker):
         return preferred_address(group)
     if reason := absent_groups(info, None).get(broker):

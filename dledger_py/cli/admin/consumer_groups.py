@@ -102,7 +102,6 @@ def _setting(short: str, long: str, kind: Any, help_text: str) -> Decorator:
     help="Attributes to set or remove, as +key=value,-key. For example, +lite.bind.topic=Sessions.",
 )
 def update_group(
-    name_servers: str,
     as_json: bool,
     broker: str | None,
     cluster: str | None,
@@ -119,16 +118,15 @@ def update_group(
     with usage_errors("--attributes"):
         groups.attribute_changes(attributes)
     created_by_address = run_admin(
-        name_servers,
         lambda admin: groups.create_or_update(
             admin, group, changes, attributes=attributes, cluster=cluster, broker_address=broker
-        ),
+        )
     )
     is_new, described = all(created_by_address.values()), _describe(changes, attributes)
     similar = None
     if is_new:
         address = next(iter(created_by_address))
-        similar = run_admin(name_servers, _similar_group, address, group)
+        similar = run_admin(_similar_group, address, group)
     if similar is not None:
         hint(f"consumer group {group!r} did not exist; did you mean {similar!r}?")
     if as_json:
@@ -172,20 +170,13 @@ def _describe(changes: dict[str, Any], attributes: str) -> list[str]:
     help="Whether to also delete the group's offsets, retries and dead letters (true or false).",
 )
 def delete_group(
-    name_servers: str,
-    as_json: bool,
-    broker: str | None,
-    cluster: str | None,
-    group: str,
-    clean: bool,
+    as_json: bool, broker: str | None, cluster: str | None, group: str, clean: bool
 ) -> None:
     """Delete a consumer group.
 
     If the group has running consumers, their next heartbeat will recreate it.
     """
-    addresses = run_admin(
-        name_servers, groups.delete, group, clean=clean, cluster=cluster, broker_address=broker
-    )
+    addresses = run_admin(groups.delete, group, clean=clean, cluster=cluster, broker_address=broker)
     lines = [f"delete subscription group from {address} success." for address in addresses]
     print_result({"group": group, "brokers": addresses}, *lines, as_json=as_json)
     if not addresses:
@@ -200,7 +191,7 @@ def delete_group(
 @click.option("-c", "--clusterName", "cluster", help="Cluster name, if there are several.")
 @click.option("--dry-run", is_flag=True, help="Only count the messages that would be released.")
 def unsubscribe_group(
-    name_servers: str, as_json: bool, group: str, topic: str, cluster: str | None, dry_run: bool
+    as_json: bool, group: str, topic: str, cluster: str | None, dry_run: bool
 ) -> None:
     """Unsubscribe a consumer group from one topic.
 
@@ -213,16 +204,14 @@ def unsubscribe_group(
             return set(await admin.topic_readers(topic, cluster=cluster)) <= {group}
         return False
 
-    count = run_admin(
-        name_servers, Admin.unsubscribe, group, topic, cluster=cluster, dry_run=dry_run
-    )
+    count = run_admin(Admin.unsubscribe, group, topic, cluster=cluster, dry_run=dry_run)
     if count is None:
         raise not_found(f"consumer group {group!r} is not subscribed to topic {topic!r}")
     if as_json:
         print_json({"group": group, "topic": topic, "releasedMessages": count, "dryRun": dry_run})
         return
     verb, noun = "would unsubscribe" if dry_run else "unsubscribed", "message" + "s" * (count != 1)
-    if run_admin(name_servers, is_only_reader):
+    if run_admin(is_only_reader):
         say(f"{verb} {group} from {topic}, leaving {count:,} unconsumed {noun}")
         hint(
             f"no other consumer group reads {topic}, so its messages are deleted at the limit of "
@@ -236,12 +225,12 @@ def unsubscribe_group(
 @common_options
 @GROUP
 @QUERIED_CLUSTER
-def group_settings(name_servers: str, as_json: bool, group: str, cluster: str | None) -> None:
+def group_settings(as_json: bool, group: str, cluster: str | None) -> None:
     """Show the settings of a consumer group.
 
     The settings are listed for each broker group in which the consumer group exists.
     """
-    results = run_admin(name_servers, groups.settings, group, cluster=cluster)
+    results = run_admin(groups.settings, group, cluster=cluster)
     if as_json:
         print_json([{"brokerName": entry.broker_name} | plain(entry.config) for entry in results])
         return
@@ -276,7 +265,7 @@ QUEUE_LAG_FIELDS = (
 @click.option("-t", "--topicName", "topic", help="Show only this topic.")
 @click.option("-c", "--cluster", "cluster", help="Query only the brokers of this cluster.")
 def consumer_progress(
-    name_servers: str, as_json: bool, group: str | None, topic: str | None, cluster: str | None
+    as_json: bool, group: str | None, topic: str | None, cluster: str | None
 ) -> None:
     """Show the offsets of consumer groups, and how many messages are in each state."""
 
@@ -312,7 +301,7 @@ def consumer_progress(
             for entry in entries
         ]
 
-    results = run_admin(name_servers, request)
+    results = run_admin(request)
     warn_if_incomplete(*(counts for _entry, counts in results))
     if as_json:
         print_json(
@@ -395,15 +384,13 @@ def _progress(progress: GroupProgress) -> dict[str, Any]:
     show_default=True,
     help="Length of the list.",
 )
-def blocked_message_groups(
-    name_servers: str, as_json: bool, group: str, topic: str, top: int
-) -> None:
+def blocked_message_groups(as_json: bool, group: str, topic: str, top: int) -> None:
     """List the message groups that wait for an acknowledgement.
 
     This applies to consumer groups that keep order per message group. The message groups with the
     most failed attempts are listed first.
     """
-    blocked = run_admin(name_servers, message_groups.blocked_groups, group, topic, max_count=top)
+    blocked = run_admin(message_groups.blocked_groups, group, topic, max_count=top)
     if blocked.full_queues:
         hint(f"queues with a full look-ahead: {blocked.full_queues}; new message groups wait there")
     if as_json:

@@ -49,7 +49,7 @@ REASON_SHOWN_CHARACTERS: Final = 60  # This is enough for the type and the start
 @common_options
 @GROUP
 @click.option("--body", is_flag=True, help="Print complete message bodies and reasons.")
-def dead_letters(name_servers: str, as_json: bool, group: str, body: bool) -> None:
+def dead_letters(as_json: bool, group: str, body: bool) -> None:
     """List a group's dead letters, oldest first."""
     documents: list[dict[str, object]] = []
     rows: list[tuple[object, ...]] = []
@@ -65,10 +65,10 @@ def dead_letters(name_servers: str, as_json: bool, group: str, body: bool) -> No
             else:
                 rows.append(_as_row(letter, is_resent=is_resent, in_full=body))
 
-    report_missing_hosts(name_servers, DEAD_LETTER_PREFIX + group)
-    run_client(name_servers, read)
+    report_missing_hosts(DEAD_LETTER_PREFIX + group)
+    run_client(read)
     if not (documents or rows):
-        warn_if_unknown(name_servers, group)
+        warn_if_unknown(group)
     if as_json:
         print_json(documents)
     elif rows:
@@ -122,7 +122,6 @@ def _as_row(dead_letter: Message, *, is_resent: bool, in_full: bool) -> tuple[ob
 @click.option("--again", is_flag=True, help="Also resend those that have been resent before.")
 @DRY_RUN
 def resend_dead_letters(
-    name_servers: str,
     as_json: bool,
     group: str,
     offsets: tuple[int, ...],
@@ -138,7 +137,7 @@ def resend_dead_letters(
     """
     if resend_all == bool(offsets or jobs):
         raise click.UsageError("specify either --offset, --id or --all")
-    requester = new_admin(name_servers)
+    requester = new_admin()
     counts = Counter[str]()
     documents: list[dict[str, object]] = []
 
@@ -171,13 +170,13 @@ def resend_dead_letters(
         begin(len(messages))
         await resender.resend(messages)
 
-    report_missing_hosts(name_servers, DEAD_LETTER_PREFIX + group)
+    report_missing_hosts(DEAD_LETTER_PREFIX + group)
     with progress_reporter(as_json=as_json) as progress:
-        run_client(name_servers, send)
+        run_client(send)
     if as_json:
         print_json(documents)
     if not counts.total():
-        warn_if_unknown(name_servers, group)
+        warn_if_unknown(group)
     if count := counts["resent"]:
         hint(f"{count:,} skipped because they were resent before; --again sends them once more")
     if not as_json:
@@ -218,12 +217,12 @@ def _resend_as_json(result: Resend) -> dict[str, object]:
     }
 
 
-def warn_if_unknown(name_servers: str, group: str) -> None:
+def warn_if_unknown(group: str) -> None:
     """Warn if the consumer group does not exist, in case its name is misspelt.
 
     This is only a warning, because the group may simply not have had any consumers yet.
     """
-    if not run_admin(name_servers, groups.is_known, group):
+    if not run_admin(groups.is_known, group):
         hint(qualified(f"consumer group {group!r} does not exist"))
 
 

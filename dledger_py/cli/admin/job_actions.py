@@ -27,9 +27,9 @@ WAITING_JOB: Final = click.option(
 @OPTIONAL_GROUP
 @WAITING_JOB
 @DRY_RUN
-def run_job(name_servers: str, as_json: bool, group: str, job: JobId, dry_run: bool) -> None:
+def run_job(as_json: bool, group: str, job: JobId, dry_run: bool) -> None:
     """Deliver a retrying or scheduled message now."""
-    _end_wait(name_servers, group, job, cancel=False, as_json=as_json, dry_run=dry_run)
+    _end_wait(group, job, cancel=False, as_json=as_json, dry_run=dry_run)
 
 
 @admin.command("cancelJob")
@@ -37,16 +37,14 @@ def run_job(name_servers: str, as_json: bool, group: str, job: JobId, dry_run: b
 @OPTIONAL_GROUP
 @WAITING_JOB
 @DRY_RUN
-def cancel_job(name_servers: str, as_json: bool, group: str, job: JobId, dry_run: bool) -> None:
+def cancel_job(as_json: bool, group: str, job: JobId, dry_run: bool) -> None:
     """Drop a retrying or scheduled message."""
-    _end_wait(name_servers, group, job, cancel=True, as_json=as_json, dry_run=dry_run)
+    _end_wait(group, job, cancel=True, as_json=as_json, dry_run=dry_run)
 
 
-def _end_wait(
-    name_servers: str, group: str, job: JobId, *, cancel: bool, as_json: bool, dry_run: bool
-) -> None:
+def _end_wait(group: str, job: JobId, *, cancel: bool, as_json: bool, dry_run: bool) -> None:
     action = job_actions.cancel if cancel else job_actions.run_now
-    result = run_admin(name_servers, action, group, job, dry_run=dry_run)
+    result = run_admin(action, group, job, dry_run=dry_run)
     subject = f"the retry of message {result.message_id} for consumer group {group}"
     if result.is_scheduled:
         subject = f"scheduled message {result.message_id} for every reader of topic {job.topic}"
@@ -68,20 +66,12 @@ def _end_wait(
 @DRY_RUN
 @NO_CONFIRMATION
 def purge_queue(
-    name_servers: str,
-    as_json: bool,
-    group: str,
-    topic: str,
-    scheduled: bool,
-    dry_run: bool,
-    force: bool,
+    as_json: bool, group: str, topic: str, scheduled: bool, dry_run: bool, force: bool
 ) -> None:
     """Drop a group's backlog and retries in a topic."""
 
     def purge(*, dry_run: bool) -> Purge:
-        return run_admin(
-            name_servers, job_actions.purge, group, topic, scheduled=scheduled, dry_run=dry_run
-        )
+        return run_admin(job_actions.purge, group, topic, scheduled=scheduled, dry_run=dry_run)
 
     if not (dry_run or force):
         confirm_deletion(f"this would drop {_describe_purge(purge(dry_run=True))}")
@@ -92,7 +82,7 @@ def purge_queue(
     text = f"{'would drop' if dry_run else 'dropped'} {_describe_purge(result)}"
     print_result(document, text, as_json=as_json)
     if not dry_run:
-        warn_about_retries(name_servers, group, topic, "the purge")
+        warn_about_retries(group, topic, "the purge")
 
 
 def _describe_purge(purge: Purge) -> str:
@@ -116,13 +106,7 @@ def _describe_purge(purge: Purge) -> str:
 @DRY_RUN
 @NO_CONFIRMATION
 def discard_dead_letters(
-    name_servers: str,
-    as_json: bool,
-    group: str,
-    job: JobId | None,
-    discard_all: bool,
-    dry_run: bool,
-    force: bool,
+    as_json: bool, group: str, job: JobId | None, discard_all: bool, dry_run: bool, force: bool
 ) -> None:
     """Discard one or all of a group's dead letters."""
     if discard_all == (job is not None):
@@ -130,12 +114,11 @@ def discard_dead_letters(
 
     def discard(preview: Discard | None, *, dry_run: bool) -> Discard:
         return run_admin(
-            name_servers,
             lambda admin: (
                 job_actions.discard_all_dead_letters(admin, group, preview=preview, dry_run=dry_run)
                 if job is None
                 else job_actions.discard_dead_letter(admin, group, job, dry_run=dry_run)
-            ),
+            )
         )
 
     preview = discard(None, dry_run=True) if discard_all and not (dry_run or force) else None
@@ -146,7 +129,7 @@ def discard_dead_letters(
     text = f"{'would discard' if dry_run else 'discarded'} {_describe_discard(result, group)}"
     print_result(document, text, as_json=as_json)
     if not result.end_offsets:
-        warn_if_unknown(name_servers, group)
+        warn_if_unknown(group)
 
 
 def _describe_discard(discard: Discard, group: str) -> str:

@@ -37,13 +37,7 @@ ERROR_SHOWN_CHARACTERS: Final = 60  # This is enough for the type and the start 
 )
 @click.option("--cursor", help="Continue after an earlier page, which prints this value.")
 def list_jobs(
-    name_servers: str,
-    as_json: bool,
-    group: str,
-    state: str,
-    topic: str | None,
-    limit: int,
-    cursor: str | None,
+    as_json: bool, group: str, state: str, topic: str | None, limit: int, cursor: str | None
 ) -> None:
     """List a group's retrying, scheduled or dead messages.
 
@@ -59,7 +53,7 @@ def list_jobs(
             hint(qualified(f"consumer group {group!r} does not exist"))
         return page
 
-    page = run_admin(name_servers, query)
+    page = run_admin(query)
     if as_json:
         print_json(
             {
@@ -93,14 +87,14 @@ def list_jobs(
 @common_options
 @GROUP
 @click.argument("job_id")
-def show_job(name_servers: str, as_json: bool, group: str, job_id: str) -> None:
+def show_job(as_json: bool, group: str, job_id: str) -> None:
     """Show one job in full, with its error and traceback.
 
     JOB_ID comes from the command `jobs`. The exit code is 1 if the job is not found.
     """
     with usage_errors():
         JobId.parse(job_id)
-    details = run_admin(name_servers, jobs.get_job, group, job_id)
+    details = run_admin(jobs.get_job, group, job_id)
     if not as_json:
         _print_details(details)
         return

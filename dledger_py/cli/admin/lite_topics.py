@@ -25,9 +25,9 @@ IGNORED_PARENT = click.option(
 @admin.command("getBrokerLiteInfo")
 @common_options
 @click.option("-c", "--cluster", help="Query only the brokers of this cluster.")
-def broker_lite_info(name_servers: str, as_json: bool, cluster: str | None) -> None:
+def broker_lite_info(as_json: bool, cluster: str | None) -> None:
     """Count the lite topics of each broker group."""
-    infos = run_admin(name_servers, lite_topics.broker_lite_info, cluster)
+    infos = run_admin(lite_topics.broker_lite_info, cluster)
     if as_json:
         _print_by_broker(infos)
         return
@@ -49,9 +49,9 @@ def broker_lite_info(name_servers: str, as_json: bool, cluster: str | None) -> N
 @admin.command("getParentTopicInfo")
 @common_options
 @PARENT
-def parent_topic_info(name_servers: str, as_json: bool, parent: str) -> None:
+def parent_topic_info(as_json: bool, parent: str) -> None:
     """Count a parent's lite topics, and list its lite groups."""
-    infos = run_admin(name_servers, lite_topics.parent_info, parent)
+    infos = run_admin(lite_topics.parent_info, parent)
     if as_json:
         _print_by_broker(infos)
         return
@@ -74,12 +74,12 @@ def parent_topic_info(name_servers: str, as_json: bool, parent: str) -> None:
 @common_options
 @PARENT
 @click.option("-l", "--liteTopic", "name", required=True, help="Lite topic name.")
-def lite_topic_info(name_servers: str, as_json: bool, parent: str, name: str) -> None:
+def lite_topic_info(as_json: bool, parent: str, name: str) -> None:
     """Show a lite topic's offsets and subscribers.
 
     The exit code is 1 if the lite topic has neither messages nor subscribers.
     """
-    infos = run_admin(name_servers, lite_topics.lite_topic_info, parent, name)
+    infos = run_admin(lite_topics.lite_topic_info, parent, name)
     offsets = {
         key: info.topic_offset for key, info in infos.items() if info.topic_offset.max_offset
     }
@@ -105,14 +105,12 @@ def lite_topic_info(name_servers: str, as_json: bool, parent: str, name: str) ->
 @IGNORED_PARENT
 @LITE_GROUP
 @click.option("-c", "--clientId", "client_id", required=True, help="Client id.")
-def lite_client_info(name_servers: str, as_json: bool, group: str, client_id: str) -> None:
+def lite_client_info(as_json: bool, group: str, client_id: str) -> None:
     """List the lite topics that a client subscribes to.
 
     The exit code is 1 if the client has no subscription.
     """
-    infos = run_admin(
-        name_servers, lite_topics.lite_client_info, group, client_id, max_count=LIST_MAX
-    )
+    infos = run_admin(lite_topics.lite_client_info, group, client_id, max_count=LIST_MAX)
     count = max((info.lite_topic_count for info in infos.values()), default=0)
     if count <= 0:
         raise not_found(f"client {client_id!r} has no subscription in consumer group {group!r}")
@@ -147,11 +145,9 @@ def lite_client_info(name_servers: str, as_json: bool, group: str, client_id: st
     show_default=True,
     help="Length of each ranking.",
 )
-def lite_group_info(
-    name_servers: str, as_json: bool, group: str, name: str | None, top: int
-) -> None:
+def lite_group_info(as_json: bool, group: str, name: str | None, top: int) -> None:
     """Show where a lite group is furthest behind."""
-    infos = run_admin(name_servers, lite_topics.lite_group_info, group, lite_topic=name, top=top)
+    infos = run_admin(lite_topics.lite_group_info, group, lite_topic=name, top=top)
     rows = {key: row for key, info in infos.items() if (row := info.lite_topic_offset_wrapper)}
     if name and not rows:
         raise not_found(f"the parent of consumer group {group!r} has no lite topic {name!r}")

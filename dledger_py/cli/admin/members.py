@@ -11,6 +11,7 @@ from dledger_py.admin.health.health import Severity, evaluate_health
 from dledger_py.admin.records import RaftState, raft_states
 from dledger_py.admin.requests.membership import permanent_learners
 from dledger_py.cli.admin.command_group import admin, broker_option, common_options, run_admin
+from dledger_py.cli.options.connection import selected_name_servers
 from dledger_py.cli.options.durations import Duration
 from dledger_py.cli.terminal.exits import FAILED, UNCERTAIN, fail
 from dledger_py.cli.terminal.output import (
@@ -99,13 +100,13 @@ _wait = click.option(
     is_flag=True,
     help="Show the total numbers of stored and delivered messages instead of the usual columns.",
 )
-def cluster_list(name_servers: str, as_json: bool, cluster: str | None, show_totals: bool) -> None:
+def cluster_list(as_json: bool, cluster: str | None, show_totals: bool) -> None:
     """List the members of all broker groups.
 
     The exit code is 1 if a group has no leader or no majority, or if a registered member does not
     respond.
     """
-    members = run_admin(name_servers, Admin.cluster_list, cluster=cluster)
+    members = run_admin(Admin.cluster_list, cluster=cluster)
     if as_json or not show_totals:
         shows_closed = as_json or any(member.closed for member in members)
         print_records(members, (*MEMBER, CLOSED) if shows_closed else MEMBER, as_json=as_json)
@@ -119,25 +120,23 @@ def cluster_list(name_servers: str, as_json: bool, cluster: str | None, show_tot
                 for m in members
             ],
         )
-    _exit_if_unavailable(members, name_servers)
+    _exit_if_unavailable(members)
 
 
 @admin.command("raftStatus")
 @common_options
 @_shown_cluster
 @_wait
-def raft_status(
-    name_servers: str, as_json: bool, cluster: str | None, wait_s: float | None
-) -> None:
+def raft_status(as_json: bool, cluster: str | None, wait_s: float | None) -> None:
     """Show each member's Raft state (not in mqadmin).
 
     The exit code is 1 if a group has no leader or no majority, or if a registered member does not
     respond.
     """
-    _wait_for_catch_up(name_servers, as_json, wait_s, cluster=cluster)
-    members = run_admin(name_servers, Admin.cluster_list, cluster=cluster)
+    _wait_for_catch_up(as_json, wait_s, cluster=cluster)
+    members = run_admin(Admin.cluster_list, cluster=cluster)
     print_records(raft_states(members), RAFT_MEMBER, as_json=as_json)
-    _exit_if_unavailable(members, name_servers)
+    _exit_if_unavailable(members)
 
 
 @admin.command("transferLeader")
@@ -150,9 +149,9 @@ def raft_status(
     help="The member that should become the leader, such as n1.",
 )
 @_group_option
-def transfer_leader(name_servers: str, as_json: bool, node: str, broker_name: str | None) -> None:
+def transfer_leader(as_json: bool, node: str, broker_name: str | None) -> None:
     """Transfer leadership to a member (not in mqadmin)."""
-    group = run_admin(name_servers, Admin.transfer_leader, node, broker_name=broker_name)
+    group = run_admin(Admin.transfer_leader, node, broker_name=broker_name)
     text = f"{node} is the leader of {group}"
     print_result({"brokerName": group, "leader": node}, text, as_json=as_json)
 
@@ -179,7 +178,6 @@ def transfer_leader(name_servers: str, as_json: bool, node: str, broker_name: st
 @_group_option
 @_wait
 def add_member(
-    name_servers: str,
     as_json: bool,
     node: str,
     address: str,
@@ -195,23 +193,20 @@ def add_member(
     follow its progress.
     """
     group = run_admin(
-        name_servers,
-        lambda admin: admin.add_member(
-            node, address, broker_name=broker_name, stays_learner=learner, site=site
-        ),
+        Admin.add_member, node, address, broker_name=broker_name, stays_learner=learner, site=site
     )
     role = f"at the site {site}" if site else "as a learner"
     _report_change(as_json, group, node, "added", f"{node} was added to {group} {role}")
-    _wait_for_catch_up(name_servers, as_json, wait_s, member=(group, node), voting=not learner)
+    _wait_for_catch_up(as_json, wait_s, member=(group, node), voting=not learner)
 
 
 @admin.command("removeMember")
 @common_options
 @click.option("-m", "--member", "node", required=True, help="The member to remove, such as n3.")
 @_group_option
-def remove_member(name_servers: str, as_json: bool, node: str, broker_name: str | None) -> None:
+def remove_member(as_json: bool, node: str, broker_name: str | None) -> None:
     """Remove a member permanently (not in mqadmin)."""
-    group = run_admin(name_servers, Admin.remove_member, node, broker_name=broker_name)
+    group = run_admin(Admin.remove_member, node, broker_name=broker_name)
     _report_change(as_json, group, node, "removed", f"{node} was removed from {group}")
 
 
@@ -231,7 +226,6 @@ def remove_member(name_servers: str, as_json: bool, node: str, broker_name: str 
 @_group_option
 @_wait
 def replace_member(
-    name_servers: str,
     as_json: bool,
     node: str,
     address: str | None,
@@ -249,23 +243,18 @@ def replace_member(
     has received the log again.
     """
     group = run_admin(
-        name_servers,
-        lambda admin: admin.replace_member(
-            node, address=address, broker_name=broker_name, force=force
-        ),
+        Admin.replace_member, node, address=address, broker_name=broker_name, force=force
     )
     _report_change(as_json, group, node, "replaced", f"{node} rejoined {group} as a learner")
-    _wait_for_catch_up(name_servers, as_json, wait_s, member=(group, node), voting=True)
+    _wait_for_catch_up(as_json, wait_s, member=(group, node), voting=True)
 
 
-def _wait_for_catch_up(
-    name_servers: str, as_json: bool, wait_s: float | None, **selection: Any
-) -> None:
+def _wait_for_catch_up(as_json: bool, wait_s: float | None, **selection: Any) -> None:
     if wait_s is None:
         return
 
     with progress_reporter(as_json=as_json) as progress:
-        if not run_admin(name_servers, wait_caught_up, progress, wait_s, **selection):
+        if not run_admin(wait_caught_up, progress, wait_s, **selection):
             fail(
                 f"the members did not catch up within {wait_s:g} s; run raftStatus to see each "
                 "member's progress",
@@ -357,11 +346,9 @@ def _report_change(as_json: bool, group: str, node: str, change: str, text: str)
 @common_options
 @broker_option("Show a broker of this broker group, or the broker at this address.")
 @click.option("-c", "--clusterName", "cluster", help="Show the leaders of this cluster.")
-def broker_status(
-    name_servers: str, as_json: bool, broker: str | None, cluster: str | None
-) -> None:
+def broker_status(as_json: bool, broker: str | None, cluster: str | None) -> None:
     """Show the runtime statistics of brokers."""
-    states = run_admin(name_servers, Admin.broker_status, broker_address=broker, cluster=cluster)
+    states = run_admin(Admin.broker_status, broker_address=broker, cluster=cluster)
     if as_json:
         print_json([{"address": s.address, "table": dict(sorted(s.table.items()))} for s in states])
         return
@@ -370,14 +357,14 @@ def broker_status(
         print_table(columns("Key", "Value"), sorted(state.table.items()))
 
 
-def _exit_if_unavailable(members: Sequence[MemberState], name_servers: str) -> None:
+def _exit_if_unavailable(members: Sequence[MemberState]) -> None:
     """Report which members are down and how that affects their groups.
 
     **Raises** Exit if a broker group is unavailable, or if clients are routed to a member that does
     not respond.
     """
     if not members:
-        fail(f"no broker is registered with {name_servers}")
+        fail(f"no broker is registered with {selected_name_servers()}")
     findings = [item for item in evaluate_health((), members).findings if item.about != "disk"]
     for finding in findings:
         click.echo(f"dledger: {finding.text}", err=True)

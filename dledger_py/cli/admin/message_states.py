@@ -27,13 +27,13 @@ ERROR_CHARACTERS_MAX = 100
 @common_options
 @click.argument("id_or_key")
 @click.option("-t", "--topic", help="Show only messages of this topic, which can be %DLQ%group.")
-def locate_message(name_servers: str, as_json: bool, id_or_key: str, topic: str | None) -> None:
+def locate_message(as_json: bool, id_or_key: str, topic: str | None) -> None:
     """Show where a message is for each consumer group.
 
     ID_OR_KEY is a unique id, an offset message id or a key. The exit code is 1 if no message is
     found.
     """
-    found = run_admin(name_servers, message_states.locate, id_or_key, topic=topic)
+    found = run_admin(message_states.locate, id_or_key, topic=topic)
     if found.is_incomplete:
         hint("the search left out older messages or copies; an id is more specific than a key")
     if not found.messages:

@@ -85,15 +85,13 @@ time_range_options = combined(
     help="Maximum number of messages to show, newest first.",
 )
 def query_by_key(
-    name_servers: str, as_json: bool, topic: str, key: str, begin_ms: int, end_ms: int, limit: int
+    as_json: bool, topic: str, key: str, begin_ms: int, end_ms: int, limit: int
 ) -> None:
     """Find messages by key, newest first.
 
     The exit code is 1 if no message is found.
     """
-    result = run_admin(
-        name_servers, lookups.search, topic, key, begin_ms=begin_ms, end_ms=end_ms, most=limit
-    )
+    result = run_admin(lookups.search, topic, key, begin_ms=begin_ms, end_ms=end_ms, most=limit)
     _print(result.messages, as_json, f"no message in topic {topic} has key {key}")
     if result.more:
         oldest = format_timestamp(as_timestamp(result.messages[-1].stored_at))
@@ -108,9 +106,7 @@ def query_by_key(
         )
 
 
-def _query_by_id(
-    name_servers: str, as_json: bool, topic: str, message_id: str, unique: bool
-) -> None:
+def _query_by_id(as_json: bool, topic: str, message_id: str, unique: bool) -> None:
     """Print the message with this id, and its status in each consumer group."""
 
     async def request(
@@ -122,7 +118,7 @@ def _query_by_id(
             matches = await lookups.by_id(admin, topic, message_id)
         return matches, await lookups.tracks(admin, matches[0]) if matches else ()
 
-    matches, tracks = run_admin(name_servers, request)
+    matches, tracks = run_admin(request)
     if as_json:
         track_documents = [_track_as_json(track) for track in tracks]
         print_json([message_as_json(match) | {"tracks": track_documents} for match in matches])
@@ -147,22 +143,22 @@ def _query_by_id(
 @click.option(
     "-i", "--msgId", "message_id", required=True, help="The offset message id or the unique id."
 )
-def query_by_id(name_servers: str, as_json: bool, topic: str, message_id: str) -> None:
+def query_by_id(as_json: bool, topic: str, message_id: str) -> None:
     """Show a message and the groups that consumed it.
 
     The id is either the offset message id (assigned by the broker) or the unique id (assigned by
     the producer). The exit code is 1 if the message is not found.
     """
-    _query_by_id(name_servers, as_json, topic, message_id, unique=False)
+    _query_by_id(as_json, topic, message_id, unique=False)
 
 
 @admin.command("queryMsgByUniqueKey")
 @common_options
 @TOPIC
 @UNIQUE_ID
-def query_by_unique_key(name_servers: str, as_json: bool, topic: str, message_id: str) -> None:
+def query_by_unique_key(as_json: bool, topic: str, message_id: str) -> None:
     """Like queryMsgById, but accepts only a unique id."""
-    _query_by_id(name_servers, as_json, topic, message_id, unique=True)
+    _query_by_id(as_json, topic, message_id, unique=True)
 
 
 @admin.command("queryMsgByOffset")
@@ -174,16 +170,15 @@ def query_by_unique_key(name_servers: str, as_json: bool, topic: str, message_id
 @click.option("-i", "--queueId", "queue_id", type=Integer(0), required=True, help="Queue id.")
 @click.option("-o", "--offset", type=Integer(0), required=True, help="Queue offset.")
 def query_by_offset(
-    name_servers: str, as_json: bool, topic: str, broker: str | None, queue_id: int, offset: int
+    as_json: bool, topic: str, broker: str | None, queue_id: int, offset: int
 ) -> None:
     """Show the message at a queue offset.
 
     The exit code is 1 if there is no message at that offset.
     """
-    report_missing_hosts(name_servers, topic, broker)
+    report_missing_hosts(topic, broker)
     result = run_client(
-        name_servers,
-        lambda client: client.pull(topic, queue_id, offset, broker=broker, max_messages=1),
+        lambda client: client.pull(topic, queue_id, offset, broker=broker, max_messages=1)
     )
     matches = [pulled for pulled in result.messages if pulled.queue_offset == offset]
     if as_json:
@@ -218,13 +213,7 @@ RECEIPT_FIELDS = (
     help="Queue id. By default, any queue is used.",
 )
 def send_message(
-    name_servers: str,
-    as_json: bool,
-    topic: str,
-    body: str | None,
-    keys: str,
-    tag: str | None,
-    queue_id: int | None,
+    as_json: bool, topic: str, body: str | None, keys: str, tag: str | None, queue_id: int | None
 ) -> None:
     """Send one message.
 
@@ -236,7 +225,7 @@ def send_message(
         content = stdin_bytes if body is None else checked_text("body", body).encode()
         return await client.send(topic, content, tag=tag, keys=keys.split(), queue=queue_id)
 
-    receipt = run_sender(name_servers, send)
+    receipt = run_sender(send)
     if as_json:
         print_json(as_document(receipt, RECEIPT_FIELDS))
     else:
@@ -260,7 +249,7 @@ def send_message(
     help="Maximum number of messages to show.",
 )
 def print_messages(
-    name_servers: str, as_json: bool, topic: str, tags: str, begin_ms: int, end_ms: int, limit: int
+    as_json: bool, topic: str, tags: str, begin_ms: int, end_ms: int, limit: int
 ) -> None:
     """List the messages stored in a time range.
 
@@ -274,8 +263,8 @@ def print_messages(
             if len(matches) > limit:
                 return
 
-    report_missing_hosts(name_servers, topic)
-    run_client(name_servers, read)
+    report_missing_hosts(topic)
+    run_client(read)
     first_matches = matches[:limit]
     if as_json:
         print_json([message_as_json(match) for match in first_matches])
@@ -300,9 +289,7 @@ def print_messages(
     help="The topic that stores the traces.",
 )
 @time_range_options
-def query_trace(
-    name_servers: str, as_json: bool, message_id: str, topic: str, begin_ms: int, end_ms: int
-) -> None:
+def query_trace(as_json: bool, message_id: str, topic: str, begin_ms: int, end_ms: int) -> None:
     """Show the trace of a message.
 
     The trace shows which clients sent and consumed the message, and the result of each attempt.
@@ -311,9 +298,7 @@ def query_trace(
 
     This command is also available as queryMsgTraceById, as in mqadmin.
     """
-    trace = run_admin(
-        name_servers, lookups.trace, message_id, topic=topic, begin_ms=begin_ms, end_ms=end_ms
-    )
+    trace = run_admin(lookups.trace, message_id, topic=topic, begin_ms=begin_ms, end_ms=end_ms)
     if as_json:
         print_json(_trace_as_json(trace))
     elif trace.known:

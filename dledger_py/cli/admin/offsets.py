@@ -64,7 +64,6 @@ MOVE_FIELDS: Final = (
 @click.option("-l", "--liteTopic", "lite_topic", help="Reset a lite group in only this lite topic.")
 @DRY_RUN
 def reset_offset(
-    name_servers: str,
     as_json: bool,
     group: str,
     topic: str,
@@ -91,7 +90,7 @@ def reset_offset(
         "lite_topic": lite_topic,
     }
     target = {name: value for name, value in given.items() if value is not None}
-    _reset(name_servers, group, topic, target, as_json=as_json, dry_run=dry_run)
+    _reset(group, topic, target, as_json=as_json, dry_run=dry_run)
 
 
 @admin.command("skipAccumulatedMessage")
@@ -99,23 +98,15 @@ def reset_offset(
 @GROUP
 @TOPIC
 @DRY_RUN
-def skip(name_servers: str, as_json: bool, group: str, topic: str, dry_run: bool) -> None:
+def skip(as_json: bool, group: str, topic: str, dry_run: bool) -> None:
     """Skip a consumer group's backlog in a topic.
 
     The retries of pop consumers are dropped too. To drop all retries, use purgeQueue.
     """
-    _reset(name_servers, group, topic, {}, as_json=as_json, dry_run=dry_run)
+    _reset(group, topic, {}, as_json=as_json, dry_run=dry_run)
 
 
-def _reset(
-    name_servers: str,
-    group: str,
-    topic: str,
-    target: dict[str, Any],
-    *,
-    as_json: bool,
-    dry_run: bool,
-) -> None:
+def _reset(group: str, topic: str, target: dict[str, Any], *, as_json: bool, dry_run: bool) -> None:
     """Reset the offsets. `target` holds the keyword arguments of `groups.reset`."""
     target = {"at_ms": groups.END_OF_QUEUE_MS} | target
     change = f"{group} in {topic} to {_describe(target)}{_describe_scope(target)}"
@@ -125,10 +116,10 @@ def _reset(
         return await reset_preview.preview_reset(admin, group, topic, **target)
 
     if dry_run:
-        _show_moves(run_admin(name_servers, preview), f"reset {change}", as_json=as_json)
+        _show_moves(run_admin(preview), f"reset {change}", as_json=as_json)
     else:
-        offsets = run_admin(name_servers, groups.reset, group, topic, **target)
-        empty = set() if as_json else run_admin(name_servers, _empty_levels, topic)
+        offsets = run_admin(groups.reset, group, topic, **target)
+        empty = set() if as_json else run_admin(_empty_levels, topic)
         listed = [new for new in offsets if (new.broker_name, new.queue_id) not in empty]
         print_records(listed, NEW_OFFSET_FIELDS, as_json=as_json)
         hint_at_empty_levels(len(offsets) - len(listed))
@@ -136,12 +127,12 @@ def _reset(
     is_skip = target["at_ms"] < 0 and not target.keys() & {"queue_id", "offset"}
     if is_skip and dry_run:
         hint("from feature level 8, the retries of pop consumers would be dropped too")
-    warn_about_retries(name_servers, group, topic, "a reset")
+    warn_about_retries(group, topic, "a reset")
 
 
-def warn_about_retries(name_servers: str, group: str, topic: str, change: str) -> None:
+def warn_about_retries(group: str, topic: str, change: str) -> None:
     """Name the retries that a consumer group still has after *change*, and how to drop them."""
-    due, waiting = run_admin(name_servers, _retries, group, topic)
+    due, waiting = run_admin(_retries, group, topic)
     for name, count in due:
         is_shared = name == f"%RETRY%{group}"
         advice = " in all topics of the group; to skip all of" if is_shared else "; to skip"
@@ -221,13 +212,7 @@ def _show_moves(moves: tuple[OffsetMove, ...], change: str, *, as_json: bool) ->
 )
 @DRY_RUN
 def clone_offsets(
-    name_servers: str,
-    as_json: bool,
-    source: str,
-    destination: str,
-    topic: str,
-    offline: bool,
-    dry_run: bool,
+    as_json: bool, source: str, destination: str, topic: str, offline: bool, dry_run: bool
 ) -> None:
     """Copy a topic's offsets to another consumer group."""
 
@@ -243,7 +228,7 @@ def clone_offsets(
         await groups.clone(admin, source, destination, topic, offline=offline)
         return ()
 
-    moves = run_admin(name_servers, request)
+    moves = run_admin(request)
     if dry_run:
         change = f"copy the offsets of {source} in {topic} to {destination}"
         _show_moves(moves, change, as_json=as_json)

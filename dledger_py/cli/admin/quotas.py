@@ -74,7 +74,6 @@ _subject_options: Final = combined(
     help="Bytes per second, such as 4096 or 10MiB.",
 )
 def set_quota(
-    name_servers: str,
     as_json: bool,
     cluster: str | None,
     direction: str | None,
@@ -88,7 +87,7 @@ def set_quota(
     """
     if messages is None and size_bytes is None:
         raise click.UsageError("specify --messages, --bytes or both")
-    _change(name_servers, as_json, cluster, subjects, direction, (messages, size_bytes))
+    _change(as_json, cluster, subjects, direction, (messages, size_bytes))
     if not as_json:
         message_rate = "unlimited" if messages is None else COUNT_RATE.format(messages)
         byte_rate = "unlimited" if size_bytes is None else SIZE_RATE.format(size_bytes)
@@ -98,29 +97,24 @@ def set_quota(
 @quota.command("clear")
 @_subject_options
 def clear_quota(
-    name_servers: str,
-    as_json: bool,
-    cluster: str | None,
-    direction: str | None,
-    **subjects: str | None,
+    as_json: bool, cluster: str | None, direction: str | None, **subjects: str | None
 ) -> None:
     """Remove a quota."""
-    _change(name_servers, as_json, cluster, subjects, direction, (None, None))
+    _change(as_json, cluster, subjects, direction, (None, None))
 
 
 @quota.command("list")
 @common_options
 @_CLUSTER
-def list_quotas(name_servers: str, as_json: bool, cluster: str | None) -> None:
+def list_quotas(as_json: bool, cluster: str | None) -> None:
     """List the quotas, and how often they have throttled requests."""
-    rows = run_admin(name_servers, Admin.quotas, cluster=cluster)
+    rows = run_admin(Admin.quotas, cluster=cluster)
     print_records(rows, _FIELDS, as_json=as_json)
     if not rows and not as_json:
         hint("There are no quotas. `dledger admin quota set` creates one.")
 
 
 def _change(
-    name_servers: str,
     as_json: bool,
     cluster: str | None,
     subjects: dict[str, str | None],
@@ -135,7 +129,7 @@ def _change(
         request = quota_request(kind, name, direction, *rates)
     except ValueError as error:
         raise click.UsageError(f"--direction: {error}") from error
-    brokers = run_admin(name_servers, store_quota, request, cluster)
+    brokers = run_admin(store_quota, request, cluster)
     verb = "Set" if any(rates) else "Removed"
     print_result(
         {"brokerNames": list(brokers), "messagesPerSecond": rates[0], "bytesPerSecond": rates[1]},

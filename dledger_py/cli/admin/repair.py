@@ -45,12 +45,7 @@ _FIELDS: Final = (
 @DRY_RUN
 @click.option("--force", is_flag=True, help="Do not ask for confirmation before deleting.")
 def repair_definitions(
-    name_servers: str,
-    as_json: bool,
-    cluster: str | None,
-    source: str | None,
-    dry_run: bool,
-    force: bool,
+    as_json: bool, cluster: str | None, source: str | None, dry_run: bool, force: bool
 ) -> None:
     """Make definitions the same in all broker groups.
 
@@ -63,7 +58,7 @@ def repair_definitions(
         plan = await definition_repair.plan(client, cluster, source)
         return plan, await retention.preview_plan(client, plan.settings)
 
-    plan, shortenings = run_admin(name_servers, prepare)
+    plan, shortenings = run_admin(prepare)
     if not plan.repairs and not as_json:
         say("all broker groups have the same definitions")
         return
@@ -75,7 +70,7 @@ def repair_definitions(
     elif repairable:
         if not force and any(repair.deletes for repair in repairable):
             confirm("Delete these definitions?", purpose="delete these definitions")
-        run_admin(name_servers, definition_repair.apply, plan, cluster, source)
+        run_admin(definition_repair.apply, plan, cluster, source)
         hint(f"repaired {len(repairable)} of {len(plan.repairs)} definitions")
     if obstacles := sorted({repair.obstacle for repair in plan.repairs if repair.obstacle}):
         fail(f"the definitions without an action still differ: {'. Also, '.join(obstacles)}")

@@ -12,7 +12,7 @@ import trio
 
 from dledger_py.admin.queues import key_moves, ordered_resize
 from dledger_py.admin.queues.ordered_resize import Resizer
-from dledger_py.cli.admin.command_group import TOPIC, admin, common_options, new_admin
+from dledger_py.cli.admin.command_group import TOPIC, admin, common_options, run_admin
 from dledger_py.cli.options.durations import Duration
 from dledger_py.cli.terminal import exits
 from dledger_py.cli.terminal.confirmation import DRY_RUN, NO_CONFIRMATION, confirm_on_terminal
@@ -75,7 +75,6 @@ class _Progress:
 @DRY_RUN
 @NO_CONFIRMATION
 def resize_topic(
-    name_servers: str,
     as_json: bool,
     topic: str,
     queues: int | None,
@@ -96,7 +95,7 @@ def resize_topic(
         raise click.UsageError(
             "specify either --abort, or -w and different groups to --add or --remove"
         )
-    found = trio.run(ordered_resize.survey, new_admin(name_servers), topic)
+    found = run_admin(ordered_resize.survey, topic)
     resize, queue_list = found.newest, found.queue_list
     if not abort:
         resize = trio.run(lambda: ordered_resize.plan(found, queues=queues, add=add, remove=remove))

@@ -62,7 +62,6 @@ NEXT_STEPS: Final = {
     help="Move keys without asking, and delete the data of members that missed the removal.",
 )
 def retire_broker_group(
-    name_servers: str,
     as_json: bool,
     name: str,
     remove: bool,
@@ -124,7 +123,7 @@ def retire_broker_group(
                 "letters, or give up what is left with --abandon NAME"
             )
 
-    run_admin(name_servers, run)
+    run_admin(run)
 
 
 async def _close(group: Group, route_wait_s: float, *, dry_run: bool, force: bool) -> None:
@@ -164,7 +163,7 @@ def _show(headline: str, blocking: Sequence[Remainder], left: Sequence[Remainder
 @DRY_RUN
 @FORCE
 def remove_broker_group(
-    name_servers: str, as_json: bool, brokers: tuple[str, ...], dry_run: bool, force: bool
+    as_json: bool, brokers: tuple[str, ...], dry_run: bool, force: bool
 ) -> None:
     """Declare that a stopped broker group will not return (not in mqadmin).
 
@@ -173,11 +172,11 @@ def remove_broker_group(
     may take over its name.
     """
     names = frozenset(brokers)
-    moves, others = run_admin(name_servers, removal.preview, names, is_repeated=force)
+    moves, others = run_admin(removal.preview, names, is_repeated=force)
     if others:
         hint(f"besides the topics below, keys also move in {listing(others)}")
     confirm_changes(moves=moves, ask=not (force or dry_run))
-    recorded = () if dry_run else run_admin(name_servers, removal.remove, names)
+    recorded = () if dry_run else run_admin(removal.remove, names)
     removed = ", ".join(sorted(names))
     if dry_run:
         text = f"Would remove {removed}. Nothing was changed."

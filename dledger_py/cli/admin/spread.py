@@ -29,7 +29,6 @@ from dledger_py.cli.terminal.output import columns, hint, print_json, print_tabl
 @DRY_RUN
 @FORCE
 def spread_topics(
-    name_servers: str,
     as_json: bool,
     topics: tuple[str, ...],
     all_topics: bool,
@@ -53,7 +52,7 @@ def spread_topics(
 
     if all_topics == bool(topics):
         raise click.UsageError("specify either -t or --all")
-    spread, moves = run_admin(name_servers, prepare)
+    spread, moves = run_admin(prepare)
     for warning in spread.warnings:
         hint(warning)
     confirm_changes(moves=moves, ask=not (force or dry_run))
@@ -64,7 +63,7 @@ def spread_topics(
             "command is interrupted while it waits, run it again"
         )
     if not dry_run:
-        run_admin(name_servers, spreading.apply, spread)
+        run_admin(spreading.apply, spread)
     added = _additions(spread)
     if as_json:
         print_json({"dryRun": dry_run, "added": added, "keyMoves": [*map(_move_document, moves)]})

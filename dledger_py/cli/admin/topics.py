@@ -75,16 +75,16 @@ SIMILARITY_MIN: Final = 0.75
     is_flag=True,
     help="Also show the cluster and consumer groups of each topic.",
 )
-def topic_list(name_servers: str, as_json: bool, by_cluster: bool) -> None:
+def topic_list(as_json: bool, by_cluster: bool) -> None:
     """List all topics.
 
     The list includes system topics and the retry and dead-letter topics of consumer groups.
     """
     if not by_cluster:
-        topics = run_admin(name_servers, Admin.topic_list)
+        topics = run_admin(Admin.topic_list)
         print_result(list(topics), *topics, as_json=as_json)
         return
-    entries = run_admin(name_servers, Admin.topic_groups)
+    entries = run_admin(Admin.topic_groups)
     if as_json:
         print_json([{"cluster": c, "topic": t, "groups": list(groups)} for c, t, groups in entries])
         return
@@ -95,11 +95,11 @@ def topic_list(name_servers: str, as_json: bool, by_cluster: bool) -> None:
 @admin.command("topicRoute")
 @common_options
 @TOPIC
-def topic_route(name_servers: str, as_json: bool, topic: str) -> None:
+def topic_route(as_json: bool, topic: str) -> None:
     """Show the brokers and queue counts of a topic."""
     with suppress(GroupsMissing):  # The route may exist although none of its groups responds.
-        report_missing_hosts(name_servers, topic)
-    route = run_admin(name_servers, Admin.topic_route, topic)
+        report_missing_hosts(topic)
+    route = run_admin(Admin.topic_route, topic)
     if as_json:
         print_json(plain(route))
         return
@@ -137,7 +137,7 @@ QUEUE: Final = (
 @admin.command("topicStatus")
 @common_options
 @TOPIC
-def topic_status(name_servers: str, as_json: bool, topic: str) -> None:
+def topic_status(as_json: bool, topic: str) -> None:
     """Show the offsets of each queue of a topic, and how many messages are scheduled for it."""
 
     async def request(admin: Admin) -> tuple[tuple[QueueState, ...], MessageCounts | None]:
@@ -145,7 +145,7 @@ def topic_status(name_servers: str, as_json: bool, topic: str) -> None:
         warn_about_unread(await unread_queues(admin, topic))
         return queues, await message_states.scheduled(admin, topic)
 
-    queues, counts = run_admin(name_servers, request)
+    queues, counts = run_admin(request)
     print_queues(queues, QUEUE, as_json=as_json)
     warn_if_incomplete(counts)
     if counts is not None and counts.total.scheduled:
@@ -155,7 +155,7 @@ def topic_status(name_servers: str, as_json: bool, topic: str) -> None:
 @admin.command("topicRetention")
 @common_options
 @TOPIC
-def topic_retention(name_servers: str, as_json: bool, topic: str) -> None:
+def topic_retention(as_json: bool, topic: str) -> None:
     """Show the retention rule and the stored size of a topic.
 
     To change the rule, use updateTopic --retention.
@@ -173,7 +173,7 @@ def topic_retention(name_servers: str, as_json: bool, topic: str) -> None:
         _stored("archiveMessages", ">Archived Messages", "archive_messages"),
         _stored("archiveBytes", ">Archive Size", "archive_bytes"),
     )
-    rows = run_admin(name_servers, retention.status, topic)
+    rows = run_admin(retention.status, topic)
     print_records(rows, fields, as_json=as_json)
 
 
@@ -232,7 +232,6 @@ def _stored(name: str, column: str, attribute: str) -> Field:
 @DRY_RUN
 @FORCE
 def update_topic(
-    name_servers: str,
     as_json: bool,
     broker: str | None,
     cluster: str | None,
@@ -287,20 +286,17 @@ def update_topic(
         return await _unread_after_update(admin, topic, settings)
 
     _check_rule(settings["rule"], settings["attributes"])
-    update = run_admin(name_servers, prepare)
+    update = run_admin(prepare)
     addresses = list(update.attributes)
     if dry_run:
-        run_admin(name_servers, check)
+        run_admin(check)
     moves = run_admin(
-        name_servers,
-        lambda admin: resizing.preview_update(
-            admin, addresses, topic, write_queues=settings["write"], perm=perm
-        ),
+        resizing.preview_update, addresses, topic, write_queues=settings["write"], perm=perm
     )
     confirm_changes(shortenings=update.shortenings, moves=moves, ask=not (force or dry_run))
-    similar = None if update.existing else run_admin(name_servers, _similar_topic, topic)
+    similar = None if update.existing else run_admin(_similar_topic, topic)
     if not dry_run:
-        warn_about_unread(run_admin(name_servers, request))
+        warn_about_unread(run_admin(request))
     if similar is not None:
         undo = "" if dry_run else f" To undo this, run deleteTopic -t {topic}"
         hint(f"topic {topic!r} did not exist; did you mean {similar!r}?{undo}")
@@ -394,7 +390,7 @@ def _deletions(update: TopicUpdate) -> dict[str, Any]:
 @DRY_RUN
 @FORCE
 def delete_topic(
-    name_servers: str, as_json: bool, cluster: str | None, topic: str, dry_run: bool, force: bool
+    as_json: bool, cluster: str | None, topic: str, dry_run: bool, force: bool
 ) -> None:
     """Delete a topic from the brokers and name servers.
 
@@ -410,8 +406,8 @@ def delete_topic(
             return await hosts_among(admin, await admin.masters(cluster, None, topic=topic), topic)
         return await admin.delete_topic(topic, cluster=cluster)
 
-    confirm_changes(moves=run_admin(name_servers, preview), ask=not (force or dry_run))
-    addresses = run_admin(name_servers, delete)
+    confirm_changes(moves=run_admin(preview), ask=not (force or dry_run))
+    addresses = run_admin(delete)
     if (missing := " and ".join(sorted(missing_so_far()))) and not dry_run:
         hint(
             f"{topic} may return with {missing}; when that is available, repeat the command. "

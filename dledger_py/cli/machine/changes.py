@@ -83,9 +83,9 @@ _change_options = combined(common_options, CLUSTER, DRY_RUN)
 @machine.command("list")
 @common_options
 @CLUSTER
-def list_machines(name_servers: str, as_json: bool, cluster: str | None) -> None:
+def list_machines(as_json: bool, cluster: str | None) -> None:
     """Show which members and leaders are on which machine."""
-    layout = run_admin(name_servers, survey, cluster)
+    layout = run_admin(survey, cluster)
     print_records(layout.machines, _fields(layout), as_json=as_json)
     for name, group in layout.groups.items():
         for new, old in group.arrivals.items():
@@ -139,17 +139,16 @@ def balance(**options: Any) -> None:
 
 @machine.command()
 @_change_options
-def cancel(name_servers: str, as_json: bool, cluster: str | None, dry_run: bool) -> None:
+def cancel(as_json: bool, cluster: str | None, dry_run: bool) -> None:
     """Abandon the moves in progress, and delete their partial copies. Finished moves remain."""
-    layout = run_admin(name_servers, survey, cluster)
+    layout = run_admin(survey, cluster)
     report_missing(dict.fromkeys(layout.leaderless, NO_LEADER))
     plan = planning.plan_cancellation(layout)
-    _perform(name_servers, layout, plan, as_json=as_json, dry_run=dry_run)
+    _perform(layout, plan, as_json=as_json, dry_run=dry_run)
 
 
 def _change(
     *,
-    name_servers: str,
     as_json: bool,
     cluster: str | None,
     dry_run: bool,
@@ -168,12 +167,12 @@ def _change(
         change = Change(joining=joining, leaving=leaving - joining, site=site)
         return await survey(admin, cluster, processes), change
 
-    layout, change = run_admin(name_servers, prepare)
-    _perform(name_servers, layout, planning.plan(layout, change), as_json=as_json, dry_run=dry_run)
+    layout, change = run_admin(prepare)
+    _perform(layout, planning.plan(layout, change), as_json=as_json, dry_run=dry_run)
     if dry_run or not change.leaving:
         return
     (node,) = change.leaving
-    remaining = run_admin(name_servers, survey, cluster).machines
+    remaining = run_admin(survey, cluster).machines
     if any(machine.node == node and machine.members for machine in remaining):
         fail(f"another command has moved members to {node} in the meantime; run this one again")
     if not as_json:
@@ -183,9 +182,7 @@ def _change(
         say(printable(f"{verdict}The machines are {others}."))
 
 
-def _perform(
-    name_servers: str, layout: Layout, plan: Plan, *, as_json: bool, dry_run: bool
-) -> None:
+def _perform(layout: Layout, plan: Plan, *, as_json: bool, dry_run: bool) -> None:
 
     def show(step: Step) -> None:
         if not as_json:
@@ -218,10 +215,7 @@ def _perform(
     if not dry_run:
         try:
             with progress_reporter(as_json=as_json) as progress:
-                run_admin(
-                    name_servers,
-                    lambda admin: Execution(admin, layout, plan, progress, show, hint).run(),
-                )
+                run_admin(lambda admin: Execution(admin, layout, plan, progress, show, hint).run())
         except BaseException as error:
             if plan.moves and not isinstance(error, PlanStopped):
                 hint(HOW_TO_CONTINUE)

@@ -13,9 +13,13 @@ from attrs import asdict, define, evolve, field, frozen
 from dledger_py.access.cluster_keys import ClusterKeys
 from dledger_py.admin.access import plain_acl
 from dledger_py.admin.wording import listing
-from dledger_py.cli.admin.command_group import run_admin
+from dledger_py.cli.admin.command_group import new_admin
 from dledger_py.cli.migrate.offline import import_command
-from dledger_py.cli.options.connection import name_servers_option, security_options
+from dledger_py.cli.options.connection import (
+    name_servers_option,
+    security_options,
+    selected_name_servers,
+)
 from dledger_py.cli.options.declarations import JSON, combined, usage_errors
 from dledger_py.cli.options.durations import Duration
 from dledger_py.cli.terminal.exits import DONE, FAILED
@@ -110,7 +114,6 @@ _PAUSED: Final = click.option(
 class _Arguments:
     """The arguments that all steps share."""
 
-    name_servers: str
     source: str
     target: str
     ordered: tuple[str, ...]
@@ -126,22 +129,18 @@ class _Arguments:
 
     def run(self, step: Callable[[Migration], Awaitable[T]]) -> T:
         users = self._user_options()
+        migration = Migration(
+            admin=evolve(new_admin(), timeout_s=REQUEST_TIMEOUT_S),
+            source=self.source,
+            target=self.target,
+            settle_s=self.settle_s,
+            ordered=frozenset(self.ordered),
+            unordered=frozenset(self.unordered),
+            abandoned=frozenset(self.abandoned),
+            users=users,
+        )
         try:
-            return run_admin(
-                self.name_servers,
-                lambda admin: step(
-                    Migration(
-                        admin=evolve(admin, timeout_s=REQUEST_TIMEOUT_S),
-                        source=self.source,
-                        target=self.target,
-                        settle_s=self.settle_s,
-                        ordered=frozenset(self.ordered),
-                        unordered=frozenset(self.unordered),
-                        abandoned=frozenset(self.abandoned),
-                        users=users,
-                    )
-                ),
-            )
+            return trio.run(step, migration)
         except ResponseError as error:
             if not has_java_names(error.remark):
                 raise
@@ -170,7 +169,7 @@ class _Arguments:
     def command(self, step: str, *flags: str) -> str:
         """Return the command line for another step with the same arguments."""
         words = [program(), "migrate", "live", *step.split()]
-        words += ["--from", self.source, "--to", self.target, "-n", self.name_servers]
+        words += ["--from", self.source, "--to", self.target, "-n", selected_name_servers()]
         security = security_options()
         for option, values in (
             ("--credentials-file", [security["credentials_file"]]),

@@ -50,7 +50,10 @@ class SecurityOptions(TypedDict):
 
 
 def name_servers_option(command: Callable[..., None]) -> Callable[..., None]:
-    """Add -n and the security options to a command that connects to a cluster."""
+    """Add -n and the security options to a command that connects to a cluster.
+
+    They are not passed to the command. See `selected_name_servers` and `security_options`.
+    """
     for name, text in _SECURITY_OPTIONS.items():
         option = click.option(
             name, metavar="FILE", help=text, expose_value=False, callback=_remember_option
@@ -63,6 +66,8 @@ def name_servers_option(command: Callable[..., None]) -> Callable[..., None]:
         default=lambda: name_servers_from_environment("") or saved_address() or NAMESRV,
         show_default=f"{', '.join(VARIABLES)}, the address saved by `dledger use`, or {NAMESRV}",
         help="Name server addresses, as host:port;host:port.",
+        expose_value=False,
+        callback=_remember_option,
     )(command)
 
 
@@ -86,6 +91,17 @@ def _remember_option(context: click.Context, option: click.Parameter, value: str
     context.meta[f"dledger.{option.name}"] = value
 
 
+def selected_name_servers() -> str:
+    """Return the name server addresses of the running command."""
+    return str(click.get_current_context().meta["dledger.name_servers"])
+
+
+def are_name_servers_given() -> bool:
+    """Check whether the command line has -n, which overrides the settings in a file."""
+    source = click.get_current_context().get_parameter_source("name_servers")
+    return source is click.core.ParameterSource.COMMANDLINE
+
+
 def security_options() -> SecurityOptions:
     """Return the security options that were passed to the running command."""
     get_option = click.get_current_context().meta.get
@@ -95,14 +111,14 @@ def security_options() -> SecurityOptions:
     }
 
 
-def run_client(name_servers: str, action: "Callable[[Client], Awaitable[T]]") -> T:
+def run_client(action: "Callable[[Client], Awaitable[T]]") -> T:
     """Connect a client, pass it to *action*, and return the result."""
     import trio
 
     from dledger_py.client import connect
 
     async def run() -> T:
-        async with connect(name_servers, **security_options()) as client:
+        async with connect(selected_name_servers(), **security_options()) as client:
             return await action(client)
 
     return trio.run(run)

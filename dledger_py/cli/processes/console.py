@@ -5,7 +5,11 @@ from typing import Any
 
 import click
 
-from dledger_py.cli.options.connection import name_servers_option, security_options
+from dledger_py.cli.options.connection import (
+    name_servers_option,
+    security_options,
+    selected_name_servers,
+)
 
 
 @click.command()
@@ -36,7 +40,7 @@ def console(**options: Any) -> None:
     """
     from dledger_py.console.program import run
 
-    sys.exit(run(tls_ca=security_options()["tls"], **options))
+    sys.exit(run(name_servers=selected_name_servers(), tls_ca=security_options()["tls"], **options))
 
 
 console.params = [param for param in console.params if param.name != "credentials_file"]

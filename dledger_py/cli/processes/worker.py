@@ -5,7 +5,12 @@ from typing import Any, Final
 
 import click
 
-from dledger_py.cli.options.connection import name_servers_option, security_options
+from dledger_py.cli.options.connection import (
+    are_name_servers_given,
+    name_servers_option,
+    security_options,
+    selected_name_servers,
+)
 from dledger_py.cli.options.quantities import Integer
 from dledger_py.cli.terminal.exits import fail
 
@@ -78,9 +83,8 @@ def worker(**options: Any) -> None:
     from dledger_py.worker.process.options import Options, ProgramFailed
     from dledger_py.worker.process.program import run
 
-    source = click.get_current_context().get_parameter_source("name_servers")
-    options["load"] = partial(load, has_address=source is click.core.ParameterSource.COMMANDLINE)
+    options["load"] = partial(load, has_address=are_name_servers_given())
     try:
-        run(Options(**options, **security_options()))
+        run(Options(name_servers=selected_name_servers(), **options, **security_options()))
     except ProgramFailed as failure:
         fail(failure.message, failure.exit_code)

@@ -47,9 +47,7 @@ RESENT = (
 @BROKER_GROUP
 @click.argument("name", metavar="SITE")
 @click.argument("path", metavar="FILE", type=click.Path(dir_okay=False, path_type=Path))
-def export_messages(
-    name_servers: str, as_json: bool, broker_name: str | None, name: str, path: Path
-) -> None:
+def export_messages(as_json: bool, broker_name: str | None, name: str, path: Path) -> None:
     """Save the messages that only the old SITE has.
 
     Run this after a promotion and before SITE rejoins. Both sites must be running, and FILE must
@@ -62,7 +60,7 @@ def export_messages(
         with progress_reporter(as_json=as_json) as progress:
             return await export_site(admin, groups, name, path, progress)
 
-    results = run_admin(name_servers, export)
+    results = run_admin(export)
     print_records(results, EXPORTED, as_json=as_json)
     for result in results:
         if result.member is None:
@@ -94,7 +92,6 @@ def export_messages(
 )
 @click.option("--dry-run", is_flag=True, help="Show the summary, and send nothing.")
 def resend_messages(
-    name_servers: str,
     as_json: bool,
     path: Path,
     from_line: int,
@@ -122,7 +119,7 @@ def resend_messages(
     )
     try:
         with progress_reporter(as_json=as_json) as progress:
-            run_admin(name_servers, resender.run, progress)
+            run_admin(resender.run, progress)
     except BaseException:
         if resender.next_line is not None:
             _report(resender, as_json=as_json)

@@ -88,12 +88,12 @@ def site() -> None:
 @common_options
 @key_file_option
 @BROKER_GROUP
-def status(name_servers: str, as_json: bool, broker_name: str | None) -> None:
+def status(as_json: bool, broker_name: str | None) -> None:
     """Show both sites, and what a promotion would lose now.
 
     The exit code is 1 if the old site still serves clients after a promotion (a split brain).
     """
-    groups = run_admin(name_servers, lambda admin: admin.site_status(broker_name=broker_name))
+    groups = run_admin(Admin.site_status, broker_name=broker_name)
     print_records([row for group in groups for row in _rows(group)], MEMBER, as_json=as_json)
     for group in groups:
         if not group.members:
@@ -115,7 +115,7 @@ def status(name_servers: str, as_json: bool, broker_name: str | None) -> None:
 @key_file_option
 @BROKER_GROUP
 @click.argument("name", metavar="SITE")
-def switch(name_servers: str, as_json: bool, broker_name: str | None, name: str) -> None:
+def switch(as_json: bool, broker_name: str | None, name: str) -> None:
     """Move to SITE without losing anything.
 
     Both sites must be running. The other site becomes the standby.
@@ -127,7 +127,7 @@ def switch(name_servers: str, as_json: bool, broker_name: str | None, name: str)
         warnings = tuple(group.warnings_about(name))
         return _Outcome(text, {"leader": leader, "warnings": warnings}, notes=warnings)
 
-    _change_groups(name_servers, broker_name, change, as_json=as_json)
+    _change_groups(broker_name, change, as_json=as_json)
 
 
 @site.command()
@@ -140,12 +140,7 @@ def switch(name_servers: str, as_json: bool, broker_name: str | None, name: str)
     "--accept-data-loss", is_flag=True, help="Confirm that the writes which SITE lacks are lost."
 )
 def promote(
-    name_servers: str,
-    as_json: bool,
-    broker_name: str | None,
-    name: str,
-    dry_run: bool,
-    accept_data_loss: bool,
+    as_json: bool, broker_name: str | None, name: str, dry_run: bool, accept_data_loss: bool
 ) -> None:
     """Make SITE active although the other site is gone.
 
@@ -163,7 +158,7 @@ def promote(
         chosen = await admin.promote_site(group, name, accept_data_loss=not dry_run)
         return _promotion_outcome(group, chosen, dry_run=dry_run)
 
-    _change_groups(name_servers, broker_name, change, as_json=as_json)
+    _change_groups(broker_name, change, as_json=as_json)
 
 
 @site.command()
@@ -174,9 +169,7 @@ def promote(
 @click.option(
     "--accept-data-loss", is_flag=True, help="Confirm that the writes only SITE has are deleted."
 )
-def rejoin(
-    name_servers: str, as_json: bool, broker_name: str | None, name: str, accept_data_loss: bool
-) -> None:
+def rejoin(as_json: bool, broker_name: str | None, name: str, accept_data_loss: bool) -> None:
     """Make the old SITE the standby after a promotion.
 
     Its members replace their logs with a copy from the promoted site.
@@ -206,7 +199,7 @@ def rejoin(
         }
         return _Outcome(text, document, notes=tuple(notes))
 
-    _change_groups(name_servers, broker_name, change, as_json=as_json)
+    _change_groups(broker_name, change, as_json=as_json)
 
 
 def _promotion_outcome(group: GroupSites, chosen: Promotion, *, dry_run: bool) -> _Outcome:
@@ -240,7 +233,6 @@ def _promotion_outcome(group: GroupSites, chosen: Promotion, *, dry_run: bool) -
 
 
 def _change_groups(
-    name_servers: str,
     broker_name: str | None,
     change: "Callable[[Admin, GroupSites], Awaitable[_Outcome]]",
     *,
@@ -259,7 +251,7 @@ def _change_groups(
         groups = await admin.site_status(broker_name=broker_name)
         return dict(await map_concurrently(groups, lambda group: change_one(admin, group)))
 
-    outcomes = run_admin(name_servers, change_all)
+    outcomes = run_admin(change_all)
     if as_json:
         print_json([{"brokerName": name} | outcome.document for name, outcome in outcomes.items()])
     for name, outcome in outcomes.items():
