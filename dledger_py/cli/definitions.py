@@ -17,7 +17,7 @@ from dledger_py.admin.retention import Shortening
 from dledger_py.cli.admin.command_group import CLUSTER, common_options, run_admin
 from dledger_py.cli.terminal.confirmation import FORCE, confirm_changes
 from dledger_py.cli.terminal.exits import UNREACHABLE, fail
-from dledger_py.cli.terminal.output import columns, hint, print_json, print_result, print_table, say
+from dledger_py.cli.terminal.output import hint, print_json, print_result, print_table, say
 from dledger_py.cli.terminal.progress import progress_reporter
 from dledger_py.client import AccessDenied
 from dledger_py.readers.text_files import NotText, decode_text, read_file
@@ -122,7 +122,7 @@ def import_definitions(
         print_json({"dryRun": dry_run, "changes": changes, **skipped, "notes": notes})
     elif changes:
         rows = [_row(change, len(plan.changes)) for change in changes]
-        print_table(columns("Kind", "Name", "Planned" if dry_run else "Result", "Settings"), rows)
+        print_table(["Kind", "Name", "Planned" if dry_run else "Result", "Settings"], rows)
     else:
         say("all definitions already exist with these settings")
     _warn(plan)

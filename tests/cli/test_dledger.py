@@ -13,7 +13,7 @@ import pytest
 
 from dledger_py.cli.commands import COMMANDS
 from dledger_py.cli.main import cli
-from dledger_py.cli.terminal.output import columns, print_table
+from dledger_py.cli.terminal.output import print_table
 
 
 def modules_loaded_by(*arguments: str, **variables: str) -> tuple[str, set[str]]:
@@ -170,7 +170,7 @@ def test_up_rejects_invalid_options(dledger: Any, options: list[str]) -> None:
 
 
 def test_a_table_is_aligned_and_never_truncated(capsys: pytest.CaptureFixture[str]) -> None:
-    print_table(columns("Name", ">N"), [("x" * 200, 7), ("y", None)])
+    print_table(["Name", ">N"], [("x" * 200, 7), ("y", None)])
 
     header, first, second = capsys.readouterr().out.splitlines()
     assert header == "#Name" + " " * 197 + "#N"

@@ -5,7 +5,7 @@ import sys
 
 import pytest
 
-from dledger_py.cli.terminal.output import columns, print_table
+from dledger_py.cli.terminal.output import print_table
 
 WIDE = [
     "Name      Address         Role  Term",
@@ -32,9 +32,7 @@ def test_a_row_wider_than_the_terminal_wraps(
 ) -> None:
     monkeypatch.setattr(sys.stdout, "isatty", lambda: True)
     monkeypatch.setenv("COLUMNS", str(width))
-    print_table(
-        columns("Name", "Address", "Role", ">Term"), [("broker-a", "10.0.0.1:10911", "down", 7)]
-    )
+    print_table(["Name", "Address", "Role", ">Term"], [("broker-a", "10.0.0.1:10911", "down", 7)])
     plain = re.sub(r"\x1b\[[0-9;]*m", "", capsys.readouterr().out)
 
     assert shown == plain.splitlines()

@@ -23,7 +23,6 @@ from dledger_py.cli.terminal.exits import UNCERTAIN, fail
 from dledger_py.cli.terminal.output import (
     Field,
     as_document,
-    columns,
     hint,
     print_json,
     print_records,
@@ -153,7 +152,7 @@ def import_accounts(
     rows = [(account.name, "Super" if account.super_user else "Normal") for account in acl.accounts]
     entries = sorted(entry for account in acl.accounts for entry in account.entries)
     if not as_json:
-        print_table(columns("User", "Type"), rows)
+        print_table(["User", "Type"], rows)
         say()
         print_records(entries, ENTRY_FIELDS, as_json=False)
         say()

@@ -21,7 +21,7 @@ from dledger_py.cli.admin.topics import hosts_among
 from dledger_py.cli.options.declarations import usage_errors
 from dledger_py.cli.terminal.confirmation import DRY_RUN, FORCE, confirm_changes
 from dledger_py.cli.terminal.exits import fail
-from dledger_py.cli.terminal.output import columns, hint, print_json, print_result, print_table, say
+from dledger_py.cli.terminal.output import hint, print_json, print_result, print_table, say
 from dledger_py.client.errors import ClientError, ConnectionLost
 from dledger_py.values.quantities import ROCKETMQ_SETTINGS
 
@@ -49,7 +49,7 @@ def broker_config(as_json: bool, broker: str | None, cluster: str | None) -> Non
         return
     for address, table in broker_settings:
         say(address, style="bold")
-        print_table(columns("Key", "Value"), sorted(table.items()))
+        print_table(["Key", "Value"], sorted(table.items()))
 
 
 @admin.command("updateBrokerConfig")

@@ -14,7 +14,7 @@ from dledger_py.cli.admin.command_group import (
     common_options,
     run_admin,
 )
-from dledger_py.cli.terminal.output import columns, hint, print_json, print_table, say
+from dledger_py.cli.terminal.output import hint, print_json, print_table, say
 from dledger_py.cli.terminal.partial_results import not_found
 from dledger_py.remoting.commands.json_bodies import plain
 from dledger_py.remoting.commands.statistics import ClientConnection, ConsumerConnections
@@ -37,7 +37,7 @@ def consumer_connection(as_json: bool, group: str, cluster: str | None) -> None:
     _print_clients(connections.connection_set)
     say()
     print_table(
-        columns("Topic", "Type", "Expression"),
+        ["Topic", "Type", "Expression"],
         [
             (topic, subscription.expression_type, subscription.sub_string)
             for topic, subscription in sorted(connections.subscription_table.items())
@@ -124,7 +124,7 @@ def list_producers(as_json: bool, broker: str) -> None:
         print_json(plain(producers))
         return
     print_table(
-        columns("Group", "ClientId", "Addr", "Language", ">Version"),
+        ["Group", "ClientId", "Addr", "Language", ">Version"],
         [
             (group, client.client_id, client.remote_address, client.language, client.version)
             for group, clients in sorted(producers.items())
@@ -149,7 +149,7 @@ def _warn_about_differences(group: str, connections: ConsumerConnections) -> Non
 
 def _print_clients(clients: tuple[ClientConnection, ...]) -> None:
     print_table(
-        columns("ClientId", "ClientAddr", "Language", ">Version"),
+        ["ClientId", "ClientAddr", "Language", ">Version"],
         [
             (client.client_id, client.client_addr, client.language, client.version)
             for client in clients

@@ -36,7 +36,6 @@ from dledger_py.cli.options.timestamps import format_timestamp
 from dledger_py.cli.terminal.output import (
     Field,
     as_document,
-    columns,
     hint,
     print_json,
     print_queues,
@@ -237,7 +236,7 @@ def group_settings(as_json: bool, group: str, cluster: str | None) -> None:
     for group_config in results:
         say(group_config.broker_name, style="bold")
         print_table(
-            columns("Key", "Value"),
+            ["Key", "Value"],
             [
                 (key, value if isinstance(value, str) else json.dumps(value))
                 for key, value in plain(group_config.config).items()
@@ -333,14 +332,14 @@ def _print_groups(results: list[tuple[GroupProgress, MessageCounts | None]]) -> 
         row = [entry.group, entry.online, entry.model, f"{entry.consume_tps:.2f}", entry.lag]
         rows.append([*row, *state_cells(total)] if has_states else row)
     headings = ("Group", ">Count", "Model", ">TPS", ">Diff Total")
-    print_table(columns(*headings, *(STATE_COLUMNS if has_states else ())), rows)
+    print_table([*headings, *(STATE_COLUMNS if has_states else ())], rows)
 
 
 def _print_progress(progress: GroupProgress, counts: MessageCounts | None) -> None:
     print_queues(progress.queues, QUEUE_LAG_FIELDS, as_json=False)
     if rows := [(*key, lag) for key, lag in progress.lag_by_priority.items() if lag]:
         say()
-        print_table(columns("Topic", ">Priority", ">Diff"), rows)
+        print_table(["Topic", ">Priority", ">Diff"], rows)
     if any(queue.is_lite for queue in progress.queues):
         hint("queue -1 is the sum of all lite topics; getLiteGroupInfo shows individual ones")
     say(f"\nConsume TPS: {progress.consume_tps:.2f}")
@@ -349,7 +348,7 @@ def _print_progress(progress: GroupProgress, counts: MessageCounts | None) -> No
     if counts is not None and counts.topics:
         say("\nThe totals above count from the committed offsets. The messages' states are:")
         print_table(
-            columns("Topic", *STATE_COLUMNS),
+            ["Topic", *STATE_COLUMNS],
             [(row.topic, *state_cells(row)) for row in counts.topics],
         )
 
@@ -397,9 +396,7 @@ def blocked_message_groups(as_json: bool, group: str, topic: str, top: int) -> N
         print_json(plain(blocked))
         return
     print_table(
-        columns(
-            "Message Group", "Broker Name", ">QID", ">First Offset", ">Failed Attempts", ">Waiting"
-        ),
+        ["Message Group", "Broker Name", ">QID", ">First Offset", ">Failed Attempts", ">Waiting"],
         [
             (
                 "(unknown)" if row.message_group is None else row.message_group or "(none)",

@@ -27,7 +27,6 @@ from dledger_py.cli.options.quantities import Integer
 from dledger_py.cli.options.timestamps import as_timestamp, format_timestamp
 from dledger_py.cli.terminal.confirmation import DRY_RUN
 from dledger_py.cli.terminal.output import (
-    columns,
     hint,
     print_json,
     print_table,
@@ -73,7 +72,7 @@ def dead_letters(as_json: bool, group: str, body: bool) -> None:
         print_json(documents)
     elif rows:
         headings = ("Broker Name", ">Offset", "Stored", "Topic", "Tag", "Keys", ">Tries", "Id")
-        print_table(columns(*headings, "Resent", "Reason", "Body"), rows)
+        print_table([*headings, "Resent", "Reason", "Body"], rows)
     else:
         say(qualified(f"consumer group {group} has no dead letters"))
 

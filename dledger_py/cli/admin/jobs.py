@@ -13,7 +13,6 @@ from dledger_py.cli.options.declarations import usage_errors
 from dledger_py.cli.options.quantities import Integer
 from dledger_py.cli.options.timestamps import as_timestamp, format_timestamp
 from dledger_py.cli.terminal.output import (
-    columns,
     hint,
     print_json,
     print_table,
@@ -65,10 +64,10 @@ def list_jobs(
         )
     elif page.jobs:
         print_table(
-            columns(
+            [
                 *("Died" if state == "dead" else "Due", "Topic", "Tag", "Keys"),
                 *(">Failed Attempts", "Last Error", "Body", "Job Id"),
-            ),
+            ],
             [_job_row(job) for job in page.jobs],
         )
     elif page.cursor is None and page.is_complete and not page.is_restricted:

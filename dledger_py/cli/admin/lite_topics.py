@@ -8,7 +8,7 @@ from dledger_py.admin.consumers import lite_topics
 from dledger_py.cli.admin.command_group import admin, common_options, run_admin
 from dledger_py.cli.options.quantities import Integer
 from dledger_py.cli.options.timestamps import format_timestamp
-from dledger_py.cli.terminal.output import columns, hint, print_json, print_table, say
+from dledger_py.cli.terminal.output import hint, print_json, print_table, say
 from dledger_py.cli.terminal.partial_results import not_found
 from dledger_py.remoting.commands.json_bodies import plain
 from dledger_py.remoting.commands.lite_admin import LIST_MAX
@@ -32,7 +32,7 @@ def broker_lite_info(as_json: bool, cluster: str | None) -> None:
         _print_by_broker(infos)
         return
     print_table(
-        columns("Broker Name", ">Lite Topics", ">Limit", ">Subscriptions", ">Parents"),
+        ["Broker Name", ">Lite Topics", ">Limit", ">Subscriptions", ">Parents"],
         [
             (
                 name,
@@ -56,7 +56,7 @@ def parent_topic_info(as_json: bool, parent: str) -> None:
         _print_by_broker(infos)
         return
     print_table(
-        columns("Broker Name", ">Lite Topics", ">Subscriptions", "Expiration", "Groups"),
+        ["Broker Name", ">Lite Topics", ">Subscriptions", "Expiration", "Groups"],
         [
             (
                 name,
@@ -90,14 +90,14 @@ def lite_topic_info(as_json: bool, parent: str, name: str) -> None:
         _print_by_broker(infos)
         return
     print_table(
-        columns("Broker Name", ">Min Offset", ">Max Offset", "Last Updated"),
+        ["Broker Name", ">Min Offset", ">Max Offset", "Last Updated"],
         [
             (key, row.min_offset, row.max_offset, format_timestamp(row.last_update_timestamp))
             for key, row in offsets.items()
         ],
     )
     say()
-    print_table(columns("Group", "ClientId"), sorted(clients))
+    print_table(["Group", "ClientId"], sorted(clients))
 
 
 @admin.command("getLiteClientInfo")
@@ -120,7 +120,7 @@ def lite_client_info(as_json: bool, group: str, client_id: str) -> None:
         _print_by_broker(infos)
         return
     print_table(
-        columns("Broker Name", ">Lite Topics", "Renewed"),
+        ["Broker Name", ">Lite Topics", "Renewed"],
         [
             (key, max(0, info.lite_topic_count), format_timestamp(max(0, info.last_access_time)))
             for key, info in infos.items()
@@ -128,7 +128,7 @@ def lite_client_info(as_json: bool, group: str, client_id: str) -> None:
     )
     say()
     names = {name for info in infos.values() for name in info.lite_topic_set}
-    print_table(columns("Lite Topic"), [(name,) for name in sorted(names)])
+    print_table(["Lite Topic"], [(name,) for name in sorted(names)])
 
 
 @admin.command("getLiteGroupInfo")
@@ -156,7 +156,7 @@ def lite_group_info(as_json: bool, group: str, name: str | None, top: int) -> No
         return
     if name:
         print_table(
-            columns("Broker Name", ">Broker Offset", ">Consumer Offset", ">Diff"),
+            ["Broker Name", ">Broker Offset", ">Consumer Offset", ">Diff"],
             [
                 (key, row.broker_offset, row.consumer_offset, infos[key].total_lag_count)
                 for key, row in rows.items()
@@ -166,7 +166,7 @@ def lite_group_info(as_json: bool, group: str, name: str | None, top: int) -> No
     for title, by_age in (("Largest lag", False), ("Oldest unconsumed message", True)):
         say(title, style="bold")
         print_table(
-            columns("Lite Topic", ">Diff", "Unconsumed Since"),
+            ["Lite Topic", ">Diff", "Unconsumed Since"],
             [
                 (
                     lag.lite_topic,

@@ -16,7 +16,6 @@ from dledger_py.cli.options.durations import Duration
 from dledger_py.cli.terminal.exits import FAILED, UNCERTAIN, fail
 from dledger_py.cli.terminal.output import (
     Field,
-    columns,
     print_json,
     print_records,
     print_result,
@@ -111,10 +110,10 @@ def cluster_list(as_json: bool, cluster: str | None, show_totals: bool) -> None:
         shows_closed = as_json or any(member.closed for member in members)
         print_records(members, (*MEMBER, CLOSED) if shows_closed else MEMBER, as_json=as_json)
     else:
-        table_columns = columns("Cluster Name", "Broker Name", ">BID", ">In Total", ">Out Total")
+        headings = ["Cluster Name", "Broker Name", ">BID", ">In Total", ">Out Total"]
         keys = ("msgPutTotalTodayNow", "msgGetTotalTodayNow")
         print_table(
-            table_columns,
+            headings,
             [
                 (m.cluster, m.broker_name, _broker_id(m), *(m.runtime.get(key) for key in keys))
                 for m in members
@@ -354,7 +353,7 @@ def broker_status(as_json: bool, broker: str | None, cluster: str | None) -> Non
         return
     for state in states:
         say(state.address, style="bold")
-        print_table(columns("Key", "Value"), sorted(state.table.items()))
+        print_table(["Key", "Value"], sorted(state.table.items()))
 
 
 def _exit_if_unavailable(members: Sequence[MemberState]) -> None:

@@ -8,7 +8,7 @@ from dledger_py.admin import message_states
 from dledger_py.admin.message_states import GroupState, LocatedMessage
 from dledger_py.cli.admin.command_group import admin, common_options, run_admin
 from dledger_py.cli.options.timestamps import as_timestamp, format_timestamp
-from dledger_py.cli.terminal.output import columns, hint, print_json, print_table, say, shortened
+from dledger_py.cli.terminal.output import hint, print_json, print_table, say, shortened
 from dledger_py.cli.terminal.partial_results import not_found
 from dledger_py.remoting.commands.json_bodies import plain
 from dledger_py.remoting.commands.message_states import COUNTED_STATES, MessageCounts, StateCounts
@@ -52,9 +52,7 @@ def locate_message(as_json: bool, id_or_key: str, topic: str | None) -> None:
         say(f"Message {message.message_id} in topic {located.topic}, sent at {sent}", style="bold")
         if located.groups:
             print_table(
-                columns(
-                    "Group", "State", ">Failed Attempts", "Next Delivery", "Last Error", "Note"
-                ),
+                ["Group", "State", ">Failed Attempts", "Next Delivery", "Last Error", "Note"],
                 [_group_row(group) for group in located.groups],
             )
         else:

@@ -30,7 +30,6 @@ from dledger_py.cli.send import run_sender
 from dledger_py.cli.terminal.output import (
     Field,
     as_document,
-    columns,
     hint,
     print_json,
     print_records,
@@ -130,7 +129,7 @@ def _query_by_id(as_json: bool, topic: str, message_id: str, unique: bool) -> No
         elif matches:
             say("\nConsumer groups", style="bold")
             print_table(
-                columns("Group", "Status", "Detail"),
+                ["Group", "Status", "Detail"],
                 [(track.group, track.status.name, track.detail) for track in tracks],
             )
     if not matches:
@@ -331,7 +330,7 @@ def _print(messages: tuple[Message, ...], as_json: bool, not_found_text: str) ->
 
 def _print_table(messages: list[Message] | tuple[Message, ...]) -> None:
     print_table(
-        columns("Broker Name", ">QID", ">Offset", "Stored", "Tag", "Keys", "Id", "Body"),
+        ["Broker Name", ">QID", ">Offset", "Stored", "Tag", "Keys", "Id", "Body"],
         [
             (
                 *(message.queue.broker, message.queue.queue_id, message.queue_offset),
@@ -358,7 +357,7 @@ def _print_details(message: Message) -> None:
         *((f"Property {name}", value) for name, value in sorted(message.properties.items())),
         ("Body", body_text(message, BODY_CHARACTERS_MAX)),
     ]
-    print_table(columns("Field", "Value"), rows)
+    print_table(["Field", "Value"], rows)
     length = len(body_text(message, None))
     if length > BODY_CHARACTERS_MAX:
         hint(
@@ -463,7 +462,7 @@ def _print_trace(trace: Trace) -> None:
     if trace.consumed:
         say("\nConsumed", style="bold")
         print_table(
-            columns("Group", "Time", "Client", ">Try", ">Cost", "Status"),
+            ["Group", "Time", "Client", ">Try", ">Cost", "Status"],
             [
                 (
                     *(

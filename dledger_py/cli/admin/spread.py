@@ -12,7 +12,7 @@ from dledger_py.admin.queues.spreading import Spread
 from dledger_py.admin.wording import listing
 from dledger_py.cli.admin.command_group import CLUSTER, admin, common_options, run_admin
 from dledger_py.cli.terminal.confirmation import DRY_RUN, FORCE, confirm_changes
-from dledger_py.cli.terminal.output import columns, hint, print_json, print_table, say
+from dledger_py.cli.terminal.output import hint, print_json, print_table, say
 
 
 @admin.command("spreadTopics")
@@ -68,7 +68,7 @@ def spread_topics(
     if as_json:
         print_json({"dryRun": dry_run, "added": added, "keyMoves": [*map(_move_document, moves)]})
     elif added:
-        headings = columns("Broker Name", "Kind", "Would Add" if dry_run else "Added")
+        headings = ["Broker Name", "Kind", "Would Add" if dry_run else "Added"]
         print_table(headings, [tuple(row.values()) for row in added])
     else:
         say("the broker groups already have these topics")

@@ -44,7 +44,6 @@ from dledger_py.cli.options.timestamps import format_timestamp
 from dledger_py.cli.terminal.confirmation import DRY_RUN, FORCE, confirm_changes
 from dledger_py.cli.terminal.output import (
     Field,
-    columns,
     hint,
     print_json,
     print_queues,
@@ -89,7 +88,7 @@ def topic_list(as_json: bool, by_cluster: bool) -> None:
         print_json([{"cluster": c, "topic": t, "groups": list(groups)} for c, t, groups in entries])
         return
     rows = [(c, t, group) for c, t, groups in entries for group in groups or ("",)]
-    print_table(columns("Cluster Name", "Topic", "Consumer Group"), rows)
+    print_table(["Cluster Name", "Topic", "Consumer Group"], rows)
 
 
 @admin.command("topicRoute")
@@ -105,7 +104,7 @@ def topic_route(as_json: bool, topic: str) -> None:
         return
     groups = {group.broker_name: group for group in route.broker_datas}
     print_table(
-        columns("Cluster", "Broker Name", ">Read", ">Write", ">Perm", "Addresses"),
+        ["Cluster", "Broker Name", ">Read", ">Write", ">Perm", "Addresses"],
         [
             (
                 groups[queue.broker_name].cluster if queue.broker_name in groups else None,

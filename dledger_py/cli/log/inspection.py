@@ -25,7 +25,7 @@ from dledger_py.cli.log.rescue import rescue
 from dledger_py.cli.options.declarations import JSON, JSON_LINES
 from dledger_py.cli.options.quantities import Integer
 from dledger_py.cli.terminal.exits import DONE, FAILED, UNREACHABLE, fail
-from dledger_py.cli.terminal.output import columns, hint, print_json, print_table, say
+from dledger_py.cli.terminal.output import hint, print_json, print_table, say
 from dledger_py.cli.terminal.progress import progress_reporter
 from dledger_py.values.quantities import SIZE
 
@@ -187,10 +187,8 @@ def _print_inspection(inspection: "Inspection") -> None:
             f"term {state.term}, vote {state.vote or 'none'}, committed at least up to "
             f"{state.commit}"
         )
-    table_columns = columns(
-        "Segment", ">Size", ">First", ">Last", ">Terms", ">Entries", ">Watermark", "State"
-    )
-    print_table(table_columns, [_row(segment) for segment in inspection.segments])
+    headings = ["Segment", ">Size", ">First", ">Last", ">Terms", ">Entries", ">Watermark", "State"]
+    print_table(headings, [_row(segment) for segment in inspection.segments])
     for finding in inspection.findings:
         if finding is not inspection.first_damage:
             say(f"{finding.severity.value}: {_location(finding)}: {finding.reason}")

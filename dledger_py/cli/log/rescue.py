@@ -18,7 +18,7 @@ from dledger_py.cli.log.backups import (
 )
 from dledger_py.cli.options.declarations import JSON_WITHOUT_PROGRESS
 from dledger_py.cli.terminal.exits import fail
-from dledger_py.cli.terminal.output import columns, print_json, print_table, program, say
+from dledger_py.cli.terminal.output import print_json, print_table, program, say
 from dledger_py.cli.terminal.progress import progress_reporter
 
 if TYPE_CHECKING:
@@ -84,9 +84,7 @@ def _show_extents(extents: "list[LogExtent]", advice: str, *, as_json: bool) -> 
     if as_json:
         print_json({"reach": [_extent_document(log) for log in extents], "rescued": False})
         return
-    table_columns = columns(
-        "Directory", "Member", ">Last term", ">Last index", ">Committed", "Members"
-    )
+    headings = ["Directory", "Member", ">Last term", ">Last index", ">Committed", "Members"]
     rows = [
         (
             log.directory,
@@ -98,7 +96,7 @@ def _show_extents(extents: "list[LogExtent]", advice: str, *, as_json: bool) -> 
         )
         for log in extents
     ]
-    print_table(table_columns, rows)
+    print_table(headings, rows)
     _warn(extents[0])
     say(advice)
 

@@ -16,7 +16,7 @@ from dledger_py.cli.options.connection import DATA
 from dledger_py.cli.options.declarations import JSON
 from dledger_py.cli.options.durations import Duration
 from dledger_py.cli.terminal.exits import DONE, FAILED, UNREACHABLE, fail
-from dledger_py.cli.terminal.output import columns, print_json, print_table, program, say
+from dledger_py.cli.terminal.output import print_json, print_table, program, say
 
 if TYPE_CHECKING:
     from dledger_py.admin.records import MemberState
@@ -236,12 +236,12 @@ def _show_status(attached: "AttachedCluster", groups: Sequence["GroupStatus"]) -
     if len(attached.state.sites) > 1:
         header.insert(0, "Site")
         rows = [(server.site, *row) for server, row in zip(servers, rows, strict=True)]
-    print_table(columns(*header), rows)
+    print_table(header, rows)
     if len(groups) == 1:
         return
     say()
     print_table(
-        columns("Group", "Leader", ">Term", *groups[0].addresses),
+        ["Group", "Leader", ">Term", *groups[0].addresses],
         [
             (g.name, g.leader, g.term(g.leader) if g.leader else "", *g.addresses.values())
             for g in groups

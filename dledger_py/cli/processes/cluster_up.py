@@ -16,7 +16,7 @@ from dledger_py import console
 from dledger_py.child_processes import describe_exit
 from dledger_py.cli.options.connection import DATA, NAMESRV
 from dledger_py.cli.terminal.exits import DONE
-from dledger_py.cli.terminal.output import columns, print_table, program, say, short_path
+from dledger_py.cli.terminal.output import print_table, program, say, short_path
 from dledger_py.cluster import control
 from dledger_py.cluster.disk import check_room_to_lead
 from dledger_py.cluster.errors import ClusterError
@@ -298,7 +298,7 @@ async def _watch_leaders(cluster: LocalCluster, leaders: Mapping[str, str | None
 
 def _show(report: _Report) -> None:
     say(report.headline(), style="bold green")
-    print_table(columns(*report.header()), report.rows())
+    print_table(report.header(), report.rows())
     say()
     say(report.other_addresses())
     say()

@@ -22,12 +22,6 @@ INDENT = 4
 STYLES = {"leader": "bold green", "running": "green", "down": "bold red", "paused": "yellow"}
 
 
-@frozen(kw_only=True)
-class Column:
-    name: str
-    right: bool = False
-
-
 def program() -> str:
     """Return the command that started this program, for use in suggested command lines.
 
@@ -47,18 +41,13 @@ def short_path(path: Path) -> str:
     return min(os.path.relpath(path), str(path.absolute()), key=len)
 
 
-def columns(*names: str) -> tuple[Column, ...]:
-    """Return columns with these names. A name that starts with `>` is right-aligned."""
-    return tuple(Column(name=name.removeprefix(">"), right=name.startswith(">")) for name in names)
-
-
 @frozen
 class Field:
     """Describes one value in a record: its JSON key, its table column and how to compute it."""
 
     name: str
     column: str
-    """The column heading (see `columns`), or an empty string if the value appears only in JSON."""
+    """The column heading (see `print_table`), or empty if the value appears only in JSON."""
     getter: str | Callable[[Any], object]
     """The name of the record's attribute, or a function that computes the value from the record."""
     text: Callable[[Any], object] | None = None
@@ -94,7 +83,7 @@ def print_records(records: Iterable[object], fields: Sequence[Field], *, as_json
         return
     table_fields = [field for field in fields if field.column]
     rows = [[field.cell(record) for field in table_fields] for record in records]
-    print_table(columns(*(field.column for field in table_fields)), rows)
+    print_table([field.column for field in table_fields], rows)
 
 
 def print_queues(queues: Sequence[Any], fields: Sequence[Field], *, as_json: bool) -> None:
@@ -126,13 +115,18 @@ def shortened(text: str, length_max: int | None) -> str:
     return text if length_max is None or len(text) <= length_max else text[: length_max - 1] + "…"
 
 
-def print_table(table_columns: Sequence[Column], rows: Sequence[Sequence[object]]) -> None:
-    """Print a table, in colour on a terminal and otherwise in mqadmin's plain format."""
+def print_table(headings: Sequence[str], rows: Sequence[Sequence[object]]) -> None:
+    """Print a table, in colour on a terminal and otherwise in mqadmin's plain format.
+
+    A column whose heading starts with `>` is right-aligned.
+    """
+    names = [heading.removeprefix(">") for heading in headings]
+    is_right = [heading.startswith(">") for heading in headings]
     cells = [["" if cell is None else printable(str(cell)) for cell in row] for row in rows]
     if sys.stdout.isatty():
-        _print_rich(table_columns, cells)
+        _print_rich(names, is_right, cells)
     else:
-        _print_plain(table_columns, cells)
+        _print_plain(names, is_right, cells)
 
 
 def hint(text: str) -> None:
@@ -153,18 +147,18 @@ def say(text: str = "", *, style: str | None = None) -> None:
         print(text, flush=True)
 
 
-def _print_plain(table_columns: Sequence[Column], cells: list[list[str]]) -> None:
-    header = [f"#{column.name}" for column in table_columns]
+def _print_plain(names: list[str], is_right: list[bool], cells: list[list[str]]) -> None:
+    header = [f"#{name}" for name in names]
     widths = [max(map(len, column_cells)) for column_cells in zip(header, *cells, strict=True)]
     for row in (header, *cells):
         padded_cells = [
-            cell.rjust(width) if column.right else cell.ljust(width)
-            for cell, width, column in zip(row, widths, table_columns, strict=True)
+            cell.rjust(width) if right else cell.ljust(width)
+            for cell, width, right in zip(row, widths, is_right, strict=True)
         ]
         print("  ".join(padded_cells).rstrip())
 
 
-def _print_rich(table_columns: Sequence[Column], cells: list[list[str]]) -> None:
+def _print_rich(names: list[str], is_right: list[bool], cells: list[list[str]]) -> None:
     """Print aligned columns in colour.
 
     If the table is wider than the terminal, the header and each row continue on another line.
@@ -174,7 +168,7 @@ def _print_rich(table_columns: Sequence[Column], cells: list[list[str]]) -> None
     from rich.text import Text
 
     console = Console(highlight=False)
-    rows = [[column.name for column in table_columns], *cells]
+    rows = [names, *cells]
     widths = [max(map(cell_len, column)) for column in zip(*rows, strict=True)]
     lines = _wrap_columns(widths, console.width)
     for number, row in enumerate(rows):
@@ -184,7 +178,7 @@ def _print_rich(table_columns: Sequence[Column], cells: list[list[str]]) -> None
                 text = row[column]
                 padding = " " * (widths[column] - cell_len(text))
                 style = STYLES.get(text, "") if number else "bold"
-                right = table_columns[column].right
+                right = is_right[column]
                 line.append(padding if right else "").append(text, style=style)
                 line.append("" if right else padding).append(GAP)
             line.rstrip()

@@ -5,13 +5,13 @@ from datetime import datetime
 from typing import Final
 
 from dledger_py.admin.broker_groups.backlog import Remainder
-from dledger_py.cli.terminal.output import columns, print_table
+from dledger_py.cli.terminal.output import print_table
 
 TIME_S_MAX: Final = 250_000_000_000  # `datetime` ends with the year 9999, but a rule need not.
 
 
 def print_remainders(remainders: Sequence[Remainder]) -> None:
-    header = columns("Left", "Topic", "Consumer group", ">Count", "Notes")
+    header = ["Left", "Topic", "Consumer group", ">Count", "Notes"]
     print_table(header, [_row(remainder) for remainder in remainders])
 
 
