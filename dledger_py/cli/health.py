@@ -20,7 +20,7 @@ from dledger_py.cli.options.connection import (
     selected_name_servers,
 )
 from dledger_py.cli.options.declarations import usage_errors
-from dledger_py.cli.options.durations import Duration
+from dledger_py.cli.options.quantities import Duration
 from dledger_py.cli.terminal.exits import DONE, FAILED
 from dledger_py.cli.terminal.output import print_json, printable, say
 from dledger_py.runtime.group_layout import group_address

@@ -13,8 +13,7 @@ import trio
 
 from dledger_py.cli.options.connection import name_servers_option, run_client
 from dledger_py.cli.options.declarations import JSON, usage_errors
-from dledger_py.cli.options.durations import Duration
-from dledger_py.cli.options.quantities import Integer
+from dledger_py.cli.options.quantities import Duration, Integer
 from dledger_py.cli.terminal.output import hint, print_result
 from dledger_py.client import Client, ClientError, Receipt
 from dledger_py.readers.text_files import NotText

@@ -5,7 +5,7 @@ in docs/internals/admin-commands.md.
 """
 
 from collections.abc import Awaitable, Callable
-from functools import wraps
+from functools import partial, wraps
 from pathlib import Path
 from typing import Any, Concatenate, ParamSpec, TypeVar
 
@@ -26,6 +26,7 @@ from dledger_py.cli.sections import AdminGroup
 from dledger_py.cli.terminal.partial_results import naming_missing_groups
 from dledger_py.client.errors import ClientError
 from dledger_py.client.transport.addresses import parse_address
+from dledger_py.remoting.commands.job_ids import JobId, JobPlace
 
 P = ParamSpec("P")
 T = TypeVar("T")
@@ -94,6 +95,17 @@ def _checked_address(text: str) -> str:
     return text
 
 
+def _job_id(text: str, *, is_dead: bool) -> JobId:
+    job_id = JobId.parse(text.strip())
+    if job_id.place is JobPlace.DEAD and not is_dead:
+        raise ValueError("this is a dead letter; use resendDeadLetters or discardDeadLetters")
+    if job_id.place is not JobPlace.DEAD and is_dead:
+        raise ValueError("this is a waiting job, not a dead letter; use runJob or cancelJob")
+    return job_id
+
+
+WAITING_JOB_ID = Parsed("id", partial(_job_id, is_dead=False))
+DEAD_LETTER_ID = Parsed("id", partial(_job_id, is_dead=True))
 BROKER_ADDRESS = Parsed("host:port", _checked_address)
 """A broker's client address."""
 

@@ -13,6 +13,7 @@ from dledger_py.admin.messages import dead_letters as letters
 from dledger_py.admin.messages.dead_letters import Resend
 from dledger_py.admin.requests.missing_groups import qualified
 from dledger_py.cli.admin.command_group import (
+    DEAD_LETTER_ID,
     GROUP,
     admin,
     common_options,
@@ -22,7 +23,6 @@ from dledger_py.cli.admin.command_group import (
 )
 from dledger_py.cli.admin.messages import BODY_SHOWN_CHARACTERS, body_text
 from dledger_py.cli.options.connection import run_client
-from dledger_py.cli.options.job_ids import JobIdType
 from dledger_py.cli.options.quantities import Integer
 from dledger_py.cli.options.timestamps import as_timestamp, format_timestamp
 from dledger_py.cli.terminal.confirmation import DRY_RUN
@@ -108,7 +108,7 @@ def _as_row(dead_letter: Message, *, is_resent: bool, in_full: bool) -> tuple[ob
     "-i",
     "--id",
     "jobs",
-    type=JobIdType(is_dead=True),
+    type=DEAD_LETTER_ID,
     multiple=True,
     help="Resend the dead letter with this job id; repeatable.",
 )

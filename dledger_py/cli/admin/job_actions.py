@@ -6,10 +6,17 @@ import click
 
 from dledger_py.admin import job_actions
 from dledger_py.admin.job_actions import Discard, Purge
-from dledger_py.cli.admin.command_group import GROUP, TOPIC, admin, common_options, run_admin
+from dledger_py.cli.admin.command_group import (
+    DEAD_LETTER_ID,
+    GROUP,
+    TOPIC,
+    WAITING_JOB_ID,
+    admin,
+    common_options,
+    run_admin,
+)
 from dledger_py.cli.admin.dead_letters import warn_if_unknown
 from dledger_py.cli.admin.offsets import warn_about_retries
-from dledger_py.cli.options.job_ids import JobIdType
 from dledger_py.cli.terminal.confirmation import DRY_RUN, NO_CONFIRMATION, confirm_deletion
 from dledger_py.cli.terminal.output import print_result
 from dledger_py.remoting.commands.job_ids import JobId
@@ -18,7 +25,7 @@ OPTIONAL_GROUP: Final = click.option(
     "-g", "--groupName", "group", default="", help="Consumer group name. A retry requires it."
 )
 WAITING_JOB: Final = click.option(
-    "-i", "--id", "job", type=JobIdType(is_dead=False), required=True, help="The job's id."
+    "-i", "--id", "job", type=WAITING_JOB_ID, required=True, help="The job's id."
 )
 
 
@@ -101,7 +108,7 @@ def _describe_purge(purge: Purge) -> str:
 @admin.command("discardDeadLetters")
 @common_options
 @GROUP
-@click.option("-i", "--id", "job", type=JobIdType(is_dead=True), help="Discard this dead letter.")
+@click.option("-i", "--id", "job", type=DEAD_LETTER_ID, help="Discard this dead letter.")
 @click.option("--all", "discard_all", is_flag=True, help="Discard all current dead letters.")
 @DRY_RUN
 @NO_CONFIRMATION

@@ -12,7 +12,7 @@ from dledger_py.admin.records import RaftState, raft_states
 from dledger_py.admin.requests.membership import permanent_learners
 from dledger_py.cli.admin.command_group import admin, broker_option, common_options, run_admin
 from dledger_py.cli.options.connection import selected_name_servers
-from dledger_py.cli.options.durations import Duration
+from dledger_py.cli.options.quantities import Duration
 from dledger_py.cli.terminal.exits import FAILED, UNCERTAIN, fail
 from dledger_py.cli.terminal.output import (
     Field,

@@ -13,7 +13,7 @@ import trio
 from dledger_py.admin.queues import key_moves, ordered_resize
 from dledger_py.admin.queues.ordered_resize import Resizer
 from dledger_py.cli.admin.command_group import TOPIC, admin, common_options, run_admin
-from dledger_py.cli.options.durations import Duration
+from dledger_py.cli.options.quantities import Duration
 from dledger_py.cli.terminal import exits
 from dledger_py.cli.terminal.confirmation import DRY_RUN, NO_CONFIRMATION, confirm_on_terminal
 from dledger_py.cli.terminal.output import hint, print_result

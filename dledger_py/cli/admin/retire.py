@@ -14,7 +14,7 @@ from dledger_py.admin.broker_groups.retirement import Group
 from dledger_py.admin.queues.key_moves import REPEATED_SENDS
 from dledger_py.admin.wording import listing
 from dledger_py.cli.admin.command_group import admin, common_options, run_admin
-from dledger_py.cli.options.durations import Duration
+from dledger_py.cli.options.quantities import Duration
 from dledger_py.cli.terminal.confirmation import DRY_RUN, FORCE, confirm_changes
 from dledger_py.cli.terminal.exits import fail
 from dledger_py.cli.terminal.output import hint, print_json, print_result, say

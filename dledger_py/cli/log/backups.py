@@ -20,7 +20,7 @@ import click
 from attrs import evolve, frozen
 
 from dledger_py.cli.options.declarations import JSON_WITHOUT_PROGRESS
-from dledger_py.cli.options.durations import Duration
+from dledger_py.cli.options.quantities import Duration
 from dledger_py.cli.terminal.exits import FAILED, UNREACHABLE, USAGE, fail
 from dledger_py.cli.terminal.output import print_json, print_result, program, say
 from dledger_py.cli.terminal.progress import progress_reporter

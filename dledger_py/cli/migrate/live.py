@@ -21,7 +21,7 @@ from dledger_py.cli.options.connection import (
     selected_name_servers,
 )
 from dledger_py.cli.options.declarations import JSON, combined, usage_errors
-from dledger_py.cli.options.durations import Duration
+from dledger_py.cli.options.quantities import Duration
 from dledger_py.cli.terminal.exits import DONE, FAILED
 from dledger_py.cli.terminal.output import hint, print_json, printable, program, say
 from dledger_py.cli.terminal.remainders import print_remainders

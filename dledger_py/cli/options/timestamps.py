@@ -2,31 +2,14 @@
 
 import time
 from datetime import UTC, datetime
-from typing import Any
 
-import click
-
+from dledger_py.cli.options.declarations import Parsed
 from dledger_py.values.numbers import NUMBER_MAX
 from dledger_py.values.times import parse_time_ms
 
 TIMESTAMP_MS_MAX = NUMBER_MAX
-
-
-class Timestamp(click.ParamType):  # type: ignore[type-arg]  # generic only from click 8.3
-    """An option value that is a time. The command receives it in milliseconds since 1970."""
-
-    name = "time"
-
-    def convert(self, value: Any, param: click.Parameter | None, ctx: click.Context | None) -> int:
-        if isinstance(value, int):
-            return value
-        try:
-            return parse_time_ms(value, now_ms=round(time.time() * 1000))
-        except ValueError as error:
-            self.fail(str(error), param, ctx)
-
-
-TIMESTAMP = Timestamp()
+TIMESTAMP = Parsed("time", lambda text: parse_time_ms(text, now_ms=round(time.time() * 1000)))
+"""An option value that is a time. The command receives it in milliseconds since 1970."""
 
 
 def as_timestamp(moment: datetime) -> int:

@@ -14,7 +14,7 @@ from attrs import frozen
 
 from dledger_py.cli.options.connection import DATA
 from dledger_py.cli.options.declarations import JSON
-from dledger_py.cli.options.durations import Duration
+from dledger_py.cli.options.quantities import Duration
 from dledger_py.cli.terminal.exits import DONE, FAILED, UNREACHABLE, fail
 from dledger_py.cli.terminal.output import print_json, print_table, program, say
 

@@ -15,7 +15,7 @@ import click
 from click.core import ParameterSource
 
 from dledger_py.cli.options.declarations import json_option
-from dledger_py.cli.options.durations import Duration
+from dledger_py.cli.options.quantities import Duration
 from dledger_py.cli.terminal.exits import FAILED, UNCERTAIN, UNREACHABLE, fail
 from dledger_py.cli.terminal.output import program
 
