@@ -7,7 +7,7 @@ from typing import Any, Final
 import click
 
 from dledger_py.access.policies import ACTIONS, parse_acl, parse_resource, parse_word
-from dledger_py.admin import PolicyEntry
+from dledger_py.admin import PolicyEntry, UnknownName
 from dledger_py.admin.access import plain_acl
 from dledger_py.admin.access.users import as_acls, entries_for
 from dledger_py.cli.access.command_group import (
@@ -30,7 +30,6 @@ from dledger_py.cli.terminal.output import (
     print_table,
     say,
 )
-from dledger_py.cli.terminal.partial_results import not_found
 from dledger_py.client.errors import ClientError
 
 ENTRY_FIELDS: Final = (
@@ -121,7 +120,7 @@ def policies(target: AccessTarget, user: str | None, as_json: bool) -> None:
     if user is not None and all(
         existing.name != user for existing in target.run(target.admin.users)
     ):
-        raise not_found(f"user {user!r} does not exist")
+        raise UnknownName(f"user {user!r} does not exist")
     print_with_missing_groups(
         target.run(target.admin.policies, user), ENTRY_FIELDS, as_json=as_json
     )

@@ -17,7 +17,7 @@ import click
 
 from dledger_py.access.cluster_keys import ClusterKeys
 from dledger_py.access.users import check_name, check_secret
-from dledger_py.admin import User
+from dledger_py.admin import UnknownName, User
 from dledger_py.admin.access.users import SECRET_BYTES
 from dledger_py.cli.access.command_group import (
     FILE,
@@ -30,7 +30,6 @@ from dledger_py.cli.access.command_group import (
 from dledger_py.cli.options.declarations import JSON
 from dledger_py.cli.terminal.exits import fail
 from dledger_py.cli.terminal.output import Field, hint, print_json, print_result
-from dledger_py.cli.terminal.partial_results import not_found
 from dledger_py.client.credentials import Credentials
 from dledger_py.client.errors import Refused
 from dledger_py.readers.text_files import NotText, decode_text
@@ -180,7 +179,7 @@ def delete_user(target: AccessTarget, name: str, as_json: bool) -> None:
     """Delete a user and its policies."""
     groups = target.run(target.admin.delete_user, name)
     if not groups:
-        raise not_found(f"user {name!r} does not exist")
+        raise UnknownName(f"user {name!r} does not exist")
     text = describe_change(f"{name} was deleted", groups)
     print_result({"user": name, "brokerGroups": groups}, text, as_json=as_json)
 

@@ -5,7 +5,7 @@ from typing import Any
 
 import click
 
-from dledger_py.admin import Admin, groups
+from dledger_py.admin import Admin, UnknownName, groups
 from dledger_py.cli.admin.command_group import (
     GROUP,
     QUERIED_CLUSTER,
@@ -15,7 +15,6 @@ from dledger_py.cli.admin.command_group import (
     run_admin,
 )
 from dledger_py.cli.terminal.output import hint, print_json, print_table, say
-from dledger_py.cli.terminal.partial_results import not_found
 from dledger_py.remoting.commands.json_bodies import plain
 from dledger_py.remoting.commands.statistics import ClientConnection, ConsumerConnections
 
@@ -105,7 +104,7 @@ def producer_connection(as_json: bool, group: str, topic: str) -> None:
     """
     producers = run_admin(groups.group_producers, group, topic)
     if not producers:
-        raise not_found(
+        raise UnknownName(
             f"no producer of group {group} is connected to a broker that hosts topic {topic}"
         )
     if as_json:

@@ -43,7 +43,6 @@ from dledger_py.cli.terminal.output import (
     print_table,
     say,
 )
-from dledger_py.cli.terminal.partial_results import not_found
 from dledger_py.client.errors import ClientError, NoRoute
 from dledger_py.remoting.commands.json_bodies import plain
 from dledger_py.remoting.commands.message_states import MessageCounts
@@ -180,7 +179,7 @@ def delete_group(
     print_result({"group": group, "brokers": addresses}, *lines, as_json=as_json)
     if not addresses:
         scope = f"on {broker}" if broker else f"in {cluster or 'the cluster'}"
-        raise not_found(f"consumer group {group!r} does not exist {scope}; nothing was deleted")
+        raise UnknownName(f"consumer group {group!r} does not exist {scope}; nothing was deleted")
 
 
 @admin.command("unsubscribeGroup")
@@ -205,7 +204,7 @@ def unsubscribe_group(
 
     count = run_admin(Admin.unsubscribe, group, topic, cluster=cluster, dry_run=dry_run)
     if count is None:
-        raise not_found(f"consumer group {group!r} is not subscribed to topic {topic!r}")
+        raise UnknownName(f"consumer group {group!r} is not subscribed to topic {topic!r}")
     if as_json:
         print_json({"group": group, "topic": topic, "releasedMessages": count, "dryRun": dry_run})
         return

@@ -4,12 +4,12 @@ from typing import Any
 
 import click
 
+from dledger_py.admin import UnknownName
 from dledger_py.admin.consumers import lite_topics
 from dledger_py.cli.admin.command_group import admin, common_options, run_admin
 from dledger_py.cli.options.quantities import Integer
 from dledger_py.cli.options.timestamps import format_timestamp
 from dledger_py.cli.terminal.output import hint, print_json, print_table, say
-from dledger_py.cli.terminal.partial_results import not_found
 from dledger_py.remoting.commands.json_bodies import plain
 from dledger_py.remoting.commands.lite_admin import LIST_MAX
 
@@ -85,7 +85,7 @@ def lite_topic_info(as_json: bool, parent: str, name: str) -> None:
     }
     clients = {(row.group, row.client_id) for info in infos.values() for row in info.subscriber}
     if not offsets and not clients:
-        raise not_found(f"topic {parent!r} has no lite topic {name!r}")
+        raise UnknownName(f"topic {parent!r} has no lite topic {name!r}")
     if as_json:
         _print_by_broker(infos)
         return
@@ -113,7 +113,7 @@ def lite_client_info(as_json: bool, group: str, client_id: str) -> None:
     infos = run_admin(lite_topics.lite_client_info, group, client_id, max_count=LIST_MAX)
     count = max((info.lite_topic_count for info in infos.values()), default=0)
     if count <= 0:
-        raise not_found(f"client {client_id!r} has no subscription in consumer group {group!r}")
+        raise UnknownName(f"client {client_id!r} has no subscription in consumer group {group!r}")
     if count > LIST_MAX:
         hint(f"only the first {LIST_MAX} of {count} lite topics are listed")
     if as_json:
@@ -150,7 +150,7 @@ def lite_group_info(as_json: bool, group: str, name: str | None, top: int) -> No
     infos = run_admin(lite_topics.lite_group_info, group, lite_topic=name, top=top)
     rows = {key: row for key, info in infos.items() if (row := info.lite_topic_offset_wrapper)}
     if name and not rows:
-        raise not_found(f"the parent of consumer group {group!r} has no lite topic {name!r}")
+        raise UnknownName(f"the parent of consumer group {group!r} has no lite topic {name!r}")
     if as_json:
         _print_by_broker(infos)
         return

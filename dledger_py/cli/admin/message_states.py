@@ -4,12 +4,11 @@ from typing import Any
 
 import click
 
-from dledger_py.admin import message_states
+from dledger_py.admin import UnknownName, message_states
 from dledger_py.admin.message_states import GroupState, LocatedMessage
 from dledger_py.cli.admin.command_group import admin, common_options, run_admin
 from dledger_py.cli.options.timestamps import as_timestamp, format_timestamp
 from dledger_py.cli.terminal.output import hint, print_json, print_table, say, shortened
-from dledger_py.cli.terminal.partial_results import not_found
 from dledger_py.remoting.commands.json_bodies import plain
 from dledger_py.remoting.commands.message_states import COUNTED_STATES, MessageCounts, StateCounts
 from dledger_py.values.durations import rounded_duration
@@ -38,7 +37,7 @@ def locate_message(as_json: bool, id_or_key: str, topic: str | None) -> None:
         hint("the search left out older messages or copies; an id is more specific than a key")
     if not found.messages:
         scope = f" in topic {topic!r}" if topic else ""
-        raise not_found(
+        raise UnknownName(
             f"no stored message{scope} that you may read has the id or key {id_or_key!r}"
         )
     if as_json:

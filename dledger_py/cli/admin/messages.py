@@ -5,11 +5,11 @@ from typing import Any
 
 import click
 
-from dledger_py.admin import Admin
+from dledger_py.admin import Admin, UnknownName
 from dledger_py.admin.messages import lookups
 from dledger_py.admin.messages.lookups import Track
 from dledger_py.admin.messages.topic_reader import stored_between
-from dledger_py.admin.messages.traces import Trace
+from dledger_py.admin.messages.traces import Consumed, Trace
 from dledger_py.cli.admin.command_group import (
     TOPIC,
     admin,
@@ -37,7 +37,6 @@ from dledger_py.cli.terminal.output import (
     printable,
     say,
 )
-from dledger_py.cli.terminal.partial_results import not_found
 from dledger_py.client import Client, Message, Receipt, UnsupportedCompression
 from dledger_py.client.bodies import checked_text
 
@@ -91,7 +90,12 @@ def query_by_key(
     The exit code is 1 if no message is found.
     """
     result = run_admin(lookups.search, topic, key, begin_ms=begin_ms, end_ms=end_ms, most=limit)
-    _print(result.messages, as_json, f"no message in topic {topic} has key {key}")
+    if as_json:
+        print_json([message_as_json(message) for message in result.messages])
+    elif result.messages:
+        _print_table(result.messages)
+    if not result.messages:
+        raise UnknownName(f"no message in topic {topic} has key {key}")
     if result.more:
         oldest = format_timestamp(as_timestamp(result.messages[-1].stored_at))
         hint(
@@ -108,9 +112,7 @@ def query_by_key(
 def _query_by_id(as_json: bool, topic: str, message_id: str, unique: bool) -> None:
     """Print the message with this id, and its status in each consumer group."""
 
-    async def request(
-        admin: Admin,
-    ) -> tuple[tuple[Message, ...], tuple[Track, ...]]:
+    async def request(admin: Admin) -> tuple[tuple[Message, ...], tuple[Track, ...]]:
         if unique:
             matches = (await lookups.search(admin, topic, message_id, unique=True)).messages
         else:
@@ -119,7 +121,10 @@ def _query_by_id(as_json: bool, topic: str, message_id: str, unique: bool) -> No
 
     matches, tracks = run_admin(request)
     if as_json:
-        track_documents = [_track_as_json(track) for track in tracks]
+        track_documents = [
+            {"group": track.group, "status": track.status.name, "detail": track.detail}
+            for track in tracks
+        ]
         print_json([message_as_json(match) | {"tracks": track_documents} for match in matches])
     else:
         for message in matches:
@@ -133,7 +138,7 @@ def _query_by_id(as_json: bool, topic: str, message_id: str, unique: bool) -> No
                 [(track.group, track.status.name, track.detail) for track in tracks],
             )
     if not matches:
-        raise not_found(f"no message in topic {topic} has id {message_id}")
+        raise UnknownName(f"no message in topic {topic} has id {message_id}")
 
 
 @admin.command("queryMsgById")
@@ -186,7 +191,7 @@ def query_by_offset(
         for message in matches:
             _print_details(message)
     if not matches:
-        raise not_found(f"queue {queue_id} of topic {topic} has no message at offset {offset}")
+        raise UnknownName(f"queue {queue_id} of topic {topic} has no message at offset {offset}")
 
 
 RECEIPT_FIELDS = (
@@ -307,7 +312,7 @@ def query_trace(as_json: bool, message_id: str, topic: str, begin_ms: int, end_m
     if trace.more:
         hint("older traces of this message were not read; narrow the time range with -b and -e")
     if not trace.known:
-        raise not_found(
+        raise UnknownName(
             f"no trace of message {message_id} was found; check that the producer has message "
             "tracing enabled and that this is the unique id (traces arrive after a few seconds)"
         )
@@ -317,15 +322,6 @@ admin.add_command(query_trace, "queryMsgTraceById")
 
 
 # --- printing ------------------------------------------------------------------------------------
-
-
-def _print(messages: tuple[Message, ...], as_json: bool, not_found_text: str) -> None:
-    if as_json:
-        print_json([message_as_json(message) for message in messages])
-    elif messages:
-        _print_table(messages)
-    if not messages:
-        raise not_found(not_found_text)
 
 
 def _print_table(messages: list[Message] | tuple[Message, ...]) -> None:
@@ -402,10 +398,6 @@ def body_bytes(message: Message) -> bytes:
         return message.stored_body
 
 
-def _track_as_json(track: Track) -> dict[str, str]:
-    return {"group": track.group, "status": track.status.name, "detail": track.detail}
-
-
 SEND_FIELDS = (
     Field("timestamp", "Time", "at_ms", lambda sent: format_timestamp(sent.at_ms)),
     Field("group", "Group", "group"),
@@ -463,35 +455,22 @@ def _print_trace(trace: Trace) -> None:
         say("\nConsumed", style="bold")
         print_table(
             ["Group", "Time", "Client", ">Try", ">Cost", "Status"],
-            [
-                (
-                    *(
-                        delivery.group,
-                        format_timestamp(delivery.started_ms),
-                        delivery.client_host,
-                        delivery.retry_times + 1,
-                    ),
-                    *(
-                        (
-                            f"{delivery.cost_ms} ms",
-                            _delivery_status(delivery.success, delivery.outcome),
-                        )
-                        if delivery.ended
-                        else ("", "result unknown")
-                    ),
-                )
-                for delivery in trace.consumed
-            ],
+            [_delivery_row(delivery) for delivery in trace.consumed],
         )
+
+
+def _delivery_row(delivery: Consumed) -> tuple[object, ...]:
+    cost, status = "", "result unknown"
+    if delivery.ended:
+        cost, status = f"{delivery.cost_ms} ms", _status(delivery.success)
+        if delivery.outcome not in ("", status):
+            status += f" ({delivery.outcome})"
+    started = format_timestamp(delivery.started_ms)
+    return delivery.group, started, delivery.client_host, delivery.retry_times + 1, cost, status
 
 
 def _status(success: bool) -> str:
     return "success" if success else "failed"
-
-
-def _delivery_status(success: bool, outcome: str) -> str:
-    status = _status(success)
-    return status if outcome in ("", status) else f"{status} ({outcome})"
 
 
 def _trace_as_json(trace: Trace) -> dict[str, Any]:

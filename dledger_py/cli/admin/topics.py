@@ -11,6 +11,7 @@ from dledger_py.admin import (
     Admin,
     GroupsMissing,
     QueueState,
+    UnknownName,
     message_states,
     partial_results,
     retention,
@@ -52,7 +53,6 @@ from dledger_py.cli.terminal.output import (
     print_table,
     say,
 )
-from dledger_py.cli.terminal.partial_results import not_found
 from dledger_py.client.errors import ClientError, NoRoute
 from dledger_py.remoting.commands.json_bodies import plain
 from dledger_py.remoting.commands.message_states import MessageCounts
@@ -416,7 +416,7 @@ def delete_topic(
         print_json({"topic": topic, "brokers": list(addresses)})
     if not addresses:
         scope = "the cluster" if cluster is None else f"cluster {cluster!r}"
-        raise not_found(f"topic {topic!r} does not exist in {scope}; nothing was deleted")
+        raise UnknownName(f"topic {topic!r} does not exist in {scope}; nothing was deleted")
     if as_json:
         return
     origin = "" if cluster is None else f" from cluster [{cluster}]"

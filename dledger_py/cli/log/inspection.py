@@ -134,13 +134,12 @@ def dump(
     from dledger_py.backup.inspection import dump as read_entries
     from dledger_py.storage import Corrupt, RealFiles
 
-    printer = _DumpPrinter(as_json=as_json, preview_bytes=preview_bytes)
     with _reported_errors(directory):
         entries = read_entries(
             RealFiles(), directory.rstrip("/") or "/", first, preview_bytes=preview_bytes
         )
         try:
-            next_index = printer.print_all(_up_to(entries, last), limit)
+            next_index = _print_entries(_up_to(entries, last), limit, as_json=as_json)
             sys.stdout.flush()
         except BrokenPipeError:  # The reader closed the pipe, as in `… | head`.
             os.dup2(os.open(os.devnull, os.O_WRONLY), sys.stdout.fileno())
@@ -273,44 +272,30 @@ def _segment_document(segment: "SegmentSummary") -> dict[str, Any]:
 # -- dump
 
 
-class _DumpPrinter:
-    """Prints entries one at a time, so that dumping a complete log needs little memory."""
+def _print_entries(entries: "Iterator[DumpedEntry]", limit: int, *, as_json: bool) -> int | None:
+    """Print at most `limit` entries, and return the index of the next entry if there is one.
 
-    def __init__(self, *, as_json: bool, preview_bytes: int) -> None:
-        self._as_json = as_json
-        self._preview_bytes = preview_bytes
-
-    def print_all(self, entries: "Iterator[DumpedEntry]", limit: int) -> int | None:
-        """Print at most `limit` entries, and return the index of the next entry if there is one."""
-        if not self._as_json:
-            print(
-                _TABLE.format("#Index", "#Term", "#Kind", "#Position", "#Size", "#Crc", "#Payload")
-            )
-        for count, entry in enumerate(entries):
-            if count == limit:
-                return entry.index
-            print(self._json(entry) if self._as_json else self._line(entry))
-        return None
-
-    def _line(self, entry: "DumpedEntry") -> str:
-        kind = _KINDS.get(entry.kind, str(entry.kind))
-        crc = f"{entry.crc:08x}"
-        cells = (entry.index, entry.term, kind, entry.position, entry.size_bytes, crc)
-        return _TABLE.format(*cells, _preview(entry)).rstrip()
-
-    def _json(self, entry: "DumpedEntry") -> str:
-        return json.dumps(
-            {
-                "index": entry.index,
-                "term": entry.term,
-                "kind": _KINDS.get(entry.kind, str(entry.kind)),
-                "position": entry.position,
-                "sizeBytes": entry.size_bytes,
-                "crc": f"{entry.crc:08x}",
-                "payloadHex": entry.preview.hex(),
-                "payloadText": _text(entry.preview),
-            }
-        )
+    They are printed one at a time, so that dumping a complete log needs little memory.
+    """
+    if not as_json:
+        print(_TABLE.format("#Index", "#Term", "#Kind", "#Position", "#Size", "#Crc", "#Payload"))
+    for count, entry in enumerate(entries):
+        if count == limit:
+            return entry.index
+        fields = {
+            "index": entry.index,
+            "term": entry.term,
+            "kind": _KINDS.get(entry.kind, str(entry.kind)),
+            "position": entry.position,
+            "sizeBytes": entry.size_bytes,
+            "crc": f"{entry.crc:08x}",
+        }
+        if as_json:
+            payload = {"payloadHex": entry.preview.hex(), "payloadText": _text(entry.preview)}
+            print(json.dumps(fields | payload))
+        else:
+            print(_TABLE.format(*fields.values(), _preview(entry)).rstrip())
+    return None
 
 
 def _up_to(entries: "Iterator[DumpedEntry]", last: int | None) -> "Iterator[DumpedEntry]":

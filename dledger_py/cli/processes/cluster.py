@@ -144,9 +144,7 @@ def status(directory: Path, as_json: bool) -> None:
     The exit code is 0 if every broker group has a leader, 1 if a group has no leader, and 3 if the
     cluster is not running.
     """
-    from dledger_py.cluster.attached import AttachedCluster
-
-    attached = AttachedCluster.find(directory)
+    attached = _attach(directory)
     groups = _query_groups(attached)
     if as_json:
         print_json(_status_document(attached, groups))
@@ -266,9 +264,7 @@ def kill_leader(directory: Path, as_json: bool, group: str | None, wait_s: float
 
     The command then reports the new leader of each group that lost its leader.
     """
-    from dledger_py.cluster.attached import AttachedCluster
-
-    attached = AttachedCluster.find(directory)
+    attached = _attach(directory)
     attached.check_running()
     group_names = attached.state.broker_names
     if group is not None and group not in group_names:
@@ -331,9 +327,7 @@ def kill(directory: Path, name: str) -> None:
 
     NAME is a broker node (n0, n1, …), namesrv, or a site (main or west).
     """
-    from dledger_py.cluster.attached import AttachedCluster
-
-    attached = AttachedCluster.find(directory)
+    attached = _attach(directory)
     attached.check_running()
     say(f"killed {', '.join(attached.kill_servers(name))}")
     say(f"to restart {name}, run: {program()} cluster start {name} --data {directory}")
@@ -348,9 +342,8 @@ def start(directory: Path, name: str) -> None:
     NAME is a broker node (n0, n1, …), namesrv, or a site (main or west).
     """
     from dledger_py.cluster import control
-    from dledger_py.cluster.attached import AttachedCluster
 
-    AttachedCluster.find(directory).check_running()
+    _attach(directory).check_running()
     control.send_request(directory.absolute(), {"start": name}, timeout_s=START_WAIT_S)
     say(f"{name} is running again", style="green")
 
@@ -359,9 +352,7 @@ def start(directory: Path, name: str) -> None:
 @_data
 def down(directory: Path) -> None:
     """Shut down a running cluster gracefully and keep its data."""
-    from dledger_py.cluster.attached import AttachedCluster
-
-    was_running = AttachedCluster.find(directory).down()
+    was_running = _attach(directory).down()
     say("stopped" if was_running else "the cluster was not running")
 
 
@@ -383,6 +374,12 @@ class GroupStatus:
 
     def term(self, node: str) -> str:
         return self.roles.get(node, ("", ""))[1]
+
+
+def _attach(directory: Path) -> "AttachedCluster":
+    from dledger_py.cluster.attached import AttachedCluster
+
+    return AttachedCluster.find(directory)
 
 
 def _query_groups(attached: "AttachedCluster") -> Sequence["GroupStatus"]:

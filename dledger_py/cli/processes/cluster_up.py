@@ -256,7 +256,7 @@ async def _run_cluster(cluster: LocalCluster, ready_fd: int | None) -> None:
             nursery.start_soon(
                 partial(console.serve, console_socket, cluster.namesrv_address, tls=tls)
             )
-            await nursery.start(_serve_control, cluster)
+            await nursery.start(control.serve, cluster)
             await _watch_leaders(cluster, leaders)
 
 
@@ -271,12 +271,6 @@ def _listen_for_console(cluster: LocalCluster) -> socket.socket:
         with suppress(CannotListen):
             return listen_at(make_address(port=console.DEFAULT_PORT))
     return listen_at(make_address(port=0))
-
-
-async def _serve_control(
-    cluster: LocalCluster, *, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED
-) -> None:
-    await control.serve(cluster, task_status=task_status)
 
 
 async def _watch_leaders(cluster: LocalCluster, leaders: Mapping[str, str | None]) -> None:

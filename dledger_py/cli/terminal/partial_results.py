@@ -34,8 +34,3 @@ def naming_missing_groups(command: Callable[..., None]) -> Callable[..., None]:
             fail(f"this is incomplete: {missing_groups.describe_missing(missing)}", UNREACHABLE)
 
     return run
-
-
-def not_found(text: str) -> Exception:
-    """Return the error for something that no broker group has."""
-    return UnknownName(text)
