@@ -22,10 +22,9 @@ from dledger_py.admin.definitions.definitions import Change, Plan
 from dledger_py.admin.health.definition_health import describe_deleted_topics, read_tables
 from dledger_py.admin.health.settings_health import Runtimes, shorter_retention
 from dledger_py.admin.records import UnknownName
-from dledger_py.admin.requests.config_tables import read_groups, read_topics
+from dledger_py.admin.requests.config_tables import read_groups, read_request_modes, read_topics
 from dledger_py.admin.requests.requester import (
     ask_for,
-    ask_for_optional,
     map_concurrently,
     preferred_address,
     writable,
@@ -34,9 +33,7 @@ from dledger_py.admin.wording import listing
 from dledger_py.client.errors import Refused
 from dledger_py.remoting.commands import definitions as compared
 from dledger_py.remoting.commands.assignments import (
-    GetRequestModes,
     RequestMode,
-    RequestModes,
     SetRequestMode,
 )
 from dledger_py.remoting.commands.heartbeats import MessageModel
@@ -47,7 +44,6 @@ from dledger_py.remoting.commands.statistics import KeyValueTable, TopicStats
 from dledger_py.remoting.commands.topic_prefixes import DEAD_LETTER_PREFIX
 from dledger_py.remoting.commands.topics import PERM_WRITE
 from dledger_py.remoting.definition_tables import Tables, decide, differences, missed_deletions
-from dledger_py.remoting.wire.codes import ResponseCode
 
 NOTICE_S: Final = 60.0
 """How long a consumer may need to start on a new queue: 30 s for a route, and 20 s to rebalance."""
@@ -107,7 +103,8 @@ async def plan(
     if missing := sorted(set(topics) - existing.topics.keys()):
         raise UnknownName(f"cluster {cluster!r} has no topic to spread named {listing(missing)}")
 
-    modes = await _request_modes(admin, await admin.masters(cluster, None))
+    addresses = await admin.masters(cluster, None)
+    modes = {address: await read_request_modes(admin, address) or {} for address in addresses}
     wanted_modes = {
         (topic, group): mode
         for at in modes.values()
@@ -280,22 +277,6 @@ async def _details(admin: Admin, topic: str) -> tuple[set[str], int]:
     readers = set(await admin.topic_readers(topic))
     is_writable = any(queues.perm & PERM_WRITE for queues in route.queue_datas)
     return readers, PERM_WRITE * is_writable
-
-
-async def _request_modes(
-    admin: Admin, addresses: Sequence[str]
-) -> dict[str, dict[tuple[str, str], RequestMode]]:
-    """Return the modes at each address, keyed by topic and consumer group."""
-    none_code = ResponseCode.REQUEST_CODE_NOT_SUPPORTED  # as in RocketMQ 4
-    modes = {}
-    for address in addresses:
-        table = await ask_for_optional(admin, address, GetRequestModes(), RequestModes, none_code)
-        modes[address] = {
-            (topic, group): mode
-            for topic, by_group in (table or RequestModes()).message_request_mode_map.items()
-            for group, mode in by_group.items()
-        }
-    return modes
 
 
 async def _lacking(admin: Admin, address: str, imported: Sequence[Change]) -> list[Change]:

@@ -1,12 +1,14 @@
-"""Reads a broker's tables of topics and of consumer groups, in pages if they exceed a frame."""
+"""Reads a broker's topics, consumer groups and request modes, in pages if they exceed a frame."""
 
 from collections.abc import Awaitable, Callable, Mapping
 from typing import Final, TypeVar
 
-from dledger_py.admin.requests.requester import Requester, decode_response
+from dledger_py.admin.requests.requester import Requester, ask_for_optional, decode_response
 from dledger_py.client.errors import Refused
+from dledger_py.remoting.commands.assignments import GetRequestModes, RequestMode, RequestModes
 from dledger_py.remoting.commands.groups import GetAllGroups, GroupConfig, GroupTable
 from dledger_py.remoting.commands.topics import GetAllTopics, TopicConfig, TopicTable
+from dledger_py.remoting.wire.codes import ResponseCode
 
 ConfigT = TypeVar("ConfigT")
 
@@ -37,6 +39,21 @@ async def read_groups(requester: Requester, address: str) -> dict[str, GroupConf
         return table.subscription_group_table, table.data_version, reply.header.total_group_num
 
     return await _read_pages(page, f"the consumer groups of {address}")
+
+
+async def read_request_modes(
+    requester: Requester, address: str
+) -> dict[tuple[str, str], RequestMode] | None:
+    """Return the modes by topic and consumer group, or None for RocketMQ 4, which has none."""
+    none_code = ResponseCode.REQUEST_CODE_NOT_SUPPORTED
+    table = await ask_for_optional(requester, address, GetRequestModes(), RequestModes, none_code)
+    if table is None:
+        return None
+    return {
+        (topic, group): mode
+        for topic, by_group in table.message_request_mode_map.items()
+        for group, mode in by_group.items()
+    }
 
 
 async def _read_pages(

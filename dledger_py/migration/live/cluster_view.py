@@ -11,7 +11,12 @@ from dledger_py.admin import Admin
 from dledger_py.admin.access.plain_acl import PlainAcl
 from dledger_py.admin.definitions.broker_group import BrokerGroup, read_broker_group
 from dledger_py.admin.requests.addresses import expand_names
-from dledger_py.admin.requests.requester import decode_response, leader_of, map_concurrently
+from dledger_py.admin.requests.requester import (
+    ask_for,
+    ask_for_optional,
+    leader_of,
+    map_concurrently,
+)
 from dledger_py.admin.wording import listing
 from dledger_py.client.errors import ResponseError
 from dledger_py.migration.errors import MigrationRefused
@@ -72,8 +77,8 @@ class Migration:
         if keys is None:
             return admin
         with suppress(ResponseError):
-            reply = await admin.ask(address, GetBrokerRuntime())
-            if "dledgerVersion" not in decode_response(KeyValueTable, reply.body, address).table:
+            runtime = await ask_for(admin, address, GetBrokerRuntime(), KeyValueTable)
+            if "dledgerVersion" not in runtime.table:
                 return admin
         as_server = evolve(admin, access_key=SERVER_USER, secret_key=keys.server_secrets[0])
         with suppress(ResponseError):
@@ -115,16 +120,11 @@ class ClusterView:
 
     async def routes(self, topic: str) -> list[TopicRoute]:
         """Return the topic's route from each name server."""
-        admin, routes = self.migration.admin, []
+        admin, request, routes = self.migration.admin, GetRoute(topic=topic), []
+        none_code = ResponseCode.TOPIC_NOT_EXIST
         for address in self.order_entries:
-            try:
-                reply = await admin.ask(address, GetRoute(topic=topic))
-            except ResponseError as error:
-                if error.code != ResponseCode.TOPIC_NOT_EXIST:
-                    raise
-                routes.append(TopicRoute())
-            else:
-                routes.append(decode_response(TopicRoute, reply.body, address))
+            route = await ask_for_optional(admin, address, request, TopicRoute, none_code)
+            routes.append(route or TopicRoute())
         return routes
 
 
@@ -137,8 +137,8 @@ async def read_cluster(migration: Migration) -> ClusterView:
     admin = migration.admin
     order_entries = {}
     for address in await expand_names(admin.name_servers):
-        reply = await admin.ask(address, GetClusterInfo())
-        registered = decode_response(ClusterInfo, reply.body, address).broker_addr_table
+        info = await ask_for(admin, address, GetClusterInfo(), ClusterInfo)
+        registered = info.broker_addr_table
         for name in (migration.source, migration.target):
             if name not in registered:
                 raise MigrationRefused(
@@ -184,10 +184,6 @@ def _check_names(kind: str, names: frozenset[str], existing: Collection[str]) ->
 
 
 async def _order_entries(admin: Admin, address: str) -> Mapping[str, str]:
-    try:
-        reply = await admin.ask(address, GetSettings(namespace=ORDER_NAMESPACE))
-    except ResponseError as error:
-        if error.code != ResponseCode.QUERY_NOT_FOUND:
-            raise
-        return {}
-    return decode_response(KeyValueTable, reply.body, address).table
+    request, none_code = GetSettings(namespace=ORDER_NAMESPACE), ResponseCode.QUERY_NOT_FOUND
+    entries = await ask_for_optional(admin, address, request, KeyValueTable, none_code)
+    return entries.table if entries else {}

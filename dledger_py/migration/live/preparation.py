@@ -14,6 +14,7 @@ from attrs import evolve
 from dledger_py.admin.definitions import definitions
 from dledger_py.admin.definitions.broker_group import BrokerGroup
 from dledger_py.admin.definitions.units import format_retention
+from dledger_py.admin.requests.config_tables import read_request_modes
 from dledger_py.admin.requests.requester import map_concurrently
 from dledger_py.admin.wording import listing
 from dledger_py.client.errors import ResponseError
@@ -23,9 +24,6 @@ from dledger_py.migration.live.cluster_view import ClusterView
 from dledger_py.migration.live.users import copy_users
 from dledger_py.remoting.commands import attribute_names as keys
 from dledger_py.remoting.commands.assignments import (
-    GetRequestModes,
-    RequestMode,
-    RequestModes,
     SetRequestMode,
 )
 from dledger_py.remoting.commands.attribute_names import LITE_PARENT
@@ -35,7 +33,6 @@ from dledger_py.remoting.commands.offsets import UpdateConsumerOffset
 from dledger_py.remoting.commands.retention_rules import parse_rule
 from dledger_py.remoting.commands.topic_prefixes import RETRY_PREFIX
 from dledger_py.remoting.commands.topics import PERM_READ, PERM_WRITE, TopicConfig
-from dledger_py.remoting.wire.codes import ResponseCode
 
 Report = Callable[[str], None]
 """Shows one sentence to the operator."""
@@ -161,10 +158,10 @@ async def _start_at_beginning(source: BrokerGroup, target: BrokerGroup, topic: s
 async def _copy_request_modes(source: BrokerGroup, target: BrokerGroup, report: Report) -> None:
     modes = [
         mode
-        for mode in await _request_modes(source) or ()
+        for mode in (await read_request_modes(source.admin, source.address) or {}).values()
         if mode.topic in source.topics and mode.consumer_group in source.groups
     ]
-    existing = await _request_modes(target)
+    existing = await read_request_modes(target.admin, target.address)
     if existing is None:
         if popping := sorted({mode.consumer_group for mode in modes if mode.mode == "POP"}):
             raise MigrationRefused(
@@ -173,20 +170,9 @@ async def _copy_request_modes(source: BrokerGroup, target: BrokerGroup, report: 
             )
         return
     for mode in modes:
-        if mode not in existing:
+        if mode not in existing.values():
             await target.admin.ask(target.address, SetRequestMode(), encode_body(mode))
             report(f"{mode.consumer_group} consumes {mode.topic} in {mode.mode.lower()} mode.")
-
-
-async def _request_modes(broker_group: BrokerGroup) -> list[RequestMode] | None:
-    """Return the request modes, or None for RocketMQ 4, which does not have any."""
-    try:
-        modes = await broker_group.query(GetRequestModes(), RequestModes)
-    except ResponseError as error:
-        if error.code != ResponseCode.REQUEST_CODE_NOT_SUPPORTED:
-            raise
-        return None
-    return [mode for groups in modes.message_request_mode_map.values() for mode in groups.values()]
 
 
 def _report_differences(source: BrokerGroup, target: BrokerGroup, report: Report) -> None:
