@@ -178,24 +178,13 @@ def evaluate_health(
     ]
     if responsive_servers:
         findings += [
-            Finding(
-                severity=Severity.UNAVAILABLE,
-                about="group",
-                text=f"{name}: no member of this group is registered with a name server",
-                broker_name=name,
-            )
+            _group_outage(f"{name}: no member of this group is registered with a name server", name)
             for name in dict.fromkeys(expected)
             if name not in members_by_group
         ]
         if not members_by_group and not expected:
-            findings.append(
-                Finding(
-                    severity=Severity.UNAVAILABLE,
-                    about="group",
-                    text="no broker is registered with "
-                    + ", ".join(server.address for server in responsive_servers),
-                )
-            )
+            addresses = ", ".join(server.address for server in responsive_servers)
+            findings.append(_group_outage(f"no broker is registered with {addresses}"))
     findings += [finding for group in groups for finding in group.findings]
     findings += _name_conflicts(responsive_servers)
     findings += _differing_sites(groups)
@@ -232,9 +221,7 @@ def _evaluate_group(
         reason = "rejects credentials that other broker groups accept"
         text = f"{name} {NO_USERS if any(map(awaits_users, rejections)) else reason}"
         text += "; its state is unknown"
-        findings = (
-            Finding(severity=Severity.UNAVAILABLE, about="group", text=text, broker_name=name),
-        )
+        findings = (_group_outage(text, name),)
     return GroupHealth(
         cluster=members[0].cluster,
         broker_name=name,
@@ -266,7 +253,7 @@ def _differing_sites(groups: Sequence[GroupHealth]) -> list[Finding]:
         f"the broker groups are active at different sites ({places}), so losing any site stops "
         "some of them; see dledger site status"
     )
-    return [Finding(severity=Severity.NOTE, about="group", text=text)]
+    return [_group_note(text)]
 
 
 def _unprotected_groups(
@@ -280,10 +267,7 @@ def _unprotected_groups(
         for group in groups
         if group.cluster in protected and group.active_site and not group.standby
     ]
-    return [
-        Finding(severity=Severity.NOTE, about="group", text=text, broker_name=name)
-        for name, text in texts
-    ]
+    return [_group_note(text, name) for name, text in texts]
 
 
 def _with_stable_address(
@@ -430,12 +414,10 @@ def _removed_notes(name_servers: Sequence[NameServerState]) -> list[Finding]:
     tables = (server.info.removed_groups or {} for server in name_servers if server.info)
     running = {name: addresses for t in tables for name, addresses in t.items() if addresses}
     return [
-        Finding(
-            severity=Severity.NOTE,
-            about="group",
-            text=f"{name} was removed, but has data at {', '.join(addresses)}; to delete it, run "
+        _group_note(
+            f"{name} was removed, but has data at {', '.join(addresses)}; to delete it, run "
             f"dledger admin retireBrokerGroup -b {name} --remove --force",
-            broker_name=name,
+            name,
         )
         for name, addresses in sorted(running.items())
     ]
@@ -448,9 +430,7 @@ def _closed_note(group: GroupHealth) -> Finding:
         if group.retiring
         else "is closed to producers; to reopen it, run dledger admin addWritePerm"
     )
-    return Finding(
-        severity=Severity.NOTE, about="group", text=f"{name} {advice} -b {name}", broker_name=name
-    )
+    return _group_note(f"{name} {advice} -b {name}", name)
 
 
 def _paused_topics(members: Sequence[MemberState]) -> list[Finding]:
@@ -465,6 +445,14 @@ def _paused_topics(members: Sequence[MemberState]) -> list[Finding]:
         )
         for topic in sorted(topics - {""})
     ]
+
+
+def _group_note(text: str, broker_name: str = "") -> Finding:
+    return Finding(severity=Severity.NOTE, about="group", text=text, broker_name=broker_name)
+
+
+def _group_outage(text: str, broker_name: str = "") -> Finding:
+    return Finding(severity=Severity.UNAVAILABLE, about="group", text=text, broker_name=broker_name)
 
 
 def _master_among(members: Sequence[MemberState]) -> MemberState | None:
