@@ -8,7 +8,7 @@ from dledger_py.cli.options.timestamps import format_timestamp
 from dledger_py.cli.terminal.output import Field, print_records
 
 EVENT = (
-    Field("timestamp", "Time", "at_ms", lambda event: format_timestamp(event.at_ms)),
+    Field("timestamp", "Time", "at_ms", format_timestamp),
     Field("level", "Level", "level"),
     Field("key", "Event", "key"),
     Field("brokerName", "Broker Name", "broker_name"),

@@ -37,8 +37,8 @@ ENTRY_FIELDS: Final = (
     Field("policy", "Policy", lambda entry: "Default" if entry.default else "Custom"),
     Field("resource", "Resource", "resource"),
     Field("decision", "Decision", lambda entry: "Allow" if entry.allows else "Deny"),
-    Field("actions", "Actions", "actions", lambda entry: ",".join(entry.actions)),
-    Field("sourceIps", "From", "source_ips", lambda entry: ",".join(entry.source_ips) or "*"),
+    Field("actions", "Actions", "actions", ",".join),
+    Field("sourceIps", "From", "source_ips", lambda ips: ",".join(ips) or "*"),
 )
 
 _resources = click.argument("resources", metavar="RESOURCE...", nargs=-1, required=True)

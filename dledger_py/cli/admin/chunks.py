@@ -19,13 +19,6 @@ from dledger_py.cli.terminal.output import (
     say,
 )
 
-
-def _time(name: str, column: str, attribute: str) -> Field:
-    return Field(
-        name, column, attribute, lambda row: format_timestamp(getattr(row, attribute) or 0)
-    )
-
-
 CHUNK: Final = (
     Field("brokerName", "Broker Name", "broker_name"),
     Field("chunk", "Chunk", "chunk"),
@@ -33,9 +26,9 @@ CHUNK: Final = (
     Field("kind", "Kind", "kind"),
     Field("messages", ">Messages", "messages"),
     Field("sizeBytes", "", "size_bytes"),
-    _time("oldestMs", "Oldest", "oldest_ms"),
-    _time("newestMs", "Newest", "newest_ms"),
-    Field("problems", "Unreadable On", "problems", lambda row: ", ".join(sorted(row.problems))),
+    Field("oldestMs", "Oldest", "oldest_ms", format_timestamp),
+    Field("newestMs", "Newest", "newest_ms", format_timestamp),
+    Field("problems", "Unreadable On", "problems", lambda problems: ", ".join(sorted(problems))),
 )
 
 LOST: Final = (
@@ -44,12 +37,12 @@ LOST: Final = (
     Field("lastOffset", ">Last Offset", "last_offset"),
     Field("messages", ">Lost", "messages"),
     Field("pending", ">Pending", "pending"),
-    _time("oldestMs", "Oldest", "oldest_ms"),
-    _time("newestMs", "Newest", "newest_ms"),
+    Field("oldestMs", "Oldest", "oldest_ms", format_timestamp),
+    Field("newestMs", "Newest", "newest_ms", format_timestamp),
 )
 DUE: Final = (
-    _time("firstDueMs", "First Due", "first_due_ms"),
-    _time("lastDueMs", "Last Due", "last_due_ms"),
+    Field("firstDueMs", "First Due", "first_due_ms", format_timestamp),
+    Field("lastDueMs", "Last Due", "last_due_ms", format_timestamp),
 )
 
 

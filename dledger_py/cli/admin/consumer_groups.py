@@ -251,7 +251,7 @@ QUEUE_LAG_FIELDS = (
     Field("consumerOffset", ">Consumer Offset", "consumer_offset"),
     Field("diff", ">Diff", "lag"),
     Field("inflight", ">Inflight", "inflight"),
-    Field("lastTimestamp", "LastTime", "last_ms", lambda queue: format_timestamp(queue.last_ms)),
+    Field("lastTimestamp", "LastTime", "last_ms", format_timestamp),
 )
 
 

@@ -122,7 +122,7 @@ def lite_client_info(as_json: bool, group: str, client_id: str) -> None:
     print_table(
         ["Broker Name", ">Lite Topics", "Renewed"],
         [
-            (key, max(0, info.lite_topic_count), format_timestamp(max(0, info.last_access_time)))
+            (key, max(0, info.lite_topic_count), format_timestamp(info.last_access_time))
             for key, info in infos.items()
         ],
     )
@@ -168,11 +168,7 @@ def lite_group_info(as_json: bool, group: str, name: str | None, top: int) -> No
         print_table(
             ["Lite Topic", ">Diff", "Unconsumed Since"],
             [
-                (
-                    lag.lite_topic,
-                    lag.lag_count,
-                    format_timestamp(max(0, lag.earliest_unconsumed_timestamp)),
-                )
+                (lag.lite_topic, lag.lag_count, format_timestamp(lag.earliest_unconsumed_timestamp))
                 for lag in lite_topics.furthest_behind(infos, top, by_age=by_age)
             ],
         )

@@ -47,15 +47,19 @@ MEMBER = (
     Field("version", "Version", "version"),
     Field("role", "Role", _role),
     Field("term", ">Term", "term"),
-    Field("putTps", ">InTPS", "put_per_s", lambda m: f"{m.put_per_s:.2f}" if m.runtime else ""),
-    Field("getTps", ">OutTPS", "get_per_s", lambda m: f"{m.get_per_s:.2f}" if m.runtime else ""),
+    Field(
+        "putTps", ">InTPS", "put_per_s", text=lambda m: f"{m.put_per_s:.2f}" if m.runtime else ""
+    ),
+    Field(
+        "getTps", ">OutTPS", "get_per_s", text=lambda m: f"{m.get_per_s:.2f}" if m.runtime else ""
+    ),
     Field("failure", "", "failure"),
     Field("node", "Node", "node"),
     Field("membership", "", "membership"),
     Field("site", "", "site"),
     Field("dledgerVersion", "Release", "release"),
 )
-CLOSED = Field("closed", "Closed", "closed", lambda member: "closed" if member.closed else "")
+CLOSED = Field("closed", "Closed", "closed", lambda closed: "closed" if closed else "")
 
 RAFT_MEMBER = (
     Field("brokerName", "Broker Name", "broker_name"),

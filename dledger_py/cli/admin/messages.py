@@ -398,20 +398,24 @@ def body_bytes(message: Message) -> bytes:
         return message.stored_body
 
 
+def _status(success: bool) -> str:
+    return "success" if success else "failed"
+
+
 SEND_FIELDS = (
-    Field("timestamp", "Time", "at_ms", lambda sent: format_timestamp(sent.at_ms)),
+    Field("timestamp", "Time", "at_ms", format_timestamp),
     Field("group", "Group", "group"),
     Field("clientHost", "Client", "client_host"),
     Field("topic", "Topic", "topic"),
     Field("brokerAddress", "Broker", "broker_address"),
-    Field("costMs", ">Cost", "cost_ms", lambda sent: f"{sent.cost_ms} ms"),
+    Field("costMs", ">Cost", "cost_ms", "{} ms".format),
     Field("kind", "Kind", "kind"),
     Field("offsetMessageId", "", "offset_message_id"),
     Field("keys", "", "keys"),
     Field("tags", "", "tags"),
     Field("bodyBytes", "", "body_bytes"),
     Field("region", "", "region"),
-    Field("success", "Status", "success", lambda sent: _status(sent.success)),
+    Field("success", "Status", "success", _status),
 )
 
 DELIVERY_FIELDS = (
@@ -467,10 +471,6 @@ def _delivery_row(delivery: Consumed) -> tuple[object, ...]:
             status += f" ({delivery.outcome})"
     started = format_timestamp(delivery.started_ms)
     return delivery.group, started, delivery.client_host, delivery.retry_times + 1, cost, status
-
-
-def _status(success: bool) -> str:
-    return "success" if success else "failed"
 
 
 def _trace_as_json(trace: Trace) -> dict[str, Any]:

@@ -20,25 +20,10 @@ _FIELDS: Final = (
     Field("name", "Name", "name"),
     Field("direction", "Direction", "direction"),
     Field("brokerName", "Broker Name", "broker_name"),
-    Field(
-        "messagesPerSecond",
-        ">Messages/s",
-        "messages_per_second",
-        lambda row: row.messages_per_second or "-",
-    ),
-    Field(
-        "bytesPerSecond",
-        ">Bytes/s",
-        "bytes_per_second",
-        lambda row: format_size(row.bytes_per_second) if row.bytes_per_second else "-",
-    ),
+    Field("messagesPerSecond", ">Messages/s", "messages_per_second", lambda n: n or "-"),
+    Field("bytesPerSecond", ">Bytes/s", "bytes_per_second", lambda n: format_size(n) if n else "-"),
     Field("throttledRequests", ">Throttled Requests", "throttled_requests"),
-    Field(
-        "isThrottled",
-        "Throttled Now",
-        "is_throttled",
-        lambda row: "yes" if row.is_throttled else "no",
-    ),
+    Field("isThrottled", "Throttled Now", "is_throttled", lambda now: "yes" if now else "no"),
 )
 
 

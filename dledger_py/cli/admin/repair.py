@@ -27,7 +27,7 @@ _FIELDS: Final = (
     Field("name", "Name", "name"),
     Field("action", "Action", _action),
     Field("source", "As In", "source"),
-    Field("targets", "Changes", "targets", lambda repair: ", ".join(repair.targets) or None),
+    Field("targets", "Changes", "targets", ", ".join),
     Field("difference", "Difference", "difference"),
 )
 

@@ -124,12 +124,7 @@ QUEUE: Final = (
     Field("queueId", ">QID", "queue_id"),
     Field("minOffset", ">Min Offset", "min_offset"),
     Field("maxOffset", ">Max Offset", "max_offset"),
-    Field(
-        "lastUpdated",
-        "Last Updated",
-        "last_update_ms",
-        lambda q: format_timestamp(q.last_update_ms),
-    ),
+    Field("lastUpdated", "Last Updated", "last_update_ms", format_timestamp),
 )
 
 
@@ -166,7 +161,7 @@ def topic_retention(as_json: bool, topic: str) -> None:
 
     fields = (
         Field("brokerName", "Broker Name", "broker_name"),
-        Field("retention", "Retention", lambda row: format_retention(row.rule), rule_text),
+        Field("retention", "Retention", lambda row: format_retention(row.rule), text=rule_text),
         _stored("logMessages", ">Log Messages", "log_messages"),
         _stored("logBytes", ">Log Size", "log_bytes"),
         _stored("archiveMessages", ">Archived Messages", "archive_messages"),
@@ -179,14 +174,10 @@ def topic_retention(as_json: bool, topic: str) -> None:
 def _stored(name: str, column: str, attribute: str) -> Field:
     """Return a field of `TopicStorage`. Sizes have units in a table, but not in JSON."""
 
-    def value(row: TopicRetention) -> int | None:
-        return getattr(row.storage, attribute, None)
-
-    def text(row: TopicRetention) -> object:
-        number = value(row)
+    def cell(number: int | None) -> object:
         return format_size(number) if number is not None and name.endswith("Bytes") else number
 
-    return Field(name, column, value, text)
+    return Field(name, column, lambda row: getattr(row.storage, attribute, None), cell)
 
 
 @admin.command("updateTopic")

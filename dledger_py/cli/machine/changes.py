@@ -46,23 +46,18 @@ def _fields(layout: Layout) -> tuple[Field, ...]:
         Field("host", "Host", "host"),
         Field("site", "Site", "site"),
         Field("state", "State", _state),
-        Field(
-            "freeBytes",
-            ">Free",
-            "free_bytes",
-            lambda machine: machine.free_bytes and format_size(machine.free_bytes),
-        ),
+        Field("freeBytes", ">Free", "free_bytes", lambda free: free and format_size(free)),
         Field(
             "leads",
             ">Leaders",
             lambda machine: [member.broker_name for member in machine.leaders],
-            lambda machine: len(machine.leaders),
+            len,
         ),
         Field(
             "members",
             "Members",
             lambda machine: {member.broker_name: member.membership for member in machine.members},
-            lambda machine: _members_text(layout, machine),
+            text=lambda machine: _members_text(layout, machine),
         ),
         Field("problems", "", layout.problems),
     )

@@ -17,9 +17,9 @@ def as_timestamp(moment: datetime) -> int:
     return round(moment.timestamp() * 1000)
 
 
-def format_timestamp(timestamp_ms: int) -> str:
+def format_timestamp(timestamp_ms: int | None) -> str:
     """Format a timestamp in the local time zone, or return an empty string if it is not set."""
-    if timestamp_ms <= 0:
+    if timestamp_ms is None or timestamp_ms <= 0:
         return ""
     moment = datetime.fromtimestamp(timestamp_ms / 1000, tz=UTC).astimezone()
     return moment.strftime("%Y-%m-%d %H:%M:%S,") + f"{timestamp_ms % 1000:03d}"

@@ -36,7 +36,7 @@ RESENT = (
         "skipped",
         "Skipped",
         "skipped",
-        lambda topic: "; ".join(f"{count:,}: {reason}" for reason, count in topic.skipped.items()),
+        lambda skipped: "; ".join(f"{count:,}: {reason}" for reason, count in skipped.items()),
     ),
 )
 

@@ -50,8 +50,10 @@ class Field:
     """The column heading (see `print_table`), or empty if the value appears only in JSON."""
     getter: str | Callable[[Any], object]
     """The name of the record's attribute, or a function that computes the value from the record."""
+    format: Callable[[Any], object] = lambda value: value
+    """Converts the JSON value to a table cell."""
     text: Callable[[Any], object] | None = None
-    """An optional function that computes the table cell, if it differs from the JSON value."""
+    """Computes the table cell from the record, if the JSON value is not enough."""
 
     def value(self, record: object) -> object:
         """Return the value for JSON output."""
@@ -59,7 +61,7 @@ class Field:
 
     def cell(self, record: object) -> object:
         """Return the value for a table cell."""
-        return self.value(record) if self.text is None else self.text(record)
+        return self.format(self.value(record)) if self.text is None else self.text(record)
 
 
 def as_document(record: object, fields: Sequence[Field]) -> dict[str, object]:
