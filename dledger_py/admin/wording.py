@@ -7,8 +7,8 @@ NAMES_MAX: Final = 10
 """The number of names after which a list is abbreviated, so that it fits on a few lines."""
 
 
-def listing(names: Iterable[str]) -> str:
+def listing(names: Iterable[str], most: int = NAMES_MAX) -> str:
     """Join names for a message, and abbreviate a long list."""
     all_names = list(names)
-    more = f" and {len(all_names) - NAMES_MAX} more" if len(all_names) > NAMES_MAX else ""
-    return ", ".join(all_names[:NAMES_MAX]) + more
+    more = f" and {len(all_names) - most} more" if len(all_names) > most else ""
+    return ", ".join(all_names[:most]) + more

@@ -9,10 +9,11 @@ from datetime import UTC, datetime
 
 import click
 
+from dledger_py.admin.messages.lookups import body_bytes
 from dledger_py.admin.messages.topic_reader import open_tail
 from dledger_py.admin.requests.missing_groups import describe_missing, missing_so_far
 from dledger_py.cli.admin.command_group import report_missing_hosts
-from dledger_py.cli.admin.messages import body_bytes, message_as_json
+from dledger_py.cli.admin.messages import message_as_json
 from dledger_py.cli.options.connection import name_servers_option, run_client
 from dledger_py.cli.options.declarations import JSON_LINES, usage_errors
 from dledger_py.cli.options.quantities import Integer

@@ -14,6 +14,7 @@ from dledger_py.admin.definitions.attribute_values import format_attribute
 from dledger_py.admin.definitions.definitions import Change, Plan
 from dledger_py.admin.queues import resizing
 from dledger_py.admin.retention import Shortening
+from dledger_py.admin.wording import listing
 from dledger_py.cli.admin.command_group import CLUSTER, common_options, run_admin
 from dledger_py.cli.terminal.confirmation import FORCE, confirm_changes
 from dledger_py.cli.terminal.exits import UNREACHABLE, fail
@@ -181,29 +182,29 @@ def _warn(plan: Plan) -> None:
     if shrunk_topics:
         hint(
             f"{READ_QUEUES} is reduced, so consumers will stop reading the highest-numbered "
-            f"queues of these topics: {_format_names([*shrunk_topics])}"
+            f"queues of these topics: {listing(shrunk_topics, NAMES_MAX)}"
         )
     if unread_topics:
         hint(
             f"{WRITE_QUEUES} is higher than {READ_QUEUES}, so consumers will not receive some "
-            f"messages in these topics: {_format_names([*unread_topics])}. Set both to the same "
+            f"messages in these topics: {listing(unread_topics, NAMES_MAX)}. Set both to the same "
             "value; the default is 8"
         )
     if plan.uneven_topics:
         hint(
             "these topics keep queues or permissions that differ between broker groups: "
-            f"{_format_names(plan.uneven_topics)}. To make them equal, use updateTopic or "
+            f"{listing(plan.uneven_topics, NAMES_MAX)}. To make them equal, use updateTopic or "
             "spreadTopics"
         )
     if plan.missing_users:
         hint(
             "the quotas of these users were skipped because the users do not exist: "
-            f"{_format_names(plan.missing_users)}. Create them, and import the file again"
+            f"{listing(plan.missing_users, NAMES_MAX)}. Create them, and import the file again"
         )
     if plan.left_out:
         hint(
             "these definitions were skipped because the brokers manage them: "
-            f"{_format_names(plan.left_out)}"
+            f"{listing(plan.left_out, NAMES_MAX)}"
         )
 
 
@@ -213,8 +214,3 @@ def _format_value(key: str, value: object) -> str:
     if isinstance(value, str):
         return format_attribute(key, value)
     return json.dumps(value, separators=(",", ":"))
-
-
-def _format_names(names: Sequence[str]) -> str:
-    more = f" and {len(names) - NAMES_MAX} more" if len(names) > NAMES_MAX else ""
-    return ", ".join(names[:NAMES_MAX]) + more

@@ -269,12 +269,7 @@ async def trace(
     result = await search(
         admin, topic, message_id, begin_ms=begin_ms, end_ms=end_ms, most=TRACES_MAX
     )
-    bodies = []
-    for message in reversed(result.messages):
-        try:
-            bodies.append(message.body)
-        except UnsupportedCompression:
-            bodies.append(message.stored_body)  # These bytes will be counted as unreadable.
+    bodies = map(body_bytes, reversed(result.messages))  # Compressed bytes count as unreadable.
     return evolve(trace_of(message_id, bodies), more=result.more or result.is_incomplete)
 
 
@@ -392,3 +387,11 @@ def messages_in(body: bytes, broker: str, address: str) -> dict[int, Message]:
         record.physical_offset: as_message(record, Queue(record.topic, broker, record.queue_id))
         for record in records
     }
+
+
+def body_bytes(message: Message) -> bytes:
+    """Return the body, or the raw stored bytes if the compression format is unsupported."""
+    try:
+        return message.body
+    except UnsupportedCompression:
+        return message.stored_body

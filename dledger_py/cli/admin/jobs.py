@@ -6,9 +6,10 @@ import click
 
 from dledger_py.admin import Admin, groups, jobs
 from dledger_py.admin.jobs import Job, JobDetails, JobPage
+from dledger_py.admin.messages.lookups import body_bytes
 from dledger_py.admin.requests.missing_groups import qualified
 from dledger_py.cli.admin.command_group import GROUP, admin, common_options, run_admin
-from dledger_py.cli.admin.messages import BODY_SHOWN_CHARACTERS, body_bytes, body_text
+from dledger_py.cli.admin.messages import BODY_SHOWN_CHARACTERS, body_text
 from dledger_py.cli.options.declarations import usage_errors
 from dledger_py.cli.options.quantities import Integer
 from dledger_py.cli.options.timestamps import as_timestamp, format_timestamp

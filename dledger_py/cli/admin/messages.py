@@ -37,7 +37,7 @@ from dledger_py.cli.terminal.output import (
     printable,
     say,
 )
-from dledger_py.client import Client, Message, Receipt, UnsupportedCompression
+from dledger_py.client import Client, Message, Receipt
 from dledger_py.client.bodies import checked_text
 
 BODY_SHOWN_CHARACTERS = 40
@@ -384,18 +384,10 @@ def message_as_json(message: Message) -> dict[str, Any]:
 
 def body_text(message: Message, characters: int | None) -> str:
     """Return the body as printable text, shortened to *characters*."""
-    text = body_bytes(message).decode("utf-8", "backslashreplace")
+    text = lookups.body_bytes(message).decode("utf-8", "backslashreplace")
     if characters is not None and len(text) > characters:
         text = text[:characters] + "…"
     return printable(text)
-
-
-def body_bytes(message: Message) -> bytes:
-    """Return the body, or the raw stored bytes if the compression format is unsupported."""
-    try:
-        return message.body
-    except UnsupportedCompression:
-        return message.stored_body
 
 
 def _status(success: bool) -> str:

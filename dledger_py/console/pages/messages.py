@@ -11,7 +11,7 @@ from dledger_py.admin.messages import lookups, queue_browser
 from dledger_py.admin.messages.dead_letters import find_copies, find_marks
 from dledger_py.admin.requests.missing_groups import missing_so_far
 from dledger_py.client import Message
-from dledger_py.client.errors import NoRoute, UnsupportedCompression
+from dledger_py.client.errors import NoRoute
 from dledger_py.console import bodies, lifecycle, states
 from dledger_py.console.formats import queue_link, reason
 from dledger_py.console.page_request import PageRequest
@@ -72,7 +72,7 @@ async def download(ctx: PageRequest) -> Response:
     else:
         stored_message = await _requested_message(ctx)
     return Response(
-        await trio.to_thread.run_sync(_complete_body, stored_message),
+        await trio.to_thread.run_sync(lookups.body_bytes, stored_message),
         media_type="application/octet-stream",
         headers={
             "Content-Disposition": f'attachment; filename="{stored_message.offset_message_id}.bin"'
@@ -93,10 +93,3 @@ async def _by_key_or_id(admin: Admin, topic: str, query: str) -> lookups.KeyedMe
 
 async def _requested_message(ctx: PageRequest) -> Message:
     return await queue_browser.message_at(ctx.viewer.reader, ctx.queue(), ctx.number("offset"))
-
-
-def _complete_body(stored_message: Message) -> bytes:
-    try:
-        return stored_message.body
-    except UnsupportedCompression:
-        return stored_message.stored_body

@@ -3,6 +3,8 @@
 from collections.abc import Iterable
 from typing import Final
 
+from dledger_py.admin.wording import listing
+
 NAMES_SHOWN_MAX: Final = 20  # A note has to fit on a screen.
 
 NO_USERS_NOTE: Final = (
@@ -12,7 +14,4 @@ NO_USERS_NOTE: Final = (
 
 def list_names(names: Iterable[str]) -> str:
     """Return the names, sorted and quoted. A long list ends with the number of other names."""
-    unique = sorted(set(names))
-    shown = ", ".join(map(repr, unique[:NAMES_SHOWN_MAX]))
-    hidden = len(unique) - NAMES_SHOWN_MAX
-    return f"{shown} and {hidden} more" if hidden > 0 else shown
+    return listing(map(repr, sorted(set(names))), NAMES_SHOWN_MAX)
