@@ -296,7 +296,8 @@ class Admin(SiteAdmin, QuotaAdmin, ChunkAdmin, SubscriptionAdmin):
         addresses = [preferred_address(brokers) for brokers in groups]
         request = GetConsumeStats(consumer_group=group, topic=topic)
         responses = await ask_each_for(self, addresses, request, ConsumeStats)
-        connections = await map_concurrently(addresses, lambda a: self._consumers(a, group))
+        found = await map_concurrently(addresses, lambda at: connected_consumers(self, at, group))
+        connections = [consumers or ConsumerConnections() for consumers in found]
         idle_topics = _idle_topics(responses, connections)
         # A group that reads the topic nowhere is shown with the backlog that it would have.
         responses = tuple(stats for stats in responses if not stats.is_unread) or responses
@@ -345,8 +346,17 @@ class Admin(SiteAdmin, QuotaAdmin, ChunkAdmin, SubscriptionAdmin):
         except (NoRoute, GroupsMissing):  # It was deleted, or its groups have been reported.
             return ()
 
-    async def _consumers(self, address: str, group: str) -> ConsumerConnections:
-        return await connected_consumers(self, address, group) or ConsumerConnections()
+
+async def place_everywhere(
+    admin: Admin, address: str, topic: str, attributes: str, **settings: int | None
+) -> None:
+    """Create a topic at one broker, which also plans it for the broker groups that are down.
+
+    *settings* are fields of `TopicConfig`. Nothing happens if another broker group has the topic.
+    """
+    config = with_settings(new_topic_config(topic), **settings)
+    request = evolve(topic_request(config, attributes), ledger_everywhere=True)
+    await admin.ask(address, request, accept=(ResponseCode.SUCCESS, ResponseCode.TOPIC_NOT_EXIST))
 
 
 def new_topic_config(topic: str) -> TopicConfig:

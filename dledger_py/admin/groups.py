@@ -89,15 +89,12 @@ async def settings(
     **Raises** UnknownName if the consumer group does not exist in any broker group.
     """
     brokers = await admin.broker_groups(cluster)
-
-    async def query(broker: BrokerData) -> GroupSettings | None:
-        config = await _settings_at(admin, preferred_address(broker), group)
-        if config is None:
-            return None
-        return GroupSettings(broker_name=broker.broker_name, config=config)
-
+    addresses = map(preferred_address, brokers)
+    configs = await map_concurrently(addresses, lambda at: _settings_at(admin, at, group))
     results = tuple(
-        result for result in await map_concurrently(brokers, query) if result is not None
+        GroupSettings(broker_name=broker.broker_name, config=config)
+        for broker, config in zip(brokers, configs, strict=True)
+        if config is not None
     )
     if not results:
         raise UnknownName(f"consumer group {group!r} does not exist")

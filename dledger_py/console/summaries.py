@@ -6,14 +6,13 @@ from typing import Final
 
 from attrs import frozen
 
-from dledger_py.admin import Admin, GroupProgress, QueueState, UnknownName, groups, message_states
+from dledger_py.admin import Admin, GroupProgress, QueueState, UnknownName, message_states
 from dledger_py.admin.consumers import lite_topics, message_groups
 from dledger_py.admin.requests.config_tables import read_groups
 from dledger_py.admin.requests.missing_groups import GroupsMissing, partial_results
 from dledger_py.admin.requests.requester import map_concurrently, preferred_address
 from dledger_py.client.errors import AccessDenied, ClientError, NoRoute, ResponseError
 from dledger_py.console.formats import reason
-from dledger_py.remoting.commands.attribute_names import LITE_PARENT
 from dledger_py.remoting.commands.lite_admin import ParentTopicInfo
 from dledger_py.remoting.commands.message_groups import BlockedGroups
 from dledger_py.remoting.commands.message_states import MessageCounts, StateCounts
@@ -164,9 +163,7 @@ async def group_summary(admin: Admin, group: str, topic: str | None = None) -> G
 async def lite_parent(admin: Admin, group: str) -> str | None:
     """Return a lite group's parent. Return None for other groups. **Raises** AccessDenied."""
     with suppress(UnknownName):
-        for entry in await groups.any_settings(admin, group):
-            if parent := entry.config.attributes.get(LITE_PARENT):
-                return parent
+        return await lite_topics.parent_of(admin, group)
     return None
 
 

@@ -16,6 +16,7 @@ from dledger_py.admin import (
     partial_results,
     retention,
 )
+from dledger_py.admin.admin import place_everywhere
 from dledger_py.admin.consumers.unread_queues import UnreadQueues, unread_queues
 from dledger_py.admin.definitions import definitions
 from dledger_py.admin.definitions.units import (
@@ -23,7 +24,7 @@ from dledger_py.admin.definitions.units import (
     format_retention,
     parse_retention,
 )
-from dledger_py.admin.queues import placement, resizing
+from dledger_py.admin.queues import resizing
 from dledger_py.admin.queues.key_moves import KeyMove
 from dledger_py.admin.requests.missing_groups import missing_so_far, qualified
 from dledger_py.admin.requests.requester import map_concurrently
@@ -260,7 +261,7 @@ def update_topic(
 
     async def request(admin: Admin) -> tuple[UnreadQueues, ...]:
         if broker is None and not update.existing and missing_so_far():
-            await placement.place_everywhere(
+            await place_everywhere(
                 admin,
                 addresses[0],
                 topic,

@@ -14,7 +14,7 @@ from collections.abc import Iterator, Mapping, Sequence
 from pathlib import Path
 from typing import Any, Final
 
-from attrs import field, frozen
+from attrs import asdict, frozen
 
 from dledger_py.access.cluster_keys import ClusterKeys
 from dledger_py.access.policies import PolicyRule, parse_acl
@@ -49,14 +49,10 @@ _DECODING_ERRORS: Final = (
 
 
 @frozen(kw_only=True)
-class _Account:
-    """A user whose secret is not encrypted yet."""
+class _Account(plain_acl.PlainAccount):
+    """A user whose secret is not encrypted yet. Only ACL 2.0 can disable a user."""
 
-    name: str
-    secret: str = field(repr=False)
-    is_super: bool
-    enabled: bool
-    entries: Sequence[PolicyEntry]
+    enabled: bool = True
 
 
 def read_users(
@@ -100,10 +96,10 @@ def has_users(config: Path) -> bool:
 def _fill_table(accounts: list[_Account], keys: ClusterKeys, notes: list[str]) -> tuple[User, ...]:
     table, excess = Users(), []
     # Super users come first, so that somebody can still manage the users if the table is full.
-    for account in sorted(accounts, key=lambda account: (not account.is_super, account.name)):
+    for account in sorted(accounts, key=lambda account: (not account.super_user, account.name)):
         try:
             check_name(account.name)
-            check_secret(account.secret)
+            check_secret(account.secret_key)
         except ValueError as error:
             notes.append(f"User {account.name!r} is not imported: {error}.")
             continue
@@ -137,14 +133,14 @@ def _convert(account: _Account, keys: ClusterKeys, notes: list[str]) -> User:
             enabled = enabled and entry.allows
     return User(
         name=account.name,
-        encrypted_secret=keys.encrypt(account.name, account.secret),
-        is_super=account.is_super,
+        encrypted_secret=keys.encrypt(account.name, account.secret_key),
+        is_super=account.super_user,
         enabled=enabled,
         entries=tuple(rules.values()),
     )
 
 
-def _plain_accounts(path: Path, notes: list[str]) -> Iterator[_Account]:
+def _plain_accounts(path: Path, notes: list[str]) -> list[_Account]:
     try:
         acl = plain_acl.read(path)
     except plain_acl.InvalidAclFile as error:
@@ -152,14 +148,7 @@ def _plain_accounts(path: Path, notes: list[str]) -> Iterator[_Account]:
     except OSError as error:
         raise UnreadableStore(path, f"cannot read the file ({error.strerror})") from error
     notes.extend(f"{path}, {note}." for note in acl.notes)
-    for account in acl.accounts:
-        yield _Account(
-            name=account.name,
-            secret=account.secret_key,
-            is_super=account.super_user,
-            enabled=True,
-            entries=account.entries,
-        )
+    return [_Account(**asdict(account, recurse=False)) for account in acl.accounts]
 
 
 def _stored_accounts(config: Path, notes: list[str]) -> list[_Account]:
@@ -196,10 +185,10 @@ def _records(path: Path) -> list[tuple[str, bytes]]:
 def _account(name: str, record: Any, entries: Sequence[PolicyEntry]) -> _Account:
     return _Account(
         name=name,
-        secret=str(record.get("password") or ""),
-        is_super=_word(_USER_TYPES, record.get("userType", "Normal")) == "Super",
+        secret_key=str(record.get("password") or ""),
+        super_user=_word(_USER_TYPES, record.get("userType", "Normal")) == "Super",
         enabled=_word(_USER_STATES, record.get("userStatus", "Enable")) == "Enable",
-        entries=entries,
+        entries=tuple(entries),
     )
 
 
