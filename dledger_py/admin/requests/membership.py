@@ -6,22 +6,10 @@ lists all members and their addresses, and any running member can report that li
 
 from collections.abc import Iterable, Mapping, Sequence
 
-from attrs import evolve, frozen
+from attrs import evolve
 
 from dledger_py.admin.records import NOT_REGISTERED_ID, MemberState
 from dledger_py.remoting.commands.routes import BrokerData, ClusterInfo
-
-
-@frozen(kw_only=True)
-class ListedMember:
-    """One member, as recorded in its broker group's log."""
-
-    node: str
-    membership: str
-    """One of `voter`, `learner`, `standby`, `joining` and `leaving`."""
-    address: str
-    """The member's client address, or empty if it is unknown. Older releases do not report it."""
-    site: str = ""
 
 
 def merge_cluster_info(responses: Iterable[ClusterInfo]) -> ClusterInfo:
@@ -112,19 +100,26 @@ def best_informed(members: Sequence[MemberState]) -> MemberState | None:
     return leader_among(reporters) or max(reporters, key=_progress, default=None)
 
 
-def members_in_log(members: Sequence[MemberState]) -> tuple[ListedMember, ...]:
-    """Return the members that are recorded in the log of `best_informed`, if there is one."""
+def members_in_log(members: Sequence[MemberState]) -> tuple[MemberState, ...]:
+    """Return the members that are recorded in the log of `best_informed`, if there is one.
+
+    They have no statistics. An address is empty if it is unknown, as with older releases.
+    """
     if (source := best_informed(members)) is None:
         return ()
     addresses = parse_pairs(source.runtime.get("raftClientAddresses", ""), "=")
     sites = parse_pairs(source.runtime.get("raftSites", ""), "=")
     memberships = parse_pairs(source.runtime["raftMembership"], ":")
     return tuple(
-        ListedMember(
+        MemberState(
+            cluster=members[0].cluster,
+            broker_name=source.broker_name,
+            broker_id=NOT_REGISTERED_ID,
+            address=addresses.get(node, ""),
             node=node,
             membership=membership,
-            address=addresses.get(node, ""),
             site=sites.get(node, ""),
+            runtime={},
         )
         for node, membership in memberships.items()
     )
@@ -151,8 +146,9 @@ def identify_members(members: Sequence[MemberState]) -> tuple[MemberState, ...]:
         if len(unnamed) == len(unassigned) == 1:
             (nodes[unnamed[0]],) = unassigned
         for member, node in zip(group, nodes, strict=True):
-            entry = entries_by_node.get(node, ListedMember(node=node, membership="", address=""))
-            results.append(evolve(member, node=node, membership=entry.membership, site=entry.site))
+            entry = entries_by_node.get(node)
+            membership, site = (entry.membership, entry.site) if entry else ("", "")
+            results.append(evolve(member, node=node, membership=membership, site=site))
     return tuple(results)
 
 
@@ -161,23 +157,12 @@ def unregistered_members(members: Sequence[MemberState]) -> tuple[MemberState, .
 
     *members* must be the result of `identify_members`. The returned members have no statistics.
     """
-    missing_members = []
-    for name, group in by_group(members).items():
-        registered_nodes = {member.node for member in group}
-        missing_members += [
-            MemberState(
-                cluster=group[0].cluster,
-                broker_name=name,
-                broker_id=NOT_REGISTERED_ID,
-                address=entry.address,
-                node=entry.node,
-                membership=entry.membership,
-                runtime={},
-            )
-            for entry in members_in_log(group)
-            if entry.node not in registered_nodes
-        ]
-    return tuple(missing_members)
+    return tuple(
+        entry
+        for group in by_group(members).values()
+        for entry in members_in_log(group)
+        if all(member.node != entry.node for member in group)
+    )
 
 
 def _progress(member: MemberState) -> tuple[bool, int, int]:
