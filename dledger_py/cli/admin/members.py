@@ -39,6 +39,10 @@ def _role(member: MemberState) -> str:
     return "standby" if member.site_state == "standby" else member.role
 
 
+def _rate(member: MemberState, per_s: float) -> str:
+    return f"{per_s:.2f}" if member.runtime else ""
+
+
 MEMBER = (
     Field("cluster", "Cluster Name", "cluster"),
     Field("brokerName", "Broker Name", "broker_name"),
@@ -47,12 +51,8 @@ MEMBER = (
     Field("version", "Version", "version"),
     Field("role", "Role", _role),
     Field("term", ">Term", "term"),
-    Field(
-        "putTps", ">InTPS", "put_per_s", text=lambda m: f"{m.put_per_s:.2f}" if m.runtime else ""
-    ),
-    Field(
-        "getTps", ">OutTPS", "get_per_s", text=lambda m: f"{m.get_per_s:.2f}" if m.runtime else ""
-    ),
+    Field("putTps", ">InTPS", "put_per_s", text=lambda m: _rate(m, m.put_per_s)),
+    Field("getTps", ">OutTPS", "get_per_s", text=lambda m: _rate(m, m.get_per_s)),
     Field("failure", "", "failure"),
     Field("node", "Node", "node"),
     Field("membership", "", "membership"),
