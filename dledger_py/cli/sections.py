@@ -5,46 +5,37 @@ from typing import Final
 
 import click
 
-CLUSTER: Final = (
-    *("clusterList", "raftStatus", "brokerStatus", "getBrokerConfig", "updateBrokerConfig"),
-    *("wipeWritePerm", "addWritePerm", "retireBrokerGroup", "removeBrokerGroup"),
-    "repairDefinitions",
-)
-MEMBERS: Final = ("transferLeader", "addMember", "removeMember", "replaceMember")
-TOPICS: Final = (
-    *("topicList", "topicRoute", "topicStatus", "topicRetention"),
-    *("updateTopic", "updateTopicPerm", "spreadTopics", "resizeTopic", "deleteTopic"),
-)
-GROUPS: Final = (
-    *("consumerProgress", "consumerStatus", "consumerConnection", "getConsumerConfig"),
-    *("updateSubGroup", "deleteSubGroup", "unsubscribeGroup"),
-    *("resetOffsetByTime", "skipAccumulatedMessage", "cloneGroupOffset"),
-)
-JOBS: Final = (
-    *("jobs", "showJob", "runJob", "cancelJob", "purgeQueue"),
-    *("deadLetters", "resendDeadLetters", "discardDeadLetters"),
-)
-MESSAGE_GROUPS_AND_LITE_TOPICS: Final = (
-    *("blockedMessageGroups", "getBrokerLiteInfo", "getParentTopicInfo"),
-    *("getLiteTopicInfo", "getLiteClientInfo", "getLiteGroupInfo"),
-)
-PRODUCERS: Final = ("producerConnection", "producer", "resumeTransaction")
-MESSAGES: Final = (
-    *("sendMessage", "printMsg", "queryMsgByKey", "queryMsgById", "queryMsgByUniqueKey"),
-    *("queryMsgByOffset", "locateMessage", "queryTrace", "queryMsgTraceById"),
-)
-
 ADMIN_SECTIONS: Final[Mapping[str, Sequence[str]]] = {
-    "Cluster": CLUSTER,
-    "Broker group members": MEMBERS,
-    "Topics": TOPICS,
-    "Consumer groups": GROUPS,
-    "Jobs": JOBS,
-    "Message groups and lite topics": MESSAGE_GROUPS_AND_LITE_TOPICS,
-    "Producers": PRODUCERS,
+    "Cluster": (
+        *("clusterList", "raftStatus", "brokerStatus", "getBrokerConfig", "updateBrokerConfig"),
+        *("wipeWritePerm", "addWritePerm", "retireBrokerGroup", "removeBrokerGroup"),
+        "repairDefinitions",
+    ),
+    "Broker group members": ("transferLeader", "addMember", "removeMember", "replaceMember"),
+    "Topics": (
+        *("topicList", "topicRoute", "topicStatus", "topicRetention"),
+        *("updateTopic", "updateTopicPerm", "spreadTopics", "resizeTopic", "deleteTopic"),
+    ),
+    "Consumer groups": (
+        *("consumerProgress", "consumerStatus", "consumerConnection", "getConsumerConfig"),
+        *("updateSubGroup", "deleteSubGroup", "unsubscribeGroup"),
+        *("resetOffsetByTime", "skipAccumulatedMessage", "cloneGroupOffset"),
+    ),
+    "Jobs": (
+        *("jobs", "showJob", "runJob", "cancelJob", "purgeQueue"),
+        *("deadLetters", "resendDeadLetters", "discardDeadLetters"),
+    ),
+    "Message groups and lite topics": (
+        *("blockedMessageGroups", "getBrokerLiteInfo", "getParentTopicInfo"),
+        *("getLiteTopicInfo", "getLiteClientInfo", "getLiteGroupInfo"),
+    ),
+    "Producers": ("producerConnection", "producer", "resumeTransaction"),
     "Quotas": ("quota",),
     "Archive": ("unreadableChunks", "giveUpChunk"),
-    "Messages": MESSAGES,
+    "Messages": (
+        *("sendMessage", "printMsg", "queryMsgByKey", "queryMsgById", "queryMsgByUniqueKey"),
+        *("queryMsgByOffset", "locateMessage", "queryTrace", "queryMsgTraceById"),
+    ),
 }
 
 TOP_SECTIONS: Final[Mapping[str, Sequence[str]]] = {
