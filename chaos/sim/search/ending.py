@@ -178,7 +178,8 @@ async def _repair_sites(stage: Stage) -> None:
 async def _repair_members(stage: Stage) -> None:
     for command in _newest(stage, "-m", "replaceMember"):
         if not command.succeeded:
-            await _insist(stage, shlex.join(command.words))
+            advice = " --force" * ("use replaceMember --force" in command.warnings)
+            await _insist(stage, shlex.join(command.words) + advice)
     if stage.emptied_member is not None:
         config = stage.emptied_member.config
         await _insist(stage, f"admin replaceMember -m {config.node} -b {config.broker_name}")

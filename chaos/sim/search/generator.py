@@ -54,6 +54,8 @@ UNREAD_TOPIC = "Events"
 CONSUMERS_MAX = 3
 """The number of consumers that run in one group at a time."""
 
+STEADY_MESSAGES = 20
+
 
 def draw_story(seed: int) -> Story:
     """Return the story of a seed. Those of even seeds have no faults of networks or machines."""
@@ -84,7 +86,8 @@ class _Author:
         draws: dict[Callable[[], Action | None], float] = {
             self._send: self.pick(2, 3),
             self._consume: self.pick(1, 2, 3),
-            self._command: self.pick(1, 2, 3) * bool(self.themes),
+            self._redeploy: self.pick(0, 0.7, 1.5),
+            self._command: self.pick(1.5, 2, 3) * bool(self.themes),
             self._query: 0.7,
             Flood: 0.7 * self.layout.trims,
             self._start_group: 0.5 * self.sometimes("new groups", 0.3),
@@ -98,13 +101,15 @@ class _Author:
         steps_without_consumers = self.pick(0, 0, 0, steps // 2)
         for number in range(steps):
             if number == steps_without_consumers:
-                self._add(self._consume(is_first=True))
+                self._add(self._consume("billing", is_first=True))
             (draw,) = self.random.choices(list(draws), list(draws.values()))
             if number == 0:
                 draw = self._send
-            if draw != self._consume or number >= steps_without_consumers:
+            if draw not in (self._consume, self._redeploy) or number >= steps_without_consumers:
                 self._add(draw())
         self.now_s += self.pick(0, 0, 12)
+        if self.pick(True, True, False):
+            self._add_steady_traffic()
         self._add(self._query())
         if UNREAD_TOPIC in self.topics:
             kind = self.pick(Kind.ORDERED_PUSH, Kind.KEYED_POP)
@@ -139,7 +144,7 @@ class _Author:
         if (
             isinstance(action, Send | Consume)
             and self.has_faults
-            and self.sometimes("mishaps", 0.6)
+            and self.sometimes("mishaps", 0.8)
         ):
             sender = action.producer if isinstance(action, Send) else action.name
             self.steps.append(Step(round(self.now_s, 3), self._mishap(sender)))
@@ -155,7 +160,8 @@ class _Author:
         # Stories with many servers are slow, so their themes are rare.
         themes = [theme for theme in COMMANDS if theme not in LARGE_THEMES]
         themes += ["resizes", "departures"]  # These are the most often refused.
-        self.themes = self.some(themes, 0, 1, 2, 2, 3, 3, 4, 5)
+        themes += ["offsets", "departures", "deletions"]  # These disturb the most state.
+        self.themes = self.some(themes, 0, 2, 3, 3, 4, 4, 5, 6)
         if self.random.random() < 0.15:
             self.themes[1:] = self.pick(*LARGE_CASTS)
         self.layout = self._draw_layout()
@@ -176,16 +182,21 @@ class _Author:
         if LITE_GROUP in self.groups:
             self.topics = [*self.topics, LITE_TOPIC]
         kinds = [kind for kind in Kind if not kind.is_lite and kind is not Kind.PERIODIC]
-        if self.pick(True, False, False, moves_keys):
+        if self.pick(True, True, False, moves_keys):
             kinds = [kind for kind in kinds if kind.is_ordered]
         self.filters = self.pick(*[[""]] * 4, ["a"], ["a", "b"], ["a", "b"], ["a", "a,b", ""])
         if len(self.filters) > 1 and self.pick(True, True, False):
             kinds = [kind for kind in kinds if kind.is_python_pop]
         self.kinds = self.some(kinds, 1, 2, 2, 3)
+        # Most kinds pop, so a uniform choice would rarely have both protocols.
+        if (pulling := [kind for kind in kinds if kind.pulls]) and self.pick(True, False, False):
+            self.kinds = [self.pick(*pulling), self.pick(*[k for k in kinds if not k.pulls])]
         if all(kind.is_python_pop for kind in self.kinds) and self.random.random() < 0.15:
             self.groups["billing"] = [*self.groups["billing"], f"{DEAD_LETTERS}billing"]
         self.keys = self.some(KEYS, 1, 2, 3) + [""] * self.pick(0, 1, 1)
         # A command means little without the messages and the time that it needs.
+        if self.pick(True, False):
+            self._rates["slow handlers"] = self._rates["interruptions"] = 0.9
         if "jobs" in self.themes or self._needs_dead_letters:
             self._rates["failures"] = 0.9
         if "jobs" in self.themes:
@@ -249,6 +260,7 @@ class _Author:
             self.sometimes("delays", 0.5),
             self.sometimes("transactions", 0.2),
         )
+        is_keyed = not is_delayed or self.pick(True, False)
         is_stream = self.sometimes("streams", 0.5) and self.pick(True, False)
         return Send(
             name=f"m{len(self.steps)}",
@@ -256,7 +268,8 @@ class _Author:
             producer=self.pick("p1", "p1", "p1", "p2", f"p{len(self.steps)}"),
             key=",".join(
                 self.pick(self.keys, self.some(self.keys, 1), self.some([*self.keys, ""], 1))
-            ),
+            )
+            * is_keyed,
             tag=self.pick("a", "a", "b", "a,b,a") if any(self.filters) else "",
             count=20 if is_stream else self.pick(1, 2, 3, 4, 6),
             every_s=self.pick(0.0, 0.5 * is_stream, 0.5, 1.5, 4.0),
@@ -273,19 +286,45 @@ class _Author:
             rolls_back=is_transaction and self.pick(True, False, False),
         )
 
-    def _consume(self, is_first: bool = False) -> Action | None:
-        group = "billing" if is_first else self.pick("billing", *self.groups)
-        running = [
-            action
-            for step in self.steps
+    def _add_steady_traffic(self) -> None:
+        """Send to each topic from the first message until now, so that every step meets work."""
+        start = next(i for i, step in enumerate(self.steps) if isinstance(step.action, Send))
+        at_s, tags = self.steps[start].at_s, "a,b" * any(self.filters)
+        for topic in self.topics:
+            send = Send(name=f"steady-{topic}", topic=topic, key=",".join(self.keys), tag=tags)
+            send = evolve(
+                send, count=STEADY_MESSAGES, every_s=round(self.now_s / STEADY_MESSAGES, 2)
+            )
+            self.steps.insert(start + 1, Step(at_s, send))
+
+    def _running(self, group: str) -> dict[int, Consume]:
+        """Return the consumers that run in a group, by the index of their step."""
+        return {
+            index: action
+            for index, step in enumerate(self.steps)
             if isinstance(action := step.action, Consume)
             if action.group == group and step.at_s + action.for_s > self.now_s
-        ]
+        }
+
+    def _redeploy(self) -> Action | None:
+        """Stop the consumers of a group, and perhaps start a new version before or after that."""
+        stop_s = self.now_s + self.pick(0.1, 0.1, 3)
+        for index, action in self._running("billing").items():
+            step = self.steps[index]
+            for_s = min(action.for_s, round(stop_s - step.at_s, 3))
+            self.steps[index] = evolve(step, action=evolve(action, for_s=for_s))
+        self.now_s += self.pick(0.2, 0.2, 2)
+        return self.pick(self._consume("billing"), self._consume("billing"), None)
+
+    def _consume(self, group: str = "", is_first: bool = False) -> Action | None:
+        group = group or self.pick("billing", *self.groups)
+        running = list(self._running(group).values())
         if len(running) >= CONSUMERS_MAX:
             return None
         lite = Kind(self._favourites.setdefault("lite", self.pick(Kind.LITE, Kind.EXCLUSIVE)))
         special = {LITE_GROUP: lite, PERIODIC_GROUP: Kind.PERIODIC}
-        kind = special.get(group) or self.pick(*self.kinds)
+        other_kinds = [kind for kind in self.kinds if all(c.kind != kind for c in running)]
+        kind = special.get(group) or self.pick(*self.kinds, *other_kinds)
         topics = self.groups[group]
         if not running and self.sometimes("changes of topics"):
             topics = self.some(topics, 1)
@@ -306,11 +345,11 @@ class _Author:
             topics=running[0].topics if running else ",".join(sorted(topics)),
             tags="" if group in special else self.pick(*self.filters),
             uses_sql=group not in special and self.sometimes("SQL filters", 0.1),
-            for_s=self.pick(0.5, 3.0, 8.0, 25.0, inf, inf),
+            for_s=self.pick(0.5, 3.0, 8.0, 25.0, inf, inf, inf),
             is_killed=self.sometimes("kills"),
             is_cancelled=self.sometimes("cancellations"),
             starts_last=self.layout.trims and self.pick(True, False),
-            concurrency=self.pick(1, 4, 4),
+            concurrency=self.pick(1, 4, 4, 4),
             lease_s=lease_s,
             attempts=self.pick(0, 1, 2, 3) * has_limit,
             work_s=self.pick(0.3, 2.0, 2.0, 6.0, 6.0, 15.0, 15.0, 70.0)
@@ -330,8 +369,9 @@ class _Author:
         group = self.mostly("group", list(self.groups))
         topic = self.pick(*(self.groups[group] if "{group}" in template else self.topics))
         queues = {"readQueueNums": 4, "writeQueueNums": self.pick(1, 2, 4)}
-        broker, node = self.mostly("broker", self.brokers), self.mostly("node", self.layout.nodes)
-        if template.startswith(("machine add", "machine replace")) and self.pick(0, 1, 1):
+        nodes = [*self.layout.nodes, *[SPARE, SPARE] * self.layout.has_spare]
+        broker, node = self.mostly("broker", self.brokers), self.mostly("node", nodes)
+        if ("machine add" in template or "machine replace" in template) and self.pick(0, 1, 1):
             node = SPARE
         site = self.pick(STANDBY_SITE, STANDBY_SITE, MAIN_SITE)
         sends = [step.action for step in self.steps if isinstance(step.action, Send)]
@@ -363,13 +403,16 @@ class _Author:
         templates = COMMANDS[self.pick(*self.themes)]
         if self.has_faults and len(self.brokers) > 1 and self.sometimes("missing groups", 0.6):
             self._add(Outage(target=self.pick(*self.brokers), for_s=self.pick(3.0, 10.0, 10.0)))
-        *earlier, last = self.some(templates, 1, 1, 2, 2, 3)
+        drawn = self.some(templates, 1, 2, 2, 3)
+        *earlier, last = self.pick(drawn, sorted(drawn, key=templates.index))
+        subject = self._arguments(" ".join(drawn))
+        shell = f"s{len(self.steps)}" * self.pick(True, True, False)
         for template in earlier:
-            self._add(self._command_line(template))
-        return self._command_line(last)
+            self._add(evolve(self._command_line(template, subject), shell=shell))
+        return evolve(self._command_line(last, subject), shell=shell)
 
-    def _command_line(self, template: str) -> Action:
-        arguments = self._arguments(template)
+    def _command_line(self, template: str, subject: dict[str, object]) -> Dledger:
+        arguments = self.pick(subject, subject, subject, self._arguments(template))
         line = template.format(**arguments)
         if arguments["node"] in STANDBY_NAMES and line.split()[1] in ("add", "addMember"):
             line += f" --site {STANDBY_SITE}"

@@ -24,6 +24,7 @@ from chaos.sim.search.terminal import Accident, run_command
 from dledger_py.client import Client
 
 NO_ACCIDENT = Accident()
+HANDLER_POLLS = 30
 
 
 @define(eq=False)
@@ -42,8 +43,8 @@ class Stage:
     """The event that stops each consumer."""
     producers: dict[str, Client] = field(factory=dict)
     proxy: Proxy | None = None
-    starting: dict[str, trio.Lock] = field(factory=lambda: defaultdict(trio.Lock))
-    """The step that first needs a producer or the proxy holds its lock while it starts."""
+    locks: dict[str, trio.Lock] = field(factory=lambda: defaultdict(trio.Lock))
+    """A step holds one while it starts a producer or the proxy, or while it uses a shell."""
     backups: dict[str, tuple[FaultyFiles, float]] = field(factory=dict)
     """Each broker group's latest backup, and its time."""
     emptied_member: Member | None = None
@@ -101,6 +102,14 @@ class Stage:
             program.kill()
         for process in self.cluster.processes(self.cluster.servers("servers")):
             process.die()
+
+    async def wait_for_handler(self, group: str) -> None:
+        """Wait for a while until a handler runs in this consumer group. "" means any group."""
+        for _ in range(HANDLER_POLLS):
+            runs = (run for run in self.history.runs if group in ("", run.consumer.group))
+            if any(run.ended_s == inf for run in runs):
+                return
+            await self.sleep(0.5)
 
     async def sleep(self, for_s: float = inf) -> None:
         """Sleep, but not beyond the start of the ending."""

@@ -8,13 +8,15 @@ from __future__ import annotations
 
 import io
 import sys
-from collections.abc import Awaitable, Callable
-from contextlib import AbstractAsyncContextManager
+from collections import defaultdict
+from collections.abc import AsyncIterator, Awaitable, Callable
+from contextlib import asynccontextmanager
 from contextvars import ContextVar
 from typing import Any, TypeVar
 
 import click.globals
 import greenback
+import outcome
 import trio
 from attrs import define, field, frozen
 
@@ -28,6 +30,7 @@ from dledger_py.cli.admin import resize
 from dledger_py.cli.main import main
 from dledger_py.cli.options import timestamps
 from dledger_py.cli.terminal import progress
+from dledger_py.client.errors import ClientClosed, ResponseError
 from dledger_py.client.transport.connection import Connection, open_connection
 
 T = TypeVar("T")
@@ -52,7 +55,8 @@ class _Terminal:
     stdout: io.StringIO = field(factory=io.StringIO)
     stderr: io.StringIO = field(factory=io.StringIO)
     click_state: dict[str, Any] = field(factory=dict)
-    event_loop: trio.CancelScope = field(factory=trio.CancelScope)
+    event_loop: trio.Nursery = field(init=False)
+    idle_connections: dict[tuple[str, int], list[Connection]] = field(init=False)
     requests: int = 0
 
     def holds_back(self, request: Request) -> bool:
@@ -65,7 +69,7 @@ class _Terminal:
         if 0 < self.accident.kill_at <= self.requests:
             self.program.kill()
         elif self.requests == self.accident.ctrl_c_at:
-            self.event_loop.cancel()
+            self.event_loop.cancel_scope.cancel()
 
 
 _TERMINAL: ContextVar[_Terminal] = ContextVar("_TERMINAL")
@@ -104,9 +108,15 @@ def _main(arguments: list[str]) -> int:
 
 def _run_event_loop(function: Callable[..., Awaitable[T]], *arguments: object) -> T:
     async def run() -> T:
-        with trio.CancelScope() as _TERMINAL.get().event_loop:
-            return await function(*arguments)
-        raise KeyboardInterrupt
+        terminal = _TERMINAL.get()
+        terminal.idle_connections = defaultdict(list)
+        async with trio.open_nursery() as terminal.event_loop:
+            result = await outcome.acapture(function, *arguments)
+            is_interrupted = terminal.event_loop.cancel_scope.cancel_called
+            terminal.event_loop.cancel_scope.cancel()
+        if is_interrupted:
+            raise KeyboardInterrupt
+        return result.unwrap()
 
     return greenback.await_(run())
 
@@ -134,10 +144,29 @@ class _ClickState:
         return self.__dict__.get("stack", [])
 
 
-def _open_connection(
-    host: str, port: int, **options: Any
-) -> AbstractAsyncContextManager[Connection]:
-    return open_connection(host, port, dial=PROGRAM.get().environment.dial, **options)
+@asynccontextmanager
+async def _open_connection(host: str, port: int, **options: Any) -> AsyncIterator[Connection]:
+    """Reuse a connection that has got its response. New ones would take a third of a run's time."""
+
+    async def keep_open(task_status: trio.TaskStatus[Connection]) -> None:
+        dial = PROGRAM.get().environment.dial
+        async with open_connection(host, port, dial=dial, **options) as connection:
+            task_status.started(connection)
+            await trio.sleep_forever()
+
+    terminal = _TERMINAL.get()
+    idle = terminal.idle_connections[host, port]
+    idle[:] = (connection for connection in idle if not connection.closed)
+    connection = idle.pop() if idle else await terminal.event_loop.start(keep_open)
+    try:
+        yield connection
+    except ResponseError:
+        idle.append(connection)
+        raise
+    except BaseException:
+        connection.end(ClientClosed)
+        raise
+    idle.append(connection)
 
 
 async def _resolve(host: str) -> list[str]:

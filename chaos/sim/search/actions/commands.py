@@ -3,9 +3,8 @@
 from __future__ import annotations
 
 import shlex
-from contextlib import suppress
+from contextlib import nullcontext, suppress
 from functools import partial
-from math import inf
 from typing import Any
 
 import anyio
@@ -33,10 +32,12 @@ class Dledger(Action):
     """
 
     line: str
+    shell: str = ""
+    """The commands of one shell run one after another. Without a shell, it starts immediately."""
     interrupts: bool = False
-    """Whether the operator first waits a while for a handler to be running."""
+    """Whether the operator first waits a while for a handler of the command's group to run."""
     previews: bool = False
-    """Whether the operator first adds `--dry-run`, and continues only if that succeeds."""
+    """Whether the operator first adds `--dry-run`, and stops if that is refused."""
     kill_at: int = 0
     ctrl_c_at: int = 0
     late_at: int = 0
@@ -47,6 +48,10 @@ class Dledger(Action):
     """Whether the operator then repeats the command for a while, until it succeeds."""
 
     async def perform(self, stage: Stage) -> None:
+        async with stage.locks[f"shell {self.shell}"] if self.shell else nullcontext():
+            await self._run(stage)
+
+    async def _run(self, stage: Stage) -> None:
         words, job = shlex.split(self.line), ""
         for index, word in enumerate(words):
             if word in JOB_STATES and "-g" in words:
@@ -66,18 +71,16 @@ class Dledger(Action):
         line, preview = shlex.join(words), None
         if "--all" in words and "-g" in words:
             await _wait_for_job(stage, words[words.index("-g") + 1], "dead")
-        with trio.move_on_after(TRIES * RETRY_S / 2):
-            while self.interrupts and all(run.ended_s < inf for run in stage.history.runs):
-                await trio.sleep(0.5)
-                if stage.ending.is_set():
-                    break
+        if self.interrupts:
+            await stage.wait_for_handler(words[words.index("-g") + 1] if "-g" in words else "")
         if words[0] == "site":
             await stage.run("site status")
             await stage.run("health")
         if self.previews:
             preview = await stage.run(f"{line} --dry-run")
-            if preview.exit_code != 0:
+            if preview.exit_code in (1, 2):
                 return
+            preview = preview if preview.exit_code == 0 else None
         for repetition in range(1 + self.repeats + TRIES * self.insists):
             command = stage.new_command(line)
             command.job, command.preview = job, None if repetition else preview

@@ -34,6 +34,8 @@ from dledger_py.worker import Reject, Retry, Worker
 
 KEYS = ("k1", "k2", "k3")
 RESTART_DELAY_S = 2.0
+CALM_WORK_S = 0.5
+"""The few last messages of a run take this long, so that their runs can overlap."""
 
 SET_BY_ARGUMENTS = ("UNIQ_KEY", "KEYS", "TAGS", "__SHARDINGKEY", "IDEMPOTENCY_KEY", "WAIT")
 """A handler that forwards a message passes on all its other properties."""
@@ -176,6 +178,8 @@ class _Application:
         self._runs[name] += 1
         try:
             await stage.sleep(action.work_s)
+            if stage.history.calm_s < inf:
+                await trio.sleep(CALM_WORK_S)
             fails = not stage.ending.is_set() and (
                 action.fails == "all"
                 or (action.fails == "first" and self._runs[name] == 1)

@@ -33,7 +33,7 @@ class SimpleConsumer:
     async def open(cls, stage: Stage, record: Consumer, selection: str | Sql) -> SimpleConsumer:
         """Return a consumer of the run's proxy, which starts with its first consumer."""
         cluster = stage.cluster
-        async with stage.starting["proxy"]:
+        async with stage.locks["proxy"]:
             if stage.proxy is None:
                 program = stage.new_program("proxy")
                 program.process.die()

@@ -184,7 +184,7 @@ async def producer_named(stage: Stage, name: str) -> Client:
                     await trio.sleep_forever()
             await trio.sleep(1)
 
-    async with stage.starting[name]:
+    async with stage.locks[name]:
         if name not in stage.producers:
             program, is_connected = stage.new_program(name), trio.Event()
             stage.cluster.nursery.start_soon(program.run, main)

@@ -24,6 +24,7 @@ from dledger_py.ledger.repair.group_recovery import members_of
 
 OUTAGES = ("kill", "stop", "freeze")
 BAD_LINKS = ("block", "block-responses", "reset", "slow")
+BACKUP_TRIES = 5
 
 
 @frozen(kw_only=True)
@@ -158,7 +159,7 @@ class StartGroup(Action):
 
 @frozen(kw_only=True)
 class BackUp(Action):
-    """Backs up the leader of a broker group."""
+    """Backs up the leader of a broker group. Like the command, it waits for its last entries."""
 
     group: str = "broker-a"
 
@@ -166,14 +167,19 @@ class BackUp(Action):
         is_empty = all(message.broker != self.group for message in stage.history.messages.values())
         if is_empty and stage.cluster.layout.nodes != stage.cluster.layout.founders:
             return
-        for leader in cast(list[Member], stage.cluster.servers(f"{self.group}/leader")):
+        leaders = cast(list[Member], stage.cluster.servers(f"{self.group}/leader"))
+        started_s, written_index = trio.current_time(), 0
+        for leader in leaders * BACKUP_TRIES:
             disk, directory = leader.machine.disk.copy(seed=0), str(leader.config.data_dir)
             try:
-                back_up(disk, directory, BACKUP, taken="", members_of=members_of)
+                result = back_up(disk, directory, BACKUP, taken="", members_of=members_of)
             except BackupError as error:
-                stage.log("op", f"the backup of {self.group} failed: {error}")
-            else:
-                stage.backups[self.group] = disk, trio.current_time()
+                return stage.log("op", f"the backup of {self.group} failed: {error}")
+            written_index = written_index or result.manifest.end.index + result.left_out
+            if result.manifest.end.index >= written_index:
+                stage.backups[self.group] = disk, started_s
+                return
+            await trio.sleep(0.6)
 
 
 @frozen(kw_only=True)

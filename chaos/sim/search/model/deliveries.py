@@ -88,11 +88,19 @@ class Delivery:
         """The broker groups that are known to have had it."""
         return {self.message.broker, *(run.broker for run in self.runs)} - {""}
 
+    @cached_property
+    def clustering_neighbours(self) -> list[Consumer]:
+        """The clustering consumers in the group of a broadcasting one. They take its resets."""
+        group, is_broadcast, _ = self.group.partition("/")
+        consumers = (c for c in self.history.consumers if is_broadcast and c.group == group)
+        return [consumer for consumer in consumers if consumer.kind is not Kind.BROADCAST]
+
     def owed_since_s(self, at_s: float = inf) -> float:
         """Return when the message was last given to the group: by a send, a resend or a replay."""
         times = [letter.stored_s for letter in self.letters if letter.is_resent and at_s == inf]
         for reset in self.commands("resetOffsetByTime"):
             is_whole = reset.succeeded and reset.option("-s") == "0" and not reset.option("-b")
+            is_whole &= not self.clustering_neighbours
             if is_whole and self.joined_s < reset.began_s <= reset.ended_s <= at_s:
                 times.append(reset.began_s)
         return max([self.message.began_s, *times])

@@ -208,6 +208,16 @@ def group_forgotten(case: Case) -> object:
     return False
 
 
+@excuse(Rule.ORDER, Rule.OVERLAP, page="guide/features/pop")
+def order_deleted_with_the_settings(case: Case) -> object:
+    """A gRPC consumer pops in order if its group has `consumeMessageOrderly`."""
+    return any(
+        consumer.kind is Kind.ORDERED_GRPC
+        and case.has_command("deleteSubGroup", since_s=consumer.began_s)
+        for consumer in case.delivery.consumers
+    )
+
+
 @excuse(Rule.LEFTOVER, page="reference/consuming")
 def offsets_deleted_by_a_new_leader(case: Case) -> object:
     """The messages that it has handled then count as unconsumed"""
@@ -362,7 +372,11 @@ def settings_changed(case: Case) -> object:
 def closed_or_reopened(case: Case) -> object:
     """To stop producers from using a group for a while, close it, and reopen it later"""
     closures = ("wipeWritePerm", "addWritePerm") if case.rule is Rule.CLOSURE else ()
-    return any(case.causes("retireBrokerGroup", *closures))
+    is_open = case.after in ("closed=False", "retiring=False")
+    return any(
+        (command.name == "addWritePerm" or "--reopen" in command.words) == is_open
+        for command in case.causes("retireBrokerGroup", *closures)
+    )
 
 
 @excuse(Rule.MEMBERS, page="guide/operations/members")

@@ -55,6 +55,7 @@ class Model:
             *self.new_topics_have_no_old_messages(),
             *self.keys_stay_in_their_queues(),
             *self.resent_messages_follow_their_keys(),
+            *self.resent_messages_have_readers(),
             *self.counts_are_true(),
             *self.located_messages_are_unfinished(),
             *self.ready_sites_can_be_promoted(),
@@ -219,14 +220,24 @@ class Model:
         return (list(same) for _, same in groupby(sorted(self.deliveries, key=key_of), key_of))
 
     def keys_keep_their_order(self) -> Iterator[Case]:
-        """In an ordered group, a message starts only when its key's earlier ones have ended."""
+        """In an ordered group, a message starts only when its key's earlier ones have ended.
+
+        Nothing holds it back once it is stored in another queue.
+        """
         for deliveries in self._by_key():
             for first, second in permutations(deliveries, 2):
                 a, b = first.message, second.message
-                for at_s in (run.began_s for run in second.runs[:1] if a.precedes(b)):
-                    if first.is_ordered(at_s) and not first.may_have_ended(at_s):
-                        text = f"was overtaken by {b.name}"
-                        yield Case.of(Rule.ORDER, first, text, a.began_s, at_s, other=second)
+                if not (a.precedes(b) and second.runs):
+                    continue
+                at_s, text = second.runs[0].began_s, f"was overtaken by {b.name}"
+                if first.runs and b.broker and (a.broker, a.queue_id) != (b.broker, b.queue_id):
+                    at_s, text = (
+                        min(at_s, b.ended_s),
+                        f"was unfinished when {b.name} left its queue",
+                    )
+                if first.is_ordered(second.runs[0].began_s) and not first.may_have_ended(at_s):
+                    ended_s = second.runs[0].began_s
+                    yield Case.of(Rule.ORDER, first, text, a.began_s, ended_s, other=second)
 
     def runs_do_not_overlap(self) -> Iterator[Case]:
         """A message runs in one handler at a time, and so does a key of an ordered group."""
@@ -327,6 +338,27 @@ class Model:
                 if is_ordered and resent.letters and is_new and run.broker != other.broker:
                     text = f"is in {other.broker}, but {run.message} was resent to {run.broker}"
                     yield Case.of(Rule.RESEND, new, text, self.history.calm_s, run.began_s)
+
+    def resent_messages_have_readers(self) -> Iterator[Case]:
+        """A dead letter is not resent to a group that has been unsubscribed from its topic."""
+        for delivery in self.deliveries:
+            commands = delivery.commands("unsubscribeGroup"), delivery.commands("resendDeadLetters")
+            for departure, resend in product(*commands):
+                if (
+                    departure.succeeded
+                    and resend.succeeded
+                    and not resend.option("--to")
+                    and departure.ended_s < resend.began_s
+                    and {consumer.topics for consumer in delivery.consumers}
+                    == {(delivery.message.topic,)}
+                    and not any(
+                        consumer.overlaps(departure.began_s, resend.ended_s)
+                        for consumer in delivery.consumers
+                    )
+                    and resend.result
+                ):
+                    text = f"{resend} succeeded after {departure}"
+                    yield Case.about(Rule.RESEND, self.history, resend, text, departure.began_s)
 
     def counts_are_true(self) -> Iterator[Case]:
         """The counts omit no unfinished message."""
