@@ -33,7 +33,7 @@ from dledger_py.broker.consume.offset_commits import OffsetCommits
 from dledger_py.broker.consume.pull_pacing import PullPacer
 from dledger_py.broker.dialer import Dialer
 from dledger_py.broker.environment import Environment
-from dledger_py.broker.errors import NoLeader
+from dledger_py.broker.errors import NoLeader, UpgradeIncomplete
 from dledger_py.broker.known_users import KnownUsers
 from dledger_py.broker.leadership.leadership import Leadership
 from dledger_py.broker.owners import owner_name
@@ -320,6 +320,11 @@ class BrokerContext:
     def keeps_unfinished(self) -> bool:
         """Whether `keep_unfinished` applies. An earlier release would delete what it keeps."""
         return self.state.feature_level.has(UNFINISHED) and self.config.keep_unfinished is True
+
+    def require_level(self, level: int, feature: str) -> None:
+        """**Raises** UpgradeIncomplete if the group is below the level that a feature needs."""
+        if not self.state.feature_level.has(level):
+            raise UpgradeIncomplete(feature, level)
 
     def view(self) -> RoleView:
         """Return this member's role.

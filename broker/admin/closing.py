@@ -13,7 +13,7 @@ from attrs import frozen
 
 from dledger_py.broker.admin.versions import if_unchanged
 from dledger_py.broker.context import BrokerContext
-from dledger_py.broker.errors import InvalidParameter, UpgradeIncomplete
+from dledger_py.broker.errors import InvalidParameter
 from dledger_py.broker.state.change_times import CLOSURE
 from dledger_py.broker.state.commands import Command
 from dledger_py.broker.state.commands.closing import AdvanceRetirement, SetClosed
@@ -110,8 +110,7 @@ class RetirementHandler:
         broker = self.broker
         if not broker.leadership.leads:
             return broker.leadership.relay(context)
-        if not broker.state.feature_level.has(PEERS):
-            raise UpgradeIncomplete("retiring a broker group", PEERS)
+        broker.require_level(PEERS, "retiring a broker group")
         if not Stage.OPEN <= request.stage <= Stage.RETIRED:
             raise InvalidParameter(f"invalid stage {request.stage} (expected 0 to {Stage.RETIRED})")
         command: Command

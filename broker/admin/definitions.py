@@ -18,7 +18,6 @@ from dledger_py.broker.errors import (
     InvalidParameter,
     NotPermitted,
     OutcomeUnknown,
-    UpgradeIncomplete,
 )
 from dledger_py.broker.peers.adoption import Adopter
 from dledger_py.broker.peers.catalogue import USER_COPY, Catalogue
@@ -96,8 +95,7 @@ class DefinitionHandler:
             raise NotPermitted("only a super user may repair users")
         if not broker.leadership.leads:
             return await relay_to_leader(broker, context, TIMEOUT_S)
-        if not broker.state.feature_level.has(ADOPTION):
-            raise UpgradeIncomplete("repairing users", ADOPTION)
+        broker.require_level(ADOPTION, "repairing users")
         names = decode_body(UserNames, context.frame.body).names
         if len(names) > USERS_PER_REQUEST_MAX:
             raise InvalidParameter(

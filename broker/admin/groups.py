@@ -16,7 +16,7 @@ from dledger_py.broker.clients.client_table import ConsumerGroup
 from dledger_py.broker.clients.group_creation import recreate_group
 from dledger_py.broker.consume import retry_topics as retry_topics
 from dledger_py.broker.context import BrokerContext
-from dledger_py.broker.errors import InvalidParameter, UpgradeIncomplete
+from dledger_py.broker.errors import InvalidParameter
 from dledger_py.broker.request_checks import known_group
 from dledger_py.broker.state import names
 from dledger_py.broker.state.attributes import (
@@ -146,10 +146,10 @@ class GroupHandler:
         except InvalidAttributes as error:
             raise Refused(str(error)) from error  # RocketMQ also uses SYSTEM_ERROR.
         sets_quota = any(key in QUOTA_ATTRIBUTES for key, _value in changes)
-        if sets_quota and not self.broker.state.feature_level.has(QUOTAS):
-            raise UpgradeIncomplete("setting the quota of a consumer group", QUOTAS)
-        if changes and not self.broker.state.feature_level.has(LITE_TOPICS):
-            raise UpgradeIncomplete("setting the attributes of a consumer group", LITE_TOPICS)
+        if sets_quota:
+            self.broker.require_level(QUOTAS, "setting the quota of a consumer group")
+        if changes:
+            self.broker.require_level(LITE_TOPICS, "setting the attributes of a consumer group")
         return attributes
 
     @handles(DeleteGroup)

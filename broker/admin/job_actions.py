@@ -19,7 +19,6 @@ from dledger_py.broker.errors import (
     MessagesTrimmed,
     NothingFound,
     TooBusy,
-    UpgradeIncomplete,
 )
 from dledger_py.broker.jobs.waiting_jobs import DelayedJob, JobSearch, PoppedJob
 from dledger_py.broker.message_access import MessageAccess, require_original_topics
@@ -71,7 +70,7 @@ class JobActionHandler:
         broker = self.broker
         if not broker.leadership.leads:
             return await relay_to_leader(broker, context, RELAY_S)
-        self._check_level("running or cancelling a job")
+        broker.require_level(JOB_ACTIONS, "running or cancelling a job")
         owner, deadline = broker.owner_of(context), trio.current_time() + SEARCH_S
         search = JobSearch(broker, request.consumer_group, self._job_id(request), owner)
         for _ in range(ATTEMPTS_MAX):
@@ -93,7 +92,7 @@ class JobActionHandler:
         broker, queue = self.broker, (request.topic, request.queue_id)
         if not broker.leadership.leads:
             return await relay_to_leader(broker, context, RELAY_S)
-        self._check_level("discarding dead letters")
+        broker.require_level(JOB_ACTIONS, "discarding dead letters")
         if not names.is_dead_letter_topic(request.topic):
             raise InvalidParameter(f"topic {request.topic!r:.130} is not a dead-letter topic")
         first, end = broker.queues.bounds(*queue)
@@ -118,7 +117,7 @@ class JobActionHandler:
         broker, queue = self.broker, (request.topic, request.queue_id)
         if not broker.leadership.leads:
             return await relay_to_leader(broker, context, RELAY_S)
-        self._check_level("marking dead letters as resent")
+        broker.require_level(JOB_ACTIONS, "marking dead letters as resent")
         offsets = decode_body(ResentOffsets, context.frame.body).offsets
         if request.topic != names.dead_letter_topic_name(request.consumer_group):
             raise InvalidParameter(f"topic {request.topic!r:.130} is not the group's dead letters")
@@ -139,13 +138,9 @@ class JobActionHandler:
     @handles(GetDeadLetterMarks)
     def marks(self, request: GetDeadLetterMarks, context: RequestContext) -> Response[None]:
         """Return the marks of a dead-letter queue."""
-        self._check_level("marking dead letters")
+        self.broker.require_level(JOB_ACTIONS, "marking dead letters")
         marks = self.broker.state.dead_letter_marks.get(request.topic, request.queue_id)
         return Response(body=encode_body(marks))
-
-    def _check_level(self, action: str) -> None:
-        if not self.broker.state.feature_level.has(JOB_ACTIONS):
-            raise UpgradeIncomplete(action, JOB_ACTIONS)
 
     def _job_id(self, request: EndWait) -> JobId:
         try:

@@ -17,7 +17,7 @@ from dledger_py.broker.admin.whole_group import combine_responses, relay_to_lead
 from dledger_py.broker.archive.errors import StoreFailed
 from dledger_py.broker.archive.examination import Examination, examine
 from dledger_py.broker.context import BrokerContext
-from dledger_py.broker.errors import InvalidParameter, UpgradeIncomplete
+from dledger_py.broker.errors import InvalidParameter
 from dledger_py.broker.retention.retention import Retention
 from dledger_py.broker.retention.sizes import stored_messages
 from dledger_py.broker.state import names, needs
@@ -66,8 +66,7 @@ class LostChunkHandler:
         """Replace a chunk with its intact messages, and report the loss of the others."""
         if not self.broker.leadership.leads:
             return await relay_to_leader(self.broker, context, EXAMINATION_TIMEOUT_S)
-        if not self.broker.state.feature_level.has(LOST_CHUNKS):
-            raise UpgradeIncomplete("giving up a chunk", LOST_CHUNKS)
+        self.broker.require_level(LOST_CHUNKS, "giving up a chunk")
         async with self._examining:
             examination = await examine(self.broker, self._chunk(request.chunk))
             loss = await self._loss(examination)

@@ -77,8 +77,8 @@ class MemberHandler:
                 "such as n3"
             )
         self._require_leadership()
-        if request.site not in (None, MAIN_SITE) and not self.broker.state.feature_level.has(SITES):
-            raise UpgradeIncomplete("a standby site", SITES)
+        if request.site not in (None, MAIN_SITE):
+            self.broker.require_level(SITES, "a standby site")
         try:
             await self._change(request)
         except NotLeader as error:
@@ -98,8 +98,7 @@ class MemberHandler:
         elif request.change == "remove":
             await ledger.remove_member(node, only_silent=request.only_silent)
         elif request.change == "replace":
-            if not self.broker.state.feature_level.has(REPLACEMENTS):
-                raise UpgradeIncomplete("replacing a member in one change", REPLACEMENTS)
+            self.broker.require_level(REPLACEMENTS, "replacing a member in one change")
             await ledger.replace_member(node, request.address, only_silent=request.only_silent)
         elif request.change == "add" and not request.replaces:
             await ledger.add_member(

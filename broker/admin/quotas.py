@@ -9,7 +9,7 @@ from dledger_py.access.users import check_name
 from dledger_py.broker.admin.quota_changes import propose_authorised
 from dledger_py.broker.admin.whole_group import combine_responses
 from dledger_py.broker.context import BrokerContext
-from dledger_py.broker.errors import InvalidParameter, UpgradeIncomplete
+from dledger_py.broker.errors import InvalidParameter
 from dledger_py.broker.request_checks import known_group, known_topic
 from dledger_py.broker.state import names
 from dledger_py.broker.state.attributes import Attributes, Change, apply_changes
@@ -47,8 +47,7 @@ class QuotaHandler:
         _validate(request)
         if not broker.leadership.leads:
             return broker.leadership.relay(context)
-        if not broker.state.feature_level.has(QUOTAS):
-            raise UpgradeIncomplete("setting a quota", QUOTAS)
+        broker.require_level(QUOTAS, "setting a quota")
         command: PutTopic | PutGroup | PutUserQuota
         if request.kind == "topic":
             command = self._topic_command(request)

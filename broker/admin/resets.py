@@ -31,7 +31,6 @@ from dledger_py.broker.errors import (
     MessagesTrimmed,
     NoLeader,
     NotOnline,
-    UpgradeIncomplete,
 )
 from dledger_py.broker.message_states.lite_progress import offset_in, offset_sums
 from dledger_py.broker.original_topics import is_retry_topic_of
@@ -155,8 +154,7 @@ class ResetHandler:
             broker.guard.require(context, on_topic(topic, PUB))
         if not broker.leadership.leads:
             return broker.leadership.relay(context)
-        if not broker.state.feature_level.has(JOB_ACTIONS):
-            raise UpgradeIncomplete("purging a queue", JOB_ACTIONS)
+        broker.require_level(JOB_ACTIONS, "purging a queue")
         if is_retry_topic(topic):
             raise InvalidParameter("a retry topic cannot be purged; purge the original topic")
         known_topic(broker.state, topic)
@@ -237,8 +235,7 @@ class ResetHandler:
         self, request: ResetOffsets, context: RequestContext
     ) -> DeferredResponse[Any]:
         check_lite_reset(self.broker, request)
-        if not self.broker.state.feature_level.has(LITE_TOPICS):
-            raise UpgradeIncomplete("resetting a lite group", LITE_TOPICS)
+        self.broker.require_level(LITE_TOPICS, "resetting a lite group")
 
         def reset(search: _Search) -> None:
             LiteReset(self.broker, request, search.deferred, search.offsets[0]).start()

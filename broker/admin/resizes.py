@@ -9,7 +9,7 @@ from attrs import define
 from dledger_py.broker.admin.message_states import READING_S
 from dledger_py.broker.admin.whole_group import SEARCH_TIMEOUT_S, relay_to_leader
 from dledger_py.broker.context import BrokerContext
-from dledger_py.broker.errors import InvalidParameter, UpgradeIncomplete
+from dledger_py.broker.errors import InvalidParameter
 from dledger_py.broker.message_states.counter import MessageCounter
 from dledger_py.broker.message_states.delayed import DelayedCounts
 from dledger_py.broker.message_states.positions import is_unread, pull_offsets
@@ -91,8 +91,7 @@ class ResizeHandler:
         return Response(body=encode_body(status))
 
     def _topic(self, name: str) -> TopicConfig:
-        if not self.broker.state.feature_level.has(PEERS):
-            raise UpgradeIncomplete("resizing a topic", PEERS)
+        self.broker.require_level(PEERS, "resizing a topic")
         topic = known_topic(self.broker.state, name)
         if name == names.TEMPLATE_TOPIC or not is_shared(self.broker.config, name):
             raise InvalidParameter(f"{name!r} is a system or retry topic, and cannot be resized")

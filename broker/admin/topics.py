@@ -13,7 +13,7 @@ from dledger_py.broker.admin.quota_changes import authorise, propose_authorised
 from dledger_py.broker.admin.versions import if_unchanged
 from dledger_py.broker.consume import retry_topics as retry_topics
 from dledger_py.broker.context import BrokerContext
-from dledger_py.broker.errors import InvalidParameter, NotSupported, UpgradeIncomplete
+from dledger_py.broker.errors import InvalidParameter, NotSupported
 from dledger_py.broker.peers.missed_deletions import MissedDeletions
 from dledger_py.broker.produce.placement import creation_of
 from dledger_py.broker.request_checks import known_topic
@@ -232,15 +232,15 @@ class TopicHandler:
         except InvalidAttributes as error:
             raise Refused(str(error)) from error  # RocketMQ also uses SYSTEM_ERROR.
         for change in changes:
+            attribute = f"{change[0]}={change[1]}"
             if change == ("message.type", "MIXED") and not self.broker.config.mixed_topics:
                 raise InvalidParameter(
                     "message.type=MIXED is not allowed because mixed topics are not enabled; "
                     "set mixed_topics = true"
                 )
-            if not self.broker.state.feature_level.has(level := _needed_level(change)):
-                raise UpgradeIncomplete(f"the attribute {change[0]}={change[1]}", level)
+            self.broker.require_level(_needed_level(change), f"the attribute {attribute}")
             if change in UNSUPPORTED_ATTRIBUTES:
-                raise NotSupported(f"{UNSUPPORTED_ATTRIBUTES[change]} ({change[0]}={change[1]})")
+                raise NotSupported(f"{UNSUPPORTED_ATTRIBUTES[change]} ({attribute})")
         return changes
 
 

@@ -11,7 +11,7 @@ from attrs import define
 from dledger_py.broker.admin.quota_changes import authorise, propose_authorised
 from dledger_py.broker.consume import retry_topics
 from dledger_py.broker.context import BrokerContext
-from dledger_py.broker.errors import InvalidParameter, UpgradeIncomplete
+from dledger_py.broker.errors import InvalidParameter
 from dledger_py.broker.retention.sizes import stored_messages
 from dledger_py.broker.state import names
 from dledger_py.broker.state.commands.offsets import Unsubscribe
@@ -62,8 +62,7 @@ class UnsubscribeHandler:
     def _check(self, group: str, topic: str) -> None:
         """Check that the subscription can end. **Raises** Refused otherwise."""
         state = self.broker.state
-        if not state.feature_level.has(UNSUBSCRIBING):
-            raise UpgradeIncomplete("unsubscribing a consumer group", UNSUBSCRIBING)
+        self.broker.require_level(UNSUBSCRIBING, "unsubscribing a consumer group")
         if names.is_retry_topic(topic) and names.group_of_retry_topic(topic) == group:
             raise InvalidParameter(
                 f"consumer group {group!r:.130} always reads its own retry topics; to discard the "

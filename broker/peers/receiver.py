@@ -18,7 +18,6 @@ from dledger_py.broker.errors import (
     InvalidParameter,
     NoLeader,
     NotPermitted,
-    UpgradeIncomplete,
 )
 from dledger_py.broker.peers.missed_deletions import MissedDeletions
 from dledger_py.broker.peers.reporter import PeerReporter
@@ -96,8 +95,7 @@ class PeerReceiver(SupervisedTask):
         return broker.proposer.propose_and_respond([command], context)
 
     def _check_peer(self, name: str) -> None:
-        if not self.broker.state.feature_level.has(PEERS):
-            raise UpgradeIncomplete("recording another broker group", PEERS)
+        self.broker.require_level(PEERS, "recording another broker group")
         if name == self.broker.config.broker_name or not 0 < len(name) <= 255:
             raise InvalidParameter(f"{name!r:.80} is not the name of another broker group")
 
