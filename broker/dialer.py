@@ -8,6 +8,7 @@ from dledger_py.access.cluster_keys import SERVER_USER, ClusterKeys
 from dledger_py.client.credentials import Credentials
 from dledger_py.client.environment import Dial, dial
 from dledger_py.client.transport.connection import Connection, OnRequest, open_connection
+from dledger_py.ledger.config import split_address
 from dledger_py.remoting.connection_reporter import ConnectionReporter
 from dledger_py.runtime.client_tls import ClientTls
 
@@ -22,20 +23,24 @@ class Dialer:
     _reporter: ConnectionReporter = field(factory=ConnectionReporter)
 
     def open_as_server(
-        self, host: str, port: int, *, ip: str | None = None, on_request: OnRequest | None = None
+        self, address: str, name: str, *, ip: str | None = None, on_request: OnRequest | None = None
     ) -> AbstractAsyncContextManager[Connection]:
         """Open a connection for this broker's own requests, which are sent with full permissions.
 
         `ip` selects one of the host's addresses. The server's certificate must still be valid for
-        `host`.
+        the host in `address`.
+
+        **Raises** ValueError, with the server's `name`, if `address` is not host:port.
         """
+        host, port = split_address(address, owner=name)
         return self._open(host, port, on_request, lambda *_: self._dial(ip or host, port))
 
-    def open_for_clients(self, host: str, port: int) -> AbstractAsyncContextManager[Connection]:
+    def open_for_clients(self, address: str, name: str) -> AbstractAsyncContextManager[Connection]:
         """Open a connection for forwarded requests, which keep their clients' signatures.
 
         The other member can watch the connections of those clients.
         """
+        host, port = split_address(address, owner=name)
         return self._open(host, port, self._reporter.on_request, self._dial)
 
     def _open(

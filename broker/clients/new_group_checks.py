@@ -27,7 +27,6 @@ from dledger_py.broker.registration.registrar import LEADER_ID, REQUEST_TIMEOUT_
 from dledger_py.broker.state.commands.offsets import Subscribe
 from dledger_py.broker.state.subscribers import SubscriberRow
 from dledger_py.client.errors import ClientError
-from dledger_py.ledger.config import split_address
 from dledger_py.ledger.errors import LedgerError
 from dledger_py.remoting.commands.heartbeats import MessageModel
 from dledger_py.remoting.commands.json_bodies import MalformedBody, decode_body
@@ -138,8 +137,8 @@ class NewGroupChecks(SupervisedTask):
         return any(queues.broker_name == name for queues in route.queue_datas)
 
     async def _copy_from(self, name: str, address: str, topics: Iterable[str]) -> None:
-        broker, (host, port) = self.broker, split_address(address, owner=name)
-        async with broker.dialer.open_as_server(host, port) as connection:
+        broker = self.broker
+        async with broker.dialer.open_as_server(address, name) as connection:
             for topic in topics:
                 asked_ms, request = broker.now_ms(), QueryTopicGroups(topic=topic)
                 body = (await connection.call(request, timeout_s=REQUEST_TIMEOUT_S)).body

@@ -40,7 +40,6 @@ from dledger_py.broker.context import BrokerContext
 from dledger_py.broker.errors import ClientUnknown, InvalidParameter
 from dledger_py.broker.state.positions import needs_subscription
 from dledger_py.client.errors import ClientError, ResponseError
-from dledger_py.ledger.config import split_address
 from dledger_py.remoting.commands.heartbeats import (
     ConsumerData,
     HeartbeatData,
@@ -312,9 +311,7 @@ class ClientSharing(SupervisedTask):
         if address is None:
             return
         failure: ClientError | MalformedBody
-        connection_manager = self.broker.dialer.open_as_server(
-            *split_address(address, owner=member)
-        )
+        connection_manager = self.broker.dialer.open_as_server(address, member)
         async with connection_manager as connection, trio.open_nursery() as calls:
             link, after, has_responded = MemberLink(connection, calls), 0, False
             pulled_due_at = trio.current_time()

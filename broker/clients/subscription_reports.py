@@ -30,7 +30,6 @@ from dledger_py.broker.errors import NoLeader, NotPermitted
 from dledger_py.broker.state.subscribers import SubscriberRow
 from dledger_py.client.errors import ClientError, ResponseError
 from dledger_py.client.transport.connection import Connection
-from dledger_py.ledger.config import split_address
 from dledger_py.remoting.commands.json_bodies import MalformedBody, decode_body, encode_body
 from dledger_py.remoting.commands.offsets import QueryConsumerOffset
 from dledger_py.remoting.commands.shared_clients import (
@@ -76,7 +75,7 @@ class SubscriptionReporter(SupervisedTask):
             return
         if (address := broker.client_address_of(leader)) is None:
             return
-        async with broker.dialer.open_as_server(*split_address(address, owner=leader)) as link:
+        async with broker.dialer.open_as_server(address, leader) as link:
             for first in range(0, len(pairs), ROWS_PER_ENTRY_MAX):
                 await self._report(link, pairs[first : first + ROWS_PER_ENTRY_MAX])
 

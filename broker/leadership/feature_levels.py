@@ -23,7 +23,6 @@ from dledger_py.broker.state.commands.log import RaiseFeatureLevel
 from dledger_py.broker.state.feature_level import ARCHIVE, FIRST, GAPS, HIGHEST
 from dledger_py.broker.state.retention_rules import without_ignored_rules
 from dledger_py.client.errors import ClientError, ResponseError
-from dledger_py.ledger.config import split_address
 from dledger_py.ledger.errors import LedgerError
 from dledger_py.remoting.commands.operations import GetFeatureLevel
 
@@ -110,10 +109,9 @@ class FeatureLevelUpgrader(SupervisedTask):
         address = self.broker.client_address_of(member)
         if address is None:
             return FIRST
-        host, port = split_address(address, owner=member)
         try:
             with trio.fail_after(QUERY_INTERVAL_S):
-                async with self.broker.dialer.open_as_server(host, port) as connection:
+                async with self.broker.dialer.open_as_server(address, member) as connection:
                     reply = await connection.call(GetFeatureLevel(), timeout_s=QUERY_INTERVAL_S)
                     return reply.header.highest
         except ResponseError:

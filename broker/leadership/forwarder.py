@@ -52,7 +52,6 @@ from dledger_py.broker.leadership.links import RUN_BYTES_MAX, RUN_SENDS_MAX, Lin
 from dledger_py.broker.leadership.uncertain_writer import UncertainWriter
 from dledger_py.broker.owners import owner_name
 from dledger_py.client.errors import ClientClosed, ClientError, Indefinite, Unreachable
-from dledger_py.ledger.config import split_address
 from dledger_py.ledger.ledger import Ledger
 from dledger_py.ledger.machine import RoleView
 from dledger_py.limits import ReachedLimits, Usage
@@ -565,8 +564,7 @@ class Forwarder:
         address = self.broker.client_address_of(member)
         if address is None:
             raise Unreachable(member, "its client address is not known yet")
-        host, port = split_address(address, owner=member)
-        async with self.dialer.open_for_clients(host, port) as connection:
+        async with self.dialer.open_for_clients(address, member) as connection:
             connection.before_write = self.freezes.check
             link = Link(member, connection, self._after_responses)
             task_status.started(link)

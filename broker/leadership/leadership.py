@@ -12,7 +12,6 @@ from attrs import define, field
 
 from dledger_py.broker.leadership.forwarder import Forwarder
 from dledger_py.client.errors import ClientError
-from dledger_py.ledger.config import split_address
 from dledger_py.remoting.commands.operations import PrepareToLead
 
 PREPARE_TIMEOUT_S: Final = 1.0  # How long a handover waits for the successor to prepare.
@@ -64,10 +63,7 @@ class Leadership(Forwarder):
         if address is None or successor == self.node:
             return
         with trio.move_on_after(timeout_s), suppress(ClientError):
-            connection_manager = self.dialer.open_as_server(
-                *split_address(address, owner=successor)
-            )
-            async with connection_manager as connection:
+            async with self.dialer.open_as_server(address, successor) as connection:
                 await connection.call(PrepareToLead(), timeout_s=timeout_s)
 
     def _adjust_handover_count(self, change: int) -> None:

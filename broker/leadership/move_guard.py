@@ -23,6 +23,7 @@ from dledger_py.monitoring.succession import Profile
 from dledger_py.remoting.commands.json_bodies import MalformedBody, decode_body
 from dledger_py.remoting.commands.operations import GetBrokerRuntime
 from dledger_py.remoting.commands.statistics import KeyValueTable
+from dledger_py.runtime.addresses import join_address
 
 FORWARDING_S: Final = 32.0
 """How long clients may use a former leader's address: their refresh interval, and a margin."""
@@ -140,7 +141,9 @@ async def serving_objection(
 async def _runtime(broker: BrokerContext, host: str, port: int, *, name: str) -> dict[str, str]:
     """Return a member's runtime table. Its certificate must be valid for `name`."""
     with trio.fail_after(QUERY_TIMEOUT_S):
-        async with broker.dialer.open_as_server(name, port, ip=host) as connection:
+        async with broker.dialer.open_as_server(
+            join_address(name, port), name, ip=host
+        ) as connection:
             reply = await connection.call(GetBrokerRuntime())
     return dict(decode_body(KeyValueTable, reply.body).table)
 

@@ -24,7 +24,6 @@ from dledger_py.broker.state.feature_level import FIRST, SETTINGS
 from dledger_py.broker.state.recorded_settings import MemberFiles
 from dledger_py.client.errors import ClientError, ResponseError
 from dledger_py.client.transport.connection import Connection
-from dledger_py.ledger.config import split_address
 from dledger_py.ledger.errors import LedgerError
 from dledger_py.remoting.commands.json_bodies import MalformedBody
 from dledger_py.remoting.commands.operations import GetBrokerConfig, GetMemberFiles
@@ -104,9 +103,8 @@ class SettingsSurvey(SupervisedTask):
         rooms: dict[str, int] = {}
 
         async def query(node: str, address: str) -> None:
-            host, port = split_address(address, owner=node)
             try:
-                async with broker.dialer.open_as_server(host, port) as connection:
+                async with broker.dialer.open_as_server(address, node) as connection:
                     files, room_bytes = await _request_files(connection, node)
             except (ClientError, InvalidParameter, MalformedBody, MalformedCommand) as error:
                 log.debug("settings.not_surveyed", member=node, reason=str(error))

@@ -26,7 +26,6 @@ from dledger_py.broker.state.commands.peers import EndPlans
 from dledger_py.broker.state.feature_level import PEERS
 from dledger_py.client.errors import ClientError
 from dledger_py.client.transport.connection import Connection
-from dledger_py.ledger.config import split_address
 from dledger_py.ledger.errors import LedgerError
 from dledger_py.remoting.commands.json_bodies import encode_body
 from dledger_py.remoting.commands.peers import ReportTopics, Stage
@@ -152,9 +151,8 @@ class PeerReporter(SupervisedTask):
         """Keep a peer up to date until the link fails."""
         link = self._links[peer]
         try:
-            host, port = split_address(address, owner=peer)
             async with (
-                self.broker.dialer.open_as_server(host, port) as connection,
+                self.broker.dialer.open_as_server(address, peer) as connection,
                 trio.open_nursery() as nursery,
             ):
                 nursery.start_soon(_cancel_when_closed, connection, nursery)

@@ -1,7 +1,6 @@
 """Finds the other broker groups of this cluster, and reads their definitions."""
 
-from collections.abc import AsyncIterator
-from contextlib import asynccontextmanager
+from contextlib import AbstractAsyncContextManager
 from typing import Final
 
 from attrs import frozen
@@ -10,7 +9,6 @@ from dledger_py.broker.context import BrokerContext
 from dledger_py.broker.registration.registrar import LEADER_ID
 from dledger_py.client.errors import ClientError, Refused, Unreachable
 from dledger_py.client.transport.connection import Connection
-from dledger_py.ledger.config import split_address
 from dledger_py.remoting.commands.definitions import (
     SUPPORT_KEY,
     DefinitionSummary,
@@ -60,13 +58,10 @@ class Source:
             request = GetDefinitions(kind=kind, with_deletions=True, with_contents=True)
             return await read_table(ask, request, self.broker.now_ms)
 
-    @asynccontextmanager
-    async def _connect(self) -> AsyncIterator[Connection]:
+    def _connect(self) -> AbstractAsyncContextManager[Connection]:
         if self.address is None:
             raise Refused("it has no leader, or is not running")
-        host, port = split_address(self.address, owner=self.name)
-        async with self.broker.dialer.open_as_server(host, port) as connection:
-            yield connection
+        return self.broker.dialer.open_as_server(self.address, self.name)
 
 
 async def find_sources(broker: BrokerContext) -> dict[str, Source]:

@@ -318,7 +318,7 @@ class Registrar:
                 await self._changed.wait()
             try:
                 connection_manager = self.dialer.open_as_server(
-                    name.host, name.port, ip=name_server.ip, on_request=self.on_request
+                    name.entry, "namesrv", ip=name_server.ip, on_request=self.on_request
                 )
                 async with connection_manager as connection:
                     self._connections[name_server] = connection

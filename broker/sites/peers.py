@@ -9,7 +9,6 @@ import trio
 from dledger_py.broker.context import BrokerContext
 from dledger_py.client.errors import ClientError, MalformedAnswer, Unreachable
 from dledger_py.client.transport.connection import Connection
-from dledger_py.ledger.config import split_address
 from dledger_py.remoting.commands.json_bodies import MalformedBody, decode_body
 from dledger_py.remoting.commands.sites import SiteStatus
 from dledger_py.remoting.wire.schema import Request
@@ -23,7 +22,7 @@ def connect_to_member(broker: BrokerContext, node: str) -> AbstractAsyncContextM
     address = broker.client_address_of(node)
     if address is None:
         raise Unreachable(node, "its client address is not known yet")
-    return broker.dialer.open_as_server(*split_address(address, owner=node))
+    return broker.dialer.open_as_server(address, node)
 
 
 async def request_status(connection: Connection, request: Request[None]) -> SiteStatus:

@@ -25,7 +25,6 @@ from dledger_py.broker.registration.registrar import LEADER_ID
 from dledger_py.broker.waiting.founding import record_founding
 from dledger_py.broker.waiting.removal_record import forget_removal, read_removal, record_removal
 from dledger_py.client.errors import ClientError
-from dledger_py.ledger.config import split_address
 from dledger_py.remoting.commands.access import GetUserTable
 from dledger_py.remoting.commands.json_bodies import MalformedBody, decode_body
 from dledger_py.remoting.commands.operations import GetBrokerRuntime
@@ -207,8 +206,7 @@ class GroupWatch(SupervisedTask):
 
         **Raises** ClientError if the request fails.
         """
-        host, port = split_address(address, owner=address)
         with trio.move_on_after(REQUEST_TIMEOUT_S):
-            async with self.broker.dialer.open_as_server(host, port) as connection:
+            async with self.broker.dialer.open_as_server(address, address) as connection:
                 return (await connection.call(request)).body
         return b""

@@ -49,9 +49,9 @@ class Cluster:
         return encode_body(ClusterInfo(broker_addr_table=table))
 
     @asynccontextmanager
-    async def open_as_server(self, host, port):
+    async def open_as_server(self, address, name):
         if "unreachable" in self.faults:
-            raise Unreachable(host, "down")
+            raise Unreachable(address, "down")
         yield self
 
     async def call(self, request, timeout_s):
