@@ -20,7 +20,7 @@ class NameServerMonitor:
 
     def why_not_ready(self) -> list[str]:
         # Standby members count, because a promotion finds them through this server.
-        has_brokers = self.table.statistics().members or self.table.sites.has_standbys
+        has_brokers = self.table.member_count or self.table.sites.has_standbys
         return [] if has_brokers else ["no broker is registered"]
 
     async def collect(self, samples: Samples) -> None:
@@ -30,7 +30,7 @@ class NameServerMonitor:
         writer.gauge(
             "dledger_route_topics",
             "The number of topics that have a route.",
-            self.table.statistics().topics,
+            self.table.topic_count,
         )
         if self.tls and self.tls.files.loaded and (expiry := self.tls.files.loaded.expires):
             collect_expiry(writer, "clients", expiry.at.timestamp())

@@ -216,13 +216,3 @@ class RemovedMember:
     broker_name: str
     address: str
     connection: ConnectionId
-
-
-@frozen(kw_only=True)
-class RouteStatistics:
-    """Counts of registered clusters, broker groups, members and topics."""
-
-    clusters: int
-    groups: int
-    members: int
-    topics: int

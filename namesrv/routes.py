@@ -48,7 +48,6 @@ from dledger_py.namesrv.records import (
     RegistrationResult,
     RemovedMember,
     RoutePolicy,
-    RouteStatistics,
 )
 from dledger_py.namesrv.sites import SiteTable
 from dledger_py.namesrv.views import with_acting_master
@@ -439,13 +438,13 @@ class RouteTable:
         )
         return tuple(names), next(addresses, None)
 
-    def statistics(self) -> RouteStatistics:
-        return RouteStatistics(
-            clusters=len({group.cluster for group in self._groups.values()}),
-            groups=len(self._groups),
-            members=len(self._members),
-            topics=len(self._topics),
-        )
+    @property
+    def member_count(self) -> int:
+        return len(self._members)
+
+    @property
+    def topic_count(self) -> int:
+        return len(self._topics)
 
     # -- for operators ---------------------------------------------------------------------------
 

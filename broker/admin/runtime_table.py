@@ -311,7 +311,7 @@ class RuntimeTable:
             "getMessageEntireTimeMax": str(rates.longest_read_ms),
             "putMessageRecognised": str(len(broker.deduplication_cache or ())),
             "putMessageAverageSize": f"{queues.bytes_total / max(1, queues.messages_total):.1f}",
-            "forwardedTimes": str(broker.leadership.statistics().forwarded),
+            "forwardedTimes": str(broker.leadership.forwarded_count),
         }
         # As in RocketMQ, these totals are cumulative since the process started.
         for kind, meter, baselines in (

@@ -26,7 +26,7 @@ from itertools import islice
 from typing import Final
 
 import trio
-from attrs import define, field, frozen
+from attrs import define, field
 
 from dledger_py.broker.owners import BROKER, Turns
 from dledger_py.limits import Usage
@@ -37,15 +37,6 @@ ANY_QUEUE: Final = -1  # the queue id of a pop that accepts messages from any qu
 RESUME_BATCH_MAX: Final = 64  # A batch takes a few ms, as each pull reads up to 256 KB.
 # Compact the deadline heap when finished pulls outnumber waiting ones by more than this margin.
 FINISHED_PULLS_MAX: Final = 1_024
-
-
-@frozen(kw_only=True)
-class LongPollStatistics:
-    """How many pulls are suspended, and how many have been woken or timed out since startup."""
-
-    held: int
-    woken: int
-    expired: int
 
 
 @define(eq=False, kw_only=True)
@@ -84,6 +75,9 @@ class LongPolls:
     """Called when a pull is suspended, so that `expire` is called in time."""
     busy: bool = field(default=False, init=False)
     """Whether any pull is suspended."""
+    woken_count: int = field(default=0, init=False)
+    expired_count: int = field(default=0, init=False)
+    """These two count the pulls that have been resumed since startup."""
     _by_queue: dict[tuple[str, int], dict[HeldPull, None]] = field(factory=dict)
     """The pulls waiting on each queue, in order of arrival. Postponed pulls are not included."""
     _queue_ids: defaultdict[str, set[int]] = field(factory=lambda: defaultdict(set))
@@ -96,8 +90,11 @@ class LongPolls:
     _deferred_topics: set[str] | None = None
     _sequence: int = 0
     _held: Usage[str] = field(factory=Usage)
-    _woken_count: int = 0
-    _expired_count: int = 0
+
+    @property
+    def held_count(self) -> int:
+        """The number of suspended pulls."""
+        return self._held.total
 
     def has_room(self, charged_to: str, count: int = 1) -> bool:
         """Check whether a user or consumer group may suspend more pulls."""
@@ -265,12 +262,6 @@ class LongPolls:
                 expired_pulls.append(pull)
         self._end_waits(expired_pulls)
 
-    def statistics(self) -> LongPollStatistics:
-        """Return the counters that are exported as metrics."""
-        return LongPollStatistics(
-            held=self._held.total, woken=self._woken_count, expired=self._expired_count
-        )
-
     def _end_waits(self, pulls: Iterable[HeldPull]) -> None:
         """Resume the pulls regardless of their filters, postponing all but the first batch."""
         pulls = iter(pulls)
@@ -288,9 +279,9 @@ class LongPolls:
         if not pull.ended:  # Resuming an earlier pull may have released this one.
             self._forget(pull)
             if pull.expired:
-                self._expired_count += 1
+                self.expired_count += 1
             else:
-                self._woken_count += 1
+                self.woken_count += 1
             pull.resume()
 
     def _remove_from_queue(self, pull: HeldPull) -> None:

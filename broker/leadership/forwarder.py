@@ -38,7 +38,7 @@ from math import inf
 from typing import Any, Final, Never, Protocol, cast
 
 import trio
-from attrs import define, field, frozen
+from attrs import define, field
 from msgspec.structs import replace
 
 from dledger_py import native
@@ -97,15 +97,6 @@ ORDERING_TIMEOUT_S: Final = (
 STEPS_MAX: Final = 256  # How many waiting writes of a connection are handled before others run.
 
 
-@frozen(kw_only=True)
-class LeadershipStatistics:
-    """Counts of pending requests, and of requests forwarded or rejected since startup."""
-
-    forwarded: int
-    refused: int
-    pending: int
-
-
 class LocalMember(Protocol):
     """A subset of `BrokerContext`, for components that cannot import that class."""
 
@@ -138,6 +129,9 @@ class Forwarder:
     """Whether this member may write: it is the leader and has applied all earlier entries."""
     in_flight: int = field(default=0, init=False)
     """The number of forwarded writes that are waiting for a response."""
+    forwarded_count: int = field(default=0, init=False)
+    """The number of writes forwarded since startup. This also numbers the attempts."""
+    refused_count: int = field(default=0, init=False)
     on_forwarding_ended: Callable[[], None] = field(default=lambda: None, init=False)
     """Called on an elected member once `in_flight` is zero, which may make the member ready."""
     _nursery: SharedNursery = field(factory=SharedNursery, init=False)
@@ -150,8 +144,11 @@ class Forwarder:
     _pending_bytes: Usage[str] = field(factory=Usage)
     _sent_bytes: Usage[str] = field(factory=Usage)
     _window_waiters: dict[str, dict[ConnectionOrder, None]] = field(factory=dict)  # By owner.
-    _forwarded: int = 0  # This also numbers the attempts.
-    _refused: int = 0
+
+    @property
+    def pending_count(self) -> int:
+        """The number of writes that are forwarded or waiting."""
+        return self._pending.total
 
     @property
     def is_relaying(self) -> bool:
@@ -330,11 +327,6 @@ class Forwarder:
             else:
                 scope.deadline = min(scope.deadline, trio.current_time() + DEPOSED_GRACE_S)
 
-    def statistics(self) -> LeadershipStatistics:
-        return LeadershipStatistics(
-            forwarded=self._forwarded, refused=self._refused, pending=self._pending.total
-        )
-
     async def run(self, inbox: Inbox[Never]) -> None:
         """Forward requests until the actor is stopped."""
         async with self._nursery.open() as nursery:
@@ -419,7 +411,7 @@ class Forwarder:
         return False
 
     def _give_up(self, write: ForwardedWrite, rejection: Response[Any] | None = None) -> None:
-        self._refused += 1
+        self.refused_count += 1
         self._respond(write, rejection or write.rejection or refusal(self.broker.no_leader_error()))
 
     # --- attempts ---------------------------------------------------------------------------------
@@ -511,8 +503,8 @@ class Forwarder:
         self.in_flight += count
         link.in_flight += count
         self._sent_bytes.add(owner, size_bytes)
-        self._forwarded += count
-        return self._forwarded - count + 1
+        self.forwarded_count += count
+        return self.forwarded_count - count + 1
 
     def _count_returned(self, link: Link, owner: str, count: int, size_bytes: int) -> None:
         self.in_flight -= count

@@ -163,14 +163,15 @@ def collect_requests(out: Samples, broker: BrokerContext, ledger: LedgerStatisti
     )
     cached_messages = len(broker.deduplication_cache or ())
     gauge("dledger_deduplication_messages", "Messages in the deduplication cache.", cached_messages)
-    forwarded_count = broker.leadership.statistics().forwarded
     counter(
-        "dledger_forwarded_requests_total", "Requests forwarded to the leader.", forwarded_count
+        "dledger_forwarded_requests_total",
+        "Requests forwarded to the leader.",
+        broker.leadership.forwarded_count,
     )
     gauge(
         "dledger_held_pulls",
         "Pull requests that are waiting for messages.",
-        broker.long_polls.statistics().held,
+        broker.long_polls.held_count,
     )
     gauge(
         "dledger_held_pops", "Pop requests that are waiting for messages.", broker.held_pops.waiting

@@ -85,7 +85,7 @@ class HeldPops:
     @property
     def waiting(self) -> int:
         """The number of suspended requests. Each request waits on two keys."""
-        return self.polls.statistics().held // 2
+        return self.polls.held_count // 2
 
     def wait_ms(self, poll_ms: int) -> int:
         """Return how long a request may be suspended.

@@ -48,7 +48,8 @@ async def test_any_member_accepts_writes_and_serves_reads(tmp_path) -> None:
             ]
             await reader.call(GetTopic(topic="t"))
             beyond = await pull(reader, "orders", 5)
-        relayed = follower.broker.context.leadership.statistics()
+        leadership = follower.broker.context.leadership
+        relayed = leadership.forwarded_count, leadership.pending_count
         states = await digests(group)
 
     (record,) = decode_records(copies[0].body)
@@ -58,7 +59,7 @@ async def test_any_member_accepts_writes_and_serves_reads(tmp_path) -> None:
     assert b"\x7f\x00\x00\x01" == record.born_host[:4]
     assert (1, 1) == (end.header.offset, offset.header.offset)
     assert (19, 5) == (beyond.code, beyond.header.next_begin_offset)
-    assert (4, 0) == (relayed.forwarded, relayed.pending)
+    assert (4, 0) == relayed
     assert 1 == len(states)
 
 
@@ -77,7 +78,7 @@ async def test_a_long_poll_on_a_follower_receives_a_message_sent_to_the_leader(t
             await group.wait_all_applied()
             async with trio.open_nursery() as nursery:
                 nursery.start_soon(wait_for_one, consumer)
-                while not follower.broker.context.long_polls.statistics().held:
+                while not follower.broker.context.long_polls.held_count:
                     await trio.lowlevel.checkpoint()
                 await send(producer, "orders", b"second")
 
@@ -102,11 +103,11 @@ async def test_a_follower_applies_sql_filters_to_messages_sent_to_the_leader(tmp
             await group.wait_all_applied()
             async with trio.open_nursery() as nursery:
                 nursery.start_soon(wait_for_one, consumer)
-                while not polls.statistics().held:
+                while not polls.held_count:
                     await trio.lowlevel.checkpoint()
                 await send(producer, "orders", b"other", properties="n\x011\x02")
                 await group.wait_all_applied()
-                held = polls.statistics().held
+                held = polls.held_count
                 await send(producer, "orders", b"wanted", properties="n\x012\x02")
             again = await pull(consumer, "orders", sql="n < 2")
 
@@ -124,7 +125,7 @@ async def test_a_forwarded_write_is_not_forwarded_again(tmp_path) -> None:
         async with await trio.open_tcp_stream(*follower.address) as stream:
             await stream.send_all(encode_request(10, 1, fields, b"x"))
             (answer,) = Framer().feed(await stream.receive_some())
-        relayed = follower.broker.context.leadership.statistics().forwarded
+        relayed = follower.broker.context.leadership.forwarded_count
 
     assert (14, 0) == (answer.code, relayed)
 

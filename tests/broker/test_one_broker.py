@@ -103,7 +103,7 @@ async def test_a_held_pull_gets_the_next_message(tmp_path) -> None:
             await send(producer, "orders", b"first")
             async with trio.open_nursery() as nursery:
                 nursery.start_soon(wait_for_one, consumer)
-                while not member.broker.context.long_polls.statistics().held:
+                while not member.broker.context.long_polls.held_count:
                     await trio.lowlevel.checkpoint()
                 await send(producer, "orders", b"second")
 
@@ -126,7 +126,7 @@ async def test_a_long_poll_returns_on_timeout_and_on_broker_shutdown(
             expired = await pull(client, "orders", 1, wait_ms=30)
             async with trio.open_nursery() as nursery:
                 nursery.start_soon(wait_in_vain, client)
-                while not member.broker.context.long_polls.statistics().held:
+                while not member.broker.context.long_polls.held_count:
                     await trio.lowlevel.checkpoint()
                 await group.stop("n0")
 
@@ -215,7 +215,7 @@ async def test_a_deleted_and_recreated_topic_is_empty(tmp_path) -> None:
 
             async with trio.open_nursery() as nursery:
                 nursery.start_soon(wait_in_vain)
-                while not member.broker.context.long_polls.statistics().held:
+                while not member.broker.context.long_polls.held_count:
                     await trio.lowlevel.checkpoint()
                 await client.call(DeleteTopic(topic="t"))
             deleted = await refused(client.call(GetTopic(topic="t")))

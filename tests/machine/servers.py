@@ -25,4 +25,4 @@ async def name_servers(folder, port, *ips, **settings):
 
 
 def knows_a_broker(server: NameServer) -> bool:
-    return bool(server.table.statistics().members)
+    return bool(server.table.member_count)

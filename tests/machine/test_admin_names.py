@@ -23,7 +23,7 @@ async def test_changes_and_health_checks_reach_every_name_server_behind_a_host_n
     ):
         await group.start()
         await group.wait_leader()
-        await wait_until(lambda: all(server.table.statistics().topics for server in servers))
+        await wait_until(lambda: all(server.table.topic_count for server in servers))
         admin = Admin(name, tls=files["ca"])
         before = [server.server.statistics().accepted for server in servers]
         await admin.wipe_write_perm("broker-a")

@@ -75,9 +75,9 @@ async def test_a_silent_broker_expires(tmp_path: Path) -> None:
             open_connection("127.0.0.1", port) as broker,
         ):
             await register(broker)
-            before = server.table.statistics().members
+            before = server.table.member_count
             clock[0] = 120_001
-            while server.table.statistics().members:
+            while server.table.member_count:
                 await trio.lowlevel.checkpoint()
 
     assert before == 1

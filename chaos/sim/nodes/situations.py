@@ -44,7 +44,7 @@ class LoadBalancer:
 
     @property
     def has_caused_forwarding(self) -> bool:
-        return any(broker.context.leadership.statistics().forwarded for broker in self._followers)
+        return any(broker.context.leadership.forwarded_count for broker in self._followers)
 
     async def wait_for_follower(self) -> None:
         while not any(_is_ready(member) and not member.leads for member in self._listening()):  # noqa: ASYNC110 - the state of other processes

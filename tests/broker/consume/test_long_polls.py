@@ -50,9 +50,8 @@ async def test_many_pulls_woken_together_run_a_few_at_a_time_and_in_order() -> N
 
         assert ran == [*range(COUNT)]
         assert flushed == [*range(2 * RESUME_BATCH_MAX, COUNT + 1, RESUME_BATCH_MAX)]
-        statistics = polls.statistics()
-        assert (statistics.held, statistics.woken + statistics.expired) == (0, COUNT)
-        assert (statistics.expired > 0) == (name == "time")
+        assert (polls.held_count, polls.woken_count + polls.expired_count) == (0, COUNT)
+        assert (polls.expired_count > 0) == (name == "time")
 
 
 def test_a_stopping_member_responds_to_all_long_polls_immediately() -> None:

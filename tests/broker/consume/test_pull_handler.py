@@ -238,21 +238,21 @@ def test_a_pull_at_the_end_waits_for_a_message(harness) -> None:
     (answer,) = [answer for answer in harness.client.answers if answer.remark == "FOUND"]
 
     assert [1] == [record.queue_offset for record in decode_records(answer.body)]
-    assert 0 == harness.polls.statistics().held
+    assert 0 == harness.polls.held_count
 
 
 def test_a_pull_waits_for_the_first_message_of_a_queue(harness) -> None:
     assert harness.ask(waiting(0)) is None
-    assert 1 == harness.polls.statistics().held
+    assert 1 == harness.polls.held_count
 
 
 def test_only_a_matching_message_ends_a_long_poll(harness) -> None:
     harness.ask(waiting(0, "TagB"), by=harness.connect())
     send(harness, "TagA", "TagA")
 
-    assert 1 == harness.polls.statistics().held
+    assert 1 == harness.polls.held_count
     send(harness, "TagB")
-    assert 0 == harness.polls.statistics().held
+    assert 0 == harness.polls.held_count
 
 
 def test_a_pull_without_matches_returns_the_next_offset_immediately(harness) -> None:
@@ -267,7 +267,7 @@ def test_an_expired_long_poll_returns_the_offset_after_the_filtered_messages(har
     send(harness, "TagA", "TagA")
     harness.ticks_ms += 14_999
     harness.polls.expire(harness.ticks_ms)
-    held = harness.polls.statistics().held
+    held = harness.polls.held_count
     harness.ticks_ms += 1
     harness.polls.expire(harness.ticks_ms)
     answer = harness.client.answers[-1]
@@ -280,10 +280,10 @@ def test_an_expired_long_poll_returns_the_offset_after_the_filtered_messages(har
 def test_the_waiting_time_of_a_long_poll_is_limited(harness, requested, held_ms) -> None:
     harness.ask(waiting(suspend_timeout_millis=requested))
     harness.polls.expire(held_ms - 1)
-    before = harness.polls.statistics().held
+    before = harness.polls.held_count
     harness.polls.expire(held_ms)
 
-    assert (1, 0) == (before, harness.polls.statistics().held)
+    assert (1, 0) == (before, harness.polls.held_count)
     assert 19 == harness.client.answers[-1].code
 
 
@@ -294,7 +294,7 @@ def test_a_closed_connection_drops_its_held_pulls(harness) -> None:
     harness.ask(waiting())
     other.close()
 
-    assert 1 == harness.polls.statistics().held
+    assert 1 == harness.polls.held_count
     assert not other.answers
 
 
@@ -305,7 +305,7 @@ def test_deleting_a_topic_completes_only_its_own_held_pulls(harness) -> None:
     harness.ask(DeleteTopic(topic="orders"), by=harness.connect())
 
     assert 17 == harness.client.answers[-1].code
-    assert 1 == harness.polls.statistics().held
+    assert 1 == harness.polls.held_count
 
 
 def test_removing_a_queue_completes_its_held_pulls(harness) -> None:
@@ -313,7 +313,7 @@ def test_removing_a_queue_completes_its_held_pulls(harness) -> None:
     create_topic(harness, "orders", read=1)
 
     assert 29 == harness.client.answers[-2].code
-    assert 0 == harness.polls.statistics().held
+    assert 0 == harness.polls.held_count
 
 
 def test_a_role_change_completes_all_held_pulls(harness) -> None:

@@ -186,14 +186,14 @@ def test_a_held_pull_waits_for_a_message_that_matches(harness) -> None:
     harness.ask(waiting_sql("n = 2"), by=consumer)
     send_with(harness, "n=1", "n=1")
     send_with(harness, "n=1")
-    before = harness.polls.statistics()
+    before = harness.polls.held_count, harness.polls.woken_count
     send_with(harness, "n=3", "n=2", "n=2")
     (answer,) = consumer.answers
 
-    assert (1, 0) == (before.held, before.woken)
+    assert (1, 0) == before
     assert (0, [4, 5]) == (answer.code, offsets(answer))
     assert (6, 0, 6) == offset_fields(answer)
-    assert 0 == harness.polls.statistics().held
+    assert 0 == harness.polls.held_count
 
 
 def test_a_held_pull_filters_each_message_once(harness, monkeypatch) -> None:
@@ -266,4 +266,4 @@ def test_a_role_change_completes_held_filtered_pulls(harness) -> None:
         consumer.answers[-1].code,
         header(PullMessage, consumer.answers[-1]).next_begin_offset,
     )
-    assert 0 == harness.polls.statistics().held
+    assert 0 == harness.polls.held_count

@@ -105,7 +105,7 @@ class Gate:
         self.leadership.freezes.frozen_at_s = -1
 
     async def wait_idle(self) -> None:
-        await wait_until(lambda: not self.leadership.statistics().pending)
+        await wait_until(lambda: not self.leadership.pending_count)
 
     async def answer(self, **how) -> Frame:
         self.relay(**how)
@@ -265,7 +265,7 @@ async def test_the_last_error_is_returned_on_timeout() -> None:
         leader.handlers[FORWARD] = responding_with(14)
         async with gate(leader, wait_ms=2_000) as member:
             answer = await member.answer()
-            refused = member.leadership.statistics().refused
+            refused = member.leadership.refused_count
 
     assert (14, "said 14", 1) == (answer.code, answer.remark, refused)
 
@@ -505,7 +505,7 @@ async def test_one_topic_cannot_use_up_the_waiting_requests(
             member.relay(bytes(1_000), **{field_name: "A"})
         member.relay(bytes(1_000), **{field_name: "B"})
 
-        assert 9 == member.leadership.statistics().pending
+        assert 9 == member.leadership.pending_count
         assert {"forwarded_requests": {"topic A": 1}} == member.limits.counts
 
 
@@ -798,7 +798,7 @@ async def test_writes_in_flight_are_bounded(monkeypatch, name, bound) -> None:
         with pytest.raises(TooBusy):
             member.receive(b"".join(member.encode(bytes(1_000)) for _ in range(4)))
 
-        assert 3 == member.leadership.statistics().pending
+        assert 3 == member.leadership.pending_count
 
 
 async def test_the_ids_of_runs_start_again_before_they_reach_zero() -> None:

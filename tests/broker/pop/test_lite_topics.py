@@ -195,7 +195,7 @@ def test_one_log_entry_wakes_a_waiting_pop_once(harness):
     for delivery in deliveries:
         harness.put(lite_ack(delivery))
     harness.end_iteration()
-    assert harness.held_pops.polls.statistics().woken == 1
+    assert harness.held_pops.polls.woken_count == 1
 
 
 def test_an_acknowledgement_during_a_paused_search_is_noticed(harness, monkeypatch):

@@ -134,7 +134,7 @@ def test_unregistering_ends_only_the_notifications_and_pulls_of_that_group(harne
         harness.ask(pull)
     harness.ask(LEAVE)
 
-    assert (1, 1) == (harness.held_pops.waiting, harness.context.long_polls.statistics().held)
+    assert (1, 1) == (harness.held_pops.waiting, harness.context.long_polls.held_count)
 
 
 @pytest.mark.parametrize("order", [False, True])
