@@ -1,6 +1,5 @@
 """Handles the request for a consumer group's blocked message groups."""
 
-from collections.abc import Mapping
 from heapq import nsmallest
 
 import trio
@@ -12,7 +11,7 @@ from dledger_py.broker.errors import ArchiveUnavailable, InvalidParameter, Messa
 from dledger_py.broker.message_access import MessageAccess
 from dledger_py.broker.monitoring.blocked_groups import is_look_ahead_full, key_backlogs
 from dledger_py.broker.request_checks import known_group, known_topic
-from dledger_py.broker.store.cold_reads import wait_for_read
+from dledger_py.broker.store.queue_scans import read_properties
 from dledger_py.remoting.commands.json_bodies import encode_body
 from dledger_py.remoting.commands.message_groups import (
     BLOCKED_GROUPS_MAX,
@@ -80,11 +79,7 @@ class BlockedGroupHandler:
             unit = broker.queues.range(group.topic, group.queue_id, offset, 1)
             if offset not in unit.offsets:
                 return None
-            properties: Mapping[str, str] = await wait_for_read(
-                lambda *, nowait: next(broker.reader.read_properties(unit, nowait=nowait)),
-                broker.cold_reads,
-                f"topic {group.topic}",
-            )
+            (properties,) = await read_properties(broker, unit, f"topic {group.topic}")
         except (ArchiveUnavailable, MessagesTrimmed):
             return None
         return properties.get(SHARDING_KEY, "")

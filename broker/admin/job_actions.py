@@ -4,7 +4,6 @@ See also: `resets` purges a whole queue.
 """
 
 from contextlib import suppress
-from functools import partial
 from typing import Any, Final
 
 import trio
@@ -28,7 +27,7 @@ from dledger_py.broker.state.codec import encode_command
 from dledger_py.broker.state.commands.jobs import MarkDeadLetters
 from dledger_py.broker.state.feature_level import JOB_ACTIONS
 from dledger_py.broker.state.replies import Completed, Declined, Done, Reason, Reply
-from dledger_py.broker.store.cold_reads import wait_for_read
+from dledger_py.broker.store.queue_scans import read_record
 from dledger_py.remoting.commands.job_actions import (
     RESENT_OFFSETS_MAX,
     DiscardDeadLetters,
@@ -44,7 +43,6 @@ from dledger_py.remoting.commands.json_bodies import decode_body, encode_body
 from dledger_py.remoting.commands.offset_ranges import Ranges, joined, outside
 from dledger_py.remoting.router import Refused, RequestContext, Response, handles
 from dledger_py.remoting.wire import properties as props
-from dledger_py.remoting.wire.message import decode_record
 
 SEARCH_S: Final = 3.0
 """How long to search for a job that has moved. Admin tools wait five seconds for a response."""
@@ -129,9 +127,8 @@ class JobActionHandler:
         stored = [offset for offset in offsets if first <= offset < end]
         for offset in stored if MessageAccess.of(broker, context, request.topic, LOOK_UP) else ():
             if offset in (unit := broker.queues.range(*queue, offset, 1)).offsets:
-                read = partial(broker.reader.read, unit, (0,))
-                fetched = await wait_for_read(read, broker.cold_reads, broker.owner_of(context))
-                require_original_topics(broker, context, decode_record(fetched.body), LOOK_UP)
+                record = await read_record(broker, unit, broker.owner_of(context))
+                require_original_topics(broker, context, record, LOOK_UP)
         await self._mark(queue, joined((offset, offset + 1) for offset in stored), discard=False)
         return Response()
 

@@ -1,6 +1,5 @@
 """Handles the requests for the states of a consumer group's messages."""
 
-from functools import partial
 from typing import Final
 
 from attrs import define, evolve
@@ -19,7 +18,7 @@ from dledger_py.broker.message_states.records import last_error, record_state
 from dledger_py.broker.original_topics import is_retry_topic_of
 from dledger_py.broker.state import names
 from dledger_py.broker.state.timer_wheel import DELAY_TOPICS
-from dledger_py.broker.store.cold_reads import wait_for_read
+from dledger_py.broker.store.queue_scans import read_record
 from dledger_py.remoting.commands.json_bodies import decode_body, encode_body
 from dledger_py.remoting.commands.message_states import (
     RECORDS_MAX,
@@ -31,7 +30,6 @@ from dledger_py.remoting.commands.message_states import (
     RecordStates,
 )
 from dledger_py.remoting.router import RequestContext, Response, handles
-from dledger_py.remoting.wire.message import decode_record
 
 READING_S: Final = 1.0
 """How long a count may read messages. Admin tools wait several seconds for a response."""
@@ -83,11 +81,9 @@ class MessageStateHandler:
             unit = broker.queues.range(place.topic, place.queue_id, place.offset, 1)
             if place.offset not in unit.offsets:
                 return RecordState()
-            read = partial(broker.reader.read, unit, (0,))
-            fetched = await wait_for_read(read, broker.cold_reads, broker.owner_of(context))
+            record = await read_record(broker, unit, broker.owner_of(context))
         except (ArchiveUnavailable, MessagesTrimmed):
             return RecordState()
-        record = decode_record(fetched.body)
         require_original_topics(broker, context, record, LOOK_UP)
         state = record_state(broker, group, record, unit)
         return evolve(state, last_error=await last_error(broker, group, record))

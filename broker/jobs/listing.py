@@ -13,7 +13,6 @@ import heapq
 from bisect import bisect_left
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import suppress
-from functools import partial
 from typing import Final, NamedTuple
 
 import msgspec
@@ -36,7 +35,7 @@ from dledger_py.broker.record_copies import encode_for_client
 from dledger_py.broker.request_checks import destination_of
 from dledger_py.broker.state import names
 from dledger_py.broker.state.timer_wheel import DELAY_TOPICS
-from dledger_py.broker.store.cold_reads import wait_for_read
+from dledger_py.broker.store.queue_scans import read_record
 from dledger_py.broker.store.units import Units
 from dledger_py.monitoring.samples import Yielder
 from dledger_py.remoting.commands.job_ids import JobId, JobPlace, unique_id_digest
@@ -57,7 +56,7 @@ from dledger_py.remoting.consumed_topics import consumed_topic
 from dledger_py.remoting.router import RequestContext, Response, handles
 from dledger_py.remoting.wire import properties as props
 from dledger_py.remoting.wire.compression import CompressionError, decompress_start
-from dledger_py.remoting.wire.message import COMPRESSED, Record, decode_record
+from dledger_py.remoting.wire.message import COMPRESSED, Record
 
 SUMMARISING_S: Final = 0.5
 """How long a request may read the messages that no count has summarised yet."""
@@ -226,14 +225,13 @@ class _JobReader:
             unit = index.range(place.topic, place.queue_id, place.offset, 1)
             if place.offset not in unit.offsets:
                 return None
-            read = partial(broker.reader.read, unit, (0,))
-            fetched = await wait_for_read(read, broker.cold_reads, broker.owner_of(self.context))
+            record = await read_record(broker, unit, broker.owner_of(self.context))
         except MessagesTrimmed:
             return None
         except ArchiveUnavailable as error:
             self.error = error
             return None
-        return await self._describe(place, decode_record(fetched.body), unit)
+        return await self._describe(place, record, unit)
 
     async def _describe(self, place: Place, record: Record, unit: Units) -> _Job | None:
         broker, group = self.broker, self.group

@@ -13,7 +13,6 @@ See also: `remoting.commands.job_ids`, and docs/decisions/acting-on-jobs.md.
 """
 
 from collections.abc import Iterator
-from functools import partial
 from typing import Final
 
 from attrs import define, field, frozen
@@ -38,7 +37,7 @@ from dledger_py.broker.state.handles import PopId
 from dledger_py.broker.state.moves import Move
 from dledger_py.broker.state.pops import GroupQueue
 from dledger_py.broker.state.timer_wheel import COMMON_LANE, lane_of_topic, slots_after
-from dledger_py.broker.store.cold_reads import wait_for_read
+from dledger_py.broker.store.queue_scans import read_properties, read_record
 from dledger_py.broker.store.units import Units
 from dledger_py.monitoring.samples import Yielder
 from dledger_py.remoting.commands.job_ids import JobId, JobPlace, unique_id_digest
@@ -47,7 +46,7 @@ from dledger_py.remoting.commands.message_states import MessageState
 from dledger_py.remoting.consumed_topics import consumed_topic
 from dledger_py.remoting.router import Refused
 from dledger_py.remoting.wire import properties as props
-from dledger_py.remoting.wire.message import Record, decode_record
+from dledger_py.remoting.wire.message import Record
 
 QUEUE_RANGES_MAX: Final = 1_000
 """The limit on the separate ranges that have been moved ahead in one delay queue. Each of them
@@ -185,7 +184,7 @@ class JobSearch:
                 index = broker.lite_index if topic.startswith(QUEUE_NAME_PREFIX) else broker.queues
                 units = index.range(topic, queue_id, job_id.offset, 1)
                 if job_id.offset in units.offsets:
-                    record = await self._read(units, 0)
+                    record = await read_record(broker, units, self.owner)
                     if self._is_named(record.topic, props.decode(record.properties)):
                         return PoppedJob(record, group_queue, job_id)
         return None
@@ -218,10 +217,10 @@ class JobSearch:
         for offset, end in broker.state.moves.waiting(topic, queue_id, within):
             while offset < end:
                 units = broker.queues.range(topic, queue_id, offset, BLOCK_MESSAGES_MAX).before(end)
-                messages = await self._read_properties(units) if units else []
+                messages = await read_properties(broker, units, self.owner) if units else []
                 for number, message in enumerate(messages):
                     if self._is_delayed_job(units, number, message):
-                        return DelayedJob(await self._read(units, number))
+                        return DelayedJob(await read_record(broker, units, self.owner, number))
                 following = units.offsets[len(messages) - 1] + 1 if messages else units.next_offset
                 offset = max(offset + 1, following)
                 await self._yielder.step(1 + len(messages))
@@ -242,17 +241,6 @@ class JobSearch:
         return unique_id_digest(message.get(props.UNIQ_KEY)) == self.job_id.digest and (
             self.job_id.topic in (names.popped_topic(self.group, topic), origin)
         )
-
-    async def _read(self, units: Units, number: int) -> Record:
-        read = partial(self.broker.reader.read, units, (number,))
-        return decode_record((await wait_for_read(read, self.broker.cold_reads, self.owner)).body)
-
-    async def _read_properties(self, units: Units) -> list[Properties]:
-        def read(*, nowait: bool) -> list[Properties]:
-            return list(self.broker.reader.read_properties(units, nowait=nowait))
-
-        messages: list[Properties] = await wait_for_read(read, self.broker.cold_reads, self.owner)
-        return messages
 
 
 def _waiting_pop(

@@ -15,7 +15,7 @@ import trio
 from attrs import define, field
 
 from dledger_py.broker.context import BrokerContext
-from dledger_py.broker.store.cold_reads import wait_for_read
+from dledger_py.broker.store.queue_scans import read_properties
 from dledger_py.broker.store.units import Units
 from dledger_py.monitoring.samples import Yielder
 from dledger_py.remoting.commands.offset_ranges import Ranges, outside
@@ -174,12 +174,7 @@ class Summaries(Generic[SummaryT]):
         with trio.move_on_at(deadline), suppress(Refused):
             start = min(max(first, broker.queues.min_offset(topic, queue_id)), end)
             units = broker.queues.range(topic, queue_id, start, BLOCK_MESSAGES_MAX).before(end)
-            properties: list[Properties] = []
-            if units:
-                properties = await wait_for_read(
-                    lambda *, nowait: list(broker.reader.read_properties(units, nowait=nowait)),
-                    broker.cold_reads,
-                )
+            properties = await read_properties(broker, units) if units else []
             count = len(properties)
             next_offset = units.offsets[count] if count < len(units) else units.next_offset
             self._allowance -= 1 + count + sum(units.sizes()[:count]) / MESSAGE_BYTES

@@ -1,14 +1,17 @@
-"""Reads a queue from a log position onwards, wherever its messages are stored."""
+"""Reads a queue's records for a task, wherever its messages are stored."""
 
+from collections.abc import Mapping
 from functools import partial
 
 import trio
 
 from dledger_py.broker.context import BrokerContext
+from dledger_py.broker.owners import BROKER
 from dledger_py.broker.store.cold_reads import wait_for_read
 from dledger_py.broker.store.message_reader import MESSAGES_MAX
+from dledger_py.broker.store.units import Units
 from dledger_py.remoting.commands.gaps import NO_END
-from dledger_py.remoting.wire.message import Record, decode_records
+from dledger_py.remoting.wire.message import Record, decode_record, decode_records
 
 
 def first_offset_from(broker: BrokerContext, topic: str, queue_id: int, position: int) -> int:
@@ -39,3 +42,21 @@ async def read_records(
     read = partial(broker.reader.read, units, range(len(units.offsets)))
     fetched = await wait_for_read(read, broker.cold_reads)
     return list(decode_records(fetched.body)), fetched.next_offset
+
+
+async def read_record(broker: BrokerContext, units: Units, owner: str, number: int = 0) -> Record:
+    """Return the record of the unit at this index."""
+    read = partial(broker.reader.read, units, (number,))
+    return decode_record((await wait_for_read(read, broker.cold_reads, owner)).body)
+
+
+async def read_properties(
+    broker: BrokerContext, units: Units, owner: str = BROKER
+) -> list[Mapping[str, str]]:
+    """Return the properties of the leading units, as `MessageReader.read_properties` does."""
+    properties: list[Mapping[str, str]] = await wait_for_read(
+        lambda *, nowait: list(broker.reader.read_properties(units, nowait=nowait)),
+        broker.cold_reads,
+        owner,
+    )
+    return properties
