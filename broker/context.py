@@ -75,6 +75,7 @@ from dledger_py.ledger.ledger import Ledger
 from dledger_py.ledger.machine import Applied, Committed, RoleView
 from dledger_py.ledger.peers.peer_acceptor import PeerAcceptor
 from dledger_py.limits import ReachedLimits
+from dledger_py.remoting.commands.statistics import MessageQueue
 from dledger_py.remoting.connection_reporter import ConnectionReporter
 from dledger_py.remoting.router import RequestContext, ResponseWriter, Routes
 from dledger_py.remoting.server import Server
@@ -366,6 +367,10 @@ class BrokerContext:
     def client_address_of(self, node: str) -> str | None:
         """Return a member's client address, as configured or as announced by that member."""
         return self.config.members.get(node) or self.ledger.members.contact_of(node)
+
+    def message_queue(self, topic: str, queue_id: int) -> MessageQueue:
+        """Return the name under which clients know one of this broker group's queues."""
+        return MessageQueue(topic=topic, broker_name=self.config.broker_name, queue_id=queue_id)
 
     def owner_of(self, context: RequestContext, *, group: str = "", topic: str = "") -> str:
         """Return the owner whose share of a limit a request uses (see `owners`)."""

@@ -77,7 +77,7 @@ class QueueStatisticsHandler:
         table = {}
         for queue_id in self._queue_ids(topic.name, topic.queues):
             first, end = broker.queues.bounds(topic.name, queue_id)
-            table[self._queue(topic.name, queue_id)] = QueueOffsets(
+            table[broker.message_queue(topic.name, queue_id)] = QueueOffsets(
                 min_offset=first,
                 max_offset=end,
                 last_update_timestamp=await self._stored_before(topic.name, queue_id, end) or 0,
@@ -111,7 +111,7 @@ class QueueStatisticsHandler:
                 popped := broker.state.pops.get((group, topic, queue_id))
             ):
                 progress = evolve(progress, finished=finished_ranges(popped))
-            table[self._queue(topic, queue_id)] = progress
+            table[broker.message_queue(topic, queue_id)] = progress
             if queue_id == 0:
                 tps += broker.rates.delivered_by_group.of((topic, group)).per_second(TPS_WINDOW_S)
         idle_topics = self._idle_topics(group, {queue.topic for queue in table})
@@ -277,11 +277,6 @@ class QueueStatisticsHandler:
 
     # --- helpers ---------------------------------------------------------------------------------
 
-    def _queue(self, topic: str, queue_id: int) -> MessageQueue:
-        return MessageQueue(
-            topic=topic, broker_name=self.broker.config.broker_name, queue_id=queue_id
-        )
-
     async def _time_span(self, topic: str, queue_id: int, group: str) -> TimeSpan:
         broker = self.broker
         first, end = broker.queues.bounds(topic, queue_id)
@@ -289,7 +284,7 @@ class QueueStatisticsHandler:
         oldest_ms = await self._stored_ms(topic, queue_id, first)
         unconsumed_ms = await self._stored_ms(topic, queue_id, max(first, offset))
         return TimeSpan(
-            message_queue=self._queue(topic, queue_id),
+            message_queue=broker.message_queue(topic, queue_id),
             min_time_stamp=oldest_ms,
             max_time_stamp=await self._stored_before(topic, queue_id, end) or -1,
             consume_time_stamp=(await self._stored_before(topic, queue_id, offset) or -1)
@@ -331,20 +326,23 @@ class QueueStatisticsHandler:
             broker_offset=end, consumer_offset=offset, pull_offset=min(end, offset + in_flight)
         )
         return ConsumeStats(
-            offset_table={self._queue(parent, ALL_LITE_TOPICS): progress},
+            offset_table={broker.message_queue(parent, ALL_LITE_TOPICS): progress},
             consume_tps=broker.rates.delivered_by_group.of((parent, group)).per_second(
                 TPS_WINDOW_S
             ),
         )
 
     async def _consume_stats(self, group: str, topic: TopicConfig) -> ConsumeStats:
+        broker = self.broker
         if topic.name == self._lite_parent(group):
             return await self._lite_stats(group, topic.name)
         table = {
-            self._queue(topic.name, queue_id): await self._progress(group, topic.name, queue_id)
+            broker.message_queue(topic.name, queue_id): await self._progress(
+                group, topic.name, queue_id
+            )
             for queue_id in self._queue_ids(topic.name, topic.write_queues, group)
         }
-        tps = self.broker.rates.delivered_by_group.of((topic.name, group)).per_second(TPS_WINDOW_S)
+        tps = broker.rates.delivered_by_group.of((topic.name, group)).per_second(TPS_WINDOW_S)
         return ConsumeStats(offset_table=table, consume_tps=tps)
 
     async def _progress(self, group: str, topic: str, queue_id: int) -> QueueProgress:

@@ -82,11 +82,8 @@ class QuotaHandler:
         return Response(body=encode_body(QuotaList(quotas=tuple(rows))))
 
     def _topic_command(self, request: SetQuota) -> PutTopic:
-        config = self.broker.config
         topic = known_topic(self.broker.state, request.name)
-        if names.is_retry_topic(topic.name) or names.is_system_topic(
-            topic.name, cluster=config.cluster_name, broker=config.broker_name
-        ):
+        if names.is_retry_topic(topic.name) or self.broker.config.is_system_topic(topic.name):
             raise InvalidParameter(
                 f"topic {topic.name!r} cannot have a quota, because it is a system or retry topic"
             )

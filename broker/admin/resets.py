@@ -338,9 +338,7 @@ class ResetHandler:
     def _offset_table(self, search: _Search) -> dict[MessageQueue, int]:
         topic = search.request.topic
         return {
-            MessageQueue(
-                topic=topic, broker_name=self.broker.config.broker_name, queue_id=queue_id
-            ): offset
+            self.broker.message_queue(topic, queue_id): offset
             for queue_id, offset in sorted(search.offsets.items())
         }
 
@@ -537,8 +535,6 @@ class LiteReset:
             offset, _end = offset_sums(state, group, parent)
         else:
             offset = state.lite_topics.offset(group, parent, self.request.lite_topic) or 0
-        queue = MessageQueue(
-            topic=parent, broker_name=self.broker.config.broker_name, queue_id=ALL_LITE_TOPICS
-        )
+        queue = self.broker.message_queue(parent, ALL_LITE_TOPICS)
         body = OffsetsByQueue(offset_table={queue: offset})
         self.deferred.respond(Response(body=encode_body(body)))

@@ -17,7 +17,6 @@ from dledger_py.broker.errors import InvalidParameter, NotSupported
 from dledger_py.broker.peers.missed_deletions import MissedDeletions
 from dledger_py.broker.produce.placement import creation_of
 from dledger_py.broker.request_checks import known_topic
-from dledger_py.broker.state import names
 from dledger_py.broker.state.attributes import (
     QUOTA_ATTRIBUTES,
     Change,
@@ -213,16 +212,11 @@ class TopicHandler:
     @handles(GetSystemTopics)
     def system_topics(self, request: GetSystemTopics, context: RequestContext) -> Response[None]:
         """Return the names of the system topics."""
-        topics = [name for name in self.broker.state.topics.names() if self._is_system_topic(name)]
+        topics = filter(self.broker.config.is_system_topic, self.broker.state.topics.names())
         return Response(body=encode_body(TopicList(topic_list=tuple(topics))))
 
-    def _is_system_topic(self, name: str) -> bool:
-        return names.is_system_topic(
-            name, cluster=self.broker.config.cluster_name, broker=self.broker.config.broker_name
-        )
-
     def _reject_system_topic(self, name: str) -> None:
-        if self._is_system_topic(name):
+        if self.broker.config.is_system_topic(name):
             raise InvalidParameter(f"The topic[{name}] is conflict with system topic.")
 
     def _parse_attributes(self, attributes: str) -> tuple[Change, ...]:

@@ -20,7 +20,6 @@ from dledger_py.broker.state.queue_tables import Queue
 from dledger_py.broker.state.replies import LocksGranted, Reply
 from dledger_py.remoting.commands.json_bodies import decode_body, encode_body
 from dledger_py.remoting.commands.locks import LockedQueues, LockQueues, QueueLockBody, UnlockQueues
-from dledger_py.remoting.commands.statistics import MessageQueue
 from dledger_py.remoting.router import DeferredResponse, RequestContext, Response, handles
 
 QUEUES_MAX: Final = 65_536  # per request; also the queue limit of a topic
@@ -51,10 +50,7 @@ class LockHandler:
 
         def on_reply(reply: Reply) -> None:
             assert isinstance(reply, LocksGranted)
-            owned_queues = tuple(
-                MessageQueue(topic=topic, broker_name=broker.config.broker_name, queue_id=queue_id)
-                for topic, queue_id in reply.queues
-            )
+            owned_queues = tuple(broker.message_queue(*queue) for queue in reply.queues)
             deferred.respond(Response(body=encode_body(LockedQueues(queues=owned_queues))))
 
         command = commands.LockQueues(

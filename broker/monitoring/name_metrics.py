@@ -289,10 +289,7 @@ class NameMetrics:
         )
 
     def _is_system(self, topic: str, group: str = "") -> str:
-        config = self.broker.config
-        system = names.is_system_topic(
-            topic, cluster=config.cluster_name, broker=config.broker_name
-        )
+        system = self.broker.config.is_system_topic(topic)
         return str(system or group.startswith(names.SYSTEM_GROUP_PREFIX)).lower()
 
     def _type_of(self, topic: str) -> str:

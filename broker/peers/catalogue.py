@@ -123,12 +123,10 @@ class Catalogue:
             return {group.name: _of_group(_settings_of(group)) for group in state.groups}
         if kind == USER:
             return {user.name: _of_user(self._copy_of(user), keys) for user in state.users if keys}
-        cluster, broker = config.cluster_name, config.broker_name
         return {
             topic.name: _of_topic(topic.order, topic.attributes)
             for topic in state.topics
-            if not names.is_retry_topic(topic.name)
-            and not names.is_system_topic(topic.name, cluster=cluster, broker=broker)
+            if not names.is_retry_topic(topic.name) and not config.is_system_topic(topic.name)
         }
 
     def _content(self, kind: str, name: str) -> bytes:

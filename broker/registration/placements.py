@@ -16,7 +16,7 @@ from dledger_py.remoting.commands.registrations import KnownGroup, RegisterBody,
 
 def is_shared(config: BrokerConfig, topic: str) -> bool:
     """Check whether a topic has a queue list. The template has the list of a new topic."""
-    is_system = names.is_system_topic(topic, cluster=config.cluster_name, broker=config.broker_name)
+    is_system = config.is_system_topic(topic)
     return topic == names.TEMPLATE_TOPIC or not (is_system or names.is_retry_topic(topic))
 
 

@@ -34,6 +34,7 @@ from dledger_py.broker.settings.rules import (
     check_topic,
 )
 from dledger_py.broker.settings.stable_address import check_distinct, check_stable_address
+from dledger_py.broker.state.names import is_system_topic
 from dledger_py.ledger.config import LedgerConfig, split_address
 from dledger_py.monitoring.settings import MetricsSettings
 from dledger_py.proxy.config import DEFAULT_PORT, GrpcSettings, ProxyConfig
@@ -522,6 +523,10 @@ class BrokerConfig:
     def routed_address(self) -> str:
         """The host:port that appears in routes and message ids while this member is the leader."""
         return self.stable_address or self.advertised
+
+    def is_system_topic(self, topic: str) -> bool:
+        """Check whether a topic is one that this broker group creates for itself."""
+        return is_system_topic(topic, cluster=self.cluster_name, broker=self.broker_name)
 
     def listen_addresses(self) -> tuple[tuple[str, int], ...]:
         """Return the addresses to listen on for clients: `listen`, and the VIP port if enabled."""
