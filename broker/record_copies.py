@@ -11,7 +11,7 @@ from collections.abc import Collection, Mapping
 from typing import Final
 
 from dledger_py.remoting.wire import properties as props
-from dledger_py.remoting.wire.message import TRANSACTION_MASK, Record, encode_record
+from dledger_py.remoting.wire.message import Record, encode_record
 
 DELAY_PROPERTIES: Final = (
     props.TIMER_OUT_MS,
@@ -124,33 +124,6 @@ def copy_record(
         body=record.body,
         topic=topic,
         properties=properties,
-    )
-
-
-def copy_for_retry(
-    record: Record,
-    topic: str,
-    queue_id: int,
-    properties: bytes,
-    *,
-    now_ms: int,
-    store_host: bytes,
-    origin_digest: int,
-) -> bytes:
-    """Encode a copy as a retry or dead letter, with its reconsume count incremented.
-
-    See also: `original_topics.origin_digest`.
-    """
-    return copy_record(
-        record,
-        topic,
-        queue_id,
-        properties,
-        now_ms=now_ms,
-        store_host=store_host,
-        sys_flag=record.sys_flag & ~TRANSACTION_MASK,
-        reconsume_times=record.next_reconsume_times,
-        prepared_offset=origin_digest,
     )
 
 

@@ -5,14 +5,14 @@ from attrs import evolve, frozen
 from dledger_py.broker.delay.delayed_records import delayed_record_content
 from dledger_py.broker.delay.lanes import timer_lane
 from dledger_py.broker.original_topics import origin_digest, retried_topic
-from dledger_py.broker.record_copies import DELAY_PROPERTIES, copy_for_retry, fit_stored_properties
+from dledger_py.broker.record_copies import DELAY_PROPERTIES, copy_record, fit_stored_properties
 from dledger_py.broker.state import names
 from dledger_py.broker.state.machine import ReplicatedState
 from dledger_py.broker.state.put_messages import Message
 from dledger_py.broker.state.timer_wheel import DelayQueue, queue_for_level, queue_for_time
 from dledger_py.remoting.consumed_topics import set_consumed_topic
 from dledger_py.remoting.wire import properties as props
-from dledger_py.remoting.wire.message import Record, tags_code
+from dledger_py.remoting.wire.message import TRANSACTION_MASK, Record, tags_code
 
 
 def failed_properties(record: Record) -> dict[str, str]:
@@ -88,13 +88,15 @@ class RetryEncoder:
             properties, record = content.properties, evolve(record, body=content.body)
         else:  # It is better to retry without the delay than to lose the retry.
             properties = fit_stored_properties(property_map)
-        copy = copy_for_retry(
+        copy = copy_record(
             record,
             *queue,
             properties,
             now_ms=self.now_ms,
             store_host=self.store_host,
-            origin_digest=origin_digest(record),
+            sys_flag=record.sys_flag & ~TRANSACTION_MASK,
+            reconsume_times=record.next_reconsume_times,
+            prepared_offset=origin_digest(record),
         )
         return Message(*queue, code, copy)
 
