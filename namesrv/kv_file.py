@@ -1,6 +1,5 @@
 """Stores configuration entries in a file, which is replaced atomically and durably on each save."""
 
-import os
 from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path
@@ -11,6 +10,7 @@ from dledger_py.actors import FailStop
 from dledger_py.namesrv.kv import EntryRefused, KvTable
 from dledger_py.readers.text_files import read_text
 from dledger_py.storage import DirectoryInUse, RealFiles
+from dledger_py.storage.files import replace_file
 
 FILE_NAME = "kvConfig.json"
 """The same file name as in RocketMQ, so that an existing file can be copied."""
@@ -67,14 +67,4 @@ class KvFile:
         **Blocks** for a few milliseconds, which is acceptable because entries rarely change.
         """
         self.directory.mkdir(parents=True, exist_ok=True)
-        temporary_path = self.path.with_suffix(".new")
-        with temporary_path.open("w", encoding="utf-8") as file:
-            file.write(text)
-            file.flush()
-            os.fsync(file.fileno())
-        os.replace(temporary_path, self.path)
-        directory_fd = os.open(self.directory, os.O_RDONLY)
-        try:
-            os.fsync(directory_fd)
-        finally:
-            os.close(directory_fd)
+        replace_file(RealFiles(), str(self.directory), FILE_NAME, text.encode())
