@@ -4,7 +4,7 @@ The file is only a hint. If it is missing, the member uses the newest timestamp 
 failure to write the file is logged and otherwise ignored.
 """
 
-from contextlib import suppress
+from contextlib import closing, suppress
 from typing import Final
 
 import msgspec
@@ -48,11 +48,8 @@ class SavedTime:
 def load_time(files: FileSystem, directory: str) -> SavedTime | None:
     """Read the saved time, or return None if there is no usable file. This function blocks."""
     try:
-        file = files.open(f"{directory}/{FILE_NAME}")
-        try:
+        with closing(files.open(f"{directory}/{FILE_NAME}")) as file:
             return msgspec.json.decode(verified(file.pread(FILE_BYTES_MAX, 0)), type=SavedTime)
-        finally:
-            file.close()
     except FileNotFoundError:
         return None
     except (OSError, ValueError, msgspec.MsgspecError) as error:

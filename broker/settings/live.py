@@ -9,6 +9,7 @@ and `admin.broker_groups.settings` handles the request.
 """
 
 from collections.abc import Callable, Collection, Mapping
+from contextlib import closing
 from operator import attrgetter
 from typing import Any, Final
 
@@ -300,11 +301,8 @@ class LiveSettings:
     def _load(self) -> dict[str, str]:
         directory = str(self.start.data_dir)
         try:
-            file = self.files.open(f"{directory}/{FILE_NAME}")
-            try:
+            with closing(self.files.open(f"{directory}/{FILE_NAME}")) as file:
                 text = decode_text(verified(file.pread(FILE_BYTES_MAX, 0)))
-            finally:
-                file.close()
             return msgspec.convert(parse_json(text), dict[str, str])
         except FileNotFoundError:
             return {}
