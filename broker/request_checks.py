@@ -3,6 +3,10 @@
 Each check returns the value that it looked up, or raises an error.
 """
 
+from typing import TypeVar
+
+import msgspec
+
 from dledger_py.access.forwarding import BORN_HOST
 from dledger_py.broker.errors import GroupNotFound, InvalidParameter, QueueNotFound, TopicNotFound
 from dledger_py.broker.state import names
@@ -14,6 +18,8 @@ from dledger_py.broker.state.topics import TopicConfig
 from dledger_py.remoting.router import RequestContext
 from dledger_py.remoting.wire import properties as props
 from dledger_py.remoting.wire.message import Record, pack_host
+
+T = TypeVar("T")
 
 
 def known_topic(state: ReplicatedState, name: str) -> TopicConfig:
@@ -98,3 +104,11 @@ def check_has_queue_offsets(state: Tables, group: str, topic: str) -> None:
             f"lite group {group!r} has offsets in lite topics, not in the queues of {parent!r}; "
             "use getLiteGroupInfo to see them, and resetOffsetByTime to move them"
         )
+
+
+def msgpack_body(context: RequestContext, kind: type[T]) -> T:
+    """Decode a MessagePack body. **Raises** InvalidParameter if it is not a `kind`."""
+    try:
+        return msgspec.msgpack.decode(context.frame.body, type=kind)
+    except msgspec.MsgspecError as error:
+        raise InvalidParameter(f"invalid request body: {error}") from error

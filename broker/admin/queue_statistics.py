@@ -20,7 +20,7 @@ from dledger_py.broker.message_access import MessageAccess
 from dledger_py.broker.message_states.leases import finished_ranges
 from dledger_py.broker.message_states.lite_progress import count_in_flight, offset_sums
 from dledger_py.broker.message_states.positions import only_broadcasts
-from dledger_py.broker.pop.priorities import shown_priority
+from dledger_py.broker.pop.retry_queues import shown_priority
 from dledger_py.broker.request_checks import check_has_queue_offsets, known_queue, known_topic
 from dledger_py.broker.state import names
 from dledger_py.broker.state.timer_wheel import LEVELS_MS

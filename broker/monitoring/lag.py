@@ -21,7 +21,7 @@ from dledger_py.broker.message_states import lite_progress
 from dledger_py.broker.message_states.positions import pull_offsets
 from dledger_py.broker.monitoring.blocked_groups import is_look_ahead_full, key_backlogs
 from dledger_py.broker.monitoring.events import Events
-from dledger_py.broker.pop.priorities import shown_priority
+from dledger_py.broker.pop.retry_queues import shown_priority
 from dledger_py.broker.produce.message_types import PRIORITY, topic_type
 from dledger_py.broker.state.pops import PopQueue
 from dledger_py.monitoring.samples import Yielder

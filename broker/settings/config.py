@@ -20,6 +20,8 @@ from dledger_py.broker.settings.group_count import derive_groups
 from dledger_py.broker.settings.membership import (
     LISTEN,
     GroupAddresses,
+    check_distinct_stable_addresses,
+    check_stable_address,
     is_node_name,
     parse_address,
     resolve,
@@ -33,7 +35,6 @@ from dledger_py.broker.settings.rules import (
     check_range,
     check_topic,
 )
-from dledger_py.broker.settings.stable_address import check_distinct, check_stable_address
 from dledger_py.broker.state.names import is_system_topic
 from dledger_py.ledger.config import LedgerConfig, split_address
 from dledger_py.monitoring.settings import MetricsSettings
@@ -437,7 +438,9 @@ class BrokerConfig:
                 "stable_address cannot be set at the top level together with groups; set it in "
                 "each group"
             )
-        check_distinct({group.broker_name: group.stable_address for group in self.groups})
+        check_distinct_stable_addresses(
+            {group.broker_name: group.stable_address for group in self.groups}
+        )
         names = set()
         for group in self.groups:
             name = group.broker_name

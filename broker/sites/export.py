@@ -16,8 +16,8 @@ from attrs import frozen
 from msgspec import msgpack
 
 from dledger_py.broker.context import BrokerContext
+from dledger_py.broker.request_checks import msgpack_body
 from dledger_py.broker.sites.archive_export import ArchiveExporter, report_fork
-from dledger_py.broker.sites.bodies import request_body
 from dledger_py.broker.sites.sent_messages import (
     as_sent,
     is_application_topic,
@@ -83,7 +83,7 @@ class ExportHandler:
     ) -> Response[None]:
         """Return one page of archived messages."""
         self._require_superseded()
-        page = await ArchiveExporter(self.broker, request_body(context, ArchiveQuery)).read_page()
+        page = await ArchiveExporter(self.broker, msgpack_body(context, ArchiveQuery)).read_page()
         return Response(body=msgpack.encode(page))
 
     @handles(DescribeFork)

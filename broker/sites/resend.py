@@ -25,8 +25,7 @@ from dledger_py.broker.produce import message_types
 from dledger_py.broker.produce.message_encoding import MessageEncoder
 from dledger_py.broker.produce.send_handler import success_response
 from dledger_py.broker.produce.topic_checks import TopicChecks, rejected_put_error
-from dledger_py.broker.request_checks import client_host
-from dledger_py.broker.sites.bodies import request_body
+from dledger_py.broker.request_checks import client_host, msgpack_body
 from dledger_py.broker.sites.fingerprints import FingerprintReader
 from dledger_py.broker.sites.resend_rules import ResendRules
 from dledger_py.broker.state.codec import messages_in
@@ -74,7 +73,7 @@ class ResendHandler:
         position = request.fork_position
         rules = ResendRules(self.broker, self._latest_fork() if position is None else position)
         decisions = [
-            rules.decide(message) for message in request_body(context, list[ExportedMessage])
+            rules.decide(message) for message in msgpack_body(context, list[ExportedMessage])
         ]
         result = CheckResult(fork_position=rules.fork_position, decisions=decisions)
         return Response(body=msgspec.msgpack.encode(result))
@@ -95,7 +94,7 @@ class ResendHandler:
         broker, leader = self.broker, self.broker.ledger.view.leader
         if broker.leadership.leads:
             page = await FingerprintReader(
-                broker, request_body(context, FingerprintQuery)
+                broker, msgpack_body(context, FingerprintQuery)
             ).read_page()
             return Response(body=msgspec.msgpack.encode(page))
         if leader is None or leader == broker.config.node or FORWARDED_BY in context.frame.fields:

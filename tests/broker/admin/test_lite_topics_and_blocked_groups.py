@@ -12,7 +12,7 @@ from dledger_py.broker.monitoring.events import Events
 from dledger_py.broker.monitoring.lag import LagSurvey
 from dledger_py.broker.monitoring.name_metrics import NameMetrics
 from dledger_py.broker.pop import keyed_selection
-from dledger_py.broker.pop.priorities import shown_priority
+from dledger_py.broker.pop.retry_queues import shown_priority
 from dledger_py.broker.proposing.proposer import Proposer
 from dledger_py.broker.retention.retention import Retention
 from dledger_py.broker.retention.unread_losses import UnreadLosses
