@@ -47,9 +47,8 @@ Together, the two steps take less time than any client's retry delay.
 """
 
 OUTSTANDING_REQUESTS_TIMEOUT_S: Final = 1.0  # The time limit for the third step.
-IDLE_CHECK_INTERVAL_S: Final = (
-    0.02  # How often to check for connections that became idle without a response.
-)
+IDLE_CHECK_INTERVAL_S: Final = 0.02
+"""How often to check for connections that became idle without a response."""
 
 ISOLATION_DRAIN_TIMES_S: Final = (2, 6, 15, 30)
 """The times at which an isolated member drains its client connections.

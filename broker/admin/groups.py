@@ -204,10 +204,8 @@ class GroupHandler:
         if request.group_seq is not None and (
             request.group_seq or len(groups) > UNPAGED_GROUPS_MAX
         ):
-            total, groups = (
-                len(groups),
-                Groups(groups.data_version, page_of(groups, request.group_seq)),
-            )
+            total = len(groups)
+            groups = Groups(groups.data_version, page_of(groups, request.group_seq))
         table = group_table_on_wire(groups, self.broker.ledger.view.term)
         return Response(GroupTableReply(total_group_num=total), body=encode_body(table))
 

@@ -137,10 +137,8 @@ class LiteAdminHandler:
             )
         if request.max_count < 0:
             raise InvalidParameter(f"invalid maxCount {request.max_count} (expected 0 or more)")
-        subscriptions, client = (
-            self.broker.state.lite_subscriptions,
-            (request.group, request.client_id),
-        )
+        subscriptions = self.broker.state.lite_subscriptions
+        client = (request.group, request.client_id)
         names = subscriptions.names(client, parent)
         body = wire.LiteClientInfo(
             parent_topic=parent,

@@ -202,10 +202,8 @@ class TopicHandler:
         """Return the settings of all topics, or one page if they do not fit in a response."""
         topics, total = self.broker.state.topics, None
         if request.topic_seq is not None and (request.topic_seq or exceeds_frame(topics)):
-            total, topics = (
-                len(topics),
-                Topics(topics.data_version, page_of(topics, request.topic_seq)),
-            )
+            total = len(topics)
+            topics = Topics(topics.data_version, page_of(topics, request.topic_seq))
         table = topic_table_on_wire(topics, self.broker.ledger.view.term)
         return Response(TopicTableReply(total_topic_num=total), body=encode_body(table))
 

@@ -252,11 +252,9 @@ class Claims:
     async def _write(
         self, term: int, listing: _Listing, unused: dict[str, int], own: set[int]
     ) -> None:
-        broker, archive, writers = (
-            self._broker,
-            self._broker.archive,
-            self._broker.state.writers.by_number,
-        )
+        broker = self._broker
+        archive = self._broker.archive
+        writers = self._broker.state.writers.by_number
         number = 1 + broker.environment.host.random.getrandbits(WRITER_BITS)
         writer = self._writer if self._term == term else number
         old_writers = (await self._old_writers() & listing.writers) - writers.keys()

@@ -351,11 +351,9 @@ class ClientSharing(SupervisedTask):
             self._wake_polls()
 
     def _merge(self, shared_client: SharedClient, member: str, link: MemberLink) -> None:
-        broker, identity, now_ms = (
-            self.broker,
-            identity_of(shared_client),
-            self.broker.monotonic_ms(),
-        )
+        broker = self.broker
+        identity = identity_of(shared_client)
+        now_ms = self.broker.monotonic_ms()
         if not self._table.merge(shared_client, member, now_ms):
             return
         if shared_client.presence not in (Presence.CONNECTED, Presence.UNCERTAIN):

@@ -32,9 +32,8 @@ from dledger_py.remoting.router import Connection, RequestContext
 PLACEHOLDER_CONSUMER_ID: Final = "restarting-lost-pulls"
 """While pulls are being restarted, the consumer list contains only this id."""
 
-OMISSION_DURATION_S: Final = (
-    0.1  # Long enough for a rebalance. A slower client gets another attempt.
-)
+OMISSION_DURATION_S: Final = 0.1
+"""Long enough for a rebalance. A slower client gets another attempt."""
 REACQUIRE_TIMEOUT_S: Final = 0.4
 ATTEMPTS_MAX: Final = 8
 """The maximum number of restart attempts. An attempt can fail because the client may request the

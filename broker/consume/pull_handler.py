@@ -107,11 +107,9 @@ OUR_LANGUAGE: Final = LanguageCode.PYTHON.name
 
 FILTERING_MS_MAX: Final = 5  # the time that one pull may spend filtering on the event loop
 
-NOT_FOUND, RETRY, MOVED = (
-    ResponseCode.PULL_NOT_FOUND,
-    ResponseCode.PULL_RETRY_IMMEDIATELY,
-    ResponseCode.PULL_OFFSET_MOVED,
-)
+NOT_FOUND = ResponseCode.PULL_NOT_FOUND
+RETRY = ResponseCode.PULL_RETRY_IMMEDIATELY
+MOVED = ResponseCode.PULL_OFFSET_MOVED
 
 _FIELDS_TEMPLATE: Final = (
     b'{"maxOffset":"%d","minOffset":"%d","nextBeginOffset":"%d","suggestWhichBrokerId":"0"}'

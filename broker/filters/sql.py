@@ -19,9 +19,8 @@ from dledger_py.broker.filters.values import Incomparable
 
 LENGTH_MAX: Final = 8_192  # In the worst case, parsing this many characters takes 0.1 s.
 CACHE_CHARACTERS_MAX: Final = 512 * 1024  # A filter uses up to 100 bytes per character.
-_ENTRY_OVERHEAD_CHARACTERS: Final = (
-    64  # A cache entry counts as this many characters in addition to its text.
-)
+_ENTRY_OVERHEAD_CHARACTERS: Final = 64
+"""A cache entry counts as this many characters in addition to its text."""
 
 _TRANSFORMER: Final = ExpressionBuilder()
 

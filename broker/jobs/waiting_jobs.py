@@ -114,10 +114,8 @@ class DelayedJob:
         **Raises** Refused if too many ranges have been moved ahead.
         """
         record, state, now_ms = self.record, broker.state, broker.now_ms()
-        queue, offsets = (
-            (record.topic, record.queue_id),
-            (record.queue_offset, record.queue_offset + 1),
-        )
+        queue = (record.topic, record.queue_id)
+        offsets = (record.queue_offset, record.queue_offset + 1)
         target = destination(state, record.physical_offset, props.decode(record.properties))
         if target is None or not state.moves.waiting(*queue, offsets):
             return []

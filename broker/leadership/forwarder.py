@@ -88,12 +88,10 @@ RESPONSE_TIMEOUT_S: Final = 3.0  # The clients' send timeout. A slow transfer ex
 # How long to wait for a deposed leader. It normally responds to all pending requests immediately.
 DEPOSED_GRACE_S: Final = 0.05
 DIAL_TIMEOUT_S: Final = 0.5  # The minimum time allowed for connecting to the leader.
-RECONNECT_DELAY_S: Final = (
-    0.05  # The pause after the leader was unreachable or rejected the request.
-)
-ORDERING_TIMEOUT_S: Final = (
-    1.5  # The minimum time that a write waits for earlier writes on its connection.
-)
+RECONNECT_DELAY_S: Final = 0.05
+"""The pause after the leader was unreachable or rejected the request."""
+ORDERING_TIMEOUT_S: Final = 1.5
+"""The minimum time that a write waits for earlier writes on its connection."""
 STEPS_MAX: Final = 256  # How many waiting writes of a connection are handled before others run.
 
 

@@ -21,9 +21,8 @@ from dledger_py.ledger.errors import LedgerError
 
 log = structlog.get_logger()
 
-HANDOVER_TIMEOUT_S: Final = (
-    2.5  # After this, the process stops anyway and the group elects a leader.
-)
+HANDOVER_TIMEOUT_S: Final = 2.5
+"""After this, the process stops anyway and the group elects a leader."""
 SHUTDOWN_MARGIN_S: Final = 1.0  # Lets the task finish before the supervisor would cancel it.
 
 

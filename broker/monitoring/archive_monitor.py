@@ -47,11 +47,9 @@ class ArchiveMonitor:
     _is_filling: bool = field(default=False, init=False)
 
     def check(self) -> None:
-        health, node, report = (
-            self.broker.archive.health,
-            self.broker.config.node,
-            self.events.report,
-        )
+        health = self.broker.archive.health
+        node = self.broker.config.node
+        report = self.events.report
         if not self.broker.leadership.leads:
             health.trimming_delay = None
             self.broker.disk.backlogs, health.lacks_room = (), False

@@ -255,10 +255,8 @@ class LagSurvey:
             self.events.report("consumer.look_ahead_filled", group, text)
 
     def _report(self, stuck_groups: dict[str, str]) -> None:
-        reported_groups, stuck_s = (
-            self._reported_groups,
-            self.broker.config.metrics.consumer_stuck_s,
-        )
+        reported_groups = self._reported_groups
+        stuck_s = self.broker.config.metrics.consumer_stuck_s
         for group in islice(
             (name for name in stuck_groups if name not in reported_groups), EVENTS_MAX
         ):

@@ -103,10 +103,8 @@ class LiteSubscriptionHandler:
         """
         if not self._is_exclusive_renewal(change):
             return set()
-        table, since_ms = (
-            self.broker.state.lite_subscriptions,
-            self.broker.registrar.routed_since_ms,
-        )
+        table = self.broker.state.lite_subscriptions
+        since_ms = self.broker.registrar.routed_since_ms
         return {
             name
             for name in set(change.lite_topic_set) - current

@@ -61,10 +61,8 @@ class Unfinished:
         if names.is_dead_letter_topic(topic) and topic not in with_rule:
             return self._dead_letters(topic)
         if names.is_retry_topic(topic):
-            group, sources = (
-                names.group_of_retry_topic(topic),
-                rule_sources(self.broker.state, topic),
-            )
+            group = names.group_of_retry_topic(topic)
+            sources = rule_sources(self.broker.state, topic)
             is_read = any(group in self._readers(source, with_rule) for source in sources)
             groups = [group] if is_read else []
         else:
