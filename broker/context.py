@@ -33,7 +33,7 @@ from dledger_py.broker.consume.offset_commits import OffsetCommits
 from dledger_py.broker.consume.pull_pacing import PullPacer
 from dledger_py.broker.dialer import Dialer
 from dledger_py.broker.environment import Environment
-from dledger_py.broker.errors import NoLeader, UpgradeIncomplete
+from dledger_py.broker.errors import NoLeader, NotPermitted, UpgradeIncomplete
 from dledger_py.broker.known_users import KnownUsers
 from dledger_py.broker.leadership.leadership import Leadership
 from dledger_py.broker.owners import owner_name
@@ -326,6 +326,11 @@ class BrokerContext:
         """**Raises** UpgradeIncomplete if the group is below the level that a feature needs."""
         if not self.state.feature_level.has(level):
             raise UpgradeIncomplete(feature, level)
+
+    def require_server(self, context: RequestContext, remark: str) -> None:
+        """**Raises** NotPermitted with `remark` if there is a cluster key and a user is calling."""
+        if self.guard.keys and self.guard.caller(context).name != SERVER_USER:
+            raise NotPermitted(remark)
 
     def view(self) -> RoleView:
         """Return this member's role.

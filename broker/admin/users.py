@@ -15,7 +15,6 @@ import msgspec
 import structlog
 from attrs import define, field
 
-from dledger_py.access.cluster_keys import SERVER_USER
 from dledger_py.access.policies import (
     parse_acl,
     parse_policy_type,
@@ -107,8 +106,7 @@ class UserHandler:
     def table(self, request: GetUserTable, context: RequestContext) -> Response[UserTableReply]:
         """Return the users and their encrypted secrets, or no users if there is no cluster key."""
         broker = self.broker
-        if broker.guard.keys and broker.guard.caller(context).name != SERVER_USER:
-            raise NotPermitted("only servers are allowed to read the user table")
+        broker.require_server(context, "only servers are allowed to read the user table")
         if not broker.has_caught_up():
             raise Refused(
                 "this member is still loading user accounts",

@@ -18,7 +18,6 @@ import structlog
 import trio
 from attrs import define
 
-from dledger_py.access.cluster_keys import SERVER_USER
 from dledger_py.access.permissions import SUB, on_group, on_topic
 from dledger_py.actors import SupervisedTask
 from dledger_py.broker.clients.client_table import ConnectedClient
@@ -26,7 +25,7 @@ from dledger_py.broker.clients.copied_subscriptions import history_ends_at, is_m
 from dledger_py.broker.clients.group_creation import ensure_groups
 from dledger_py.broker.clients.new_subscriptions import ROWS_PER_ENTRY_MAX, HeartbeatOrigin
 from dledger_py.broker.context import BrokerContext
-from dledger_py.broker.errors import NoLeader, NotPermitted
+from dledger_py.broker.errors import NoLeader
 from dledger_py.broker.state.subscribers import SubscriberRow
 from dledger_py.client.errors import ClientError, ResponseError
 from dledger_py.client.transport.connection import Connection
@@ -127,8 +126,7 @@ class SubscriptionReportHandler:
     async def record(self, request: ReportSubscriptions, context: RequestContext) -> Response[Any]:
         """Propose the valid subscriptions and their groups, and return the other subscriptions."""
         broker = self.broker
-        if broker.guard.keys and broker.guard.caller(context).name != SERVER_USER:
-            raise NotPermitted("only brokers may report subscriptions")
+        broker.require_server(context, "only brokers may report subscriptions")
         self._check_leads()
         subscriptions = decode_body(SubscriptionReport, context.frame.body).subscriptions
         rejected, rows, now_ms = [], [], broker.now_ms()

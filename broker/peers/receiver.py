@@ -9,7 +9,6 @@ from typing import Any
 import trio
 from attrs import define, field
 
-from dledger_py.access.cluster_keys import SERVER_USER
 from dledger_py.actors import SharedNursery, SupervisedTask
 from dledger_py.broker.clients.copied_subscriptions import copy_subscriptions, restore_groups
 from dledger_py.broker.context import BrokerContext
@@ -17,7 +16,6 @@ from dledger_py.broker.errors import (
     IllegalOperation,
     InvalidParameter,
     NoLeader,
-    NotPermitted,
 )
 from dledger_py.broker.peers.missed_deletions import MissedDeletions
 from dledger_py.broker.peers.reporter import PeerReporter
@@ -64,8 +62,7 @@ class PeerReceiver(SupervisedTask):
     ) -> Response[ReportReply] | DeferredResponse[Any]:
         """Apply a report if it is the next one, and respond with the latest applied number."""
         broker = self.broker
-        if broker.guard.keys and broker.guard.caller(context).name != SERVER_USER:
-            raise NotPermitted("only brokers may report their topics")
+        broker.require_server(context, "only brokers may report their topics")
         if not broker.leadership.leads:
             return broker.leadership.relay(context)
         self._check_peer(request.broker_name)

@@ -8,9 +8,8 @@ from typing import Final
 import trio
 from attrs import define, field
 
-from dledger_py.access.cluster_keys import SERVER_USER
 from dledger_py.broker.context import BrokerContext
-from dledger_py.broker.errors import NoLeader, NotPermitted, OutcomeUnknown
+from dledger_py.broker.errors import NoLeader, OutcomeUnknown
 from dledger_py.broker.leadership.profile import profile_of
 from dledger_py.broker.sites.lag import LagMeter
 from dledger_py.broker.sites.promotion import promote
@@ -106,9 +105,8 @@ class SiteHandler:
 
     def _require_member(self, context: RequestContext) -> None:
         """Keep users from skipping the coordinator's checks. An old site still has deleted ones."""
-        guard = self.broker.guard
-        if guard.keys and guard.caller(context).name != SERVER_USER:
-            raise NotPermitted("only servers may send this request; use 'dledger site promote'")
+        remark = "only servers may send this request; use 'dledger site promote'"
+        self.broker.require_server(context, remark)
 
     def _status_response(self) -> Response[None]:
         return Response(body=encode_body(self._status()))
