@@ -427,7 +427,7 @@ class BrokerContext:
 
     def no_leader_error(self) -> NoLeader:
         """Return the error for a write that found no leader, with the cause if it is known."""
-        if self.disk.statistics().electable:
+        if self.disk.electable:
             return NoLeader()
         return NoLeader(
             f"the broker group has no leader, and member {self.config.node} cannot lead because "

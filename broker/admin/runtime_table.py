@@ -232,13 +232,13 @@ class RuntimeTable:
 
     def _disk(self) -> dict[str, str]:
         """Return the state of the disk. RocketMQ does not have these keys."""
-        disk, growth = self.broker.disk.statistics(), self.broker.disk.growth_per_s()
+        disk, growth = self.broker.disk, self.broker.disk.growth_per_s()
         return {
             "diskFreeBytes": str(disk.free_bytes),
             "diskFloorBytes": str(disk.floor_bytes),
             "diskGrowthBytesPerSecond": "" if growth is None else str(round(growth)),
             "diskRefusesSends": str(disk.low_on_space).lower(),
-            "diskFilledVoters": ", ".join(self.broker.disk.filled_voters),
+            "diskFilledVoters": ", ".join(disk.filled_voters),
             "diskLetsLead": str(disk.electable).lower(),
         }
 

@@ -86,7 +86,7 @@ def collect_storage(
 
     `oldest_ms` is the time at which the oldest message was stored, or negative if it is unknown.
     """
-    log, disk = ledger.log, broker.disk.statistics()
+    log, disk = ledger.log, broker.disk
     gauge = out.labelled(storage_type="local", storage_medium="disk").gauge
     unsynced_bytes = max(0, log.end_position - log.durable_position)
     unapplied_bytes = max(0, log.end_position - ledger.applied_position)

@@ -193,7 +193,7 @@ class BrokerMonitor(SupervisedTask):
         await self.counter.catch_up()
 
     def _check_disk(self) -> None:
-        disk, node = self._broker.disk.statistics(), self._broker.config.node
+        disk, node = self._broker.disk, self._broker.config.node
         if disk.low_on_space != self._disk_low:
             self._disk_low = disk.low_on_space
             free, floor = disk.free_bytes >> 20, disk.floor_bytes >> 20

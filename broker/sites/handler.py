@@ -122,7 +122,7 @@ class SiteHandler:
             state=ledger.sites.state,
             rejoining=ledger.sites.is_rejoining,
             leads=broker.leadership.leads,
-            electable=broker.disk.statistics().electable,
+            electable=broker.disk.electable,
             refuses_sends=broker.disk.refuses_sends,
             clock_skew_ms=broker.clock.skew_ms() if broker.clock.is_wrong() else 0,
             term=ledger.view.term,

@@ -29,7 +29,7 @@ from math import inf
 from typing import Final, NamedTuple
 
 import structlog
-from attrs import define, field, frozen
+from attrs import define, field
 
 from dledger_py.broker.errors import DiskLow
 from dledger_py.broker.settings.live import LiveSettings
@@ -64,16 +64,6 @@ class Backlog(NamedTuple):
     group: str
 
 
-@frozen(kw_only=True)
-class DiskStatistics:
-    """The free space at the last check, and the resulting state of the member."""
-
-    free_bytes: int
-    floor_bytes: int
-    low_on_space: bool
-    electable: bool
-
-
 def growth_per_s(free_bytes: Sequence[int]) -> float | None:
     """Return how fast the disk fills, in bytes per second, or None if there are too few samples.
 
@@ -97,6 +87,10 @@ class DiskMonitor:
     archive: Archive
     backlogs: Sequence[Backlog] = ()
     """The backlogs that the leader found in its last retention check, largest first."""
+    free_bytes: int = 0
+    """The free space at the last check, which determines `low_on_space` and `electable`."""
+    low_on_space: bool = False
+    electable: bool = True
     refuses_sends: bool = False
     filled_voters: Sequence[str] = ()
     """The voters that have no room, but would have some without the backlogs."""
@@ -106,9 +100,6 @@ class DiskMonitor:
     """For each member that responded to the last survey, the `used_bytes` that end its room."""
     _lowest_room_bytes: int = 0
     """The least room of this member and `filled_voters`."""
-    _free_bytes: int = 0
-    _low_on_space: bool = False
-    _electable: bool = True
     _checks: int = 0
     _samples: deque[int] = field(factory=lambda: deque(maxlen=SAMPLES_MAX))
 
@@ -129,9 +120,9 @@ class DiskMonitor:
         """
         if not self.refuses_sends or (is_retry and not self.is_below(COPIES_SHARE)):
             return
-        if self._low_on_space:
+        if self.low_on_space:
             reason = (
-                f"the broker's disk is nearly full ({self._free_bytes >> 20} MiB free, more than "
+                f"the broker's disk is nearly full ({self.free_bytes >> 20} MiB free, more than "
                 f"{(self.floor_bytes + self._recovery_bytes) >> 20} MiB required)"
             )
         else:
@@ -153,14 +144,6 @@ class DiskMonitor:
             "unused groups, or add space"
         )
 
-    def statistics(self) -> DiskStatistics:
-        return DiskStatistics(
-            free_bytes=self._free_bytes,
-            floor_bytes=self.floor_bytes,
-            low_on_space=self._low_on_space,
-            electable=self._electable,
-        )
-
     def growth_per_s(self) -> float | None:
         """Return how fast the disk fills, in bytes per second, or None if that is not known yet."""
         return growth_per_s(list(self._samples))
@@ -171,7 +154,7 @@ class DiskMonitor:
 
     def own_room_bytes(self) -> int | None:
         """Return this member's room, or None before the first check."""
-        return self._free_bytes - self.floor_bytes if self._checks else None
+        return self.free_bytes - self.floor_bytes if self._checks else None
 
     def set_other_rooms(self, rooms: Mapping[str, int]) -> None:
         """Store the room that the other members have just reported."""
@@ -219,28 +202,26 @@ class DiskMonitor:
         """
         self.update_refusal()
         if self._checks % SAMPLE_INTERVAL_S == 0:
-            self._samples.append(self._free_bytes)
+            self._samples.append(self.free_bytes)
         self._checks += 1
-        electable = self._free_bytes >= self.floor_bytes * (0.5 if self._electable else POPS_SHARE)
-        if electable != self._electable:
-            self._electable = electable
+        electable = self.free_bytes >= self.floor_bytes * (0.5 if self.electable else POPS_SHARE)
+        if electable != self.electable:
+            self.electable = electable
             self.ledger.set_electable(electable)
 
     def update_refusal(self) -> None:
         """Measure the free space, and decide whether to reject sends. **Raises** like `check`."""
-        free_bytes = self._free_bytes = self.files.free_bytes(str(self.settings.config.data_dir))
+        free_bytes = self.free_bytes = self.files.free_bytes(str(self.settings.config.data_dir))
         floor_bytes = self.floor_bytes
         step_bytes = floor_bytes // CHECKS_PER_FLOOR
         self.due_position = self.ledger.committed_position + step_bytes if step_bytes else inf
-        low_on_space = free_bytes - floor_bytes < (
-            self._recovery_bytes if self._low_on_space else 0
-        )
+        low_on_space = free_bytes - floor_bytes < (self._recovery_bytes if self.low_on_space else 0)
         filled = self._rooms_of_filled_voters()
         self.filled_voters = sorted(filled)
         self._lowest_room_bytes = min([free_bytes - floor_bytes, *filled.values()])
         self.refuses_sends = low_on_space or bool(filled)
-        if low_on_space != self._low_on_space:
-            self._low_on_space = low_on_space
+        if low_on_space != self.low_on_space:
+            self.low_on_space = low_on_space
             if low_on_space:
                 log.warning("disk.ran_low", free_bytes=free_bytes, floor_bytes=floor_bytes)
             else:

@@ -294,7 +294,7 @@ async def test_consumers_stop_writing_before_the_group_loses_its_leader(tmp_path
         await check_with(session, FLOOR_BYTES * 55 // 100)
         with pytest.raises(ResponseError, match="too full to record a pop"):
             await session.pop("Jobs")
-        assert broker.context.disk.statistics().electable
+        assert broker.context.disk.electable
 
 
 async def test_chunks_are_merged_only_if_a_second_copy_fits(tmp_path, check_with):

@@ -100,7 +100,7 @@ def test_a_member_gives_up_leadership_below_half_the_minimum_free_space(harness)
 def test_operators_can_see_the_restrictions_caused_by_low_disk_space(
     harness, free_bytes, refuses, leads
 ) -> None:
-    seen = with_free(harness, free_bytes).disk.statistics()
+    seen = with_free(harness, free_bytes).disk
 
     assert (free_bytes, 100) == (seen.free_bytes, seen.floor_bytes)
     assert (refuses, leads) == (seen.low_on_space, seen.electable)
