@@ -9,11 +9,10 @@ import argparse
 import sys
 import time
 from collections import Counter
-from itertools import count
 from pathlib import Path
 
 from chaos.sim.search.generator import draw_story
-from chaos.sim.search.run import Result, fix_hash_seed, run
+from chaos.sim.search.run import Result, fix_hash_seed, run, seeds_from
 from chaos.sim.search.shrinker import shrink
 from chaos.sim.search.story import Story
 
@@ -23,7 +22,7 @@ def main() -> int:
     if options.story is not None:
         return _report(options.story, options)
     started_s, totals, excused = time.process_time(), Counter[str](), Counter[str]()
-    for seed in count(options.seed):
+    for seed in seeds_from(options.seed):
         minutes = (time.process_time() - started_s) / 60
         if minutes >= options.minutes if options.minutes else totals["stories"] >= options.runs:
             break

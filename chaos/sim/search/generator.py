@@ -78,6 +78,7 @@ class _Author:
     filters: list[str] = field(init=False)
     themes: list[str] = field(init=False)
     _favourites: dict[str, str] = field(factory=dict)
+    _last_choices: dict[str, object] = field(factory=dict)
     _rates: dict[str, float] = field(factory=dict)
 
     def write(self, seed: int) -> Story:
@@ -92,6 +93,7 @@ class _Author:
             Flood: 0.7 * self.layout.trims,
             self._start_group: 0.5 * self.sometimes("new groups", 0.3),
             self._fault: self.pick(0.5, 1) * self.has_faults,
+            self._restart: self.pick(0, 1, 1) * self.has_faults,
             self._mishap: self.pick(0, 0.5) * self.has_faults,
             self._recover: self.pick(0, 0, 0, 0, 0.7) * self.has_faults,
         }
@@ -131,6 +133,12 @@ class _Author:
         favourite = self._favourites.setdefault(what, self.pick(*choices))
         return self.pick(favourite, self.pick(*choices))
 
+    def varied(self, what: str, choices: Sequence[T]) -> T:
+        """Prefer another choice than the last time, because changes cause most faults."""
+        others = [choice for choice in choices if choice != self._last_choices.get(what)]
+        self._last_choices[what] = choice = self.pick(*choices, *others, *others)
+        return choice
+
     def sometimes(self, feature: str, share_of_stories: float = 0.3) -> bool:
         """Return False in most stories, and True about half of the time in the others."""
         if feature not in self._rates:
@@ -162,8 +170,8 @@ class _Author:
         themes += ["resizes", "departures"]  # These are the most often refused.
         themes += ["offsets", "departures", "deletions"]  # These disturb the most state.
         self.themes = self.some(themes, 0, 2, 3, 3, 4, 4, 5, 6)
-        if self.random.random() < 0.15:
-            self.themes[1:] = self.pick(*LARGE_CASTS)
+        if self.random.random() < 0.2:
+            self.themes[self.pick(0, 1) :] = self.pick(*LARGE_CASTS)
         self.layout = self._draw_layout()
         self.brokers = list(GROUPS[: self.layout.groups])
         self.topics = self.pick(["Orders"], ["Orders"], ["Orders"], ["Orders", "Mail"])
@@ -308,13 +316,15 @@ class _Author:
 
     def _redeploy(self) -> Action | None:
         """Stop the consumers of a group, and perhaps start a new version before or after that."""
-        stop_s = self.now_s + self.pick(0.1, 0.1, 3)
-        for index, action in self._running("billing").items():
-            step = self.steps[index]
-            for_s = min(action.for_s, round(stop_s - step.at_s, 3))
-            self.steps[index] = evolve(step, action=evolve(action, for_s=for_s))
+        self._stop_consumers("billing", self.now_s + self.pick(0.1, 0.1, 3))
         self.now_s += self.pick(0.2, 0.2, 2)
         return self.pick(self._consume("billing"), self._consume("billing"), None)
+
+    def _stop_consumers(self, group: str, at_s: float) -> None:
+        for index, action in self._running(group).items():
+            step = self.steps[index]
+            for_s = min(action.for_s, round(at_s - step.at_s, 3))
+            self.steps[index] = evolve(step, action=evolve(action, for_s=for_s))
 
     def _consume(self, group: str = "", is_first: bool = False) -> Action | None:
         group = group or self.pick("billing", *self.groups)
@@ -323,8 +333,7 @@ class _Author:
             return None
         lite = Kind(self._favourites.setdefault("lite", self.pick(Kind.LITE, Kind.EXCLUSIVE)))
         special = {LITE_GROUP: lite, PERIODIC_GROUP: Kind.PERIODIC}
-        other_kinds = [kind for kind in self.kinds if all(c.kind != kind for c in running)]
-        kind = special.get(group) or self.pick(*self.kinds, *other_kinds)
+        kind = special.get(group) or self.varied(f"kind of {group}", self.kinds)
         topics = self.groups[group]
         if not running and self.sometimes("changes of topics"):
             topics = self.some(topics, 1)
@@ -343,7 +352,7 @@ class _Author:
             group=group,
             kind=kind,
             topics=running[0].topics if running else ",".join(sorted(topics)),
-            tags="" if group in special else self.pick(*self.filters),
+            tags="" if group in special else self.varied(f"filter of {group}", self.filters),
             uses_sql=group not in special and self.sometimes("SQL filters", 0.1),
             for_s=self.pick(0.5, 3.0, 8.0, 25.0, inf, inf, inf),
             is_killed=self.sometimes("kills"),
@@ -420,6 +429,9 @@ class _Author:
         if occasion and self.has_faults and self.pick(True, True, False):
             self._add(self._failure_of(occasion.format(**arguments)))
             self.now_s += self.pick(1, 6)
+        if "unsubscribeGroup" in line and self.pick(True, True, False):  # Else it is refused.
+            self._stop_consumers(str(arguments["group"]), self.now_s + 0.1)
+            self.now_s += 2
         accident = self.pick("kill", "ctrl-c", "late", "late") * self.sometimes("accidents", 0.5)
         request = self.pick(1, 1, 1, 2, 2, 3, 4, 6)
         return Dledger(
@@ -460,6 +472,10 @@ class _Author:
             how=self.pick(*OUTAGES, *BAD_LINKS, *["block-responses"] * 4),
             for_s=self.pick(0.5, 3.0, 3.0, 8.0),
         )
+
+    def _restart(self) -> Action:
+        """Make brokers forget what only their memory has. So short a fault excuses little."""
+        return Outage(target=self.pick(*self.brokers), how=self.pick("kill", "stop"), for_s=0.1)
 
     def _fault(self) -> Action:
         broker, for_s = self.mostly("broker", self.brokers), self.pick(0.5, 3.0, 8.0, 20.0, 50.0)

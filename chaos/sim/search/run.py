@@ -2,12 +2,15 @@
 
 from __future__ import annotations
 
+import gc
 import os
 import random
 import sys
 import tempfile
 import traceback
 from collections import Counter
+from collections.abc import Iterator
+from itertools import count
 from pathlib import Path
 
 import trio
@@ -74,6 +77,14 @@ def fix_hash_seed() -> None:
     """Restart the program with a fixed hash seed, because the product iterates over sets."""
     if os.environ.get("PYTHONHASHSEED") != "0":
         os.execve(sys.executable, sys.orig_argv, os.environ | {"PYTHONHASHSEED": "0"})
+
+
+def seeds_from(first: int) -> Iterator[int]:
+    """Yield seeds without end, and collect the garbage of their runs, which Python rarely does."""
+    for seed in count(first):
+        yield seed
+        if seed % 10 == 0:
+            gc.collect()
 
 
 def run(story: Story) -> Result:

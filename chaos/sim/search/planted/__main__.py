@@ -9,12 +9,11 @@ from __future__ import annotations
 import argparse
 import sys
 import time
-from itertools import count
 
 from chaos.sim.search.generator import draw_story
 from chaos.sim.search.planted.bugs import BUGS
 from chaos.sim.search.planted.planting import planted
-from chaos.sim.search.run import fix_hash_seed, run
+from chaos.sim.search.run import fix_hash_seed, run, seeds_from
 
 SURVIVORS_MAX = 6
 """The hunt of all bugs fails if more survive. Some need situations that few stories have."""
@@ -24,7 +23,7 @@ def main() -> int:
     options = _parse_arguments()
     hunted = [bug for bug in BUGS if not options.bugs or bug.commit in options.bugs]
     survivors, minutes = dict.fromkeys(hunted, 0), 0.0
-    for seed in count(options.seed):
+    for seed in seeds_from(options.seed):
         if minutes >= options.minutes or not survivors:
             break
         story, started_s = draw_story(seed), time.process_time()
