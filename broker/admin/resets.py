@@ -134,10 +134,8 @@ class ResetHandler:
             known_queue(broker.state, request.topic, request.queue_id)
             queue_ids: Iterable[int] = (request.queue_id,)
         else:
-            queue_ids = range(topic.read_queues)
+            queue_ids = range(topic.read_queues)  # A resize may have left none in this group.
         search = _Search(request, context.deferred(), [*queue_ids], self._propose_reset)
-        if not search.remaining:
-            raise Refused("No queues to reset.")
         if request.queue_id >= 0 and request.offset is not None and request.offset != -1:
             search.offsets[request.queue_id] = self._checked_offset(request, request.offset)
             search.remaining.clear()

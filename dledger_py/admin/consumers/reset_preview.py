@@ -48,6 +48,7 @@ class OffsetMove:
         return self.gaps.count(self.before, self.after) - self._count_finished(0, self.after)
 
     def _count_finished(self, first: int, end: int) -> int:
+        first = max(first, self.before)  # A skip moves the offset past ranges that a lease keeps.
         return sum(self.gaps.count(max(first, low), min(end, high)) for low, high in self.finished)
 
 

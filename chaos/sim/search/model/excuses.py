@@ -116,6 +116,17 @@ def replayed(case: Case) -> object:
     )
 
 
+@excuse(Rule.ORDER, Rule.OVERLAP, page="guide/features/ordering")
+def replayed_across_a_resize(case: Case) -> object:
+    """a later replay across the change, for example after an offset reset"""
+    sent_s = min(delivery.message.began_s for delivery in (case.delivery, case.other) if delivery)
+    return (
+        case.has_moved_key
+        and case.has_command(*QUEUE_COMMANDS, since_s=max(SET_UP_S, sent_s))
+        and case.has_command("resetOffsetByTime", "cloneGroupOffset", since_s=sent_s)
+    )
+
+
 @excuse(*SKIPS, page="guide/operations/jobs")
 def cancelled(case: Case) -> object:
     """running or cancelling it affects every consumer group"""
