@@ -54,7 +54,7 @@ UNREAD_TOPIC = "Events"
 CONSUMERS_MAX = 3
 """The number of consumers that run in one group at a time."""
 
-STEADY_MESSAGES = 20
+STEADY_MESSAGES = 25
 
 
 def draw_story(seed: int) -> Story:
@@ -109,8 +109,8 @@ class _Author:
                 draw = self._send
             if draw not in (self._consume, self._redeploy) or number >= steps_without_consumers:
                 self._add(draw())
-        self.now_s += self.pick(0, 0, 12)
-        if self.pick(True, True, False):
+        self.now_s += self.pick(0, 3, 12)
+        if self.random.random() < 0.85:
             self._add_steady_traffic()
         self._add(self._query())
         if UNREAD_TOPIC in self.topics:
@@ -179,7 +179,7 @@ class _Author:
         moves_keys = self._has_theme("resizes", "retirements", "closures", "topics", "imports")
         for group, topics, share in (
             ("shipping", self.topics, 0.2),
-            ("audit", [f"{DEAD_LETTERS}billing"], 0.25),
+            ("audit", [f"{DEAD_LETTERS}billing"], 0.3),
             (LITE_GROUP, [LITE_TOPIC], 0.12),
             (PERIODIC_GROUP, [PERIODIC_GROUP], 0.12),
         ):
@@ -204,7 +204,7 @@ class _Author:
         self.keys = self.some(KEYS, 1, 2, 3) + [""] * self.pick(0, 1, 1)
         # A command means little without the messages and the time that it needs.
         if self.pick(True, False):
-            self._rates["slow handlers"] = self._rates["interruptions"] = 0.9
+            self._rates["slow handlers"] = 0.9
         if "jobs" in self.themes or self._needs_dead_letters:
             self._rates["failures"] = 0.9
         if "jobs" in self.themes:
@@ -228,7 +228,7 @@ class _Author:
         return Layout(
             groups=groups,
             members=3 if is_replicated else 1,
-            standbys=self.pick(1, 3) * self._has_theme("sites"),
+            standbys=self.pick(1, 1, 3) * self._has_theme("sites"),
             name_servers=self.pick(1, 1, 2) if needs_groups or self.has_faults else 1,
             has_spare=moves_members,
             uses_followers=has_fixed_followers and self.pick(True, False),
@@ -327,7 +327,9 @@ class _Author:
             self.steps[index] = evolve(step, action=evolve(action, for_s=for_s))
 
     def _consume(self, group: str = "", is_first: bool = False) -> Action | None:
-        group = group or self.pick("billing", *self.groups)
+        served = {step.action.group for step in self.steps if isinstance(step.action, Consume)}
+        unserved = [name for name in self.groups if name not in served]
+        group = group or self.pick(*unserved or ("billing", *self.groups))
         running = list(self._running(group).values())
         if len(running) >= CONSUMERS_MAX:
             return None
@@ -436,7 +438,7 @@ class _Author:
         request = self.pick(1, 1, 1, 2, 2, 3, 4, 6)
         return Dledger(
             line=line,
-            interrupts="{group}" in template and self.sometimes("interruptions", 0.7),
+            interrupts="{group}" in template and self.pick(True, True, True, False),
             previews=not WITHOUT_DRY_RUN & {*line.split()} and self.pick(True, False, False),
             kill_at=request * (accident == "kill"),
             ctrl_c_at=request * (accident == "ctrl-c"),

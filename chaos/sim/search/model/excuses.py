@@ -263,11 +263,14 @@ def queue_left_before_it_was_owed(case: Case) -> object:
     if any(delivery.commands("unsubscribeGroup", "deleteSubGroup", "cloneGroupOffset")):
         since_s = inf
     readers = [c for c in case.history.consumers if case.message.topic in c.topics]
+    read_since_s = min((reader.began_s for reader in readers), default=inf)
     return any(
         case.history.effect_until_s(command) > case.message.began_s
-        and any(reader.began_s < command.ended_s for reader in readers)
+        # The resize of a topic that has no reader must be refused.
+        and read_since_s < (command.began_s + 1 if is_resize else command.ended_s)
         and (command.began_s < since_s or command.began_s < delivery.joined_s)
         for command in delivery.commands("resizeTopic", "retireBrokerGroup")
+        for is_resize in [command.name == "resizeTopic" and case.rule is Rule.ORDER]
     )
 
 
@@ -399,9 +402,15 @@ def members_changed(case: Case) -> object:
     names -= {"replaceMember", "transferLeader"}
     # A new member changes its role whenever it has caught up, unless it is to stay a learner.
     within_s = MOVE_S if case.before in ("voter", "standby") else inf
+    causes = list(case.causes(*names, within_s=within_s))
+    if case.before != "learner":
+        return causes
+    permanent_s = max(
+        (c.began_s for c in causes if "--learner" in c.words and c.succeeded), default=0
+    )
     return any(
-        "--learner" not in command.words or case.before != "learner"
-        for command in case.causes(*names, within_s=within_s)
+        "--learner" not in command.words and case.history.effect_until_s(command) > permanent_s
+        for command in causes
     )
 
 
@@ -611,9 +620,12 @@ def retry_of_a_push_consumer(case: Case) -> object:
     )
 
 
-@excuse(*REPEATS, Rule.DEATH, Rule.FILTER, Rule.OVERLAP, page="reference/consuming")
+@excuse(*REPEATS, Rule.DEATH, Rule.FILTER, Rule.OVERLAP, Rule.LOSS, page="reference/consuming")
 def dead_letter_consumed(case: Case) -> object:
     """For unordered push consumers, the dead letter's retry count continues"""
+    if case.rule is Rule.LOSS:  # A broadcasting consumer drops what it has given up.
+        is_broadcast = case.delivery.consumers[0].kind is Kind.BROADCAST
+        return is_broadcast and case.message.is_dead_letter and case.delivery.failures()
     if case.message.copies > 1 or case.rule is Rule.OVERLAP:
         return case.message.copies > 1
     return case.message.topic.startswith(DEAD_LETTERS) and (

@@ -247,6 +247,7 @@ class Command(Span):
         """False if it was refused. A command that first pauses or closes something is not."""
         is_refused = self.exit_code in (1, 2) and "--route-wait" not in self.words
         is_refused &= not (self.words[0] == "site" and self.output.count("brokerName") > 1)
+        is_refused &= "may have been applied" not in self.warnings
         is_refused &= self.name != "deleteTopic"  # It still removes a stale route.
         return not is_refused and "--dry-run" not in self.words
 
