@@ -162,26 +162,26 @@ DEAD_LETTERS = """
 AUDIT = "3 Consume name=audit group=audit topics=%DLQ%billing"
 
 STORIES = {
-    "resend": (
-        "050e6da8",
+    "050e6da8": (
+        "resend",
         DEAD_LETTERS + "3 Dledger line='admin resizeTopic -t Orders -w 2 --route-wait 8s'",
     ),
-    "empty": ("d391b60e", DEAD_LETTERS + AUDIT),
-    "refusal": ("9f1437d6", f"{DEAD_LETTERS}{AUDIT} fails=all failure=reject"),
-    "retirement": (
-        "418f94ce",
+    "d391b60e": ("empty", DEAD_LETTERS + AUDIT),
+    "9f1437d6": ("refusal", f"{DEAD_LETTERS}{AUDIT} fails=all failure=reject"),
+    "418f94ce": (
+        "retirement",
         "0 Layout groups=2\n0 Dledger line='admin retireBrokerGroup -b broker-b --route-wait 1s'",
     ),
-    "members": (
-        "3e340a9d",
+    "3e340a9d": (
+        "members",
         """
         0 Layout members=3 has_spare=True
         0 Dledger line='admin addMember -m n3 -a 10.0.0.4:10912 -b broker-a --learner'
         14 Dledger line='admin replaceMember -m n3 -b broker-a --force'
         """,
     ),
-    "phantom": (
-        "f6586d3f",
+    "f6586d3f": (
+        "phantom",
         """
         0 Layout groups=2
         0 Send name=first count=4
@@ -190,8 +190,8 @@ STORIES = {
         2.1 Send name=m delay_s=8 recall_after_s=3
         """,
     ),
-    "dropped": (
-        "3931953c",
+    "3931953c": (
+        "dropped",
         """
         0 Layout groups=2
         0 Send name=m count=4
@@ -200,13 +200,34 @@ STORIES = {
         4 Dledger line='admin updateTopic -t Orders --force'
         """,
     ),
+    "09743507": (
+        "resend",
+        """
+        0 Layout
+        0 Send name=m
+        1 Consume name=c for_s=1 fails=all failure=reject
+        4 Dledger line='admin unsubscribeGroup -g billing -t Orders'
+        5 Dledger line='admin resendDeadLetters -g billing --all'
+        """,
+    ),
+    "6b55b856": (
+        "order",
+        """
+        0 Layout has_short_routes=True
+        0 Dledger line='admin updateTopic -t Orders -w 2 -r 2'
+        1 Send name=m key=k1,k2,k3 count=6
+        3 Dledger line='admin resizeTopic -t Orders -w 1 --route-wait 8s'
+        20 Send name=n key=k1,k2,k3 count=6
+        21 Consume name=late kind=keyed-pop work_s=1
+        """,
+    ),
 }
 
 
 @pytest.mark.sampled(1)
-@pytest.mark.parametrize("rule", STORIES)
-def test_a_rule_notices_an_undone_fix(rule: str) -> None:
-    commit, text = STORIES[rule]
+@pytest.mark.parametrize("commit", STORIES)
+def test_a_rule_notices_an_undone_fix(commit: str) -> None:
+    rule, text = STORIES[commit]
     (bug,) = (bug for bug in BUGS if bug.commit == commit)
     story = Story.parse(text)
 

@@ -112,6 +112,9 @@ class _Author:
         self.now_s += self.pick(0, 3, 12)
         if self.random.random() < 0.85:
             self._add_steady_traffic()
+        if not self._running("billing") and self.pick(True, False):
+            # Otherwise, the ending starts consumers before it resends the dead letters.
+            self._add(Dledger(line="admin resendDeadLetters -g billing --all"))
         self._add(self._query())
         if UNREAD_TOPIC in self.topics:
             kind = self.pick(Kind.ORDERED_PUSH, Kind.KEYED_POP)
@@ -197,7 +200,8 @@ class _Author:
             kinds = [kind for kind in kinds if kind.is_python_pop]
         self.kinds = self.some(kinds, 1, 2, 2, 3)
         # Most kinds pop, so a uniform choice would rarely have both protocols.
-        if (pulling := [kind for kind in kinds if kind.pulls]) and self.pick(True, False, False):
+        pulling = [kind for kind in kinds if kind.pulls]
+        if self.pick(True, False, False) and pulling:
             self.kinds = [self.pick(*pulling), self.pick(*[k for k in kinds if not k.pulls])]
         if all(kind.is_python_pop for kind in self.kinds) and self.random.random() < 0.15:
             self.groups["billing"] = [*self.groups["billing"], f"{DEAD_LETTERS}billing"]
@@ -318,6 +322,8 @@ class _Author:
         """Stop the consumers of a group, and perhaps start a new version before or after that."""
         self._stop_consumers("billing", self.now_s + self.pick(0.1, 0.1, 3))
         self.now_s += self.pick(0.2, 0.2, 2)
+        if self.has_faults and self.pick(True, False):  # The brokers may be deployed too.
+            self._add(self._restart())
         return self.pick(self._consume("billing"), self._consume("billing"), None)
 
     def _stop_consumers(self, group: str, at_s: float) -> None:

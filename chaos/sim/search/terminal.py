@@ -146,7 +146,7 @@ class _ClickState:
 
 @asynccontextmanager
 async def _open_connection(host: str, port: int, **options: Any) -> AsyncIterator[Connection]:
-    """Reuse a connection that has got its response. New ones would take a third of a run's time."""
+    """Reuse a connection that has got its response, because opening one is expensive."""
 
     async def keep_open(task_status: trio.TaskStatus[Connection]) -> None:
         dial = PROGRAM.get().environment.dial

@@ -118,12 +118,13 @@ def replayed(case: Case) -> object:
 
 @excuse(Rule.ORDER, Rule.OVERLAP, page="guide/features/ordering")
 def replayed_across_a_resize(case: Case) -> object:
-    """a later replay across the change, for example after an offset reset"""
+    """a later replay across the change, for example after an offset reset or by a new consumer"""
     sent_s = min(delivery.message.began_s for delivery in (case.delivery, case.other) if delivery)
+    replays = ("resetOffsetByTime", "cloneGroupOffset", "deleteSubGroup", "unsubscribeGroup")
     return (
         case.has_moved_key
         and case.has_command(*QUEUE_COMMANDS, since_s=max(SET_UP_S, sent_s))
-        and case.has_command("resetOffsetByTime", "cloneGroupOffset", since_s=sent_s)
+        and case.has_command(*replays, since_s=sent_s)
     )
 
 
@@ -450,6 +451,17 @@ def resent_without_a_topic(case: Case) -> object:
         for command in case.history.commands
         if command.may_have_effect
         and (command.name == "deleteTopic" or command.option("-r") == "true")
+    )
+
+
+@excuse(Rule.REFUSAL, page="reference/consuming")
+def resent_without_an_open_retry_topic(case: Case) -> object:
+    """If all these broker groups are closed or retiring, its own dead letters can be resent only"""
+    topics = {topic for consumer in case.delivery.consumers for topic in consumer.topics}
+    return (
+        "no writable queues" in case.text
+        and all(topic.startswith(DEAD_LETTERS) for topic in topics)
+        and case.has_command("retireBrokerGroup", since_s=0)
     )
 
 
