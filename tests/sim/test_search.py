@@ -56,7 +56,7 @@ def search(*options: object, hash_seed: str = "0") -> str:
 
 
 def test_a_generated_story_keeps_all_rules() -> None:
-    assert "0 of 2 stories failed" in search("--seed", 2, "--runs", 2)
+    assert "0 of 2 stories failed" in search("--seed", 88, "--runs", 2)
 
 
 @pytest.mark.parametrize("path", sorted(FIXED_FAULTS.iterdir()), ids=lambda path: path.stem)

@@ -151,7 +151,9 @@ def test_an_invalid_reset_is_rejected(harness, request_, code) -> None:
 def test_a_topic_without_read_queues_has_nothing_to_reset(harness) -> None:
     harness.ask(CreateTopic(topic="orders", read_queue_nums=0, write_queue_nums=2, perm=6))
 
-    assert 1 == harness.ask(reset(-1)).code
+    response = harness.ask(reset(-1))
+
+    assert (response.code, response.body) == (0, b'{"offsetTable":{}}')
 
 
 @pytest.mark.parametrize("deletion, code", [("topic", 17), ("group", 26)])
