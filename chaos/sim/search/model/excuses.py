@@ -10,7 +10,7 @@ from collections.abc import Callable
 from itertools import combinations
 from math import inf
 
-from attrs import frozen
+from attrs import evolve, frozen
 
 from chaos.sim.search.model.cases import RECOVERY_S, Case, Rule
 from chaos.sim.search.model.history import (
@@ -300,8 +300,12 @@ def keys_sent_with_the_list_of_a_deleted_topic(case: Case) -> object:
 @excuse(Rule.MOVE, Rule.ORDER, Rule.OVERLAP, page="reference/sending")
 def keys_sent_with_the_list_of_the_template(case: Case) -> object:
     """If a server is down or unreachable at that time, the topic can get another list"""
+    return case.has_moved_key and _was_created_during_a_fault(case)
+
+
+def _was_created_during_a_fault(case: Case) -> bool:
     has_fault = any(fault.overlaps(case.routed_s, case.ended_s) for fault in case.history.faults)
-    return case.has_moved_key and has_fault and _was_topic_absent(case)
+    return has_fault and _was_topic_absent(case)
 
 
 def _was_topic_absent(case: Case) -> bool:
@@ -319,10 +323,15 @@ def _was_topic_absent(case: Case) -> bool:
 def repeated_across_a_change(case: Case) -> object:
     """a send that is repeated across that change can be stored twice"""
     is_repeated = case.message.is_idempotent or case.is_in_two_broker_groups
+    if case.rule is Rule.PHANTOM:  # The first copy may run before the second is sent and recalled.
+        case = evolve(case, ended_s=inf)
     return (
         is_repeated
         and (case.rule is not Rule.OVERLAP or case.other is case.delivery)
-        and case.has_command(*QUEUE_COMMANDS, since_s=case.routed_s)
+        and (
+            case.has_command(*QUEUE_COMMANDS, since_s=case.routed_s)
+            or _was_created_during_a_fault(case)
+        )
     )
 
 
@@ -375,6 +384,13 @@ def changed_since_the_preview(case: Case) -> object:
             for other in case.history.commands
         )
     )
+
+
+@excuse(Rule.READY, page="reference/definitions")
+def route_left_by_a_deletion(case: Case) -> object:
+    """An interrupted `deleteTopic` can leave the routes to broker groups that have deleted the"""
+    deletions = case.commands("deleteTopic", since_s=0)
+    return "TOPIC_NOT_EXIST" in case.text and any(not d.succeeded for d in deletions)
 
 
 @excuse(Rule.SETTINGS, page="guide/operations/topics-and-groups")
