@@ -36,8 +36,8 @@ See also: `restore` turns a backup into a data directory.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Collection, Iterable
-from contextlib import ExitStack, closing
+from collections.abc import Callable, Collection, Iterable, Iterator
+from contextlib import ExitStack, closing, contextmanager
 from hashlib import sha256
 from typing import TYPE_CHECKING, Final, TypeVar
 
@@ -315,9 +315,8 @@ class _Target:
         self._size += len(chunk)
 
     def finish(self) -> BackupFile:
-        """Sync and close the file. The caller must sync the directory."""
+        """Sync the file. The caller must sync the directory."""
         self._file.fsync()
-        self._file.close()
         return BackupFile(name=self.name, size_bytes=self._size, sha256=self._digest.hexdigest())
 
 
@@ -470,9 +469,8 @@ class _BackupJob:
                 )
             self._copy_start_configuration()
         if note := self._source_note(end.term, self._configuration):
-            target = self._create(SOURCE_NAME)
-            target.write(note)
-            self._finish_file(target)
+            with self._writing(SOURCE_NAME) as target:
+                target.write(note)
         return Manifest(
             identity=record.identity,
             taken=self._taken,
@@ -487,9 +485,11 @@ class _BackupJob:
 
     def _copy_segment(self, segment: ScannedSegment, limit: int, *, starts_log: bool) -> End:
         end = before = segment.header.before
-        target = self._create(segment_name(segment.start))
-        target.write(_header_block(segment.header, starts_log=starts_log))
-        with closing(self._files.open(segment.path)) as file:
+        with (
+            closing(self._files.open(segment.path)) as file,
+            self._writing(segment_name(segment.start)) as target,
+        ):
+            target.write(_header_block(segment.header, starts_log=starts_log))
             buffer = memoryview(bytearray(SCAN_BYTES))
             for walk_result, view, _offset, bad in walk_segment(
                 file, segment.start, before, buffer
@@ -502,7 +502,6 @@ class _BackupJob:
                     break
                 if bad is not None and segment.has_successor:
                     raise Corrupt(segment.path, bad.at, bad.reason)
-        self._finish_file(target)
         return end
 
     def _record_configurations(self, walk_result: Walk, view: memoryview, size: int) -> None:
@@ -511,11 +510,13 @@ class _BackupJob:
                 self._configuration = bytes(view[start + ENTRY_HEADER_BYTES : stop])
 
     def _copy_snapshot(self, name: str) -> None:
-        with closing(self._files.open(f"{self._directory}/{name}")) as file:
+        with (
+            closing(self._files.open(f"{self._directory}/{name}")) as file,
+            self._writing(name) as target,
+        ):
             block = read_at(file, HEADER_BLOCK_BYTES, 0)
             header = decode_header(block, file.path)
             assert header is not None, "a finished snapshot has a header"
-            target = self._create(name)
             target.write(block)
             self._progress.begin("copying the snapshot", header.body_bytes)
             at = crc = 0
@@ -525,19 +526,14 @@ class _BackupJob:
                 target.write(chunk)
                 at, crc = at + len(chunk), crc32c(chunk, crc)
                 self._progress.update(at)
-        if (at, crc) != (header.body_bytes, header.body_crc):
-            raise Corrupt(
-                file.path,
-                HEADER_BLOCK_BYTES,
-                "the length or CRC of the snapshot body does not match its header",
-            )
-        self._finish_file(target)
+            if (at, crc) != (header.body_bytes, header.body_crc):
+                reason = "the length or CRC of the snapshot body does not match its header"
+                raise Corrupt(file.path, HEADER_BLOCK_BYTES, reason)
 
     def _copy_start_configuration(self) -> None:
         index, payload = read_start_configuration(self._files, self._directory)
-        target = self._create(configuration_name(index))
-        target.write(encode_configuration(index, payload))
-        self._finish_file(target)
+        with self._writing(configuration_name(index)) as target:
+            target.write(encode_configuration(index, payload))
         if self._configuration is None:
             self._configuration = payload
 
@@ -549,13 +545,15 @@ class _BackupJob:
         self._files.create(f"{self._to}/{UNFINISHED_NAME}").close()
         self._files.fsync_directory(self._to)
 
-    def _create(self, name: str) -> _Target:
-        return _Target(name, self._files.create(f"{self._to}/{name}"))
-
-    def _finish_file(self, target: _Target) -> None:
-        file = target.finish()
-        self._copied.append(file)
-        self._on_file(file)
+    @contextmanager
+    def _writing(self, name: str) -> Iterator[_Target]:
+        """Create a file in the backup, and add it to the manifest if the block completes."""
+        with closing(self._files.create(f"{self._to}/{name}")) as file:
+            target = _Target(name, file)
+            yield target
+            copied = target.finish()
+        self._copied.append(copied)
+        self._on_file(copied)
 
     def _drop_copied(self) -> None:
         for directory in (self._to, f"{self._to}/{SNAPSHOTS_NAME}"):

@@ -159,6 +159,27 @@ def test_backup_restarts_if_the_log_is_trimmed_meanwhile() -> None:
     assert f"configuration-{CONFIGURATION[0]:020d}" in [file.name for file in manifest.files]
 
 
+def test_a_backup_that_restarts_closes_every_file_that_it_created(monkeypatch) -> None:
+    model = create_model(commit=9, snapshot=9)
+    created, create = [], FaultyFiles.create
+
+    def record(files, path):
+        file = create(files, path)
+        if path.startswith(TO):
+            created.append(file)
+        return file
+
+    def trim(file) -> None:
+        if file.name.endswith(".log") and model.opened.log.first_index == 1:
+            model.drop(6)
+
+    monkeypatch.setattr(FaultyFiles, "create", record)
+    manifest = take_backup(model, on_file=trim).manifest
+
+    assert len(created) > len(manifest.files) + 1
+    assert [] == [file.path for file in created if not file._closed]
+
+
 def test_manifest_lists_the_members_as_of_the_last_backed_up_entry() -> None:
     model = LogModel(FaultyFiles())
     model.open()
