@@ -169,7 +169,7 @@ class HeldPops:
             )
             for wait_topic, wait_queue_id in wait_keys
         ]
-        if isinstance(request, PopMessage) and not request.order:
+        if isinstance(request, PopMessage):
             retries = held_pulls[1]
             retries.has_match = lambda: not self._yields(connection, retries) and has_match()
         for pull in held_pulls:
