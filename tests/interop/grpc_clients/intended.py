@@ -122,6 +122,12 @@ LITE_INTENDED = (
         "we join the characters that the Python client 5.1.2 sends instead of a name",
     ),
     Intended(
+        "ReceiveMessage: (lite )?dead letter",
+        r"\.1\.message\.system_properties\.delivery_attempt",
+        "1",
+        "the group that reads a dead letter has all its own attempts; Apache's continues the count",
+    ),
+    Intended(
         "drain: after a lite dead letter",
         ".0.delivered.a",
         "1",
