@@ -12,18 +12,19 @@ from dledger_py.broker.state.names import RETRY_PREFIX, pop_retry_topic_names, r
 
 def of_topic(state: ReplicatedState, topic: str) -> tuple[str, ...]:
     """Return the pop retry topics that should be deleted along with this topic."""
-    suffixes = (name.removeprefix(RETRY_PREFIX) for name in pop_retry_topic_names("", topic))
-    retries = (
+    suffix, legacy_suffix = (
+        name.removeprefix(RETRY_PREFIX) for name in pop_retry_topic_names("", topic)
+    )
+    legacy_names = (
         name
-        for suffix in suffixes
-        for name in state.topics.ending_with(suffix)
-        if name.startswith(RETRY_PREFIX)
-        and name.removeprefix(RETRY_PREFIX).removesuffix(suffix) in state.groups
+        for name in state.topics.ending_with(legacy_suffix)
+        if name.removeprefix(RETRY_PREFIX).removesuffix(legacy_suffix) in state.groups
     )
     return tuple(
         name
-        for name in retries
-        if not _is_shared(state, name, lambda _group, other: other != topic)
+        for name in (*state.topics.ending_with(suffix), *legacy_names)
+        if name.startswith(RETRY_PREFIX)
+        and not _is_shared(state, name, lambda _group, other: other != topic)
     )
 
 
