@@ -154,6 +154,7 @@ class RuntimeTable:
             "machineGroups": ",".join(map("=".join, broker.config.machine_groups))
             or f"{broker.config.broker_name}={broker.config.advertised}",
             "stableAddress": broker.config.stable_address,
+            "closedToProducers": str(int(broker.state.closure.is_closed)),
             "retirementStage": str(broker.state.closure.stage),
             "peerGroups": ",".join(peer.name for peer in broker.state.peers.members()),
         }

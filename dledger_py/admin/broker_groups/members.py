@@ -400,6 +400,9 @@ class MemberAdmin(AccessAdmin):
             ):
                 raise member.rejection
         closed = {group.broker_name for group in routed if group.closed}
+        # The name servers know nothing about a group that has not registered since it started.
+        leaders = (member for member in members if member.role == "leader")
+        closed |= {leader.broker_name for leader in leaders if leader.index("closedToProducers")}
         return tuple(
             evolve(member, closed=member.broker_name in closed)
             for member in sorted(members, key=lambda member: member.broker_name)
