@@ -46,6 +46,7 @@ from dledger_py.admin.requests.requester import (
     ask_each_for,
     ask_for,
     ask_for_optional,
+    change_concurrently,
     decode_response,
     groups_of,
     map_concurrently,
@@ -202,8 +203,8 @@ class Admin(SiteAdmin, QuotaAdmin, ChunkAdmin, SubscriptionAdmin):
 
         # A group that has deleted the topic must be able to refuse before an update elsewhere
         # supersedes that deletion.
-        await map_concurrently([at for at in addresses if current[at] is None], change)
-        await map_concurrently([at for at in addresses if current[at] is not None], change)
+        await change_concurrently([at for at in addresses if current[at] is None], change)
+        await change_concurrently([at for at in addresses if current[at] is not None], change)
         return addresses
 
     async def update_topic_perm(
@@ -227,7 +228,7 @@ class Admin(SiteAdmin, QuotaAdmin, ChunkAdmin, SubscriptionAdmin):
             config = await ask_for(self, address, GetTopic(topic=topic), TopicConfig)
             await self.ask(address, topic_request(evolve(config, perm=perm)))
 
-        await map_concurrently(addresses, change)
+        await change_concurrently(addresses, change)
         return addresses
 
     async def delete_topic(self, topic: str, *, cluster: str | None = None) -> tuple[str, ...]:
@@ -241,7 +242,7 @@ class Admin(SiteAdmin, QuotaAdmin, ChunkAdmin, SubscriptionAdmin):
         configs = await map_concurrently(
             addresses, lambda address: self.topic_config(address, topic)
         )
-        await map_concurrently(addresses, lambda at: self.ask(at, DeleteTopic(topic=topic)))
+        await change_concurrently(addresses, lambda at: self.ask(at, DeleteTopic(topic=topic)))
         try:
             await self.ask_every_name_server(DeleteTopicRoute(topic=topic, cluster_name=cluster))
         except ClientError as error:  # The brokers decide whether a topic exists.

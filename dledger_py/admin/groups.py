@@ -20,6 +20,7 @@ from dledger_py.admin.requests.missing_groups import any_group_suffices
 from dledger_py.admin.requests.requester import (
     ask_for,
     ask_for_optional,
+    change_concurrently,
     leader_of,
     map_concurrently,
     preferred_address,
@@ -355,7 +356,7 @@ async def reset(
     brokers = writable(await admin.topic_hosts(topic, broker_name))
     if lite_topic is not None:
         brokers = await _hosts_of_lite_topic(admin, brokers, group, lite_topic)
-    responses = await map_concurrently(
+    responses = await change_concurrently(
         brokers, lambda broker: ask_for(admin, leader_of(broker), request, OffsetsByQueue)
     )
     return tuple(
@@ -390,7 +391,7 @@ async def clone(admin: Admin, source: str, destination: str, topic: str, *, offl
     """
     request = CloneOffsets(src_group=source, dest_group=destination, topic=topic, offline=offline)
     addresses = [leader_of(broker) for broker in writable(await admin.topic_hosts(topic))]
-    await map_concurrently(addresses, lambda address: admin.ask(address, request))
+    await change_concurrently(addresses, lambda address: admin.ask(address, request))
 
 
 async def names(admin: Admin) -> tuple[str, ...]:

@@ -17,7 +17,12 @@ from dledger_py.admin.admin import Admin
 from dledger_py.admin.messages.queue_browser import address_of
 from dledger_py.admin.records import UnknownName
 from dledger_py.admin.requests.missing_groups import partial_results
-from dledger_py.admin.requests.requester import leader_of, map_concurrently, writable
+from dledger_py.admin.requests.requester import (
+    change_concurrently,
+    leader_of,
+    map_concurrently,
+    writable,
+)
 from dledger_py.client.errors import AccessDenied, NoRoute, Refused, ResponseError
 from dledger_py.client.job_requests import FUTURE_DEAD_LETTER_KEY
 from dledger_py.client.transport.connection import HeaderT, Reply
@@ -141,7 +146,7 @@ async def purge(
         await _protect_future_dead_letters(admin, group, topic)
     if not dry_run:
         change = evolve(request, check_only=False)
-        await map_concurrently(addresses, lambda address: _ask(admin, address, change))
+        await change_concurrently(addresses, lambda address: _ask(admin, address, change))
     return result
 
 

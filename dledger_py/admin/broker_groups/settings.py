@@ -8,6 +8,7 @@ from dledger_py.admin.messages.lookups import locate_message
 from dledger_py.admin.records import UnknownName
 from dledger_py.admin.requests.missing_groups import NO_LEADER, partial_results, report_missing
 from dledger_py.admin.requests.requester import (
+    change_concurrently,
     leader_of,
     map_concurrently,
     preferred_address,
@@ -53,7 +54,7 @@ async def update(
     request, body = UpdateBrokerConfig(), encode_settings(changes)
     needs_leader = set(changes) != {"diskFloorBytes"}  # A floor that is too high deposes leaders.
     async with _leaders(admin, cluster, broker_address, needs_leader=needs_leader) as addresses:
-        await map_concurrently(addresses, lambda address: admin.ask(address, request, body))
+        await change_concurrently(addresses, lambda address: admin.ask(address, request, body))
         return tuple(addresses)
 
 

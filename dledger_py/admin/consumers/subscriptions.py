@@ -6,6 +6,7 @@ from dledger_py.admin.requests.requester import (
     Requester,
     ask_each_for,
     ask_for_optional,
+    change_concurrently,
     map_concurrently,
     preferred_address,
 )
@@ -45,7 +46,7 @@ class SubscriptionAdmin(Requester):
         check = evolve(request, check_only=True)  # If any broker group refuses, none is changed.
         replies = await map_concurrently(addresses, lambda address: self.ask(address, check))
         if not dry_run:
-            await map_concurrently(addresses, lambda address: self.ask(address, request))
+            await change_concurrently(addresses, lambda address: self.ask(address, request))
         counts = [
             reply.header.unconsumed_messages for reply in replies if reply.header.is_subscribed
         ]

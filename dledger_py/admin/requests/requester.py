@@ -41,6 +41,7 @@ from dledger_py.client.errors import (
     InvalidSetting,
     MalformedAnswer,
     NoRoute,
+    Refused,
     ResponseError,
     Unreachable,
 )
@@ -107,6 +108,28 @@ async def map_concurrently(
     if failures:
         raise failures[min(failures)]
     return tuple(results[number] for number in range(len(item_list)))
+
+
+async def change_concurrently(
+    items: Iterable[ItemT], change: Callable[[ItemT], Awaitable[ResultT]]
+) -> tuple[ResultT, ...]:
+    """Make a change in several broker groups, like `map_concurrently`.
+
+    If only some of them refuse it, the error's hint says so, because a refusal implies no effect.
+    """
+    results: list[ResultT] = []
+
+    async def attempt(item: ItemT) -> ResultT:
+        results.append(result := await change(item))
+        return result
+
+    try:
+        return await map_concurrently(items, attempt)
+    except Refused as error:
+        if results:
+            hints = (error.hint, "the change may have been applied in other broker groups")
+            error.hint = "; ".join(filter(None, hints))
+        raise
 
 
 def groups_of(info: ClusterInfo, cluster: str | None) -> Sequence[BrokerData]:
@@ -401,7 +424,7 @@ class Requester:
         One member per broker group is sufficient, because the group replicates the change.
         """
         addresses = await self.masters(cluster, broker_address)
-        await map_concurrently(addresses, lambda address: self.ask(address, request, body))
+        await change_concurrently(addresses, lambda address: self.ask(address, request, body))
         return addresses
 
     async def masters(

@@ -27,7 +27,7 @@ from dledger_py.admin.definitions.units import (
 from dledger_py.admin.queues import resizing
 from dledger_py.admin.queues.key_moves import KeyMove
 from dledger_py.admin.requests.missing_groups import missing_so_far, qualified
-from dledger_py.admin.requests.requester import map_concurrently
+from dledger_py.admin.requests.requester import change_concurrently
 from dledger_py.admin.retention import TopicRetention, TopicUpdate
 from dledger_py.cli.admin.command_group import (
     ATTRIBUTES,
@@ -273,7 +273,7 @@ def update_topic(
             )
         for exists in (False, True):  # See `Admin.update_topic` for the order.
             selected = [address for address in addresses if (address in update.existing) == exists]
-            await map_concurrently(selected, lambda address: change(admin, address))
+            await change_concurrently(selected, lambda address: change(admin, address))
         return await _unread_after_update(admin, topic, settings)
 
     _check_rule(settings["rule"], settings["attributes"])
