@@ -12,6 +12,7 @@ Invariants:
 - A ready standby site can be promoted, and a promoted site elects a leader.
 - From every state, the manual's steps give the leader's log to every rightful member. A member is
   rightful if the leader lists its name, and either lists no other directory or has superseded it.
+  A replaced directory is not rightful if its log has no directory in common with the leader's.
 
 The product's code creates, judges and records hellos, selects the leader's next membership change,
 decides who may vote and who is superseded, and performs promotions from `promote_site` down to the

@@ -91,11 +91,19 @@ def _check_recovery(side: Side) -> None:
         raise Violation("no site can be promoted although all members run")
     names = view(leader).members.names
     for member in (m for m in side if m.name in names and m.log is not leader.log):
-        if has_seat(member, leader) or status(member).state == "superseded":
+        if _is_rightful(member, leader):
             raise Violation("a rightful member cannot rejoin")
     rivals = (m for m in electable(connected(side)) if m.site != leader.site and m.name in names)
     if any(leader.name in view(rival).members.names for rival in rivals):
         raise Violation("the old site accepts writes although the promotion has reached it")
+
+
+def _is_rightful(member: Member, leader: Member) -> bool:
+    # If each site has replaced the other's only directory, nothing shows that they are one group.
+    is_stranger = status(member).is_of_other_group(status(leader).fingerprint)
+    if is_stranger and not is_listed(member, leader):
+        return False
+    return has_seat(member, leader) or status(member).state == "superseded"
 
 
 def check_writers(*sides: Side) -> None:
