@@ -126,7 +126,10 @@ class Case:
         """Whether its two messages may have been in different queues."""
         one, other = self.message, (self.other or self.delivery).message
         is_unknown = any(m.delay_s or m.is_transaction or m.is_idempotent for m in (one, other))
-        return is_unknown or (one.broker, one.queue_id) != (other.broker, other.queue_id)
+        has_copy = any(len(d.brokers) > 1 for d in (self.delivery, self.other) if d)
+        return (
+            is_unknown or has_copy or (one.broker, one.queue_id) != (other.broker, other.queue_id)
+        )
 
     @property
     def is_in_two_broker_groups(self) -> bool:

@@ -648,12 +648,24 @@ def retry_of_a_push_consumer(case: Case) -> object:
     )
 
 
-@excuse(*REPEATS, Rule.DEATH, Rule.FILTER, Rule.OVERLAP, Rule.LOSS, page="reference/consuming")
+@excuse(
+    *REPEATS,
+    Rule.DEATH,
+    Rule.FILTER,
+    Rule.OVERLAP,
+    Rule.LOSS,
+    Rule.STALL,
+    page="reference/consuming",
+)
 def dead_letter_consumed(case: Case) -> object:
-    """For unordered push consumers, the dead letter's retry count continues"""
+    """For push consumers, the dead letter's retry count continues"""
     if case.rule is Rule.LOSS:  # A broadcasting consumer drops what it has given up.
         is_broadcast = case.delivery.consumers[0].kind is Kind.BROADCAST
         return is_broadcast and case.message.is_dead_letter and case.delivery.failures()
+    if case.rule is Rule.STALL:  # What has been given up waits for a resend.
+        return case.message.is_dead_letter and any(
+            letter.stored_s < case.began_s for letter in case.delivery.letters
+        )
     if case.message.copies > 1 or case.rule is Rule.OVERLAP:
         return case.message.copies > 1
     return case.message.topic.startswith(DEAD_LETTERS) and (
