@@ -124,11 +124,12 @@ class Case:
     @property
     def has_moved_key(self) -> bool:
         """Whether its two messages may have been in different queues."""
-        one, other = self.message, (self.other or self.delivery).message
-        is_unknown = any(m.delay_s or m.is_transaction or m.is_idempotent for m in (one, other))
-        has_copy = any(len(d.brokers) > 1 for d in (self.delivery, self.other) if d)
+        second = self.other or self.delivery
+        one, other = self.message, second.message
         return (
-            is_unknown or has_copy or (one.broker, one.queue_id) != (other.broker, other.queue_id)
+            any(m.delay_s or m.is_transaction or m.is_idempotent for m in (one, other))
+            or len(self.delivery.brokers | second.brokers) > 1  # Ticks and copies have no receipt.
+            or (one.broker, one.queue_id) != (other.broker, other.queue_id)
         )
 
     @property
