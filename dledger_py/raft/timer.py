@@ -81,7 +81,8 @@ class ElectionTimer:
 
     def retry_election_soon(self) -> None:
         """Shorten the timeout after a split vote, so that the next election starts soon."""
-        spread = max(self._heartbeat_ticks, self._timeout_ticks // 4)
+        # With only one possible delay, two candidates would split the vote again and again.
+        spread = max(2, self._heartbeat_ticks, self._timeout_ticks // 4)
         self.timeout = min(self.timeout, self.elapsed + 1 + self._random(spread))
 
     def _delay_ticks(self, rank: int) -> int:

@@ -275,6 +275,19 @@ def test_candidates_retry_soon_after_a_split_vote() -> None:
     assert [] == sent_messages(effects)  # Its own vote is not durable yet.
 
 
+def test_the_delay_after_a_split_vote_is_random_even_with_the_coarsest_ticks() -> None:
+    """§5.2: Two candidates whose ticks coincide would otherwise split every vote."""
+    config = RaftConfig(node=N1, members=(N1, N2), election_timeout_ticks=4, heartbeat_ticks=1)
+    timeouts = set()
+    for random in (lambda n: 0, lambda n: n - 1):
+        raft = Raft(config=config, log=LogView(), hard_state=HardState(), random=random)
+        raft.campaign()
+        raft.step(Received(sender=N2, message=VoteRefused(term=1)))
+        timeouts.add(raft.timer.timeout)
+
+    assert {1, 2} == timeouts
+
+
 def test_two_leaders_in_one_term_stop_the_process(led: Build) -> None:
     """See §5.2 on election safety."""
     raft = led().cores["n1"]
