@@ -275,8 +275,8 @@ class PopOwners(Scheduler[Owner]):
                 self.expire(orphaned_pops.pops)
 
     def expire(self, pops: Iterable[PopHandle]) -> None:
-        """Expire the invisible time of these messages, if they are still in flight."""
-        for rows in self._rows(filter(self._is_in_flight, pops), LIFECYCLES):
+        """Expire the leases of these pops. A message that has been returned keeps its delay."""
+        for rows in self._rows(filter(self.is_leased, pops), LIFECYCLES):
             self.broker.proposer.propose(ExpirePops(stamped_ms=self.broker.now_ms(), pops=rows))
 
     def release_undelivered(self, pops: Iterable[PopHandle]) -> None:
