@@ -306,10 +306,20 @@ async def _retry_queue(client: Client, dead_letter: Message, group: str) -> Queu
     if topic and not topic.startswith(DEAD_LETTER_PREFIX):  # Dead letters are not placed by key.
         # Only the broker group that has the key's newer messages can keep the copy apart from them.
         brokers.insert(0, await job_requests.broker_of_key(client, topic, dead_letter) or own)
+    queue = await _first_writable(client, group, brokers)
+    if queue is None and topic:  # A broker group without the topic would refuse a pop retry.
+        with suppress(NoRoute, AccessDenied):
+            hosts = [readable.broker for readable in await client.queues(topic)]
+            queue = await _first_writable(client, group, hosts)
+    return queue or 0
+
+
+async def _first_writable(client: Client, group: str, brokers: Iterable[str]) -> Queue | None:
+    """Return the group's retry queue in the first of these broker groups that accepts sends."""
     for broker in dict.fromkeys(brokers):
         if await job_requests.is_writable(client, queue := Queue(RETRY_PREFIX + group, broker, 0)):
             return queue
-    return 0
+    return None
 
 
 async def find_marks(admin: Admin, queue: Queue, offsets: Iterable[int]) -> dict[int, str] | None:
