@@ -6,7 +6,15 @@ CODE = ".0.status.code"
 MESSAGE = ".0.status.message"
 NUMBER = r"\d+|absent"
 
+DEAD_LETTER_ATTEMPT = Intended(
+    "ReceiveMessage: (lite )?dead letter",
+    r"\.1\.message\.system_properties\.delivery_attempt",
+    "1",
+    "the group that reads a dead letter has all its own attempts; Apache's continues the count",
+)
+
 INTENDED = (
+    DEAD_LETTER_ATTEMPT,
     Intended(
         "(Heartbeat|NotifyClientTermination|ReceiveMessage): no settings",
         CODE,
@@ -84,6 +92,7 @@ INTENDED = (
 """The differences from Apache's proxy 5.3.3."""
 
 LITE_INTENDED = (
+    DEAD_LETTER_ATTEMPT,
     Intended(
         "(Telemetry|Heartbeat|NotifyClientTermination): LITE_SIMPLE_CONSUMER in a lite group",
         CODE,
@@ -120,12 +129,6 @@ LITE_INTENDED = (
         ".0.delivered.ab?",
         "absent|0",
         "we join the characters that the Python client 5.1.2 sends instead of a name",
-    ),
-    Intended(
-        "ReceiveMessage: (lite )?dead letter",
-        r"\.1\.message\.system_properties\.delivery_attempt",
-        "1",
-        "the group that reads a dead letter has all its own attempts; Apache's continues the count",
     ),
     Intended(
         "drain: after a lite dead letter",
