@@ -246,7 +246,9 @@ def read_queues_removed(case: Case) -> object:
     """If you reduce `readQueueNums`, the messages in the removed queues are not delivered"""
     if case.rule is Rule.LEFTOVER:
         commands = (c for c in case.history.commands if c.name in ("updateTopic", "import"))
-        is_blocked = case.states == {"blocked"}
+        # A push consumer cannot commit what it has already received from such a queue.
+        is_reported = case.command and "which no consumer reads" in case.command.warnings
+        is_blocked = case.states <= ({"blocked", "inFlight"} if is_reported else {"blocked"})
         return is_blocked and any(command.began_s > SET_UP_S for command in commands)
     changes = case.commands("updateTopic", "import", since_s=case.routed_s)
     return any(
@@ -437,9 +439,13 @@ def keys_of_an_empty_topic_moved(case: Case) -> object:
     if not case.has_moved_key:
         return False
     messages = [m for m in case.history.messages.values() if m.topic == case.message.topic]
-    stored_s = min((m.ended_s + m.delay_s for m in messages if m.outcome == "stored"), default=0)
-    changes = case.commands(*QUEUE_COMMANDS, since_s=max(SET_UP_S, case.routed_s))
-    return any(case.history.is_trimmed or change.began_s < stored_s for change in changes)
+    stored = [m.ended_s + m.delay_s for m in messages if m.outcome == "stored"]
+    deletions = [d for d in case.delivery.commands("deleteTopic") if d.succeeded]
+    for change in case.commands(*QUEUE_COMMANDS, since_s=max(SET_UP_S, case.routed_s)):
+        emptied_s = max((d.began_s for d in deletions if d.ended_s <= change.began_s), default=0)
+        if case.history.is_trimmed or not any(emptied_s < s <= change.began_s for s in stored):
+            return True
+    return False
 
 
 @excuse(
@@ -462,6 +468,8 @@ def broker_group_given_up(case: Case) -> object:
 def resent_without_a_topic(case: Case) -> object:
     """Resending it is refused while its broker group lacks the original topic"""
     topics = {topic for consumer in case.delivery.consumers for topic in consumer.topics}
+    # Deleting the group's own retry topic can leave one only in a broker group without the topic.
+    topics.add(DEAD_LETTERS + case.delivery.group)
     return any(
         (command.option("-t") or DEAD_LETTERS + command.option("-g")) in topics
         for command in case.history.commands

@@ -39,6 +39,7 @@ VERSIONED_REQUESTS = {
     "deleteSubGroup": ("-g", 207),
 }
 """By command, the option that names its subject, and the code of its request with a version."""
+DELETE_ROUTE = 216
 
 MEMBER_COMMANDS = (
     *("transferLeader", "addMember", "removeMember", "replaceMember"),
@@ -375,7 +376,8 @@ class History:
     def effect_until_s(self, command: Command) -> float:
         """Return until when a command may change something. One that succeeded has finished."""
         until_s = command.ended_s
-        if command.exit_code != 0:
+        # A name server that does not respond causes only a warning, and may drop the route later.
+        if command.exit_code != 0 or command.late_code == DELETE_ROUTE:
             until_s = max(until_s, min(command.late_until_s, self._overruled_s(command))) + 1
             for fault in self.faults:
                 if fault.overlaps(command.began_s, until_s):

@@ -341,7 +341,7 @@ class Model:
 
     def resent_messages_have_readers(self) -> Iterator[Case]:
         """A dead letter is not resent to a group that has been unsubscribed from its topic."""
-        for delivery in self.deliveries:
+        for delivery in (d for d in self.deliveries if not d.clustering_neighbours):
             commands = delivery.commands("unsubscribeGroup"), delivery.commands("resendDeadLetters")
             for departure, resend in product(*commands):
                 if (
