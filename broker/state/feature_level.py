@@ -151,6 +151,9 @@ KEPT_TOPIC_LOCKS: Final = 9
 RESET_STARTS: Final = 9
 """A reset that subscribes a group starts it at the end of the queues that a resize has removed."""
 
+REWINDING_DELETIONS: Final = 9
+"""Deleting a group's settings rewinds its push consumers to the unordered pops that it drops."""
+
 VERSIONS: Final = 9
 """An administrative request can depend on the version of what it changes (`IfUnchanged`)."""
 

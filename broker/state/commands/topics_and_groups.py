@@ -29,11 +29,13 @@ from dledger_py.broker.state.feature_level import (
     KEPT_LEASES,
     KEPT_TOPIC_LOCKS,
     LIFECYCLES,
+    REWINDING_DELETIONS,
     SEPARATE_RETRIES,
     TOPIC_GUARDS,
 )
 from dledger_py.broker.state.groups import GroupConfig
 from dledger_py.broker.state.pop_resets import reset_pops
+from dledger_py.broker.state.pops import GroupQueue
 from dledger_py.broker.state.positions import can_subscribe
 from dledger_py.broker.state.readers import subscribers_of
 from dledger_py.broker.state.replies import Declined, Done, Reason
@@ -233,6 +235,8 @@ class DeleteGroup:
         tables.idle_groups.since_ms.pop(self.name, None)
         for key in tables.pops.queues_of_group(self.name):
             offset = None if self.clean_offsets else tables.progress(key)
+            if offset is not None and _must_rewind_pulls(tables, key):
+                tables.resets.put(*key, (offset, self.stamped_ms))
             reset_pops(tables, key, offset or 0, self.stamped_ms)
         tables.request_modes.drop_group(self.name)
         effects = end_subscriptions(tables, tables.lite_subscriptions.clients_of_group(self.name))
@@ -244,6 +248,20 @@ class DeleteGroup:
             | tables.subscribers.drop_group(self.name)
         )
         return Applied(Done(changed=dropped or had_offsets), effects)
+
+
+def _must_rewind_pulls(tables: Tables, group_queue: GroupQueue) -> bool:
+    """Check whether a push consumer may have started after messages that a deletion takes back.
+
+    Without a pending reset, its next commit would skip them.
+    """
+    group, topic, queue_id = group_queue
+    queue = tables.pops.get(group_queue)
+    return (
+        tables.feature_level.has(REWINDING_DELETIONS)
+        and bool(queue and queue.checkpoints)
+        and tables.resets.has_room(group, topic, [queue_id], tables)
+    )
 
 
 def _create(
