@@ -47,6 +47,8 @@ GROUP_SETTINGS = {
 }
 """The options of `updateSubGroup` with which these consumers are deployed."""
 
+DELAY_LEVELS_S = (1, 5, 10, 30, 60)
+
 
 @frozen(kw_only=True)
 class Consume(Action):
@@ -194,6 +196,10 @@ class _Application:
             if outcome == "release" and (self._runs[name] > 1 or action.kind.is_grpc):
                 outcome = "retry"
             run.outcome, run.retry_after_s = outcome, action.retry_after_s
+            if action.kind is Kind.PUSH and run.retry_after_s:  # It is rounded up to a delay level.
+                run.retry_after_s = next(
+                    (s for s in DELAY_LEVELS_S if s >= run.retry_after_s), run.retry_after_s
+                )
         finally:
             run.ended_s = min(run.ended_s, trio.current_time())
             if action.timeout_s and run.ended_s - run.began_s >= action.timeout_s - 1e-3:

@@ -277,6 +277,20 @@ def queue_left_before_it_was_owed(case: Case) -> object:
     )
 
 
+@excuse(Rule.LEFTOVER, page="reference/membership")
+def subscribed_after_a_topic_was_drained(case: Case) -> object:
+    """A consumer group that subscribes later also receives the old messages only after another"""
+    retired_s = max((c.ended_s for c in case.commands("retireBrokerGroup", since_s=0)), default=inf)
+    return (
+        case.states == {"ready"}
+        and retired_s < inf
+        and (
+            case.has_command("deleteSubGroup", "unsubscribeGroup", since_s=retired_s)
+            or all(consumer.joined_s > retired_s for consumer in case.delivery.consumers)
+        )
+    )
+
+
 @excuse(Rule.ORDER, Rule.OVERLAP, Rule.MOVE, page="guide/operations/topics-and-groups")
 def keys_moved_with_a_warning(case: Case) -> object:
     """The `dledger` commands and the console warn about such a change"""
