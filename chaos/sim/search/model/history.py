@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import re
 from collections.abc import Iterator
 from enum import StrEnum
 from functools import cached_property
@@ -248,7 +249,7 @@ class Command(Span):
         """False if it was refused. A command that first pauses or closes something is not."""
         is_refused = self.exit_code in (1, 2) and "--route-wait" not in self.words
         is_refused &= not (self.words[0] == "site" and self.output.count("brokerName") > 1)
-        is_refused &= "may have been applied" not in self.warnings
+        is_refused &= not re.search("may have been applied|repaired [1-9]", self.warnings)
         is_refused &= self.name != "deleteTopic"  # It still removes a stale route.
         return not is_refused and "--dry-run" not in self.words
 
