@@ -115,18 +115,21 @@ async def change_concurrently(
 ) -> tuple[ResultT, ...]:
     """Make a change in several broker groups, like `map_concurrently`.
 
-    If only some of them refuse it, the error's hint says so, because a refusal implies no effect.
+    A refusal implies no effect, so unless all of them refuse, the error gets a hint.
     """
-    results: list[ResultT] = []
+    item_list, refusals = list(items), list[Refused]()
 
     async def attempt(item: ItemT) -> ResultT:
-        results.append(result := await change(item))
-        return result
+        try:
+            return await change(item)
+        except Refused as error:
+            refusals.append(error)
+            raise
 
     try:
-        return await map_concurrently(items, attempt)
+        return await map_concurrently(item_list, attempt)
     except Refused as error:
-        if results:
+        if len(refusals) < len(item_list):
             hints = (error.hint, "the change may have been applied in other broker groups")
             error.hint = "; ".join(filter(None, hints))
         raise
