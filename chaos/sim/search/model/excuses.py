@@ -103,7 +103,7 @@ def skipped_by_a_reset(case: Case) -> object:
 def replayed(case: Case) -> object:
     """To process messages again, reset the group's offsets"""
     # If its dead letter is resent too, there are two copies, and only order keeps them apart.
-    is_unordered = not all(run.consumer.kind.is_ordered for run in case.runs)
+    is_unordered = not (case.message.key and all(r.consumer.kind.is_ordered for r in case.runs))
     has_copy = is_unordered and case.has_command("resendDeadLetters", since_s=case.message.began_s)
     if _breaks_an_ordered_lease(case) and not has_copy:
         return False
@@ -392,6 +392,17 @@ def created_by_a_send(case: Case) -> object:
     )
 
 
+@excuse(Rule.QUEUES, page="reference/sending")
+def read_queue_returned(case: Case) -> object:
+    """A broker group that has left the list gets one read queue back when a resent dead letter"""
+    has_transaction = any(message.is_transaction for message in case.history.messages.values())
+    has_cause = has_transaction or any(
+        command.name == "resendDeadLetters" and command.overlaps(case.began_s - 3, case.ended_s)
+        for command in case.history.commands
+    )
+    return has_cause and (case.before, case.after) == ((0, 0, 6), (1, 0, 6))
+
+
 @excuse(Rule.READY, page="guide/operations/jobs")
 def changed_since_the_preview(case: Case) -> object:
     """If the job has run or been cancelled since you listed it"""
@@ -659,6 +670,11 @@ def queue_handed_over(case: Case) -> object:
     runs = case.delivery.runs
     if case.rule is Rule.OVERLAP and case.runs[0].consumer.kind.is_ordered:
         return False
+    # A consumer also gives up a queue that has left the route, and then forgets its attempts.
+    if case.runs and runs[0].consumer.kind is Kind.ORDERED_PUSH and case.runs[0].outcome == "retry":
+        since_s = runs[0].began_s - case.history.route_age_s
+        if case.has_command(*QUEUE_COMMANDS, since_s=max(SET_UP_S, since_s)):
+            return True
     return any(
         run.consumer.kind.pulls
         and any(
