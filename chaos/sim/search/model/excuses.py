@@ -138,10 +138,13 @@ def cancelled(case: Case) -> object:
 
 
 @excuse(
-    Rule.PHANTOM, Rule.EARLY, Rule.EARLY_RETRY, Rule.REPEAT, Rule.JOBS, page="guide/operations/jobs"
+    *(Rule.PHANTOM, Rule.EARLY, Rule.EARLY_RETRY, Rule.REPEAT, Rule.JOBS, Rule.ORDER),
+    page="guide/operations/jobs",
 )
 def run_by_hand(case: Case) -> object:
     """`runJob` delivers a retrying or scheduled message immediately"""
+    if case.rule is Rule.ORDER and case.message.topic != PERIODIC_GROUP:
+        return False  # Only a periodic job gets an additional run, which can precede a due tick.
     names = (case.message.name, "a tick" if case.message.topic == PERIODIC_GROUP else None)
     return any(c.name == "runJob" and c.job in names for c in case.history.commands)
 
