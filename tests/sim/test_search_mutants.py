@@ -48,7 +48,8 @@ MUTANTS = {
     "an ordered pop ignores locks": (
         (Locks, "get", lambda *_args: None),
         "overlap",
-        BUSY_KEY.format("ordered-push") + "2 Consume name=other kind=keyed-pop",
+        # Other pops wait for the push consumer anyway, but this one precedes its registration.
+        BUSY_KEY.format("ordered-push") + "2 Consume name=other kind=ordered-grpc",
     ),
     "a resent dead letter runs beside its key": (
         (selection, "running_keys", lambda *_args: None),
