@@ -4,8 +4,8 @@ Invariants: A reset stays pending until a consumer resumes from the new offset. 
 commits exactly that offset or pulls from it. After such a pull, the leader proposes `EndResets`.
 While a reset is pending, other commits for the queue are ignored, because they refer to messages
 that were consumed before the reset. A leader change therefore neither loses nor repeats a reset.
-The latest reset of a queue wins. Resets are deleted together with their topic or group, except for
-those that a group's deletion itself causes.
+The latest reset of a queue wins. Resets are deleted together with their topic or their group's
+offsets. Below feature level 9, deleting only the group's settings deletes them too.
 A reset's target always equals the group's offset, so it follows if a trim or a purge moves that.
 
 **Source**: RocketMQ's `ConsumerOffsetManager.java`. RocketMQ loses pending resets on exit. It also

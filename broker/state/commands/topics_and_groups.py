@@ -231,7 +231,9 @@ class DeleteGroup:
             tables.locks.sweep(self.name, self.stamped_ms)
         else:
             tables.locks.drop_group(self.name)
-        tables.resets.drop_group(self.name)
+        # A pending reset belongs to its offset. Tools also repeat this command.
+        if self.clean_offsets or not tables.feature_level.has(REWINDING_DELETIONS):
+            tables.resets.drop_group(self.name)
         tables.idle_groups.since_ms.pop(self.name, None)
         for key in tables.pops.queues_of_group(self.name):
             offset = None if self.clean_offsets else tables.progress(key)
