@@ -395,7 +395,9 @@ class AckHandler:
         # An unknown group is accepted. It simply has no messages in flight.
         check_group_name(broker.state, request.consumer_group)
         topic, queue_id = known_topic(broker.state, request.topic), request.queue_id
-        if not 0 <= queue_id < topic.queues:
+        # Messages stay in flight if the number of queues is reduced.
+        in_flight = broker.state.pops.get((request.consumer_group, topic.name, queue_id))
+        if not 0 <= queue_id < topic.queues and in_flight is None:
             raise IllegalMessage(
                 f"queueId[{queue_id}] is illegal, topic:[{topic.name}] has {topic.queues} queues"
             )

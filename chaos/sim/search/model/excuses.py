@@ -261,17 +261,6 @@ def read_queues_removed(case: Case) -> object:
     )
 
 
-@excuse(*REPEATS, Rule.DEATH, page="reference/pop")
-def outcome_refused_in_a_removed_queue(case: Case) -> object:
-    """The outcome of a message in a removed queue is refused"""
-    return any(
-        int(command.option("-r") or 1) <= case.message.queue_id
-        and any(run.overlaps(command.began_s, command.ended_s) for run in case.delivery.runs)
-        for command in case.commands("updateTopic", "import")
-        if command.name == "import" or command.option("-r")
-    )
-
-
 @excuse(*SKIPS, page="reference/sending")
 def queue_left_before_it_was_owed(case: Case) -> object:
     """A consumer group that subscribes afterwards starts at the end of these queues"""
