@@ -56,7 +56,7 @@ class StallDetector:
         *unacknowledged* is the number of unacknowledged messages. *held_back* indicates whether any
         ordered messages are waiting for those acknowledgements.
         """
-        if not self._warned and (unacknowledged >= self._concurrency or held_back):
+        if not self._warned and unacknowledged >= (1 if held_back else self._concurrency):
             now = anyio.current_time()
             if self._last_completed != self.completed:
                 self._last_completed, self._stalled_since = self.completed, now

@@ -51,6 +51,21 @@ def test_a_consumer_that_acknowledges_nothing_logs_a_warning(
     assert "concurrency=" in warning
 
 
+@on_both_loops
+async def test_an_ordered_consumer_that_waits_for_a_retry_is_not_stalled(caplog, monkeypatch):
+    monkeypatch.setattr(advice, "STALL_WARNING_S", 0.01)
+    async with connected() as (cluster, mq):
+        for body in (b"first", b"second"):
+            cluster.store.append("t", 0, body)
+        async with mq.consumer("g", "t", from_="first", ordered=True, concurrency=2) as messages:
+            (await anext(messages)).nack(0.1)
+            retry = await anext(messages)
+            retry.ack()
+
+    assert b"first" == retry.body
+    assert [] == warnings(caplog, "is stalled")
+
+
 def test_a_subscription_that_matches_nothing_logs_one_warning(
     caplog: pytest.LogCaptureFixture,
 ) -> None:
