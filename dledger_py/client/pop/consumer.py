@@ -675,7 +675,7 @@ class PopConsumer:
                 withheld_messages = ready if self._may_pop_again() else ()
                 self._outcomes.release(later)
                 self._outcomes.release(ready, self._poll_s if withheld_messages else 0.0)
-                await self._outcomes.wait_reported()
+                await self._wait_for_reports()
         finally:  # Under asyncio, `Task.cancel` ignores the shield.
             self._ended, deadline = True, anyio.current_time() + CLOSE_TIMEOUT_S
             await self._services.membership.leave(self.group)
@@ -684,6 +684,18 @@ class PopConsumer:
                 await self._wait_for_pops(anyio.current_time() + RESPONSE_WAIT_S)
                 if not self._pending_pops:
                     await self._outcomes.release_now(withheld_messages)
+
+    async def _wait_for_reports(self) -> None:
+        """Wait for the outcomes, and release the messages that they unblock for a pending pop.
+
+        If such a response arrived after the consumer had left, it would count as an attempt.
+        """
+        await self._outcomes.wait_reported()
+        while self._ordered and (count := len(self._pending_pops)):
+            await self._wait_for_pops(anyio.current_time() + RESPONSE_WAIT_S)
+            await self._outcomes.wait_reported()
+            if len(self._pending_pops) == count:
+                return
 
     def _may_pop_again(self) -> bool:
         """Check whether a pop in flight could receive a message that this consumer returns."""
