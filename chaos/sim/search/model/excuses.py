@@ -41,6 +41,7 @@ QUEUE_COMMANDS = (
     *("updateTopic", "updateTopicPerm", "deleteTopic", "resizeTopic", "spreadTopics", "import"),
     *("wipeWritePerm", "addWritePerm", "retireBrokerGroup", "removeBrokerGroup"),
 )
+REPLAYS = ("resetOffsetByTime", "cloneGroupOffset", "deleteSubGroup", "unsubscribeGroup")
 _KEYS_MOVE = re.compile("Changing the queues of|keys (also )?move ")
 
 
@@ -120,11 +121,10 @@ def replayed(case: Case) -> object:
 def replayed_across_a_resize(case: Case) -> object:
     """a later replay across the change, for example after an offset reset or by a new consumer"""
     sent_s = min(delivery.message.began_s for delivery in (case.delivery, case.other) if delivery)
-    replays = ("resetOffsetByTime", "cloneGroupOffset", "deleteSubGroup", "unsubscribeGroup")
     return (
         case.has_moved_key
         and case.has_command(*QUEUE_COMMANDS, since_s=max(SET_UP_S, sent_s))
-        and case.has_command(*replays, since_s=sent_s)
+        and case.has_command(*REPLAYS, since_s=sent_s)
     )
 
 
@@ -281,14 +281,14 @@ def queue_left_before_it_was_owed(case: Case) -> object:
 
 
 @excuse(Rule.LEFTOVER, page="reference/membership")
-def subscribed_after_a_topic_was_drained(case: Case) -> object:
-    """A consumer group that subscribes later also receives the old messages only after another"""
+def owed_after_a_topic_was_drained(case: Case) -> object:
+    """After resetting an offset, run the command again to make the queues readable."""
     retired_s = max((c.ended_s for c in case.commands("retireBrokerGroup", since_s=0)), default=inf)
     return (
         case.states == {"ready"}
         and retired_s < inf
         and (
-            case.has_command("deleteSubGroup", "unsubscribeGroup", since_s=retired_s)
+            case.has_command(*REPLAYS, since_s=retired_s)
             or all(consumer.joined_s > retired_s for consumer in case.delivery.consumers)
         )
     )
@@ -515,6 +515,13 @@ def resent_without_an_open_retry_topic(case: Case) -> object:
         and all(topic.startswith(DEAD_LETTERS) for topic in topics)
         and case.has_command("retireBrokerGroup", since_s=0)
     )
+
+
+@excuse(Rule.RESEND, page="reference/consuming")
+def resent_after_the_retry_topic_was_deleted(case: Case) -> object:
+    """unless the group's retry topic is missing or closed there"""
+    deletions = case.commands("deleteSubGroup", since_s=0)
+    return not case.command and any(deletion.option("-r") == "true" for deletion in deletions)
 
 
 @excuse(Rule.OVERLAP, page="reference/consuming")

@@ -356,7 +356,8 @@ class History:
     def completed_s(self, command: Command) -> float:
         """Return when a command had surely taken effect.
 
-        A deletion that missed a broker group has done so if the topic could be created again.
+        A deletion that missed a broker group has done so if the topic could be created again in
+        one that it reached.
         """
         if command.succeeded:
             return command.ended_s
@@ -370,7 +371,7 @@ class History:
             and later.may_have_effect
             and later.output
             and later.result["created"]
-            and command.result["brokers"]
+            and set(command.result["brokers"]) & set(later.result["brokers"])
         )
         return min(creations, default=inf)
 
