@@ -8,7 +8,6 @@ functions are meant for the command line and block the calling thread.
 import signal
 import time
 from pathlib import Path
-from typing import Literal
 
 from attrs import frozen
 
@@ -18,18 +17,6 @@ from dledger_py.cluster.state import ClusterState, ServerState, running_state
 
 SHUTDOWN_TIMEOUT_S = 30.0
 """How long the cluster's parent process may take to shut down its servers."""
-
-
-@frozen(kw_only=True)
-class ServerStatus:
-    """The current state of one server."""
-
-    name: str
-    site: str
-    address: str
-    pid: int | None
-    state: Literal["running", "paused", "down"]
-    log_path: str
 
 
 @frozen
@@ -52,9 +39,9 @@ class AttachedCluster:
     def parent_alive(self) -> bool:
         return self.state.keeper.alive
 
-    def servers(self) -> tuple[ServerStatus, ...]:
-        """Return the status of each server, starting with the name server."""
-        return tuple(_status(server) for server in self.state.servers)
+    def servers(self) -> tuple[ServerState, ...]:
+        """Return the servers, starting with the name server."""
+        return self.state.servers
 
     def check_running(self) -> None:
         """Raise NotRunning if the cluster is not running."""
@@ -107,22 +94,3 @@ class AttachedCluster:
         for process in processes:
             process.wait_ended(max(0.0, deadline - time.monotonic()))
         return parent_was_running or any(were_running)
-
-
-def _status(server: ServerState) -> ServerStatus:
-    process = server.process
-    state: Literal["running", "paused", "down"]
-    if process is None or not process.alive:
-        state = "down"
-    elif process.paused:
-        state = "paused"
-    else:
-        state = "running"
-    return ServerStatus(
-        name=server.name,
-        site=server.site,
-        address=server.address,
-        pid=process.pid if process is not None and state != "down" else None,
-        state=state,
-        log_path=server.log_path,
-    )

@@ -12,7 +12,7 @@ import json
 import os
 from collections.abc import Mapping
 from pathlib import Path
-from typing import Any
+from typing import Any, Literal
 
 from attrs import Factory, asdict, evolve, frozen
 
@@ -46,6 +46,18 @@ class ServerState:
     """A broker's client address in each broker group."""
     grpc_address: str | None = None
     site: str = MAIN
+
+    @property
+    def state(self) -> Literal["running", "paused", "down"]:
+        """The current state of the process."""
+        if self.process is None or not self.process.alive:
+            return "down"
+        return "paused" if self.process.paused else "running"
+
+    @property
+    def pid(self) -> int | None:
+        """The process id, or None if the server is currently down."""
+        return self.process.pid if self.process is not None and self.process.alive else None
 
 
 @frozen(kw_only=True)
