@@ -76,16 +76,16 @@ class AttachedCluster:
         """Return the name of the node that has this client address, or None."""
         return next((s.name for s in self.state.brokers if address in s.groups.values()), None)
 
-    def down(self, *, wait_s: float = SHUTDOWN_TIMEOUT_S) -> bool:
+    def down(self) -> bool:
         """Shut down all servers. Return False if no server was running.
 
         **Raises** ClusterError if the cluster's parent process does not exit in time.
         """
-        deadline = time.monotonic() + wait_s
+        deadline = time.monotonic() + SHUTDOWN_TIMEOUT_S
         parent_was_running = self.state.keeper.signal(signal.SIGTERM)
-        if parent_was_running and not self.state.keeper.wait_ended(wait_s):
+        if parent_was_running and not self.state.keeper.wait_ended(SHUTDOWN_TIMEOUT_S):
             raise ClusterError(
-                f"process {self.state.keeper.pid} did not exit within {wait_s:g} s",
+                f"process {self.state.keeper.pid} did not exit within {SHUTDOWN_TIMEOUT_S:g} s",
                 hint=f"to kill it and its servers, run: kill -KILL {self.state.keeper.pid}",
             )
         # The servers normally exit with their parent process. Kill any that did not.

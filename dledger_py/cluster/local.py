@@ -223,7 +223,7 @@ class LocalCluster:
             self._servers = self._create_servers(layout)
             async with self._supervise():
                 # The brokers retry until a name server is available.
-                await _in_parallel(self._start, self._servers)
+                await _in_parallel(self._start, self._servers.values())
                 if self.standby:
                     await add_standby_members(self.admin(), layout, timeout_s=self.ready_timeout_s)
                 yield self
@@ -390,7 +390,7 @@ class LocalCluster:
 
     async def kill(self, name: str) -> None:
         """Kill a server or a whole site with SIGKILL, and wait until it has exited."""
-        await _in_parallel(self._kill, self._select(name, running=True))
+        await _in_parallel(ServerProcess.kill, self._select(name, running=True))
 
     async def kill_leader(self, *, group: str | None = None) -> str:
         """Wait until *group* has a leader, kill that node with SIGKILL, and return its name.
@@ -424,30 +424,23 @@ class LocalCluster:
         finally:
             # The shielded shutdown cannot hang, because servers are killed after `grace_s`.
             with trio.CancelScope(shield=True):
-                await self._stop_all(self._servers)
+                await self._stop_all(self._servers.values())
             self._nursery = None
             await manager.__aexit__(None, None, None)
 
-    async def _start(self, name: str) -> None:
+    async def _start(self, server: ServerProcess) -> None:
         assert self._nursery is not None, "the cluster must be running"
         try:
-            await self._servers[name].start(self._nursery, timeout_s=self.ready_timeout_s)
+            await server.start(self._nursery, timeout_s=self.ready_timeout_s)
         finally:
             self._write_state()
 
-    async def _stop(self, name: str) -> None:
-        await self._servers[name].stop(grace_s=self.grace_s)
-        self._write_state()
-
-    async def _kill(self, name: str) -> None:
-        await self._servers[name].kill()
-        self._write_state()
-
-    async def _stop_all(self, names: Collection[str]) -> None:
+    async def _stop_all(self, servers: Collection[ServerProcess]) -> None:
         """Stop the brokers in parallel. Stop name servers last, so that brokers can unregister."""
-        name_servers = set(names) & set(NAMESRV_OF_SITE.values())
-        await _in_parallel(self._stop, set(names) - name_servers)
-        await _in_parallel(self._stop, name_servers)
+        stop = partial(ServerProcess.stop, grace_s=self.grace_s)
+        name_servers = {server for server in servers if server.name in NAMESRV_OF_SITE.values()}
+        await _in_parallel(stop, set(servers) - name_servers)
+        await _in_parallel(stop, name_servers)
 
     def _create_servers(self, layout: Layout) -> dict[str, ServerProcess]:
         assert self._reservations is not None, "the cluster must be running"
@@ -614,12 +607,12 @@ class LocalCluster:
             )
         return group_names[0] if name is None else name
 
-    def _select(self, name: str, *, running: bool) -> list[str]:
+    def _select(self, name: str, *, running: bool) -> list[ServerProcess]:
         """Return the named server, or those servers of the named site that are in this state."""
         if name not in self.layout.sites:
-            return [self._server(name).name]
+            return [self._server(name)]
         return [
-            server.name
+            server
             for server in self._servers.values()
             if self.layout.site_of(server.name) == name and server.running == running
         ]
@@ -724,19 +717,21 @@ def _describe_groups(names: tuple[str, ...]) -> str:
     return f"group {names[0]}" if len(names) == 1 else f"groups {', '.join(names)}"
 
 
-async def _in_parallel(action: Callable[[str], Awaitable[None]], names: Iterable[str]) -> None:
+async def _in_parallel(
+    action: Callable[[ServerProcess], Awaitable[None]], servers: Iterable[ServerProcess]
+) -> None:
     """Apply *action* to all these servers, and then raise the first ClusterError, if any."""
     failures: list[ClusterError] = []
 
-    async def apply(name: str) -> None:
+    async def apply(server: ServerProcess) -> None:
         try:
-            await action(name)
+            await action(server)
         except ClusterError as error:
             failures.append(error)
 
     async with trio.open_nursery() as nursery:
-        for name in names:
-            nursery.start_soon(apply, name)
+        for server in servers:
+            nursery.start_soon(apply, server)
     if failures:
         raise failures[0]  # The servers usually all fail for the same reason.
 
