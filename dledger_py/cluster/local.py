@@ -33,7 +33,7 @@ from collections.abc import (
     Iterator,
     Mapping,
 )
-from contextlib import asynccontextmanager, contextmanager
+from contextlib import asynccontextmanager, closing, contextmanager
 from functools import partial
 from pathlib import Path
 from typing import Literal
@@ -478,8 +478,7 @@ class LocalCluster:
                 "a process for each group derives its ports, so it cannot use dialled"
             )
         reservations = self._reservations = PortReservations(reachable_host(self.host))
-        loopback = PortReservations()
-        try:
+        with closing(reservations), closing(PortReservations()) as loopback:
             match self.ports:
                 case FixedPorts(namesrv=namesrv_port, brokers=brokers):
                     members = reserve_fixed(
@@ -547,9 +546,6 @@ class LocalCluster:
                 west_namesrv_port=west_port,
                 west_stable_addresses=stable_addresses.get(WEST, {}),
             )
-        finally:
-            reservations.close()
-            loopback.close()
 
     @contextmanager
     def _lock(self) -> Iterator[None]:

@@ -75,10 +75,7 @@ class PortReservations:
 
     def reserve_preferred_or_any(self, port: int) -> int:
         """Reserve *port*. If *port* is 0 or in use, reserve a kernel-assigned port instead."""
-        try:
-            return self.reserve(port, purpose="")
-        except PortTaken:
-            return self.reserve_any()
+        return self.reserve_series(port, 1)[0]
 
     def reserve_any_with_vip(self) -> int:
         """Reserve a free port together with its VIP channel port, and return the main port."""
