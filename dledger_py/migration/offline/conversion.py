@@ -7,7 +7,7 @@ topic loses the two properties with which Apache indexes it.
 **Source**: RocketMQ's `MessageDecoder.decodeMessage` and `LmqDispatch.java`.
 """
 
-from typing import Final, NamedTuple
+from typing import Final
 
 from dledger_py.broker.state.put_messages import Message
 from dledger_py.migration.offline.commit_log import SourceRecord
@@ -27,13 +27,6 @@ _OFFSETS_END: Final = message.QUEUE_OFFSET_AT + 16
 _BLANK_OFFSETS: Final = bytes(16)
 
 
-class LitePlace(NamedTuple):
-    """A message's place in one of Apache's lite topics."""
-
-    name: str
-    offset: int | None
-
-
 def takes_offset(record: Record) -> bool:
     """Check whether Apache adds the record to its queue."""
     transaction = record.sys_flag & message.TRANSACTION_MASK
@@ -43,15 +36,6 @@ def takes_offset(record: Record) -> bool:
 def queue_key(record: Record) -> bytes:
     """Return the key under which the compiled code looks up the record's queue."""
     return record.queue_id.to_bytes(4, "big", signed=True) + record.topic.encode()
-
-
-def lite_place(record: Record) -> LitePlace | None:
-    """Return the lite topic that a record names, or None if it names none."""
-    name = record.property(props.LITE_TOPIC)
-    if not name:
-        return None
-    offset = record.property(props.MULTI_QUEUE_OFFSET) or ""
-    return LitePlace(name, int(offset) if offset.isascii() and offset.isdecimal() else None)
 
 
 def convert(source: SourceRecord) -> list[Message]:

@@ -35,6 +35,7 @@ from dledger_py.migration.offline.plan import Plan
 from dledger_py.migration.offline.selection import Selection
 from dledger_py.migration.offline.target import GroupWriter
 from dledger_py.native.interface import MessageTuple
+from dledger_py.remoting.wire import properties as props
 from dledger_py.remoting.wire.message import Record
 from dledger_py.runtime.progress import ProgressReporter
 from dledger_py.storage.formats import End
@@ -177,8 +178,8 @@ class Copy:
             self.entries.add(message, record.store_timestamp_ms, is_lite)
 
     def _is_lite(self, record: Record) -> bool | None:
-        place = conversion.lite_place(record)
-        if place is None:
+        name = record.property(props.LITE_TOPIC)
+        if not name:
             return None
-        history = self.selection.lite_topics.get((record.topic, place.name))
+        history = self.selection.lite_topics.get((record.topic, name))
         return history is not None and record.physical_offset >= history.first_position

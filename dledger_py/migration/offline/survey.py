@@ -34,6 +34,7 @@ from dledger_py.migration.offline.queue_history import (
 )
 from dledger_py.migration.offline.store_files import Store
 from dledger_py.migration.pending import PendingMessages
+from dledger_py.migration.pending.destinations import integer_property
 from dledger_py.remoting.wire import properties as props
 from dledger_py.remoting.wire.message import MalformedRecord, Record
 from dledger_py.runtime.progress import ProgressReporter
@@ -150,9 +151,10 @@ class Survey:
         counters[LAST_POSITION] = record.physical_offset
         counters[LAST_STORED_MS] = record.store_timestamp_ms
         self.largest_body_bytes = max(self.largest_body_bytes, len(record.body))
-        if record.topic in self.lite_parents and (place := conversion.lite_place(record)):
-            self._add_to_lite_topic(record, place)
-        elif record.property(props.MULTI_DISPATCH) and not record.property(props.LITE_TOPIC):
+        lite_name = record.property(props.LITE_TOPIC)
+        if lite_name and record.topic in self.lite_parents:
+            self._add_to_lite_topic(record, lite_name)
+        elif record.property(props.MULTI_DISPATCH) and not lite_name:
             self.light_queue_messages[record.topic] += 1
 
     def _history(self, record: Record) -> QueueHistory:
@@ -170,14 +172,14 @@ class Survey:
         self._counters[conversion.queue_key(record)] = history.counters
         return history
 
-    def _add_to_lite_topic(self, record: Record, place: conversion.LitePlace) -> None:
-        history = self.lite_topics.get((record.topic, place.name))
-        offset = place.offset
+    def _add_to_lite_topic(self, record: Record, name: str) -> None:
+        history = self.lite_topics.get((record.topic, name))
+        offset = integer_property(record, props.MULTI_QUEUE_OFFSET)
         if offset is None or offset > OFFSET_MAX:
             offset = 0 if history is None else history.counters[NEXT_OFFSET]
         if history is None or history.restarts_at(offset):
             history = QueueHistory(record.physical_offset, offset)
-            self.lite_topics[record.topic, place.name] = history
+            self.lite_topics[record.topic, name] = history
         history.add(offset, 1)
 
     def _skip_oversized(self, record: Record) -> None:
