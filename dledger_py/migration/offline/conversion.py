@@ -9,6 +9,7 @@ topic loses the two properties with which Apache indexes it.
 
 from typing import Final
 
+from dledger_py.broker.record_copies import copy_record
 from dledger_py.broker.state.put_messages import Message
 from dledger_py.migration.offline.commit_log import SourceRecord
 from dledger_py.remoting.wire import message
@@ -55,18 +56,13 @@ def convert(source: SourceRecord) -> list[Message]:
 
 
 def _encode(record: Record, properties: str) -> Message:
-    encoded = message.encode_record(
-        queue_id=record.queue_id,
-        flag=record.flag,
-        sys_flag=record.sys_flag,
-        born_timestamp_ms=record.born_timestamp_ms,
-        born_host=record.born_host,
-        store_timestamp_ms=record.store_timestamp_ms,
+    encoded = copy_record(
+        record,
+        record.topic,
+        record.queue_id,
+        properties.encode(),
+        now_ms=record.store_timestamp_ms,
         store_host=record.store_host,
-        body=record.body,
-        topic=record.topic,
-        properties=properties.encode(),
-        reconsume_times=record.reconsume_times,
         prepared_offset=record.prepared_offset,
     )
     return Message(record.topic, record.queue_id, _tags_code(properties), encoded)

@@ -14,6 +14,7 @@ from threading import Event
 from attrs import frozen
 from zlib_ng.zlib_ng import crc32
 
+from dledger_py.backup.backup import intact_segments
 from dledger_py.broker.formats import UNIT_LOCATION
 from dledger_py.broker.state.effects import IndexMessages
 from dledger_py.broker.state.machine import ReplicatedState
@@ -28,13 +29,7 @@ from dledger_py.runtime.progress import SILENT, ProgressReporter
 from dledger_py.storage import Identity, RealFiles, open_snapshots
 from dledger_py.storage.formats import ENTRY_HEADER_BYTES, End
 from dledger_py.storage.log_replacement import SNAPSHOTS_NAME
-from dledger_py.storage.scan import (
-    SCAN_BYTES,
-    ScannedSegment,
-    check_continues,
-    find_segments,
-    walk_segment,
-)
+from dledger_py.storage.scan import SCAN_BYTES, check_continues, find_segments, walk_segment
 
 
 class VerificationFailed(MigrationRefused):
@@ -118,9 +113,7 @@ def _commands(
     """Yield a member's commands after checking their CRCs. The next one reuses the buffer."""
     files, directory, end = RealFiles(), str(logs.staging / identity.member), logs.start
     buffer = memoryview(bytearray(SCAN_BYTES))
-    for segment in find_segments(files, directory, files.list(directory)):
-        if not isinstance(segment, ScannedSegment):
-            raise segment
+    for segment in intact_segments(find_segments(files, directory, files.list(directory))):
         check_continues(segment, end)
         with closing(files.open(segment.path)) as file:
             for walked, view, _offset, bad in walk_segment(file, segment.start, end, buffer):
