@@ -74,4 +74,4 @@ def survey(
             pending.observe_commit(record.prepared_offset)
     summary = pending.finish(MemoryLog(records))
     wanted = [record for record in records if pending.wants(record.topic)]
-    return Outcome(summary, [message for record in wanted for message in pending.convert(record)])
+    return Outcome(summary, list(filter(None, map(pending.convert, wanted))))

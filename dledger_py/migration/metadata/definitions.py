@@ -36,8 +36,8 @@ _ROCKSDB_TOPIC_PREFIX: Final = "RMQ_SYS_ROCKSDB_"
 class BrokerNames:
     """The names of the cluster and the broker group. A renamed broker has several of each."""
 
-    clusters: frozenset[str]
-    brokers: frozenset[str]
+    clusters: frozenset[str] = frozenset()
+    brokers: frozenset[str] = frozenset()
 
     def is_internal(self, topic: str) -> bool:
         """Check whether Apache's broker uses the topic for its own purposes."""

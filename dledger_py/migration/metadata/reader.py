@@ -32,8 +32,6 @@ Apache reads them only for a consumer that moves between its remoting proxy and 
 asks that proxy where to start. Every broadcasting consumer stores its own offsets.
 """
 
-_NO_NAMES: Final = BrokerNames(clusters=frozenset(), brokers=frozenset())
-
 
 @frozen(kw_only=True)
 class Metadata:
@@ -54,7 +52,7 @@ class Metadata:
     """The users. Their encrypted secrets differ between reads, because the nonces are random."""
     notes: Sequence[str] = ()
     """Sentences that describe what cannot be imported unchanged."""
-    broker_names: BrokerNames = _NO_NAMES
+    broker_names: BrokerNames = field(factory=BrokerNames)
     may_lack_topics: bool = False
     """Whether some topics may be recorded only in the commit log (see `with_topics_of`)."""
 

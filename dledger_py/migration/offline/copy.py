@@ -161,7 +161,7 @@ class Copy:
     def _add(self, source: SourceRecord) -> None:
         record, survey = source.record, self.selection.survey
         if survey.pending_topics.get(record.topic):
-            for message in survey.pending.convert(record):
+            if (message := survey.pending.convert(record)) is not None:
                 self.pending_entries.add(message, self.now_ms)
             return
         history = self.selection.histories.get((record.topic, record.queue_id))

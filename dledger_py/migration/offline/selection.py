@@ -22,7 +22,7 @@ from dledger_py.remoting.wire.message import Record
 
 @frozen(kw_only=True)
 class Selection:
-    """The queues to import. This class implements `pending.SurveyedLog`."""
+    """The queues to import. This class implements `pending.evidence.SurveyedLog`."""
 
     survey: Survey
     histories: Mapping[Queue, QueueHistory]

@@ -51,9 +51,9 @@ class Scratch:
         self._tables.append(table)
         return table
 
-    def run(self, statement: str, *arguments: object) -> int:
-        """Run a statement, and return the number of rows that it changed."""
-        return self._execute(statement, arguments).rowcount
+    def run(self, statement: str, *arguments: object) -> None:
+        """Run a statement that returns no rows."""
+        self._execute(statement, arguments)
 
     def rows(self, query: str, *arguments: object) -> Iterator[Any]:
         """Yield the rows of a query as tuples."""

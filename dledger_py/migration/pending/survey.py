@@ -4,7 +4,7 @@ Invariant: No message is lost, and a message is repeated only if the store canno
 finished.
 """
 
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Mapping, Sequence
 from contextlib import closing
 from pathlib import Path
 from typing import Final
@@ -122,11 +122,10 @@ class PendingMessages:
             commands=pop_commands.commands(),
         )
 
-    def convert(self, record: Record) -> Iterable[Message]:
-        """Return the messages to store for a record of a wanted topic, after `finish`."""
+    def convert(self, record: Record) -> Message | None:
+        """Return the message to store for a record of a wanted topic, if any, after `finish`."""
         converter = self._delays if record.topic in DELAY_TOPICS else self._transactions
-        message = converter.convert(record)
-        return () if message is None else (message,)
+        return converter.convert(record)
 
     def _collect_evidence(self, log: SurveyedLog) -> None:
         """Read the end of the log again, from when the first remaining record could have ended."""
