@@ -3,13 +3,14 @@
 import hmac
 import re
 from collections.abc import Container
-from ipaddress import ip_address
 from typing import Final
 from urllib.parse import parse_qsl
 
 import trio
 from starlette.datastructures import QueryParams
 from starlette.requests import ClientDisconnect, Request
+
+from dledger_py.runtime.addresses import is_ip
 
 FORM_BYTES_MAX: Final = 256 * 1024  # Enough for the largest test message, fully escaped.
 FORM_FIELDS_MAX: Final = 100
@@ -41,11 +42,7 @@ def is_trusted_host(header: str, names: Container[str]) -> bool:
     match = _HOST.fullmatch(header.lower())
     if match is None:
         return False
-    try:
-        ip_address(match[1].strip("[]"))
-    except ValueError:
-        return match[1] == "localhost" or match[1] in names
-    return True
+    return is_ip(match[1].strip("[]")) or match[1] == "localhost" or match[1] in names
 
 
 async def read_form(request: Request, token: str) -> QueryParams:

@@ -22,12 +22,12 @@ from dledger_py.remoting.commands.attribute_names import (
     QUOTA_BYTES_ATTRIBUTE,
     QUOTA_MESSAGES_ATTRIBUTE,
 )
+from dledger_py.remoting.commands.queue_lists import QUEUES_MAX
 from dledger_py.remoting.commands.retention_rules import COMPACTION, RetentionRule, parse_rule
 from dledger_py.values.counts import format_count, parse_count
 from dledger_py.values.durations import format_duration, parse_duration
 from dledger_py.values.sizes import format_size, parse_size
 
-QUEUES_MAX: Final = 65_536  # The most that a broker accepts.
 INT32_MAX: Final = 2**31 - 1
 
 

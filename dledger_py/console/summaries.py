@@ -18,7 +18,7 @@ from dledger_py.remoting.commands.message_groups import BlockedGroups
 from dledger_py.remoting.commands.message_states import MessageCounts, StateCounts
 from dledger_py.remoting.commands.quotas import QuotaStatus
 from dledger_py.remoting.commands.system_groups import is_system_group
-from dledger_py.remoting.commands.topic_prefixes import DEAD_LETTER_PREFIX
+from dledger_py.remoting.commands.topic_prefixes import DEAD_LETTER_PREFIX, RETRY_PREFIX
 from dledger_py.remoting.wire.codes import ResponseCode
 
 # These names are hard-coded, because no request lists all the names that RocketMQ reserves.
@@ -99,7 +99,7 @@ class GroupSummary:
     @property
     def topics(self) -> list[str]:
         names = {queue.topic for queue in self.progress.queues}
-        return sorted(topic for topic in names if not topic.startswith("%RETRY%"))
+        return sorted(topic for topic in names if not topic.startswith(RETRY_PREFIX))
 
 
 def is_system_topic(name: str) -> bool:
@@ -115,7 +115,7 @@ async def topic_names(admin: Admin) -> dict[str, list[str]]:
         reserved |= {cluster, f"{cluster}_REPLY_TOPIC", *brokers}
     kinds: dict[str, list[str]] = {"application": [], "retry": [], "dead-letter": [], "system": []}
     for name in sorted(await admin.topic_list(), key=str.lower):
-        if name.startswith("%RETRY%"):
+        if name.startswith(RETRY_PREFIX):
             kinds["retry"].append(name)
         elif name.startswith(DEAD_LETTER_PREFIX):
             kinds["dead-letter"].append(name)
