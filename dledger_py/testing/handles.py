@@ -15,6 +15,16 @@ from dledger_py.testing.backends import Backend
 class _Fixture(Handle):
     _target: Assertions
 
+    @property
+    def blocking(self) -> "RocketMQ":
+        """The blocking interface, for synchronous fixtures shared by sync and async tests."""
+        return RocketMQ(self._thread, self._target)
+
+    @property
+    def awaitable(self) -> "AsyncRocketMQ":
+        """The async interface, for async code shared by sync and async tests."""
+        return AsyncRocketMQ(self._thread, self._target)
+
     def _bound(self, name: str) -> Any:
         __tracebackhide__ = True
         backend = self._target.backend
@@ -35,16 +45,6 @@ class RocketMQ(_Fixture, BlockingCluster):
     create_topic = blocking(Backend.create_topic)
     create_group = blocking(Backend.create_group)
     abandon_transaction = blocking(Backend.abandon_transaction)
-
-    @property
-    def blocking(self) -> "RocketMQ":
-        """The blocking interface, for synchronous fixtures shared by sync and async tests."""
-        return self
-
-    @property
-    def awaitable(self) -> "AsyncRocketMQ":
-        """The async interface, for async code shared by sync and async tests."""
-        return AsyncRocketMQ(self._thread, self._target)
 
     def report(self) -> str:
         """Return the history of the newest messages.
@@ -68,16 +68,6 @@ class AsyncRocketMQ(_Fixture, AsyncCluster):
     create_topic = awaitable(Backend.create_topic)
     create_group = awaitable(Backend.create_group)
     abandon_transaction = awaitable(Backend.abandon_transaction)
-
-    @property
-    def blocking(self) -> RocketMQ:
-        """The blocking interface, for synchronous fixtures shared by sync and async tests."""
-        return RocketMQ(self._thread, self._target)
-
-    @property
-    def awaitable(self) -> "AsyncRocketMQ":
-        """The async interface, for async code shared by sync and async tests."""
-        return self
 
 
 @contextmanager
