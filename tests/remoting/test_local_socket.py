@@ -72,7 +72,7 @@ async def test_the_client_can_flush_its_output_as_soon_as_a_response_arrives(nur
 
         def around_delivery(deliver):
             deliver()
-            pending_calls.append(pair.client.statistics().pending)
+            pending_calls.append(len(pair.client._pending))
 
         pair.servers.around_delivery = around_delivery
         assert pair.servers.try_attach(pair.client)
@@ -85,13 +85,13 @@ async def test_the_client_can_flush_its_output_as_soon_as_a_response_arrives(nur
 async def test_requests_bypass_the_socket_and_respect_the_quota(nursery, size):
     async with connected(nursery, outstanding_requests_max=2) as pair:
         assert pair.servers.try_attach(pair.client)
-        sends = pair.client.statistics().sends
+        sends = pair.client.write_count
         async with trio.open_nursery() as calls:
             for number in range(10):
                 calls.start_soon(check_echo, pair.client, bytes([number]) * size)
                 await trio.lowlevel.checkpoint()
 
-        assert sends == pair.client.statistics().sends
+        assert sends == pair.client.write_count
         assert pair.echo.outstanding_max <= 2
 
 

@@ -164,16 +164,6 @@ class Reply(Generic[HeaderT]):
     remark: str | None
 
 
-@frozen
-class ConnectionStatistics:
-    """The counters of a connection."""
-
-    pending: int
-    out_bytes: int
-    sends: int
-    requests: int
-
-
 @define(eq=False)
 class Transfers:
     """Decides whether an overdue call is merely waiting for a slow link.
@@ -230,6 +220,8 @@ class Connection:
         """Whether the connection was aborted because the server did not respond."""
         self.expects_requests = False
         """Whether the server's requests can reach the client only through this connection."""
+        self.write_count = 0
+        """The number of writes to the socket, each of which may carry many requests."""
         self._apache_deadlines: dict[int, float] = {}
         self._stream = stream
         self._on_request = on_request
@@ -252,7 +244,6 @@ class Connection:
         self._requests_at_receive = 0
         self.transfers = Transfers()
         self._bytes_until_asking: float = progress.ASK_AFTER_BYTES
-        self._sends = 0
         self._requests = 0
 
     @property
@@ -278,15 +269,6 @@ class Connection:
     def silent_s(self) -> float:
         """Return the number of seconds since data last arrived from the server."""
         return self._now() - self._received_at
-
-    def statistics(self) -> ConnectionStatistics:
-        """Return the current counters."""
-        return ConnectionStatistics(
-            pending=len(self._pending),
-            out_bytes=self._out_bytes,
-            sends=self._sends,
-            requests=self._requests,
-        )
 
     # --- calling ---------------------------------------------------------------------------------
 
@@ -637,7 +619,7 @@ class Connection:
             if self.before_write is not None:
                 self.before_write()
             data = self.take_unsent()
-            self._sends += 1
+            self.write_count += 1
             self._bytes_until_asking -= len(data)
             if self._bytes_until_asking < 0:
                 self._bytes_until_asking = math.inf

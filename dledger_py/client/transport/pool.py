@@ -81,10 +81,6 @@ class Pool:
         self._software[address] = software
         self.has_met_apache |= software.is_apache
 
-    def addresses(self) -> tuple[str, ...]:
-        """Return all addresses that have an open connection."""
-        return tuple(address for address in self._connections if self.get_if_open(address))
-
     def has_unsent(self) -> bool:
         """Check whether any connection has unsent data. This method is thread-safe."""
         return any(connection.has_unsent() for connection in tuple(self._connections.values()))

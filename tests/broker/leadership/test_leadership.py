@@ -751,7 +751,7 @@ async def test_a_backlog_reaches_the_next_leader_in_few_writes() -> None:
             assert 0 == member.receive(b"".join(map(member.encode, sent[50:])))
             await member.wait_idle()
 
-            assert 2 == member.leadership._links["n1"].connection.statistics().sends
+            assert 2 == member.leadership._links["n1"].connection.write_count
     assert sent == bodies_at(leader)
 
 
@@ -772,7 +772,7 @@ async def test_responses_may_be_split_anywhere_and_arrive_in_any_order() -> None
                 assert [(0, "1"), (13, "2"), (0, "3")] == [
                     (answer.code, answer.fields["queueOffset"]) for answer in answers
                 ]
-                assert (0, 0) == (link.in_flight, link.connection.statistics().pending)
+                assert (0, 0) == (link.in_flight, len(link.connection._pending))
 
 
 async def test_only_the_unanswered_sends_of_a_read_are_repeated(monkeypatch) -> None:

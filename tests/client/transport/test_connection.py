@@ -16,7 +16,7 @@ from dledger_py.client.errors import (
 )
 from dledger_py.client.transport import connection as connection_module
 from dledger_py.client.transport.addresses import parse_address
-from dledger_py.client.transport.connection import Connection, ConnectionStatistics, open_connection
+from dledger_py.client.transport.connection import Connection, open_connection
 from dledger_py.remoting.wire.frame import Frame, encode_request, encode_response
 from tests.client.fake_servers import FakeServer, Peer, on_both_loops, running
 from tests.polling import wait_until
@@ -77,9 +77,8 @@ async def test_requests_from_one_event_loop_iteration_are_coalesced() -> None:
             for _ in range(50):
                 tasks.start_soon(ask, connection, ECHO)
 
-        assert connection.statistics() == ConnectionStatistics(
-            pending=0, out_bytes=0, sends=1, requests=50
-        )
+        assert (1, 50) == (connection.write_count, connection._requests)
+        assert ({}, 0) == (connection._pending, connection._out_bytes)
 
 
 @on_both_loops
@@ -92,7 +91,7 @@ async def test_callers_block_while_the_send_buffer_is_full() -> None:
     async def call_once() -> None:
         nonlocal most
         await ask(connection, ECHO, b"x" * 100_000)
-        most = max(most, connection.statistics().out_bytes)
+        most = max(most, connection._out_bytes)
 
     try:
         async with running(server), open_connection("127.0.0.1", server.port) as connection:
@@ -101,7 +100,7 @@ async def test_callers_block_while_the_send_buffer_is_full() -> None:
                     for _ in range(40):
                         tasks.start_soon(call_once)
                     await anyio.lowlevel.checkpoint()
-                    most = max(most, connection.statistics().out_bytes)
+                    most = max(most, connection._out_bytes)
     finally:
         connection_module.OUT_BYTES_MAX = before
 
@@ -117,7 +116,7 @@ async def test_a_timeout_is_indefinite_and_the_connection_stays_open() -> None:
             await ask(connection, SILENT, timeout_s=0.01)
 
         assert (await ask(connection, ECHO, b"still here")).body == b"still here"
-        assert connection.statistics().pending == 0
+        assert not connection._pending
 
 
 @on_both_loops
@@ -205,11 +204,11 @@ async def test_a_cancelled_call_leaves_the_connection_usable() -> None:
             tasks.start_soon(ask, connection, SILENT)
             await server.wait_for(lambda: bool(late))
             tasks.cancel_scope.cancel()
-        assert connection.statistics().pending == 0
+        assert not connection._pending
         await server.peers[0].send(late[0])
 
         assert (await ask(connection, ECHO, b"next")).body == b"next"
-        assert connection.statistics().pending == 0
+        assert not connection._pending
 
 
 @on_both_loops

@@ -170,8 +170,12 @@ async def test_a_keyed_pop_on_a_forgotten_connection_takes_no_later_message(
 async def test_idle_connections_are_replaced_together_with_a_dead_one(mq, route, quick_probes):
     async with mq.pop_consumer("g", "t"):
         pool = mq._services.pool
-        await wait_until(lambda: len(pool.addresses()) > 1)  # A stall can fail the quick probes.
-        old_connections = [pool.get_if_open(address) for address in pool.addresses()]
+
+        def open_connections():
+            return list(filter(None, map(pool.get_if_open, pool._connections)))
+
+        await wait_until(lambda: len(open_connections()) > 1)  # A stall can fail the quick probes.
+        old_connections = open_connections()
         route.forget()
 
         await wait_until(lambda: all(connection.closed for connection in old_connections))
