@@ -99,7 +99,8 @@ class Heartbeats:
         self._new_addresses: set[str] = set()
         self._pending_dials: Counter[str] = Counter()
         """The number of heartbeats waiting for a connection to each address."""
-        self._on_heartbeat: list[Callable[[str], None]] = []
+        self.on_heartbeat: Callable[[str], None] | None = None
+        """Called with the address before each heartbeat."""
         self._wake = anyio.Event()
         self.targets_all_brokers = False
         """Whether this client expects transaction checks or replies from any broker."""
@@ -112,10 +113,6 @@ class Heartbeats:
         self._rejections: dict[str, str] = {}
         """Why each broker rejected the last heartbeat, keyed by address."""
         pool.on_opened(self._connection_opened)
-
-    def on_heartbeat(self, callback: Callable[[str], None]) -> None:
-        """Call *callback* with the address before each heartbeat."""
-        self._on_heartbeat.append(callback)
 
     def expects_requests_from(self, address: str) -> bool:
         """Check whether this broker may send notifications, replies or transaction checks."""
@@ -315,8 +312,8 @@ class Heartbeats:
             self._pending_dials[address] -= 1
 
     async def _heartbeat(self, address: str, group: str | None) -> None:
-        for callback in self._on_heartbeat:
-            callback(address)
+        if self.on_heartbeat is not None:
+            self.on_heartbeat(address)
         started_at, has_responded = anyio.current_time(), False
         try:
             connection = await self._connection(address)

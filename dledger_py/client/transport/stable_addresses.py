@@ -46,7 +46,7 @@ class StableConnections:
         self._membership = membership
         self._kept_addresses: set[str] = set()
         self._direct_addresses: set[str] = set()
-        membership.on_heartbeat(self._examine)
+        membership.on_heartbeat = self._examine
 
     def _examine(self, address: str) -> None:
         membership = self._membership
