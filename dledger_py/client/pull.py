@@ -18,7 +18,7 @@ from dledger_py.client.errors import (
 from dledger_py.client.messages import Message, as_message
 from dledger_py.client.queues import Queue
 from dledger_py.client.subscriptions import From, Selection, Sql
-from dledger_py.client.transport.queue_requests import QueueRequester, decode_response
+from dledger_py.client.transport.queue_requests import QueueRequester, decode_response, from_wire
 from dledger_py.client.transport.routes import RouteCache
 from dledger_py.client.transport.software import APACHE_5_2
 from dledger_py.remoting.commands.heartbeats import SQL_EXPRESSION, TAG_EXPRESSION
@@ -214,10 +214,7 @@ class Puller:
         if reply.code == ResponseCode.CONSUMER_NOT_ONLINE:
             return None
         table = decode_response(OffsetsByQueue, reply.body, queue).offset_table
-        return {
-            Queue(message_queue.topic, message_queue.broker_name, message_queue.queue_id): offset
-            for message_queue, offset in table.items()
-        }
+        return {from_wire(key): offset for key, offset in table.items()}
 
 
 async def committed_offset(

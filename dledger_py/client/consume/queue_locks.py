@@ -18,10 +18,14 @@ import anyio
 
 from dledger_py.client.errors import ClientClosed, ClientError
 from dledger_py.client.queues import Queue
-from dledger_py.client.transport.queue_requests import QueueRequester, decode_response
+from dledger_py.client.transport.queue_requests import (
+    QueueRequester,
+    decode_response,
+    from_wire,
+    to_wire,
+)
 from dledger_py.remoting.commands.json_bodies import encode_body
 from dledger_py.remoting.commands.locks import LockedQueues, LockQueues, QueueLockBody, UnlockQueues
-from dledger_py.remoting.commands.statistics import MessageQueue
 
 logger = logging.getLogger(__name__)
 
@@ -131,17 +135,13 @@ class QueueLocks:
             queues[0], LockQueues(), REQUEST_TIMEOUT_S, body=self._body(queues)
         )
         locked_queues = decode_response(LockedQueues, reply.body, queues[0])
-        return frozenset(
-            Queue(queue.topic, queue.broker_name, queue.queue_id) for queue in locked_queues.queues
-        )
+        return frozenset(map(from_wire, locked_queues.queues))
 
     def _body(self, queues: Sequence[Queue]) -> bytes:
-        message_queues = tuple(
-            MessageQueue(topic=queue.topic, broker_name=queue.broker, queue_id=queue.queue_id)
-            for queue in queues
-        )
         body = QueueLockBody(
-            client_id=self._client_id, consumer_group=self._group, mq_set=message_queues
+            client_id=self._client_id,
+            consumer_group=self._group,
+            mq_set=tuple(map(to_wire, queues)),
         )
         return encode_body(body)
 

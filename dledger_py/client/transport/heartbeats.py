@@ -34,6 +34,7 @@ from dledger_py.client.errors import (
 from dledger_py.client.queues import Queue
 from dledger_py.client.transport.connection import Connection
 from dledger_py.client.transport.pool import Pool
+from dledger_py.client.transport.queue_requests import from_wire, to_wire
 from dledger_py.client.transport.routes import RouteCache
 from dledger_py.remoting.commands.clients import Heartbeat, UnregisterClient
 from dledger_py.remoting.commands.heartbeats import (
@@ -45,7 +46,6 @@ from dledger_py.remoting.commands.heartbeats import (
 from dledger_py.remoting.commands.json_bodies import MalformedBody, decode_body, encode_body
 from dledger_py.remoting.commands.relays import ConsumerStatus, RunningInfo
 from dledger_py.remoting.commands.resets import OffsetsByQueue
-from dledger_py.remoting.commands.statistics import MessageQueue
 from dledger_py.remoting.wire.codes import ResponseCode
 from dledger_py.remoting.wire.frame import Frame
 
@@ -190,21 +190,14 @@ class Heartbeats:
         except MalformedBody as error:
             logger.warning("received a malformed offset reset: %s", error)
             return
-        membership.offsets.reset(
-            {
-                Queue(queue.topic, queue.broker_name, queue.queue_id): offset
-                for queue, offset in table.items()
-            }
-        )
+        membership.offsets.reset({from_wire(queue): offset for queue, offset in table.items()})
 
     def handle_status(self, connection: Connection, frame: Frame) -> None:
         """Respond to a broker's request for a consumer's offsets in a topic."""
         membership = self._memberships.get(frame.fields.get("group", ""))
         positions = membership.offsets.positions() if membership and membership.offsets else {}
         table = {
-            MessageQueue(
-                topic=queue.topic, broker_name=queue.broker, queue_id=queue.queue_id
-            ): offset
+            to_wire(queue): offset
             for queue, offset in positions.items()
             if queue.topic == frame.fields.get("topic")
         }

@@ -42,6 +42,7 @@ from dledger_py.remoting.commands.offsets import (
 )
 from dledger_py.remoting.commands.pull import PullMessage
 from dledger_py.remoting.commands.queries import QueryMessage
+from dledger_py.remoting.commands.statistics import MessageQueue
 from dledger_py.remoting.wire.codes import ResponseCode
 from dledger_py.remoting.wire.schema import Request
 from dledger_py.retries import Retries
@@ -184,6 +185,16 @@ def decode_response(kind: type[BodyT], body: bytes, queue: Queue) -> BodyT:
         return decode_body(kind, body)
     except MalformedBody as error:
         raise MalformedAnswer(f"the broker of {queue}", str(error)) from error
+
+
+def from_wire(queue: MessageQueue) -> Queue:
+    """Convert a queue in a JSON body to the client's form."""
+    return Queue(queue.topic, queue.broker_name, queue.queue_id)
+
+
+def to_wire(queue: Queue) -> MessageQueue:
+    """Convert a queue to the form that JSON bodies use."""
+    return MessageQueue(topic=queue.topic, broker_name=queue.broker, queue_id=queue.queue_id)
 
 
 def _may_succeed(
