@@ -88,8 +88,6 @@ from dledger_py.remoting.wire.properties import CORRELATION_ID
 
 PRODUCER_GROUP = "python-producer"
 
-_render = msgspec.json.encode
-
 
 class Client:
     """A connected client, created by `connect`. Any number of tasks may share it.
@@ -344,7 +342,7 @@ class Client:
             checked_topic(topic),
             ids[0],
             # RocketMQ 4 would overwrite the id of every message with an id given here.
-            _render("WAIT\x01true\x02"),
+            msgspec.json.encode("WAIT\x01true\x02"),
             body,
             group,
             queue,
@@ -679,7 +677,7 @@ class Client:
         **Raises** NoRoute if the topic does not exist.
         """
         with within(self._timeout_s, "queues()"):
-            return await self._puller.queues(topic)
+            return (await self._services.routes.get(topic)).read_queues
 
     async def pull(
         self,

@@ -97,10 +97,6 @@ class Puller:
         self._requester = requester
         self._checked_filter = ("", "*")  # Remembered so that a pull loop warns only once.
 
-    async def queues(self, topic: str) -> tuple[Queue, ...]:
-        """Return the readable queues of *topic*."""
-        return (await self._routes.get(topic)).read_queues
-
     async def find(self, topic: str, queue_id: int, broker: str | None) -> Queue:
         """Return the queue with this id. **Raises** NoQueue if it is missing or ambiguous."""
         for should_refresh in (False, True):

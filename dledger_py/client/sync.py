@@ -232,7 +232,7 @@ class _Messages:
         self.group = consumer.group
         self._probe = consumer._probe
         if self._probe is not None:
-            self._probe.opened_by(current_thread())
+            self._probe.opener = current_thread()
 
     def __iter__(self) -> Iterator[Message]:
         return self

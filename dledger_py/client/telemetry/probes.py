@@ -50,16 +50,14 @@ class Probe:
     consumer: _Consumer
     group: str
     subscriptions: Mapping[str, Subscription]
-    _opener: Caller | None = field(default=None, init=False)
+    opener: Caller
+    """The task or thread that opened the consumer."""
     _receivers: set[Caller] = field(factory=set, init=False)
 
     def activity(self) -> Activity:
         while True:
             with suppress(IndexError):  # The consumer's thread has just emptied a queue.
                 return self.consumer._activity()
-
-    def opened_by(self, caller: Caller) -> None:
-        self._opener = caller
 
     def record_receiver(self, caller: Caller) -> None:
         if caller not in self._receivers:
@@ -70,7 +68,7 @@ class Probe:
 
     def has_other_receiver(self, caller: Caller) -> bool:
         """Check whether a live task or thread other than *caller* receives from this consumer."""
-        receivers = tuple(self._receivers) or (self._opener or caller,)
+        receivers = tuple(self._receivers) or (self.opener,)
         return any(receiver != caller and _is_alive(receiver) for receiver in receivers)
 
 
@@ -103,8 +101,7 @@ def watched(
     if watch is None:
         yield None
         return
-    probe = Probe(watch, consumer, group, subscriptions)
-    probe.opened_by(anyio.get_current_task())
+    probe = Probe(watch, consumer, group, subscriptions, anyio.get_current_task())
     watch.subscriptions[group] = subscriptions
     watch.probes.add(probe)
     try:

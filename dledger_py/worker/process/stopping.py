@@ -31,16 +31,12 @@ class StopRequest:
     """A request for a graceful stop, which any thread or signal handler can make."""
 
     _event: threading.Event = field(factory=threading.Event)
-    _is_requested: bool = False
-
-    @property
-    def is_requested(self) -> bool:
-        return self._is_requested
+    is_requested: bool = False
 
     def request(self) -> None:
         # The flag keeps a signal handler from waiting for the event's lock in its own thread.
-        if not self._is_requested:
-            self._is_requested = True
+        if not self.is_requested:
+            self.is_requested = True
             self._event.set()
 
     def wait_blocking(self) -> None:
@@ -48,7 +44,7 @@ class StopRequest:
 
     async def wait(self) -> None:
         limiter = anyio.CapacityLimiter(1)  # The application may exhaust the default limiter.
-        while not self._is_requested:
+        while not self.is_requested:
             await anyio.to_thread.run_sync(
                 self._event.wait, SIGNAL_CHECK_INTERVAL_S, abandon_on_cancel=True, limiter=limiter
             )
