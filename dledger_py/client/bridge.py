@@ -37,7 +37,8 @@ class Bridge:
 
     def message(self, message: Message) -> sync.Message:
         """Return a synchronous view of a message that a consumer has delivered."""
-        return sync._to_sync_message(message, self._loop, from_consumer=True)
+        message._checked_source()  # This rejects a message that did not come from a consumer.
+        return sync._to_sync_message(message, self._loop)
 
 
 @asynccontextmanager

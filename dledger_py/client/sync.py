@@ -206,18 +206,12 @@ class Message(Received):
         source.thread.call(source.reply, self, encode_body(body, json), properties, timeout_s)
 
 
-_FIELDS = tuple(
-    (attribute.name, str(attribute.alias))
-    for attribute in fields(Received)
-    if attribute.alias != "settlement"
-)
+_FIELDS = tuple(attribute.name for attribute in fields(Received) if attribute.name != "_source")
 
 
-def _to_sync_message(
-    message: async_messages.Message, thread: LoopThread, *, from_consumer: bool
-) -> Message:
-    values = {alias: getattr(message, name) for name, alias in _FIELDS}
-    source = _ThreadedSource(thread, message._checked_source(), message) if from_consumer else None
+def _to_sync_message(message: async_messages.Message, thread: LoopThread) -> Message:
+    values = {name: getattr(message, name) for name in _FIELDS}
+    source = None if message._source is None else _ThreadedSource(thread, message._source, message)
     return Message(**values, settlement=source)
 
 
@@ -253,9 +247,7 @@ class _Messages:
         if self._probe is not None:
             self._probe.record_receiver(current_thread())
         message = self._thread.call(self._receive, timeout_s)
-        return (
-            None if message is None else _to_sync_message(message, self._thread, from_consumer=True)
-        )
+        return None if message is None else _to_sync_message(message, self._thread)
 
     def stop(self) -> None:
         """Stop delivering messages. Each loop over this consumer ends after its current message.
@@ -274,18 +266,16 @@ class _Messages:
 class Consumer(_Messages):
     """An iterator over the messages of a consumer, created by `Client.consumer`."""
 
-    def __init__(self, thread: LoopThread, consumer: async_consumer.Consumer) -> None:
-        super().__init__(thread, consumer)
-        self._consumer = consumer
+    _messages: async_consumer.Consumer
 
     @property
     def queues(self) -> tuple[Queue, ...]:
         """The queues that are currently assigned to this consumer."""
-        return self._consumer.queues
+        return self._messages.queues
 
     def seek(self, queue: Queue, to: int | From) -> None:
         """Continue reading *queue* at a different position, like the async `Consumer.seek`."""
-        self._thread.call(self._consumer.seek, queue, to)
+        self._thread.call(self._messages.seek, queue, to)
 
 
 class PopConsumer(_Messages):
@@ -296,7 +286,7 @@ class PopConsumer(_Messages):
     def receive_nowait(self) -> Message | None:
         """Return the next message if one is ready, and None otherwise or after `stop`."""
         message = self._thread.call(self._messages.receive_nowait)
-        return message and _to_sync_message(message, self._thread, from_consumer=True)
+        return message and _to_sync_message(message, self._thread)
 
     def wait_ready(self, timeout_s: float | None = None) -> bool:
         """Wait like the async `PopConsumer.wait_ready`. Return False if *timeout_s* expires."""
@@ -315,22 +305,20 @@ class PopConsumer(_Messages):
 class LiteConsumer(PopConsumer):
     """An iterator over the messages of lite topics, created by `Client.lite_consumer`."""
 
-    def __init__(self, thread: LoopThread, consumer: async_lite_consumer.LiteConsumer) -> None:
-        super().__init__(thread, consumer)
-        self._consumer = consumer
+    _messages: async_lite_consumer.LiteConsumer
 
     @property
     def subscriptions(self) -> frozenset[str]:
         """The names of the lite topics that this consumer currently subscribes to."""
-        return self._consumer.subscriptions
+        return self._messages.subscriptions
 
     def subscribe(self, name: str, *more_names: str, from_: LiteFrom = None) -> None:
         """Subscribe to one or more lite topics, like the async `LiteConsumer.subscribe`."""
-        self._thread.call(self._consumer.subscribe, name, *more_names, from_=from_)
+        self._thread.call(self._messages.subscribe, name, *more_names, from_=from_)
 
     def unsubscribe(self, name: str, *more_names: str) -> None:
         """Stop receiving from these lite topics, like the async `LiteConsumer.unsubscribe`."""
-        self._thread.call(self._consumer.unsubscribe, name, *more_names)
+        self._thread.call(self._messages.unsubscribe, name, *more_names)
 
 
 class Client:
@@ -372,7 +360,7 @@ class Client:
     def request(self, *arguments: Any, **options: Any) -> Message:
         """Send a request message, and return a consumer's reply."""
         reply = self._call(AsyncClient.request, *arguments, **options)
-        return _to_sync_message(reply, self._thread, from_consumer=False)
+        return _to_sync_message(reply, self._thread)
 
     @_same_signature_as(AsyncClient.transaction)
     def transaction(self, *arguments: Any, **options: Any) -> AbstractContextManager[Transaction]:
