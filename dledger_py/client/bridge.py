@@ -8,21 +8,11 @@ from anyio.from_thread import BlockingPortal
 from dledger_py.client import sync
 from dledger_py.client.client import Client
 from dledger_py.client.messages import Message
-from dledger_py.client.produce.unique_ids import forks
 from dledger_py.client.transport.loop_thread import AnyioPortal, LoopThread
 from dledger_py.client.transport.pending_call import Event, running_backend
 from dledger_py.client.transport.thread_calls import open_thread_calls
 
 __all__ = ["Bridge", "Event", "open_bridge", "running_backend"]
-
-
-class _RunningLoop(LoopThread):
-    """A handle for an event loop that the application runs."""
-
-    def __init__(self, portal: AnyioPortal) -> None:
-        self._forks = forks()
-        self.ended = False
-        self._portal = portal
 
 
 class Bridge:
@@ -47,7 +37,7 @@ async def open_bridge() -> AsyncIterator[Bridge]:
     portal = await BlockingPortal().__aenter__()
     try:
         async with open_thread_calls() as calls:
-            loop = _RunningLoop(AnyioPortal(portal, calls))
+            loop = LoopThread(portal=AnyioPortal(portal, calls))
             try:
                 yield Bridge(loop)
             finally:

@@ -52,10 +52,11 @@ class _Portal(Protocol):
 class LoopThread:
     """A handle that lets other threads run code in the event loop thread."""
 
-    def __init__(self, backend: str | None) -> None:
+    def __init__(self, backend: str | None = None, *, portal: _Portal | None = None) -> None:
+        """Start a loop, unless *portal* leads to one that the application runs."""
         self._forks = forks()
         self.ended = False
-        self._portal = _start_portal(backend)
+        self._portal = portal or _start_portal(backend)
 
     @property
     def forked(self) -> bool:
@@ -104,7 +105,7 @@ class LoopThread:
 
     def open(self, manager: AbstractAsyncContextManager[T]) -> AbstractContextManager[T]:
         """Wrap *manager* so that it is entered and exited in the same event loop task."""
-        return _BlockingContext(self, self._portal, manager)
+        return _BlockingContext(self, manager)
 
 
 async def run_blocking(function: Callable[[], T]) -> T:
@@ -189,16 +190,13 @@ class _ThreadPortal(AnyioPortal):
 class _BlockingContext(Generic[T]):
     """A synchronous wrapper for an async context manager that runs in the event loop thread."""
 
-    def __init__(
-        self, thread: LoopThread, portal: _Portal, manager: AbstractAsyncContextManager[T]
-    ) -> None:
+    def __init__(self, thread: LoopThread, manager: AbstractAsyncContextManager[T]) -> None:
         self._thread = thread
-        self._portal = portal
         self._manager = manager
 
     def __enter__(self) -> T:
         self._thread.check()
-        self._wrapped = self._portal.wrap(self._manager)
+        self._wrapped = self._thread._portal.wrap(self._manager)
         return self._wrapped.__enter__()
 
     def __exit__(self, *exception: Any) -> bool | None:
