@@ -17,6 +17,7 @@ selects the broker. `key_order` keeps a retry from being overtaken.
 """
 
 import random
+from collections import defaultdict
 from collections.abc import Awaitable, Callable, Coroutine, Iterator
 from contextlib import contextmanager
 from enum import IntEnum
@@ -113,7 +114,9 @@ class Producer:
         self._members = members
         self._head = SendHeads(group, pool.credentials, routes, now_s).render
         self._now = pending_call.running_backend().clock()
-        self._round_robins: dict[str, queue_choice.RoundRobin] = {}
+        self._round_robins: defaultdict[str, queue_choice.RoundRobin] = defaultdict(
+            lambda: queue_choice.RoundRobin(random.randrange(1024))
+        )
         self._refreshed_at: dict[str, float] = {}
         self._features = FeatureAdapter()
         self._order = KeyOrder(pool, self._send_now)
@@ -465,12 +468,7 @@ class Producer:
                     return queue
         if len(queues) == 1:
             return queues[0]
-        round_robin = self._round_robins.get(encoded.topic)
-        if round_robin is None:
-            round_robin = self._round_robins[encoded.topic] = queue_choice.RoundRobin(
-                random.randrange(1024)
-            )
-        return round_robin.choose(queues, broker_to_avoid)
+        return self._round_robins[encoded.topic].choose(queues, broker_to_avoid)
 
     def _avoid_obstacles(
         self, encoded: EncodedSend, route: TopicRoute, attempts: Attempts, queue: Queue

@@ -45,27 +45,19 @@ class SendHeads:
 
     def render(self, encoded: EncodedSend, queue: Queue, opaque: int, flag: int = 0) -> bytes:
         """Return the encoded frame without its body."""
-        if self._credentials is not None:
-            return self._signed_head(self._credentials, encoded, queue, opaque, flag)
         has_creator = queue.topic in self._routes.creators
         renderers = self._renderers[encoded.code, flag, encoded.sys_flag, has_creator]
         render = renderers.get(queue)
         if render is None:
-            render = renderers[queue] = request_renderer(
-                encoded.code, flag, self._template(queue, encoded)
-            )
-        return render(len(encoded.body), int(self._now_s() * 1000), encoded.properties, opaque)
+            render = renderers[queue] = self._new_renderer(encoded, queue, flag)
+        body_or_size = len(encoded.body) if self._credentials is None else encoded.body
+        return render(body_or_size, int(self._now_s() * 1000), encoded.properties, opaque)
 
-    def _signed_head(
-        self, credentials: Credentials, encoded: EncodedSend, queue: Queue, opaque: int, flag: int
-    ) -> bytes:
-        has_creator = queue.topic in self._routes.creators
-        renderers = self._renderers[encoded.code, flag, encoded.sys_flag, has_creator]
-        render = renderers.get(queue)
-        if render is None:
-            template = self._template(queue, encoded)
-            render = renderers[queue] = _SendSigner(credentials, encoded.code, flag, template).head
-        return render(encoded.body, int(self._now_s() * 1000), encoded.properties, opaque)
+    def _new_renderer(self, encoded: EncodedSend, queue: Queue, flag: int) -> Callable[..., bytes]:
+        template = self._template(queue, encoded)
+        if self._credentials is None:
+            return request_renderer(encoded.code, flag, template)
+        return _SendSigner(self._credentials, encoded.code, flag, template).head
 
     def _template(self, queue: Queue, encoded: EncodedSend) -> bytes:
         """Return the header template for a queue. It omits the born timestamp and properties."""
