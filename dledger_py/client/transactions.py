@@ -149,8 +149,7 @@ class _HalfMessage:
     """A stored half message, and the request that ends its transaction."""
 
     queue: Queue
-    unique_id: str
-    offset_message_id: str
+    receipt: Receipt
     end: EndTransaction
 
 
@@ -216,21 +215,18 @@ class TransactionProducer:
         except BaseException:  # The half message may have been stored, but the block will not run.
             self._record_outcome(unique_id, TransactionState.ROLLBACK)
             raise
-        receipt, half_message = half
-        transaction = Transaction(receipt)
+        transaction = Transaction(half.receipt)
         try:
             yield transaction
         except BaseException:
-            await self._roll_back(half_message)
+            await self._roll_back(half)
             raise
         if transaction.rolled_back:
-            await self._roll_back(half_message)
+            await self._roll_back(half)
         else:
-            await self._commit(half_message, timeout_s)
+            await self._commit(half, timeout_s)
 
-    async def _prepare(
-        self, encoded: EncodedSend, timeout_s: float
-    ) -> tuple[Receipt, _HalfMessage]:
+    async def _prepare(self, encoded: EncodedSend, timeout_s: float) -> _HalfMessage:
         frame, queue = await self._producer.send(encoded, timeout_s)
         receipt = parse_receipt(encoded, frame, queue)
         try:
@@ -247,7 +243,7 @@ class TransactionProducer:
             topic=encoded.topic,
             broker_name=queue.broker,
         )
-        half = _HalfMessage(queue, encoded.unique_id, receipt.offset_message_id, end)
+        half = _HalfMessage(queue, receipt, end)
         if receipt.status:
             # The half message may be lost, so skip the block, as the Java and Go clients do.
             await self._roll_back(half)
@@ -256,7 +252,7 @@ class TransactionProducer:
                 f"{receipt.status})"
             )
             raise SendUncertain(encoded.topic, encoded.unique_id, reason)
-        return receipt, half
+        return half
 
     async def _commit(self, half: _HalfMessage, timeout_s: float) -> None:
         deadline = anyio.current_time() + timeout_s
@@ -273,7 +269,7 @@ class TransactionProducer:
                     self._tasks.start_soon(self._repeat_commits, name="repeat commits")
                 self._unconfirmed.append(half)
             raise CommitUncertain(
-                half.queue.topic, half.unique_id, str(error), is_pending=not is_gone
+                half.queue.topic, half.receipt.message_id, str(error), is_pending=not is_gone
             ) from error
 
     async def _repeat_commits(self) -> None:
@@ -300,7 +296,7 @@ class TransactionProducer:
         """
         request = QueryMessage(
             topic=half.queue.topic,
-            key=half.unique_id,
+            key=half.receipt.message_id,
             max_num=1,
             begin_timestamp=0,
             end_timestamp=END_OF_TIME_MS,
@@ -322,12 +318,12 @@ class TransactionProducer:
                 logger.warning(
                     "the rollback of transaction %s was not confirmed, so the broker will check "
                     "the transaction later: %s",
-                    half.unique_id,
+                    half.receipt.message_id,
                     error,
                 )
 
     async def _end(self, half: _HalfMessage, state: TransactionState, timeout_s: float) -> None:
-        self._record_outcome(half.unique_id, state)
+        self._record_outcome(half.receipt.message_id, state)
         rejections = 0
 
         def classify(code: int) -> RetryDecision:
@@ -343,9 +339,8 @@ class TransactionProducer:
 
     def _trace(self, half: _HalfMessage, state: TransactionState) -> None:
         if self._tracer is not None:
-            identity = (half.queue.topic, half.unique_id)
             self._tracer.record_transaction_end(
-                *identity, TRACE_STATE_NAMES[state], half.offset_message_id, from_check=False
+                half.receipt, TRACE_STATE_NAMES[state], from_check=False
             )
 
     def _record_outcome(self, unique_id: str, state: TransactionState) -> None:
@@ -422,10 +417,8 @@ class TransactionProducer:
             )
             await connection.call(end, timeout_s=RESPONSE_TIMEOUT_S)
             if self._tracer is not None:
-                identity = (message.topic, unique_id)
-                offset_id = message.offset_message_id
                 self._tracer.record_transaction_end(
-                    *identity, TRACE_STATE_NAMES[state], offset_id, from_check=True
+                    message, TRACE_STATE_NAMES[state], from_check=True
                 )
         except ClientError as error:
             logger.info("could not report the outcome of transaction %s: %s", unique_id, error)

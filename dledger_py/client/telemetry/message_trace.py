@@ -125,22 +125,22 @@ class Tracer:
             )
 
     def record_transaction_end(
-        self, topic: str, unique_id: str, state: str, offset_id: str, from_check: bool
+        self, half: Receipt | Message, state: str, *, from_check: bool
     ) -> None:
-        """Record that a transaction's outcome was reported to the broker."""
+        """Record that the outcome of a *half* message was reported to the broker."""
         self._add(
-            (unique_id,),
+            (half.message_id,),
             "EndTransaction",
             self._now_ms(),
             REGION,
             self._group,
-            topic,
-            unique_id,
+            half.topic,
+            half.message_id,
             None,
             None,
-            _host(offset_id),
+            _host(half.offset_message_id),
             HALF,
-            unique_id,
+            half.message_id,
             state,
             _flag(from_check),
         )
