@@ -25,6 +25,7 @@ See also: `consume.assignment` decides which queues to read, and `consume.queue_
 
 import heapq
 import logging
+import math
 import random
 from collections import deque
 from collections.abc import AsyncIterator, Mapping, Sequence
@@ -427,13 +428,10 @@ class Consumer:
 
     async def _redeliver(self) -> None:
         while True:
-            if not self._redeliveries:
+            due = self._redeliveries[0][0] if self._redeliveries else math.inf
+            if due > anyio.current_time():
                 self._redelivery_added = anyio.Event()
-                await self._redelivery_added.wait()
-            remaining_s = self._redeliveries[0][0] - anyio.current_time()
-            if remaining_s > 0:
-                with anyio.move_on_after(remaining_s):
-                    self._redelivery_added = anyio.Event()
+                with anyio.CancelScope(deadline=due):
                     await self._redelivery_added.wait()
                 continue
             _, _, message, reader = heapq.heappop(self._redeliveries)

@@ -18,7 +18,7 @@ See also: `queue_locks` implements the locks, and `assignment` decides who reads
 """
 
 import logging
-from collections.abc import Iterable, Sequence
+from collections.abc import Sequence
 
 import anyio
 
@@ -96,11 +96,10 @@ class Handover:
             )
             return True
 
-    async def release(self, queues: Iterable[Queue]) -> None:
+    async def release(self, queues: Sequence[Queue]) -> None:
         """Release *queues* to other consumers. Their offsets must already be committed."""
-        released_queues = list(queues)
-        self._active_queues.difference_update(released_queues)
-        await self._locks.release(released_queues)
+        self._active_queues.difference_update(queues)
+        await self._locks.release(queues)
 
     async def renew_periodically(self) -> None:
         """Renew the locks periodically, until cancelled."""
@@ -118,21 +117,16 @@ class Handover:
         return self._members.get(topic) == (self._client_id,)
 
     async def update_members(
-        self, topic: str, queues: Sequence[Queue], members: Iterable[str]
+        self, topic: str, queues: Sequence[Queue], members: tuple[str, ...]
     ) -> None:
-        """Update the list of consumers that read *topic*.
+        """Update the sorted list of consumers that read *topic*.
 
         When consumers leave, the remaining consumer with the lowest client id releases their locks.
         """
-        sorted_members = tuple(sorted(set(members)))
         previous_members = self._members.get(topic, ())
-        self._members[topic] = sorted_members
-        departed_members = [
-            client_id for client_id in previous_members if client_id not in sorted_members
-        ]
-        remaining_members = [
-            client_id for client_id in previous_members if client_id in sorted_members
-        ]
+        self._members[topic] = members
+        departed_members = [member for member in previous_members if member not in members]
+        remaining_members = [member for member in previous_members if member in members]
         if not departed_members or remaining_members[:1] != [self._client_id]:
             return
         for member in departed_members:

@@ -104,16 +104,15 @@ class QueueLocks:
             elif self.owns(queue):
                 self._until[queue] = requested_at + LEASE_S
 
-    async def release(self, queues: Iterable[Queue]) -> None:
+    async def release(self, queues: Sequence[Queue]) -> None:
         """Release *queues*, including any whose lock request received no response.
 
         If the broker cannot be reached, the locks expire after a minute.
         """
-        released_queues = list(queues)
-        for queue in released_queues:
+        for queue in queues:
             self._until.pop(queue, None)
         async with anyio.create_task_group() as tasks:
-            for broker_queues in self.group_by_broker(released_queues):
+            for broker_queues in self.group_by_broker(queues):
                 tasks.start_soon(self._release, broker_queues)
 
     async def _release(self, queues: list[Queue]) -> None:
