@@ -13,9 +13,8 @@ from attrs import evolve
 
 from dledger_py.client import Sql, connect
 from dledger_py.readers.environment import DEFAULT_NAME_SERVERS
-from dledger_py.worker.contexts import isolate
 from dledger_py.worker.handlers import Handler, check_compatible
-from dledger_py.worker.hooks import Hook, HookKind, check_surrounds, surround
+from dledger_py.worker.hooks import Hook, HookKind, check_surrounds, isolate, surround
 from dledger_py.worker.options import (
     checked_count,
     checked_name,

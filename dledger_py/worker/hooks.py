@@ -1,9 +1,11 @@
-"""Runs a worker's start-up and shutdown hooks, and the hooks around each call."""
+"""Runs a worker's start-up and shutdown hooks, and wraps each call in its hooks and context."""
 
 import inspect
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Coroutine, Generator, Mapping, Sequence
 from contextlib import AsyncExitStack, asynccontextmanager, contextmanager, suppress
-from functools import cached_property
+from contextvars import Context
+from functools import cached_property, wraps
+from types import coroutine
 from typing import Any, Literal
 
 from attrs import evolve, frozen
@@ -83,3 +85,31 @@ def surround(function: Function, generators: Sequence[Function]) -> Function:
             as_context = asynccontextmanager if is_async(function) else contextmanager
             function = as_context(generator)()(function)
     return function
+
+
+def isolate(function: Function, create_context: Callable[[], Context]) -> Function:
+    """Wrap *function* so that each call runs in a new context."""
+
+    def call(*arguments: object, **keywords: object) -> Any:
+        return create_context().run(function, *arguments, **keywords)
+
+    async def call_async(*arguments: object, **keywords: object) -> Any:
+        return await _await_in(create_context(), function(*arguments, **keywords))
+
+    return wraps(function)(call_async if is_async(function) else call)
+
+
+@coroutine
+def _await_in(context: Context, call: Coroutine[Any, Any, Any]) -> Generator[Any, Any, Any]:
+    """Run each step of *call* in *context*. AnyIO cannot start a task in a given context."""
+    resume: Callable[[Any], Any] = call.send
+    value = None
+    while True:
+        try:
+            request = context.run(resume, value)
+        except StopIteration as stop:
+            return stop.value
+        try:
+            resume, value = call.send, (yield request)
+        except BaseException as error:
+            resume, value = call.throw, error
