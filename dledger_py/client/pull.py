@@ -17,7 +17,7 @@ from dledger_py.client.errors import (
 )
 from dledger_py.client.messages import Message, as_message
 from dledger_py.client.queues import Queue
-from dledger_py.client.subscriptions import From, Selection, Sql
+from dledger_py.client.subscriptions import From, Selection, Sql, checked_position
 from dledger_py.client.transport.queue_requests import QueueRequester, decode_response, from_wire
 from dledger_py.client.transport.routes import RouteCache
 from dledger_py.client.transport.software import APACHE_5_2
@@ -350,6 +350,5 @@ def as_timestamp_ms(at: datetime) -> int:
     """Convert *at* to a timestamp in milliseconds."""
     if not isinstance(at, datetime):
         raise TypeError(f"the time must be a datetime, not {at!r}; include a time zone")
-    if at.tzinfo is None:
-        raise ValueError(f"the time {at} has no time zone; use .astimezone() or datetime.now(UTC)")
+    checked_position(at)
     return int(at.timestamp() * 1000)

@@ -105,15 +105,14 @@ async def find_name_server(
             if all(isinstance(error, _PERMANENT_ERRORS) for error in failures.values()):
                 break
             remaining_s = started_at + wait_s - anyio.current_time()
-            if remaining_s <= 0 and all(
-                _is_immediate_failure(error) for error in failures.values()
-            ):
+            are_immediate = all(map(_is_immediate_failure, failures.values()))
+            if remaining_s <= 0 and are_immediate:
                 break
             if not warned:
                 warned = True
                 logger.warning(
                     "waiting up to %g s for a name server: %s",
-                    wait_s if all(map(_is_immediate_failure, failures.values())) else timeout_s,
+                    wait_s if are_immediate else timeout_s,
                     _describe_addresses(addresses, failures),
                 )
             await anyio.sleep(retry.LONGEST_PAUSE_S)

@@ -13,9 +13,7 @@ from dledger_py.client.queues import Queue
 from dledger_py.remoting.commands.json_bodies import MalformedBody, decode_body
 from dledger_py.remoting.commands.queue_lists import queue_counts
 from dledger_py.remoting.commands.routes import TopicRoute as RouteBody
-
-READABLE = 4
-WRITABLE = 2
+from dledger_py.remoting.commands.topics import PERM_READ, PERM_WRITE
 
 LEADER_ID = 0
 
@@ -84,8 +82,8 @@ def parse_route(topic: str, body: bytes) -> TopicRoute:
     }
     queue_entries = [queues for queues in route_body.queue_datas if queues.broker_name in groups]
     queue_entries.sort(key=lambda queues: queues.broker_name)
-    writable = {q.broker_name: q.write_queue_nums for q in queue_entries if q.perm & WRITABLE}
-    readable = {q.broker_name: q.read_queue_nums for q in queue_entries if q.perm & READABLE}
+    writable = {q.broker_name: q.write_queue_nums for q in queue_entries if q.perm & PERM_WRITE}
+    readable = {q.broker_name: q.read_queue_nums for q in queue_entries if q.perm & PERM_READ}
     listed = queue_counts(route_body)
     return TopicRoute(
         topic=topic,
