@@ -21,7 +21,6 @@ from attrs import define, field, frozen
 
 from dledger_py.archive.chunk_format import ChunkId as ChunkId
 from dledger_py.archive.chunk_format import ChunkSummary
-from dledger_py.broker.state.cbor import Primitives, converter
 from dledger_py.broker.state.feature_level import FeatureLevel
 from dledger_py.broker.state.rule_changes import RuleChanges
 from dledger_py.limits import has_room
@@ -145,8 +144,6 @@ class Chunk:
 
 PlacedSpan = tuple[Span, Chunk]
 """A span, and the chunk that it belongs to."""
-
-_CHUNK: Final = converter(Chunk)
 
 
 @define
@@ -342,16 +339,6 @@ class Archive:
             (topic, *row)
             for topic in sorted(self._expired)
             for row in sorted(self._expired[topic].items())
-        ]
-
-    def state(self) -> list[Primitives]:
-        """Return the table as primitives. The result is empty if the table has never been used."""
-        counters = [*self.highest_id, self.rules_version]
-        return [
-            *([counters] if any(counters) else []),
-            *self.expired_rows(),
-            *map(_CHUNK.to_primitives, self.chunks.values()),
-            *map(list, self.rule_changes.rows()),
         ]
 
     def _spans(self, topic: str, queue_id: int) -> list[PlacedSpan]:

@@ -12,14 +12,13 @@ docs/decisions/log-based-deduplication.md explains the design.
 
 import struct
 from base64 import b64encode
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Iterator, Mapping
 from hashlib import blake2b
 from typing import Final, NamedTuple
 
 import msgspec
 from attrs import define, field
 
-from dledger_py.broker.state.cbor import Primitives
 from dledger_py.broker.state.errors import MalformedCommand
 from dledger_py.broker.state.names import TIMER_TOPIC
 from dledger_py.broker.state.packed_table import PackedTable, bucket_rows
@@ -98,10 +97,6 @@ class IdempotencyKeys:
         generation = self._generations.setdefault(number, _Generation())
         generation.rows.restore(bucket, encoded)
         generation.count += len(generation.rows.bucket(bucket))
-
-    def state(self) -> Sequence[Primitives]:
-        """Return all rows as sorted primitives."""
-        return [*map(list, generation_rows(self.copy_buckets()))]
 
 
 def generation_rows(generations: Mapping[int, Mapping[int, bytes]]) -> Iterator[BucketRow]:

@@ -109,10 +109,6 @@ class LiteSubscriptions:
         subscription = Subscription(row.parent, frozenset(row.names), row.renewed_ms)
         self.put((row.group, row.client_id), subscription)
 
-    def state(self) -> list[Primitives]:
-        """Return all rows as sorted primitives."""
-        return list(subscription_rows(self.by_client))
-
 
 def subscription_rows(by_client: Mapping[LiteClient, Subscription]) -> Iterator[Primitives]:
     """Yield the fields of a `SubscriptionRow` for each client, sorted."""

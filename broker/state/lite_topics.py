@@ -26,10 +26,9 @@ from msgspec import Struct, msgpack, structs
 
 from dledger_py.broker.formats import UNIT
 from dledger_py.broker.state import names
-from dledger_py.broker.state.cbor import Primitives
 from dledger_py.broker.state.effects import IndexLiteMessages
 from dledger_py.broker.state.errors import MalformedCommand
-from dledger_py.broker.state.packed_table import PackedTable, bucket_rows
+from dledger_py.broker.state.packed_table import PackedTable
 from dledger_py.broker.state.put_messages import MESSAGE, PutMessages
 from dledger_py.broker.state.replies import MessageReply, Reason
 from dledger_py.remoting.wire import properties as props
@@ -249,14 +248,6 @@ class LiteTopics:
         groups = {name: GroupProgress(number, consumed) for name, number, consumed in row.groups}
         self.parents[row.name] = Parent(row.id, row.topics, row.messages, row.next_group_id, groups)
         self.count += row.topics
-
-    def state(self) -> list[Primitives]:
-        """Return the parents and the buckets of both tables as primitives."""
-        return [
-            *map(list, self.parent_rows()),
-            *bucket_rows(self.rows.copy_buckets()),
-            *bucket_rows(self.marks.copy_buckets()),
-        ]
 
 
 def split_row_key(key: str) -> tuple[int, str]:

@@ -21,7 +21,6 @@ from typing import Final
 
 from attrs import define
 
-from dledger_py.broker.state.cbor import Primitives
 from dledger_py.remoting.commands.gaps import NO_GAPS, OFFSET_GAP_MIN, Gaps
 
 OFFSETS_PER_MS: Final = 1_000
@@ -63,10 +62,6 @@ class LogLosses:
     def in_log(self, position: int) -> int:
         """Return the byte of the log at which the message with this position is."""
         return self.positions.rank(position)
-
-    def state(self) -> list[Primitives]:
-        """Return the table as primitives. The result is empty if there has never been a loss."""
-        return [[self.is_gap_due, self.positions.ranges]] if self.is_gap_due or self.shift else []
 
 
 def first_offset_after_loss(now_ms: int, highest_offset: int) -> int:

@@ -192,14 +192,6 @@ class Moves:
         self._recalls[key] = Recall(self.recalls_count, deliver_ms)
         return None
 
-    def state(self) -> Primitives:
-        """Return all rows as sorted primitives."""
-        return [
-            *(self.delivered_up_to_ms, self.recalls_count, self.recall_count_at_last_deletion),
-            *(self.cursors(), self.legacy_recalls(), self.recall_hashes_by_minute.state()),
-            *self.moved_ahead(),
-        ]
-
     def cursors(self) -> Primitives:
         """Return sorted rows of (topic, queue id, offset)."""
         return [[*queue, offset] for queue, offset in sorted(self._cursors.items())]

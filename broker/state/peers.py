@@ -101,11 +101,6 @@ class Peers:
         peer, topic, *fields = row
         self.topics.setdefault(peer, {})[topic] = PeerTopic._make(fields)
 
-    def state(self) -> list[tuple[object, ...]]:
-        """Return all rows, sorted."""
-        peers, plans = sorted(self.by_name.values()), sorted(self.plans.values())
-        return [*peers, *peer_topic_rows(self.topics), *plans]
-
 
 def peer_topic_rows(topics: Mapping[str, Mapping[str, PeerTopic]]) -> Iterator[PeerTopicRow]:
     """Yield the rows of `Peers.topics` in order of peer and topic."""

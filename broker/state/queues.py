@@ -91,11 +91,6 @@ class Queues:
         """Return the sorted ids of the topic's queues that have been used."""
         return tuple(sorted(self.by_topic.get(topic, ())))
 
-    def state(self) -> Primitives:
-        """Return the totals and all rows as primitives."""
-        after_loss = [self.lowest_new_offset, self.gap_rows()] if self.lowest_new_offset else []
-        return [self.messages_total, self.bytes_total, self.rows(), *after_loss]
-
     def gap_rows(self) -> list[Primitives]:
         """Return sorted rows of (topic, queue id, gaps) for the queues that have gaps."""
         return [

@@ -127,10 +127,6 @@ class Recalls:
             for number, minute in sorted(self._minutes.items())
         ]
 
-    def state(self) -> Primitives:
-        """Return all rows as sorted primitives."""
-        return [*map(row_to_primitives, self.rows())]
-
     def restore(self, number: int, latest: int, keys: Sequence[int]) -> None:
         """Restore a minute from a snapshot."""
         self._minutes[number] = Minute(latest, array("q", keys))

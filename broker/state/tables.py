@@ -6,21 +6,18 @@ transient state. Transient state, such as connections and long polls, may be los
 changes.
 """
 
-import hashlib
 from collections.abc import Collection
 
 from attrs import define, field, fields
 
-from dledger_py.access.users import User, Users
+from dledger_py.access.users import Users
 from dledger_py.broker.state import groups as group_settings
-from dledger_py.broker.state import names, pop_rows
+from dledger_py.broker.state import names
 from dledger_py.broker.state import topics as topic_settings
 from dledger_py.broker.state.adoption import Adoption
 from dledger_py.broker.state.archive import Archive
-from dledger_py.broker.state.cbor import Primitives, converter, encode
 from dledger_py.broker.state.change_times import NAME_LENGTH_MAX, ChangeTimes
 from dledger_py.broker.state.closure import Closure
-from dledger_py.broker.state.config_tables import DataVersion
 from dledger_py.broker.state.dead_letter_marks import DeadLetterMarks
 from dledger_py.broker.state.declined_puts import DeclinedPuts
 from dledger_py.broker.state.deletions import Deletions
@@ -33,7 +30,7 @@ from dledger_py.broker.state.feature_level import (
     FeatureLevel,
 )
 from dledger_py.broker.state.group_tags import GroupTags
-from dledger_py.broker.state.groups import GroupConfig, Groups
+from dledger_py.broker.state.groups import Groups
 from dledger_py.broker.state.idempotency_keys import IdempotencyKeys, keyed_message
 from dledger_py.broker.state.idle_groups import IdleGroups
 from dledger_py.broker.state.lite_subscriptions import LiteSubscriptions
@@ -54,18 +51,13 @@ from dledger_py.broker.state.resets import Resets
 from dledger_py.broker.state.resizes import Resizes
 from dledger_py.broker.state.subscribers import Subscribers
 from dledger_py.broker.state.teams import NO_TEAM, Prefixes, Teams
-from dledger_py.broker.state.topics import TopicConfig, Topics
+from dledger_py.broker.state.topics import Topics
 from dledger_py.broker.state.transactions import Transactions
 from dledger_py.broker.state.writers import Writers
 from dledger_py.ledger.machine import Applied
 from dledger_py.limits import Usage, has_room
 from dledger_py.remoting.commands.lite import split_lite_queue_name
 from dledger_py.remoting.commands.retention_rules import RetentionRule, parse_rule
-
-_TOPIC = converter(TopicConfig)
-_GROUP = converter(GroupConfig)
-_USER = converter(User)
-_VERSION = converter(DataVersion)
 
 
 @define(eq=False)
@@ -231,54 +223,3 @@ class Tables:
             target, source = getattr(self, table.name), getattr(other, table.name)
             for attribute in fields(type(target)):
                 setattr(target, attribute.name, getattr(source, attribute.name))
-
-    def state(self) -> Primitives:
-        """Return the complete state as primitives, in a form independent of insertion order."""
-        return [
-            _VERSION.to_primitives(self.topics.data_version),
-            [_TOPIC.to_primitives(config) for config in self.topics.sorted()],
-            _VERSION.to_primitives(self.groups.data_version),
-            [_GROUP.to_primitives(config) for config in self.groups.sorted()],
-            self.queues.state(),
-            self.offsets.state(),
-            self.locks.state(),
-            self.moves.state(),
-            self.declined_puts.state(),
-            self.resets.state(),
-            self.transactions.state(),
-            pop_rows.pop_rows(self.pops),
-            self.request_modes.state(),
-            self.deletions.state(),
-            self.feature_level.number,
-            *map(_USER.to_primitives, self.users),
-            *map(list, pop_rows.releases(self.pops)),
-            *pop_rows.key_rows(self.pops),
-            *map(list, pop_rows.marks(self.pops)),
-            *map(list, pop_rows.error_rows(self.pops)),
-            *pop_rows.deferred_rows(self.pops),
-            *self.lite_topics.state(),
-            *self.lite_subscriptions.state(),
-            *self.archive.state(),
-            *map(list, self.user_quotas.rows()),
-            *map(list, self.subscribers.rows()),
-            *self.log_losses.state(),
-            *map(list, self.writers.rows()),
-            *map(list, self.change_times.rows()),
-            *self.peers.state(),
-            *self.idempotency_keys.state(),
-            *self.purges.rows(),
-            *self.dead_letter_marks.rows(),
-            *map(list, self.resizes.rows()),
-            *map(list, self.group_tags.rows()),
-            *map(list, self.idle_groups.rows()),
-            *filter(None, self.settings.rows()),
-            *([self.closure.row()] if self.closure.is_closed else []),
-            *([list(self.adoption.row())] if self.adoption.founded_ms is not None else []),
-        ]
-
-    def state_digest(self) -> bytes:
-        """Return the SHA-256 of the state's canonical CBOR.
-
-        Members that have applied the same entries have the same digest.
-        """
-        return hashlib.sha256(encode(self.state())).digest()

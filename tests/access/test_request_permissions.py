@@ -18,6 +18,7 @@ from dledger_py.remoting.wire.schema import Malformed, request_variants
 from tests.access import payroll
 from tests.access.users import user
 from tests.broker.harness import CLUSTER, STORE_HOST
+from tests.broker.state.contents import state_digest
 
 ON_CLUSTER = {"Get on the cluster", "Update on the cluster"}
 LAST = {Code.UNSUBSCRIBE_GROUP, Code.DELETE_TOPIC_IN_BROKER, Code.DELETE_SUBSCRIPTIONGROUP}
@@ -104,7 +105,7 @@ async def test_no_request_changes_the_state_for_a_user_who_may_only_look(
     broker.ask(CreateGroup(), json.dumps({"groupName": "idle"}).encode())
     position = payroll.send(broker, "orders")
     body = json.dumps(BODY).replace('"hr"', f'"{group}"').encode()
-    by, before, changing = user(broker, "Allow Get,List *"), broker.machine.state_digest(), []
+    by, before, changing = user(broker, "Allow Get,List *"), state_digest(broker.machine), []
     for variant in request_variants():
         rule = RULES.get(variant.code)
         if variant.code not in broker.routes.by_code or not rule or str(rule[0]) in ON_CLUSTER:
@@ -119,7 +120,7 @@ async def test_no_request_changes_the_state_for_a_user_who_may_only_look(
             with suppress(Refused, Malformed):
                 await waiting
         broker.end_iteration()
-        if before != (before := broker.machine.state_digest()):
+        if before != (before := state_digest(broker.machine)):
             changing.append(variant.code)
 
     assert [] == changing

@@ -22,6 +22,7 @@ from dledger_py.remoting.commands.pull import CARRIES_SUBSCRIPTION, MAY_SUSPEND,
 from dledger_py.remoting.commands.send import SendMessage
 from dledger_py.remoting.wire.message import decode_records
 from dledger_py.storage.formats import segment_start
+from tests.broker.state.contents import state_digest
 from tests.polling import PATIENCE_S, Changes, wait_until
 
 LOOK_S = 0.05
@@ -288,4 +289,4 @@ async def digests(group: BrokerGroup) -> set[bytes]:
     """
     contexts = [m.broker.context for m in group.members.values() if not m.ended.is_set()]
     await group.wait_until(lambda: len({context.ledger.applied_index for context in contexts}) == 1)
-    return {context.state.state_digest() for context in contexts}
+    return {state_digest(context.state) for context in contexts}

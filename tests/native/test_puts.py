@@ -16,6 +16,7 @@ from dledger_py.broker.state.topics import TopicConfig
 from dledger_py.broker.store.consume_queues import ConsumeQueues
 from dledger_py.broker.store.queue_files import QueueFiles
 from dledger_py.ledger.machine import Committed
+from tests.broker.state.contents import queue_contents
 from tests.native.mutations import mutated, seeds
 
 ROUNDS = 200
@@ -38,7 +39,7 @@ def applied(payload: bytes):
         outcome = machine.apply(Committed(1, 1, 2**45, memoryview(payload)))
     except CannotApply as error:
         outcome = repr(error)
-    return outcome, machine.queues.state(), machine.transactions.state()
+    return outcome, queue_contents(machine.queues), machine.transactions.state()
 
 
 @seeds

@@ -36,6 +36,7 @@ from dledger_py.remoting.wire.codes import ResponseCode
 from tests.broker.harness import header
 from tests.broker.pop.pop_harness import GROUP, INVISIBLE_MS, RETRIES, PopHarness
 from tests.broker.running_brokers import dial
+from tests.broker.state.contents import state_digest
 from tests.polling import PATIENCE_S, wait_until
 from tests.proxy.harness import open_other_group, open_site
 
@@ -169,10 +170,10 @@ def test_a_subscription_that_would_continue_is_not_ended(harness, refused, reaso
     harness.ask(CreateGroup(), encode_body(config))
     # The latest heartbeat of the group omits the topic, but its first consumer still has it.
     harness.beat(GROUP, "other", client_id="c2", by=harness.connect())
-    before = harness.machine.state_digest()
+    before = state_digest(harness.machine)
 
     assert reason in harness.ask(refused).remark
-    assert before == harness.machine.state_digest()
+    assert before == state_digest(harness.machine)
 
 
 def test_unsubscribing_needs_its_feature_level(harness):

@@ -29,6 +29,7 @@ from dledger_py.remoting.wire.message import decode_records
 from dledger_py.remoting.wire.schema import decode
 from tests.broker.harness import BROKER
 from tests.broker.pop.pop_harness import GROUP, INVISIBLE_MS, PopHarness, PopResult
+from tests.broker.state.contents import state_digest
 
 PARENT = "sessions"
 LITE_GROUP = "agents"
@@ -92,7 +93,7 @@ class OrderingHarness(PopHarness):
         """Replace the state with its snapshot, which must not change anything."""
         point = SnapshotPoint(index=1, term=1, position=1)
         restored, _point = restore_snapshot(encode_snapshot(self.machine, point))
-        assert restored.state_digest() == self.machine.state_digest()
+        assert state_digest(restored) == state_digest(self.machine)
         assert restored.pops == self.machine.pops
         self.machine.replace_with(restored)
 

@@ -21,6 +21,7 @@ from dledger_py.remoting.commands.pop import format_group_tags, parse_group_tags
 from tests.broker.pop.pop_harness import GROUP, RETRIES, PopHarness, PopResult, waiting
 from tests.broker.pop.pop_requests import popped, populate
 from tests.broker.running_brokers import brokers, dial
+from tests.broker.state.contents import contents_of
 
 TAGGED = {"exp": "a", "returns_other_tags": True}
 
@@ -151,7 +152,7 @@ def test_the_backlog_of_an_absent_tag_stays_in_the_broker(harness, order, other)
         harness.advance(60_000)
         assert [] == drain(harness, **order)
     snapshot = encode_snapshot(harness.machine, SnapshotPoint(index=1, term=1, position=0))
-    assert harness.machine.state() == restore_snapshot(snapshot)[0].state()
+    assert contents_of(harness.machine) == contents_of(restore_snapshot(snapshot)[0])
     join(harness, other)
     harness.advance(60_000)
 

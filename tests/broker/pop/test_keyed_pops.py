@@ -10,6 +10,7 @@ from dledger_py.remoting.commands.offsets import UpdateConsumerOffset
 from dledger_py.remoting.commands.resets import ResetOffsets
 from tests.broker.pop.ordering_harness import OrderingHarness
 from tests.broker.pop.pop_harness import GROUP, INVISIBLE_MS, PopResult, pop, waiting
+from tests.broker.state.contents import state_digest
 
 
 @pytest.fixture
@@ -231,7 +232,7 @@ def test_a_lease_does_not_restore_the_offsets_of_a_deleted_group(harness, ending
     (running,) = harness.pop_keyed(1).handles
     harness.apply(commands.DeleteGroup(stamped_ms=harness.now_ms, name=GROUP, clean_offsets=True))
     snapshot = encode_snapshot(state, SnapshotPoint(index=1, term=1, position=1))
-    assert state.state_digest() == restore_snapshot(snapshot)[0].state_digest()
+    assert state_digest(state) == state_digest(restore_snapshot(snapshot)[0])
     assert "" == words(harness.pop_keyed())
 
     if ending == "expiry":

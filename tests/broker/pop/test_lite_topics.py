@@ -28,6 +28,7 @@ from tests.broker.pop.ordering_harness import (
     lite_pop,
 )
 from tests.broker.pop.pop_harness import INVISIBLE_MS
+from tests.broker.state.contents import state_digest
 
 
 @pytest.fixture
@@ -99,7 +100,7 @@ def test_a_snapshot_contains_lite_topics_subscriptions_and_keyed_pops(harness):
     harness.pop_keyed(1)
     point = SnapshotPoint(index=1, term=1, position=1)
     restored, _point = restore_snapshot(encode_snapshot(harness.machine, point))
-    assert restored.state_digest() == harness.machine.state_digest()
+    assert state_digest(restored) == state_digest(harness.machine)
     assert restored.pops == harness.machine.pops
     assert restored.lite_topics == harness.machine.lite_topics
 

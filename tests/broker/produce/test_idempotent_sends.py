@@ -10,6 +10,7 @@ from dledger_py.remoting.commands.topics import CreateTopic, DeleteTopic
 from dledger_py.remoting.wire import properties as props
 from dledger_py.remoting.wire.codes import RequestCode, ResponseCode
 from tests.broker.harness import BrokerHarness
+from tests.broker.state.contents import state_digest
 
 ONCE = RequestCode.SEND_ONCE
 
@@ -43,14 +44,14 @@ def stored_id(harness, *arguments, **options):
 @pytest.mark.parametrize("delay", [{}, {"TIMER_DELAY_SEC": "600"}, {"DELAY": "3"}])
 def test_a_repeated_send_gets_the_first_response_and_writes_nothing(harness, delay):
     first = send(harness, "k", "U1", "orders", 2, **delay)
-    digest = harness.machine.state_digest()
+    digest = state_digest(harness.machine)
     harness.now_ms += 5000
     again = send(harness, "k", "U2", "orders", 3, **delay)
 
     assert (0, 0) == (first.code, again.code)
     assert first.fields == again.fields
     assert ("TIMER_DELAY_SEC" in delay) == ("recallHandle" in again.fields)
-    assert digest == harness.machine.state_digest()
+    assert digest == state_digest(harness.machine)
 
 
 def test_a_key_applies_to_one_topic_and_not_to_an_ordinary_send(harness):
@@ -72,7 +73,7 @@ def test_a_key_is_remembered_for_exactly_the_window_and_then_frees_its_memory(ha
 
     harness.now_ms += IDEMPOTENCY_WINDOW_MS * 3 // 2
     create(harness, "another")
-    assert [] == harness.machine.idempotency_keys.state()
+    assert {} == harness.machine.idempotency_keys.copy_buckets()
 
 
 def test_keys_survive_a_snapshot(harness):

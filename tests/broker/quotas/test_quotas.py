@@ -24,6 +24,7 @@ from tests.broker.quotas.quota_requests import (
     send_bytes,
     stored,
 )
+from tests.broker.state.contents import state_digest
 
 MIB = 1 << 20
 
@@ -293,7 +294,7 @@ def test_a_quota_of_a_user_is_in_snapshots_and_is_deleted_with_the_user(broker):
     snapshot = encode_snapshot(broker.machine, SnapshotPoint(index=1, term=1, position=1))
     restored, _at = restore_snapshot(snapshot)
     assert (5, 7) == restored.user_quotas.get("shop", "send")
-    assert broker.machine.state_digest() == restored.state_digest()
+    assert state_digest(broker.machine) == state_digest(restored)
     broker.ask(DeleteUser(username="shop"))
     assert [] == list(broker.machine.user_quotas.rows())
 

@@ -12,6 +12,7 @@ from dledger_py.broker.state.lease_requests import LeaseRequest
 from dledger_py.broker.state.machine import ReplicatedState
 from dledger_py.broker.state.put_messages import encode_put_messages
 from dledger_py.broker.state.snapshot import SnapshotPoint, encode_snapshot, restore_snapshot
+from tests.broker.state.contents import contents_of
 from tests.broker.state.example_commands import Entry
 
 
@@ -29,7 +30,7 @@ class CheckedState:
         applied = self.state.apply(Entry(self.position, payload))
         snapshot = encode_snapshot(self.state, SnapshotPoint(index=1, term=1, position=1))
         self.restored, _point = restore_snapshot(snapshot)
-        assert self.state.state() == self.restored.state()
+        assert contents_of(self.state) == contents_of(self.restored)
         return applied
 
 

@@ -17,6 +17,7 @@ from dledger_py.broker.state.names import HALF_TOPIC, SCHEDULE_TOPIC
 from dledger_py.broker.state.replies import Done, Reason
 from dledger_py.remoting.commands.retention_rules import RetentionRule, parse_rule
 from tests.broker.state.archive_states import Group, chunk
+from tests.broker.state.contents import contents_of
 
 
 def test_recording_a_chunk_again_changes_nothing() -> None:
@@ -46,10 +47,10 @@ def test_a_chunk_that_does_not_fit_is_declined(new_chunk, replaces, detail) -> N
     group = Group()
     group.record(chunk(5, 5, 10))
     group.expire(2)
-    before = group.state.state()
+    before = contents_of(group.state)
 
     assert detail in group.record(new_chunk, *replaces).reply.detail
-    assert before == group.state.state()
+    assert before == contents_of(group.state)
 
 
 def test_the_archive_is_not_available_below_its_feature_level() -> None:

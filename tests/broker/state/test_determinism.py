@@ -12,6 +12,7 @@ from dledger_py.broker.state.errors import MalformedCommand
 from dledger_py.broker.state.machine import ReplicatedState
 from dledger_py.broker.state.put_messages import HEAD, MESSAGE, QUEUE, encode_put_messages
 from dledger_py.broker.state.topics import TopicConfig
+from tests.broker.state.contents import contents_of, state_digest
 from tests.broker.state.example_commands import EXAMPLES, Entry, log_of, payloads
 
 logs = st.lists(payloads, max_size=25)
@@ -23,8 +24,8 @@ def test_equal_logs_give_equal_states(log: list[bytes]) -> None:
     for entry in log_of(log):
         assert first.apply(entry) == other.apply(Entry(entry.position, memoryview(entry.payload)))
 
-    assert first.state_digest() == other.state_digest()
-    assert first.state() == other.state()
+    assert state_digest(first) == state_digest(other)
+    assert contents_of(first) == contents_of(other)
 
 
 @given(logs)
@@ -69,13 +70,13 @@ def test_no_offset_outlives_its_topic(log: list[bytes]) -> None:
 def test_the_digest_covers_every_table() -> None:
     """Each example changes the state, so each digest must be different."""
     machine = ReplicatedState()
-    digests = {machine.state_digest()}
+    digests = {state_digest(machine)}
     names = ("02-initialise", "09-commit-offsets", "08-delete-group")
     log = [encode_command(EXAMPLES[name]) for name in names]
     log.insert(1, encode_put_messages(1, [("orders", 0, 0, b"x")]))
     for payload in log:
         machine.apply(Entry(0, payload))
-        digests.add(machine.state_digest())
+        digests.add(state_digest(machine))
 
     assert 5 == len(digests)
 
@@ -87,7 +88,7 @@ def test_the_digest_does_not_depend_on_the_order_of_creation() -> None:
         topics = tuple(TopicConfig(name=name) for name in order)
         machine.apply(Entry(0, encode_command(EnsureTopics(stamped_ms=1, topics=topics))))
 
-    assert first.state_digest() == other.state_digest()
+    assert state_digest(first) == state_digest(other)
 
 
 @pytest.mark.parametrize(
@@ -103,9 +104,9 @@ def test_a_malformed_entry_changes_nothing(payload: bytes) -> None:
     machine = ReplicatedState()
     topics = (TopicConfig(name="orders"),)
     machine.apply(Entry(0, encode_command(EnsureTopics(stamped_ms=1, topics=topics))))
-    before = machine.state_digest()
+    before = state_digest(machine)
 
     with pytest.raises(MalformedCommand):
         machine.apply(Entry(0, payload))
 
-    assert before == machine.state_digest()
+    assert before == state_digest(machine)

@@ -20,6 +20,7 @@ from dledger_py.broker.state.replies import Declined, Done, Reason
 from dledger_py.broker.state.snapshot import SnapshotPoint, encode_snapshot, restore_snapshot
 from dledger_py.ledger.machine import LOSS_COMMAND
 from dledger_py.remoting.commands.offset_ranges import contains, outside
+from tests.broker.state.contents import state_digest
 from tests.broker.state.example_commands import MOVE, machine_of
 
 DEAD = "%DLQ%g"
@@ -79,14 +80,14 @@ def test_purges_are_limited_and_end_with_their_topic(monkeypatch):
     DeleteTopic(stamped_ms=10, name="t").apply(tables, 10**6)
     assert [] == tables.purges.rows()
     monkeypatch.setattr(purges, "PURGES_MAX", 0)
-    before = tables.state_digest()
+    before = state_digest(tables)
     assert isinstance(evolve(PURGE, topic=DEAD).apply(tables, 10**7).reply, Declined)
-    assert before == tables.state_digest()
+    assert before == state_digest(tables)
 
 
 @pytest.mark.parametrize("command", [PURGE, evolve(MARK, ranges=((0, 1),))])
 def test_the_commands_do_nothing_below_level_8(command):
-    assert state(7).state_digest() == state(7, encode_command(command)).state_digest()
+    assert state_digest(state(7)) == state_digest(state(7, encode_command(command)))
 
 
 def ordered_pop(stamped_ms, offset):

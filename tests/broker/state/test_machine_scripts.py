@@ -268,7 +268,7 @@ class ScriptRunner:
             yield f"{topic}/{queue_id} moved up to {offset}"
         for number, topic, unique_id, deliver_ms in moves.legacy_recalls():
             yield f"recall {number}: {unique_id} of {topic}, which was for {deliver_ms}"
-        for minute, latest, keys in moves.recall_hashes_by_minute.state():
+        for minute, latest, keys in moves.recall_hashes_by_minute.rows():
             yield f"{len(keys)} recalls for minute {minute}, the latest is number {latest}"
         yield f"delivered up to {moves.delivered_up_to_ms}"
         for position in self.machine.declined_puts.state():

@@ -20,6 +20,7 @@ from dledger_py.broker.state.machine import ReplicatedState
 from dledger_py.broker.state.put_messages import encode_put_messages
 from dledger_py.broker.state.snapshot import SnapshotPoint, encode_snapshot, restore_snapshot
 from dledger_py.broker.state.topics import TopicConfig
+from tests.broker.state.contents import contents_of
 from tests.broker.state.example_commands import Entry
 
 GROUP, TOPIC = "shop", "orders"
@@ -106,7 +107,7 @@ def check_seed(seed, topic):
         print(seed, command)  # The output shows the sequence after a failure.
         entry = Entry(100 * now_ms, encode_command(command))
         assert state.apply(entry) == restored.apply(entry)
-        assert state.state() == restored.state()
+        assert contents_of(state) == contents_of(restored)
         restored, _point = restore_snapshot(encode_snapshot(state, AT))
 
 

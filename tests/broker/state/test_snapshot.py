@@ -63,6 +63,7 @@ from dledger_py.broker.state.subscribers import Subscribers
 from dledger_py.broker.state.topics import TopicConfig, Topics
 from dledger_py.broker.state.transactions import PendingHalfMessage, Transactions
 from dledger_py.ledger.machine import LOSS_COMMAND
+from tests.broker.state.contents import contents_of, state_digest
 from tests.broker.state.example_commands import (
     EXAMPLES,
     LITE_PUT,
@@ -256,10 +257,10 @@ def test_a_restored_state_behaves_like_the_original(
     restored, found = restore_snapshot(encode_snapshot(original, at))
 
     assert at == found
-    assert original.state_digest() == restored.state_digest()
+    assert state_digest(original) == state_digest(restored)
     for entry in log_of(after):
         assert original.apply(entry) == restored.apply(entry)
-    assert original.state_digest() == restored.state_digest()
+    assert state_digest(original) == state_digest(restored)
 
 
 @given(logs, logs, logs)
@@ -271,10 +272,10 @@ def test_adopting_a_restored_state_keeps_the_same_table_objects(
 
     member.replace_with(restore_snapshot(encode_snapshot(original, AT))[0])
 
-    assert original.state() == member.state()
+    assert contents_of(original) == contents_of(member)
     for entry in log_of(after):
         assert original.apply(entry) == member.apply(entry)
-    assert original.state_digest() == member.state_digest()
+    assert state_digest(original) == state_digest(member)
     assert all(table is other for table, other in zip(held, tables_of(member), strict=True))
 
 
@@ -303,7 +304,7 @@ def test_a_snapshot_matches_its_golden_bytes() -> None:
         golden = bytes.fromhex((GOLDEN / f"version-{version}.hex").read_text())
         machine, at = restore_snapshot(memoryview(golden))
 
-        assert (AT, example(version).state()) == (at, machine.state())
+        assert (AT, contents_of(example(version))) == (at, contents_of(machine))
     assert golden == encode_snapshot(example(), AT)
 
 
@@ -491,11 +492,11 @@ def test_a_captured_state_does_not_change() -> None:
 def test_a_restored_machine_shares_no_state_with_the_original() -> None:
     machine = example()
     restored, _at = restore_snapshot(encode_snapshot(machine, AT))
-    before = machine.state_digest()
+    before = state_digest(machine)
     restored.apply(Entry(0, encode_put_messages(5, MESSAGES)))
     restored.apply(Entry(0, encode_command(EXAMPLES["08-delete-group"])))
 
-    assert before == machine.state_digest()
+    assert before == state_digest(machine)
 
 
 def test_chunks_stay_small_however_large_the_state(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -511,7 +512,7 @@ def test_chunks_stay_small_however_large_the_state(monkeypatch: pytest.MonkeyPat
     chunks = list(capture(machine, AT).chunks())
 
     assert max(map(len, chunks)) <= 300 + SECTION.size
-    assert machine.state() == restore_snapshot(b"".join(chunks))[0].state()
+    assert contents_of(machine) == contents_of(restore_snapshot(b"".join(chunks))[0])
     per_kind = [kind for kind, _body in sections(b"".join(chunks))]
     assert per_kind.count(SectionKind.TOPICS) > 20, (
         "a section is halved where ten rows are too large"
@@ -529,7 +530,7 @@ def test_a_row_larger_than_a_chunk_gets_its_own_section(
     data = encode_snapshot(machine, AT)
 
     assert 3 == [kind for kind, _body in sections(data)].count(SectionKind.GROUPS)
-    assert machine.state() == restore_snapshot(data)[0].state()
+    assert contents_of(machine) == contents_of(restore_snapshot(data)[0])
 
 
 def test_every_flipped_bit_is_detected() -> None:

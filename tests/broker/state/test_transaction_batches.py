@@ -23,6 +23,7 @@ from dledger_py.broker.state.replies import Declined
 from dledger_py.broker.state.snapshot import SnapshotPoint, encode_snapshot, restore_snapshot
 from dledger_py.broker.state.topics import TopicConfig
 from dledger_py.broker.store.rebuild import rebuild_queues
+from tests.broker.state.contents import queue_contents
 from tests.broker.state.example_commands import Entry
 from tests.broker.store.queue_builders import empty_queues
 
@@ -123,7 +124,7 @@ def test_a_batch_has_the_same_outcome_as_separate_verdicts(steps) -> None:
 
     assert separate.run(steps, separate.end_separately) == batched.run(steps, batched.end_together)
     assert separate.messages() == batched.messages()
-    assert separate.state.queues.state() == batched.state.queues.state()
+    assert queue_contents(separate.state.queues) == queue_contents(batched.state.queues)
     assert separate.state.transactions.state() == batched.state.transactions.state()
     assert len(separate.state.declined_puts.state()) == len(batched.state.declined_puts.state())
 

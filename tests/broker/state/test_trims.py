@@ -9,6 +9,7 @@ from dledger_py.broker.state.commands.topics_and_groups import DeleteTopic
 from dledger_py.broker.state.commands.trims import QueueTrim, TrimMessages
 from dledger_py.broker.state.effects import DropEntries
 from tests.broker.state.archive_states import Group, chunk
+from tests.broker.state.contents import state_digest
 
 TRIM = TrimMessages(
     stamped_ms=1,
@@ -48,10 +49,10 @@ def test_a_chunk_is_recorded_together_with_its_trim() -> None:
 def test_an_outdated_trim_changes_nothing(change, detail) -> None:
     group = Group()
     change(group)
-    before = group.state.state_digest()
+    before = state_digest(group.state)
 
     assert detail in group.apply(TRIM).reply.detail
-    assert before == group.state.state_digest()
+    assert before == state_digest(group.state)
 
 
 @pytest.mark.parametrize("chunks", [(), (chunk(1, 5, 10),)], ids=["no chunk", "a chunk with gaps"])
