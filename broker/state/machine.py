@@ -8,8 +8,6 @@ deterministic, so they are returned as replies. If this member cannot interpret 
 See also: `commands` defines the commands, `codec` encodes them, and `tables` holds the state.
 """
 
-from typing import Protocol
-
 from attrs import define
 
 from dledger_py.broker.state.codec import decode_command
@@ -18,26 +16,14 @@ from dledger_py.broker.state.names import HALF_TOPIC
 from dledger_py.broker.state.put_messages import HEAD, PutMessages
 from dledger_py.broker.state.replies import Declined
 from dledger_py.broker.state.tables import Tables
-from dledger_py.ledger.machine import Applied, is_loss_command
-
-
-class CommittedEntry(Protocol):
-    """A committed entry of the log."""
-
-    @property
-    def position(self) -> int:
-        """The log position of the first byte of the payload."""
-
-    @property
-    def payload(self) -> bytes | memoryview:
-        """The encoded command."""
+from dledger_py.ledger.machine import Applied, Committed, is_loss_command
 
 
 @define(eq=False)
 class ReplicatedState(Tables):
     """The replicated tables, together with the only method that may change them."""
 
-    def apply(self, committed: CommittedEntry) -> Applied:
+    def apply(self, committed: Committed) -> Applied:
         """Apply one committed entry.
 
         **Raises** `CannotApply` if this build cannot apply the entry. The state is then unchanged,

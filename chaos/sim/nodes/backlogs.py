@@ -28,10 +28,10 @@ from dledger_py.broker.state.commands.offsets import CommitOffsets
 from dledger_py.broker.state.commands.pops import PopMessages
 from dledger_py.broker.state.commands.trims import TrimMessages
 from dledger_py.broker.state.feature_level import UNFINISHED
-from dledger_py.broker.state.machine import CommittedEntry, ReplicatedState
+from dledger_py.broker.state.machine import ReplicatedState
 from dledger_py.broker.state.retention_rules import can_have_rule, rule_sources
 from dledger_py.client.transport.connection import Connection
-from dledger_py.ledger.machine import Applied, is_loss_command
+from dledger_py.ledger.machine import Applied, Committed, is_loss_command
 from dledger_py.remoting.commands.groups import CreateGroup, GroupConfig
 from dledger_py.remoting.commands.json_bodies import encode_body
 from dledger_py.remoting.commands.offset_ranges import outside
@@ -90,7 +90,7 @@ class Backlogs:
         """Return a patch that checks the entries as the members apply them."""
         apply = ReplicatedState.apply
 
-        def apply_and_check(state: ReplicatedState, entry: CommittedEntry) -> Applied:
+        def apply_and_check(state: ReplicatedState, entry: Committed) -> Applied:
             if is_loss_command(entry.payload) or not self._is_checked(state):
                 return apply(state, entry)
             command = decode_command(entry.payload)
