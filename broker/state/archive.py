@@ -122,12 +122,6 @@ class Chunk:
         """The number of messages, including those that have expired."""
         return sum(span.messages for span in self.spans)
 
-    def span(self, queue_id: int) -> Span | None:
-        """Return the span of a queue, or None if the chunk has no messages of that queue."""
-        index = bisect_left(self.spans, (queue_id,))
-        is_found = index < len(self.spans) and self.spans[index].queue_id == queue_id
-        return self.spans[index] if is_found else None
-
     def is_well_formed(self) -> bool:
         """Check that the ranges are not empty, and that the spans are sorted."""
         return (
@@ -229,10 +223,9 @@ class Archive:
         chunks = self._topics.get(topic)
         return 0 if chunks is None else chunks.size_bytes
 
-    def at_position(self, position: int, topic: str | None = None) -> list[Chunk]:
-        """Return the chunks whose range contains a log position, of one topic or of all topics."""
-        topics = self._topics if topic is None else self._topics.keys() & {topic}
-        return [chunk for name in topics for chunk in self._topics[name].at_position(position)]
+    def at_position(self, position: int) -> list[Chunk]:
+        """Return the chunks of all topics whose range contains a log position."""
+        return [chunk for chunks in self._topics.values() for chunk in chunks.at_position(position)]
 
     def expired_offset(self, topic: str, queue_id: int) -> int:
         """Return the offset below which messages must not be read, even if a chunk has them."""

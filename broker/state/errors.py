@@ -14,8 +14,6 @@ class UnknownCommand(CannotApply):
 
     def __init__(self, tag: int, version: int) -> None:
         super().__init__(f"unknown command (tag {tag}, version {version})")
-        self.tag = tag
-        self.version = version
 
 
 class UnknownLevel(CannotApply):
@@ -23,7 +21,6 @@ class UnknownLevel(CannotApply):
 
     def __init__(self, level: int) -> None:
         super().__init__(f"unsupported feature level {level}")
-        self.level = level
 
 
 class MalformedCommand(CannotApply):
