@@ -23,18 +23,12 @@ from attrs import define, field, frozen
 
 from dledger_py.broker.state.cbor import Primitives
 from dledger_py.broker.state.errors import MalformedCommand
-from dledger_py.broker.state.feature_level import FeatureLevel
-from dledger_py.broker.state.recalls import MINUTE_MS, Recalls
+from dledger_py.broker.state.feature_level import LIFECYCLES, FeatureLevel
+from dledger_py.broker.state.recalls import MINUTE_MS, RETENTION_MS, Recalls
 from dledger_py.remoting.commands.offset_ranges import Ranges, joined, outside
 
 RECALLS_MAX: Final = 100_000
 """The maximum number of recalls that a broker group stores at feature level 1."""
-
-RECALL_RETENTION_MS: Final = 3_600_000
-"""How long to keep a recall once `delivered_up_to_ms` has passed the message's delivery time. This
-allows for clock skew between successive leaders. Afterwards, no message with that delivery time can
-still be waiting.
-"""
 
 
 @frozen(kw_only=True)
@@ -159,6 +153,8 @@ class Moves:
         """
         if deliver_ms <= self.delivered_up_to_ms:
             return f"messages scheduled for {deliver_ms} have already been delivered"
+        if not level.has(LIFECYCLES):
+            return self._recall_at_level_1(topic, unique_id, deliver_ms)
         error = self.recall_hashes_by_minute.add(
             topic, unique_id, deliver_ms, self.recalls_count + 1, level
         )
@@ -178,10 +174,8 @@ class Moves:
         self.recalls_count += 1
         self.recall_count_at_last_deletion = self.recalls_count
 
-    def recall_at_level_1(self, topic: str, unique_id: str, deliver_ms: int) -> str | None:
-        """Recall a message like `recall`, but by the rules of feature level 1."""
-        if deliver_ms <= self.delivered_up_to_ms:
-            return f"messages scheduled for {deliver_ms} have already been delivered"
+    def _recall_at_level_1(self, topic: str, unique_id: str, deliver_ms: int) -> str | None:
+        """Store a recall by the rules of feature level 1."""
         key = (topic, unique_id, deliver_ms)
         if key not in self._recalls and len(self._recalls) >= RECALLS_MAX:
             self._remove_obsolete_recalls()
@@ -237,5 +231,5 @@ class Moves:
         self._recalls = {
             key: recall
             for key, recall in self._recalls.items()
-            if recall.deliver_ms > self.delivered_up_to_ms - RECALL_RETENTION_MS
+            if recall.deliver_ms > self.delivered_up_to_ms - RETENTION_MS
         }

@@ -25,7 +25,8 @@ MINUTE_MS: Final = 60_000
 
 RETENTION_MS: Final = 3_600_000
 """How long to keep a recall once `Moves.delivered_up_to_ms` has passed the message's delivery time.
-This allows for clock skew between successive leaders.
+This allows for clock skew between successive leaders. Afterwards, no message with that delivery
+time can still be waiting.
 """
 
 RECALLS_MAX: Final = 4_000_000

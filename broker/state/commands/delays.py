@@ -12,7 +12,7 @@ from attrs import frozen
 from dledger_py.broker.state.cbor import converter
 from dledger_py.broker.state.conditional_puts import encode_conditional_put, split_conditional_put
 from dledger_py.broker.state.errors import MalformedCommand
-from dledger_py.broker.state.feature_level import LIFECYCLES, LOST_CHUNKS
+from dledger_py.broker.state.feature_level import LOST_CHUNKS
 from dledger_py.broker.state.moves import Move
 from dledger_py.broker.state.names import TIMER_TOPIC
 from dledger_py.broker.state.put_messages import PutMessages, decode_put_messages
@@ -121,11 +121,9 @@ class RecallMessage:
     deliver_ms: int
 
     def apply(self, tables: Tables, position: int) -> Applied:
-        message = (self.topic, self.unique_id, self.deliver_ms)
-        if tables.feature_level.has(LIFECYCLES):
-            error = tables.moves.recall(*message, tables.feature_level)
-        else:
-            error = tables.moves.recall_at_level_1(*message)
+        error = tables.moves.recall(
+            self.topic, self.unique_id, self.deliver_ms, tables.feature_level
+        )
         if error is not None:
             return Applied(Declined(reason=Reason.OUTDATED, detail=error))
         return Applied(Done(changed=True))

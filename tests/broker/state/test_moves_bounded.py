@@ -4,8 +4,8 @@ import pytest
 
 from dledger_py.broker.state import moves, recalls
 from dledger_py.broker.state.feature_level import HIGHEST, FeatureLevel
-from dledger_py.broker.state.moves import RECALL_RETENTION_MS, Move, Moves
-from dledger_py.broker.state.recalls import Recalls
+from dledger_py.broker.state.moves import Move, Moves
+from dledger_py.broker.state.recalls import RETENTION_MS, Recalls
 
 LEVEL = FeatureLevel(HIGHEST)
 HOUR_MS = 3_600_000
@@ -55,7 +55,7 @@ def test_a_move_that_has_not_seen_the_newest_recall_is_declined(table) -> None:
 
 def test_a_group_at_feature_level_1_keeps_few_recalls(table) -> None:
     answers = [
-        table.recall_at_level_1("orders", name, 10 * HOUR_MS) for name in ("a", "b", "c", "b")
+        table.recall("orders", name, 10 * HOUR_MS, FeatureLevel(1)) for name in ("a", "b", "c", "b")
     ]
 
     assert [None, None, "too many recalls (at most 2 can be stored at a time)", None] == answers
@@ -73,14 +73,14 @@ def test_a_recall_applies_to_only_one_delivery_time(table) -> None:
 
 
 def test_at_feature_level_1_recalls_are_freed_an_hour_after_their_time(table) -> None:
-    table.recall_at_level_1("orders", "a", 1 * HOUR_MS)
-    table.recall_at_level_1("orders", "b", 1 * HOUR_MS + 1)
-    delivered(table, RECALL_RETENTION_MS + HOUR_MS - 1)
-    too_early = table.recall_at_level_1("orders", "c", 9 * HOUR_MS)
-    delivered(table, RECALL_RETENTION_MS + HOUR_MS)
+    table.recall("orders", "a", 1 * HOUR_MS, FeatureLevel(1))
+    table.recall("orders", "b", 1 * HOUR_MS + 1, FeatureLevel(1))
+    delivered(table, RETENTION_MS + HOUR_MS - 1)
+    too_early = table.recall("orders", "c", 9 * HOUR_MS, FeatureLevel(1))
+    delivered(table, RETENTION_MS + HOUR_MS)
 
     assert too_early is not None
-    assert table.recall_at_level_1("orders", "c", 9 * HOUR_MS) is None
+    assert table.recall("orders", "c", 9 * HOUR_MS, FeatureLevel(1)) is None
     assert ["b", "c"] == [name for _number, _topic, name, _ms in table.legacy_recalls()]
 
 
