@@ -188,11 +188,9 @@ class AcknowledgeMessages:
         acked = _acknowledge(tables, self.acks, self.stamped_ms, effects)
         changed: tuple[Reason | int, ...] = ()
         if self.changes:
-            previous_states: dict[GroupQueue, _StateBefore] = {}
             changed = _change_invisible_times(
-                tables, self.changes, self.stamped_ms, previous_states, Outcome.RENEW
+                tables, self.changes, self.stamped_ms, Outcome.RENEW, effects
             )
-            effects += _complete_all(tables, previous_states)
         return Applied(Completed(acked=acked, changed=changed), effects)
 
 
@@ -204,13 +202,11 @@ class ReleaseMessages:
     changes: tuple[HandleChange, ...]
 
     def apply(self, tables: Tables, position: int) -> Applied:
-        previous_states: dict[GroupQueue, _StateBefore] = {}
+        effects: list[Effect] = []
         # Older snapshot versions cannot store releases.
         outcome = Outcome.RELEASE if tables.feature_level.has(EXACT_ATTEMPTS) else Outcome.RENEW
-        changed = _change_invisible_times(
-            tables, self.changes, self.stamped_ms, previous_states, outcome
-        )
-        return Applied(Completed(acked=0, changed=changed), _complete_all(tables, previous_states))
+        changed = _change_invisible_times(tables, self.changes, self.stamped_ms, outcome, effects)
+        return Applied(Completed(acked=0, changed=changed), effects)
 
 
 @frozen(kw_only=True)
@@ -221,14 +217,12 @@ class FailMessages:
     changes: tuple[HandleChange, ...]
 
     def apply(self, tables: Tables, position: int) -> Applied:
-        previous_states: dict[GroupQueue, _StateBefore] = {}
+        effects: list[Effect] = []
         outcome = Outcome.FAIL if tables.feature_level.has(POP_FAILURES) else Outcome.RENEW
-        changed = _change_invisible_times(
-            tables, self.changes, self.stamped_ms, previous_states, outcome
-        )
-        effects = _complete_all(tables, previous_states)
-        for group_queue in previous_states:
-            if (queue := tables.pops.get(group_queue)) and tables.pops.has_too_many_failed(queue):
+        changed = _change_invisible_times(tables, self.changes, self.stamped_ms, outcome, effects)
+        for group_queue in dict.fromkeys(change[:3] for change in self.changes):
+            queue = tables.pops.get(group_queue)
+            if queue is not None and tables.pops.has_too_many_failed(queue):
                 effects.append(DueTimeAdvanced(*group_queue))
         return Applied(Completed(acked=0, changed=changed), effects)
 
@@ -603,10 +597,11 @@ def _change_invisible_times(
     tables: Tables,
     changes: Sequence[HandleChange],
     stamped_ms: int,
-    previous_states: dict[GroupQueue, _StateBefore],
     outcome: Outcome,
+    effects: list[Effect],
 ) -> tuple[Reason | int, ...]:
-    """Change invisible times and return the results. Add each queue to `previous_states`."""
+    """Change invisible times and return the results. Add the effects to `effects`."""
+    previous_states: dict[GroupQueue, _StateBefore] = {}
     results: list[Reason | int] = []
     for change in changes:
         group_queue = (change.group, change.topic, change.queue_id)
@@ -625,6 +620,7 @@ def _change_invisible_times(
                 outcome=outcome,
             )
         )
+    effects += _complete_all(tables, previous_states)
     return tuple(results)
 
 
