@@ -9,6 +9,9 @@ from enum import Enum
 
 from attrs import frozen
 
+from dledger_py.broker.state.effects import Effect
+from dledger_py.ledger.machine import Applied
+
 
 class Reason(Enum):
     """The reason why a command had no effect. It is the same on every member."""
@@ -91,3 +94,8 @@ class Ended:
 
 
 Reply = list[MessageReply] | Done | Declined | LocksGranted | Popped | Completed | Ended
+
+
+def decline(reason: Reason, detail: str, *effects: Effect) -> Applied:
+    """Return the result of a command that is rejected."""
+    return Applied(Declined(reason=reason, detail=detail), effects)

@@ -15,7 +15,7 @@ from dledger_py.broker.state.feature_level import ADOPTION
 from dledger_py.broker.state.groups import GroupConfig
 from dledger_py.broker.state.quotas import Quota
 from dledger_py.broker.state.recorded_settings import SETTINGS_MAX, Change
-from dledger_py.broker.state.replies import Declined, Done, Reason
+from dledger_py.broker.state.replies import Done, Reason, decline
 from dledger_py.broker.state.tables import Tables
 from dledger_py.ledger.machine import Applied
 
@@ -130,13 +130,12 @@ class ReplaceUsers:
         known_times = dict(self.known_times)
         for name, changed_ms in known_times.items():
             if tables.change_times.get(USER, name) != changed_ms:
-                detail = f"user {name} was changed during the repair"
-                return Applied(Declined(reason=Reason.OUTDATED, detail=detail))
+                return decline(Reason.OUTDATED, f"user {name} was changed during the repair")
         kept = [user for user in tables.users if user.name not in known_times]
         added = [copy.user for copy in self.users]
         if sum(user.size_bytes for user in kept + added) > TABLE_BYTES_MAX:
             detail = f"users and policies are limited to {TABLE_BYTES_MAX} bytes in total"
-            return Applied(Declined(reason=Reason.TABLE_FULL, detail=detail))
+            return decline(Reason.TABLE_FULL, detail)
         for name in known_times:
             tables.users.drop(name)
             tables.user_quotas.drop(name)

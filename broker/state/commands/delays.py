@@ -16,7 +16,7 @@ from dledger_py.broker.state.feature_level import LOST_CHUNKS
 from dledger_py.broker.state.moves import Move
 from dledger_py.broker.state.names import TIMER_TOPIC
 from dledger_py.broker.state.put_messages import PutMessages, decode_put_messages
-from dledger_py.broker.state.replies import Declined, Done, Reason
+from dledger_py.broker.state.replies import Done, Reason, decline
 from dledger_py.broker.state.tables import Tables
 from dledger_py.broker.state.timer_wheel import earliest_delivery_ms
 from dledger_py.ledger.machine import Applied
@@ -47,7 +47,7 @@ class MoveMessages:
         if error is not None:
             if self.messages.queues:
                 tables.declined_puts.add(position)
-            return Applied(Declined(reason=Reason.OUTDATED, detail=error))
+            return decline(Reason.OUTDATED, error)
         applied = tables.queues.put(self.messages, tables.topics, position + self.messages_at)
         if tables.moves.advance(self.move):
             tables.moves.recall_hashes_by_minute.forget(_all_delivered_up_to_ms(tables, self.move))
@@ -125,5 +125,5 @@ class RecallMessage:
             self.topic, self.unique_id, self.deliver_ms, tables.feature_level
         )
         if error is not None:
-            return Applied(Declined(reason=Reason.OUTDATED, detail=error))
+            return decline(Reason.OUTDATED, error)
         return Applied(Done(changed=True))

@@ -12,7 +12,7 @@ from dledger_py.broker.state.effects import Effect, LimitReached, OffsetsReset
 from dledger_py.broker.state.feature_level import JOB_ACTIONS
 from dledger_py.broker.state.pop_resets import reset_pops
 from dledger_py.broker.state.purges import PURGES_MAX, PurgeKey
-from dledger_py.broker.state.replies import Declined, Done, Reason
+from dledger_py.broker.state.replies import Done, Reason, decline
 from dledger_py.broker.state.tables import Tables
 from dledger_py.ledger.machine import Applied
 from dledger_py.remoting.commands.job_actions import QueueMarks
@@ -47,7 +47,7 @@ class PurgeMessages:
         if not all(map(tables.purges.has_room, keys)):
             detail = f"too many purges: at most {PURGES_MAX} can be recorded"
             reached = LimitReached("purges", f"group {self.group}")
-            return Applied(Declined(reason=Reason.TABLE_FULL, detail=detail), [reached])
+            return decline(Reason.TABLE_FULL, detail, reached)
         effects: list[Effect] = []
         for reset in resets:
             effects += reset.move_offsets(tables)
@@ -130,6 +130,6 @@ class MarkDeadLetters:
                 f"{QUEUE_RANGES_MAX} fit); resend or discard the dead letters between them"
             )
             reached = LimitReached("dead_letter_marks", f"topic {self.topic}")
-            return Applied(Declined(reason=Reason.TABLE_FULL, detail=detail), [reached])
+            return decline(Reason.TABLE_FULL, detail, reached)
         tables.dead_letter_marks.put(self.topic, marks)
         return Applied(Done(changed=True))

@@ -24,7 +24,7 @@ from dledger_py.broker.state.lite_subscriptions import (
 from dledger_py.broker.state.lite_topics import split_row_key
 from dledger_py.broker.state.pop_resets import reset_pops
 from dledger_py.broker.state.pops import GroupQueue
-from dledger_py.broker.state.replies import Declined, Done, Reason
+from dledger_py.broker.state.replies import Declined, Done, Reason, decline
 from dledger_py.broker.state.tables import Tables
 from dledger_py.ledger.machine import Applied
 from dledger_py.remoting.commands.lite import (
@@ -95,12 +95,12 @@ class ChangeLiteSubscription:
         granted = requested.difference(denied)
         replaced = sum(map(len, owners.values())) if is_partial else 0
         if error := self._quota_error(tables, len(current), len(granted)):
-            return Applied(Declined(reason=Reason.QUOTA_EXCEEDED, detail=error))
+            return decline(Reason.QUOTA_EXCEEDED, error)
         pairs, amount = tables.lite_subscriptions.pairs, len(granted) - len(current) - replaced
         if amount > 0 and not tables.has_room(SUBSCRIPTIONS_MAX, pairs, self.group, amount):
             error = f"a broker group can have at most {SUBSCRIPTIONS_MAX} lite topic subscriptions"
             reached = LimitReached("lite_subscriptions", f"group {self.group}")
-            return Applied(Declined(reason=Reason.QUOTA_EXCEEDED, detail=error), [reached])
+            return decline(Reason.QUOTA_EXCEEDED, error, reached)
         added = tuple(sorted(granted - current))
         effects: list[Effect] = []
         if is_partial:
@@ -267,8 +267,7 @@ class ResetLiteOffsets:
 
     def apply(self, tables: Tables, position: int) -> Applied:
         if self.group not in tables.groups:
-            detail = f"consumer group {self.group!r} does not exist"
-            return Applied(Declined(reason=Reason.UNKNOWN_GROUP, detail=detail))
+            return decline(Reason.UNKNOWN_GROUP, f"consumer group {self.group!r} does not exist")
         effects: list[Effect] = []
         for name, offset in self.offsets:
             effects += reset_lite_offset(

@@ -15,7 +15,7 @@ from dledger_py.broker.state.effects import ChunksChanged
 from dledger_py.broker.state.feature_level import LOST_CHUNKS
 from dledger_py.broker.state.names import HALF_TOPIC
 from dledger_py.broker.state.needs import Range, count_within
-from dledger_py.broker.state.replies import Declined, Done, Reason
+from dledger_py.broker.state.replies import Done, Reason, decline
 from dledger_py.broker.state.tables import Tables
 from dledger_py.ledger.machine import Applied
 
@@ -33,11 +33,9 @@ class GiveUpChunk:
 
     def apply(self, tables: Tables, position: int) -> Applied:
         if not tables.feature_level.has(LOST_CHUNKS):
-            detail = f"giving up a chunk needs feature level {LOST_CHUNKS}"
-            return Applied(Declined(reason=Reason.FORBIDDEN, detail=detail))
+            return decline(Reason.FORBIDDEN, f"giving up a chunk needs feature level {LOST_CHUNKS}")
         if (chunk := tables.archive.get(self.chunk_id)) is None:
-            detail = "the chunk has already been removed or replaced"
-            return Applied(Declined(reason=Reason.OUTDATED, detail=detail))
+            return decline(Reason.OUTDATED, "the chunk has already been removed or replaced")
         if self.remainder is None:
             tables.archive.remove(chunk.id)
             effects = trim_pops(tables, [(chunk.topic, span.queue_id) for span in chunk.spans])

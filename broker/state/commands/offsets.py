@@ -28,7 +28,7 @@ from dledger_py.broker.state.positions import (
     undecided_history_end,
     was_unsubscribed,
 )
-from dledger_py.broker.state.replies import Declined, Done, Reason
+from dledger_py.broker.state.replies import Done, Reason, decline
 from dledger_py.broker.state.resets import RESETS_MAX
 from dledger_py.broker.state.retention_rules import record_rule_change
 from dledger_py.broker.state.subscribers import SubscriberRow
@@ -206,27 +206,21 @@ class ResetOffsets:
         group, topic = self.group, self.topic
         config = tables.topics.get(topic)
         if config is None:
-            return Applied(
-                Declined(reason=Reason.UNKNOWN_TOPIC, detail=f"topic {topic!r} does not exist")
-            )
+            return decline(Reason.UNKNOWN_TOPIC, f"topic {topic!r} does not exist")
         if group not in tables.groups:
-            return Applied(
-                Declined(
-                    reason=Reason.UNKNOWN_GROUP, detail=f"consumer group {group!r} does not exist"
-                )
-            )
+            return decline(Reason.UNKNOWN_GROUP, f"consumer group {group!r} does not exist")
         for queue_id, offset in self.queues:
             if not 0 <= queue_id < config.queues or offset < 0:
                 detail = (
                     f"cannot reset queue {queue_id} of topic {topic!r} to offset {offset}: the "
                     "queue does not exist or the offset is negative"
                 )
-                return Applied(Declined(reason=Reason.UNKNOWN_QUEUE, detail=detail))
+                return decline(Reason.UNKNOWN_QUEUE, detail)
         queue_ids = (queue_id for queue_id, _offset in self.queues)
         if not tables.resets.has_room(group, topic, queue_ids, tables):
             detail = f"too many resets: at most {RESETS_MAX} queues can have a pending offset reset"
             reached = LimitReached("offset_resets", f"group {group}")
-            return Applied(Declined(reason=Reason.TABLE_FULL, detail=detail), [reached])
+            return decline(Reason.TABLE_FULL, detail, reached)
         return None
 
     def move_offsets(self, tables: Tables) -> list[Effect]:

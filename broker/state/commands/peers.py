@@ -12,7 +12,7 @@ from dledger_py.broker.state.commands.topics_and_groups import EnsureTopics
 from dledger_py.broker.state.effects import PeerChanged
 from dledger_py.broker.state.feature_level import PEERS
 from dledger_py.broker.state.peers import FOREIGN_ROWS_MAX, PEERS_MAX, Peer, PeerTopic, Plan
-from dledger_py.broker.state.replies import Declined, Done, Reason
+from dledger_py.broker.state.replies import Done, Reason, decline
 from dledger_py.broker.state.tables import Tables
 from dledger_py.broker.state.topics import TopicConfig
 from dledger_py.ledger.machine import Applied
@@ -54,7 +54,7 @@ class RecordPeerTopics:
         previous = peers.by_name.get(self.peer)
         sequence, version = (previous.sequence, previous.version) if previous else (0, 0)
         if self.sequence != sequence + 1:
-            return Applied(Declined(reason=Reason.OUTDATED, detail="another report came first"))
+            return decline(Reason.OUTDATED, "another report came first")
         if self.version:
             version = max(self.version, version + 1)
         peers.by_name[self.peer] = Peer(
@@ -158,4 +158,4 @@ def _check_peer(tables: Tables, peer: str) -> Applied | None:
     if peer in tables.peers.by_name or len(tables.peers.by_name) < PEERS_MAX:
         return None
     detail = f"a broker group can know at most {PEERS_MAX} other broker groups"
-    return Applied(Declined(reason=Reason.TABLE_FULL, detail=detail))
+    return decline(Reason.TABLE_FULL, detail)

@@ -47,7 +47,7 @@ from dledger_py.broker.state.lease_requests import (
 from dledger_py.broker.state.mode_changes import blocking_lock, hand_over, may_renew
 from dledger_py.broker.state.pops import GroupQueue, PopQueue
 from dledger_py.broker.state.put_messages import Message, PutMessages, decode_put_messages
-from dledger_py.broker.state.replies import Completed, Declined, Done, Popped, Reason
+from dledger_py.broker.state.replies import Completed, Done, Popped, Reason, decline
 from dledger_py.broker.state.request_modes import MODES, MODES_MAX, RequestMode
 from dledger_py.broker.state.tables import Tables
 from dledger_py.ledger.machine import Applied
@@ -393,7 +393,7 @@ class RedeliverMessages:
         if error is not None:
             if self.messages.queues:
                 tables.declined_puts.add(position)
-            return Applied(Declined(reason=Reason.OUTDATED, detail=error))
+            return decline(Reason.OUTDATED, error)
         applied = tables.queues.put(self.messages, tables.topics, position + self.messages_at)
         for row in due.checkpoints:
             tables.pops.redelivered(group_queue, row.pop_id, row.pending)
@@ -480,8 +480,8 @@ class ReplaceMessage:
         if self.messages.queues:
             tables.declined_puts.add(position)
         if error is not None:
-            return _declined(Reason.UNKNOWN_QUEUE, error)
-        return _declined(Reason.NOT_PENDING, "the message is not in flight")
+            return decline(Reason.UNKNOWN_QUEUE, error)
+        return decline(Reason.NOT_PENDING, "the message is not in flight")
 
 
 def encode_replacement(ack: Ack, stamped_ms: int, messages: Sequence[Message]) -> bytes:
@@ -513,19 +513,19 @@ class SetRequestMode:
     def apply(self, tables: Tables, position: int) -> Applied:
         topic, group = self.topic, self.group
         if topic not in tables.topics:
-            return _declined(Reason.UNKNOWN_TOPIC, f"topic {topic!r} does not exist")
+            return decline(Reason.UNKNOWN_TOPIC, f"topic {topic!r} does not exist")
         if group not in tables.groups:
-            return _declined(Reason.UNKNOWN_GROUP, f"consumer group {group!r} does not exist")
+            return decline(Reason.UNKNOWN_GROUP, f"consumer group {group!r} does not exist")
         if self.mode not in MODES:
             expected = ", ".join(sorted(MODES))
-            return _declined(
+            return decline(
                 Reason.INVALID_SETTING,
                 f"invalid request mode {self.mode!r}: expected one of {expected}",
             )
         if not tables.request_modes.has_room(topic, group, tables):
             detail = f"at most {MODES_MAX} request modes can be stored"
             reached = LimitReached("request_modes", f"group {group}")
-            return Applied(Declined(reason=Reason.TABLE_FULL, detail=detail), [reached])
+            return decline(Reason.TABLE_FULL, detail, reached)
         mode = RequestMode(self.mode, self.pop_share_queues)
         return Applied(Done(changed=tables.request_modes.put(topic, group, mode)))
 
@@ -724,7 +724,3 @@ def _pop(
     return tables.pops.pop_in_order(
         group_queue, request, tables, attempt_id=pop.attempt_id, **times
     )
-
-
-def _declined(reason: Reason, detail: str) -> Applied:
-    return Applied(Declined(reason=reason, detail=detail))

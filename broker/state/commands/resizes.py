@@ -4,7 +4,7 @@ from attrs import evolve, frozen
 
 from dledger_py.broker.state.effects import TopicsChanged
 from dledger_py.broker.state.feature_level import PEERS
-from dledger_py.broker.state.replies import Declined, Done, Reason
+from dledger_py.broker.state.replies import Done, Reason, decline
 from dledger_py.broker.state.resizes import LIST_LENGTH_MAX, ResizeRow
 from dledger_py.broker.state.tables import Tables
 from dledger_py.broker.state.topics import PERM_WRITE, settings_error
@@ -31,11 +31,10 @@ class RecordResize:
         if (is_repeated and not adds_read_queues) or not tables.feature_level.has(PEERS):
             return Applied(Done(changed=False))
         if topic is None:
-            detail = f"topic {row.topic!r} does not exist"
-            return Applied(Declined(reason=Reason.UNKNOWN_TOPIC, detail=detail))
+            return decline(Reason.UNKNOWN_TOPIC, f"topic {row.topic!r} does not exist")
         if previous and not is_repeated and previous.version >= row.version:
             detail = f"another command has changed the resize of {row.topic!r}"
-            return Applied(Declined(reason=Reason.OUTDATED, detail=detail))
+            return decline(Reason.OUTDATED, detail)
         topic = evolve(topic, read_queues=self.read_queues)
         if not is_repeated and topic.listed_queues != self.listed_queues:
             topic = evolve(topic, write_queues=self.listed_queues, perm=topic.perm | PERM_WRITE)
@@ -43,7 +42,7 @@ class RecordResize:
         if max(len(row.before), len(row.after)) > LIST_LENGTH_MAX:
             error = f"the queue list of a resize can have at most {LIST_LENGTH_MAX} characters"
         if error:
-            return Applied(Declined(reason=Reason.INVALID_SETTING, detail=error))
+            return decline(Reason.INVALID_SETTING, error)
         tables.resizes.put(row)
         changed = tables.topics.put((topic,), self.stamped_ms)
         return Applied(Done(changed=True), [TopicsChanged(changed)] if changed else [])

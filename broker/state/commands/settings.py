@@ -13,7 +13,7 @@ from dledger_py.broker.state.recorded_settings import (
     MemberFiles,
     Values,
 )
-from dledger_py.broker.state.replies import Declined, Done, Reason
+from dledger_py.broker.state.replies import Done, Reason, decline
 from dledger_py.broker.state.tables import Tables
 from dledger_py.ledger.machine import Applied
 
@@ -48,11 +48,10 @@ def _replace(
     tables: Tables, changes: Mapping[str, int | None], members: Mapping[str, MemberFiles]
 ) -> Applied:
     if not tables.feature_level.has(SETTINGS):
-        detail = f"settings in the log need feature level {SETTINGS}"
-        return Applied(Declined(reason=Reason.FORBIDDEN, detail=detail))
+        return decline(Reason.FORBIDDEN, f"settings in the log need feature level {SETTINGS}")
     if len(changes) > SETTINGS_MAX or len(members) > MEMBERS_MAX:
         detail = f"the log records at most {SETTINGS_MAX} settings and {MEMBERS_MAX} members"
-        return Applied(Declined(reason=Reason.TABLE_FULL, detail=detail))
+        return decline(Reason.TABLE_FULL, detail)
     recorded = tables.settings
     if (changes, members) == (recorded.changes, recorded.members):
         return Applied(Done(changed=False))

@@ -38,7 +38,7 @@ from dledger_py.broker.state.pop_resets import reset_pops
 from dledger_py.broker.state.pops import GroupQueue
 from dledger_py.broker.state.positions import can_subscribe
 from dledger_py.broker.state.readers import subscribers_of
-from dledger_py.broker.state.replies import Declined, Done, Reason
+from dledger_py.broker.state.replies import Declined, Done, Reason, decline
 from dledger_py.broker.state.retention_rules import record_rule_change, rule_error
 from dledger_py.broker.state.subscribers import SubscriberRow
 from dledger_py.broker.state.tables import Tables
@@ -112,13 +112,13 @@ class PutTopic:
         try:
             config = self.resulting_config(tables)
         except InvalidAttributes as error:
-            return Applied(Declined(reason=Reason.INVALID_ATTRIBUTE, detail=str(error)))
+            return decline(Reason.INVALID_ATTRIBUTE, str(error))
         declined = _check(tables, (config,), ())
         if declined is not None:
             return declined
         if existing and self.name in tables.resizes.paused and _queues(existing) != _queues(config):
             detail = f"topic {self.name!r} is being resized; finish or abort resizeTopic first"
-            return Applied(Declined(reason=Reason.INVALID_SETTING, detail=detail))
+            return decline(Reason.INVALID_SETTING, detail)
         tables.record_change(TOPIC, self.name, self.stamped_ms)
         previous_rule = tables.retention_rule(self.name)
         changed = tables.topics.put((config,), self.stamped_ms)
@@ -329,7 +329,7 @@ def _check(
     detail = f"a broker group can have at most {group_settings.GROUPS_MAX} consumer groups"
     if reached.limit == "topics":
         detail = f"a broker group can have at most {topic_settings.TOPICS_MAX} topics"
-    return Applied(Declined(reason=Reason.TABLE_FULL, detail=detail), [reached])
+    return decline(Reason.TABLE_FULL, detail, reached)
 
 
 def _validate(

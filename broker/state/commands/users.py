@@ -15,7 +15,7 @@ from dledger_py.access.policies import PolicyRule
 from dledger_py.access.users import TABLE_BYTES_MAX, User
 from dledger_py.broker.state.change_times import USER
 from dledger_py.broker.state.effects import UsersChanged
-from dledger_py.broker.state.replies import Declined, Done, Reason
+from dledger_py.broker.state.replies import Declined, Done, Reason, decline
 from dledger_py.broker.state.tables import Tables
 from dledger_py.ledger.machine import Applied
 
@@ -33,7 +33,7 @@ class CreateUser:
             return _recorded(tables, self.user.name, self.stamped_ms, _put(tables, self.user))
         if evolve(existing, entries=()) == self.user:
             return Applied(Done(changed=False))
-        return _declined(Reason.EXISTS, f"user {existing.name} already exists")
+        return decline(Reason.EXISTS, f"user {existing.name} already exists")
 
 
 @frozen(kw_only=True)
@@ -47,9 +47,9 @@ class UserChange(ABC):
     def apply(self, tables: Tables, position: int) -> Applied:
         user = tables.users.get(self.name)
         if user is None:
-            return _declined(Reason.UNKNOWN_USER, f"user {self.name} does not exist")
+            return decline(Reason.UNKNOWN_USER, f"user {self.name} does not exist")
         if user.is_super and not self.by_super:
-            return _declined(Reason.FORBIDDEN, "only a super user may change a super user")
+            return decline(Reason.FORBIDDEN, "only a super user may change a super user")
         return _recorded(tables, self.name, self.stamped_ms, self._change(tables, user))
 
     @abstractmethod
@@ -116,7 +116,7 @@ def _put(tables: Tables, user: User) -> Applied:
     if tables.users.get(user.name) == user:
         return Applied(Done(changed=False))
     if not tables.users.has_room(user):
-        return _declined(
+        return decline(
             Reason.TABLE_FULL, f"users and policies are limited to {TABLE_BYTES_MAX} bytes in total"
         )
     tables.users.put(user)
@@ -128,7 +128,3 @@ def _recorded(tables: Tables, name: str, stamped_ms: int, applied: Applied) -> A
     if not isinstance(applied.reply, Declined):
         tables.record_change(USER, name, stamped_ms)
     return applied
-
-
-def _declined(reason: Reason, detail: str) -> Applied:
-    return Applied(Declined(reason=reason, detail=detail))

@@ -9,7 +9,7 @@ See also: `remoting.commands.versions` describes the protocol.
 from attrs import frozen
 
 from dledger_py.broker.state.commands import Command
-from dledger_py.broker.state.replies import Declined, Reason
+from dledger_py.broker.state.replies import Reason, decline
 from dledger_py.broker.state.tables import Tables
 from dledger_py.ledger.machine import Applied
 from dledger_py.remoting.commands.versions import conflict_remark
@@ -32,7 +32,7 @@ class IfUnchanged:
 
     def apply(self, tables: Tables, position: int) -> Applied:
         if conflict := version_conflict(tables, self.subject, self.version):
-            return Applied(Declined(reason=Reason.OUTDATED, detail=conflict))
+            return decline(Reason.OUTDATED, conflict)
         return self.command.apply(tables, position)
 
 

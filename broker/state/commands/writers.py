@@ -3,7 +3,7 @@
 from attrs import frozen
 
 from dledger_py.broker.state.feature_level import CLAIMS
-from dledger_py.broker.state.replies import Declined, Done, Reason
+from dledger_py.broker.state.replies import Done, Reason, decline
 from dledger_py.broker.state.tables import Tables
 from dledger_py.broker.state.writers import Writer
 from dledger_py.ledger.machine import Applied
@@ -19,8 +19,7 @@ class RecordWriters:
 
     def apply(self, tables: Tables, position: int) -> Applied:
         if not tables.feature_level.has(CLAIMS):
-            detail = f"claims on objects need feature level {CLAIMS}"
-            return Applied(Declined(reason=Reason.FORBIDDEN, detail=detail))
+            return decline(Reason.FORBIDDEN, f"claims on objects need feature level {CLAIMS}")
         for number in self.removed:
             tables.writers.by_number.pop(number, None)
         for number, term in self.added:
