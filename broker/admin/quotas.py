@@ -13,8 +13,8 @@ from dledger_py.broker.errors import InvalidParameter
 from dledger_py.broker.request_checks import known_group, known_topic
 from dledger_py.broker.state import names
 from dledger_py.broker.state.attributes import Attributes, Change, apply_changes
-from dledger_py.broker.state.commands.quotas import PutUserQuota
 from dledger_py.broker.state.commands.topics_and_groups import PutGroup, PutTopic
+from dledger_py.broker.state.commands.users import PutUserQuota
 from dledger_py.broker.state.feature_level import QUOTAS
 from dledger_py.broker.state.group_attributes import GROUP_ATTRIBUTES
 from dledger_py.remoting.commands.attribute_names import (

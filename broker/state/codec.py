@@ -74,7 +74,6 @@ from dledger_py.broker.state.commands.pops import (
     decode_redelivery,
     decode_replacement,
 )
-from dledger_py.broker.state.commands.quotas import PutUserQuota
 from dledger_py.broker.state.commands.resizes import RecordResize
 from dledger_py.broker.state.commands.settings import ChangeSettings, RecordMemberFiles
 from dledger_py.broker.state.commands.tags import PopSortedMessages, RecordTags
@@ -105,6 +104,7 @@ from dledger_py.broker.state.commands.users import (
     DeletePolicies,
     DeleteUser,
     PutPolicies,
+    PutUserQuota,
     UpdateUser,
 )
 from dledger_py.broker.state.commands.versions import IfUnchanged, Subject

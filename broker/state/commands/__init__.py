@@ -10,8 +10,7 @@
     pops                pop, acknowledge and redeliver messages
     tags                record a group's tags, and set aside the messages of other consumers
     lite                subscribe to lite topics, and delete expired ones
-    users               create, update and delete users and their policies
-    quotas              change the quotas of users
+    users               create, update and delete users, their policies and their quotas
     peers               record the other broker groups, place topics, and close this group
     settings            change the broker group's settings, and record those of its members
     copies              store users and consumer groups from another broker group

@@ -1,4 +1,4 @@
-"""Commands that change users and their policies. They require feature level 2.
+"""Commands that change users, their policies and their quotas. They require feature level 2.
 
 Only a super user may modify a super user's account. This rule is checked when the command is
 applied, because the target user may have become a super user after the command was proposed.
@@ -15,6 +15,7 @@ from dledger_py.access.policies import PolicyRule
 from dledger_py.access.users import TABLE_BYTES_MAX, User
 from dledger_py.broker.state.change_times import USER
 from dledger_py.broker.state.effects import UsersChanged
+from dledger_py.broker.state.quotas import UNLIMITED, Quota
 from dledger_py.broker.state.replies import Declined, Done, Reason, decline
 from dledger_py.broker.state.tables import Tables
 from dledger_py.ledger.machine import Applied
@@ -110,6 +111,24 @@ class DeletePolicies(UserChange):
     def _change(self, tables: Tables, user: User) -> Applied:
         remaining = tuple(entry for entry in user.entries if self.key not in (None, entry.key))
         return _put(tables, evolve(user, entries=remaining))
+
+
+@frozen(kw_only=True)
+class PutUserQuota(UserChange):
+    """Replace a user's quota in one direction, `send` or `receive`. A rate of 0 is unlimited.
+
+    This requires feature level 6.
+    """
+
+    direction: str
+    messages_per_second: int
+    bytes_per_second: int
+
+    def _change(self, tables: Tables, user: User) -> Applied:
+        quota = Quota(self.messages_per_second, self.bytes_per_second)
+        previous = tables.user_quotas.get(user.name, self.direction) or UNLIMITED
+        tables.user_quotas.put(user.name, self.direction, quota)
+        return Applied(Done(changed=quota != previous))
 
 
 def _put(tables: Tables, user: User) -> Applied:

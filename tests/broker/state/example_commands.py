@@ -8,7 +8,7 @@ from dledger_py.access.users import User
 from dledger_py.broker.state.archive import Chunk, ChunkId, Span
 from dledger_py.broker.state.attributes import SUPPORTED_ATTRIBUTES
 from dledger_py.broker.state.codec import encode_command
-from dledger_py.broker.state.commands import Command, quotas, users
+from dledger_py.broker.state.commands import Command, users
 from dledger_py.broker.state.commands.archive import (
     AbandonChunks,
     DropChunks,
@@ -330,7 +330,7 @@ EXAMPLES: dict[str, Command] = {
             ),
         ),
     ),
-    "40-put-user-quota": quotas.PutUserQuota(
+    "40-put-user-quota": users.PutUserQuota(
         stamped_ms=1_700_000_000_000,
         name="shop",
         by_super=True,
