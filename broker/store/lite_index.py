@@ -33,17 +33,8 @@ class LiteIndex:
 
     def min_offset(self, topic: str, queue_id: int) -> int:
         """Return the first offset that has not been trimmed."""
-        row, first_index_offset = self._row(topic, queue_id), self.queues.min_offset(LITE_INDEX, 0)
-        if row is None or row.queue_id >= first_index_offset:
-            return 0
-        blocks = range(0, row.next_offset, MARK_INTERVAL)
-        number = bisect_left(
-            blocks, first_index_offset, key=lambda start: self.lite_topics.mark(row, start)[1] or 0
-        )
-        if number == len(blocks):
-            return row.next_offset
-        marked, index_offset = self.lite_topics.mark(row, blocks[number])
-        return marked + 1 - len(list(islice(self._backwards(index_offset), marked + 1)))
+        row = self._row(topic, queue_id)
+        return 0 if row is None else self.offset_at(row, self.queues.min_offset(LITE_INDEX, 0))
 
     def range(self, topic: str, queue_id: int, offset: int, limit: int) -> Units:
         """Return up to `limit` units starting at `offset`, or none if `offset` is out of range.
