@@ -418,18 +418,15 @@ def _sync_directory(path: Path) -> bool:
 
 
 def _sync_with(sync: Callable[[int], None], path: Path, flags: int) -> bool:
-    try:
-        descriptor = os.open(path, flags | os.O_CLOEXEC)
-    except FileNotFoundError:
-        return False
-    except OSError as error:
-        raise FailStop(f"cannot sync consume queue {path}: {error}") from error
-    try:
-        sync(descriptor)
-    except OSError as error:
-        raise FailStop(f"cannot sync consume queue {path}: {error}") from error
-    finally:
-        os.close(descriptor)
+    with stop_on_os_error(f"cannot sync consume queue {path}"):
+        try:
+            descriptor = os.open(path, flags | os.O_CLOEXEC)
+        except FileNotFoundError:
+            return False
+        try:
+            sync(descriptor)
+        finally:
+            os.close(descriptor)
     return True
 
 

@@ -19,6 +19,7 @@ reads the records. Offsets are assigned by the replicated state (`state.queues`)
 only records them.
 """
 
+from bisect import bisect_left
 from collections.abc import Callable, Mapping, Sequence
 from enum import Enum
 from types import MappingProxyType
@@ -406,15 +407,13 @@ class ConsumeQueues:
         queue = self._get(topic, queue_id)
         if queue is None:
             return 0
+
+        def is_reached_at(rank: int) -> bool:
+            unit = self._read(topic, queue_id, queue, rank, rank + 1)
+            return is_reached(UNIT_LOCATION.unpack(unit)[0])
+
         first, end = queue.ranks
-        while first < end:
-            middle = (first + end) // 2
-            unit = self._read(topic, queue_id, queue, middle, middle + 1)
-            if is_reached(UNIT_LOCATION.unpack(unit)[0]):
-                end = middle
-            else:
-                first = middle + 1
-        return queue.gaps.at_rank(first)
+        return queue.gaps.at_rank(first + bisect_left(range(first, end), True, key=is_reached_at))
 
     def _read(self, topic: str, queue_id: int, queue: ConsumeQueue, first: int, end: int) -> bytes:
         """Return the units in a range of ranks."""

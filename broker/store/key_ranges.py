@@ -14,7 +14,6 @@ commands. Command and record timestamps differ by at most `TIMESTAMP_TOLERANCE_M
 See also: `stored_records` searches a range, and `key_files` stores ranges on disk.
 """
 
-import sys
 from array import array
 from collections.abc import Sequence
 from typing import Final
@@ -23,6 +22,7 @@ from zlib import crc32
 from attrs import frozen
 
 from dledger_py import native
+from dledger_py.archive.chunk_format import encode_numbers
 from dledger_py.broker.state.codec import messages_in
 from dledger_py.storage import Log
 from dledger_py.storage.formats import KIND_COMMAND, entry_crc
@@ -100,10 +100,7 @@ def read_range(log: Log, first_index: int, through_index: int) -> KeyRange | Non
 
 def hashes_in(raw: bytes) -> bytes:
     """Return the hashes of all byte sequences in `raw` that could be keys."""
-    hashes = array("I", set(map(crc32, _find_keys(raw))))
-    if sys.byteorder == "little":
-        hashes.byteswap()
-    return hashes.tobytes()
+    return encode_numbers(array("I", set(map(crc32, _find_keys(raw)))))
 
 
 def _find_keys(raw: bytes) -> list[bytes]:

@@ -14,6 +14,7 @@ milliseconds at a stretch. Searches of the archive are queued separately, becaus
 the bucket. In both cases, the owners of the waiting searches take turns.
 """
 
+from bisect import bisect_left
 from collections import deque
 from collections.abc import Callable, Iterable
 from contextlib import AbstractAsyncContextManager
@@ -298,14 +299,11 @@ def _search_slice(
 
 def _entry_at(source: Log, position: int, first_index: int, last_index: int) -> int:
     """Return the index of the first entry that starts at or after a log position."""
-    while first_index < last_index:
-        middle = (first_index + last_index) // 2
+
+    def is_reached(index: int) -> bool:
         try:
-            is_before = source.read(middle, 1)[0].payload_position < position
+            return source.read(index, 1)[0].payload_position >= position
         except LookupError:
-            is_before = True  # Retention has just deleted the entry.
-        if is_before:
-            first_index = middle + 1
-        else:
-            last_index = middle
-    return first_index
+            return False  # Retention has just deleted the entry.
+
+    return first_index + bisect_left(range(first_index, last_index), True, key=is_reached)

@@ -305,14 +305,14 @@ class ChunkBuilder:
                     offsets.extend(run_offsets)
         numbers = (times, places, offsets, _sorted(keys), array("I", block_crcs(data, BLOCK_BYTES)))
         columns = b"".join(
-            [*(queue.units for queue in queues.values()), *map(_encode_numbers, numbers)]
+            [*(queue.units for queue in queues.values()), *map(encode_numbers, numbers)]
         )
         topic = self.topic.encode()
         summary_part = b"".join(
             [
                 topic,
                 *(_QUEUE.pack(*astuple(summary)) for summary in summaries),
-                _encode_numbers(array("I", block_crcs([columns], PAGE_BYTES))),
+                encode_numbers(array("I", block_crcs([columns], PAGE_BYTES))),
             ]
         )
         counts = (places[-1], len(times), len(offsets), len(keys))
@@ -400,7 +400,8 @@ def decode_numbers(type_code: str, raw: bytes | bytearray) -> "array[int]":
     return numbers
 
 
-def _encode_numbers(numbers: "array[int]") -> bytes:
+def encode_numbers(numbers: "array[int]") -> bytes:
+    """Encode integers in big-endian order. This is the inverse of `decode_numbers`."""
     copy = numbers[:]
     if sys.byteorder == "little":
         copy.byteswap()
