@@ -152,9 +152,12 @@ class ChunkSummary:
         return self.data_bytes + self.index_bytes
 
 
-@frozen(kw_only=True)
+@frozen
 class Trailer:
-    """The fixed-size end of an index. It determines where each part of the index starts."""
+    """The fixed-size end of an index. It determines where each part of the index starts.
+
+    The fields up to `checksum` are in their order on disk.
+    """
 
     chunk_id: ChunkId
     data_bytes: int
@@ -165,7 +168,7 @@ class Trailer:
     queues: int
     topic_bytes: int
     summary_crc: int
-    checksum: int
+    checksum: int = field(kw_only=True)
 
     times_at: int = field(init=False)
     places_at: int = field(init=False)
@@ -341,18 +344,7 @@ def decode_trailer(name: str, raw: bytes | bytearray) -> Trailer:
             f"it has version {version} and flags {flags}, expected version {VERSION} and flags 0. "
             "A newer release may have written it",
         )
-    data_bytes, messages, offsets, keys, queues, topic_bytes, summary_crc = counts
-    return Trailer(
-        chunk_id=ChunkId(term, sequence),
-        data_bytes=data_bytes,
-        messages=messages,
-        offsets=offsets,
-        keys=keys,
-        queues=queues,
-        topic_bytes=topic_bytes,
-        summary_crc=summary_crc,
-        checksum=checksum,
-    )
+    return Trailer(ChunkId(term, sequence), *counts, checksum=checksum)
 
 
 def decode_summary(

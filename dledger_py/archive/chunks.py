@@ -4,10 +4,10 @@ Invariants: Every byte that a reader returns has been verified against its check
 thread-safe. An open index keeps only its summary in memory, and reads the rest through a
 `ChunkCache`.
 
-`open` and every method that has a `nowait` parameter **block** on the disk or the bucket. With
-`nowait`, a method raises `BlockingIOError` instead, and the caller repeats the call in a worker
-thread. These methods **raise** `CorruptChunk` for damage, and OSError (including
-`ObjectStoreError`) if a read fails.
+`open` and all lookups except `extent_of` **block** on the disk or the bucket. With `nowait`, a
+method raises `BlockingIOError` instead, and the caller repeats the call in a worker thread. These
+methods **raise** `CorruptChunk` for damage, and OSError (including `ObjectStoreError`) if a read
+fails.
 
 See also: `chunk_format` defines the layout and builds chunks, and `file_writer` writes them.
 """
@@ -242,33 +242,31 @@ class ChunkIndex:
             raise
         return cls(source, cache or ChunkCache(), trailer, summary, page_crcs)
 
-    def units(self, queue_id: int, offset: int, limit: int, *, nowait: bool = False) -> bytes:
+    def units(self, queue_id: int, offset: int, limit: int) -> bytes:
         """Return up to `limit` units from `offset` to the next gap, or none if it is not stored."""
-        if (found := self._find(queue_id, offset, nowait)) is None:
+        if (found := self._find(queue_id, offset)) is None:
             return b""
         queue, number = found
         count = min(limit, queue.end - number)
         if queue.summary.has_gaps:
-            offsets = self._offsets(queue, number, count, nowait)
+            offsets = self._offsets(queue, number, count)
             count = bisect_right(range(count), offset, key=lambda index: offsets[index] - index)
-        return self._read(UNIT.size * number, UNIT.size * count, nowait)
+        return self._read(UNIT.size * number, UNIT.size * count)
 
-    def messages(
-        self, queue_id: int, offset: int, limit: int, *, nowait: bool = False
-    ) -> tuple[Sequence[int], bytes]:
+    def messages(self, queue_id: int, offset: int, limit: int) -> tuple[Sequence[int], bytes]:
         """Return the offsets and units of up to `limit` messages from `offset` on, across gaps."""
         if (queue := self._queues.get(queue_id)) is None:
             return (), b""
-        number = self._number_from(queue, offset, nowait)
+        number = self._number_from(queue, offset)
         count = min(limit, queue.end - number)
-        units = self._read(UNIT.size * number, UNIT.size * count, nowait)
-        return self._offsets(queue, number, count, nowait), units
+        units = self._read(UNIT.size * number, UNIT.size * count)
+        return self._offsets(queue, number, count), units
 
-    def next_stored(self, queue_id: int, offset: int, *, nowait: bool = False) -> int | None:
+    def next_stored(self, queue_id: int, offset: int) -> int | None:
         """Return the first stored offset that is at least `offset`, or None if there is none."""
         if (queue := self._queues.get(queue_id)) is None:
             return None
-        return self._offset_of(queue, self._number_from(queue, offset, nowait), nowait)
+        return self._offset_of(queue, self._number_from(queue, offset))
 
     def byte_range(
         self, queue_id: int, offset: int, count: int, *, nowait: bool = False
@@ -297,36 +295,34 @@ class ChunkIndex:
         """Return the number and the total size of the queue's records in a range of offsets."""
         if (queue := self._queues.get(queue_id)) is None:
             return 0, 0
-        first = self._number_from(queue, first_offset, nowait=False)
-        end = self._number_from(queue, next_offset, nowait=False)
-        return end - first, self._place(end, nowait=False) - self._place(first, nowait=False)
+        first = self._number_from(queue, first_offset)
+        end = self._number_from(queue, next_offset)
+        return end - first, self._place(end) - self._place(first)
 
-    def stored_ms(self, queue_id: int, offset: int, *, nowait: bool = False) -> int | None:
+    def stored_ms(self, queue_id: int, offset: int) -> int | None:
         """Return the store time of the message at `offset`, or None if it is not stored."""
-        found = self._find(queue_id, offset, nowait)
-        return None if found is None else self._time(found[1], nowait)
+        found = self._find(queue_id, offset)
+        return None if found is None else self._time(found[1])
 
-    def store_times(
-        self, queue_id: int, offset: int, limit: int, *, nowait: bool = False
-    ) -> Sequence[int]:
+    def store_times(self, queue_id: int, offset: int, limit: int) -> Sequence[int]:
         """Return the store times of the messages that `messages` returns."""
         if (queue := self._queues.get(queue_id)) is None:
             return ()
-        number = self._number_from(queue, offset, nowait)
+        number = self._number_from(queue, offset)
         size = 8 * min(limit, queue.end - number)
-        return decode_numbers("q", self._read(self._trailer.times_at + 8 * number, size, nowait))
+        return decode_numbers("q", self._read(self._trailer.times_at + 8 * number, size))
 
-    def first_since(self, queue_id: int, time_ms: int, *, nowait: bool = False) -> int | None:
+    def first_since(self, queue_id: int, time_ms: int) -> int | None:
         """Return the offset of the first message stored at or after this time, or None."""
         if (queue := self._queues.get(queue_id)) is None:
             return None
-        return self._offset_of(queue, self._number_since(queue, time_ms, nowait), nowait)
+        return self._offset_of(queue, self._number_since(queue, time_ms))
 
-    def last_until(self, queue_id: int, time_ms: int, *, nowait: bool = False) -> int | None:
+    def last_until(self, queue_id: int, time_ms: int) -> int | None:
         """Return the offset of the last message stored at or before this time, or None."""
         if (queue := self._queues.get(queue_id)) is None:
             return None
-        return self._offset_of(queue, self._number_since(queue, time_ms + 1, nowait) - 1, nowait)
+        return self._offset_of(queue, self._number_since(queue, time_ms + 1) - 1)
 
     def find_position(self, position: int, *, nowait: bool = False) -> tuple[int, int] | None:
         """Return the queue id and the offset of the record at this log position, or None."""
@@ -337,25 +333,25 @@ class ChunkIndex:
                     return queue.summary.queue_id, self._offsets(queue, number, 1, nowait)[0]
         return None
 
-    def find_key(self, key_hash: int, *, nowait: bool = False) -> list[tuple[int, int]]:
+    def find_key(self, key_hash: int) -> list[tuple[int, int]]:
         """Return the queue id and the offset of each message with this key hash, in order."""
         keys_at = self._trailer.keys_at
 
         def entry_at(index: int) -> int:
-            return int.from_bytes(self._read(keys_at + 8 * index, 8, nowait), "big")
+            return int.from_bytes(self._read(keys_at + 8 * index, 8), "big")
 
         indexes, lowest = range(self._trailer.keys), key_entry(key_hash, 0)
         first = bisect_left(indexes, lowest, key=entry_at)
         if first == len(indexes) or entry_at(first) >> 32 != key_hash:
             return []
         end = bisect_left(indexes, key_entry(key_hash + 1, 0), first, key=entry_at)
-        entries = decode_numbers("Q", self._read(keys_at + 8 * first, 8 * (end - first), nowait))
+        entries = decode_numbers("Q", self._read(keys_at + 8 * first, 8 * (end - first)))
         queues, found = iter(self._queues.values()), []
         queue = next(queues)
         for entry in dict.fromkeys(entries):
             while entry - lowest >= queue.end:
                 queue = next(queues)
-            offset = self._offsets(queue, entry - lowest, 1, nowait)[0]
+            offset = self._offsets(queue, entry - lowest, 1)[0]
             found.append((queue.summary.queue_id, offset))
         return found
 
@@ -372,13 +368,13 @@ class ChunkIndex:
         for first in range(0, len(self._page_crcs), pages):
             self._load_pages(first, min(pages, len(self._page_crcs) - first), nowait=False)
 
-    def _find(self, queue_id: int, offset: int, nowait: bool) -> tuple[_Queue, int] | None:
+    def _find(self, queue_id: int, offset: int, nowait: bool = False) -> tuple[_Queue, int] | None:
         if (queue := self._queues.get(queue_id)) is None:
             return None
         number = self._number_from(queue, offset, nowait)
         return (queue, number) if self._offset_of(queue, number, nowait) == offset else None
 
-    def _number_from(self, queue: _Queue, offset: int, nowait: bool) -> int:
+    def _number_from(self, queue: _Queue, offset: int, nowait: bool = False) -> int:
         summary = queue.summary
         if not summary.has_gaps:
             return queue.first + min(max(offset - summary.first_offset, 0), summary.messages)
@@ -388,20 +384,22 @@ class ChunkIndex:
             key=lambda number: self._integer(queue.offsets_at + 8 * number, nowait),
         )
 
-    def _number_since(self, queue: _Queue, time_ms: int, nowait: bool) -> int:
+    def _number_since(self, queue: _Queue, time_ms: int) -> int:
         numbers = range(queue.first, queue.end)
-        return queue.first + bisect_left(numbers, time_ms, key=lambda n: self._time(n, nowait))
+        return queue.first + bisect_left(numbers, time_ms, key=self._time)
 
     def _number_at(self, queue: _Queue, position: int, nowait: bool) -> int:
         numbers = range(queue.first, queue.end)
         return queue.first + bisect_left(numbers, position, key=lambda n: self._position(n, nowait))
 
-    def _offset_of(self, queue: _Queue, number: int, nowait: bool) -> int | None:
+    def _offset_of(self, queue: _Queue, number: int, nowait: bool = False) -> int | None:
         if not queue.first <= number < queue.end:
             return None
         return self._offsets(queue, number, 1, nowait)[0]
 
-    def _offsets(self, queue: _Queue, number: int, count: int, nowait: bool) -> Sequence[int]:
+    def _offsets(
+        self, queue: _Queue, number: int, count: int, nowait: bool = False
+    ) -> Sequence[int]:
         if queue.summary.has_gaps:
             return decode_numbers("q", self._read(queue.offsets_at + 8 * number, 8 * count, nowait))
         offset = queue.summary.first_offset + number - queue.first
@@ -410,16 +408,16 @@ class ChunkIndex:
     def _position(self, number: int, nowait: bool) -> int:
         return self._integer(UNIT.size * number, nowait)
 
-    def _time(self, number: int, nowait: bool) -> int:
-        return self._integer(self._trailer.times_at + 8 * number, nowait)
+    def _time(self, number: int) -> int:
+        return self._integer(self._trailer.times_at + 8 * number)
 
-    def _place(self, number: int, nowait: bool) -> int:
+    def _place(self, number: int, nowait: bool = False) -> int:
         return int.from_bytes(self._read(self._trailer.places_at + 4 * number, 4, nowait), "big")
 
-    def _integer(self, start: int, nowait: bool) -> int:
+    def _integer(self, start: int, nowait: bool = False) -> int:
         return int.from_bytes(self._read(start, 8, nowait), "big", signed=True)
 
-    def _read(self, start: int, size: int, nowait: bool) -> bytes:
+    def _read(self, start: int, size: int, nowait: bool = False) -> bytes:
         """Return verified bytes of the columns."""
         if size <= 0:
             return b""
