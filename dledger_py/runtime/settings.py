@@ -29,15 +29,13 @@ Invariants:
 from __future__ import annotations
 
 import difflib
-import enum
 import json
 import os
 import re
 import tomllib
 from collections.abc import Iterator, Mapping, Sequence
 from pathlib import Path
-from types import NoneType, UnionType
-from typing import Any, Final, Generic, Literal, Protocol, TypeVar, Union, get_args, get_origin
+from typing import Any, Final, Generic, Literal, Protocol, TypeVar, get_args, get_origin
 
 import attrs
 import cattrs
@@ -296,9 +294,9 @@ class _Merge:
 
     def _put(self, key: Key, value: Any, source: str) -> None:
         expected_type = _type(self.fields[key])
-        if isinstance(value, str) and _is_integer(expected_type):
+        if isinstance(value, str) and expected_type is int:
             value = _parse_integer(key, value, source)
-        if isinstance(value, float) and _is_integer(expected_type):
+        if isinstance(value, float) and expected_type is int:
             raise SettingsError(
                 f"{source}: {'.'.join(key)} = {value!r}: expected an integer; TOML reads a point "
                 "as a decimal mark, so write the number without one"
@@ -387,8 +385,6 @@ def _parse_value(text: str, kind: Any, source: str) -> Any:
     """Convert a string from the environment or the command line to a value of type `kind`."""
     if kind in (str, Path) or get_origin(kind) is Literal:
         return text
-    if isinstance(kind, type) and issubclass(kind, enum.Enum):
-        return text
     if get_origin(kind) is tuple and not (
         _is_table_list_type(kind) or text.lstrip().startswith("[")
     ):
@@ -399,20 +395,12 @@ def _parse_value(text: str, kind: Any, source: str) -> Any:
     try:
         (value,) = tomllib.loads(f"value = {text}").values()
     except ValueError as error:  # The value is not TOML, or has several lines.
-        if _is_integer(kind) or str in _alternatives(kind):
+        if kind in (int, bool | str):
             return text
         raise SettingsError(f"{source} = {text!r}: expected {_describe(kind)}") from error
-    if isinstance(value, float) and _is_integer(kind):
+    if isinstance(value, float) and kind is int:
         return text  # TOML reads `5.000` as 5.0, but it may mean 5000.
     return value
-
-
-def _alternatives(kind: Any) -> tuple[Any, ...]:
-    return get_args(kind) if get_origin(kind) in (Union, UnionType) else (kind,)
-
-
-def _is_integer(kind: Any) -> bool:
-    return set(_alternatives(kind)) <= {int, NoneType}
 
 
 def _parse_integer(key: Key, text: str, source: str) -> int:
@@ -467,8 +455,6 @@ def _describe(kind: Any) -> str:
         return names[kind]
     if get_origin(kind) is Literal:
         return "one of " + ", ".join(repr(choice) for choice in get_args(kind))
-    if isinstance(kind, type) and issubclass(kind, enum.Enum):
-        return "one of " + ", ".join(repr(choice.value) for choice in kind)
     if _is_table_list_type(kind):
         field_names = ", ".join(attribute.name for attribute in attrs.fields(get_args(kind)[0]))
         return f"an array of tables with the keys {field_names}"
@@ -529,10 +515,7 @@ def _print_class(
         is_default = value == getattr(defaults, attribute.name)
         origin = origins.get(key, DEFAULT if is_default else DERIVED)
         yield f"# {doc}"
-        if value is None:
-            yield f"# {attribute.name} =  # {origin}"
-        else:
-            yield f"{attribute.name} = {_to_toml(value)}  # {origin}"
+        yield f"{attribute.name} = {_to_toml(value)}  # {origin}"
     for name, value in sections:
         key = (*prefix, name)
         yield ""
@@ -542,8 +525,6 @@ def _print_class(
 
 def _to_toml(value: Any) -> str:
     match value:
-        case enum.Enum():
-            return _to_toml(value.value)
         case bool():
             return "true" if value else "false"
         case int() | float():

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import enum
 import os
 import subprocess
 import sys
@@ -30,11 +29,6 @@ from dledger_py.runtime.settings import (
 )
 
 
-class Colour(enum.Enum):
-    RED = "red"
-    BLUE = "blue"
-
-
 @frozen(kw_only=True)
 class Ledger:
     heartbeat_ms: int = setting(100, doc="pause between heartbeats, in ms")
@@ -47,7 +41,7 @@ class Ledger:
 
 @frozen(kw_only=True)
 class Shed:
-    colour: Colour = setting(Colour.RED, doc="of one shed")
+    colour: Literal["red", "blue"] = setting("red", doc="of one shed")
     gates: dict[str, int] = setting(Factory(dict), doc="name -> width")
 
 
@@ -60,8 +54,7 @@ class Config:
     namesrv: tuple[str, ...] = setting(("127.0.0.1:9876",), doc="name servers")
     members: dict[str, str] = setting(Factory(dict), doc="node -> address")
     flush: Literal["sync", "async"] = setting("sync", doc="when to answer")
-    colour: Colour = setting(Colour.RED, doc="of the shed")
-    limit: int | None = setting(None, doc="a limit, or none")
+    limit: int = setting(0, doc="a limit")
     sheds: tuple[Shed, ...] = setting((), doc="all of them")
     ledger: Ledger = Factory(Ledger)
 
@@ -108,7 +101,6 @@ def test_later_sources_win(toml: Any) -> None:
         ('members={n0 = "a:1"}', "members", {"n0": "a:1"}),
         ("members.n0=a:1", "members", {"n0": "a:1"}),
         ("flush=async", "flush", "async"),
-        ("colour=blue", "colour", Colour.BLUE),
         ("limit=7", "limit", 7),
     ],
 )
@@ -137,7 +129,7 @@ def test_table_entries_from_several_sources_are_merged(toml: Any) -> None:
         ("ledger = 1", "unknown setting ledger"),
         ("name = 1", "name = 1: expected a string"),
         ("vip = 1", "vip = 1: expected true or false"),
-        ("limit = true", "limit = True: expected int | None"),
+        ("limit = true", "limit = True: expected an integer"),
         ('[ledger]\nheartbeat_ms = "2x"', "ledger.heartbeat_ms: '2x' is not a valid duration"),
         ("[ledger]\nheartbeat_ms = 1.5", "ledger.heartbeat_ms = 1.5: expected an integer"),
         ("namesrv = [1]", "namesrv = [1]: expected a list in which each item is a string"),
@@ -157,7 +149,6 @@ def test_table_entries_from_several_sources_are_merged(toml: Any) -> None:
             "members = {'n0': 1}: expected a table in which each value is a string",
         ),
         ("flush = 'never'", "flush = 'never': expected one of 'sync', 'async'"),
-        ("colour = 'green'", "colour = 'green': expected one of 'red', 'blue'"),
         ("name = ", "invalid TOML"),
         ("vip = true\nname = “a”", "line 2, column 8: '“' (U+201C) is a typographic quote"),
         ('name\u00a0= "a"', "line 1, column 5: '\\xa0' (U+00A0) is a special space"),
@@ -305,7 +296,7 @@ def test_readiness_variable_is_not_a_setting() -> None:
 
 
 def test_list_of_tables_can_come_from_a_file_or_an_override(toml: Any) -> None:
-    expected = (Shed(gates={"front": 2}), Shed(colour=Colour.BLUE))
+    expected = (Shed(gates={"front": 2}), Shed(colour="blue"))
     path = toml('[[sheds]]\ngates = { front = 2 }\n[[sheds]]\ncolour = "blue"')
     line = 'sheds=[{gates = {front = 2}}, {colour = "blue"}]'
 
@@ -337,7 +328,6 @@ def test_printed_settings_show_values_and_sources(toml: Any) -> None:
     assert "vip = false  # environment DLEDGER_VIP\n" in printed
     assert "limit = 3  # --set limit\n" in printed
     assert f"[ledger]\n# pause between heartbeats, in ms\nheartbeat_ms = 10  # {path}\n" in printed
-    assert "# limit =  # default" in print_config(load_with_origins(Config))
 
 
 @given(
@@ -348,10 +338,8 @@ def test_printed_settings_show_values_and_sources(toml: Any) -> None:
 def test_printed_settings_can_be_read_back(
     name: str, members: dict[str, str], ratio: float
 ) -> None:
-    sheds = (Shed(colour=Colour.BLUE, gates={name: 3}), Shed())
-    config = Config(
-        name=name, members=members, ratio=ratio, colour=Colour.BLUE, limit=4, sheds=sheds
-    )
+    sheds = (Shed(colour="blue", gates={name: 3}), Shed())
+    config = Config(name=name, members=members, ratio=ratio, limit=4, sheds=sheds)
     printed = print_config(LoadedSettings(config=config, origins={}))
 
     with tempfile.NamedTemporaryFile("w", suffix=".toml", encoding="utf-8", newline="") as file:
