@@ -169,7 +169,7 @@ def load_with_origins(
     other_format: FileFormat | None = None,
 ) -> LoadedSettings[T]:
     """Load the settings like `load`, and also return the source of each value."""
-    merge = _Merge(dict(_leaves(cls)), other_format)
+    merge = _Merge(setting_types(cls), other_format)
     notes: list[str] = []
     if toml_path is not None:
         notes += merge.apply_file(toml_path)
@@ -189,7 +189,7 @@ def print_config(loaded: LoadedSettings[Any]) -> str:
 class _Merge:
     """Collects and validates the values from all sources. Later sources override earlier ones."""
 
-    fields: dict[Key, attrs.Attribute[Any]]
+    types: dict[Key, Any]
     other_format: FileFormat | None
     values: dict[Key, Any] = field(factory=dict, init=False)
     origins: dict[Key, str] = field(factory=dict, init=False)
@@ -223,7 +223,7 @@ class _Merge:
             key = tuple(name.removeprefix(PREFIX).lower().split("__"))
             if KUBERNETES_VARIABLES.fullmatch(name):
                 ignored_names.append(name)
-            elif key in self.fields or self._is_entry(key):
+            elif key in self.types or self._is_entry(key):
                 self.apply_text(key, text, source=f"environment {name}")
             else:
                 similar_name = self._closest(key)
@@ -241,7 +241,7 @@ class _Merge:
     def apply_table(self, table: Mapping[str, Any], source: str, prefix: Key = ()) -> None:
         for name, value in table.items():
             key = (*prefix, name)
-            if key in self.fields:
+            if key in self.types:
                 self._put(key, value, source)
             elif isinstance(value, dict) and self._is_section(key):
                 self.apply_table(value, source, key)
@@ -251,11 +251,11 @@ class _Merge:
     def apply_text(self, key: Key, text: str, source: str) -> None:
         """Apply a value given as a string. `key` may name a single entry of a table setting."""
         text = decode_os_text(text, source)
-        if key in self.fields:
-            self._put(key, _parse_value(text, _type(self.fields[key]), source), source)
+        if key in self.types:
+            self._put(key, _parse_value(text, self.types[key], source), source)
         elif self._is_entry(key):
             parent, entry = key[:-1], key[-1]
-            entry_type = get_args(_type(self.fields[parent]))[1]
+            entry_type = get_args(self.types[parent])[1]
             table = dict(self.values.get(parent, {}))
             table[entry] = _parse_value(text, entry_type, source)
             self._put(parent, table, source)
@@ -274,8 +274,8 @@ class _Merge:
         arguments: dict[str, Any] = {}
         for attribute in attrs.fields(cls):
             key = (*prefix, attribute.name)
-            if _is_settings(_type(attribute)):
-                arguments[attribute.name] = self.build(_type(attribute), key)
+            if _is_settings(attribute.type):
+                arguments[attribute.name] = self.build(attribute.type, key)
             elif key in self.values:
                 arguments[attribute.name] = self.values[key]
         try:
@@ -293,7 +293,7 @@ class _Merge:
             raise SettingsError(f"{section}{error} (from {sources})") from error
 
     def _put(self, key: Key, value: Any, source: str) -> None:
-        expected_type = _type(self.fields[key])
+        expected_type = self.types[key]
         if isinstance(value, str) and expected_type is int:
             value = _parse_integer(key, value, source)
         if isinstance(value, float) and expected_type is int:
@@ -314,17 +314,16 @@ class _Merge:
         self.origins[key] = source
 
     def _is_section(self, key: Key) -> bool:
-        return any(known[: len(key)] == key for known in self.fields)
+        return any(known[: len(key)] == key for known in self.types)
 
     def _is_entry(self, key: Key) -> bool:
         """Check whether `key` names a single entry of a table setting."""
-        parent = self.fields.get(key[:-1])
-        return parent is not None and get_origin(_type(parent)) is dict
+        return get_origin(self.types.get(key[:-1])) is dict
 
     def _closest(self, key: Key, *, section: bool = False) -> str:
-        known_names = [".".join(known) for known in self.fields]
+        known_names = [".".join(known) for known in self.types]
         if section:
-            known_names += {".".join(known[:-1]) for known in self.fields if len(known) > 1}
+            known_names += {".".join(known[:-1]) for known in self.types if len(known) > 1}
         return next(iter(difflib.get_close_matches(".".join(key), known_names, n=1)), "")
 
     def _unknown(self, key: Key, source: str, *, section: bool = False) -> SettingsError:
@@ -335,9 +334,17 @@ class _Merge:
         return SettingsError(f"{source}: unknown setting {'.'.join(key)}{hint}")
 
 
-def setting_names(cls: type[Any]) -> tuple[str, ...]:
-    """Return the names of all settings of a class, in the form that `--set` accepts."""
-    return tuple(".".join(key) for key, _ in _leaves(cls))
+def setting_types(cls: type[Any], prefix: Key = ()) -> dict[Key, Any]:
+    """Return the type of each setting in a class and in its sections."""
+    attrs.resolve_types(cls)
+    types: dict[Key, Any] = {}
+    for attribute in attrs.fields(cls):
+        key = (*prefix, attribute.name)
+        if _is_settings(attribute.type):
+            types |= setting_types(attribute.type, key)
+        elif "derived" not in attribute.metadata:
+            types[key] = attribute.type
+    return types
 
 
 def environment_variable(name: str) -> str:
@@ -361,20 +368,6 @@ def decode_os_text(text: str, source: str) -> str:
 def path_to_text(path: Path) -> str:
     """Convert a path to a string for display or storage, regardless of the locale."""
     return os.fsencode(path).decode("utf-8", "replace")
-
-
-def _leaves(cls: type[Any], prefix: Key = ()) -> Iterator[tuple[Key, attrs.Attribute[Any]]]:
-    attrs.resolve_types(cls)
-    for attribute in attrs.fields(cls):
-        key = (*prefix, attribute.name)
-        if _is_settings(_type(attribute)):
-            yield from _leaves(_type(attribute), key)
-        elif "derived" not in attribute.metadata:
-            yield key, attribute
-
-
-def _type(attribute: attrs.Attribute[Any]) -> Any:
-    return attribute.type
 
 
 def _is_settings(kind: Any) -> bool:

@@ -25,7 +25,7 @@ from dledger_py.runtime.settings import (
     load_with_origins,
     print_config,
     setting,
-    setting_names,
+    setting_types,
 )
 
 
@@ -239,7 +239,7 @@ def test_service_variable_named_like_a_table_entry_is_ignored() -> None:
 
 @pytest.mark.parametrize("config", [BrokerConfig, NamesrvConfig])
 def test_no_setting_collides_with_a_kubernetes_variable(config: type) -> None:
-    names = [environment_variable(name) for name in setting_names(config)]
+    names = [environment_variable(".".join(key)) for key in setting_types(config)]
 
     assert "DLEDGER_LISTEN" in names
     assert [] == [name for name in names if KUBERNETES_VARIABLES.fullmatch(name)]

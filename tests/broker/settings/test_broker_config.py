@@ -7,7 +7,7 @@ import pytest
 
 from dledger_py.broker.settings.config import BrokerConfig, GroupSettings, LedgerSettings, Unwritten
 from dledger_py.broker.settings.rules import RANGES
-from dledger_py.runtime.settings import SettingsError, load, setting_names
+from dledger_py.runtime.settings import SettingsError, load, setting_types
 from tests.runtime.certificates import write_files
 
 PEERS = {"n0": "127.0.0.1:11", "n1": "127.0.0.1:12"}
@@ -113,7 +113,8 @@ def test_an_out_of_range_number_is_rejected_with_the_setting_name(setting: str) 
 
 
 def test_every_number_has_a_range() -> None:
-    defaults = {name: _value(BrokerConfig(), name) for name in setting_names(BrokerConfig)}
+    names = map(".".join, setting_types(BrokerConfig))
+    defaults = {name: _value(BrokerConfig(), name) for name in names}
 
     assert set(RANGES) == {
         name for name, value in defaults.items() if type(value) in (int, Unwritten)
