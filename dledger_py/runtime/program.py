@@ -16,6 +16,7 @@ from dledger_py import __version__, native
 from dledger_py.readers.text_files import write_utf8
 from dledger_py.runtime import logs, process, settings
 from dledger_py.runtime.interpreter import describe_interpreter
+from dledger_py.runtime.property_settings import PropertyFormat
 
 log = structlog.get_logger()
 
@@ -36,7 +37,7 @@ def run_server(
     config: type[ConfigT],
     serve: Callable[[ConfigT], Awaitable[None]],
     arguments: Sequence[str] | None = None,
-    other_format: settings.FileFormat | None = None,
+    other_format: PropertyFormat | None = None,
     *,
     describe: Callable[[ConfigT], Iterable[str]] = lambda _config: (),
     run: Callable[[Callable[[ConfigT], Awaitable[None]], ConfigT], int] = process.run,

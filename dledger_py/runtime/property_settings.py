@@ -17,7 +17,6 @@ from typing import Any, Final
 from attrs import Factory, define, frozen
 
 from dledger_py.readers.java_properties import Property, decode_properties, parse_properties
-from dledger_py.runtime.settings import FileSetting, Key, TranslatedFile
 
 TYPO_RATIO: Final = 0.8
 """The similarity above which an unknown key is treated as a misspelling of a known one."""
@@ -60,6 +59,17 @@ class IgnoredKeys:
         return re.compile(self.pattern)  # Compiled lazily, because it is rarely needed.
 
 
+@frozen(kw_only=True)
+class FileSetting:
+    """One setting read from a property file."""
+
+    key: tuple[str, ...]
+    value: Any
+    """The value in the form that a TOML parser would return."""
+    source: str
+    """The original key and its line number in the file."""
+
+
 @define(kw_only=True)
 class Properties:
     """The entries of a property file, used to derive settings that depend on several keys."""
@@ -88,14 +98,14 @@ class Properties:
 
     def set_value(self, setting: str, value: Any, *keys: str) -> None:
         """Set `setting` to `value`, and record `keys` as its source."""
-        key: Key = tuple(setting.split("."))
+        key = tuple(setting.split("."))
         source = ", ".join(name for name in keys if name in self.entries) or "RocketMQ's default"
         self.file_settings.append(FileSetting(key=key, value=value, source=source))
 
 
 @frozen(kw_only=True)
 class PropertyFormat:
-    """The `settings.FileFormat` that reads a RocketMQ property file instead of TOML."""
+    """The keys of one kind of RocketMQ property file, which a server accepts instead of TOML."""
 
     name: str
     """The format's name, as shown in help text and error messages."""
@@ -106,7 +116,7 @@ class PropertyFormat:
     """Derives the settings that depend on several keys. Raises ValueError for invalid values."""
     ignored_keys: Sequence[IgnoredKeys]
 
-    def translate(self, data: bytes, path: Path) -> TranslatedFile | None:
+    def translate(self, data: bytes, path: Path) -> Properties | None:
         """Convert the file to settings, or return None if it is not a property file.
 
         **Raises** ValueError if it is a property file but is invalid.
@@ -127,23 +137,20 @@ class PropertyFormat:
         properties = Properties(entries={entry.key: entry for entry in entries})
         properties.notes += _duplicate_key_notes(entries)
         self._translate(properties)
-        return TranslatedFile(
-            file_settings=tuple(properties.file_settings), notes=tuple(properties.notes)
-        )
+        return properties
 
     def hint(self, name: str) -> str:
-        """Return a hint that names the TOML equivalent of a RocketMQ key."""
+        """Return a hint that names the TOML equivalent of a RocketMQ key, or an empty string."""
         setting = self.combined.get(name)
         if name in self.key_mappings:
             setting = self.key_mappings[name].setting
         return f"; the equivalent of RocketMQ's {name} is {setting}" if setting else ""
 
     def _is_known(self, key: str) -> bool:
-        return (
-            key in self.key_mappings
-            or key in self.combined
-            or any(ignored_keys.keys.fullmatch(key) for ignored_keys in self.ignored_keys)
-        )
+        return key in self.key_mappings or key in self.combined or bool(self._find_ignored(key))
+
+    def _find_ignored(self, key: str) -> IgnoredKeys | None:
+        return next((key_set for key_set in self.ignored_keys if key_set.keys.fullmatch(key)), None)
 
     def _translate(self, properties: Properties) -> None:
         for key, entry in properties.entries.items():
@@ -155,10 +162,7 @@ class PropertyFormat:
                 mapping = self.key_mappings[key]
                 properties.set_value(mapping.setting, properties.read(key, mapping.read, None), key)
             elif key not in self.combined:
-                ignored_keys = next(
-                    (key_set for key_set in self.ignored_keys if key_set.keys.fullmatch(key)),
-                    None,
-                )
+                ignored_keys = self._find_ignored(key)
                 if ignored_keys is None:
                     self._reject_typo(properties.entries[key], TYPO_RATIO)
                     unknown_keys.append(key)

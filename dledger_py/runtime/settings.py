@@ -16,8 +16,8 @@ Invariants:
 - An unknown key in the environment only produces a warning, because other programs also set
   variables with this prefix. Kubernetes, for example, sets such variables for every service whose
   name starts with `dledger`.
-- The file is either TOML or in a format that a `FileFormat` can read. It is decoded by
-  `text_files`.
+- The file is either TOML or a property file that a `PropertyFormat` can read. The format is
+  detected from the file's content, which is decoded by `text_files`.
 - The environment and the command line provide only strings. Strings are used as they are, lists may
   be comma-separated, and all other values are parsed as TOML.
 - Constraints between fields belong in the `__attrs_post_init__` of their class. If that method
@@ -35,7 +35,7 @@ import re
 import tomllib
 from collections.abc import Iterator, Mapping, Sequence
 from pathlib import Path
-from typing import Any, Final, Generic, Literal, Protocol, TypeVar, get_args, get_origin
+from typing import Any, Final, Generic, Literal, TypeVar, get_args, get_origin
 
 import attrs
 import cattrs
@@ -43,6 +43,7 @@ from attrs import define, field, frozen
 
 from dledger_py.readers.text_files import decode_text, read_file
 from dledger_py.readers.toml_text import parse_toml
+from dledger_py.runtime.property_settings import PropertyFormat
 from dledger_py.values.quantities import quantity_of
 
 T = TypeVar("T")
@@ -111,48 +112,12 @@ class LoadedSettings(Generic[T]):
     """Human-readable notes about input that had no effect."""
 
 
-@frozen(kw_only=True)
-class FileSetting:
-    """One setting read from a file that is not TOML."""
-
-    key: Key
-    value: Any
-    """The value in the form that a TOML parser would return."""
-    source: str
-    """The original key and its line number in the file."""
-
-
-@frozen(kw_only=True)
-class TranslatedFile:
-    """The settings read from a file that is not TOML."""
-
-    file_settings: tuple[FileSetting, ...]
-    notes: tuple[str, ...] = ()
-
-
-class FileFormat(Protocol):
-    """An alternative format for settings files. The format is detected from a file's content."""
-
-    @property
-    def name(self) -> str:
-        """The format's name, as shown in help text and error messages."""
-
-    def translate(self, data: bytes, path: Path) -> TranslatedFile | None:
-        """Convert the file to settings, or return None if it is not in this format.
-
-        **Raises** ValueError if it is in this format but is invalid.
-        """
-
-    def hint(self, name: str) -> str:
-        """Return a hint that names the TOML equivalent of a key, or an empty string."""
-
-
 def load(
     cls: type[T],
     toml_path: Path | None = None,
     environ: Mapping[str, str] | None = None,
     overrides: Sequence[str] = (),
-    other_format: FileFormat | None = None,
+    other_format: PropertyFormat | None = None,
 ) -> T:
     """Merge the sources into an instance of `cls`. `overrides` are the arguments of `--set`.
 
@@ -166,7 +131,7 @@ def load_with_origins(
     toml_path: Path | None = None,
     environ: Mapping[str, str] | None = None,
     overrides: Sequence[str] = (),
-    other_format: FileFormat | None = None,
+    other_format: PropertyFormat | None = None,
 ) -> LoadedSettings[T]:
     """Load the settings like `load`, and also return the source of each value."""
     merge = _Merge(setting_types(cls), other_format)
@@ -190,7 +155,7 @@ class _Merge:
     """Collects and validates the values from all sources. Later sources override earlier ones."""
 
     types: dict[Key, Any]
-    other_format: FileFormat | None
+    other_format: PropertyFormat | None
     values: dict[Key, Any] = field(factory=dict, init=False)
     origins: dict[Key, str] = field(factory=dict, init=False)
 
@@ -199,8 +164,8 @@ class _Merge:
         source = path_to_text(path)
         try:
             data = read_file(path)
-            translated_file = self.other_format.translate(data, path) if self.other_format else None
-            if translated_file is None:
+            properties = self.other_format.translate(data, path) if self.other_format else None
+            if properties is None:
                 table = parse_toml(decode_text(data))
                 self.apply_table(table, source)
                 return () if table else (f"{source}: the file has no settings, so defaults apply",)
@@ -210,9 +175,9 @@ class _Merge:
             raise
         except ValueError as error:  # This covers `NotText` and invalid TOML.
             raise SettingsError(f"{source}: {error}") from error
-        for file_setting in translated_file.file_settings:
+        for file_setting in properties.file_settings:
             self._put(file_setting.key, file_setting.value, f"{source}: {file_setting.source}")
-        return tuple(f"{source}: {note}" for note in translated_file.notes)
+        return tuple(f"{source}: {note}" for note in properties.notes)
 
     def apply_environment(self, environ: Mapping[str, str]) -> tuple[str, ...]:
         """Apply the settings in the environment, and return notes for the user."""
