@@ -32,7 +32,7 @@ from dledger_py.namesrv.app import NameServer  # noqa: E402
 from dledger_py.namesrv.config import NamesrvConfig  # noqa: E402
 from dledger_py.remoting.wire import schema  # noqa: E402
 from dledger_py.remoting.wire.codes import RequestCode, ResponseCode  # noqa: E402
-from tests.remoting.declarations import import_commands  # noqa: E402
+from tests.remoting.declarations import find_request_variant, import_commands  # noqa: E402
 
 Row = tuple[object, ...]
 
@@ -76,7 +76,7 @@ def requests() -> Iterator[Row]:
     import_commands()
     yield "Code", "Request", "Served by", "Permissions", "Description", "Fields"
     for code in sorted(RequestCode):
-        variant = schema.find_request_variant(code)
+        variant = find_request_variant(code)
         assert variant is not None, f"{code.name} has no request class"
         is_alias = code != variant.request.code
         summary = (

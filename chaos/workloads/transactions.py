@@ -26,7 +26,7 @@ from dledger_py.remoting.wire.message import (
     decode_record,
     parse_offset_message_id,
 )
-from dledger_py.remoting.wire.schema import decode_request
+from dledger_py.remoting.wire.schema import decode
 
 QUEUES = 2
 SEND_INTERVAL_S = 0.05
@@ -107,8 +107,7 @@ class TransactionWorkload:
                 return
 
     async def _respond_to_check(self, frame: Frame) -> None:
-        check = decode_request(frame.code, frame.fields)
-        assert isinstance(check, CheckTransactionState)
+        check = decode(CheckTransactionState, frame.fields)
         half = decode_record(frame.body)
         value = half.body.decode()
         number = int(half.property(props.TRANSACTION_CHECK_TIMES) or 0)

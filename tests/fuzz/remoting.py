@@ -32,6 +32,7 @@ from dledger_py.remoting.wire.frame import Frame, FrameError, Framer, encode_fra
 from dledger_py.remoting.wire.schema import Header, Malformed
 from tests.fuzz import inputs
 from tests.remoting.captures import FOLDER, read
+from tests.remoting.declarations import decode_request, find_request_variant
 
 GUIDED_BY = ("dledger_py.remoting.wire", "dledger_py.remoting.commands")
 WORDS = [inputs.SEPARATOR, *rb'null true \ud800 \u0001 1e999 -1 2147483648 {0: {{ "":'.split()]
@@ -100,10 +101,10 @@ def check_stream(stream: bytes, options: int) -> None:
         (again,) = Framer().feed(encode_frame(frame))
         assert (frame.opaque, frame.fields, frame.body) == (again.opaque, again.fields, again.body)
         try:
-            if schema.find_request_variant(frame.code):
-                request = schema.decode_request(frame.code, frame.fields)
+            if find_request_variant(frame.code):
+                request = decode_request(frame.code, frame.fields)
                 fields = schema.encode(request, frame.code)
-                assert request == schema.decode_request(frame.code, fields)
+                assert request == decode_request(frame.code, fields)
         except Malformed as error:
             encode_response(frame, 1, remark=str(error))
 

@@ -12,7 +12,7 @@ from typing import Any, get_args, get_type_hints
 
 from dledger_py.remoting import commands
 from dledger_py.remoting.wire.codes import RequestCode
-from dledger_py.remoting.wire.schema import find_request_variant
+from tests.remoting.declarations import find_request_variant
 
 for _module in iter_modules(commands.__path__):
     import_module(f"{commands.__name__}.{_module.name}")  # This declares its header classes.

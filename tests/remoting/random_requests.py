@@ -13,8 +13,9 @@ from attrs import fields
 from dledger_py.client.transport.connection import Connection
 from dledger_py.remoting.wire.frame import Frame
 from dledger_py.remoting.wire.message import BatchItem, encode_batch_body
-from dledger_py.remoting.wire.schema import find_request_variant, value_type
+from dledger_py.remoting.wire.schema import value_type
 from tests.polling import PATIENCE_S
+from tests.remoting.declarations import find_request_variant
 
 EXCEPTION = re.compile(r"^\w*(Error|Exception|Warning|Exit|Interrupt|Busy|Closed|StopIteration)\b")
 NAMES: Final = (

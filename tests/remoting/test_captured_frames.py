@@ -23,15 +23,9 @@ from dledger_py.remoting.commands.routes import ClusterInfo, TopicRoute
 from dledger_py.remoting.wire.codes import RequestCode
 from dledger_py.remoting.wire.frame import Framer
 from dledger_py.remoting.wire.message import decode_records, split_batch_body
-from dledger_py.remoting.wire.schema import (
-    decode,
-    decode_request,
-    encode,
-    find_request_variant,
-    reply_type,
-)
+from dledger_py.remoting.wire.schema import decode, encode, reply_type
 from tests.remoting.captures import FOLDER, Capture, read
-from tests.remoting.declarations import import_commands
+from tests.remoting.declarations import decode_request, find_request_variant, import_commands
 
 import_commands()
 

@@ -20,11 +20,11 @@ from dledger_py.remoting.wire.schema import (
     MalformedHeader,
     Request,
     decode,
-    decode_request,
     encode,
     reply_type,
     request_variants,
 )
+from tests.remoting.declarations import decode_request
 
 LONG_FIELDS = {
     "producerGroup": "pg",

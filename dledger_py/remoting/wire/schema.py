@@ -135,11 +135,6 @@ def add_variant(
     _add(code, request, {attribute: name for name, attribute in names.items()}, fixed or {})
 
 
-def find_request_variant(code: int) -> RequestVariant | None:
-    """Return the variant that is registered for a code, or None if the code is unknown."""
-    return _VARIANTS.get(code)
-
-
 def request_variants() -> Iterator[RequestVariant]:
     """Iterate over all registered request variants in ascending order of their codes."""
     return iter(sorted(_VARIANTS.values(), key=lambda variant: variant.code))
@@ -151,16 +146,6 @@ def decode(header: type[HeaderT], fields: Mapping[str, str]) -> HeaderT:
     **Raises** MalformedHeader if a field is missing or invalid.
     """
     result: HeaderT = _default_codecs(header)[0](fields)
-    return result
-
-
-def decode_request(code: int, fields: Mapping[str, str]) -> Request[Any]:
-    """Decode `fields` as the request class that is registered for `code`.
-
-    **Raises** MalformedHeader if a field is missing or invalid, and KeyError if the code is
-    unknown.
-    """
-    result: Request[Any] = _VARIANTS[code].decode(fields)
     return result
 
 
