@@ -56,7 +56,6 @@ class ActorDown(Exception):
     def __init__(self, actor: str, *, definite: bool) -> None:
         detail = "the call was not received" if definite else "the call may have taken effect"
         super().__init__(f"actor {actor!r} is down: {detail}")
-        self.actor = actor
         self.definite = definite
 
 

@@ -75,8 +75,6 @@ class RestartsExhausted(Exception):
             f"supervisor {supervisor!r} gave up on child {child!r}: "
             f"more than {max_restarts} restarts in {period_s:g} s"
         )
-        self.supervisor = supervisor
-        self.child = child
 
 
 @frozen(kw_only=True)

@@ -57,7 +57,6 @@ class CannotListen(Exception):
     def __init__(self, listen_address: ListenAddress, reason: str, *, absent: bool = False) -> None:
         address = join_address(listen_address.host, listen_address.port)
         super().__init__(f"cannot listen on {address} ({listen_address.setting}): {reason}")
-        self.listen_address = listen_address
         self.absent = absent
         """True if the address does not belong to this machine."""
 

@@ -61,8 +61,6 @@ class MalformedHeader(Malformed):
 
     def __init__(self, header: type, wire_name: str, problem: str) -> None:
         super().__init__(f"{header.__name__}.{wire_name}: {problem}")
-        self.header = header
-        self.wire_name = wire_name
 
 
 @define(kw_only=True)
