@@ -6,7 +6,7 @@ a codec. A round trip through a mailbox costs tens of microseconds, so hot paths
 batches.
 
 Invariants:
-- A mailbox is bounded. When it is full, `tell` waits for space and `tell_nowait` raises
+- A mailbox is bounded. When it is full, `ask` waits for space and `tell_nowait` raises
   `trio.WouldBlock`. No message is dropped silently.
 - The mailbox belongs to the *child* rather than to one incarnation (one run of the actor), so a
   `Ref` exists before its actor starts and survives restarts. Queued messages are dropped when the
@@ -122,19 +122,6 @@ class Ref(Generic[M_contra]):
 
     _mailbox: Mailbox[M_contra]
 
-    @property
-    def name(self) -> str:
-        return self._mailbox.name
-
-    async def tell(self, message: M_contra) -> None:
-        """Put `message` into the mailbox.
-
-        **Blocks** while the mailbox is full. **Raises** `ActorDown(definite=True)` if the mailbox
-        is closed.
-        """
-        await trio.lowlevel.checkpoint()
-        await self._mailbox.put(message)
-
     def tell_nowait(self, message: M_contra) -> None:
         """Put `message` into the mailbox without waiting.
 
@@ -165,7 +152,6 @@ class Inbox(Generic[M]):
     have been received. The first iteration notifies the supervisor that the actor is ready.
     """
 
-    ref: Ref[M]
     _mailbox: Mailbox[M]
     _on_ready: Callable[[], None]
 
@@ -226,7 +212,7 @@ class Mailbox(Generic[M]):
         """Start an incarnation, which receives any messages that are already queued."""
         assert self._reader is None, f"an incarnation of {self.name!r} is already running"
         self.closed = False
-        self._reader = Inbox(Ref(self), self, on_ready)
+        self._reader = Inbox(self, on_ready)
         return self._reader
 
     def close(self) -> None:

@@ -173,12 +173,8 @@ class Slot:
         )
 
     async def start(self, nursery: trio.Nursery) -> None:
-        """Start an incarnation and wait until it is ready or has exited."""
+        """Start an incarnation and wait until it is ready or has exited. `state` shows which."""
         self.spawn(nursery)
-        await self.wait_started()
-
-    async def wait_started(self) -> None:
-        """Wait until the incarnation is ready or has exited. Check `state` to find out which."""
         await self._started.wait()
 
     async def stop(self) -> None:

@@ -19,6 +19,11 @@ class Double(Call[int]):
     number: int
 
 
+@define(eq=False)
+class Record(Call[None]):
+    text: str
+
+
 @frozen
 class Note:
     text: str
@@ -31,7 +36,7 @@ class Doubler:
     notes: list[str]
     gate: trio.Event = field(factory=trio.Event)
 
-    async def run(self, inbox: Inbox[Double | Note]) -> None:
+    async def run(self, inbox: Inbox[Double | Note | Record]) -> None:
         async for message in inbox:
             match message:
                 case Double(number=number) if number < 0:
@@ -42,6 +47,9 @@ class Doubler:
                     message.reply(2 * number)
                 case Note(text=text):
                     self.notes.append(text)
+                case Record(text=text):
+                    self.notes.append(text)
+                    message.reply(None)
 
 
 @asynccontextmanager
@@ -53,7 +61,7 @@ async def running(*children: Child[Any], max_restarts: int = 3) -> AsyncIterator
         nursery.cancel_scope.cancel()
 
 
-def doubler(**options: Any) -> tuple[Child[Double | Note], list[str]]:
+def doubler(**options: Any) -> tuple[Child[Double | Note | Record], list[str]]:
     notes: list[str] = []
     return Child("doubler", lambda: Doubler(notes), **options), notes
 
@@ -126,7 +134,7 @@ async def test_full_mailbox_applies_backpressure(autojump_clock: Any) -> None:
 
     async with trio.open_nursery() as nursery:
         for text in ("3", "4"):
-            nursery.start_soon(child.ref.tell, Note(text))
+            nursery.start_soon(child.ref.ask, Record(text))
             await trio.testing.wait_all_tasks_blocked()
 
         assert [] == notes
