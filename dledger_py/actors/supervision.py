@@ -199,27 +199,21 @@ class _BaseSupervisor(ABC, Generic[M]):
         self._scope.cancel()
 
 
+@define(eq=False, repr=False)
 class Supervisor(_BaseSupervisor[Never]):
     """Supervises a fixed list of children, given in dependency order."""
 
-    def __init__(
-        self,
-        name: str,
-        children: Sequence[Child[Any]],
-        strategy: Strategy = Strategy.ONE_FOR_ONE,
-        *,
-        max_restarts: int = RESTARTS_MAX,
-        period_s: float = PERIOD_S,
-    ) -> None:
-        super().__init__(name, max_restarts=max_restarts, period_s=period_s)
-        self.strategy = strategy
-        self._pending_starts: set[Slot] = set()
-        self._exited_slots: deque[Slot] = deque()
-        self._child_exited = trio.Event()
-        for child in children:
+    _children: Sequence[Child[Any]]
+    strategy: Strategy = Strategy.ONE_FOR_ONE
+    _pending_starts: set[Slot] = field(factory=set, init=False)
+    _exited_slots: deque[Slot] = field(factory=deque, init=False)
+    _child_exited: trio.Event = field(factory=trio.Event, init=False)
+
+    def __attrs_post_init__(self) -> None:
+        for child in self._children:
             if child.name in self._slots:
-                raise ValueError(f"supervisor {name!r} has two children named {child.name!r}")
-            self._slots[child.name] = Slot(child, name, self._on_end)
+                raise ValueError(f"supervisor {self.name!r} has two children named {child.name!r}")
+            self._slots[child.name] = Slot(child, self.name, self._on_end)
 
     async def serve(self, *, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
         """Run as the outermost supervisor, and report `started` once every child is ready.
