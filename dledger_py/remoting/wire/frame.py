@@ -27,28 +27,11 @@ from msgspec.json import encode as json_encode
 
 from dledger_py.remoting.wire import headers_binary, headers_json
 from dledger_py.remoting.wire.codes import OUR_VERSION
-from dledger_py.remoting.wire.headers import BINARY, JSON, Frame, FrameError
+from dledger_py.remoting.wire.headers import BINARY as BINARY
+from dledger_py.remoting.wire.headers import JSON as JSON
+from dledger_py.remoting.wire.headers import Frame as Frame
+from dledger_py.remoting.wire.headers import FrameError as FrameError
 from dledger_py.remoting.wire.proxy_header import UNEXPECTED_HEADER, starts_header
-
-__all__ = [
-    "BINARY",
-    "FRAME_SIZE_MAX",
-    "JSON",
-    "ONE_WAY",
-    "RESPONSE",
-    "WAS_ONE_WAY",
-    "Frame",
-    "FrameError",
-    "Framer",
-    "encode_frame",
-    "encode_head",
-    "encode_request",
-    "encode_response",
-    "head_parts",
-    "head_renderer",
-    "render_fields",
-    "request_renderer",
-]
 
 # The size limit for a frame, including its four length bytes. Java clients and servers both reject
 # larger frames (com.rocketmq.remoting.frameMaxLength).

@@ -14,7 +14,7 @@ from struct import error as StructError
 from msgspec.json import decode as json_decode
 
 from dledger_py.remoting.wire.codes import OUR_VERSION, TRUNCATED_CODES, LanguageCode
-from dledger_py.remoting.wire.headers import BINARY, Frame, FrameError
+from dledger_py.remoting.wire.headers import Frame, FrameError
 
 _FIXED = Layout(">hBhiii")  # code, language, version, opaque, flag, remark length
 _LENGTH = Layout(">i")
@@ -110,6 +110,3 @@ def _entries(ext: memoryview) -> Iterator[tuple[str, str]]:
         position += 4 + value_size
         if key_size and value_size:
             yield str(key, "utf-8"), str(value, "utf-8")
-
-
-assert BINARY == 1
