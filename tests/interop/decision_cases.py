@@ -12,13 +12,14 @@ from typing import Any, get_args, get_type_hints
 
 from dledger_py.remoting import commands
 from dledger_py.remoting.wire.codes import RequestCode
-from tests.remoting.declarations import find_request_variant
+from dledger_py.remoting.wire.schema import request_variants
 
 for _module in iter_modules(commands.__path__):
     import_module(f"{commands.__name__}.{_module.name}")  # This declares its header classes.
 
 Question = dict[str, Any]
 
+VARIANTS = {variant.code: variant for variant in request_variants()}
 CLUSTER = "DefaultCluster"
 ACTIONS = ("Pub", "Sub", "Create", "Update", "Delete", "Get", "List")
 TYPES = ("Topic", "Group", "Cluster", "Namespace")
@@ -86,7 +87,7 @@ def signature(random: Random) -> Question:
 def request(random: Random, code: int, java_types: Mapping[str, str]) -> Question:
     """Generate a request with every field of our header class and of Apache's."""
     fields = {name: _value(random, name, kind) for name, kind in java_types.items()}
-    ours = find_request_variant(code)
+    ours = VARIANTS.get(code)
     assert ours is not None, f"no header class for {code!r}"
     hints = get_type_hints(ours.request)
     for attribute, name in ours.names.items():
