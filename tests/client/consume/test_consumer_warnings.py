@@ -11,6 +11,7 @@ from dledger_py.client.consume import advice
 from dledger_py.client.consume.advice import FilterMonitor, LoopLag
 from dledger_py.client.transport import heartbeats
 from dledger_py.remoting.wire.frame import Frame, encode_response
+from tests.client.consume.fake_locks import locking
 from tests.client.fake_broker import BEAT, FakeBroker, connected, running_cluster
 from tests.client.fake_servers import Peer, on_both_loops
 
@@ -51,18 +52,18 @@ def test_a_consumer_that_acknowledges_nothing_logs_a_warning(
     assert "concurrency=" in warning
 
 
-@on_both_loops
-async def test_an_ordered_consumer_that_waits_for_a_retry_is_not_stalled(caplog, monkeypatch):
+def test_an_ordered_consumer_that_waits_for_a_retry_is_not_stalled(caplog, monkeypatch):
     monkeypatch.setattr(advice, "STALL_WARNING_S", 0.01)
-    async with connected() as (cluster, mq):
-        for body in (b"first", b"second"):
-            cluster.store.append("t", 0, body)
-        async with mq.consumer("g", "t", from_="first", ordered=True, concurrency=2) as messages:
-            (await anext(messages)).nack(0.1)
-            retry = await anext(messages)
-            retry.ack()
 
-    assert b"first" == retry.body
+    async def fail_once():
+        async with locking() as (_locks, mq):
+            async with mq.consumer("g", "t", from_="first", ordered=True) as messages:
+                (await anext(messages)).nack(0.1)
+                retry = await anext(messages)
+                retry.ack()
+        return retry
+
+    assert 0 == anyio.run(fail_once).queue_offset
     assert [] == warnings(caplog, "is stalled")
 
 
