@@ -1,25 +1,30 @@
 """Adapters for unary and streaming methods, which decode a request and call its handler."""
 
 from collections.abc import Awaitable, Callable
-from typing import Generic, Protocol, TypeVar
+from typing import Final, Generic, Protocol, TypeVar
 
 from attrs import frozen
 from google.protobuf.message import DecodeError, Message
 
 from dledger_py.grpc.calls import GrpcCall, GrpcError, GrpcStatus
 from dledger_py.proxy.callers import Caller
+from dledger_py.proxy.proto import service_pb2 as rpc
 from dledger_py.proxy.statuses import ProxyError
 from dledger_py.remoting.wire.frame import Frame
+
+PATH: Final = "/apache.rocketmq.v2.MessagingService/"
+
+_RESPONSE_TYPES: Final[dict[str, Callable[..., Message]]] = {
+    PATH + method.name: getattr(rpc, method.output_type.name)
+    for method in rpc.DESCRIPTOR.services_by_name["MessagingService"].methods
+}
+"""The class of each method's responses, which has a `status` field."""
 
 RequestT = TypeVar("RequestT", bound=Message)
 
 
 class Method(Protocol):
     """A method of the gRPC service."""
-
-    @property
-    def response(self) -> Callable[..., Message]:
-        """The class of the method's responses, which has a `status` field."""
 
     async def serve(self, caller: Caller, call: GrpcCall) -> None:
         """Handle one call.
@@ -56,7 +61,6 @@ class Unary(Generic[RequestT]):
     """A method with one request, whose handler returns the response."""
 
     request: type[RequestT]
-    response: type[Message]
     handler: Callable[[Caller, RequestT], Awaitable[Message]]
     translate: Callable[[Caller, bytes], Translation | None] | None = None
     """An alternative to `handler` that takes the serialised request and does not block. It may
@@ -73,11 +77,15 @@ class Streaming(Generic[RequestT]):
     """A method with one request, whose handler streams the responses."""
 
     request: type[RequestT]
-    response: type[Message]
     handler: Callable[[Caller, RequestT, GrpcCall], Awaitable[None]]
 
     async def serve(self, caller: Caller, call: GrpcCall) -> None:
         await self.handler(caller, decode(self.request, await call.receive()), call)
+
+
+def error_response(call: GrpcCall, error: ProxyError) -> bytes:
+    """Return the serialised response that contains only the error's status."""
+    return _RESPONSE_TYPES[call.method](status=error.status).SerializeToString()
 
 
 def decode(kind: type[RequestT], data: bytes | None) -> RequestT:

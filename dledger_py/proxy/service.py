@@ -27,7 +27,7 @@ from dledger_py.proxy.consume.receive_handler import ReceiveMessageHandler
 from dledger_py.proxy.consume.renewals import Renewals
 from dledger_py.proxy.context import ProxyContext
 from dledger_py.proxy.metadata import Metadata
-from dledger_py.proxy.methods import Method, Streaming, Unary
+from dledger_py.proxy.methods import PATH, Method, Streaming, Unary, error_response
 from dledger_py.proxy.name_servers import NameServers
 from dledger_py.proxy.owners import CURRENT_OWNER
 from dledger_py.proxy.produce.send_handler import SendMessageHandler
@@ -36,14 +36,13 @@ from dledger_py.proxy.proto import service_pb2 as rpc
 from dledger_py.proxy.route_handler import RouteHandler
 from dledger_py.proxy.sessions import Sessions
 from dledger_py.proxy.statuses import ProxyError
-from dledger_py.proxy.taskless import TasklessRequest, error_response
+from dledger_py.proxy.taskless import TasklessRequest
 from dledger_py.proxy.users import UserTables
 from dledger_py.remoting.commands.connection_reports import ConnectionDetails
 from dledger_py.remoting.connection_reporter import ConnectionReporter
 from dledger_py.remoting.local_socket import LocalServers
 from dledger_py.runtime.client_tls import ClientTls
 
-PATH: Final = "/apache.rocketmq.v2.MessagingService/"
 LIMIT_REPORT_INTERVAL_S: Final = 1.0
 
 
@@ -58,24 +57,23 @@ class MessagingService:
         self._authenticator = Authenticator(users, proxy.brokers)
         self._methods = {PATH + name: method for name, method in methods.items()}
         self._taskless_methods = {
-            path: (method, method.translate)
+            path: method.translate
             for path, method in self._methods.items()
             if isinstance(method, Unary) and method.translate
         }
 
     def try_start(self, call: TasklessCall, request: bytes) -> Cancellable | None:
         """Send the broker request for a simple call, without a task. See `taskless`."""
-        if (found := self._taskless_methods.get(call.method)) is None:
+        if (translate := self._taskless_methods.get(call.method)) is None:
             return None
-        method, translate = found
         try:
             if (caller := self._authenticator.try_authenticate(call)) is None:
                 return None
             if (translation := translate(caller, request)) is None:
                 return None
-            return TasklessRequest(self.proxy.brokers, call, caller, method, translation)
+            return TasklessRequest(self.proxy.brokers, call, caller, translation)
         except ProxyError as error:
-            call.complete(error_response(method, error))
+            call.complete(error_response(call, error))
             return None
 
     async def serve(self, call: GrpcCall) -> None:
@@ -92,7 +90,7 @@ class MessagingService:
                 call.on_disconnect(partial(reporter.remove, address))
             await method.serve(caller, call)
         except ProxyError as error:
-            await call.send(error_response(method, error))
+            await call.send(error_response(call, error))
 
 
 @asynccontextmanager
@@ -178,56 +176,23 @@ def _methods(proxy: ProxyContext, transactions: TransactionHandler) -> dict[str,
     lite_subscriptions = LiteSubscriptionHandler(proxy)
     telemetry = Telemetry(proxy, lite_subscriptions, renewals, polls)
     return {
-        "QueryRoute": Unary(rpc.QueryRouteRequest, rpc.QueryRouteResponse, routes.query_route),
-        "SendMessage": Unary(
-            rpc.SendMessageRequest,
-            rpc.SendMessageResponse,
-            send_handler.send,
-            send_handler.translate,
-        ),
-        "RecallMessage": Unary(
-            rpc.RecallMessageRequest, rpc.RecallMessageResponse, send_handler.recall
-        ),
-        "EndTransaction": Unary(
-            rpc.EndTransactionRequest, rpc.EndTransactionResponse, transactions.end
-        ),
-        "QueryAssignment": Unary(
-            rpc.QueryAssignmentRequest, rpc.QueryAssignmentResponse, routes.query_assignment
-        ),
-        "ReceiveMessage": Streaming(
-            rpc.ReceiveMessageRequest, rpc.ReceiveMessageResponse, receive_handler.receive
-        ),
-        "AckMessage": Unary(
-            rpc.AckMessageRequest, rpc.AckMessageResponse, ack_handler.ack, ack_handler.translate
-        ),
-        "ChangeInvisibleDuration": Unary(
-            rpc.ChangeInvisibleDurationRequest,
-            rpc.ChangeInvisibleDurationResponse,
-            ack_handler.change,
-        ),
+        "QueryRoute": Unary(rpc.QueryRouteRequest, routes.query_route),
+        "SendMessage": Unary(rpc.SendMessageRequest, send_handler.send, send_handler.translate),
+        "RecallMessage": Unary(rpc.RecallMessageRequest, send_handler.recall),
+        "EndTransaction": Unary(rpc.EndTransactionRequest, transactions.end),
+        "QueryAssignment": Unary(rpc.QueryAssignmentRequest, routes.query_assignment),
+        "ReceiveMessage": Streaming(rpc.ReceiveMessageRequest, receive_handler.receive),
+        "AckMessage": Unary(rpc.AckMessageRequest, ack_handler.ack, ack_handler.translate),
+        "ChangeInvisibleDuration": Unary(rpc.ChangeInvisibleDurationRequest, ack_handler.change),
         "ForwardMessageToDeadLetterQueue": Unary(
-            rpc.ForwardMessageToDeadLetterQueueRequest,
-            rpc.ForwardMessageToDeadLetterQueueResponse,
-            ack_handler.forward,
+            rpc.ForwardMessageToDeadLetterQueueRequest, ack_handler.forward
         ),
-        "PullMessage": Streaming(
-            rpc.PullMessageRequest, rpc.PullMessageResponse, pull_handler.pull
-        ),
-        "UpdateOffset": Unary(
-            rpc.UpdateOffsetRequest, rpc.UpdateOffsetResponse, pull_handler.commit
-        ),
-        "GetOffset": Unary(rpc.GetOffsetRequest, rpc.GetOffsetResponse, pull_handler.committed),
-        "QueryOffset": Unary(rpc.QueryOffsetRequest, rpc.QueryOffsetResponse, pull_handler.search),
-        "SyncLiteSubscription": Unary(
-            rpc.SyncLiteSubscriptionRequest,
-            rpc.SyncLiteSubscriptionResponse,
-            lite_subscriptions.sync,
-        ),
+        "PullMessage": Streaming(rpc.PullMessageRequest, pull_handler.pull),
+        "UpdateOffset": Unary(rpc.UpdateOffsetRequest, pull_handler.commit),
+        "GetOffset": Unary(rpc.GetOffsetRequest, pull_handler.committed),
+        "QueryOffset": Unary(rpc.QueryOffsetRequest, pull_handler.search),
+        "SyncLiteSubscription": Unary(rpc.SyncLiteSubscriptionRequest, lite_subscriptions.sync),
         "Telemetry": telemetry,
-        "Heartbeat": Unary(rpc.HeartbeatRequest, rpc.HeartbeatResponse, telemetry.heartbeat),
-        "NotifyClientTermination": Unary(
-            rpc.NotifyClientTerminationRequest,
-            rpc.NotifyClientTerminationResponse,
-            telemetry.terminate,
-        ),
+        "Heartbeat": Unary(rpc.HeartbeatRequest, telemetry.heartbeat),
+        "NotifyClientTermination": Unary(rpc.NotifyClientTerminationRequest, telemetry.terminate),
     }

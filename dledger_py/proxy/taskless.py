@@ -15,7 +15,7 @@ from dledger_py.grpc.calls import GrpcCall, TasklessCall
 from dledger_py.proxy.brokers import Brokers, is_transient
 from dledger_py.proxy.callers import Caller
 from dledger_py.proxy.connections import Connections
-from dledger_py.proxy.methods import Method, Translation
+from dledger_py.proxy.methods import Translation, error_response
 from dledger_py.proxy.owners import CURRENT_OWNER
 from dledger_py.proxy.statuses import ProxyError
 from dledger_py.remoting.wire.frame import Frame
@@ -28,7 +28,6 @@ class TasklessRequest:
         "_brokers",
         "_call",
         "_fields",
-        "_method",
         "_owner",
         "_pool",
         "_sent",
@@ -43,17 +42,11 @@ class TasklessRequest:
     deadline: float
 
     def __init__(
-        self,
-        brokers: Brokers,
-        call: TasklessCall,
-        caller: Caller,
-        method: Method,
-        translation: Translation,
+        self, brokers: Brokers, call: TasklessCall, caller: Caller, translation: Translation
     ) -> None:
         """Send the request. **Raises** ProxyError if it is too large."""
         self._brokers = brokers
         self._call = call
-        self._method = method
         self._translation = translation
         broker, code, body = translation.broker, translation.code, translation.body
         self._fields = caller.signed(translation.fields, body)
@@ -122,9 +115,4 @@ class TasklessRequest:
         try:
             return self._translation.respond(outcome).SerializeToString()
         except ProxyError as error:
-            return error_response(self._method, error)
-
-
-def error_response(method: Method, error: ProxyError) -> bytes:
-    """Return the serialised response that contains only the error's status."""
-    return method.response(status=error.status).SerializeToString()
+            return error_response(self._call, error)

@@ -17,9 +17,9 @@ from dledger_py.monitoring.endpoint import Endpoint
 from dledger_py.namesrv.app import NameServer
 from dledger_py.namesrv.config import NamesrvConfig
 from dledger_py.proxy import app
+from dledger_py.proxy.methods import PATH
 from dledger_py.proxy.proto import definition_pb2 as pb
 from dledger_py.proxy.proto import service_pb2 as rpc
-from dledger_py.proxy.service import PATH
 from dledger_py.remoting.commands.clients import Heartbeat
 from dledger_py.remoting.commands.heartbeats import ConsumerData, HeartbeatData, encode_heartbeat
 from dledger_py.remoting.commands.json_bodies import decode_body

@@ -5,9 +5,9 @@ from datetime import timedelta
 import trio
 
 from dledger_py.proxy.consume import renewals
+from dledger_py.proxy.methods import PATH
 from dledger_py.proxy.proto import definition_pb2 as pb
 from dledger_py.proxy.proto import service_pb2 as rpc
-from dledger_py.proxy.service import PATH
 from tests.proxy.harness import message
 
 GROUP, TOPIC = {"name": "shop"}, {"name": "orders"}

@@ -13,9 +13,10 @@ from dledger_py.access.settings import AccessSettings
 from dledger_py.client.credentials import Credentials
 from dledger_py.namesrv.app import NameServer
 from dledger_py.namesrv.config import NamesrvConfig
+from dledger_py.proxy.methods import PATH
 from dledger_py.proxy.proto import definition_pb2 as pb
 from dledger_py.proxy.proto import service_pb2 as rpc
-from dledger_py.proxy.service import PATH, open_service
+from dledger_py.proxy.service import open_service
 from dledger_py.remoting.commands.access import CreateAcl, CreateUser, UpdateUser, UserInfo
 from dledger_py.remoting.commands.groups import CreateGroup, GroupConfig
 from dledger_py.remoting.commands.json_bodies import encode_body

@@ -10,9 +10,9 @@ import trio
 
 from dledger_py.client import ResponseError
 from dledger_py.grpc.calls import GrpcStatus
+from dledger_py.proxy.methods import PATH
 from dledger_py.proxy.proto import definition_pb2 as pb
 from dledger_py.proxy.proto import service_pb2 as rpc
-from dledger_py.proxy.service import PATH
 from dledger_py.remoting.commands.clients import Heartbeat
 from dledger_py.remoting.commands.heartbeats import HeartbeatData, ProducerData, encode_heartbeat
 from dledger_py.remoting.commands.pop import ChangeInvisibleTime, Handle, Origin

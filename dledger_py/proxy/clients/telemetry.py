@@ -50,7 +50,6 @@ class Telemetry:
     lite_subscriptions: LiteSubscriptionHandler
     renewals: Renewals
     polls: ReceivePolls
-    response = rpc.TelemetryCommand
 
     async def serve(self, caller: Caller, call: GrpcCall) -> None:
         """Respond to the client's settings messages, and collect its replies to proxy commands."""

@@ -4,9 +4,9 @@ import h2.connection
 import h2.events
 import trio
 
+from dledger_py.proxy.methods import PATH
 from dledger_py.proxy.proto import definition_pb2 as pb
 from dledger_py.proxy.proto import service_pb2 as rpc
-from dledger_py.proxy.service import PATH
 from tests.proxy.harness import message, signed
 
 TIMEOUT_S = 60

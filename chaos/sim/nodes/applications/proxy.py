@@ -25,9 +25,10 @@ from dledger_py.access.settings import AccessSettings
 from dledger_py.grpc.calls import GrpcError
 from dledger_py.proxy import clocks
 from dledger_py.proxy.consume.receive_handler import INVISIBLE_MS_MIN
+from dledger_py.proxy.methods import PATH
 from dledger_py.proxy.proto import definition_pb2 as pb
 from dledger_py.proxy.proto import service_pb2 as rpc
-from dledger_py.proxy.service import PATH, MessagingService, open_service
+from dledger_py.proxy.service import MessagingService, open_service
 
 CALL_TIMEOUT_S = 3.0
 TELEMETRY = PATH + "Telemetry"
