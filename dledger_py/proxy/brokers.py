@@ -180,14 +180,9 @@ class Brokers:
         body: bytes = b"",
         *,
         accept: Collection[int] = (0,),
-        wait_s: float = 0.0,
     ) -> Reply[HeaderT]:
-        """Send a request, retrying until the sender's deadline.
-
-        The broker may suspend the request for up to `wait_s`.
-        """
-        fields = schema.encode(request)
-        response = await self.exchange(sender, broker, request.code, fields, body, wait_s)
+        """Send a request, retrying until the sender's deadline."""
+        response = await self.exchange(sender, broker, request.code, schema.encode(request), body)
         return _reply(request, response, accept)
 
     async def attempt(
@@ -195,34 +190,27 @@ class Brokers:
         sender: RequestSender,
         broker: str,
         request: schema.Request[HeaderT],
-        body: bytes = b"",
         *,
         accept: Collection[int] = (0,),
         wait_s: float = 0.0,
     ) -> Reply[HeaderT]:
-        """Send a request once, without retrying.
+        """Send a request once, without retrying. The broker may suspend it for up to `wait_s`.
 
         **Raises** Transient in the cases where `call` would retry.
         """
-        fields = sender.signed(schema.encode(request), body)
-        response = await self._attempt(broker, request.code, fields, body, wait_s)
+        fields = sender.signed(schema.encode(request), b"")
+        response = await self._attempt(broker, request.code, fields, b"", wait_s)
         return _reply(request, response, accept)
 
     async def exchange(
-        self,
-        sender: RequestSender,
-        broker: str,
-        code: int,
-        fields: dict[str, str],
-        body: bytes,
-        wait_s: float = 0.0,
+        self, sender: RequestSender, broker: str, code: int, fields: dict[str, str], body: bytes
     ) -> Frame:
         """Like `call`, but with raw header fields. Error responses are returned, not raised."""
         fields = sender.signed(fields, body)
         try:
-            return await self._attempt(broker, code, fields, body, wait_s)
+            return await self._attempt(broker, code, fields, body)
         except Transient as error:
-            return await self.retry(error, sender.deadline, broker, code, fields, body, wait_s)
+            return await self.retry(error, sender.deadline, broker, code, fields, body)
 
     def try_start(
         self,
@@ -265,12 +253,11 @@ class Brokers:
         code: int,
         fields: dict[str, str],
         body: bytes,
-        wait_s: float = 0.0,
     ) -> Frame:
         """Repeat a signed request, whose first attempt failed with `error`, until the deadline."""
         remaining_s = CALL_TIMEOUT_S if deadline == inf else deadline - trio.current_time()
         retries = Retries(Transient, for_s=remaining_s - DEADLINE_MARGIN_S, pause_s=_pause_s)
-        attempt = partial(self._attempt, broker, code, fields, body, wait_s)
+        attempt = partial(self._attempt, broker, code, fields, body)
         return await retries.run_after(error, attempt)
 
     async def pause(self, failures: int) -> None:
@@ -278,7 +265,7 @@ class Brokers:
         await trio.sleep(_pause_s(failures))
 
     async def _attempt(
-        self, broker: str, code: int, fields: dict[str, str], body: bytes, wait_s: float
+        self, broker: str, code: int, fields: dict[str, str], body: bytes, wait_s: float = 0.0
     ) -> Frame:
         groups = self._name_servers.groups
         if broker not in groups and not await self.exists(broker):

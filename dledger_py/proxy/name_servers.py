@@ -89,12 +89,10 @@ class NameServers:
             connection = await self._connections.get(address)
             return await connection.call(request, timeout_s=RESPONSE_TIMEOUT_S)
 
-        reason = "no name server is configured"
         try:
-            if self._addresses:
-                reply = await self._queries.query(self._addresses, request, send, compare=compare)
-                self._is_failing = False
-                return decode_body(kind, reply.body)
+            reply = await self._queries.query(self._addresses, request, send, compare=compare)
+            self._is_failing = False
+            return decode_body(kind, reply.body)
         except (ClientError, MalformedBody) as error:
             if isinstance(error, ResponseError) and error.code == ResponseCode.TOPIC_NOT_EXIST:
                 return None

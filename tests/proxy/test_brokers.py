@@ -10,7 +10,7 @@ from dledger_py.client.transport.route_tables import BrokerGroup
 from dledger_py.limits import ReachedLimits
 from dledger_py.proxy.brokers import Brokers
 from dledger_py.proxy.connections import Connections, FairConnections
-from dledger_py.proxy.statuses import ProxyError
+from dledger_py.proxy.statuses import ProxyError, Transient
 from dledger_py.remoting.commands.groups import GetGroup
 from dledger_py.remoting.wire.codes import OUTCOME_UNKNOWN, PERMANENT_FIELD, RequestCode
 from dledger_py.remoting.wire.frame import Framer, encode_response
@@ -51,7 +51,7 @@ async def test_only_errors_caused_by_a_leader_change_are_retried(nursery):
     brokers = brokers_of(nursery, {"a": await start_member(nursery, answers, trio.Event())})
     for remark in ("disk full", "wrong"):
         with pytest.raises(ProxyError, match=remark):
-            await brokers.call(SENDER, "a", GetGroup(group="g"), wait_s=20)
+            await brokers.call(SENDER, "a", GetGroup(group="g"))
 
 
 async def test_long_poll_moves_away_from_a_silent_deposed_leader(nursery, monkeypatch):
@@ -68,7 +68,9 @@ async def test_long_poll_moves_away_from_a_silent_deposed_leader(nursery, monkey
     nursery.start_soon(brokers.run)
     nursery.start_soon(elect)
     with trio.fail_after(20):
-        assert b"new" == (await brokers.call(SENDER, "a", GetGroup(group="g"), wait_s=60)).body
+        with pytest.raises(Transient, match="is not responding"):
+            await brokers.attempt(SENDER, "a", GetGroup(group="g"), wait_s=60)
+        assert b"new" == (await brokers.attempt(SENDER, "a", GetGroup(group="g"), wait_s=60)).body
 
 
 async def test_a_pop_outlasts_the_timeouts_of_other_requests(nursery, monkeypatch):

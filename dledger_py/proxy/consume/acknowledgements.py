@@ -152,7 +152,8 @@ class AckMessageHandler:
             return Outcome.RELEASE
         # A push consumer leaves renewals to the proxy, so it changes the time only after a failure.
         receipt = decode_receipt(request.receipt_handle, group=group, topic=topic)
-        return Outcome.FAIL if self.renewals.has(caller, receipt) else Outcome.UNSTATED
+        is_renewed = self.renewals.find(caller, group, topic, receipt.text) is not None
+        return Outcome.FAIL if is_renewed else Outcome.UNSTATED
 
     async def forward(
         self, caller: Caller, request: rpc.ForwardMessageToDeadLetterQueueRequest

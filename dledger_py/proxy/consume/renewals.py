@@ -108,11 +108,6 @@ class Renewals:
             leases[group, receipt.topic, receipt.text] = lease
         self._usage.add(group, len(leases) - count)
 
-    def has(self, caller: Caller, receipt: ReceiptHandle) -> bool:
-        """Check whether the proxy renews this message for the caller."""
-        consumer = self._consumers.get(caller.key)
-        return consumer is not None and _key(receipt) in consumer.leases
-
     def find(self, caller: Caller, group: str, topic: str, text: str) -> ReceiptHandle | None:
         """Return the leased handle that has this text, which saves decoding it."""
         consumer = self._consumers.get(caller.key)
