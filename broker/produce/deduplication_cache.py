@@ -72,6 +72,10 @@ class _UnreadEntry(Struct):
     identities: list[int] | None = None
 
 
+def _empty_tables() -> list[dict[int, int]]:
+    return [{} for _ in range(_TABLE_COUNT)]
+
+
 @define(eq=False)
 class DeduplicationCache:
     """Maps message identities to the log entries that contain them.
@@ -85,14 +89,11 @@ class DeduplicationCache:
     """Whether applied entries are being added to the cache."""
     oldest_position: int = field(default=0, init=False)
     """Messages before this log position are too old to be used for deduplication."""
-    _newest_table: dict[int, int] = field(factory=dict, init=False)
-    """The newest table, which maps identities to payload locations. Each location is packed into an
-    integer, because the garbage collector skips dicts that contain only numbers. Scanning dicts of
-    this size would cost more than all the other work in this class.
+    _tables: list[dict[int, int]] = field(factory=_empty_tables, init=False)
+    """The tables, newest first, which map identities to payload locations. Each location is packed
+    into an integer, because the garbage collector skips dicts that contain only numbers. Scanning
+    dicts of this size would cost more than all the other work in this class.
     """
-    _second_table: dict[int, int] = field(factory=dict, init=False)
-    _third_table: dict[int, int] = field(factory=dict, init=False)
-    _oldest_table: dict[int, int] = field(factory=dict, init=False)
     _slots: bytearray = field(factory=partial(bytearray, _SLOT_COUNT), init=False)
     """A filter that identifies most new messages with a single lookup. It is indexed by the low
     bits of an identity. Each slot records the generation of the table that last wrote to it.
@@ -104,22 +105,15 @@ class DeduplicationCache:
 
     def __len__(self) -> int:
         """Return the number of cached messages."""
-        return (
-            len(self._newest_table)
-            + len(self._second_table)
-            + len(self._third_table)
-            + len(self._oldest_table)
-        )
+        return sum(map(len, self._tables))
 
     def __contains__(self, identity: int) -> bool:
         """Check whether the cache may contain this identity."""
         if self._unread_entry is not None:
             self.read_entry()
+        newest, second, third, oldest = self._tables  # A loop would slow down the fast path.
         return self._slots[identity & _SLOT_MASK] > self._generation - _TABLE_COUNT and (
-            identity in self._newest_table
-            or identity in self._second_table
-            or identity in self._third_table
-            or identity in self._oldest_table
+            identity in newest or identity in second or identity in third or identity in oldest
         )
 
     def filter(self) -> tuple[bytearray, int]:
@@ -135,12 +129,7 @@ class DeduplicationCache:
     def find(self, identity: int) -> PayloadLocation | None:
         """Return the location of the newest entry that may contain a message with this identity."""
         self.read_entry()
-        for table in (
-            self._newest_table,
-            self._second_table,
-            self._third_table,
-            self._oldest_table,
-        ):
+        for table in self._tables:
             location = table.get(identity)
             if location is not None:
                 position = location >> _SIZE_BITS
@@ -158,12 +147,7 @@ class DeduplicationCache:
         """Clear the cache, and stop adding entries to it."""
         self.enabled, self.oldest_position = False, 0
         self._unread_entry = None
-        self._newest_table, self._second_table, self._third_table, self._oldest_table = (
-            {},
-            {},
-            {},
-            {},
-        )
+        self._tables = _empty_tables()
         self._slots, self._generation = bytearray(_SLOT_COUNT), _TABLE_COUNT
 
     def add_older(self, older_cache: DeduplicationCache) -> None:
@@ -172,18 +156,9 @@ class DeduplicationCache:
         The other cache must not be used afterwards.
         """
         self.read_entry()
-        for table in (
-            self._oldest_table,
-            self._third_table,
-            self._second_table,
-            self._newest_table,
-        ):
+        for table in reversed(self._tables):
             older_cache._add(table)
-        self._newest_table, self._second_table = (
-            older_cache._newest_table,
-            older_cache._second_table,
-        )
-        self._third_table, self._oldest_table = older_cache._third_table, older_cache._oldest_table
+        self._tables = older_cache._tables
         self._slots, self._generation = older_cache._slots, older_cache._generation
 
     def applied(self, committed: Committed, outcome: Applied) -> None:
@@ -328,34 +303,27 @@ class DeduplicationCache:
         self._rotate_if_full()
         if compiled := native.compiled:
             compiled.add_identities(
-                self._newest_table, self._slots, self._generation, identities, location
+                self._tables[0], self._slots, self._generation, identities, location
             )
         else:
             self._add(dict.fromkeys(identities, location))
 
     def _rotate_if_full(self) -> None:
         """If the newest table is full, start a new table and drop the oldest."""
-        if len(self._newest_table) * (_TABLE_COUNT - 1) >= self.count:
-            self._oldest_table, self._third_table, self._second_table = (
-                self._third_table,
-                self._second_table,
-                self._newest_table,
-            )
-            self._newest_table = {}
+        if len(self._tables[0]) * (_TABLE_COUNT - 1) >= self.count:
+            self._tables = [{}, *self._tables[:-1]]
             self._generation += 1
             if self._generation > _GENERATION_MAX:
                 self._restart_generations()
 
     def _add(self, locations: Mapping[int, int]) -> None:
         """Add locations to the newest table, even if it is full."""
-        self._newest_table.update(locations)
+        self._tables[0].update(locations)
         _mark_slots(self._slots, self._generation, locations)
 
     def _restart_generations(self) -> None:
         self._slots, self._generation = bytearray(_SLOT_COUNT), _TABLE_COUNT
-        for generation, table in enumerate(
-            (self._oldest_table, self._third_table, self._second_table), 1
-        ):
+        for generation, table in enumerate(reversed(self._tables), 1):
             _mark_slots(self._slots, generation, table)
 
 

@@ -172,7 +172,7 @@ def test_a_retry_does_not_hide_the_original_from_duplicates(harness) -> None:
 def test_a_duplicate_is_detected_until_the_original_is_too_old(harness) -> None:
     first = send_header(harness, send())
     harness.deduplication_cache.read_entry()
-    place = harness.deduplication_cache.find(next(iter(harness.deduplication_cache._newest_table)))
+    place = harness.deduplication_cache.find(next(iter(harness.deduplication_cache._tables[0])))
     assert place is not None
     harness.deduplication_cache.oldest_position = place[0]
     assert first == send_header(harness, send())
@@ -357,7 +357,7 @@ def test_a_recreated_topic_does_not_match_duplicates_from_the_deleted_one(harnes
 def test_a_message_whose_identity_collides_is_stored(harness, monkeypatch) -> None:
     send_header(harness, send("stock"))
     harness.deduplication_cache.read_entry()
-    place = harness.deduplication_cache.find(*harness.deduplication_cache._newest_table)
+    place = harness.deduplication_cache.find(*harness.deduplication_cache._tables[0])
     monkeypatch.setattr(DeduplicationCache, "find", lambda self, identity: place)
     assert 0 == send_header(harness, send()).queue_offset
     monkeypatch.setattr(
