@@ -46,7 +46,7 @@ from dledger_py.broker.state.replies import MessageReply, Reason
 from dledger_py.broker.store.message_lookup import confirm_record
 from dledger_py.remoting.commands.send import SendMessage
 from dledger_py.remoting.wire import properties as props
-from dledger_py.remoting.wire.message import Record, decode_record, record_size
+from dledger_py.remoting.wire.message import Record, decode_record, properties_of, record_size
 
 _BROKER_PROPERTIES: Final = frozenset(
     {
@@ -87,7 +87,7 @@ Candidate = tuple[int, list[bytearray]]
 
 
 class IncomingSend(Protocol):
-    """A send that is waiting for the result of a duplicate lookup."""
+    """A valid send that waits for a duplicate lookup, or for the check of its idempotency key."""
 
     awaits_verdicts: bool
     """Whether the producer waits for the response when it ends a transaction."""
@@ -98,6 +98,12 @@ class IncomingSend(Protocol):
     def messages(self) -> Sequence[Message]:
         """The messages to store."""
 
+    def create_missing(self) -> None:
+        """Create any missing topic or consumer group."""
+
+    def stored(self, replies: Sequence[MessageReply]) -> None:
+        """Respond with the ids and queue offset of the stored messages."""
+
     def store(self, identity: int) -> None:
         """Store the messages as new, under this identity (0 means no identity)."""
 
@@ -105,7 +111,7 @@ class IncomingSend(Protocol):
         """Respond to a duplicate send with the outcome of the original."""
 
     def failed(self, error: Exception) -> None:
-        """Fail the send, because the lookup could not be completed."""
+        """Fail the send, because the messages were not stored or the outcome is unknown."""
 
 
 @define(eq=False)
@@ -137,15 +143,13 @@ class DuplicateLookup:
             and self.is_checked(request.topic)
         )
 
-    def identity_of(self, message: Message, sent_properties: str) -> int:
-        """Return the identity of a message, or 0 if the message is not deduplicated.
-
-        For a batch, pass the first message. `sent_properties` are the properties that the producer
-        sent.
-        """
+    def identity_of(self, request: SendMessage, message: Message) -> int:
+        """Return the identity of a send's first message, or 0 if the send is not deduplicated."""
+        record, sent_properties = message.record, request.properties
+        if request.batch:  # The properties of messages in a batch are stored unchanged.
+            sent_properties = properties_of(record, 0, len(record))
         if _BROKER_ORIGIN_MARKER in sent_properties or props.UNIQ_KEY not in sent_properties:
             return 0
-        record = message.record
         destination = destination_topic(record, 0, len(record), message.topic)
         if destination is None or not self.is_checked(destination):
             return 0

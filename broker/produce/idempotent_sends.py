@@ -8,22 +8,18 @@ without a key.
 """
 
 from collections.abc import Sequence
-from typing import Final, Protocol
+from typing import Final
 
 from attrs import define, field
 
 from dledger_py.broker.context import BrokerContext
-from dledger_py.broker.errors import IllegalMessage, TooManyIdempotencyKeys, UpgradeIncomplete
-from dledger_py.broker.produce.duplicate_lookup import Original
+from dledger_py.broker.errors import IllegalMessage, TooManyIdempotencyKeys
+from dledger_py.broker.produce.duplicate_lookup import IncomingSend, Original
 from dledger_py.broker.produce.resent_dead_letters import is_resent
 from dledger_py.broker.state import names
 from dledger_py.broker.state.feature_level import IDEMPOTENCY
 from dledger_py.broker.state.idempotency_keys import GENERATION_MS, hash_key
-from dledger_py.broker.state.put_messages import (
-    Message,
-    encode_put_messages,
-    with_idempotent_version,
-)
+from dledger_py.broker.state.put_messages import encode_put_messages, with_idempotent_version
 from dledger_py.broker.state.replies import MessageReply, Reason
 from dledger_py.limits import Usage
 from dledger_py.remoting.commands.send import SendMessage
@@ -35,27 +31,12 @@ KEYS_MAX: Final = 1_000_000
 UNIQUE_ID_CHARS_MAX: Final = 128  # The id is stored with the key. Clients' ids have 32 to 56.
 
 
-class KeyedSend(Protocol):
-    """A valid send, which is waiting for its response."""
-
-    @property
-    def messages(self) -> Sequence[Message]: ...
-
-    def create_missing(self) -> None: ...
-
-    def stored(self, replies: Sequence[MessageReply]) -> None: ...
-
-    def respond_as_duplicate(self, replies: Sequence[MessageReply], original: Original) -> None: ...
-
-    def failed(self, error: Exception) -> None: ...
-
-
 @define(eq=False)
 class IdempotentSends:
     """Handles the sends that have an idempotency key, on the leader."""
 
     broker: BrokerContext
-    _waiting: dict[str, list[KeyedSend]] = field(factory=dict, init=False)
+    _waiting: dict[str, list[IncomingSend]] = field(factory=dict, init=False)
     """The repeated sends of each key whose first send is being replicated."""
     _generation: int = field(default=0, init=False)
     _usage: Usage[str] = field(factory=Usage, init=False)
@@ -66,8 +47,7 @@ class IdempotentSends:
 
         **Raises** `IllegalMessage` if the request is invalid, or `UpgradeIncomplete`.
         """
-        if not self.broker.state.feature_level.has(IDEMPOTENCY):
-            raise UpgradeIncomplete("an idempotency key", IDEMPOTENCY)
+        self.broker.require_level(IDEMPOTENCY, "an idempotency key")
         properties = props.decode(request.properties)
         if request.batch or props.TRANSACTION_PREPARED in properties:
             raise IllegalMessage("a batch or a transaction cannot have an idempotency key")
@@ -80,7 +60,7 @@ class IdempotentSends:
             raise IllegalMessage(f"the property {props.IDEMPOTENCY_KEY} is missing")
         return properties[props.IDEMPOTENCY_KEY]
 
-    def store_once(self, topic: str, key: str, send: KeyedSend) -> None:
+    def store_once(self, topic: str, key: str, send: IncomingSend) -> None:
         """Store the message, or respond with the one that was stored under this key."""
         broker, key_hash = self.broker, hash_key(topic, key)
         state, now_ms = broker.state, broker.now_ms()
@@ -102,7 +82,7 @@ class IdempotentSends:
             broker.limits.record("idempotency_keys", f"topic {topic}")
             send.failed(TooManyIdempotencyKeys(topic, KEYS_MAX))
 
-    def _propose(self, topic: str, key: str, send: KeyedSend, now_ms: int) -> None:
+    def _propose(self, topic: str, key: str, send: IncomingSend, now_ms: int) -> None:
         key_hash = hash_key(topic, key)
 
         def applied(replies: Sequence[MessageReply]) -> None:

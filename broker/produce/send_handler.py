@@ -108,21 +108,13 @@ class SendHandler:
         )
         if key is not None:
             self.idempotent_sends.store_once(target.topic.name, key, send)
-        elif self.duplicates is not None and (identity := self._identity(request, send.messages)):
+        elif self.duplicates and (
+            identity := self.duplicates.identity_of(request, send.messages[0])
+        ):
             self.duplicates.look_up(identity, send)
         else:
             send.store(0)
         return send.deferred
-
-    def _identity(self, request: SendMessage, messages: Sequence[Message]) -> int:
-        """Return the identity used to find duplicates, or 0 if the send is not deduplicated."""
-        if self.duplicates is None:
-            return 0
-        sent_properties = request.properties
-        if request.batch:  # The properties of messages in a batch are stored unchanged.
-            record = messages[0].record
-            sent_properties = records.properties_of(record, 0, len(record))
-        return self.duplicates.identity_of(messages[0], sent_properties)
 
 
 @define(eq=False, kw_only=True)
