@@ -35,7 +35,6 @@ from dledger_py.broker.produce.message_encoding import (
     REGION,
     UNSUPPORTED_PROPERTIES,
     MessageEncoder,
-    encode_broker_properties,
 )
 from dledger_py.broker.produce.message_types import (
     FIFO,
@@ -208,7 +207,6 @@ class FastSends:
     _rules: _Rules = field(init=False)
     _count_half: Callable[[], None] = field(init=False)
     _quotas: FastQuotas = field(init=False)
-    _is_cached: Callable[[int], bool] = field(default=frozenset[int]().__contains__, init=False)
 
     # These parts of the broker context are cached to avoid attribute lookups for each message.
     _settings: LiveSettings = field(init=False)
@@ -221,8 +219,6 @@ class FastSends:
     _disk: DiskMonitor = field(init=False)
     _leadership: Leadership = field(init=False)
     _now_ms: Callable[[], int] = field(init=False)
-    _store_host: bytes = field(init=False)
-    _added_properties: str = field(init=False)
 
     def __attrs_post_init__(self) -> None:
         broker = self.broker
@@ -230,15 +226,11 @@ class FastSends:
         self._quotas = FastQuotas(broker.quotas)
         self._topic_configs, self._batch = broker.state.topics, broker.put_batch
         self._disk, self._leadership = broker.disk, broker.leadership
-        self._now_ms, self._store_host = broker.now_ms, broker.store_host
-        self._added_properties = encode_broker_properties(broker.config.cluster_name)
-        if self.duplicates is not None:
-            self._is_cached = self.duplicates.cache.__contains__
+        self._now_ms = broker.now_ms
         self._reload_settings()
         count_halves = broker.half_messages.count_unstored
         self._count_half = partial(count_halves, 1)
-        responses = FastResponses(broker.rates, broker.store_host, count_halves)
-        broker.put_batch.set_fast_responder(responses)
+        self._batch.fast_responder = FastResponses(broker.rates, broker.store_host, count_halves)
 
     def _reload_settings(self) -> None:
         self._config = self._settings.config
@@ -246,16 +238,17 @@ class FastSends:
         self._is_closed, self._stage = closure.is_closed, closure.stage
         self._paused = self.broker.state.resizes.paused
         self._topics.clear()
+        cache = self.duplicates.cache if self.duplicates else frozenset[int]()
         self._rules = _Rules(
-            store_host=self._store_host,
-            added_properties=self._added_properties.encode(),
+            store_host=self.broker.store_host,
+            added_properties=self.encoder.added_properties.encode(),
             body_bytes_max=self._config.max_message_bytes,
             special_words=tuple(word.encode() for word in _SPECIAL_WORDS),
             topics=self._topics,
             configs=self._topic_configs.by_name,
             add_topic=self._add_topic,
             place=self._place,
-            is_cached=self._is_cached,
+            is_cached=cache.__contains__,
             member_secrets=keys.forwarding_secrets if (keys := self.broker.guard.keys) else (),
             gate_for=self._quotas.gate_for,
         )
@@ -379,7 +372,7 @@ class FastSends:
             or names.is_retry_topic(name)
             or names.is_dead_letter_topic(name)
             or len(name.encode()) > TOPIC_SIZE_V1_MAX
-            or len(self._store_host) != 8
+            or len(self.broker.store_host) != 8
         ):
             return None
         if len(self._topics) >= _TOPICS_MAX:

@@ -107,17 +107,6 @@ _SLOW_PATH_MARKERS: Final = tuple(
 )
 
 
-def encode_broker_properties(cluster_name: str) -> str:
-    """Return the encoded properties that the broker adds to every message."""
-    return props.encode(
-        {
-            props.MSG_REGION: REGION,
-            props.TRACE_ON: "true",
-            props.CLUSTER: cluster_name,  # Request-reply messaging needs this.
-        }
-    )
-
-
 class EncodedMessages(Struct, frozen=True):
     """The messages of one send, ready to be stored."""
 
@@ -153,13 +142,20 @@ class MessageEncoder:
 
     broker: BrokerContext
     new_unique_id: Callable[[], str] = field(init=False)
-    _added_properties: str = field(init=False)
+    added_properties: str = field(init=False)
+    """The encoded properties that the broker adds to every message."""
 
     def __attrs_post_init__(self) -> None:
         broker = self.broker
         address, _port = records.unpack_host(broker.store_host)
         self.new_unique_id = UniqueIds(address, broker.environment.client).make
-        self._added_properties = encode_broker_properties(broker.config.cluster_name)
+        self.added_properties = props.encode(
+            {
+                props.MSG_REGION: REGION,
+                props.TRACE_ON: "true",
+                props.CLUSTER: broker.config.cluster_name,  # Request-reply messaging needs this.
+            }
+        )
 
     def encode(
         self, request: SendMessage, target: SendTarget, body: bytes, born_host: bytes
@@ -271,7 +267,7 @@ class MessageEncoder:
             text = _without_keys(text, STRIPPED_PROPERTIES)
         if text and not text.endswith("\x02"):
             text += "\x02"
-        text += self._added_properties
+        text += self.added_properties
         if unique_id is None:
             unique_id = self.new_unique_id()
             text += f"{props.UNIQ_KEY}\x01{unique_id}\x02"
@@ -315,9 +311,8 @@ class MessageEncoder:
             content = delayed_record_content(properties, body, self.broker.state.feature_level)
             if content is not None:
                 return content, delay
-        encoded_properties = fit_properties(
-            properties
-        )  # Dropping the delay is better than losing the retry.
+        # Dropping the delay is better than losing the retry.
+        encoded_properties = fit_properties(properties)
         return None if encoded_properties is None else (Content(encoded_properties, body), None)
 
     def _is_half(

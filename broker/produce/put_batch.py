@@ -65,14 +65,15 @@ class PutBatch:
 
     _proposer: Proposer
     _now_ms: Callable[[], int]
-    _deduplication_cache: DeduplicationCache | None = None
-    _durations: Durations | None = None
+    _deduplication_cache: DeduplicationCache | None
+    _durations: Durations
     """Records how long messages take to be stored."""
     pending: dict[int, list[MessageTuple] | MessageTuple] = field(factory=dict, init=False)
     """The newest send of each identity that is batched or in flight."""
     _in_flight: dict[int, tuple[dict[int, int], _Sends]] = field(factory=dict, init=False)
     """The `_identities` and `_sends` of each proposed entry, keyed by the `id` of the latter."""
-    _fast_responder: FastResponder = field(init=False)
+    fast_responder: FastResponder = field(init=False)
+    """Responds to the sends that are added through `native_view`. `FastSends` sets it."""
 
     # The following fields contain the batch for the next entry.
     messages: list[MessageTuple] = field(factory=list, init=False)
@@ -94,10 +95,6 @@ class PutBatch:
     def waiting(self) -> int:
         """The number of messages in the batch."""
         return len(self.messages)
-
-    def set_fast_responder(self, responder: FastResponder) -> None:
-        """Set the responder for the messages that are added through `native_view`."""
-        self._fast_responder = responder
 
     def add(
         self,
@@ -172,12 +169,11 @@ class PutBatch:
         self.messages, self.record_bytes, self._sends, self._fast_sends = [], 0, [], []
         self._identities, self._other_identities = {}, []
         self._in_flight[id(sends)] = identities, sends
-        started_ms = durations.monotonic_ms() if durations is not None else 0
+        started_ms = durations.monotonic_ms()
 
         def completed() -> None:
             del self._in_flight[id(sends)]
-            if durations is not None:
-                durations.add(started_ms, count)
+            durations.add(started_ms, count)
             if self._duplicates:
                 sends.extend(self._take_duplicates(identities))
             if len(identities) == len(self.pending):
@@ -191,14 +187,14 @@ class PutBatch:
             if self._deduplication_cache is not None:
                 self._deduplication_cache.completed(replies, identities, others)
             if fast_sends:
-                self._fast_responder.stored(fast_sends, replies)
+                self.fast_responder.stored(fast_sends, replies)
             for index, messages, completed_send, _failed in sends:
                 completed_send(replies[index : index + messages])
 
         def failed(error: Exception) -> None:
             completed()
             if fast_sends:
-                self._fast_responder.failed(fast_sends, error)
+                self.fast_responder.failed(fast_sends, error)
             for _index, _messages, _completed, failed_send in sends:
                 failed_send(error)
 
