@@ -15,6 +15,7 @@ import trio
 from dledger_py.broker.clients.group_creation import commands_for_missing_groups, ensure_groups
 from dledger_py.broker.clients.new_subscriptions import ROWS_PER_ENTRY_MAX
 from dledger_py.broker.context import BrokerContext
+from dledger_py.broker.proposing.proposer import batched
 from dledger_py.broker.state.change_times import GROUP, SUBSCRIPTION, subscription_name
 from dledger_py.broker.state.commands.offsets import Subscribe
 from dledger_py.broker.state.positions import history_end_for_new_group, needs_subscription
@@ -61,11 +62,10 @@ async def copy_subscriptions(
         if is_missing(broker.state, group, topic, since_ms):
             history_ends = await history_ends_at(broker, topic, since_ms)
             rows.append(SubscriberRow(group, topic, since_ms, history_ends))
-    for first in range(0, len(rows), ROWS_PER_ENTRY_MAX):
-        batch = rows[first : first + ROWS_PER_ENTRY_MAX]
-        batch = [row for row in batch if is_missing(broker.state, *row[:3])]
-        ensure_groups(broker, (row.group for row in batch))
-        await broker.proposer.commit(Subscribe(stamped_ms=broker.now_ms(), rows=tuple(batch)))
+    for batch in batched(rows, ROWS_PER_ENTRY_MAX):
+        missing = tuple(row for row in batch if is_missing(broker.state, *row[:3]))
+        ensure_groups(broker, (row.group for row in missing))
+        await broker.proposer.commit(Subscribe(stamped_ms=broker.now_ms(), rows=missing))
 
 
 def is_missing(state: Tables, group: str, topic: str, since_ms: int) -> bool:

@@ -9,6 +9,7 @@ from typing import Final
 
 from dledger_py.broker.context import BrokerContext
 from dledger_py.broker.errors import GroupNotFound
+from dledger_py.broker.proposing.proposer import batched
 from dledger_py.broker.state import names
 from dledger_py.broker.state.commands.topics_and_groups import EnsureGroups
 from dledger_py.broker.state.groups import GroupConfig
@@ -43,14 +44,15 @@ def commands_for_missing_groups(
     """Return the commands that the leader must propose to create any missing groups."""
     if not broker.leadership.leads:
         return ()
-    return _create_commands(
-        broker,
-        [
-            name
-            for name in dict.fromkeys(group_names)
-            if not group_exists(broker, name) and exists_or_can_be_created(broker, name)
-        ],
-    )
+    missing = [
+        GroupConfig(name=name)
+        for name in dict.fromkeys(group_names)
+        if not group_exists(broker, name) and exists_or_can_be_created(broker, name)
+    ]
+    return [
+        EnsureGroups(stamped_ms=broker.now_ms(), groups=groups)
+        for groups in batched(missing, GROUPS_PER_ENTRY_MAX)
+    ]
 
 
 def recreate_group(broker: BrokerContext, name: str) -> None:
@@ -59,8 +61,8 @@ def recreate_group(broker: BrokerContext, name: str) -> None:
     The group's consumers are still running, so their next heartbeat would re-create it anyway.
     """
     if broker.leadership.leads and broker.config.auto_create_groups:
-        for command in _create_commands(broker, [name]):
-            broker.proposer.propose(command)
+        groups = (GroupConfig(name=name),)
+        broker.proposer.propose(EnsureGroups(stamped_ms=broker.now_ms(), groups=groups))
 
 
 def exists_or_can_be_created(broker: BrokerContext, name: str) -> bool:
@@ -76,13 +78,3 @@ def group_exists(broker: BrokerContext, name: str) -> bool:
     """Check whether a consumer group and its retry topic exist."""
     state = broker.state
     return name in state.groups and names.retry_topic_name(name) in state.topics
-
-
-def _create_commands(broker: BrokerContext, group_names: Sequence[str]) -> Sequence[EnsureGroups]:
-    groups = [GroupConfig(name=name) for name in group_names]
-    return [
-        EnsureGroups(
-            stamped_ms=broker.now_ms(), groups=tuple(groups[start : start + GROUPS_PER_ENTRY_MAX])
-        )
-        for start in range(0, len(groups), GROUPS_PER_ENTRY_MAX)
-    ]

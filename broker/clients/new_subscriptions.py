@@ -10,7 +10,6 @@ elected, and otherwise reports them to the leader (see `subscription_reports`).
 """
 
 from collections.abc import Callable, Iterable, Iterator
-from itertools import islice
 from typing import Final
 
 import trio
@@ -19,7 +18,7 @@ from attrs import define, field, frozen
 from dledger_py.broker.clients.client_table import ConsumerGroup
 from dledger_py.broker.errors import NoLeader
 from dledger_py.broker.indexed_dict import IndexedDict
-from dledger_py.broker.proposing.proposer import Proposer
+from dledger_py.broker.proposing.proposer import Proposer, batched
 from dledger_py.broker.state.change_times import GROUP
 from dledger_py.broker.state.codec import encode_command
 from dledger_py.broker.state.commands.offsets import Subscribe
@@ -129,7 +128,7 @@ class NewSubscriptions:
     def add_rows(self, rows: Iterable[SubscriberRow]) -> None:
         """Record subscriptions, after querying the other broker groups about those with history."""
         ready = (row for row in rows if self._wait_if_unsure(row) is None)
-        while batch := tuple(islice(ready, ROWS_PER_ENTRY_MAX)):
+        for batch in batched(ready, ROWS_PER_ENTRY_MAX):
             self.propose(batch)
 
     def add(self, group: str, topic: str, on_recorded: Callback) -> bool:

@@ -26,6 +26,7 @@ from dledger_py.broker.clients.group_creation import ensure_groups
 from dledger_py.broker.clients.new_subscriptions import ROWS_PER_ENTRY_MAX, HeartbeatOrigin
 from dledger_py.broker.context import BrokerContext
 from dledger_py.broker.errors import NoLeader
+from dledger_py.broker.proposing.proposer import batched
 from dledger_py.broker.state.subscribers import SubscriberRow
 from dledger_py.client.errors import ClientError, ResponseError
 from dledger_py.client.transport.connection import Connection
@@ -75,8 +76,8 @@ class SubscriptionReporter(SupervisedTask):
         if (address := broker.client_address_of(leader)) is None:
             return
         async with broker.dialer.open_as_server(address, leader) as link:
-            for first in range(0, len(pairs), ROWS_PER_ENTRY_MAX):
-                await self._report(link, pairs[first : first + ROWS_PER_ENTRY_MAX])
+            for batch in batched(pairs, ROWS_PER_ENTRY_MAX):
+                await self._report(link, batch)
 
     async def _report(self, link: Connection, pairs: Sequence[tuple[str, str]]) -> None:
         unrecorded = self.broker.new_subscriptions.unrecorded

@@ -8,7 +8,6 @@ available long enough for the client to renew it.
 """
 
 from collections.abc import Iterable, Iterator
-from itertools import islice
 from typing import Any, Final
 
 import structlog
@@ -17,6 +16,7 @@ from attrs import define
 
 from dledger_py.actors import SupervisedTask
 from dledger_py.broker.context import BrokerContext
+from dledger_py.broker.proposing.proposer import batched
 from dledger_py.broker.state.commands.lite import CleanUpLiteTopics
 from dledger_py.broker.state.lite_topics import split_row_key
 from dledger_py.broker.state.names import LITE_INDEX
@@ -73,7 +73,7 @@ class LiteCleanup(SupervisedTask):
     async def expire_subscriptions(self) -> None:
         """Remove lapsed subscriptions. **Raises** `LedgerError` if a proposal fails."""
         by_client = self.broker.state.lite_subscriptions.by_client
-        for clients in _batches(list(by_client), ROWS_PER_STEP):
+        for clients in batched(list(by_client), ROWS_PER_STEP):
             cutoff_ms = self._cutoff_ms(SUBSCRIPTION_TIMEOUT_MS)
             lapsed = [
                 (*client, row.renewed_ms)
@@ -88,13 +88,13 @@ class LiteCleanup(SupervisedTask):
         **Raises** `LedgerError` if a proposal fails.
         """
         lite_topics, deleted_count = self.broker.state.lite_topics, 0
-        for numbers in _batches(lite_topics.rows.bucket_numbers(), BUCKETS_PER_STEP):
+        for numbers in batched(lite_topics.rows.bucket_numbers(), BUCKETS_PER_STEP):
             expired = tuple(self._expired_topics(numbers))
             await self._commit(topics=expired)
             deleted_count += len(expired)
         if deleted_count:
             log.info("lite.topics_deleted", count=deleted_count)
-        for numbers in _batches(lite_topics.marks.bucket_numbers(), BUCKETS_PER_STEP):
+        for numbers in batched(lite_topics.marks.bucket_numbers(), BUCKETS_PER_STEP):
             first = self.broker.state.queues.min_offset(LITE_INDEX, 0)
             marks = (
                 mark for number in numbers for mark in lite_topics.marks.bucket(number).items()
@@ -121,9 +121,8 @@ class LiteCleanup(SupervisedTask):
 
     async def _drop_abandoned_pops(self) -> None:
         pops = self.broker.state.pops
-        for batch in _batches(
-            [group_queue for group_queue, _queue in pops.queues()], ROWS_PER_STEP
-        ):
+        group_queues = [group_queue for group_queue, _queue in pops.queues()]
+        for batch in batched(group_queues, ROWS_PER_STEP):
             cutoff_ms = self._cutoff_ms(ABANDONED_MS)
             abandoned = [
                 (*group_queue, until_ms)
@@ -155,9 +154,3 @@ def expiration_ms(parent: TopicConfig) -> int:
     """Return the idle time after which a parent's lite topics expire, or 0 if they never do."""
     minutes = int(dict(parent.attributes).get(LITE_EXPIRATION, 0))
     return max(minutes, EXPIRATION_MINUTES_MIN) * 60_000 if minutes > 0 else 0
-
-
-def _batches(items: Iterable[Any], size: int) -> Iterator[list[Any]]:
-    remaining = iter(items)
-    while batch := list(islice(remaining, size)):
-        yield batch

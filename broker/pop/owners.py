@@ -40,6 +40,7 @@ from dledger_py.broker.clients.client_table import (
 from dledger_py.broker.indexed_dict import IndexedDict
 from dledger_py.broker.leadership.scheduler import Scheduler
 from dledger_py.broker.pop.invisible_time import INVISIBLE_MS_MAX
+from dledger_py.broker.proposing.proposer import batched
 from dledger_py.broker.state.commands.pops import (
     ExpirePops,
     HandleChange,
@@ -296,9 +297,7 @@ class PopOwners(Scheduler[Owner]):
     def _rows(self, pops: Iterable[PopHandle], level: int) -> Iterator[tuple[PopHandle, ...]]:
         """Yield the rows for each log entry, if this member can propose commands of this level."""
         if self.broker.leadership.leads and self.broker.state.feature_level.has(level):
-            rows = list(pops)
-            for start in range(0, len(rows), POPS_PER_ENTRY_MAX):
-                yield tuple(rows[start : start + POPS_PER_ENTRY_MAX])
+            yield from batched(list(pops), POPS_PER_ENTRY_MAX)
 
     def _prune(self, owned_pops: _OwnedPops) -> None:
         owned_pops.pops = {
