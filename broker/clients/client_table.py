@@ -100,10 +100,6 @@ class ConnectedClient:
         self.since_ms = self.heartbeat_ms
 
     @property
-    def is_proxied(self) -> bool:
-        return self.behind_proxy is not None
-
-    @property
     def address(self) -> str:
         """The client's host:port, as shown to operators."""
         host, port = self.behind_proxy or self.connection.remote[:2]
@@ -131,16 +127,16 @@ class ClientIdConflict:
         )
 
 
-@frozen(kw_only=True)
+@define
 class HeartbeatChanges:
     """The result of a heartbeat."""
 
-    changed: tuple["ConsumerGroup", ...] = ()
+    changed: list["ConsumerGroup"] = field(factory=list)
     """The consumer groups whose consumers or subscriptions changed."""
-    id_conflicts: tuple[ClientIdConflict, ...] = ()
-    disagreements: tuple[Disagreement, ...] = ()
+    id_conflicts: list[ClientIdConflict] = field(factory=list)
+    disagreements: list[Disagreement] = field(factory=list)
     """The persistent subscription conflicts that have not been reported yet."""
-    mixed: tuple["ConsumerGroup", ...] = ()
+    mixed: list["ConsumerGroup"] = field(factory=list)
     """The groups that have just come to have both broadcasting and clustering consumers."""
     limit_error: str = ""
     """The reason why part of the heartbeat was not recorded, or an empty string."""
@@ -402,19 +398,15 @@ class ClientTable:
         """
         if client.behind_proxy:
             self._proxied_until_ms = now_ms + RECONNECT_GRACE_MS
-        changed_groups: list[ConsumerGroup] = []
-        id_conflicts: list[ClientIdConflict] = []
-        disagreements: list[Disagreement] = []
-        mixed_groups: list[ConsumerGroup] = []
-        limit_error = ""
+        changes = HeartbeatChanges()
         for data in heartbeat.consumer_data_set:
             group = self._consumers.get(data.group_name) or ConsumerGroup(data.group_name)
             existing_client = group.find_entry(client)
-            consumer = Consumer.of(data, is_proxied=client.is_proxied)
+            consumer = Consumer.of(data, is_proxied=client.behind_proxy is not None)
             if error := self._subscriptions_error(client.owner, group.growth(consumer, data)) or (
                 "" if existing_client else self._new_client_error(client.owner)
             ):
-                limit_error = error
+                changes.limit_error = error
                 continue
             self._consumers[data.group_name] = group
             self._forget_disconnected(data.group_name)
@@ -427,23 +419,18 @@ class ClientTable:
             self._bytes.add(group.owner, -group.size)
             has_changed = group.apply_heartbeat(client.client_id, consumer, data, now_ms)
             if has_changed or existing_client is None:
-                changed_groups.append(group)
+                changes.changed.append(group)
             if group.is_mixed and not was_mixed:
-                mixed_groups.append(group)
+                changes.mixed.append(group)
             group.owner = client.owner
             self._bytes.add(group.owner, group.size)
             if group.consumer_subscriptions.should_report(now_ms):
-                disagreements += group.disagreements
+                changes.disagreements += group.disagreements
             if not consumer.is_broadcasting:
-                id_conflicts += _id_conflicts(group, entry)
-        limit_error = self._record_producers(heartbeat, client, now_ms) or limit_error
-        return HeartbeatChanges(
-            changed=tuple(changed_groups),
-            id_conflicts=tuple(id_conflicts),
-            disagreements=tuple(disagreements),
-            mixed=tuple(mixed_groups),
-            limit_error=limit_error,
-        )
+                changes.id_conflicts += _id_conflicts(group, entry)
+        if error := self._record_producers(heartbeat, client, now_ms):
+            changes.limit_error = error
+        return changes
 
     def _subscriptions_error(self, owner: str, growth: int) -> str:
         if not growth or self._bytes.has_room(SUBSCRIPTION_BYTES_MAX, owner, growth):

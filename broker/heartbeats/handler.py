@@ -290,16 +290,13 @@ class HeartbeatHandler:
             self.broker.tags_in_force.update_all()
 
     def _without_rejected_groups(self, heartbeat: HeartbeatData) -> HeartbeatData:
-        consumers = heartbeat.consumer_data_set
         accepted_consumers = tuple(
             data
-            for data in consumers
+            for data in heartbeat.consumer_data_set
             if names.group_name_error(data.group_name) is None
             and exists_or_can_be_created(self.broker, data.group_name)
             and _unsupported_reason(data) is None
         )
-        if len(accepted_consumers) == len(consumers):
-            return heartbeat
         return evolve(heartbeat, consumer_data_set=accepted_consumers)
 
     def _release_unsubscribed_polls(
