@@ -31,6 +31,7 @@ from dledger_py.broker.message_states.counter import MessageCounter
 from dledger_py.broker.message_states.delayed import Timetable, destination, state_for_group
 from dledger_py.broker.message_states.records import last_error, record_state
 from dledger_py.broker.message_states.summaries import Stretch
+from dledger_py.broker.pop.selected import index_of
 from dledger_py.broker.record_copies import encode_for_client
 from dledger_py.broker.request_checks import destination_of
 from dledger_py.broker.state import names
@@ -50,7 +51,7 @@ from dledger_py.remoting.commands.job_lists import (
     ListJobs,
 )
 from dledger_py.remoting.commands.json_bodies import encode_body
-from dledger_py.remoting.commands.lite import QUEUE_NAME_PREFIX, split_lite_queue_name
+from dledger_py.remoting.commands.lite import split_lite_queue_name
 from dledger_py.remoting.commands.message_states import MessageState
 from dledger_py.remoting.consumed_topics import consumed_topic
 from dledger_py.remoting.router import RequestContext, Response, handles
@@ -220,9 +221,8 @@ class _JobReader:
         """Return the job at a place, or None if there is none."""
         broker = self.broker
         await trio.lowlevel.checkpoint()
-        index = broker.lite_index if place.topic.startswith(QUEUE_NAME_PREFIX) else broker.queues
         try:
-            unit = index.range(place.topic, place.queue_id, place.offset, 1)
+            unit = index_of(broker, place.topic).range(place.topic, place.queue_id, place.offset, 1)
             if place.offset not in unit.offsets:
                 return None
             record = await read_record(broker, unit, broker.owner_of(self.context))

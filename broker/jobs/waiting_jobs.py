@@ -22,6 +22,7 @@ from dledger_py.broker.delay.deliveries import MoveBuilder
 from dledger_py.broker.message_states import leases
 from dledger_py.broker.message_states.delayed import delivery_ms, destination
 from dledger_py.broker.message_states.summaries import BLOCK_MESSAGES_MAX, Properties
+from dledger_py.broker.pop.selected import index_of
 from dledger_py.broker.state import names
 from dledger_py.broker.state.codec import encode_command
 from dledger_py.broker.state.commands.delays import encode_move
@@ -41,7 +42,6 @@ from dledger_py.broker.store.queue_scans import read_properties, read_record
 from dledger_py.broker.store.units import Units
 from dledger_py.monitoring.samples import Yielder
 from dledger_py.remoting.commands.job_ids import JobId, JobPlace, unique_id_digest
-from dledger_py.remoting.commands.lite import QUEUE_NAME_PREFIX
 from dledger_py.remoting.commands.message_states import MessageState
 from dledger_py.remoting.consumed_topics import consumed_topic
 from dledger_py.remoting.router import Refused
@@ -179,8 +179,7 @@ class JobSearch:
         for group_queue in broker.state.pops.queues_of_group(self.group):
             _group, topic, queue_id = group_queue
             if queue_id == job_id.queue_id and _waiting_pop(broker, group_queue, job_id):
-                index = broker.lite_index if topic.startswith(QUEUE_NAME_PREFIX) else broker.queues
-                units = index.range(topic, queue_id, job_id.offset, 1)
+                units = index_of(broker, topic).range(topic, queue_id, job_id.offset, 1)
                 if job_id.offset in units.offsets:
                     record = await read_record(broker, units, self.owner)
                     if self._is_named(record.topic, props.decode(record.properties)):

@@ -36,7 +36,7 @@ from dledger_py.broker.leadership.scheduler import DueTurns, Scheduler
 from dledger_py.broker.pop.last_errors import read_error
 from dledger_py.broker.pop.redelivered_copies import Delivery, RedeliveredCopies
 from dledger_py.broker.pop.retry_queues import retry_queue_count
-from dledger_py.broker.pop.selected import Span, read_spans, spans_of
+from dledger_py.broker.pop.selected import Span, index_of, read_spans, spans_of
 from dledger_py.broker.produce.message_types import is_fifo
 from dledger_py.broker.state import names
 from dledger_py.broker.state.archive import ChunkId
@@ -63,7 +63,6 @@ from dledger_py.broker.state.topics import (
 from dledger_py.broker.store.cold_reads import BucketReadNeeded
 from dledger_py.broker.store.disk_monitor import COPIES_SHARE
 from dledger_py.broker.store.passed_over import PassedOver
-from dledger_py.remoting.commands.lite import QUEUE_NAME_PREFIX
 from dledger_py.remoting.router import Refused
 from dledger_py.remoting.wire.message import (
     Record,
@@ -152,7 +151,7 @@ class Redelivery(Scheduler[GroupQueue]):
         positions = []
         for (_group, topic, queue_id), queue in broker.state.pops.queues():
             offset = queue.first_needed_offset(now_ms)
-            index = broker.lite_index if topic.startswith(QUEUE_NAME_PREFIX) else broker.queues
+            index = index_of(broker, topic)
             if offset is None:
                 continue
             offset = max(offset, broker.state.queues.min_offset(topic, queue_id))
@@ -364,7 +363,7 @@ class Redelivery(Scheduler[GroupQueue]):
             payload = encode_replacement(ack, broker.now_ms(), messages)
             broker.proposer.submit(payload, complete, on_error)
 
-        index = broker.lite_index if topic.startswith(QUEUE_NAME_PREFIX) else broker.queues
+        index = index_of(broker, topic)
         read = partial(read_spans, broker.reader, spans_of(index, handle.group_queue, ack.runs))
         broker.cold_reads.read(read, propose, on_error, f"group {group}")
 

@@ -9,6 +9,7 @@ from typing import Final, NamedTuple, Protocol
 from attrs import define, field, frozen
 
 from dledger_py.broker.consume_checks import MessageFilter
+from dledger_py.broker.context import BrokerContext
 from dledger_py.broker.pop.other_tags import OtherTags
 from dledger_py.broker.state.lease_requests import (
     LeaseRequest,
@@ -19,6 +20,7 @@ from dledger_py.broker.state.lease_requests import (
 from dledger_py.broker.state.pops import GroupQueue
 from dledger_py.broker.store.message_reader import FetchedRecords, MessageReader
 from dledger_py.broker.store.units import Units
+from dledger_py.remoting.commands.lite import QUEUE_NAME_PREFIX
 from dledger_py.remoting.commands.pop import Origin
 
 NO_OFFSETS: Final = range(0)
@@ -172,6 +174,11 @@ def pick(numbers: Sequence[int], indexes: Sequence[int]) -> Sequence[int]:
     if type(indexes) is range:
         return numbers[indexes.start : indexes.stop : indexes.step]
     return [*map(numbers.__getitem__, indexes)]
+
+
+def index_of(broker: BrokerContext, topic: str) -> QueueIndex:
+    """Return the index that has the queues of a topic or a lite topic."""
+    return broker.lite_index if topic.startswith(QUEUE_NAME_PREFIX) else broker.queues
 
 
 def spans_of(index: QueueIndex, group_queue: GroupQueue, runs: Sequence[Run]) -> list[Span]:

@@ -35,10 +35,10 @@ from dledger_py.broker.pop.selected import (
     Cursor,
     InFlightLimitReached,
     QueueBlocked,
-    QueueIndex,
     QueueQuery,
     SelectedMessages,
     Span,
+    index_of,
     leading_offsets,
     pick,
     skip_to,
@@ -142,7 +142,7 @@ class PopSelection:
         if (
             isinstance(part, SelectedMessages)
             and not part.lease_request.runs
-            and not _is_lite(query.group_queue)
+            and not query.group_queue[1].startswith(QUEUE_NAME_PREFIX)
         ):
             offset, end = part.lease_request.next_offset, self._remaining(query)[1]
             if offset < end:
@@ -307,9 +307,6 @@ class PopSelection:
             queues.clear()
         queues.add(query.group_queue)
 
-    def _index(self, group_queue: GroupQueue) -> QueueIndex:
-        return self.broker.lite_index if _is_lite(group_queue) else self.broker.queues
-
     @staticmethod
     def _is_keyed(query: QueueQuery, queue: PopQueue | None) -> bool:
         return query.keyed and (queue is None or queue.allows_keyed_pops)
@@ -430,7 +427,7 @@ class PopSelection:
         if scanned_to == end:
             return None
         scan_count = limit if query.message_filter is None else SCANNED_MAX
-        units = self._index(query.group_queue).range(topic, queue_id, scanned_to, scan_count)
+        units = index_of(self.broker, topic).range(topic, queue_id, scanned_to, scan_count)
         if not units.data and units.next_offset > scanned_to:  # The offset is in a gap.
             return skip_to(query, offset, units.next_offset)
         if units.chunks is not None:
@@ -505,7 +502,7 @@ class PopSelection:
         if until_ms > broker.now_ms():
             return QueueBlocked(until_ms)
         _group, topic, queue_id = query.group_queue
-        index = self._index(query.group_queue)
+        index = index_of(self.broker, topic)
         order = queue.order
         held = list(takewhile(order.precedes_deferred, islice(order.held, limit)))
         if not held:  # The next message is one that keyed pops have deferred.
@@ -537,10 +534,6 @@ class PopSelection:
             is_suspect=first.is_suspect and not are_missing,
             deaths=first.deaths,
         )
-
-
-def _is_lite(group_queue: GroupQueue) -> bool:
-    return group_queue[1].startswith(QUEUE_NAME_PREFIX)
 
 
 def _truncate_to_limits(
