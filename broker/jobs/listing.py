@@ -95,7 +95,6 @@ _SortedPlaces = Timetable | Sequence[tuple[int, str, int, int]]
 
 
 class _Job(NamedTuple):
-    id: JobId
     row: JobRow
     record: Record
 
@@ -270,7 +269,7 @@ class _JobReader:
             preview=_preview(record),
             is_exhausted=found.is_exhausted,
         )
-        return _Job(job_id, row, record)
+        return _Job(row, record)
 
     def _topic(self, record: Record, properties: dict[str, str]) -> str | None:
         """Return the topic for which a record counts, or None if it is not for this group."""

@@ -23,7 +23,7 @@ from dledger_py.broker.pop.selected import (
 )
 from dledger_py.broker.pop.selection import PopSelection
 from dledger_py.broker.pop.setting_aside import pass_leading, set_aside, was_tried
-from dledger_py.broker.store.message_reader import BYTES_MAX
+from dledger_py.broker.store.message_reader import BYTES_MAX, FetchedRecords
 from dledger_py.remoting.commands.pop import SUSPECT_DEATHS, Origin, parse_count
 from dledger_py.remoting.wire import properties as props
 from dledger_py.remoting.wire.message import decode_records
@@ -207,7 +207,14 @@ class Search:
         return with_keys(part, list(queue.order.held), records)
 
     def _with_records(self, query: QueueQuery, part: SelectedMessages) -> SelectedMessages:
+        """Read the records before they are leased, so that a failed read costs no attempt.
+
+        **Raises** `BlockingIOError` if the records must be loaded first, or `ArchiveUnavailable`.
+        """
         self.unread = part
-        part = self.selection.with_records(query, part)
+        body = part.read(query.reader or self.selection.broker.reader, nowait=True)
         self.unread = None
-        return part
+        next_offset = part.lease_request.next_offset
+        return evolve(
+            part, fetched=FetchedRecords(body=body, messages=part.count, next_offset=next_offset)
+        )

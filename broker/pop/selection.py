@@ -149,17 +149,6 @@ class PopSelection:
                 return self._select_next(query, offset, end, limit, bytes_max)
         return part
 
-    def with_records(self, query: QueueQuery, part: SelectedMessages) -> SelectedMessages:
-        """Read the records before they are leased, so that a failed read costs no attempt.
-
-        **Raises** `BlockingIOError` if the records must be loaded first, or `ArchiveUnavailable`.
-        """
-        body = part.read(query.reader or self.broker.reader, nowait=True)
-        next_offset = part.lease_request.next_offset
-        return evolve(
-            part, fetched=FetchedRecords(body=body, messages=part.count, next_offset=next_offset)
-        )
-
     def unblock(self, query: QueueQuery) -> SelectedMessages | None:
         """Act on retries from another kind of pop, and return a handover if one is needed."""
         broker, queue = self.broker, self.broker.state.pops.get(query.group_queue)

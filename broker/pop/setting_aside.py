@@ -24,6 +24,7 @@ from dledger_py.broker.pop.selected import (
     SelectedMessages,
     Span,
     pick,
+    skip_to,
 )
 from dledger_py.broker.pop.selection import OFFSET_SPREAD_MAX, PopSelection
 from dledger_py.broker.state import pops
@@ -111,10 +112,7 @@ def pass_leading(
             break
         next_offset = span.units.offsets[index] + 1
     if next_offset is not None:
-        skip = evolve(part.lease_request, next_offset=next_offset, runs=())
-        return SelectedMessages(
-            group_queue=part.group_queue, origin=part.origin, lease_request=skip
-        )
+        return skip_to(query, part.lease_request.first_offset, next_offset)
     passed = set_aside(selection, query._replace(other_tags=tags), part, limit=0, bytes_max=0)
     return QueueBlocked(selection.broker.now_ms() + RECHECK_MS) if passed is part else passed
 
