@@ -14,7 +14,7 @@ from dledger_py.broker.errors import (
     SubscriptionUnreadable,
     TopicNotFound,
 )
-from dledger_py.broker.filters.errors import FilterError
+from dledger_py.broker.filters.grammar import FilterError
 from dledger_py.broker.filters.sql import SqlFilter, compile_sql
 from dledger_py.broker.state import names
 from dledger_py.broker.state.groups import GroupConfig

@@ -19,7 +19,7 @@ from typing import Any, Final
 
 from attrs import frozen
 
-from dledger_py.broker.filters.errors import FilterError
+from dledger_py.broker.filters.grammar import FilterError
 from dledger_py.broker.filters.values import (
     INTEGER_MAX,
     LONG_MAX,

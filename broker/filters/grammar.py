@@ -15,7 +15,7 @@ Source: docs/internals/protocol/consuming.md and SelectorParser.jj.
 from functools import cache
 from typing import TYPE_CHECKING, Any, Final
 
-from dledger_py.broker.filters.errors import FilterError
+from attrs import define
 
 if TYPE_CHECKING:
     from lark import Lark, Token
@@ -73,6 +73,18 @@ BLOCK_COMMENT.2: /\/\*([^*]|\*(?!\/))*\*\//
 %ignore LINE_COMMENT
 %ignore BLOCK_COMMENT
 """
+
+
+@define(eq=False, slots=False)
+class FilterError(ValueError):
+    """The expression is malformed. `line` and `column` are 1-based; columns count characters."""
+
+    reason: str
+    line: int
+    column: int
+
+    def __str__(self) -> str:
+        return f"line {self.line}, column {self.column}: {self.reason}"
 
 
 def read(text: str, transformer: Any) -> Any:

@@ -13,8 +13,7 @@ from typing import Final
 from attrs import define, field, frozen
 
 from dledger_py.broker.filters.conditions import Evaluate, ExpressionBuilder, Properties
-from dledger_py.broker.filters.errors import FilterError
-from dledger_py.broker.filters.grammar import read
+from dledger_py.broker.filters.grammar import FilterError, read
 from dledger_py.broker.filters.values import Incomparable
 
 LENGTH_MAX: Final = 8_192  # In the worst case, parsing this many characters takes 0.1 s.

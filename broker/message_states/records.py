@@ -16,7 +16,7 @@ from dledger_py.broker.message_states.positions import (
 )
 from dledger_py.broker.message_states.unadmitted import is_unreachable
 from dledger_py.broker.pop.key_scan import key_of
-from dledger_py.broker.pop.last_errors import read_error
+from dledger_py.broker.pop.redelivery import read_error
 from dledger_py.broker.request_checks import destination_of
 from dledger_py.broker.state import names
 from dledger_py.broker.state.failures import is_last_pop

@@ -33,7 +33,6 @@ from attrs import define, evolve, field, frozen
 from dledger_py.broker.consume.retry_messages import RetryEncoder
 from dledger_py.broker.errors import ArchiveUnavailable, HandleOutdated
 from dledger_py.broker.leadership.scheduler import DueTurns, Scheduler
-from dledger_py.broker.pop.last_errors import read_error
 from dledger_py.broker.pop.redelivered_copies import Delivery, RedeliveredCopies
 from dledger_py.broker.pop.retry_queues import retry_queue_count
 from dledger_py.broker.pop.selected import Span, index_of, read_spans, spans_of
@@ -62,12 +61,14 @@ from dledger_py.broker.state.topics import (
 )
 from dledger_py.broker.store.cold_reads import BucketReadNeeded
 from dledger_py.broker.store.disk_monitor import COPIES_SHARE
+from dledger_py.broker.store.message_reader import ReadableLog
 from dledger_py.broker.store.passed_over import PassedOver
 from dledger_py.remoting.router import Refused
 from dledger_py.remoting.wire.message import (
     Record,
     decode_records,
 )
+from dledger_py.remoting.wire.properties import clean_reason
 
 log = structlog.get_logger()
 
@@ -422,3 +423,18 @@ class Redelivery(Scheduler[GroupQueue]):
         return PutTopic(
             stamped_ms=now_ms, name=name, read_queues=count, write_queues=count, perm=perm
         )
+
+
+def read_error(reader: ReadableLog, error: StoredError | None, *, nowait: bool) -> str:
+    """Read the error of a popped message, which `ReturnWithErrors` leaves in the log.
+
+    The text is empty if there is no error or its log entry has been trimmed.
+
+    **Blocks** on the disk. With `nowait`, it raises `BlockingIOError` instead.
+    """
+    if error is None:
+        return ""
+    try:
+        return clean_reason(reader.read_bytes(*error, nowait=nowait).decode(errors="replace"))
+    except LookupError:
+        return ""

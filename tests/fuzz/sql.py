@@ -8,7 +8,7 @@ message matches both an expression and its negation.
 from contextlib import suppress
 
 from dledger_py.broker.filters import grammar
-from dledger_py.broker.filters.errors import FilterError
+from dledger_py.broker.filters.grammar import FilterError
 from dledger_py.broker.filters.sql import compile_sql
 from tests.broker.filters.filter_examples import PROPERTIES, TRUE
 

@@ -9,7 +9,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from dledger_py.broker.filters.conditions import DEPTH_MAX, PARTS_MAX
-from dledger_py.broker.filters.errors import FilterError
+from dledger_py.broker.filters.grammar import FilterError
 from dledger_py.broker.filters.sql import CACHE_CHARACTERS_MAX, LENGTH_MAX, compile_sql
 from tests.broker.filters import filter_model
 from tests.broker.filters.filter_examples import PROPERTIES, TRUE
