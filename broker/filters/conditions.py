@@ -68,8 +68,9 @@ class Part:
     depth: int = 1
 
 
-def _error(part: Part, reason: str) -> FilterError:
-    return FilterError(reason, part.line, part.column)
+def _error(place: Any, reason: str) -> FilterError:
+    """Return an error at the position of a part or a token."""
+    return FilterError(reason, place.line, place.column)
 
 
 def _combine(token: Any, evaluate: Evaluate, parts: Sequence[Part], *, value: Any = None) -> Part:
@@ -77,18 +78,12 @@ def _combine(token: Any, evaluate: Evaluate, parts: Sequence[Part], *, value: An
 
     **Raises** `FilterError` if the result would exceed `PARTS_MAX` or `DEPTH_MAX`.
     """
-    size, depth = 1, 0
-    for part in parts:
-        size += part.size
-        if part.depth > depth:
-            depth = part.depth
+    size = 1 + sum(part.size for part in parts)
+    depth = 1 + max(part.depth for part in parts)
     if size > PARTS_MAX:
-        reason = f"the expression has more than {PARTS_MAX} operands and operators"
-        raise FilterError(reason, token.line, token.column)
-    if depth >= DEPTH_MAX:
-        raise FilterError(
-            f"the expression is nested more than {DEPTH_MAX} levels deep", token.line, token.column
-        )
+        raise _error(token, f"the expression has more than {PARTS_MAX} operands and operators")
+    if depth > DEPTH_MAX:
+        raise _error(token, f"the expression is nested more than {DEPTH_MAX} levels deep")
     return Part(
         evaluate=evaluate,
         line=token.line,
@@ -96,7 +91,7 @@ def _combine(token: Any, evaluate: Evaluate, parts: Sequence[Part], *, value: An
         is_condition=token.type != "MINUS",
         value=value,
         size=size,
-        depth=depth + 1,
+        depth=depth,
     )
 
 
@@ -140,9 +135,9 @@ class ExpressionBuilder:
         (token,) = children
         digits = token.rstrip("lL")
         if len(digits) > 1 and digits[0] == "0":
-            raise FilterError("leading zeros are not allowed in integers", token.line, token.column)
+            raise _error(token, "leading zeros are not allowed in integers")
         if len(digits) > 19 or int(digits) > LONG_MAX:
-            raise FilterError("the integer does not fit in 64 bits", token.line, token.column)
+            raise _error(token, "the integer does not fit in 64 bits")
         number = int(digits)
         return _literal(token, Integer(number) if number <= INTEGER_MAX else Long(number))
 
@@ -151,7 +146,7 @@ class ExpressionBuilder:
         number = float(token)
         if number in (0.0, float("inf")):
             size = "large" if number else "small"
-            raise FilterError(f"the number is too {size} for a double", token.line, token.column)
+            raise _error(token, f"the number is too {size} for a double")
         return _literal(token, number)
 
     def boolean(self, children: list[Any]) -> Part:
@@ -167,9 +162,8 @@ class ExpressionBuilder:
         if isinstance(part.value, bool | str | None):
 
             def evaluate(properties: Properties) -> None:
-                evaluate_operand(
-                    properties
-                )  # Evaluate the operand anyway, so that its errors propagate.
+                # Evaluate the operand anyway, so that its errors propagate.
+                evaluate_operand(properties)
 
             return _combine(token, evaluate, (part,))
         value = type(part.value)(-part.value)
