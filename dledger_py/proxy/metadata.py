@@ -232,9 +232,8 @@ class Metadata:
     async def _load_topic(self, name: str) -> Topic:
         cached_topic = self._topics.peek(name)
         queues, listed = await self._queues(name)
-        if (
-            not queues and cached_topic and cached_topic.exists
-        ):  # The name server may have restarted.
+        # The name server may have restarted.
+        if not queues and cached_topic and cached_topic.exists:
             queues, listed = cached_topic.queues, cached_topic.listed
         result = await _first_found(
             self._prefer_groups_with_leader(list(queues)), partial(self._topic_config, name)
