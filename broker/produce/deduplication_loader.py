@@ -25,13 +25,12 @@ from collections import deque
 from collections.abc import Callable, Iterator
 from functools import partial
 from math import inf
-from typing import Never
 
 import structlog
 import trio
 from attrs import define, field
 
-from dledger_py.actors import Inbox
+from dledger_py.actors import SupervisedTask
 from dledger_py.broker.produce.deduplication_cache import DeduplicationCache
 from dledger_py.broker.state.log_losses import LogLosses
 from dledger_py.ledger.errors import as_fail_stop
@@ -56,7 +55,7 @@ first check succeeds.
 
 
 @define(eq=False, kw_only=True)
-class DeduplicationLoader:
+class DeduplicationLoader(SupervisedTask):
     """An actor that starts, loads and stops the cache as this member gains and loses leadership."""
 
     cache: DeduplicationCache
@@ -122,17 +121,11 @@ class DeduplicationLoader:
         self._loaded, self._preload_deadline = trio.Event(), inf
         self.cache.stop()
 
-    async def run(self, inbox: Inbox[Never]) -> None:
-        """Run the actor until its inbox is closed.
-
-        **Raises** `FailStop` if the log is corrupt or cannot be read.
-        """
+    async def work(self) -> None:
+        """**Raises** `FailStop` if the log is corrupt or cannot be read."""
         async with trio.open_nursery() as nursery:
             nursery.start_soon(self._load_when_started)
             nursery.start_soon(self._expire_old_messages)
-            inbox.ready()
-            await inbox.wait_closed()
-            nursery.cancel_scope.cancel()
 
     async def _load_when_started(self) -> None:
         while True:
