@@ -356,8 +356,9 @@ async def reset(
     brokers = writable(await admin.topic_hosts(topic, broker_name))
     if lite_topic is not None:
         brokers = await _hosts_of_lite_topic(admin, brokers, group, lite_topic)
+    by_name = {broker.broker_name: broker for broker in brokers}
     responses = await change_concurrently(
-        brokers, lambda broker: ask_for(admin, leader_of(broker), request, OffsetsByQueue)
+        by_name, lambda name: ask_for(admin, leader_of(by_name[name]), request, OffsetsByQueue)
     )
     return tuple(
         NewOffset(broker_name=queue.broker_name, queue_id=queue.queue_id, offset=new_offset)

@@ -1,8 +1,6 @@
 """Removes a broker group that will not return from the other groups' and name servers' records."""
 
 from collections.abc import Sequence
-from contextlib import suppress
-from itertools import compress
 from typing import Final
 
 from dledger_py.admin.admin import Admin
@@ -13,8 +11,8 @@ from dledger_py.admin.records import UnknownName
 from dledger_py.admin.requests.addresses import expand_names
 from dledger_py.admin.requests.all_groups import GroupEndpoint, change_all
 from dledger_py.admin.requests.missing_groups import partial_results
-from dledger_py.admin.requests.requester import map_concurrently
-from dledger_py.client.errors import ClientError, Refused
+from dledger_py.admin.requests.requester import map_concurrently, try_concurrently
+from dledger_py.client.errors import Refused
 from dledger_py.client.transport.route_tables import DEFAULT_TOPIC
 from dledger_py.remoting.commands.peers import RemoveBrokerGroup
 from dledger_py.remoting.commands.queue_lists import queue_counts
@@ -91,16 +89,13 @@ async def remove(
         results = [await group.try_request(code, request) for request in requests]
         return all(results)
 
-    async def release(name_server: str) -> bool:
-        with suppress(ClientError):  # Running groups pass the removal on to it.
-            for name in sorted(names):
-                await admin.ask(name_server, RemoveBrokerGroup(broker_name=name))
-            return True
-        return False
+    async def release(name_server: str) -> None:
+        for name in sorted(names):
+            await admin.ask(name_server, RemoveBrokerGroup(broker_name=name))
 
     recorded = [name for name, done in (await change_all(groups, record)).items() if done]
-    servers = await expand_names(admin.name_servers)
-    released = list(compress(servers, await map_concurrently(servers, release)))
+    # Running groups pass the removal on to a name server that fails here.
+    released, _failures = await try_concurrently(await expand_names(admin.name_servers), release)
     if not (recorded or (released and not groups)):
         raise Refused("no running broker group can record the removal")
     return tuple(recorded or released)

@@ -21,7 +21,7 @@ from dledger_py.admin.definitions.broker_group import BrokerGroup, read_broker_g
 from dledger_py.admin.machines.layout import UNEXPORTED
 from dledger_py.admin.records import UnknownName
 from dledger_py.admin.requests.membership import parse_pairs
-from dledger_py.admin.requests.requester import map_concurrently
+from dledger_py.admin.requests.requester import map_concurrently, try_concurrently
 from dledger_py.admin.wording import listing
 from dledger_py.client.errors import AUTH_ERRORS, ClientError, Refused
 from dledger_py.remoting.commands.json_bodies import encode_body
@@ -137,19 +137,13 @@ def _stage(runtime: Runtime) -> Stage:
 
 async def _runtimes(admin: Admin, addresses: Collection[str]) -> dict[str, Runtime]:
     """Return the runtime tables of the processes that respond."""
-    tables: dict[str, Runtime] = {}
-
-    async def read(address: str) -> None:
-        try:
-            (state,) = await admin.broker_status(broker_address=address)
-        except AUTH_ERRORS:
-            raise
-        except ClientError:
-            return
-        tables[address] = state.table
-
-    await map_concurrently(addresses, read)
-    return tables
+    states, failures = await try_concurrently(
+        addresses, lambda address: admin.broker_status(broker_address=address)
+    )
+    for error in failures.values():
+        if isinstance(error, AUTH_ERRORS):
+            raise error
+    return {address: state.table for address, (state,) in states.items()}
 
 
 async def check(group: Group) -> list[str]:

@@ -27,7 +27,12 @@ from dledger_py.admin.requests.missing_groups import (
     report_missing,
     unrouted_groups,
 )
-from dledger_py.admin.requests.requester import Requester, decode_response, map_concurrently
+from dledger_py.admin.requests.requester import (
+    Requester,
+    decode_response,
+    map_concurrently,
+    try_concurrently,
+)
 from dledger_py.client.errors import ClientError, Indefinite, ResponseError
 from dledger_py.client.transport.retry import LONGEST_PAUSE_S
 from dledger_py.remoting.commands.routes import ClusterInfo
@@ -156,21 +161,14 @@ async def read_registrations(
 
     A name server that has just started may list only some of the broker groups.
     """
-    failures: list[ClientError] = []
 
-    async def query(address: str) -> ClusterInfo | None:
-        try:
-            reply = await requester.ask(address, GetClusterInfo(), timeout_s=timeout_s)
-            return decode_response(ClusterInfo, reply.body, address)
-        except ClientError as error:
-            failures.append(error)
-            return None
+    async def query(address: str) -> ClusterInfo:
+        reply = await requester.ask(address, GetClusterInfo(), timeout_s=timeout_s)
+        return decode_response(ClusterInfo, reply.body, address)
 
-    addresses = await expand_names(requester.name_servers)
-    results = zip(addresses, await map_concurrently(addresses, query), strict=True)
-    responses = {address: info for address, info in results if info}
+    responses, failures = await try_concurrently(await expand_names(requester.name_servers), query)
     if not responses:
-        raise min(failures, key=_is_temporary)
+        raise min(failures.values(), key=_is_temporary)
     return responses
 
 
@@ -182,16 +180,8 @@ async def change_all(
     **Raises** PartlyChanged if only some groups failed. If all groups failed, one of their
     errors is raised. A result of False means that the group had nothing to change.
     """
-    results: dict[str, ResultT] = {}
-    failures: dict[str, ClientError] = {}
-
-    async def attempt(group: GroupEndpoint) -> None:
-        try:
-            results[group.name] = await change(group)
-        except ClientError as error:
-            failures[group.name] = error
-
-    await map_concurrently(groups, attempt)
+    by_name = {group.name: group for group in groups}
+    results, failures = await try_concurrently(by_name, lambda name: change(by_name[name]))
     if not failures:
         return dict(sorted(results.items()))
     if not results:

@@ -110,29 +110,39 @@ async def map_concurrently(
     return tuple(results[number] for number in range(len(item_list)))
 
 
+async def try_concurrently(
+    keys: Iterable[str], fn: Callable[[str], Awaitable[ResultT]]
+) -> tuple[dict[str, ResultT], dict[str, ClientError]]:
+    """Like `map_concurrently`, but return the results and the errors, both by name or address."""
+
+    async def attempt(key: str) -> tuple[str, ResultT | ClientError]:
+        try:
+            return key, await fn(key)
+        except ClientError as error:
+            return key, error
+
+    outcomes = await map_concurrently(keys, attempt)
+    results = {key: outcome for key, outcome in outcomes if not isinstance(outcome, ClientError)}
+    failures = {key: outcome for key, outcome in outcomes if isinstance(outcome, ClientError)}
+    return results, failures
+
+
 async def change_concurrently(
-    items: Iterable[ItemT], change: Callable[[ItemT], Awaitable[ResultT]]
+    keys: Iterable[str], change: Callable[[str], Awaitable[ResultT]]
 ) -> tuple[ResultT, ...]:
     """Make a change in several broker groups, like `map_concurrently`.
 
     A refusal implies no effect, so unless all of them refuse, the error gets a hint.
     """
-    item_list, refusals = list(items), list[Refused]()
-
-    async def attempt(item: ItemT) -> ResultT:
-        try:
-            return await change(item)
-        except Refused as error:
-            refusals.append(error)
-            raise
-
-    try:
-        return await map_concurrently(item_list, attempt)
-    except Refused as error:
-        if len(refusals) < len(item_list):
-            hints = (error.hint, "the change may have been applied in other broker groups")
-            error.hint = "; ".join(filter(None, hints))
-        raise
+    results, failures = await try_concurrently(keys, change)
+    if not failures:
+        return tuple(results.values())
+    error, *others = failures.values()
+    others_refused = not results and all(isinstance(other, Refused) for other in others)
+    if isinstance(error, Refused) and not others_refused:
+        hints = (error.hint, "the change may have been applied in other broker groups")
+        error.hint = "; ".join(filter(None, hints))
+    raise error
 
 
 def groups_of(info: ClusterInfo, cluster: str | None) -> Sequence[BrokerData]:

@@ -20,6 +20,7 @@ from dledger_py.admin.requests.requester import (
     MASTER_ID,
     decode_response,
     map_concurrently,
+    try_concurrently,
 )
 from dledger_py.admin.sites.group_sites import (
     GroupSites,
@@ -221,16 +222,15 @@ class SiteAdmin(MemberAdmin):
             ledger_folders=chosen.fingerprint,
         )
         addresses = (*members, *await expand_names(self.name_servers))
-        results = await map_concurrently(
-            addresses,
-            lambda at: self._probe(at, request if at in members else expired_registration),
-        )
-        stopped, failures = [], {}
-        for address, result in zip(addresses, results, strict=True):
-            if isinstance(result, ClientError):
-                failures[members.get(address, f"the name server {address}")] = _reason(result)
-            elif address in members:
-                stopped.append(decode_response(SiteStatus, result, address))
+
+        async def notify(address: str) -> bytes:
+            notice: Request[Any] = request if address in members else expired_registration
+            return (await self.ask(address, notice, timeout_s=PROBE_TIMEOUT_S)).body
+
+        # No server at a failing site may stop the promotion.
+        bodies, errors = await try_concurrently(addresses, notify)
+        stopped = [decode_response(SiteStatus, bodies[at], at) for at in members if at in bodies]
+        failures = {members.get(at, f"the name server {at}"): _reason(errors[at]) for at in errors}
         return stopped, failures
 
     async def _stopped_since(self, group: GroupSites, nodes: Collection[str]) -> list[SiteStatus]:
@@ -293,13 +293,6 @@ class SiteAdmin(MemberAdmin):
 
     async def _statuses(self, addresses: Sequence[str]) -> dict[str, SiteStatus | ClientError]:
         return await read_statuses(self, addresses, PROBE_TIMEOUT_S)
-
-    async def _probe(self, address: str, request: Request[Any]) -> bytes | ClientError:
-        """Return the response or the error, because no server at a failing site may stop a call."""
-        try:
-            return bytes((await self.ask(address, request, timeout_s=PROBE_TIMEOUT_S)).body)
-        except ClientError as error:
-            return error
 
 
 def _reason(error: ClientError) -> str:
