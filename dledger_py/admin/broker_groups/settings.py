@@ -9,13 +9,12 @@ from dledger_py.admin.records import UnknownName
 from dledger_py.admin.requests.missing_groups import NO_LEADER, partial_results, report_missing
 from dledger_py.admin.requests.requester import (
     change_concurrently,
+    decoding_from,
     leader_of,
     map_concurrently,
     preferred_address,
     writable,
 )
-from dledger_py.client.errors import MalformedAnswer
-from dledger_py.remoting.commands.json_bodies import MalformedBody
 from dledger_py.remoting.commands.operations import GetBrokerConfig, UpdateBrokerConfig
 from dledger_py.remoting.commands.settings_text import decode_settings, encode_settings
 from dledger_py.remoting.commands.transactions import ResumeCheck
@@ -28,10 +27,8 @@ async def read_settings(
 
     async def query(address: str) -> tuple[str, Mapping[str, str]]:
         reply = await admin.ask(address, GetBrokerConfig())
-        try:
+        with decoding_from(address):
             return address, decode_settings(reply.body)
-        except MalformedBody as error:
-            raise MalformedAnswer(address, str(error)) from error
 
     async with _leaders(admin, cluster, broker_address) as addresses:
         return await map_concurrently(addresses, query)

@@ -15,9 +15,14 @@ import anyio
 from dledger_py.admin.health.settings_health import Runtimes, differing_settings
 from dledger_py.admin.records import MemberState
 from dledger_py.admin.requests.membership import by_group, leader_among
-from dledger_py.admin.requests.requester import Requester, decode_response, map_concurrently
+from dledger_py.admin.requests.requester import (
+    Requester,
+    decode_response,
+    decoding_from,
+    map_concurrently,
+)
 from dledger_py.admin.wording import listing
-from dledger_py.client.errors import ClientError, MalformedAnswer
+from dledger_py.client.errors import ClientError
 from dledger_py.monitoring.health import Finding, Severity
 from dledger_py.remoting.commands.definitions import (
     NOUNS,
@@ -27,7 +32,6 @@ from dledger_py.remoting.commands.definitions import (
     GetDefinitions,
     GetDefinitionSummary,
 )
-from dledger_py.remoting.commands.json_bodies import MalformedBody
 from dledger_py.remoting.definition_tables import (
     Table,
     Tables,
@@ -136,10 +140,8 @@ async def read_tables(groups: Mapping[str, Ask], request: GetDefinitions) -> Tab
     """Read one kind of definitions from each broker group. **Raises** ClientError on failure."""
 
     async def read(name: str) -> Table:
-        try:
+        with decoding_from(name):
             return await read_table(groups[name], request, lambda: int(anyio.current_time() * 1000))
-        except MalformedBody as error:
-            raise MalformedAnswer(name, str(error)) from error
 
     return dict(zip(groups, await map_concurrently(groups, read), strict=True))
 

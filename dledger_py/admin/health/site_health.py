@@ -14,7 +14,7 @@ from dledger_py.admin.requests.membership import by_group
 from dledger_py.admin.requests.requester import (
     MASTER_ID,
     Requester,
-    decode_response,
+    ask_for,
     map_concurrently,
 )
 from dledger_py.admin.sites.group_sites import GroupSites, describe_loss, registration_gaps
@@ -86,8 +86,7 @@ async def read_statuses(
 
     async def read(address: str) -> SiteStatus | ClientError:
         try:
-            reply = await admin.ask(address, GetSiteStatus(), timeout_s=timeout_s)
-            return decode_response(SiteStatus, reply.body, address)
+            return await ask_for(admin, address, GetSiteStatus(), SiteStatus, timeout_s=timeout_s)
         except ClientError as error:
             return error
 

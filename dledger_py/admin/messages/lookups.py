@@ -19,12 +19,12 @@ from dledger_py.admin.requests.addresses import resolves_to
 from dledger_py.admin.requests.requester import (
     ask_for,
     decode_response,
+    decoding_from,
     map_concurrently,
     preferred_address,
 )
 from dledger_py.client.errors import (
     ClientError,
-    MalformedAnswer,
     NoRoute,
     ResponseError,
     UnsupportedCompression,
@@ -379,10 +379,8 @@ def messages_in(body: bytes, broker: str, address: str) -> dict[int, Message]:
 
     **Raises** MalformedAnswer if the body cannot be decoded.
     """
-    try:
+    with decoding_from(address):
         records = decode_records(body)
-    except MalformedRecord as error:
-        raise MalformedAnswer(address, str(error)) from error
     return {
         record.physical_offset: as_message(record, Queue(record.topic, broker, record.queue_id))
         for record in records

@@ -29,7 +29,7 @@ from dledger_py.admin.requests.missing_groups import (
 )
 from dledger_py.admin.requests.requester import (
     Requester,
-    decode_response,
+    ask_for,
     map_concurrently,
     try_concurrently,
 )
@@ -161,12 +161,10 @@ async def read_registrations(
 
     A name server that has just started may list only some of the broker groups.
     """
-
-    async def query(address: str) -> ClusterInfo:
-        reply = await requester.ask(address, GetClusterInfo(), timeout_s=timeout_s)
-        return decode_response(ClusterInfo, reply.body, address)
-
-    responses, failures = await try_concurrently(await expand_names(requester.name_servers), query)
+    responses, failures = await try_concurrently(
+        await expand_names(requester.name_servers),
+        lambda at: ask_for(requester, at, GetClusterInfo(), ClusterInfo, timeout_s=timeout_s),
+    )
     if not responses:
         raise min(failures.values(), key=_is_temporary)
     return responses

@@ -7,16 +7,18 @@ from collections.abc import (
     Callable,
     Collection,
     Iterable,
+    Iterator,
     Mapping,
     Sequence,
 )
-from contextlib import AbstractAsyncContextManager, asynccontextmanager, suppress
+from contextlib import AbstractAsyncContextManager, asynccontextmanager, contextmanager, suppress
 from functools import partial
 from pathlib import Path
 from typing import Any, Final, Self, TypeVar
 
 import anyio
 from attrs import evolve, field, frozen
+from msgspec import MsgspecError
 
 from dledger_py.access.cluster_keys import SERVER_USER, ClusterKeys
 from dledger_py.admin.records import MEMBERS_HINT, UnknownName
@@ -57,6 +59,7 @@ from dledger_py.remoting.commands.routes import BrokerData, ClusterInfo, TopicRo
 from dledger_py.remoting.commands.routing import GetClusterInfo, GetRoute
 from dledger_py.remoting.commands.versions import UNKNOWN_VERSION, reported_version
 from dledger_py.remoting.wire.codes import ResponseCode
+from dledger_py.remoting.wire.message import MalformedRecord
 from dledger_py.remoting.wire.schema import Request
 from dledger_py.retries import Retries
 
@@ -231,9 +234,16 @@ def preferred_address(group: BrokerData) -> str:
 
 def decode_response(kind: type[BodyT], body: bytes, address: str) -> BodyT:
     """Decode the body of a response. **Raises** MalformedAnswer if the body is invalid."""
-    try:
+    with decoding_from(address):
         return decode_body(kind, body, dialect_bytes_max=len(body))
-    except MalformedBody as error:
+
+
+@contextmanager
+def decoding_from(address: str) -> Iterator[None]:
+    """Report the errors of a block that decodes a server's response as MalformedAnswer."""
+    try:
+        yield
+    except (MalformedBody, MalformedRecord, MsgspecError) as error:
         raise MalformedAnswer(address, str(error)) from error
 
 
@@ -583,10 +593,10 @@ class Requester:
 
 
 async def ask_for(
-    requester: Requester, address: str, request: Request[Any], kind: type[BodyT]
+    requester: Requester, address: str, request: Request[Any], kind: type[BodyT], **options: Any
 ) -> BodyT:
-    """Send a request like `Requester.ask`, and decode the body of the response as *kind*."""
-    return decode_response(kind, (await requester.ask(address, request)).body, address)
+    """Call `Requester.ask` with these *options*, and decode the body of the response as *kind*."""
+    return decode_response(kind, (await requester.ask(address, request, **options)).body, address)
 
 
 async def ask_for_optional(

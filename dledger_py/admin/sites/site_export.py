@@ -19,10 +19,10 @@ from typing import BinaryIO, Final, TypeVar
 import msgspec
 from attrs import define, evolve, field
 
-from dledger_py.admin.requests.requester import Requester
+from dledger_py.admin.requests.requester import Requester, decoding_from
 from dledger_py.admin.sites.export_files import ExportEnd, create_export, encode_line
 from dledger_py.admin.sites.sites import GroupSites
-from dledger_py.client.errors import MalformedAnswer, Refused, ResponseError, Unreachable
+from dledger_py.client.errors import Refused, ResponseError, Unreachable
 from dledger_py.remoting.commands.site_exports import (
     ArchivePage,
     ArchiveQuery,
@@ -226,10 +226,8 @@ async def _ask(
     admin: Requester, address: str, request: Request[None], kind: type[T], body: bytes = b""
 ) -> T:
     reply = await admin.ask(address, request, body, timeout_s=PAGE_TIMEOUT_S)
-    try:
+    with decoding_from(address):
         return msgspec.msgpack.decode(reply.body, type=kind)
-    except msgspec.MsgspecError as error:
-        raise MalformedAnswer(address, str(error)) from error
 
 
 def _insert(

@@ -26,7 +26,7 @@ from msgspec.structs import replace
 
 from dledger_py.admin.records import UnknownName
 from dledger_py.admin.requests.missing_groups import GroupsMissing, partial_results
-from dledger_py.admin.requests.requester import Requester, preferred_address
+from dledger_py.admin.requests.requester import Requester, decoding_from, preferred_address
 from dledger_py.admin.sites import celery_messages
 from dledger_py.admin.sites.export_files import (
     ExportEnd,
@@ -44,7 +44,7 @@ from dledger_py.admin.sites.resend_plan import (
     Step,
     TopicSummary,
 )
-from dledger_py.client.errors import ClientError, MalformedAnswer, NoRoute, ResponseError
+from dledger_py.client.errors import ClientError, NoRoute, ResponseError
 from dledger_py.client.produce import queue_choice
 from dledger_py.client.transport.connection import Connection, HeaderT, Reply
 from dledger_py.client.transport.route_tables import (
@@ -138,10 +138,8 @@ class _Groups:
 
     async def query(self, name: str, request: Request[None], body: object, kind: type[T]) -> T:
         reply = await self.call(name, request, msgspec.msgpack.encode(body))
-        try:
+        with decoding_from(preferred_address(self.routes[name])):
             return msgspec.msgpack.decode(reply.body, type=kind)
-        except msgspec.MsgspecError as error:
-            raise MalformedAnswer(preferred_address(self.routes[name]), str(error)) from error
 
 
 @define(eq=False, kw_only=True)

@@ -18,6 +18,7 @@ from dledger_py.admin.requests.addresses import expand_names
 from dledger_py.admin.requests.all_groups import read_registrations
 from dledger_py.admin.requests.requester import (
     MASTER_ID,
+    ask_for,
     decode_response,
     map_concurrently,
     try_concurrently,
@@ -128,8 +129,7 @@ class SiteAdmin(MemberAdmin):
         address = group.address_of(coordinator.node)
 
         async def coordinate(request: PromoteSite) -> SiteStatus:
-            reply = await self.ask(address, request, timeout_s=MOVE_TIMEOUT_S)
-            return decode_response(SiteStatus, reply.body, address)
+            return await ask_for(self, address, request, SiteStatus, timeout_s=MOVE_TIMEOUT_S)
 
         roster = encode_site_roster(group.roster)
         chosen = await coordinate(
