@@ -3,14 +3,13 @@
 from attrs import frozen
 
 from dledger_py.admin.records import UnknownName
-from dledger_py.admin.requests.all_groups import GroupEndpoint, all_groups, change_all
+from dledger_py.admin.requests.all_groups import all_groups, change_all
 from dledger_py.admin.requests.requester import (
     Requester,
     ask_for_optional,
     map_concurrently,
     preferred_address,
 )
-from dledger_py.client.errors import ResponseError
 from dledger_py.remoting.commands.quotas import (
     DIRECTIONS,
     RATE_MAX,
@@ -97,17 +96,8 @@ async def store_quota(
     requester: Requester, request: SetQuota, cluster: str | None
 ) -> tuple[str, ...]:
     """Send the request to every broker group, like `QuotaAdmin.set_quota`."""
-
-    async def change(group: GroupEndpoint) -> bool:
-        try:
-            await group.ask(request)
-        except ResponseError as error:
-            if error.code not in _MISSING_CODES:
-                raise
-            return False
-        return True
-
-    results = await change_all(await all_groups(requester, cluster), change)
+    groups = await all_groups(requester, cluster)
+    results = await change_all(groups, lambda group: group.try_request(request, *_MISSING_CODES))
     if not any(results.values()):
         subject = "consumer group" if request.kind == "group" else request.kind
         raise UnknownName(f"{subject} {request.name!r} does not exist")

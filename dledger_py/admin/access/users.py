@@ -117,9 +117,8 @@ class AccessAdmin(Requester):
         body = _user_body(name, secret_key, super_user, enabled)
 
         async def change(group: GroupEndpoint) -> None:
-            if not await group.try_request(
-                ResponseCode.USER_NOT_EXIST, UpdateUser(username=name), body
-            ):
+            update = UpdateUser(username=name)
+            if not await group.try_request(update, ResponseCode.USER_NOT_EXIST, body=body):
                 await group.ask(CreateUser(username=name), body)
 
         return tuple(await change_all(await all_groups(self, cluster), change))
@@ -152,7 +151,7 @@ class AccessAdmin(Requester):
         async def change(group: GroupEndpoint) -> bool:
             # Brokers also report success if the user does not exist.
             existing_users = await _users_of(group)
-            await group.try_request(ResponseCode.USER_NOT_EXIST, DeleteUser(username=name))
+            await group.try_request(DeleteUser(username=name), ResponseCode.USER_NOT_EXIST)
             return any(user.name == name for user in existing_users)
 
         had_user = await change_all(await all_groups(self, cluster), change)
@@ -232,7 +231,7 @@ class AccessAdmin(Requester):
                 request = DeleteAcl(
                     subject=f"User:{user}", policy_type=policy_type(default), resource=resource
                 )
-                await group.try_request(ResponseCode.POLICY_NOT_EXIST, request)
+                await group.try_request(request, ResponseCode.POLICY_NOT_EXIST)
 
         return tuple(await change_all(await all_groups(self, cluster), change))
 

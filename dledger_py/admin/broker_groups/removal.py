@@ -86,7 +86,7 @@ async def remove(
         requests = [
             RemoveBrokerGroup(broker_name=name, is_retired=is_retired) for name in sorted(names)
         ]
-        results = [await group.try_request(code, request) for request in requests]
+        results = [await group.try_request(request, code) for request in requests]
         return all(results)
 
     async def release(name_server: str) -> None:

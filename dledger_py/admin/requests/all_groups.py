@@ -91,15 +91,15 @@ class GroupEndpoint:
             raise
         return reply.body
 
-    async def try_request(self, code: int, request: Request[None], body: bytes = b"") -> bool:
+    async def try_request(self, request: Request[None], *codes: int, body: bytes = b"") -> bool:
         """Send a request like `ask`, and return whether it succeeded.
 
-        Return False if the response code is *code*. Other errors are raised.
+        Return False if the response code is one of *codes*. Other errors are raised.
         """
         try:
             await self.ask(request, body)
         except ResponseError as error:
-            if error.code != code:
+            if error.code not in codes:
                 raise
             return False
         return True
