@@ -25,7 +25,6 @@ See also: several modules contain functions that take an `Admin`. They handle in
 
 import logging
 from collections.abc import Sequence
-from functools import partial
 from typing import Any
 
 from attrs import evolve, frozen
@@ -39,7 +38,7 @@ from dledger_py.admin.records import (
     QueueState,
     UnknownName,
 )
-from dledger_py.admin.requests.config_tables import read_groups
+from dledger_py.admin.requests.config_tables import read_group_names
 from dledger_py.admin.requests.missing_groups import GroupsMissing, report_missing
 from dledger_py.admin.requests.requester import (
     absent_groups,
@@ -276,7 +275,7 @@ class Admin(SiteAdmin, QuotaAdmin, ChunkAdmin, SubscriptionAdmin):
             else:
                 group_names.add(name)
         if ambiguous:
-            existing_groups = await self._groups_of_brokers()
+            existing_groups = await read_group_names(self)
             for name, owners in ambiguous.items():
                 group_names.update(
                     existing_groups.intersection([name] if name in existing_groups else owners)
@@ -330,11 +329,6 @@ class Admin(SiteAdmin, QuotaAdmin, ChunkAdmin, SubscriptionAdmin):
         )
 
     # -- queries -----------------------------------------------------------------------------------
-
-    async def _groups_of_brokers(self) -> set[str]:
-        addresses = [*map(preferred_address, await self.broker_groups())]
-        tables = await map_concurrently(addresses, partial(read_groups, self))
-        return {name for table in tables for name in table}
 
     async def topic_config(self, address: str, topic: str) -> TopicConfig | None:
         """Return a topic's settings on the broker at *address*, or None for an unknown topic."""

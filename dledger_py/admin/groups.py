@@ -7,7 +7,6 @@ specified settings.
 
 import logging
 from collections.abc import Iterable, Mapping, Sequence
-from functools import partial
 from typing import Any
 
 from attrs import evolve, frozen
@@ -15,8 +14,12 @@ from attrs import evolve, frozen
 from dledger_py.admin.admin import Admin
 from dledger_py.admin.consumers.subscriptions import connected_consumers
 from dledger_py.admin.records import UnknownName
-from dledger_py.admin.requests.config_tables import read_groups
-from dledger_py.admin.requests.missing_groups import any_group_suffices
+from dledger_py.admin.requests.config_tables import read_group_names
+from dledger_py.admin.requests.missing_groups import (
+    GroupsMissing,
+    partial_results,
+    report_missing,
+)
 from dledger_py.admin.requests.requester import (
     ask_for,
     ask_for_optional,
@@ -104,8 +107,12 @@ async def settings(
 
 async def any_settings(admin: Admin, group: str) -> tuple[GroupSettings, ...]:
     """Like `settings`, but missing broker groups matter only if no other one has the group."""
-    with any_group_suffices():
-        return await settings(admin, group)
+    try:
+        with partial_results() as missing:
+            return await settings(admin, group)
+    except (UnknownName, GroupsMissing):
+        report_missing(missing)
+        raise
 
 
 async def update(
@@ -215,13 +222,9 @@ async def delete(
     """
     request = DeleteGroup(group_name=group, clean_offset=clean)
     addresses = await admin.masters(cluster, broker_address)
-
-    async def has_data(address: str) -> bool:
-        if await _settings_at(admin, address, group) is not None:
-            return True
-        return clean and await _has_leftovers(admin, address, group)
-
-    had_data = await map_concurrently(addresses, has_data)
+    had_data = await map_concurrently(
+        addresses, lambda address: _has_data(admin, address, group, with_leftovers=clean)
+    )
     await admin.tell_masters(request, cluster, broker_address)
     for topic in (f"%RETRY%{group}", f"%DLQ%{group}") if clean else ():
         try:
@@ -397,24 +400,21 @@ async def clone(admin: Admin, source: str, destination: str, topic: str, *, offl
 
 async def names(admin: Admin) -> tuple[str, ...]:
     """Return the names of all consumer groups that have a retry topic or stored settings."""
-    brokers = await admin.broker_groups()
-    group_names = set(await admin.consumer_groups())
-    addresses = [*map(preferred_address, brokers)]
-    for table in await map_concurrently(addresses, partial(read_groups, admin)):
-        group_names.update(table)
-    return tuple(sorted(group_names))
+    stored = await read_group_names(admin)
+    return tuple(sorted(stored.union(await admin.consumer_groups())))
 
 
 async def is_known(admin: Admin, group: str) -> bool:
     """Check whether any broker has settings, offsets or a retry topic for this consumer group."""
     addresses = [preferred_address(broker) for broker in await admin.broker_groups()]
+    return any(await map_concurrently(addresses, lambda at: _has_data(admin, at, group)))
 
-    async def query(address: str) -> bool:
-        if await _settings_at(admin, address, group) is not None:
-            return True
-        return await _has_leftovers(admin, address, group)
 
-    return any(await map_concurrently(addresses, query))
+async def _has_data(admin: Admin, address: str, group: str, *, with_leftovers: bool = True) -> bool:
+    """Check whether a broker has a group's settings or, optionally, its leftovers."""
+    if await _settings_at(admin, address, group) is not None:
+        return True
+    return with_leftovers and await _has_leftovers(admin, address, group)
 
 
 async def _has_leftovers(admin: Admin, address: str, group: str) -> bool:

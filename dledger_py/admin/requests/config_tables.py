@@ -1,9 +1,16 @@
 """Reads a broker's topics, consumer groups and request modes, in pages if they exceed a frame."""
 
 from collections.abc import Awaitable, Callable, Mapping
+from functools import partial
 from typing import Final, TypeVar
 
-from dledger_py.admin.requests.requester import Requester, ask_for_optional, decode_response
+from dledger_py.admin.requests.requester import (
+    Requester,
+    ask_for_optional,
+    decode_response,
+    map_concurrently,
+    preferred_address,
+)
 from dledger_py.client.errors import Refused
 from dledger_py.remoting.commands.assignments import GetRequestModes, RequestMode, RequestModes
 from dledger_py.remoting.commands.groups import GetAllGroups, GroupConfig, GroupTable
@@ -39,6 +46,13 @@ async def read_groups(requester: Requester, address: str) -> dict[str, GroupConf
         return table.subscription_group_table, table.data_version, reply.header.total_group_num
 
     return await _read_pages(page, f"the consumer groups of {address}")
+
+
+async def read_group_names(requester: Requester) -> set[str]:
+    """Return the consumer groups that have settings in any broker group."""
+    addresses = map(preferred_address, await requester.broker_groups())
+    tables = await map_concurrently(addresses, partial(read_groups, requester))
+    return {name for table in tables for name in table}
 
 
 async def read_request_modes(

@@ -20,8 +20,7 @@ from typing import Final
 
 from attrs import frozen
 
-from dledger_py.admin.records import UnknownName
-from dledger_py.client.errors import ClientError, NoRoute, ResponseError, Unreachable
+from dledger_py.client.errors import ClientError, ResponseError, Unreachable
 from dledger_py.remoting.commands.definitions import AWAITING_USERS
 from dledger_py.remoting.commands.routes import BrokerData, ClusterInfo
 
@@ -68,17 +67,6 @@ def partial_results() -> Iterator[Mapping[str, str]]:
         yield block.missing
     finally:
         _BLOCK.reset(token)
-
-
-@contextmanager
-def any_group_suffices() -> Iterator[None]:
-    """Enclose a lookup for which missing broker groups matter only if it finds nothing."""
-    try:
-        with partial_results() as missing:
-            yield
-    except (UnknownName, NoRoute, GroupsMissing):
-        report_missing(missing)
-        raise
 
 
 def report_missing(groups: Mapping[str, str]) -> None:
