@@ -46,12 +46,12 @@ from dledger_py.admin.requests.missing_groups import (
     unrouted_groups,
 )
 from dledger_py.admin.requests.requester import (
+    MASTER_ID,
     absent_groups,
     ask_for,
     groups_of,
     leader_of,
     map_concurrently,
-    masters_of,
     preferred_address,
     stable_addresses_in,
     with_members,
@@ -318,7 +318,14 @@ class MemberAdmin(AccessAdmin):
         **Raises** UnknownName unless exactly one group matches.
         """
         async with self.reaching_members() as info:
-            yield _only_group(info, broker_name)
+            known = sorted({*info.broker_addr_table, *unrouted_groups(info)})
+            if broker_name is None and len(known) > 1:
+                names = ", ".join(known)
+                raise UnknownName(f"there are several broker groups; specify one of {names}")
+            name = broker_name or next(iter(known), None)
+            if name is None or name not in info.broker_addr_table:
+                raise UnknownName(f"broker group {name!r} is not registered")
+            yield info.broker_addr_table[name]
 
     async def broker_status(
         self, *, broker_address: str | None = None, cluster: str | None = None
@@ -332,9 +339,9 @@ class MemberAdmin(AccessAdmin):
         async with self.reaching_members() as info:
             members = info.broker_addr_table
             groups = [members.get(g.broker_name, g) for g in await self.broker_groups(cluster)]
-            report_missing({g.broker_name: NO_LEADER for g in groups if not masters_of(g)})
-            addresses = [address for group in groups for address in masters_of(group)]
-            return await map_concurrently(addresses, self._broker_state)
+            led = [group for group in groups if MASTER_ID in group.broker_addrs]
+            report_missing({group.broker_name: NO_LEADER for group in groups if group not in led})
+            return await map_concurrently(map(leader_of, led), self._broker_state)
 
     async def _name_server_state(self, address: str) -> NameServerState:
         try:
@@ -477,20 +484,6 @@ class MemberAdmin(AccessAdmin):
     async def _broker_state(self, address: str) -> BrokerState:
         table = (await ask_for(self, address, GetBrokerRuntime(), KeyValueTable)).table
         return BrokerState(address=address, table=table)
-
-
-def _only_group(info: ClusterInfo, broker_name: str | None) -> BrokerData:
-    """Return the named broker group, or the only group.
-
-    **Raises** UnknownName unless exactly one group matches.
-    """
-    known = sorted({*info.broker_addr_table, *unrouted_groups(info)})
-    if broker_name is None and len(known) > 1:
-        raise UnknownName(f"there are several broker groups; specify one of {', '.join(known)}")
-    name = broker_name or next(iter(known), None)
-    if name is None or name not in info.broker_addr_table:
-        raise UnknownName(f"broker group {name!r} is not registered")
-    return info.broker_addr_table[name]
 
 
 def merged_events(events: Iterable[Event]) -> tuple[Event, ...]:

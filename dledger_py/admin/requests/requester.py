@@ -210,17 +210,11 @@ def stable_addresses_in(info: ClusterInfo) -> dict[str, str]:
     }
 
 
-def masters_of(group: BrokerData) -> list[str]:
-    """Return the leader's address in a list, or an empty list if there is no leader."""
-    return [address for id_, address in group.broker_addrs.items() if id_ == MASTER_ID]
-
-
 def leader_of(group: BrokerData) -> str:
     """Return the leader's address. **Raises** UnknownName if the broker group has no leader."""
-    masters = masters_of(group)
-    if not masters:
+    if MASTER_ID not in group.broker_addrs:
         raise UnknownName(f"broker group {group.broker_name!r} currently has no leader")
-    return masters[0]
+    return group.broker_addrs[MASTER_ID]
 
 
 def preferred_address(group: BrokerData) -> str:
