@@ -30,7 +30,6 @@ from dledger_py.remoting.commands.definitions import (
     USER,
     USERS_PER_REQUEST_MAX,
     CopyUsers,
-    GetDefinitions,
     GetDefinitionSummary,
     UserNames,
 )
@@ -79,7 +78,7 @@ async def plan(admin: Admin, cluster: str | None = None, source: str | None = No
     asks = {name: group.ask for name, group in groups.items()}
     repairs: list[Repair] = []
     for kind in NOUNS:
-        tables = await read_tables(asks, GetDefinitions(kind=kind, with_deletions=True))
+        tables = await read_tables(asks, kind)
         repairs += [_repair(kind, *item, source) for item in differences(kind, tables).items()]
     return RepairPlan(
         repairs=tuple(repairs), groups=groups, settings=await _settings(admin, groups, repairs)

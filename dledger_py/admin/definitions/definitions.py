@@ -62,7 +62,6 @@ from dledger_py.remoting.commands.topics import (
     TopicConfig,
     TopicConfigs,
 )
-from dledger_py.remoting.wire.codes import ResponseCode
 from dledger_py.remoting.wire.codes import ResponseCode as Code
 from dledger_py.runtime.progress import SILENT, ProgressReporter
 
@@ -291,8 +290,8 @@ async def check(admin: Admin, import_plan: Plan) -> None:
     """
     try:
         for address, changes in import_plan.changes.items():
-            for request, body in _validation_requests(changes):
-                await _try_batch(admin, address, request, body)
+            await _validate(admin, address, changes, TOPIC)
+            await _validate(admin, address, changes, GROUP)
     except ResponseError as error:
         error.hint = "nothing was changed"
         raise
@@ -376,7 +375,7 @@ async def _try_batch(
     except ResponseError as error:
         # Our brokers use the same code to reject an unsupported setting within the batch.
         is_unknown_request = (error.remark or "").strip().startswith("request type ")
-        if error.code != ResponseCode.REQUEST_CODE_NOT_SUPPORTED or not is_unknown_request:
+        if error.code != Code.REQUEST_CODE_NOT_SUPPORTED or not is_unknown_request:
             raise
         return False
     return True
@@ -404,23 +403,18 @@ async def _read_tables(
     return dict(zip(addresses, await map_concurrently(addresses, read), strict=True))
 
 
-def _validation_requests(
-    changes: Sequence[Change],
-) -> Iterator[tuple[CreateTopics | CreateGroups, object]]:
-    for kind in (TOPIC, GROUP):
-        created_count = 0
-        for batch in _batches(changes, kind):
-            if kind is TOPIC:
-                yield (
-                    CreateTopics(),
-                    TopicConfigs(check_only=_topics(batch), created_before=created_count),
-                )
-            else:
-                yield (
-                    CreateGroups(),
-                    GroupConfigs(check_only=_groups(batch), created_before=created_count),
-                )
-            created_count += sum(change.old is None for change in batch)
+async def _validate(
+    admin: Admin, address: str, changes: Sequence[Change], kind: DefinitionKind
+) -> None:
+    created_count = 0
+    for batch in _batches(changes, kind):
+        if kind is TOPIC:
+            topics = TopicConfigs(check_only=_topics(batch), created_before=created_count)
+            await _try_batch(admin, address, CreateTopics(), topics)
+        else:
+            groups = GroupConfigs(check_only=_groups(batch), created_before=created_count)
+            await _try_batch(admin, address, CreateGroups(), groups)
+        created_count += sum(change.old is None for change in batch)
 
 
 def _merge_settings(kind: DefinitionKind, old: Settings, updates: Settings) -> Settings:

@@ -114,7 +114,7 @@ def _unheard_groups(runtimes: Runtimes) -> list[Finding]:
 
 async def _differences(kind: str, groups: Mapping[str, Ask]) -> list[Finding]:
     try:
-        tables = await read_tables(groups, GetDefinitions(kind=kind, with_deletions=True))
+        tables = await read_tables(groups, kind)
     except ClientError as error:
         return [_note(f"{NOUNS[kind]}s may differ between broker groups, but: {error}")]
     notes = []
@@ -136,8 +136,9 @@ def describe_deleted_topics(holders: Mapping[str, Sequence[str]]) -> str:
     )
 
 
-async def read_tables(groups: Mapping[str, Ask], request: GetDefinitions) -> Tables:
+async def read_tables(groups: Mapping[str, Ask], kind: str) -> Tables:
     """Read one kind of definitions from each broker group. **Raises** ClientError on failure."""
+    request = GetDefinitions(kind=kind, with_deletions=True)
 
     async def read(name: str) -> Table:
         with decoding_from(name):

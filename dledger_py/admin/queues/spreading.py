@@ -229,15 +229,12 @@ async def _read_versions(admin: Admin, cluster: str) -> _Versions:
     async def ask(address: str, request: compared.GetDefinitions) -> bytes:
         return (await admin.ask(address, request)).body
 
-    async def read(kind: str) -> Tables:
-        asks = {name: partial(ask, address) for name, address in addresses.items()}
-        return await read_tables(asks, compared.GetDefinitions(kind=kind, with_deletions=True))
-
+    asks = {name: partial(ask, address) for name, address in addresses.items()}
     return _Versions(
         addresses=addresses,
         runtimes=runtimes,
-        topics=await read(compared.TOPIC),
-        groups=await read(compared.GROUP),
+        topics=await read_tables(asks, compared.TOPIC),
+        groups=await read_tables(asks, compared.GROUP),
     )
 
 
