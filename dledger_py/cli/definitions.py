@@ -10,8 +10,8 @@ import click
 
 from dledger_py.admin import Admin, retention
 from dledger_py.admin.definitions import definition_files, definitions
-from dledger_py.admin.definitions.attribute_values import format_attribute
 from dledger_py.admin.definitions.definitions import Change, Plan
+from dledger_py.admin.definitions.units import format_attribute
 from dledger_py.admin.queues import resizing
 from dledger_py.admin.retention import Shortening
 from dledger_py.admin.wording import listing

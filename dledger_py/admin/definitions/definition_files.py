@@ -17,7 +17,7 @@ from typing import Any, Final
 
 from attrs import define, field, frozen
 
-from dledger_py.admin.definitions.attribute_values import any_count, any_size, parse_attribute
+from dledger_py.admin.definitions.units import any_count, any_size, parse_attribute
 from dledger_py.readers.json_text import SHOWN_MAX, InvalidJson, JsonObject, parse_json
 from dledger_py.remoting.commands.groups import GroupConfig
 from dledger_py.remoting.commands.json_bodies import plain

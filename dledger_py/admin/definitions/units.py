@@ -6,13 +6,21 @@ See also: `dledger_py.values` reads the sizes, durations and counts in them.
 """
 
 import re
+from collections.abc import Callable, Mapping
+from functools import partial
 from itertools import pairwise
 from typing import Final
 
-from dledger_py.admin.definitions.attribute_values import format_attribute, parse_attribute
+from dledger_py.remoting.commands import attribute_names as keys
 from dledger_py.remoting.commands.retention_rules import RetentionRule
 from dledger_py.values import quantities, sizes
-from dledger_py.values.durations import is_duration_unit, parse_duration_s
+from dledger_py.values.counts import parse_count
+from dledger_py.values.durations import (
+    format_duration,
+    is_duration_unit,
+    parse_duration,
+    parse_duration_s,
+)
 from dledger_py.values.numbers import NUMBER, NUMBER_MAX, cleaned
 
 # Programs import these two names from this module.
@@ -28,6 +36,28 @@ _RULE_PART: Final = re.compile(
 _RULE_EXAMPLES: Final = "'7d', '20GiB', '7d, 20GiB', 'until consumed, 30d', 'forever' or 'default'"
 
 _CHANGE_SEPARATOR: Final = re.compile(r"(?<![0-9]),|,(?![0-9])")  # Not the comma in `5,000`
+
+# The broker checks the ranges.
+any_count: Final = partial(parse_count, least=-NUMBER_MAX)
+any_size: Final = partial(parse_size, least=-NUMBER_MAX)
+
+_COUNTS: Final = (
+    *(keys.QUOTA_MESSAGES_ATTRIBUTE, keys.PRIORITY_FACTOR),
+    *(keys.LITE_CLIENT_QUOTA, keys.LITE_CLIENT_EVENTS_MAX),
+)
+_SIZES: Final = (keys.RESERVE_BYTES, keys.QUOTA_BYTES_ATTRIBUTE)
+
+_PARSERS: Final[Mapping[str, Callable[[str], int]]] = {
+    **dict.fromkeys(_COUNTS, any_count),
+    **dict.fromkeys(_SIZES, any_size),
+    keys.RESERVE_TIME: quantities.HOURS.parse,
+    keys.LITE_EXPIRATION: partial(parse_duration, unit="m"),
+}
+_FORMATTERS: Final[Mapping[str, Callable[[int], str]]] = {
+    **dict.fromkeys(_SIZES, sizes.format_size),
+    keys.RESERVE_TIME: partial(format_duration, unit="h"),
+    keys.LITE_EXPIRATION: partial(format_duration, unit="m"),
+}
 
 
 def parse_retention(text: str) -> RetentionRule | None:
@@ -61,6 +91,25 @@ def format_retention(rule: RetentionRule | None) -> str:
 def format_size(size_bytes: int) -> str:
     """Return the exact form of a size as one word, which needs no quotes in a shell."""
     return sizes.format_size(size_bytes, exact=True).replace(" ", "")
+
+
+def parse_attribute(key: str, text: str) -> str:
+    """Return the value to store, such as `720` for a `reserve.time` of `30d`.
+
+    **Raises** ValueError if the text is ambiguous or invalid.
+    """
+    if parse := _PARSERS.get(key):
+        return str(parse(text))
+    if "," in text or not text.isprintable():  # Requests separate attributes with commas.
+        raise ValueError(f"{text[:60]!r} is not printable text without commas")
+    return text
+
+
+def format_attribute(key: str, value: str) -> str:
+    """Return a stored value together with its meaning, such as `720 (30d)`."""
+    if key in _FORMATTERS and value.isdecimal() and int(value):
+        return f"{value} ({_FORMATTERS[key](int(value))})"
+    return value
 
 
 def plain_attribute_changes(text: str) -> str:
