@@ -10,8 +10,7 @@ import click
 import trio
 from attrs import evolve
 
-from dledger_py.admin import Admin, GroupHealth, Health, StandbyHealth
-from dledger_py.admin.health.machine_health import survey_processes
+from dledger_py.admin import Admin, Finding, GroupHealth, Health, Severity, StandbyHealth
 from dledger_py.cli.admin.command_group import common_options
 from dledger_py.cli.options.broker_settings import broker_admin
 from dledger_py.cli.options.connection import (
@@ -23,6 +22,7 @@ from dledger_py.cli.options.declarations import usage_errors
 from dledger_py.cli.options.quantities import Duration
 from dledger_py.cli.terminal.exits import DONE, FAILED
 from dledger_py.cli.terminal.output import print_json, printable, say
+from dledger_py.client.errors import ClientError
 from dledger_py.runtime.group_layout import group_address
 
 POLL_INTERVAL_S = 0.5
@@ -103,7 +103,7 @@ def health(
         return report.serves if serving else report.healthy
 
     async def check() -> Health:
-        own_groups, silent = await survey_processes(admin, processes)
+        own_groups, silent = await _survey_processes(admin, processes)
         report = await admin.health(
             groups=(*groups, *own_groups), try_stable_addresses=try_stable_addresses
         )
@@ -133,6 +133,23 @@ def _processes(settings: dict[str, Any]) -> list[str]:
         settings["group_count"],
     )
     return [group_address(first, number) for number in range(count) if count > 1]
+
+
+async def _survey_processes(admin: Admin, addresses: list[str]) -> tuple[list[str], list[Finding]]:
+    """Return the groups of which these processes are members, and a finding for each silent one."""
+    groups, findings = [], []
+    for address in addresses:
+        try:
+            (state,) = await admin.broker_status(broker_address=address)
+        except ClientError as error:
+            text = f"a process of this machine does not respond: {error}"
+            findings.append(
+                Finding(severity=Severity.UNAVAILABLE, about="member", text=text, address=address)
+            )
+        else:
+            if state.table.get("raftLastIndex", "0") != "0":  # Otherwise it may be waiting.
+                groups.append(state.table["brokerName"])
+    return groups, findings
 
 
 def _connect_as_broker(settings: dict[str, Any]) -> Admin:

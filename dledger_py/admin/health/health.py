@@ -10,8 +10,7 @@ from collections.abc import Mapping, Sequence
 
 from attrs import evolve, frozen
 
-from dledger_py.admin.health.machine_health import differing_group_counts
-from dledger_py.admin.health.settings_health import settings_findings
+from dledger_py.admin.health.settings_health import differing_group_counts, settings_findings
 from dledger_py.admin.health.site_health import (
     StandbyHealth,
     evaluate_standby,

@@ -57,6 +57,27 @@ def differing_settings(runtimes: Runtimes) -> list[Finding]:
     return [Finding(severity=Severity.NOTE, about="settings", text=text)] if texts else []
 
 
+def differing_group_counts(members: Sequence[MemberState]) -> list[Finding]:
+    """Return a note for each broker group whose members have different values of `group_count`."""
+    counts: dict[str, dict[str, str]] = {}
+    for member in members:
+        if count := member.runtime.get("groupCount"):
+            counts.setdefault(member.broker_name, {})[member.node] = count
+    texts = (
+        ", ".join(f"{node}: {count}" for node, count in sorted(by_node.items()))
+        for by_node in counts.values()
+        if len(set(by_node.values())) > 1
+    )
+    return [
+        Finding(
+            severity=Severity.NOTE,
+            about="settings",
+            text=f"group_count differs between machines ({text}); raise it to the highest value",
+        )
+        for text in dict.fromkeys(texts)
+    ]
+
+
 def shorter_retention(runtimes: Runtimes, target: str, sources: Sequence[str]) -> list[str]:
     """Return a warning for each limit with which *target* keeps less than one of the *sources*."""
     warnings, settings = [], _by_setting(runtimes)

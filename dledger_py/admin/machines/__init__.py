@@ -2,9 +2,8 @@
 
     layout     which members are on which machine, as the members report it
     survey     reads the layout from a cluster
-    balancing  spreads members or leaders evenly
     steps      what a plan consists of
-    planning   computes the plan for a change
+    planning   computes the plan for a change, and spreads members or leaders evenly
     obstacles  finds the reasons why a plan must not start
     execution  performs the steps
 
