@@ -6,7 +6,7 @@ docs/decisions/original-topic-permissions.md explains the difference.
 
 from collections.abc import AsyncGenerator, AsyncIterator, Callable
 from contextlib import aclosing, asynccontextmanager, nullcontext
-from datetime import UTC, datetime, timedelta
+from datetime import datetime
 from typing import Final
 
 import anyio
@@ -15,6 +15,7 @@ from anyio.streams.memory import MemoryObjectReceiveStream, MemoryObjectSendStre
 from dledger_py.admin.requests.missing_groups import missing_so_far
 from dledger_py.client import Client, ClientError, Message, PullStatus, Queue, ResponseError
 from dledger_py.client.errors import AUTH_ERRORS
+from dledger_py.client.messages import as_datetime
 from dledger_py.client.subscriptions import Selection
 from dledger_py.client.transport.tasks import open_tasks
 from dledger_py.remoting.wire.codes import ResponseCode
@@ -31,8 +32,7 @@ BACKLOG_READS_MAX: Final = 2
 This limits the memory that it uses, and the responses that wait for each other on a slow link.
 """
 
-_EPOCH = datetime(1970, 1, 1, tzinfo=UTC)
-_LATEST_MS = 253_370_764_800_000  # The year 9999, which is the last year that `datetime` supports.
+_EPOCH: Final = as_datetime(0)
 
 
 async def read_range(
@@ -94,7 +94,7 @@ async def stored_between(
 
     **Raises** NoRoute if the topic does not exist.
     """
-    begin = _EPOCH + timedelta(milliseconds=max(0, min(begin_ms, _LATEST_MS)))
+    begin = as_datetime(begin_ms)
     for queue in await available_queues(client, topic):
         end = await _offset_at(client, queue, None)
         offset = await _offset_at(client, queue, begin)

@@ -20,12 +20,7 @@ from dledger_py.cli.admin.command_group import (
 from dledger_py.cli.options.connection import run_client
 from dledger_py.cli.options.declarations import combined
 from dledger_py.cli.options.quantities import Integer
-from dledger_py.cli.options.timestamps import (
-    TIMESTAMP,
-    TIMESTAMP_MS_MAX,
-    as_timestamp,
-    format_timestamp,
-)
+from dledger_py.cli.options.timestamps import TIMESTAMP, as_timestamp, format_timestamp
 from dledger_py.cli.send import run_sender
 from dledger_py.cli.terminal.output import (
     Field,
@@ -62,7 +57,7 @@ time_range_options = combined(
         "--endTimestamp",
         "end_ms",
         type=TIMESTAMP,
-        default=TIMESTAMP_MS_MAX,
+        default=lookups.TIMESTAMP_MS_MAX,
         help="Latest store time, in the same formats as -b.",
     ),
 )
@@ -288,7 +283,7 @@ def print_messages(
     "-t",
     "--traceTopic",
     "topic",
-    default="RMQ_SYS_TRACE_TOPIC",
+    default=lookups.TRACE_TOPIC,
     show_default=True,
     help="The topic that stores the traces.",
 )

@@ -4,10 +4,8 @@ import time
 from datetime import UTC, datetime
 
 from dledger_py.cli.options.declarations import Parsed
-from dledger_py.values.numbers import NUMBER_MAX
 from dledger_py.values.times import parse_time_ms
 
-TIMESTAMP_MS_MAX = NUMBER_MAX
 TIMESTAMP = Parsed("time", lambda text: parse_time_ms(text, now_ms=round(time.time() * 1000)))
 """An option value that is a time. The command receives it in milliseconds since 1970."""
 
