@@ -60,36 +60,21 @@ MOVE_FIELDS: Final = (
 )
 @click.option("-q", "--queue", "queue_id", type=Integer(0), help="Reset only this queue.")
 @click.option("-o", "--offset", type=Integer(0), help="Reset to this offset. Requires -q or -l.")
-@click.option("-b", "--brokerName", "broker", help="Reset only the queues of this broker group.")
+@click.option(
+    "-b", "--brokerName", "broker_name", help="Reset only the queues of this broker group."
+)
 @click.option("-l", "--liteTopic", "lite_topic", help="Reset a lite group in only this lite topic.")
 @DRY_RUN
-def reset_offset(
-    as_json: bool,
-    group: str,
-    topic: str,
-    at_ms: int | None,
-    queue_id: int | None,
-    offset: int | None,
-    broker: str | None,
-    lite_topic: str | None,
-    dry_run: bool,
-) -> None:
+def reset_offset(as_json: bool, group: str, topic: str, dry_run: bool, **options: Any) -> None:
     """Reset the offsets of a consumer group.
 
     The group resumes consuming from a given time, or from a given offset in one queue.
     """
-    if (at_ms is None) == (offset is None):
+    target = {name: value for name, value in options.items() if value is not None}
+    if ("at_ms" in target) == ("offset" in target):
         raise click.UsageError("specify either a time with -s or an offset with -o")
-    if offset is not None and queue_id is None and lite_topic is None:
+    if "offset" in target and not target.keys() & {"queue_id", "lite_topic"}:
         raise click.UsageError("-o requires a queue; specify it with -q")
-    given = {
-        "at_ms": at_ms,
-        "queue_id": queue_id,
-        "offset": offset,
-        "broker_name": broker,
-        "lite_topic": lite_topic,
-    }
-    target = {name: value for name, value in given.items() if value is not None}
     _reset(group, topic, target, as_json=as_json, dry_run=dry_run)
 
 
