@@ -71,15 +71,10 @@ def consumer_status(as_json: bool, group: str, client_id: str | None, stacks: bo
 
     async def request(admin: Admin) -> tuple[ConsumerConnections, dict[str, Any]]:
         group_connections = await groups.consumers(admin, group)
-        ids = [client_id]
-        if client_id is None:
-            ids = [client.client_id for client in group_connections.connection_set]
+        connected_ids = [client.client_id for client in group_connections.connection_set]
         states = {
-            consumer_id: await groups.consumer_running_info(
-                admin, group, consumer_id, stacks=stacks
-            )
-            for consumer_id in ids
-            if consumer_id is not None
+            id_: await groups.consumer_running_info(admin, group, id_, stacks=stacks)
+            for id_ in (connected_ids if client_id is None else [client_id])
         }
         return group_connections, states
 

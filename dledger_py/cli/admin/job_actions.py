@@ -120,12 +120,10 @@ def discard_dead_letters(
         raise click.UsageError("specify either --id or --all")
 
     def discard(preview: Discard | None, *, dry_run: bool) -> Discard:
+        if job is not None:
+            return run_admin(job_actions.discard_dead_letter, group, job, dry_run=dry_run)
         return run_admin(
-            lambda admin: (
-                job_actions.discard_all_dead_letters(admin, group, preview=preview, dry_run=dry_run)
-                if job is None
-                else job_actions.discard_dead_letter(admin, group, job, dry_run=dry_run)
-            )
+            job_actions.discard_all_dead_letters, group, preview=preview, dry_run=dry_run
         )
 
     preview = discard(None, dry_run=True) if discard_all and not (dry_run or force) else None

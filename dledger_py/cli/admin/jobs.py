@@ -4,11 +4,12 @@ from typing import Any, Final
 
 import click
 
-from dledger_py.admin import Admin, groups, jobs
-from dledger_py.admin.jobs import Job, JobDetails, JobPage
+from dledger_py.admin import jobs
+from dledger_py.admin.jobs import Job, JobDetails
 from dledger_py.admin.messages.lookups import body_bytes
 from dledger_py.admin.requests.missing_groups import qualified
 from dledger_py.cli.admin.command_group import GROUP, admin, common_options, run_admin
+from dledger_py.cli.admin.dead_letters import warn_if_unknown
 from dledger_py.cli.admin.messages import BODY_SHOWN_CHARACTERS, body_text
 from dledger_py.cli.options.declarations import usage_errors
 from dledger_py.cli.options.quantities import Integer
@@ -43,17 +44,10 @@ def list_jobs(
 
     Waiting jobs are listed soonest first, and dead letters newest first.
     """
-
-    async def query(admin: Admin) -> JobPage:
-        with usage_errors():
-            page = await jobs.list_jobs(
-                admin, group, state, topic=topic, limit=limit, cursor=cursor
-            )
-        if not page.jobs and not await groups.is_known(admin, group):
-            hint(qualified(f"consumer group {group!r} does not exist"))
-        return page
-
-    page = run_admin(query)
+    with usage_errors():
+        page = run_admin(jobs.list_jobs, group, state, topic=topic, limit=limit, cursor=cursor)
+    if not page.jobs:
+        warn_if_unknown(group)
     if as_json:
         print_json(
             {

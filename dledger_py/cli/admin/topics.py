@@ -57,6 +57,7 @@ from dledger_py.cli.terminal.output import (
 from dledger_py.client.errors import ClientError, NoRoute
 from dledger_py.remoting.commands.json_bodies import plain
 from dledger_py.remoting.commands.message_states import MessageCounts
+from dledger_py.remoting.commands.routes import BrokerData
 from dledger_py.values.sizes import format_size
 
 QUEUES: Final = Integer(0, 65_536)
@@ -104,20 +105,13 @@ def topic_route(as_json: bool, topic: str) -> None:
         print_json(plain(route))
         return
     groups = {group.broker_name: group for group in route.broker_datas}
-    print_table(
-        ["Cluster", "Broker Name", ">Read", ">Write", ">Perm", "Addresses"],
-        [
-            (
-                groups[queue.broker_name].cluster if queue.broker_name in groups else None,
-                queue.broker_name,
-                *(queue.read_queue_nums, queue.write_queue_nums, queue.perm),
-                _addresses(groups[queue.broker_name].broker_addrs)
-                if queue.broker_name in groups
-                else "",
-            )
-            for queue in route.queue_datas
-        ],
-    )
+    rows = []
+    for queues in route.queue_datas:
+        group = groups.get(queues.broker_name) or BrokerData(broker_name=queues.broker_name)
+        settings = queues.read_queue_nums, queues.write_queue_nums, queues.perm
+        addresses = " ".join(f"{id_}={at}" for id_, at in sorted(group.broker_addrs.items()))
+        rows.append((group.cluster, queues.broker_name, *settings, addresses))
+    print_table(["Cluster", "Broker Name", ">Read", ">Write", ">Perm", "Addresses"], rows)
 
 
 QUEUE: Final = (
@@ -423,10 +417,6 @@ def delete_topic(
 async def hosts_among(admin: Admin, addresses: Iterable[str], topic: str) -> tuple[str, ...]:
     """Return the addresses of the brokers that have a topic."""
     return tuple([address for address in addresses if await admin.topic_config(address, topic)])
-
-
-def _addresses(addresses: Any) -> str:
-    return " ".join(f"{id_}={address}" for id_, address in sorted(addresses.items()))
 
 
 async def _unread_after_update(
