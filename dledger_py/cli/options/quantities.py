@@ -4,10 +4,12 @@ See also: `timestamps` has the type of the options that are times.
 """
 
 import math
+from functools import partial
 from typing import Any
 
 import click
 
+from dledger_py.cli.options.declarations import Parsed
 from dledger_py.values.durations import parse_duration_s
 from dledger_py.values.quantities import COUNT, Quantity
 
@@ -34,27 +36,18 @@ class Integer(click.IntRange):
         return "" if self.min is None and self.max is None else super()._describe_range()
 
 
-class Duration(click.ParamType):  # type: ignore[type-arg]  # generic only from click 8.3
+class Duration(Parsed):
     """An option value that the command receives in seconds, such as `30s`, `1h30m` or `90`."""
 
-    name = "duration"
-
     def __init__(self, *, min_s: float = 0, max_days: float = math.inf) -> None:
-        self._min_s = min_s
-        self._max_days = max_days
+        super().__init__("duration", partial(_parse_duration, min_s=min_s, max_days=max_days))
 
-    def convert(
-        self, value: Any, param: click.Parameter | None, ctx: click.Context | None
-    ) -> float:
-        try:
-            seconds = parse_duration_s(value)
-        except ValueError as error:
-            self.fail(str(error), param, ctx)
-        if seconds < self._min_s:
-            unit = "second" if self._min_s == 1 else "seconds"
-            problem = f"is too short; the minimum is {self._min_s:g} {unit}"
-        elif seconds > self._max_days * 86_400:
-            problem = f"is too long; the maximum is {self._max_days:g} days"
-        else:
-            return seconds
-        self.fail(f"{value!r} {problem}", param, ctx)
+
+def _parse_duration(text: str, *, min_s: float, max_days: float) -> float:
+    seconds = parse_duration_s(text)
+    if seconds < min_s:
+        unit = "second" if min_s == 1 else "seconds"
+        raise ValueError(f"{text!r} is too short; the minimum is {min_s:g} {unit}")
+    if seconds > max_days * 86_400:
+        raise ValueError(f"{text!r} is too long; the maximum is {max_days:g} days")
+    return seconds

@@ -11,6 +11,7 @@ from dledger_py.cli.options.connection import (
     security_options,
     selected_name_servers,
 )
+from dledger_py.cli.options.declarations import Parsed
 from dledger_py.cli.options.quantities import Integer
 from dledger_py.cli.terminal.exits import fail
 
@@ -18,14 +19,10 @@ PROCESSES_MAX: Final = 256
 """This limit is above the core count of large machines, and catches typing mistakes."""
 
 
-def _parse_listen(
-    _context: click.Context, _option: click.Parameter, text: str | None
-) -> tuple[str, int] | None:
-    if text is None:
-        return None
+def _parse_listen(text: str) -> tuple[str, int]:
     host, _, port = text.rpartition(":")
     if not (port.isascii() and port.isdecimal() and int(port) < 65536):
-        raise click.BadParameter(f"expected a port or host:port, got {text!r}")
+        raise ValueError(f"expected a port or host:port, got {text!r}")
     return host.strip("[]") or "127.0.0.1", int(port)
 
 
@@ -52,7 +49,7 @@ def _parse_listen(
 @click.option(
     "--listen",
     metavar="[HOST:]PORT",
-    callback=_parse_listen,
+    type=Parsed("address", _parse_listen),
     envvar="DLEDGER_WORKER_LISTEN",
     show_envvar=True,
     help="Serve /metrics, /livez and /readyz at this address. The default host is 127.0.0.1.",
