@@ -17,7 +17,7 @@ from secrets import randbits
 from typing import TYPE_CHECKING, Any, Self
 
 import click
-from attrs import evolve, frozen
+from attrs import asdict, evolve, frozen
 
 from dledger_py.cli.options.declarations import JSON_WITHOUT_PROGRESS
 from dledger_py.cli.options.quantities import Duration
@@ -456,16 +456,11 @@ def without_trailing_slash(directory: str) -> str:
 
 
 def _as_document(directory: str, manifest: "Manifest", damage: tuple[str, ...]) -> dict[str, Any]:
-    identity = manifest.identity
     return {
         "backup": directory,
         "sound": not damage,
         "damage": list(damage),
-        "identity": {
-            "cluster": identity.cluster,
-            "group": identity.group,
-            "member": identity.member,
-        },
+        "identity": asdict(manifest.identity),
         "taken": manifest.taken,
         "members": list(manifest.members),
         "term": manifest.term,

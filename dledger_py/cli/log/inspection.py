@@ -12,6 +12,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 import click
+from attrs import asdict
 
 from dledger_py.cli.log.backups import (
     backup,
@@ -20,6 +21,7 @@ from dledger_py.cli.log.backups import (
     restore,
     source_document,
     verify_backup,
+    without_trailing_slash,
 )
 from dledger_py.cli.log.rescue import rescue
 from dledger_py.cli.options.declarations import JSON, JSON_LINES
@@ -80,7 +82,7 @@ def verify(directory: str, config: Path | None, as_json: bool) -> None:
             print_json(document)
         raise click.exceptions.Exit(DONE if document["sound"] else FAILED)
     with _reported_errors(directory), progress_reporter(as_json=as_json) as progress:
-        inspection = inspect(RealFiles(), directory.rstrip("/") or "/", progress)
+        inspection = inspect(RealFiles(), without_trailing_slash(directory), progress)
         archive_damage = inspect_archive(RealFiles(), inspection.directory, progress)
     is_sound, described = inspection.sound and not archive_damage, {}
     if inspection.sound and inspection.identity and inspection.hard_state and inspection.terms:
@@ -136,7 +138,7 @@ def dump(
 
     with _reported_errors(directory):
         entries = read_entries(
-            RealFiles(), directory.rstrip("/") or "/", first, preview_bytes=preview_bytes
+            RealFiles(), without_trailing_slash(directory), first, preview_bytes=preview_bytes
         )
         try:
             next_index = _print_entries(_up_to(entries, last), limit, as_json=as_json)
@@ -231,8 +233,7 @@ def _as_document(inspection: "Inspection") -> dict[str, Any]:
     return {
         "directory": inspection.directory,
         "sound": inspection.sound,
-        "identity": identity
-        and {"cluster": identity.cluster, "group": identity.group, "member": identity.member},
+        "identity": identity and asdict(identity),
         "hardState": state and {"term": state.term, "vote": state.vote, "commit": state.commit},
         "firstDamage": first and _finding_document(first),
         "findings": [_finding_document(finding) for finding in inspection.findings],

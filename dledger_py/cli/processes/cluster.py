@@ -119,7 +119,7 @@ def cluster() -> None:
     help="Run the cluster in the background until `dledger cluster down` stops it.",
 )
 @click.option("--ready-fd", type=int, hidden=True)
-def up(**options: Any) -> None:
+def up(detach: bool, **options: Any) -> None:
     """Start a cluster and run it until Ctrl-C is pressed."""
     from dledger_py.cluster.disk import check_room_to_start
 
@@ -127,12 +127,12 @@ def up(**options: Any) -> None:
         if "=" not in setting:
             raise click.BadParameter(f"expected KEY=VALUE, got {setting!r}", param_hint="--set")
     check_room_to_start(options["directory"])
-    if options["detach"]:
+    if detach:
         _detach(options)
     else:
         from dledger_py.cli.processes.cluster_up import run
 
-        sys.exit(run(**{name: value for name, value in options.items() if name != "detach"}))
+        run(**options)
 
 
 @cluster.command()

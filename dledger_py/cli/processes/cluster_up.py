@@ -15,7 +15,6 @@ from attrs import frozen
 from dledger_py import console
 from dledger_py.child_processes import describe_exit
 from dledger_py.cli.options.connection import DATA, NAMESRV
-from dledger_py.cli.terminal.exits import DONE
 from dledger_py.cli.terminal.output import print_table, program, say, short_path
 from dledger_py.cluster import control
 from dledger_py.cluster.disk import check_room_to_lead
@@ -174,10 +173,10 @@ def run(
     flush: str,
     settings: tuple[str, ...],
     ready_fd: int | None,
-    stable_address: bool = True,
-    standby: int = 0,
-) -> int:
-    """Run the cluster until SIGINT or SIGTERM arrives, and return the exit code.
+    stable_address: bool,
+    standby: int,
+) -> None:
+    """Run the cluster until SIGINT or SIGTERM arrives.
 
     **Raises** ClusterError if the cluster cannot be started.
     """
@@ -203,7 +202,6 @@ def run(
     )
     process.raise_file_limit()
     trio.run(_until_stopped, cluster, ready_fd)
-    return DONE
 
 
 async def _until_stopped(cluster: LocalCluster, ready_fd: int | None) -> None:
