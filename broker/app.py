@@ -58,15 +58,7 @@ from typing import Never
 import structlog
 import trio
 
-from dledger_py.actors import (
-    Child,
-    FailStop,
-    Inbox,
-    Strategy,
-    Supervisor,
-    TreeNode,
-    fail_stop_in,
-)
+from dledger_py.actors import Child, FailStop, Inbox, Strategy, Supervisor, fail_stop_in
 from dledger_py.broker.admin.closing import ClosingHandler
 from dledger_py.broker.archive.channel import ARCHIVE_CHANNEL
 from dledger_py.broker.archive.garbage import GarbageCollector
@@ -282,10 +274,6 @@ class Broker:
         if standalone:  # `node` coordinates the handover if there are several members.
             children.append(handover_child((context,)))
         return Supervisor("broker", children, Strategy.REST_FOR_ONE)
-
-    def tree(self) -> TreeNode:
-        """Return the current supervision tree."""
-        return self.supervisor.tree()
 
     async def run(self, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
         """Run the member until it is cancelled, which triggers a graceful shutdown.

@@ -140,10 +140,6 @@ class Node:
             await context.run_in_thread(finish_discarding, files, directory)
         return self._restart_scope.cancel_called
 
-    def tree(self) -> TreeNode:
-        """Return the current supervision tree."""
-        return self.supervisor.tree()
-
     def _member_ready(self) -> None:
         self._unready_count -= 1
         if not self._unready_count and self._on_ready is not None:
@@ -169,7 +165,7 @@ class _Member:
                 raise FailStop(f"broker group {group} failed on this node: {error}") from error
 
     def tree(self) -> TreeNode:
-        return self.broker.tree()
+        return self.broker.supervisor.tree()
 
 
 async def live(

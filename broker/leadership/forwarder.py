@@ -129,7 +129,6 @@ class Forwarder:
     """The number of forwarded writes that are waiting for a response."""
     forwarded_count: int = field(default=0, init=False)
     """The number of writes forwarded since startup. This also numbers the attempts."""
-    refused_count: int = field(default=0, init=False)
     on_forwarding_ended: Callable[[], None] = field(default=lambda: None, init=False)
     """Called on an elected member once `in_flight` is zero, which may make the member ready."""
     _nursery: SharedNursery = field(factory=SharedNursery, init=False)
@@ -142,11 +141,6 @@ class Forwarder:
     _pending_bytes: Usage[str] = field(factory=Usage)
     _sent_bytes: Usage[str] = field(factory=Usage)
     _window_waiters: dict[str, dict[ConnectionOrder, None]] = field(factory=dict)  # By owner.
-
-    @property
-    def pending_count(self) -> int:
-        """The number of writes that are forwarded or waiting."""
-        return self._pending.total
 
     @property
     def is_relaying(self) -> bool:
@@ -409,7 +403,6 @@ class Forwarder:
         return False
 
     def _give_up(self, write: ForwardedWrite, rejection: Response[Any] | None = None) -> None:
-        self.refused_count += 1
         self._respond(write, rejection or write.rejection or refusal(self.broker.no_leader_error()))
 
     # --- attempts ---------------------------------------------------------------------------------

@@ -505,9 +505,8 @@ class Registrar:
         contacts = map(self.broker.ledger.members.contact_of, self.broker.ledger.members.names)
         return ",".join(sorted({self.config.advertised, *filter(None, contacts)}))
 
-    def _registration(self, updates: TopicUpdates | None = None) -> tuple[RegisterBroker, bytes]:
-        """Build the next registration for a connection, or a full one if `updates` is None."""
-        updates = updates or TopicUpdates(self.state.topics, self.config.register_period_s)
+    def _registration(self, updates: TopicUpdates) -> tuple[RegisterBroker, bytes]:
+        """Build the next registration for a connection."""
         view, state = self.broker.view(), self.state
         topics = updates.next_body(
             view.term, trio.current_time(), placement_bytes(state, self.config)

@@ -104,9 +104,6 @@ class TrafficHistories(Generic[KeyT]):
         for key in self._by_key.remove_with(position, name):
             self._usage.add(_owner_of(key), -1)
 
-    def __iter__(self) -> Iterator[KeyT]:
-        return iter(self._by_key)
-
 
 def _owner_of(key: object) -> str:
     return f"topic {key[0] if isinstance(key, tuple) else key}"

@@ -49,7 +49,7 @@ async def test_any_member_accepts_writes_and_serves_reads(tmp_path) -> None:
             await reader.call(GetTopic(topic="t"))
             beyond = await pull(reader, "orders", 5)
         leadership = follower.broker.context.leadership
-        relayed = leadership.forwarded_count, leadership.pending_count
+        relayed = leadership.forwarded_count, leadership._pending.total
         states = await digests(group)
 
     (record,) = decode_records(copies[0].body)

@@ -139,7 +139,7 @@ async def test_each_group_has_its_own_log_and_all_groups_share_one_peer_port(tmp
             for broker in process.node.brokers
             for listener in [broker.context.ledger.peer_address]
         }
-        tree = [child.name for child in running.processes["n0"].node.tree().children]
+        tree = [child.name for child in running.processes["n0"].node.supervisor.tree().children]
 
     assert [0, 0, 0] == codes
     assert 3 == len(names)

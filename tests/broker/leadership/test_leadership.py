@@ -105,7 +105,7 @@ class Gate:
         self.leadership.freezes.frozen_at_s = -1
 
     async def wait_idle(self) -> None:
-        await wait_until(lambda: not self.leadership.pending_count)
+        await wait_until(lambda: not self.leadership._pending.total)
 
     async def answer(self, **how) -> Frame:
         self.relay(**how)
@@ -265,9 +265,8 @@ async def test_the_last_error_is_returned_on_timeout() -> None:
         leader.handlers[FORWARD] = responding_with(14)
         async with gate(leader, wait_ms=2_000) as member:
             answer = await member.answer()
-            refused = member.leadership.refused_count
 
-    assert (14, "said 14", 1) == (answer.code, answer.remark, refused)
+    assert (14, "said 14") == (answer.code, answer.remark)
 
 
 async def test_a_request_whose_outcome_is_unknown_is_never_sent_again() -> None:
@@ -505,7 +504,7 @@ async def test_one_topic_cannot_use_up_the_waiting_requests(
             member.relay(bytes(1_000), **{field_name: "A"})
         member.relay(bytes(1_000), **{field_name: "B"})
 
-        assert 9 == member.leadership.pending_count
+        assert 9 == member.leadership._pending.total
         assert {"forwarded_requests": {"topic A": 1}} == member.limits.counts
 
 
@@ -798,7 +797,7 @@ async def test_writes_in_flight_are_bounded(monkeypatch, name, bound) -> None:
         with pytest.raises(TooBusy):
             member.receive(b"".join(member.encode(bytes(1_000)) for _ in range(4)))
 
-        assert 3 == member.leadership.pending_count
+        assert 3 == member.leadership._pending.total
 
 
 async def test_the_ids_of_runs_start_again_before_they_reach_zero() -> None:

@@ -128,7 +128,7 @@ async def test_an_elected_member_first_stores_the_sends_that_it_had_forwarded(
         await wait_until(lambda: context.ledger.view.ready and context.deduplication_loader.loaded)
         pipeline.send(20)
         await wait_until(
-            lambda: context.leadership.pending_count == 41 or pipeline.sends[-1].response
+            lambda: context.leadership._pending.total == 41 or pipeline.sends[-1].response
         )
         for request in held:
             request.deferred().refuse(error)

@@ -12,6 +12,7 @@ from dledger_py.access.cluster_keys import ClusterKeys
 from dledger_py.access.settings import AccessSettings
 from dledger_py.broker.delay.lanes import timer_lane
 from dledger_py.broker.registration import registrar
+from dledger_py.broker.registration.topic_updates import TopicUpdates
 from dledger_py.broker.state.timer_wheel import COMMON_LANE
 from dledger_py.client.errors import ClientError
 from dledger_py.client.transport.connection import open_connection
@@ -219,10 +220,10 @@ async def test_a_follower_never_registers_as_the_leader(tmp_path) -> None:
         await group.start()
         member = await group.wait_leader()
         ours = member.broker.context.registrar
-        leading, _body = ours._registration()
+        leading, _body = ours._registration(TopicUpdates(ours.state.topics, 30))
         view = ours.broker.view()
         ours.broker.view = lambda: type(view)(role="leader", term=9, leader="n0", ready=False)
-        not_ready, body = ours._registration()
+        not_ready, body = ours._registration(TopicUpdates(ours.state.topics, 30))
         table = parse(body)["topicConfigSerializeWrapper"]
 
     assert (0, 1) == (leading.broker_id, not_ready.broker_id)

@@ -50,7 +50,7 @@ def test_a_history_that_is_idle_for_a_day_is_removed_within_an_hour() -> None:
     table.add("new", 1, START_S + DAY_S)
     list(table.sweep_steps(START_S + DAY_S))
 
-    assert ["new"] == list(table)
+    assert ["new"] == list(table._by_key)
 
 
 def test_the_number_of_histories_is_limited(monkeypatch) -> None:
@@ -59,7 +59,7 @@ def test_the_number_of_histories_is_limited(monkeypatch) -> None:
     for name in ("a", "b", "c", "a"):
         table.add(name, 1, START_S)
 
-    assert ["a", "b"] == list(table)
+    assert ["a", "b"] == list(table._by_key)
     assert TrafficWindows(minute=2, hour=2, day=2) == table.recent("a", START_S)
 
 
@@ -69,14 +69,14 @@ def test_one_topic_cannot_use_up_the_histories(monkeypatch) -> None:
     table = rates.delivered_by_group.histories
     for key in [("A", f"g{number}") for number in range(5)] + [("B", "g0")]:
         table.add(key, 1, START_S)
-    assert list("AAAAB") == [topic for topic, _group in table]
+    assert list("AAAAB") == [topic for topic, _group in table._by_key]
     assert {"traffic_histories": {"topic A": 1}} == rates.limits.counts
 
     table.forget(1, "g0")
     list(table.sweep_steps(START_S + 2 * DAY_S))
     for number in range(5):
         table.add(("A", f"g{number}"), 1, START_S + 2 * DAY_S)
-    assert 4 == len(list(table))
+    assert 4 == len(list(table._by_key))
 
 
 def test_a_dropped_meter_is_still_recorded_in_the_history() -> None:
