@@ -60,11 +60,8 @@ class Meter:
         if len(self._samples) < 2:
             return 0.0
         end_s, end = self._samples[-1]
-        start_s, start = self._samples[0]
-        for at_s, total in reversed(self._samples):
-            start_s, start = at_s, total
-            if end_s - at_s >= window_s:
-                break
+        old_enough = (sample for sample in reversed(self._samples) if end_s - sample[0] >= window_s)
+        start_s, start = next(old_enough, self._samples[0])
         return (end - start) / (end_s - start_s) if end_s > start_s else 0.0
 
     def text(self) -> str:
@@ -205,24 +202,17 @@ class Rates:
         self.delivered_bytes_by_group.of((topic, group)).total += size
 
     def sample_steps(self, now_s: int) -> Iterator[None]:
-        """Sample all meters. Run this generator about once per second.
+        """Sample the meters. Run this generator about once per second.
 
         It yields after each topic or group, so that other tasks can run between the steps.
         """
+        # Only the totals of the other meters are read, so they need no samples.
         for meter in (
             self.put,
-            self.put_bytes,
-            self.put_refused,
-            self.put_duplicates,
             self.delivered,
-            self.delivered_bytes,
             self.logged_bytes,
             self.pulls_found,
             self.pulls_missed,
-            self.transactions_committed,
-            self.transactions_rolled_back,
-            self.transactions_expired,
-            self.transaction_checks,
         ):
             meter.sample(now_s)
         if now_s // HISTORY_UPDATE_S != self._now_s // HISTORY_UPDATE_S:
