@@ -5,9 +5,12 @@ The ranges match those of RocketMQ's `putMessageDistributeTime`, which tools par
 Source: StoreStatsService.java.
 """
 
+from bisect import bisect_right
 from collections import defaultdict
 from collections.abc import Callable
 from functools import partial
+from math import inf
+from operator import itemgetter
 from typing import Final
 
 from attrs import define, field
@@ -15,7 +18,7 @@ from attrs import define, field
 from dledger_py.runtime.histogram import Histogram
 
 RANGES: Final = (
-    ("<=0ms", 0),
+    ("<=0ms", 1),
     ("0~10ms", 10),
     ("10~50ms", 50),
     ("50~100ms", 100),
@@ -27,9 +30,9 @@ RANGES: Final = (
     ("3~4s", 4_000),
     ("4~5s", 5_000),
     ("5~10s", 10_000),
-    ("10s~", None),
+    ("10s~", inf),
 )
-"""The name and the exclusive upper bound, in ms, of each range. The first range is for 0 ms."""
+"""The name and the exclusive upper bound, in ms, of each range."""
 
 BUCKETS_MS: Final = (1, 3, 5, 7, 10, 100, 1_000, 2_000, 3_000)  # buckets of rocketmq_rpc_latency
 
@@ -67,7 +70,7 @@ class Durations:
         """Format the distribution for RocketMQ's tools, as in `[<=0ms]:3 [0~10ms]:12 …`."""
         counts = [0] * len(RANGES)
         for duration_ms, count in self._recent_counts().items():
-            counts[_range_index(duration_ms)] += count
+            counts[bisect_right(RANGES, duration_ms, key=itemgetter(1))] += count
         return " ".join(
             f"[{name}]:{count}" for (name, _end), count in zip(RANGES, counts, strict=True)
         )
@@ -96,12 +99,3 @@ class Durations:
         if elapsed_ms >= WINDOW_MS:
             self._previous = self._current if elapsed_ms < 2 * WINDOW_MS else {}
             self._current, self._since_ms = defaultdict(int), now_ms
-
-
-def _range_index(duration_ms: int) -> int:
-    if duration_ms <= 0:
-        return 0
-    for number, (_name, end_ms) in enumerate(RANGES):
-        if end_ms is None or duration_ms < end_ms:
-            return number
-    raise AssertionError("the last range must be unbounded")
