@@ -8,7 +8,6 @@ from dledger_py.broker.admin.blocked_groups import BlockedGroupHandler
 from dledger_py.broker.admin.cleanup import CleanupHandler
 from dledger_py.broker.admin.closing import RetirementHandler
 from dledger_py.broker.admin.definitions import DefinitionHandler
-from dledger_py.broker.admin.delivery_times import DeliveryTimeHandler
 from dledger_py.broker.admin.discarding import DiscardHandler
 from dledger_py.broker.admin.groups import GroupHandler
 from dledger_py.broker.admin.job_actions import JobActionHandler
@@ -109,7 +108,6 @@ def request_handlers(
                 EndTransactionHandler(broker),
                 ResumeHandler(broker),
                 RecallHandler(broker),
-                DeliveryTimeHandler(broker, lookups.search),
                 PullHandler(broker),
                 OffsetHandler(broker),
                 LockHandler(broker),

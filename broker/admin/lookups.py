@@ -1,22 +1,24 @@
 """Looks up individual messages by key, unique id or log position.
 
-Any member can serve these requests from its local state.
+Any member can serve these requests from its local state, except the one for delivery times.
 
 Source: docs/internals/protocol/consuming.md; QueryMessageProcessor.java.
 """
 
 from collections.abc import Callable
-from typing import Final
+from typing import Any, Final
 
 from attrs import define
 
 from dledger_py.access.permissions import LOOK_UP, on_topic
+from dledger_py.broker.admin.whole_group import SEARCH_TIMEOUT_S, relay_to_leader
 from dledger_py.broker.context import BrokerContext
 from dledger_py.broker.errors import InvalidParameter, MessageNotFound, NotSupported, SearchAborted
 from dledger_py.broker.message_access import MessageAccess, require_original_topics
 from dledger_py.broker.request_checks import destination_of
+from dledger_py.broker.state import names
 from dledger_py.broker.store.key_ranges import is_key
-from dledger_py.broker.store.key_search import KeySearch
+from dledger_py.broker.store.key_search import MESSAGES_MAX, KeySearch
 from dledger_py.broker.store.message_lookup import record_at
 from dledger_py.broker.store.stored_records import LOG_POSITION_MAX, KeyQuery
 from dledger_py.remoting.commands.pop import NUMBER_MAX
@@ -28,7 +30,9 @@ from dledger_py.remoting.commands.queries import (
     QueryReply,
     ViewMessage,
 )
+from dledger_py.remoting.commands.send import DeliveryTimesReply, GetDeliveryTimes
 from dledger_py.remoting.router import Refused, RequestContext, Response, handles
+from dledger_py.remoting.wire import properties as props
 from dledger_py.remoting.wire.message import decode_record
 
 UNIQUE_ID_RESULTS_MAX: Final = 32  # Results per unique id; RocketMQ's defaultQueryMaxNum.
@@ -37,7 +41,7 @@ PREFIXES_MAX: Final = 16  # Each prefix is compared with the name of every archi
 
 @define(eq=False)
 class LookupHandler:
-    """Handles message lookups (codes 12 and 33)."""
+    """Handles message lookups (codes 12, 33 and 59191)."""
 
     broker: BrokerContext
     search: KeySearch
@@ -124,3 +128,38 @@ class LookupHandler:
         require_original_topics(broker, context, decoded, LOOK_UP)
         await broker.quotas.wait_for_user(context, "receive", 1, len(record))
         return Response(body=record)
+
+    @handles(GetDeliveryTimes)
+    async def delivery_times(
+        self, request: GetDeliveryTimes, context: RequestContext
+    ) -> Response[Any]:
+        """Return the delivery times of the copies that have not been recalled.
+
+        This serves a producer that never received the recall handles of a timed message. A recall
+        names the delivery time. If the delay is a duration, only the broker group that stored a
+        copy knows that time. The search needs no read barrier, because the client first commits a
+        recall.
+        """
+        broker, topic, unique_id = self.broker, request.topic, request.unique_id
+        if not is_key(unique_id):
+            raise InvalidParameter(f"{unique_id!r:.80} is not the unique id of a message")
+        if not broker.leadership.leads:
+            return await relay_to_leader(broker, context, SEARCH_TIMEOUT_S)
+        times_ms: set[int] = set()
+
+        def collect(data: bytes) -> bool:
+            record = decode_record(data)
+            if record.property(props.REAL_TOPIC) == topic:
+                times_ms.add(int(record.property(props.TIMER_OUT_MS) or 0))
+            return False  # The wheel rewrites each copy, so the records could fill a result.
+
+        query = KeyQuery(
+            topic=names.TIMER_TOPIC, key=unique_id, begin_ms=0, end_ms=NUMBER_MAX, unique=True
+        )
+        owner = broker.owner_of(context, topic=topic)
+        result = await self.search.find(query, MESSAGES_MAX, accepts=collect, owner=owner)
+        if not result.complete and not times_ms:
+            raise SearchAborted
+        recalled = broker.state.moves.recalled
+        remaining = sorted(ms for ms in times_ms if not recalled(topic, unique_id, ms))
+        return Response(DeliveryTimesReply(times_ms=" ".join(map(str, remaining))))
