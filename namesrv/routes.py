@@ -297,13 +297,10 @@ class RouteTable:
             group.leaderless_scans += MASTER_ID not in group.addresses
         return self._remove(lambda member: now_ms - member.last_contact_ms > member.expiry_ms)
 
-    def refresh(self, *, cluster: str, address: str, now_ms: int) -> bool:
-        """Record that a member is alive. Return False if it is not registered."""
-        member = self._members.get((cluster, address))
-        if member is None:
-            return False
-        member.last_contact_ms = now_ms
-        return True
+    def refresh(self, *, cluster: str, address: str, now_ms: int) -> None:
+        """Record that a member is alive, if it is registered."""
+        if member := self._members.get((cluster, address)):
+            member.last_contact_ms = now_ms
 
     def data_version(self, *, cluster: str, address: str) -> DataVersion | None:
         """Return the data version of the member's latest registration."""
@@ -317,11 +314,7 @@ class RouteTable:
         queues = self._topics.get(topic)
         if not queues:
             return None
-        brokers = [
-            self._route_entry(self._groups[name]) for name in sorted(queues) if name in self._groups
-        ]
-        if not brokers:
-            return None
+        brokers = [self._route_entry(self._groups[name]) for name in sorted(queues)]
         if self.policy.support_acting_master and not topic.startswith(SYNC_MEMBER_GROUP_PREFIX):
             brokers = [with_acting_master(broker, queues[broker.broker_name]) for broker in brokers]
         route = TopicRoute(
@@ -593,10 +586,8 @@ class RouteTable:
         self, group: _Group, registration: Registration, *, is_new: bool
     ) -> RegistrationResult:
         master = group.addresses.get(MASTER_ID)
-        if registration.broker_id == MASTER_ID or master is None:
-            return RegistrationResult(is_new=is_new)
-        member = self._members.get((registration.cluster, master))
-        if member is None:
+        member = None if master is None else self._members.get((registration.cluster, master))
+        if registration.broker_id == MASTER_ID or member is None:
             return RegistrationResult(is_new=is_new)
         return RegistrationResult(
             is_new=is_new,

@@ -477,8 +477,8 @@ def test_a_silent_member_expires(timeout_ms: int | None, expiry_ms: int) -> None
 def test_a_heartbeat_postpones_expiry(registry: Registry) -> None:
     registry.register(now_ms=0)
 
-    assert registry.table.refresh(cluster="DefaultCluster", address=N0, now_ms=60_000)
-    assert not registry.table.refresh(cluster="DefaultCluster", address=N1, now_ms=60_000)
+    registry.table.refresh(cluster="DefaultCluster", address=N0, now_ms=60_000)
+    registry.table.refresh(cluster="DefaultCluster", address=N1, now_ms=60_000)
     assert registry.table.expire(now_ms=120_001) == ()
     assert len(registry.table.expire(now_ms=180_001)) == 1
 
