@@ -18,11 +18,7 @@ from dledger_py.monitoring.limit_reports import LimitEvents
 from dledger_py.monitoring.settings import NAMESRV_METRICS_PORT
 from dledger_py.namesrv.apache_clients import JavaClients
 from dledger_py.namesrv.config import NamesrvConfig
-from dledger_py.namesrv.handlers import (
-    ConfigEntryHandler,
-    OperatorHandler,
-    RouteQueryHandler,
-)
+from dledger_py.namesrv.handlers import ConfigEntryHandler, RouteQueryHandler
 from dledger_py.namesrv.kv_file import KvFile
 from dledger_py.namesrv.monitor import NameServerMonitor
 from dledger_py.namesrv.name_owners import NameOwners
@@ -96,7 +92,6 @@ class NameServer:
                 self._java_clients.record_incomplete,
             ),
             entries,
-            OperatorHandler(self.table),
             WritePermissionHandler(self.table, self._connection),
             self._settings(),
         ]

@@ -1,8 +1,8 @@
-"""The name server's handlers for routes, configuration entries and admin requests.
+"""The name server's handlers for route queries and configuration entries.
 
 Each handler decodes a request, calls the route table and returns a response.
 
-See also: `registrations` handles the requests of brokers.
+See also: `registrations` handles the requests that change routes.
 
 Source: RocketMQ `namesrv/processor/{DefaultRequestProcessor,ClientRequestProcessor}.java`.
 """
@@ -10,7 +10,7 @@ Source: RocketMQ `namesrv/processor/{DefaultRequestProcessor,ClientRequestProces
 from collections.abc import Callable, Iterable
 
 import structlog
-from attrs import define, evolve, frozen
+from attrs import define, evolve
 
 from dledger_py.namesrv.apache_clients import should_ignore_go
 from dledger_py.namesrv.kv import ORDER_TOPIC_CONFIG, EntryRefused, KvTable
@@ -31,7 +31,6 @@ from dledger_py.remoting.commands.routes import (
 )
 from dledger_py.remoting.commands.routing import (
     DeleteSetting,
-    DeleteTopicRoute,
     GetAllTopicNames,
     GetBrokerMembers,
     GetClusterInfo,
@@ -276,19 +275,6 @@ class ConfigEntryHandler:
             log.warning("entries.save_failed", error=str(error))
             raise Refused(f"cannot save the configuration entries: {error}") from error
         self.table = changed
-
-
-@frozen
-class OperatorHandler:
-    """Handles admin requests that change routes."""
-
-    table: RouteTable
-
-    @handles(DeleteTopicRoute)
-    def delete_topic(self, request: DeleteTopicRoute, context: RequestContext) -> Response[None]:
-        self.table.delete_topic(request.topic, cluster=request.cluster_name or None)
-        log.info("topic.deleted", topic=request.topic, cluster=request.cluster_name)
-        return Response()
 
 
 def _may_be_apache_producer(context: RequestContext) -> bool:

@@ -30,6 +30,7 @@ from dledger_py.remoting.commands.routes import (
 )
 from dledger_py.remoting.commands.routing import (
     BrokerHeartbeat,
+    DeleteTopicRoute,
     QueryDataVersion,
     QueryDataVersionReply,
     RegisterBroker,
@@ -55,7 +56,7 @@ log = structlog.get_logger()
 
 @define
 class RegistrationHandler:
-    """Handles requests from brokers."""
+    """Handles requests from brokers, and those with which tools add and remove routes."""
 
     table: RouteTable
     entries: ConfigEntryHandler
@@ -195,6 +196,12 @@ class RegistrationHandler:
             self.table.register_topic(request.topic, route.queue_datas)
         except RegistrationRefused as error:
             raise Refused(str(error)) from error
+        return Response()
+
+    @handles(DeleteTopicRoute)
+    def delete_topic(self, request: DeleteTopicRoute, context: RequestContext) -> Response[None]:
+        self.table.delete_topic(request.topic, cluster=request.cluster_name or None)
+        log.info("topic.deleted", topic=request.topic, cluster=request.cluster_name)
         return Response()
 
     def _objection(self, name: str, origin: RegistrationOrigin) -> str | None:

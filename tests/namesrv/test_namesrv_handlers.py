@@ -14,7 +14,6 @@ from dledger_py import __version__
 from dledger_py.namesrv.handlers import (
     SERVICE_WAIT_MS,
     ConfigEntryHandler,
-    OperatorHandler,
     RouteQueryHandler,
 )
 from dledger_py.namesrv.kv import KvTable
@@ -95,7 +94,6 @@ class NameServer:
             RegistrationHandler(self.table, self.entries, lambda: self.now_ms),
             RouteQueryHandler(self.table, self.entries, lambda: self.now_ms, self.now_ms),
             self.entries,
-            OperatorHandler(self.table),
             WritePermissionHandler(self.table, lambda _id: None),
             PolicySettings(self.table, SimpleNamespace(load=dict, save=lambda changed: None)),
         ]
