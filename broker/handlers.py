@@ -6,9 +6,8 @@ rejected with an explanation.
 
 from dledger_py.broker.admin.blocked_groups import BlockedGroupHandler
 from dledger_py.broker.admin.cleanup import CleanupHandler
-from dledger_py.broker.admin.closing import RetirementHandler
+from dledger_py.broker.admin.closing import ClosingHandler
 from dledger_py.broker.admin.definitions import DefinitionHandler
-from dledger_py.broker.admin.discarding import DiscardHandler
 from dledger_py.broker.admin.groups import GroupHandler
 from dledger_py.broker.admin.job_actions import JobActionHandler
 from dledger_py.broker.admin.lite_topics import LiteAdminHandler
@@ -132,7 +131,7 @@ def request_handlers(
                 StatusHandler(broker, RuntimeTable(broker, redelivery, lag_meter)),
                 QueueStatisticsHandler(broker),
                 LiteAdminHandler(broker),
-                RetirementHandler(broker),
+                ClosingHandler(broker),
                 BlockedGroupHandler(broker),
                 MessageStateHandler(broker, counter),
                 ResizeHandler(broker, counter),
@@ -141,7 +140,6 @@ def request_handlers(
                 JobActionHandler(broker),
                 SettingsHandler(broker),
                 MemberHandler(broker),
-                DiscardHandler(broker),
                 SiteHandler(broker, lag_meter),
                 ExportHandler(broker),
                 ResendHandler(broker, topic_checks, encoder),

@@ -46,12 +46,12 @@ log = structlog.get_logger()
 
 @frozen
 class ClosingHandler:
-    """Handles the requests of name servers, which pass on codes 205 and 327."""
+    """Handles code 59220, and the requests of name servers, which pass on codes 205 and 327."""
 
     broker: BrokerContext
 
     def serve(self, connection: Connection, frame: Frame) -> None:
-        """Handle a request, and respond once the name servers have the result."""
+        """Handle a name server's request, and respond once the name servers have the result."""
         if frame.code not in (WipeWritePerm.code, AddWritePerm.code):
             connection.respond_nowait(frame, ResponseCode.REQUEST_CODE_NOT_SUPPORTED)
             return
@@ -84,25 +84,6 @@ class ClosingHandler:
             broker.proposer.propose(command, confirm, refuse)
             broker.flush()
 
-    def _command(self, *, is_closed: bool, version: int | None) -> Command:
-        """Return the command for a request. **Raises** Refused if it must not take effect."""
-        broker, name = self.broker, self.broker.config.broker_name
-        if not is_closed and broker.state.closure.stage != Stage.OPEN:
-            raise InvalidParameter(
-                f"broker group {name} is being retired, so reopening it moves keys; to do that, "
-                f"run: dledger admin retireBrokerGroup -b {name} --reopen"
-            )
-        change = SetClosed(stamped_ms=broker.now_ms(), is_closed=is_closed)
-        (command,) = if_unchanged(broker.state, (CLOSURE, ""), version, [change])
-        return command
-
-
-@frozen
-class RetirementHandler:
-    """Handles code 59220."""
-
-    broker: BrokerContext
-
     @handles(SetRetirement)
     def set_stage(
         self, request: SetRetirement, context: RequestContext
@@ -126,3 +107,15 @@ class RetirementHandler:
             )
         commands = if_unchanged(broker.state, (CLOSURE, ""), request.ledger_version, [command])
         return broker.proposer.propose_and_respond(commands, context)
+
+    def _command(self, *, is_closed: bool, version: int | None) -> Command:
+        """Return the command for `serve`. **Raises** Refused if it must not take effect."""
+        broker, name = self.broker, self.broker.config.broker_name
+        if not is_closed and broker.state.closure.stage != Stage.OPEN:
+            raise InvalidParameter(
+                f"broker group {name} is being retired, so reopening it moves keys; to do that, "
+                f"run: dledger admin retireBrokerGroup -b {name} --reopen"
+            )
+        change = SetClosed(stamped_ms=broker.now_ms(), is_closed=is_closed)
+        (command,) = if_unchanged(broker.state, (CLOSURE, ""), version, [change])
+        return command

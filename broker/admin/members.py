@@ -1,4 +1,4 @@
-"""Handles requests that transfer leadership, change membership or show the feature level."""
+"""Handles requests that transfer leadership, change or discard members, or show feature levels."""
 
 import re
 from typing import Any, Final
@@ -8,14 +8,17 @@ from attrs import define
 from dledger_py.broker.context import BrokerContext
 from dledger_py.broker.errors import InvalidParameter, NoLeader, OutcomeUnknown, UpgradeIncomplete
 from dledger_py.broker.state.feature_level import HIGHEST, MOVES, REPLACEMENTS, SITES
+from dledger_py.broker.waiting.discarding import discard
 from dledger_py.ledger.errors import ChangeRefused, Indefinite, NotLeader, TransferFailed
 from dledger_py.remoting.commands.operations import (
     ChangeMembers,
+    DiscardMember,
     FeatureLevelReply,
     GetFeatureLevel,
     PrepareToLead,
     TransferLeadership,
 )
+from dledger_py.remoting.commands.peers import Stage
 from dledger_py.remoting.router import Refused, RequestContext, Response, handles
 from dledger_py.terms import MAIN_SITE
 
@@ -24,9 +27,9 @@ _NODE: Final = re.compile(r"[a-z][0-9]{1,6}")  # The digits determine the broker
 
 @define(eq=False)
 class MemberHandler:
-    """Handles membership and leadership requests (codes 51005, 59001, 59002 and 59008).
+    """Handles membership and leadership requests (codes 51005, 59001, 59002, 59008 and 59210).
 
-    Only the leader makes changes. Other members reject the request instead of forwarding it,
+    Only the leader changes the group. Other members reject the request instead of forwarding it,
     because the leader might change before the request arrives.
     """
 
@@ -128,6 +131,41 @@ class MemberHandler:
             old,
             configured_leader=self.broker.config.preferred_leader,
         )
+
+    @handles(DiscardMember)
+    async def discard(self, request: DiscardMember, context: RequestContext) -> Response[None]:
+        """Make a removed or retired member delete its data.
+
+        This needs no feature level, because a removed member's may be outdated.
+        """
+        if objection := self._discard_objection(request):
+            raise Refused(f"{self.broker.config.node} keeps its data, because {objection}")
+        try:
+            await discard(self.broker)
+        except OSError as error:
+            raise Refused(f"cannot write to {self.broker.config.data_dir}: {error}") from error
+        return Response()
+
+    def _discard_objection(self, request: DiscardMember) -> str | None:
+        ledger = self.broker.ledger
+        members, index = ledger.members, ledger.parts.core.log.configuration_index
+        directory_id = f"{members.own.directory_id:x}"
+        if request.directory_id != directory_id:
+            return f"its directory id is {directory_id}, not {request.directory_id!r:.40}"
+        if self.broker.state.closure.stage == Stage.RETIRED:
+            return None
+        if ledger.view.role == "leader":
+            return "it is the leader"
+        if ledger.sites.is_rejoining:
+            return None  # An operator has given up its log, whose indexes the group does not share.
+        if ledger.sites.state in ("fenced", "superseded"):
+            return "a site was promoted, and 'dledger site export' may need its messages"
+        if index > request.configuration_index:
+            return f"its configuration (index {index}) is newer than {request.configuration_index}"
+        is_included = ledger.config.node in members.names and not members.is_newcomer
+        if index == request.configuration_index and is_included:
+            return f"it is a member in the configuration at index {index}"
+        return None
 
     @handles(GetFeatureLevel)
     def feature_level(
