@@ -1,17 +1,16 @@
 """Supervised actors and tasks, the building blocks of a server process.
 
-- `actors` provides mailboxes, addresses and request-reply calls.
+- `actors` provides mailboxes and addresses.
 - `tasks` provides supervised work that has no mailbox.
 - `supervision` provides the trees that start, restart and stop actors and tasks.
 """
 
-from dledger_py.actors.actors import Actor, ActorDown, Call, Inbox, Ref
+from dledger_py.actors.actors import Actor, ActorDown, Inbox, Ref
 from dledger_py.actors.incarnation import Child, FailStop, Restart, TreeNode, fail_stop_in
 from dledger_py.actors.supervision import (
+    ChildSet,
     DynamicSupervisor,
     RestartsExhausted,
-    StartChild,
-    StopChild,
     Strategy,
     Supervisor,
     SupervisorStatistics,
@@ -21,8 +20,8 @@ from dledger_py.actors.tasks import SharedNursery, SupervisedTask
 __all__ = [
     "Actor",
     "ActorDown",
-    "Call",
     "Child",
+    "ChildSet",
     "DynamicSupervisor",
     "FailStop",
     "Inbox",
@@ -30,8 +29,6 @@ __all__ = [
     "Restart",
     "RestartsExhausted",
     "SharedNursery",
-    "StartChild",
-    "StopChild",
     "Strategy",
     "SupervisedTask",
     "Supervisor",

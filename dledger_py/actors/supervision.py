@@ -26,13 +26,13 @@ import enum
 from abc import ABC, abstractmethod
 from collections import deque
 from collections.abc import Sequence
-from typing import Any, Generic, Never, TypeVar
+from typing import Any, Never
 
 import structlog
 import trio
 from attrs import define, field, frozen
 
-from dledger_py.actors.actors import ActorDown, Call, Inbox, Mailbox
+from dledger_py.actors.actors import Inbox, Mailbox
 from dledger_py.actors.incarnation import (
     ALIVE_STATES,
     Child,
@@ -43,7 +43,6 @@ from dledger_py.actors.incarnation import (
     fail_stop_in,
 )
 
-M = TypeVar("M")
 log = structlog.get_logger()
 
 RESTARTS_MAX = 3
@@ -87,7 +86,7 @@ class SupervisorStatistics:
 
 
 @define(eq=False, repr=False)
-class _BaseSupervisor(ABC, Generic[M]):
+class _BaseSupervisor(ABC):
     """The nursery, restart limit and shutdown logic that both kinds of supervisor share."""
 
     name: str
@@ -103,10 +102,10 @@ class _BaseSupervisor(ABC, Generic[M]):
     _scope: trio.CancelScope = field(factory=trio.CancelScope, init=False)
 
     @abstractmethod
-    async def _supervise(self, inbox: Inbox[M]) -> None:
+    async def _supervise(self, inbox: Inbox[Never]) -> None:
         """Start and restart the children."""
 
-    async def run(self, inbox: Inbox[M]) -> None:
+    async def run(self, inbox: Inbox[Never]) -> None:
         """Run `_supervise`, and then stop all children.
 
         `_supervise` runs until it returns, a stop is requested, or a child fails permanently.
@@ -200,7 +199,7 @@ class _BaseSupervisor(ABC, Generic[M]):
 
 
 @define(eq=False, repr=False)
-class Supervisor(_BaseSupervisor[Never]):
+class Supervisor(_BaseSupervisor):
     """Supervises a fixed list of children, given in dependency order."""
 
     _children: Sequence[Child[Any]]
@@ -295,69 +294,46 @@ class Supervisor(_BaseSupervisor[Never]):
 
 
 @define(eq=False)
-class StartChild(Call[None]):
-    """A request to add a child to a `DynamicSupervisor`. It completes once the child is ready.
+class ChildSet:
+    """The children that a `DynamicSupervisor` should run. The set survives its restarts."""
 
-    The call fails with `ValueError` if the name is already in use. It fails with
-    `ActorDown(definite=False)` if the child exits before it is ready, in which case the child's
-    restart policy applies.
-    """
+    by_name: dict[str, Child[Any]] = field(factory=dict, init=False)
+    changed: trio.Event = field(factory=trio.Event, init=False)
 
-    child: Child[Any]
+    def add(self, child: Child[Any]) -> None:
+        """Add a child, in place of any that has the same name."""
+        self.by_name[child.name] = child
+        self.changed.set()
 
-
-@define(eq=False)
-class StopChild(Call[None]):
-    """A request to stop a child and remove it from a `DynamicSupervisor`.
-
-    The reply is sent when the child has exited. The call fails with `ValueError` if no child has
-    this name.
-    """
-
-    name: str
+    def remove(self, name: str) -> None:
+        del self.by_name[name]
+        self.changed.set()
 
 
-class DynamicSupervisor(_BaseSupervisor[StartChild | StopChild]):
-    """Supervises children that are added and removed at runtime, and restarts each independently.
+@define(eq=False, repr=False)
+class DynamicSupervisor(_BaseSupervisor):
+    """Follows a set of children that changes at runtime, and restarts each independently."""
 
-    The supervisor always starts with no children, even after it has itself been restarted.
-    """
+    _children: ChildSet
 
-    async def _supervise(self, inbox: Inbox[StartChild | StopChild]) -> None:
-        async for call in inbox:
-            match call:
-                case StartChild(child=child):
-                    await self._start(child, call)
-                case StopChild(name=name):
-                    await self._stop(name, call)
-
-    async def _start(self, child: Child[Any], call: StartChild) -> None:
-        if child.name in self._slots:
-            call.refuse(
-                ValueError(f"supervisor {self.name!r} already has a child named {child.name!r}")
-            )
-            return
-        slot = self._slots[child.name] = Slot(child, self.name, self._on_end)
-        await slot.start(self._nursery)
-        if slot.state is State.RUNNING:
-            call.reply(None)
-        else:
-            call.refuse(ActorDown(child.name, definite=False))
-
-    async def _stop(self, name: str, call: StopChild) -> None:
-        slot = self._slots.get(name)
-        if slot is None:
-            call.refuse(ValueError(f"supervisor {self.name!r} has no child named {name!r}"))
-            return
-        await slot.stop()
-        self._slots.pop(name, None)
-        call.reply(None)
+    async def _supervise(self, inbox: Inbox[Never]) -> None:
+        inbox.ready()
+        while True:
+            self._children.changed = trio.Event()
+            wanted = dict(self._children.by_name)
+            for name, slot in list(self._slots.items()):
+                if wanted.get(name) is not slot.child:
+                    await slot.stop()
+                    del self._slots[name]
+            for name, child in wanted.items():
+                if name not in self._slots:
+                    self._slots[name] = Slot(child, self.name, self._on_end)
+                    await self._slots[name].start(self._nursery)
+            await self._children.changed.wait()
 
     def _on_end(self, slot: Slot) -> None:
         if self._is_fatal(slot) or self._stopping or slot.stop_requested:
             return
-        if slot.child.restart is Restart.NEVER:
-            self._slots.pop(slot.child.name, None)
-        elif self._may_restart(slot):
+        if slot.child.restart is Restart.ALWAYS and self._may_restart(slot):
             log.info("actor.restarted", supervisor=self.name, actor=slot.child.name)
             slot.spawn(self._nursery)

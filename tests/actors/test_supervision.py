@@ -2,26 +2,22 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
 from typing import Any
 
 import pytest
 import trio
 import trio.testing
-from attrs import define, field
+from attrs import define
 from structlog.testing import capture_logs
 
 from dledger_py.actors import (
-    ActorDown,
-    Call,
     Child,
+    ChildSet,
     DynamicSupervisor,
     FailStop,
     Inbox,
     Restart,
     RestartsExhausted,
-    StartChild,
-    StopChild,
     Strategy,
     Supervisor,
     fail_stop_in,
@@ -29,29 +25,21 @@ from dledger_py.actors import (
 from dledger_py.actors.incarnation import State
 
 
-@define(eq=False)
-class Do(Call[None]):
-    """A call that runs `action` inside the actor."""
-
-    action: Callable[[], None] = field(default=lambda: None)
-
-
 @define
 class Recorder:
-    """An actor that starts and stops slowly, and records both events."""
+    """An actor that records its slow start and stop, and raises any error that it receives."""
 
     name: str
     lifecycle: list[str]
     ready_after_s: float = 0.0
     stop_takes_s: float = 0.0
 
-    async def run(self, inbox: Inbox[Do]) -> None:
+    async def run(self, inbox: Inbox[BaseException]) -> None:
         self.lifecycle.append(f"+{self.name}")
         await trio.sleep(self.ready_after_s)
         try:
-            async for call in inbox:
-                call.action()
-                call.reply(None)
+            async for error in inbox:
+                raise error
             await trio.sleep(self.stop_takes_s)
             self.lifecycle.append(f"-{self.name}")
         except trio.Cancelled:
@@ -62,21 +50,15 @@ class Recorder:
         return f"record of {self.name}"
 
 
-def recorder(name: str, lifecycle: list[str], **options: Any) -> Child[Do]:
+def recorder(name: str, lifecycle: list[str], **options: Any) -> Child[BaseException]:
     times = {key: options.pop(key) for key in ("ready_after_s", "stop_takes_s") if key in options}
     return Child(name, lambda: Recorder(name, lifecycle, **times), **options)
 
 
-def crash(error: BaseException | None = None) -> Do:
-    def raise_it() -> None:
-        raise error or RuntimeError("boom")
-
-    return Do(raise_it)
-
-
-async def crash_and_complete(child: Child[Do], error: BaseException | None = None) -> None:
-    with pytest.raises(ActorDown):
-        await child.ref.ask(crash(error))
+async def crash_and_complete(
+    child: Child[BaseException], error: BaseException | None = None
+) -> None:
+    child.ref.tell_nowait(error or RuntimeError("boom"))
     await trio.testing.wait_all_tasks_blocked()
 
 
@@ -271,12 +253,11 @@ async def test_trees_nest_and_refs_survive_the_restart_of_a_subtree(autojump_clo
         await nursery.start(outer.serve)
         # This exceeds the restart limit of `inner`, so `outer` restarts it and all later children.
         await crash_and_complete(leaf)
-        await leaf.ref.ask(Do())
-        await trio.testing.wait_all_tasks_blocked()
+        await crash_and_complete(leaf)
         seen = list(lifecycle)
         nursery.cancel_scope.cancel()
 
-    assert ["+leaf", "+last", "-last", "+leaf", "+last"] == seen
+    assert ["+leaf", "+last", *2 * ["-last", "+leaf", "+last"]] == seen
 
 
 async def test_nested_supervisor_gets_the_combined_grace_period_of_its_children(
@@ -383,40 +364,39 @@ async def test_shutdown_interrupts_a_hung_startup(autojump_clock: Any) -> None:
 
 async def test_a_dynamic_supervisor_starts_restarts_and_stops_children(autojump_clock: Any) -> None:
     lifecycle: list[str] = []
-    peers = Child("peers", lambda: DynamicSupervisor("peers"))
-    a, b = recorder("a", lifecycle), recorder("b", lifecycle)
-    tree = Supervisor("tree", [peers])
+    children, a = ChildSet(), recorder("a", lifecycle)
+    children.add(a)
+    tree = Supervisor("tree", [Child("peers", lambda: DynamicSupervisor("peers", children))])
     async with trio.open_nursery() as nursery:
         await nursery.start(tree.serve)
-        await peers.ref.ask(StartChild(a))
-        await peers.ref.ask(StartChild(b))
-        with pytest.raises(ValueError, match="already has a child named"):
-            await peers.ref.ask(StartChild(a))
+        for _ in range(2):  # The second child replaces the first.
+            children.add(recorder("b", lifecycle))
+            await trio.testing.wait_all_tasks_blocked()
         await crash_and_complete(a)
-        await peers.ref.ask(StopChild("b"))
-        with pytest.raises(ValueError, match="no child named 'b'"):
-            await peers.ref.ask(StopChild("b"))
-        await a.ref.ask(Do())
+        children.remove("b")
+        await trio.testing.wait_all_tasks_blocked()
         names = [node.name for node in tree.tree().children[0].children]
         nursery.cancel_scope.cancel()
 
-    assert ["+a", "+b", "+a", "-b", "-a"] == lifecycle
+    assert ["+a", "+b", "-b", "+b", "+a", "-b", "-a"] == lifecycle
     assert ["a"] == names
 
 
-async def test_dynamic_supervisor_also_enforces_the_restart_limit(autojump_clock: Any) -> None:
+async def test_a_restarted_dynamic_supervisor_starts_its_children_again(
+    autojump_clock: Any,
+) -> None:
     lifecycle: list[str] = []
-    peers = Child("peers", lambda: DynamicSupervisor("peers", max_restarts=0))
-    a, b = recorder("a", lifecycle), recorder("b", lifecycle)
-    with pytest.RaisesGroup(RestartsExhausted) as caught:
-        async with trio.open_nursery() as nursery:
-            await nursery.start(Supervisor("tree", [peers], max_restarts=0).serve)
-            await peers.ref.ask(StartChild(a))
-            await peers.ref.ask(StartChild(b))
-            await crash_and_complete(a)
+    children, a = ChildSet(), recorder("a", lifecycle)
+    children.add(a)
+    children.add(recorder("b", lifecycle))
+    peers = Child("peers", lambda: DynamicSupervisor("peers", children, max_restarts=0))
+    async with trio.open_nursery() as nursery:
+        await nursery.start(Supervisor("tree", [peers]).serve)
+        await trio.testing.wait_all_tasks_blocked()
+        await crash_and_complete(a)
+        nursery.cancel_scope.cancel()
 
-    assert isinstance(caught.value.exceptions[0].__cause__, RestartsExhausted)
-    assert ["+a", "+b", "-b"] == lifecycle
+    assert ["+a", "+b", "-b", "+a", "+b", "-b", "-a"] == lifecycle
 
 
 async def test_the_tree_shows_every_child(autojump_clock: Any) -> None:
@@ -426,7 +406,6 @@ async def test_the_tree_shows_every_child(autojump_clock: Any) -> None:
     async with trio.open_nursery() as nursery:
         await nursery.start(tree.serve)
         await crash_and_complete(leaf)
-        await leaf.ref.ask(Do())
         inner = tree.tree().children[0]
         nursery.cancel_scope.cancel()
 
@@ -434,6 +413,6 @@ async def test_the_tree_shows_every_child(autojump_clock: Any) -> None:
     assert ("inner", "leaf") == (inner.name, shown.name)
     assert State.RUNNING is shown.state
     assert 2 == shown.incarnations
-    assert 2 == shown.messages_taken
+    assert 1 == shown.messages_taken
     assert "record of leaf" == shown.statistics
     assert State.STOPPED is tree.tree().children[0].state

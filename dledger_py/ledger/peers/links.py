@@ -14,13 +14,12 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Mapping
 from functools import partial
-from typing import Any, Final
+from typing import Final
 
 import structlog
-import trio
 from attrs import define, field
 
-from dledger_py.actors import Child, DynamicSupervisor, StartChild, StopChild, SupervisedTask
+from dledger_py.actors import Child, ChildSet, DynamicSupervisor
 from dledger_py.ledger.config import LedgerConfig, split_address
 from dledger_py.ledger.peers.credentials import PeerCredentials
 from dledger_py.ledger.peers.peer_link import PeerLink
@@ -39,8 +38,8 @@ RESTARTS_MAX: Final = 10
 
 
 @define(eq=False)
-class Links(SupervisedTask):
-    """Starts and stops the peer links. The set of links can be used before this task is running."""
+class Links:
+    """The set of peer links, which can be used before its supervisor is running."""
 
     config: LedgerConfig
     hello_to: Callable[[str], bytes]
@@ -48,18 +47,15 @@ class Links(SupervisedTask):
     on_refused: Callable[[str, str], None]
     host: Host
     credentials: PeerCredentials | None
-    supervisor: Child[Any] = field(
-        init=False,
-        factory=lambda: Child(
-            "links", lambda: DynamicSupervisor("links", max_restarts=RESTARTS_MAX)
-        ),
-    )
-    """The supervisor that runs the links. It must be started before this task."""
     by_peer: dict[str, PeerLink] = field(factory=dict, init=False)
     _addresses: dict[str, tuple[str, ...]] = field(factory=dict, init=False)
     _non_members: dict[str, tuple[str, ...]] = field(factory=dict, init=False)
     _members: dict[str, tuple[str, ...]] = field(factory=dict, init=False)
-    _changed: trio.Event = field(factory=trio.Event, init=False)
+    _children: ChildSet = field(factory=ChildSet, init=False)
+
+    def supervisor(self) -> DynamicSupervisor:
+        """Create the supervisor that runs the links."""
+        return DynamicSupervisor("links", self._children, max_restarts=RESTARTS_MAX)
 
     def all(self) -> Iterable[PeerLink]:
         return self.by_peer.values()
@@ -100,6 +96,7 @@ class Links(SupervisedTask):
             name for name in self.by_peer if not self._can_keep_link(name, peer_addresses)
         ]:
             del self.by_peer[peer], self._addresses[peer]
+            self._children.remove(f"link to {peer}")
         for peer, addresses in peer_addresses.items():
             if self._addresses.get(peer) == addresses:
                 continue
@@ -111,9 +108,8 @@ class Links(SupervisedTask):
             if peer in self.by_peer:
                 self.by_peer[peer].use(endpoints)
             else:
-                self.by_peer[peer] = self._link_to(peer, endpoints)
+                self._add_link(peer, endpoints)
             self._addresses[peer] = addresses
-        self._changed.set()
 
     def _can_keep_link(self, peer: str, peer_addresses: Mapping[str, tuple[str, ...]]) -> bool:
         """Check whether the link to `peer` can be kept.
@@ -123,9 +119,9 @@ class Links(SupervisedTask):
         current_addresses = self._addresses[peer]
         return current_addresses == peer_addresses.get(peer, ())[: len(current_addresses)]
 
-    def _link_to(self, peer: str, addresses: tuple[tuple[str, int], ...]) -> PeerLink:
+    def _add_link(self, peer: str, addresses: tuple[tuple[str, int], ...]) -> None:
         config = self.config
-        return PeerLink(
+        link = self.by_peer[peer] = PeerLink(
             peer,
             addresses,
             partial(self.hello_to, peer),
@@ -137,27 +133,4 @@ class Links(SupervisedTask):
             host=self.host,
             credentials=self.credentials,
         )
-
-    async def work(self) -> None:
-        running_links: dict[str, PeerLink] = {}
-        while True:
-            self._changed = trio.Event()
-            required_links = dict(self.by_peer)
-            for peer in [
-                name for name, link in running_links.items() if required_links.get(name) is not link
-            ]:
-                del running_links[peer]
-                await self.supervisor.ref.ask(StopChild(_child_name(peer)))
-            for peer, link in required_links.items():
-                if peer not in running_links:
-                    running_links[peer] = link
-                    await self.supervisor.ref.ask(StartChild(_child(peer, link)))
-            await self._changed.wait()
-
-
-def _child_name(peer: str) -> str:
-    return f"link to {peer}"
-
-
-def _child(peer: str, link: PeerLink) -> Child[Any]:
-    return Child(_child_name(peer), lambda: link)
+        self._children.add(Child(f"link to {peer}", lambda: link))
