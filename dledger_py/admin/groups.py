@@ -168,7 +168,7 @@ async def create_or_update(
         await admin.ask(address, CreateGroup(), encode_body(evolve(config, **changes)))
         return existing is None
 
-    return dict(zip(addresses, await map_concurrently(addresses, update_at), strict=True))
+    return dict(zip(addresses, await change_concurrently(addresses, update_at), strict=True))
 
 
 async def replace_attributes(admin: Admin, group: str, values: Mapping[str, str]) -> None:
