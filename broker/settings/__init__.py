@@ -1,7 +1,7 @@
 """A broker's settings: their definitions, validation, RocketMQ names and runtime changes.
 
 - `config` defines the settings.
-- `rules`, `delay_levels` and `stable_address` validate individual values.
+- `rules` and `delay_levels` validate individual values.
 - `membership` derives addresses from `members`.
 - `start_checks` checks this machine's ports, addresses and directories at startup.
 - `group_identity` checks that the data directory belongs to the configured broker group.

@@ -5,7 +5,7 @@ only changes to `MEMBER_SETTINGS`. Below that level, it receives all changes. A 
 as a whole, and an empty value restores the value from the configuration file.
 
 See also: `config` defines the settings and their limits, `agreement` decides which values apply,
-and `admin.broker_groups.settings` handles the request.
+and `admin.settings` handles the request.
 """
 
 from collections.abc import Callable, Collection, Mapping

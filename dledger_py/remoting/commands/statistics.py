@@ -1,7 +1,6 @@
 """Response bodies of administrative requests: offsets, lag, connections and key-value tables.
 
-In maps that are keyed by queue, each key is written as quoted JSON. mqadmin and the dashboard
-accept this format as well as fastjson's inline objects.
+See also: `json_bodies` encodes the maps that are keyed by queue.
 """
 
 from collections.abc import Mapping

@@ -56,11 +56,13 @@ def test_an_ordered_consumer_that_waits_for_a_retry_is_not_stalled(caplog, monke
     monkeypatch.setattr(advice, "STALL_WARNING_S", 0.01)
 
     async def fail_once():
-        async with locking() as (_locks, mq):
-            async with mq.consumer("g", "t", from_="first", ordered=True) as messages:
-                (await anext(messages)).nack(0.1)
-                retry = await anext(messages)
-                retry.ack()
+        async with (
+            locking() as (_locks, mq),
+            mq.consumer("g", "t", from_="first", ordered=True) as messages,
+        ):
+            (await anext(messages)).nack(0.1)
+            retry = await anext(messages)
+            retry.ack()
         return retry
 
     assert 0 == anyio.run(fail_once).queue_offset
