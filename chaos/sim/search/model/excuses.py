@@ -65,7 +65,7 @@ def excuse(*rules: Rule, page: str) -> Callable[[Callable[[Case], object]], None
 
 
 def _breaks_an_ordered_lease(case: Case) -> bool:
-    return case.rule is Rule.OVERLAP and case.runs[0].consumer.kind.is_ordered
+    return case.rule is Rule.OVERLAP and all(run.consumer.kind.is_ordered for run in case.runs)
 
 
 # ---- decisions of operators
@@ -633,6 +633,13 @@ def purged_before_a_broadcast(case: Case) -> object:
     return "purgeQueue" in case.text and case.delivery.consumers[0].kind is Kind.BROADCAST
 
 
+@excuse(*REPEATS, Rule.OVERLAP, page="reference/consuming")
+def reset_left_to_a_broadcast(case: Case) -> object:
+    """a reset or a purge that the clustering consumers have not applied moves the broadcasting"""
+    resets = ("purgeQueue", "skipAccumulatedMessage", "resetOffsetByTime", "cloneGroupOffset")
+    return case.delivery.clustering_neighbours and case.has_command(*resets, since_s=0)
+
+
 @excuse(*REPEATS, Rule.DEATH, Rule.OVERLAP, page="guide/features/pop")
 def lease_exceeded(case: Case) -> object:
     """If a consumer takes longer than the invisible time, another consumer may"""
@@ -861,6 +868,18 @@ def response_lost(case: Case) -> object:
     if case.rule is Rule.DEATH and case.delivery.failures() + 8 < case.delivery.attempts_allowed[0]:
         return False
     return case.faults()
+
+
+@excuse(Rule.COUNT, Rule.JOBS, page="reference/membership")
+def subscription_not_yet_reported(case: Case) -> object:
+    """Until such a report or a consumer reaches it, the consumer group's counts omit its messages"""
+    delivery, broker = case.delivery, case.message.broker
+    runs = (run for run in case.history.runs if run.consumer in delivery.consumers)
+    return not any(run.broker == broker and run.began_s < case.ended_s for run in runs) and any(
+        fault.began_s < max(delivery.joined_s, case.message.began_s) + RECOVERY_S
+        and case.ended_s < fault.ended_s + RECOVERY_S
+        for fault in case.faults()
+    )
 
 
 @excuse(Rule.READY, page="reference/command-line")

@@ -317,7 +317,10 @@ class History:
             for c in self.results("topicRoute", "updateTopic")
             if c.succeeded and c.option("-t") == topic
         ]
-        created_s = min((span.ended_s for span in (*sends, *routes)), default=inf)
+        deletions = (c for c in self.commands if (c.name, c.option("-t")) == ("deleteTopic", topic))
+        deleted_s = max((c.ended_s for c in deletions if c.began_s < consumer.joined_s), default=0)
+        creations = (span for span in (*sends, *routes) if span.began_s > deleted_s)
+        created_s = min((span.ended_s for span in creations), default=inf)
         is_cut_off = any(
             fault.overlaps(consumer.began_s - 3, consumer.joined_s)
             and fault.client in ("", consumer.name)
