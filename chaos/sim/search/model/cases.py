@@ -10,6 +10,7 @@ from attrs import evolve, frozen
 from chaos.sim.search.model.deliveries import Delivery
 from chaos.sim.search.model.history import (
     OPERATOR,
+    PERIODIC_GROUP,
     SETTLING_S,
     Command,
     Fault,
@@ -171,6 +172,8 @@ class Case:
         """
         since_s = self.began_s if since_s is None else since_s
         brokers = self.delivery.brokers | (self.other.brokers if self.other else set())
+        if self.message.topic == PERIODIC_GROUP:  # Its timers may be in another broker group.
+            brokers = set()
         consumers = (consumer.name for consumer in self.delivery.consumers)
         clients = {"", self.message.producer, OPERATOR * bool(self.command), *consumers}
         return [

@@ -283,14 +283,10 @@ def queue_left_before_it_was_owed(case: Case) -> object:
 @excuse(Rule.LEFTOVER, page="reference/membership")
 def owed_after_a_topic_was_drained(case: Case) -> object:
     """After resetting an offset, run the command again to make the queues readable."""
-    retired_s = max((c.ended_s for c in case.commands("retireBrokerGroup", since_s=0)), default=inf)
-    return (
-        case.states == {"ready"}
-        and retired_s < inf
-        and (
-            case.has_command(*REPLAYS, since_s=retired_s)
-            or all(consumer.joined_s > retired_s for consumer in case.delivery.consumers)
-        )
+    return case.states == {"ready"} and any(
+        case.has_command(*REPLAYS, since_s=retirement.ended_s)
+        or all(consumer.joined_s > retirement.ended_s for consumer in case.delivery.consumers)
+        for retirement in case.commands("retireBrokerGroup", since_s=0)
     )
 
 
@@ -872,7 +868,7 @@ def response_lost(case: Case) -> object:
 
 @excuse(Rule.COUNT, Rule.JOBS, page="reference/membership")
 def subscription_not_yet_reported(case: Case) -> object:
-    """Until such a report or a consumer reaches it, the consumer group's counts omit its messages"""
+    """Until such a report or a consumer reaches it, the consumer group's counts omit"""
     delivery, broker = case.delivery, case.message.broker
     runs = (run for run in case.history.runs if run.consumer in delivery.consumers)
     return not any(run.broker == broker and run.began_s < case.ended_s for run in runs) and any(

@@ -355,6 +355,12 @@ class Model:
                         consumer.overlaps(departure.began_s, resend.ended_s)
                         for consumer in delivery.consumers
                     )
+                    and not any(  # A reset subscribes the group again.
+                        reset.overlaps(departure.began_s, resend.ended_s)
+                        for reset in delivery.commands(
+                            "resetOffsetByTime", "skipAccumulatedMessage"
+                        )
+                    )
                     and resend.result
                 ):
                     text = f"{resend} succeeded after {departure}"
@@ -415,16 +421,13 @@ class Model:
             group = command.option("-g")
             states = command.result[0]["states"] or {}
             read = {t for c in self.history.consumers if c.group == group for t in c.topics}
-            rows = [row for row in states.get("topics", ()) if row["topic"] in read]
-            left = {
-                (row["topic"], state): row[state]
-                for row in rows
-                for state in UNFINISHED
-                if row[state]
-            }
-            if left and group != PERIODIC_GROUP:
-                case = Case.about(Rule.LEFTOVER, self.history, command, f"{command} has {left}")
-                yield evolve(case, states=frozenset(state for _topic, state in left))
+            for row in states.get("topics", ()):
+                left = {state: row[state] for state in UNFINISHED if row[state]}
+                if left and row["topic"] in read and group != PERIODIC_GROUP:
+                    text = f"{command} has {left} in {row['topic']}"
+                    case = Case.about(Rule.LEFTOVER, self.history, command, text)
+                    case.message.topic = row["topic"]
+                    yield evolve(case, states=frozenset(left))
             dead = sum(not row["resent"] for row in lists[group].result) if group in lists else None
             if dead not in (None, states.get("dead", 0)):
                 text = f"{command} counts {states.get('dead')} dead letters instead of {dead}"
