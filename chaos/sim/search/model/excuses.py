@@ -206,7 +206,8 @@ def topic_deleted(case: Case) -> object:
 def group_forgotten(case: Case) -> object:
     """the command also removes the subscriptions, offsets, retries, dead letters and in-flight"""
     source = case.message.topic.removeprefix(DEAD_LETTERS)
-    if _breaks_an_ordered_lease(case) and source == case.message.topic:
+    has_copy = source != case.message.topic or case.has_command("resendDeadLetters", since_s=0)
+    if _breaks_an_ordered_lease(case) and not has_copy:  # Leases in a retry topic are deleted.
         return False
     for command in case.history.commands:
         drops = command.name == "unsubscribeGroup" or command.option("-r") == "true"
