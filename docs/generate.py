@@ -30,6 +30,9 @@ from dledger_py.broker.admin.whole_group import LEADER_READ_CODES  # noqa: E402
 from dledger_py.cli.main import cli  # noqa: E402
 from dledger_py.namesrv.app import NameServer  # noqa: E402
 from dledger_py.namesrv.config import NamesrvConfig  # noqa: E402
+from dledger_py.raft import follower_log, rules  # noqa: E402
+from dledger_py.raft.roles import ROLES  # noqa: E402
+from dledger_py.raft.types import MESSAGES  # noqa: E402
 from dledger_py.remoting.wire import schema  # noqa: E402
 from dledger_py.remoting.wire.codes import RequestCode, ResponseCode  # noqa: E402
 from tests.remoting.declarations import find_request_variant, import_commands  # noqa: E402
@@ -178,9 +181,45 @@ def _command_rows(path: str, command: click.Command) -> Iterator[Row]:
         yield from _command_rows(f"{path} {name}", child)
 
 
+# --- consensus
+
+RULE_DESCRIPTIONS: dict[rules.Rule, str] = {
+    rules.handle_pre_vote: "grant or deny",
+    rules.refuse_pre_vote: "deny",
+    rules.count_pre_vote: "count the pre-vote",
+    rules.handle_vote_request: "grant or deny",
+    rules.refuse_vote: "deny",
+    rules.count_vote: "count the vote",
+    rules.retry_election_soon: "retry the election soon",
+    rules.campaign_immediately: "start an election",
+    rules.advance_match: "advance the match index",
+    rules.probe_lower: "probe an earlier index",
+    rules.ignore: "·",
+    rules.impossible: "impossible",
+    follower_log.handle_append_entries: "append or reject",
+    follower_log.handle_too_far_behind: "resume or copy the log",
+    follower_log.refuse_stale_append: "reject",
+}
+
+
+def raft_rules() -> Iterator[Row]:
+    """List each message type's rule in each role, and its rule if it is from an older term."""
+    yield "Message", *(role.__name__ for role in ROLES), "Stale term (any role)"
+    for message in MESSAGES:
+        applied = (*(rules.RULES[role, message] for role in ROLES), rules.STALE[message])
+        yield message.__name__, *(RULE_DESCRIPTIONS[rule] for rule in applied)
+
+
 TABLES: dict[str, Callable[..., Iterable[Row]]] = {
     table.__name__: table
-    for table in (requests, unsupported_requests, message_permissions, result_codes, commands)
+    for table in (
+        requests,
+        unsupported_requests,
+        message_permissions,
+        result_codes,
+        commands,
+        raft_rules,
+    )
 }
 
 if __name__ == "__main__":

@@ -1,8 +1,5 @@
-"""The rule tables are complete, and docs/internals/consensus.md matches them."""
+"""The rule tables are complete."""
 
-from pathlib import Path
-
-from dledger_py.raft.documentation import rule_table
 from dledger_py.raft.roles import ROLES
 from dledger_py.raft.rules import RULES, STALE
 from dledger_py.raft.types import MESSAGES
@@ -16,10 +13,3 @@ def test_every_role_has_one_rule_for_every_message() -> None:
 
 def test_stale_term_is_handled_for_every_message_type() -> None:
     assert set(MESSAGES) == set(STALE)
-
-
-def test_table_in_the_manual_is_up_to_date() -> None:
-    page = (Path(__file__).parents[2] / "docs/internals/consensus.md").read_text()
-    shown = page.split("<!-- rules -->\n")[1]
-
-    assert rule_table() == shown
