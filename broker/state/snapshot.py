@@ -31,6 +31,7 @@ from dledger_py.broker.state.errors import MalformedCommand, SnapshotRefused
 from dledger_py.broker.state.machine import ReplicatedState
 from dledger_py.broker.state.snapshot_rows import check_pops
 from dledger_py.broker.state.snapshot_sections import SECTIONS, SectionKind
+from dledger_py.ledger.machine import AppliedPoint
 
 MAGIC: Final = b"DLEDGMS\0"
 VERSION: Final = 11
@@ -63,20 +64,10 @@ _CRC: Final = struct.Struct(">I")
 
 
 @frozen(kw_only=True)
-class SnapshotPoint:
-    """A point in the log. All entries up to and including this one have been applied."""
-
-    index: int
-    term: int
-    position: int
-    """The log position after the entry, where the header of the next entry starts."""
-
-
-@frozen(kw_only=True)
 class CapturedState:
     """An immutable copy of the state, which any thread may encode."""
 
-    at: SnapshotPoint
+    at: AppliedPoint
     version: int
     parts: Sequence[tuple[SectionKind, Any]]
 
@@ -100,7 +91,7 @@ class CapturedState:
         )
 
 
-def capture(machine: ReplicatedState, at: SnapshotPoint) -> CapturedState:
+def capture(machine: ReplicatedState, at: AppliedPoint) -> CapturedState:
     """Copy the state, which must reflect the log up to `at`.
 
     Call this on the event loop while no entry is being applied. Then encode the copy one chunk at a
@@ -118,12 +109,12 @@ def capture(machine: ReplicatedState, at: SnapshotPoint) -> CapturedState:
     )
 
 
-def encode_snapshot(machine: ReplicatedState, at: SnapshotPoint) -> bytes:
+def encode_snapshot(machine: ReplicatedState, at: AppliedPoint) -> bytes:
     """Encode a snapshot in one step. For a large state, use `capture` and `chunks` instead."""
     return b"".join(capture(machine, at).chunks())
 
 
-def restore_snapshot(data: bytes | bytearray | memoryview) -> tuple[ReplicatedState, SnapshotPoint]:
+def restore_snapshot(data: bytes | bytearray | memoryview) -> tuple[ReplicatedState, AppliedPoint]:
     """Restore a snapshot, and return the state and its point in the log.
 
     **Raises** `SnapshotRefused` if `CapturedState.chunks` could not have produced the data.
@@ -154,7 +145,7 @@ def restore_snapshot(data: bytes | bytearray | memoryview) -> tuple[ReplicatedSt
         offset += SECTION.size + len(body)
 
 
-def _read_header(view: memoryview) -> tuple[SnapshotPoint, int]:
+def _read_header(view: memoryview) -> tuple[AppliedPoint, int]:
     if len(view) < HEADER.size:
         raise SnapshotRefused(
             f"truncated snapshot: expected a {HEADER.size}-byte header, got {len(view)} bytes"
@@ -174,7 +165,7 @@ def _read_header(view: memoryview) -> tuple[SnapshotPoint, int]:
             f"unsupported snapshot version {version} with flags {flags} (expected a version up "
             f"to {VERSION} with flags 0)"
         )
-    return SnapshotPoint(index=index, term=term, position=position), crc
+    return AppliedPoint(index=index, term=term, position=position), crc
 
 
 def _read_section(

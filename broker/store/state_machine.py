@@ -16,7 +16,7 @@ from attrs import define, field
 from dledger_py.actors import FailStop
 from dledger_py.broker.state.errors import SnapshotRefused
 from dledger_py.broker.state.machine import ReplicatedState
-from dledger_py.broker.state.snapshot import SnapshotPoint, capture, restore_snapshot
+from dledger_py.broker.state.snapshot import capture, restore_snapshot
 from dledger_py.broker.store.checkpoints import CannotResume, OffsetRange, QueueCheckpoint
 from dledger_py.broker.store.consume_queues import ConsumeQueues
 from dledger_py.broker.store.queue_checksums import checkpoint_name
@@ -47,8 +47,7 @@ class BrokerStateMachine:
 
     def capture(self, point: AppliedPoint) -> "PendingSnapshot":
         self._ensure_started()  # A member may be stopped before it has applied any entry.
-        captured_at = SnapshotPoint(index=point.index, term=point.term, position=point.position)
-        chunks = capture(self.machine, captured_at).chunks()
+        chunks = capture(self.machine, point).chunks()
         checkpoint = self.queues.checkpoint(checkpoint_name(point.index, point.term))
         return PendingSnapshot(chunks, checkpoint, self.queues)
 
@@ -102,7 +101,7 @@ class BrokerStateMachine:
             self._started = True
             self.queues.clear()
 
-    def _read(self, body: bytes) -> tuple[ReplicatedState, SnapshotPoint]:
+    def _read(self, body: bytes) -> tuple[ReplicatedState, AppliedPoint]:
         assert not self._started, "an entry has already been applied"
         try:
             return restore_snapshot(body)

@@ -93,7 +93,7 @@ class AppliedPoint:
     index: int
     term: int
     position: int
-    """The log position after the entry."""
+    """The log position after the entry, where the header of the next entry starts."""
 
 
 class Snapshot(Protocol):

@@ -10,8 +10,9 @@ from dledger_py.access.cluster_keys import SERVER_USER, ClusterKeys
 from dledger_py.access.forwarding import BORN_HOST, forwarded_fields
 from dledger_py.access.refusals import FAILURES_MAX, LOG_LINES_MAX
 from dledger_py.access.settings import AccessSettings
-from dledger_py.broker.state.snapshot import SnapshotPoint, encode_snapshot, restore_snapshot
+from dledger_py.broker.state.snapshot import encode_snapshot, restore_snapshot
 from dledger_py.client.credentials import Credentials
+from dledger_py.ledger.machine import AppliedPoint
 from dledger_py.remoting.commands.access import (
     CreateAcl,
     CreateUser,
@@ -254,7 +255,7 @@ def test_rejected_or_repeated_change_leaves_users_unchanged(broker, monkeypatch,
 
 def test_secrets_do_not_appear_in_responses_the_log_or_snapshots(broker):
     shop = user(broker, "Allow Pub Topic:orders 10.0.0.0/8")
-    snapshot = encode_snapshot(broker.machine, SnapshotPoint(index=1, term=1, position=1))
+    snapshot = encode_snapshot(broker.machine, AppliedPoint(index=1, term=1, position=1))
     broker.machine.replace_with(restore_snapshot(snapshot)[0])
 
     def ask(request):

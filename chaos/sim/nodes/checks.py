@@ -40,9 +40,9 @@ from chaos.sim.nodes.lite_checks import check_lite_state, lite_index_checksum
 from chaos.sim.nodes.members import PEER_PORT, Member
 from chaos.sim.nodes.network import SimSocket
 from dledger_py.broker.clock.group_clock import SKEW_MAX_MS
-from dledger_py.broker.state.snapshot import SnapshotPoint, capture
+from dledger_py.broker.state.snapshot import capture
 from dledger_py.ledger.ledger import Ledger
-from dledger_py.ledger.machine import RoleView
+from dledger_py.ledger.machine import AppliedPoint, RoleView
 from dledger_py.ledger.peers.peer_frames import (
     CHANNEL_RAFT,
     FrameReader,
@@ -456,9 +456,7 @@ class Checks:
         if not index:
             return
         check_lite_state(broker.context.state)
-        at = SnapshotPoint(
-            index=index, term=applier.applied_term, position=applier.applied_position
-        )
+        at = AppliedPoint(index=index, term=applier.applied_term, position=applier.applied_position)
         state = 0
         for chunk in capture(broker.context.state, at).chunks():
             state = crc32(chunk, state)

@@ -31,11 +31,12 @@ from chaos.sim.search.stage import Stage
 from chaos.sim.search.story import Story
 from dledger_py.broker import ticker
 from dledger_py.broker.state.errors import SnapshotRefused
-from dledger_py.broker.state.snapshot import SnapshotPoint, encode_snapshot, restore_snapshot
+from dledger_py.broker.state.snapshot import encode_snapshot, restore_snapshot
 from dledger_py.broker.store import key_index
 from dledger_py.client.consume import assignment
 from dledger_py.client.pop import routes as pop_routes
 from dledger_py.client.transport import connection, routes
+from dledger_py.ledger.machine import AppliedPoint
 from dledger_py.ledger.persistence import snapshotter
 
 START_S = 2.0
@@ -184,7 +185,7 @@ def _check_snapshots(stage: Stage) -> None:
     for leader in stage.cluster.members:
         if leader.leads and leader.broker is not None:
             state = leader.broker.context.state
-            snapshot = encode_snapshot(state, SnapshotPoint(index=1, term=1, position=0))
+            snapshot = encode_snapshot(state, AppliedPoint(index=1, term=1, position=0))
             try:
                 restored = restore_snapshot(snapshot)[0].pops
             except SnapshotRefused as error:

@@ -27,11 +27,11 @@ from dledger_py.backup.backup import NotEmpty, check_empty
 from dledger_py.broker.state.effects import IndexLiteMessages, IndexMessages
 from dledger_py.broker.state.machine import ReplicatedState
 from dledger_py.broker.state.names import LITE_INDEX
-from dledger_py.broker.state.snapshot import SnapshotPoint, encode_snapshot
+from dledger_py.broker.state.snapshot import encode_snapshot
 from dledger_py.broker.store.consume_queues import ConsumeQueues
 from dledger_py.broker.store.queue_checksums import checkpoint_name
 from dledger_py.broker.store.queue_files import DIRECTORY_NAME, OPEN_FILES_MAX, QueueFiles
-from dledger_py.ledger.machine import Applied, Committed
+from dledger_py.ledger.machine import Applied, AppliedPoint, Committed
 from dledger_py.migration.errors import MigrationRefused
 from dledger_py.raft.membership import Configuration, encode
 from dledger_py.raft.types import Entry, Index, NodeId, Term
@@ -176,7 +176,7 @@ class GroupWriter:
     def sync(self) -> None:
         """Make the logs and the consume queues durable, and store a snapshot of the state."""
         end = self.flush()
-        point = SnapshotPoint(index=end.index, term=end.term, position=end.position)
+        point = AppliedPoint(index=end.index, term=end.term, position=end.position)
         snapshot = encode_snapshot(self.state, point)
         self._writes += (one.writer.submit(_sync, one, end, snapshot) for one in self._members)
         while self._writes:

@@ -7,7 +7,8 @@ from attrs import define
 from dledger_py.broker.state.codec import encode_command
 from dledger_py.broker.state.commands.log import TrimLog
 from dledger_py.broker.state.rule_changes import RuleChanges
-from dledger_py.broker.state.snapshot import SnapshotPoint, encode_snapshot, restore_snapshot
+from dledger_py.broker.state.snapshot import encode_snapshot, restore_snapshot
+from dledger_py.ledger.machine import AppliedPoint
 from dledger_py.remoting.commands.groups import CreateGroup, GroupConfig
 from dledger_py.remoting.commands.json_bodies import encode_body
 from dledger_py.remoting.commands.lite import (
@@ -91,7 +92,7 @@ class OrderingHarness(PopHarness):
 
     def restore_own_snapshot(self) -> None:
         """Replace the state with its snapshot, which must not change anything."""
-        point = SnapshotPoint(index=1, term=1, position=1)
+        point = AppliedPoint(index=1, term=1, position=1)
         restored, _point = restore_snapshot(encode_snapshot(self.machine, point))
         assert state_digest(restored) == state_digest(self.machine)
         assert restored.pops == self.machine.pops

@@ -8,7 +8,8 @@ from dledger_py.broker.pop import other_tags, setting_aside
 from dledger_py.broker.pop.selected import RECHECK_MS
 from dledger_py.broker.state import group_tags, pops
 from dledger_py.broker.state.ordered_pops import OrderedState
-from dledger_py.broker.state.snapshot import SnapshotPoint, encode_snapshot, restore_snapshot
+from dledger_py.broker.state.snapshot import encode_snapshot, restore_snapshot
+from dledger_py.ledger.machine import AppliedPoint
 from dledger_py.remoting.commands.clients import Heartbeat
 from dledger_py.remoting.commands.heartbeats import (
     ConsumerData,
@@ -151,7 +152,7 @@ def test_the_backlog_of_an_absent_tag_stays_in_the_broker(harness, order, other)
     for _ in range(2):
         harness.advance(60_000)
         assert [] == drain(harness, **order)
-    snapshot = encode_snapshot(harness.machine, SnapshotPoint(index=1, term=1, position=0))
+    snapshot = encode_snapshot(harness.machine, AppliedPoint(index=1, term=1, position=0))
     assert contents_of(harness.machine) == contents_of(restore_snapshot(snapshot)[0])
     join(harness, other)
     harness.advance(60_000)

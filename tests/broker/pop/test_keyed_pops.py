@@ -4,7 +4,8 @@ import pytest
 
 from dledger_py.broker.pop import keyed_selection
 from dledger_py.broker.state.commands import topics_and_groups as commands
-from dledger_py.broker.state.snapshot import SnapshotPoint, encode_snapshot, restore_snapshot
+from dledger_py.broker.state.snapshot import encode_snapshot, restore_snapshot
+from dledger_py.ledger.machine import AppliedPoint
 from dledger_py.remoting.commands.groups import DeleteGroup
 from dledger_py.remoting.commands.offsets import UpdateConsumerOffset
 from dledger_py.remoting.commands.resets import ResetOffsets
@@ -208,7 +209,7 @@ def test_a_running_message_blocks_its_key_after_a_reset(harness, requests, first
     (running,) = harness.pop(attempt_id="x", **how).handles
     assert {0} == {harness.ask(request).code for request in requests}
     assert "" == words(harness.pop(attempt_id="x", **how))
-    point = SnapshotPoint(index=1, term=1, position=1)
+    point = AppliedPoint(index=1, term=1, position=1)
     restored, _point = restore_snapshot(encode_snapshot(harness.machine, point))
     assert harness.machine.pops == restored.pops
 
@@ -231,7 +232,7 @@ def test_a_lease_does_not_restore_the_offsets_of_a_deleted_group(harness, ending
     harness.ack(harness.pop_keyed(1).handles[0])
     (running,) = harness.pop_keyed(1).handles
     harness.apply(commands.DeleteGroup(stamped_ms=harness.now_ms, name=GROUP, clean_offsets=True))
-    snapshot = encode_snapshot(state, SnapshotPoint(index=1, term=1, position=1))
+    snapshot = encode_snapshot(state, AppliedPoint(index=1, term=1, position=1))
     assert state_digest(state) == state_digest(restore_snapshot(snapshot)[0])
     assert "" == words(harness.pop_keyed())
 

@@ -7,7 +7,8 @@ from dledger_py.broker.pop.selected import RECHECK_MS
 from dledger_py.broker.state.commands.lite import CleanUpLiteTopics, ResetLiteOffsets
 from dledger_py.broker.state.commands.topics_and_groups import DeleteGroup, DeleteTopic
 from dledger_py.broker.state.names import LITE_INDEX
-from dledger_py.broker.state.snapshot import SnapshotPoint, encode_snapshot, restore_snapshot
+from dledger_py.broker.state.snapshot import encode_snapshot, restore_snapshot
+from dledger_py.ledger.machine import AppliedPoint
 from dledger_py.remoting.commands.lite import (
     NO_LITE_BATCHES,
     OffsetOption,
@@ -98,7 +99,7 @@ def test_a_snapshot_contains_lite_topics_subscriptions_and_keyed_pops(harness):
     harness.send_keyed("a1 a2 b1")
     harness.pop_keyed(1, attempt_id="first")
     harness.pop_keyed(1)
-    point = SnapshotPoint(index=1, term=1, position=1)
+    point = AppliedPoint(index=1, term=1, position=1)
     restored, _point = restore_snapshot(encode_snapshot(harness.machine, point))
     assert state_digest(restored) == state_digest(harness.machine)
     assert restored.pops == harness.machine.pops

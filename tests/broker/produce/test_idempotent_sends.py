@@ -3,8 +3,9 @@
 import pytest
 
 from dledger_py.broker.produce import idempotent_sends
-from dledger_py.broker.state.snapshot import SnapshotPoint, encode_snapshot, restore_snapshot
+from dledger_py.broker.state.snapshot import encode_snapshot, restore_snapshot
 from dledger_py.ledger.errors import Indefinite
+from dledger_py.ledger.machine import AppliedPoint
 from dledger_py.remoting.commands.send import IDEMPOTENCY_WINDOW_MS, SendMessage
 from dledger_py.remoting.commands.topics import CreateTopic, DeleteTopic
 from dledger_py.remoting.wire import properties as props
@@ -78,7 +79,7 @@ def test_a_key_is_remembered_for_exactly_the_window_and_then_frees_its_memory(ha
 
 def test_keys_survive_a_snapshot(harness):
     send(harness, "k", "U1")
-    at = SnapshotPoint(index=1, term=1, position=1)
+    at = AppliedPoint(index=1, term=1, position=1)
     harness.machine.replace_with(restore_snapshot(encode_snapshot(harness.machine, at))[0])
 
     assert 1 == harness.machine.idempotency_keys.count_at(harness.now_ms)

@@ -6,7 +6,8 @@ from dledger_py import native
 from dledger_py.access.forwarding import forwarded_fields
 from dledger_py.broker.monitoring.name_metrics import NameMetrics
 from dledger_py.broker.quotas import sends
-from dledger_py.broker.state.snapshot import SnapshotPoint, encode_snapshot, restore_snapshot
+from dledger_py.broker.state.snapshot import encode_snapshot, restore_snapshot
+from dledger_py.ledger.machine import AppliedPoint
 from dledger_py.monitoring.samples import Samples
 from dledger_py.remoting.commands.access import DeleteUser
 from dledger_py.remoting.commands.quotas import is_throttled
@@ -291,7 +292,7 @@ def test_a_new_read_does_not_overtake_a_waiting_one(broker):
 def test_a_quota_of_a_user_is_in_snapshots_and_is_deleted_with_the_user(broker):
     user(broker)
     limit(broker, "user", "shop", messages=5, size=7)
-    snapshot = encode_snapshot(broker.machine, SnapshotPoint(index=1, term=1, position=1))
+    snapshot = encode_snapshot(broker.machine, AppliedPoint(index=1, term=1, position=1))
     restored, _at = restore_snapshot(snapshot)
     assert (5, 7) == restored.user_quotas.get("shop", "send")
     assert state_digest(broker.machine) == state_digest(restored)

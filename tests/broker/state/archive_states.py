@@ -11,7 +11,8 @@ from dledger_py.broker.state.groups import GroupConfig
 from dledger_py.broker.state.lease_requests import LeaseRequest
 from dledger_py.broker.state.machine import ReplicatedState
 from dledger_py.broker.state.put_messages import encode_put_messages
-from dledger_py.broker.state.snapshot import SnapshotPoint, encode_snapshot, restore_snapshot
+from dledger_py.broker.state.snapshot import encode_snapshot, restore_snapshot
+from dledger_py.ledger.machine import AppliedPoint
 from tests.broker.state.contents import contents_of
 from tests.broker.state.example_commands import Entry
 
@@ -28,7 +29,7 @@ class CheckedState:
         payload = command if isinstance(command, bytes) else encode_command(command)
         self.position += 10_000
         applied = self.state.apply(Entry(self.position, payload))
-        snapshot = encode_snapshot(self.state, SnapshotPoint(index=1, term=1, position=1))
+        snapshot = encode_snapshot(self.state, AppliedPoint(index=1, term=1, position=1))
         self.restored, _point = restore_snapshot(snapshot)
         assert contents_of(self.state) == contents_of(self.restored)
         return applied

@@ -12,7 +12,8 @@ from dledger_py.broker.state.commands.users import CreateUser, DeleteUser
 from dledger_py.broker.state.groups import GroupConfig
 from dledger_py.broker.state.machine import ReplicatedState
 from dledger_py.broker.state.replies import Reason
-from dledger_py.broker.state.snapshot import SnapshotPoint, encode_snapshot, restore_snapshot
+from dledger_py.broker.state.snapshot import encode_snapshot, restore_snapshot
+from dledger_py.ledger.machine import AppliedPoint
 from tests.broker.state.example_commands import Entry
 
 THEIRS = UserCopy(User(name="x", encrypted_secret="theirs"), (("send", 5, 0),))
@@ -83,7 +84,7 @@ def test_the_time_of_a_deletion_is_not_attached_to_an_automatically_created_grou
 
 
 def test_a_snapshot_keeps_a_pending_adoption():
-    point = SnapshotPoint(index=1, term=1, position=0)
+    point = AppliedPoint(index=1, term=1, position=0)
 
     assert (20, True) == restore_snapshot(encode_snapshot(after(level(8)), point))[0].adoption.row()
 

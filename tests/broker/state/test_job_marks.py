@@ -17,8 +17,8 @@ from dledger_py.broker.state.groups import GroupConfig
 from dledger_py.broker.state.lease_requests import LeaseRequest
 from dledger_py.broker.state.put_messages import encode_put_messages
 from dledger_py.broker.state.replies import Declined, Done, Reason
-from dledger_py.broker.state.snapshot import SnapshotPoint, encode_snapshot, restore_snapshot
-from dledger_py.ledger.machine import LOSS_COMMAND
+from dledger_py.broker.state.snapshot import encode_snapshot, restore_snapshot
+from dledger_py.ledger.machine import LOSS_COMMAND, AppliedPoint
 from dledger_py.remoting.commands.offset_ranges import contains, outside
 from tests.broker.state.contents import state_digest
 from tests.broker.state.example_commands import MOVE, machine_of
@@ -102,7 +102,7 @@ def test_a_purged_lease_blocks_its_queue_until_it_expires_and_is_never_delivered
     later = encode_put_messages(10, [("t", 0, 0, b"x")])
     purged = state(8, *map(encode_command, (ordered_pop(5, 0), PURGE)), later)
     tables, _at = restore_snapshot(
-        encode_snapshot(purged, SnapshotPoint(index=1, term=1, position=1))
+        encode_snapshot(purged, AppliedPoint(index=1, term=1, position=1))
     )
     assert 12 == tables.offsets.get("g", "t", 0)
     pops = [ordered_pop(*row) for row in [(11, 0), (11, 12), (105, 0), (105, 0), (105, 12)]]

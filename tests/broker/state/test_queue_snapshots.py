@@ -18,8 +18,9 @@ from dledger_py.broker.state.groups import GroupConfig
 from dledger_py.broker.state.lease_requests import KeyedLeaseRequest, LeaseRequest
 from dledger_py.broker.state.machine import ReplicatedState
 from dledger_py.broker.state.put_messages import encode_put_messages
-from dledger_py.broker.state.snapshot import SnapshotPoint, encode_snapshot, restore_snapshot
+from dledger_py.broker.state.snapshot import encode_snapshot, restore_snapshot
 from dledger_py.broker.state.topics import TopicConfig
+from dledger_py.ledger.machine import AppliedPoint
 from tests.broker.state.contents import contents_of
 from tests.broker.state.example_commands import Entry
 
@@ -27,7 +28,7 @@ GROUP, TOPIC = "shop", "orders"
 RETRY_TOPIC = names.pop_retry_topic_name(GROUP, TOPIC)
 MESSAGES = 12
 STEPS = 16
-AT = SnapshotPoint(index=7, term=3, position=4096)
+AT = AppliedPoint(index=7, term=3, position=4096)
 
 
 def draw_pop(random, state, topic, now_ms):

@@ -54,7 +54,6 @@ from dledger_py.broker.state.snapshot import (
     HEADER,
     SECTION,
     SectionKind,
-    SnapshotPoint,
     capture,
     encode_snapshot,
     restore_snapshot,
@@ -62,7 +61,7 @@ from dledger_py.broker.state.snapshot import (
 from dledger_py.broker.state.subscribers import Subscribers
 from dledger_py.broker.state.topics import TopicConfig, Topics
 from dledger_py.broker.state.transactions import PendingHalfMessage, Transactions
-from dledger_py.ledger.machine import LOSS_COMMAND
+from dledger_py.ledger.machine import LOSS_COMMAND, AppliedPoint
 from tests.broker.state.contents import contents_of, state_digest
 from tests.broker.state.example_commands import (
     EXAMPLES,
@@ -79,7 +78,7 @@ from tests.broker.state.example_commands import (
 )
 
 GOLDEN = Path(__file__).parents[2] / "golden" / "state" / "snapshots"
-AT = SnapshotPoint(index=7, term=3, position=4096)
+AT = AppliedPoint(index=7, term=3, position=4096)
 
 
 def tables_of(machine: ReplicatedState) -> list[object]:
@@ -241,7 +240,7 @@ def snapshot_of(*parts: tuple[int, object]) -> bytes:
 
 logs = st.lists(payloads, max_size=15)
 places = st.builds(
-    SnapshotPoint,
+    AppliedPoint,
     index=st.integers(0, 2**63),
     term=st.integers(0, 2**63),
     position=st.integers(0, 2**63),
@@ -250,7 +249,7 @@ places = st.builds(
 
 @given(logs, logs, places)
 def test_a_restored_state_behaves_like_the_original(
-    before: list[bytes], after: list[bytes], at: SnapshotPoint
+    before: list[bytes], after: list[bytes], at: AppliedPoint
 ) -> None:
     original = machine_of(before)
 

@@ -20,9 +20,10 @@ from dledger_py.broker.state.machine import ReplicatedState
 from dledger_py.broker.state.names import HALF_TOPIC
 from dledger_py.broker.state.put_messages import encode_put_messages
 from dledger_py.broker.state.replies import Declined
-from dledger_py.broker.state.snapshot import SnapshotPoint, encode_snapshot, restore_snapshot
+from dledger_py.broker.state.snapshot import encode_snapshot, restore_snapshot
 from dledger_py.broker.state.topics import TopicConfig
 from dledger_py.broker.store.rebuild import rebuild_queues
+from dledger_py.ledger.machine import AppliedPoint
 from tests.broker.state.contents import queue_contents
 from tests.broker.state.example_commands import Entry
 from tests.broker.store.queue_builders import empty_queues
@@ -135,7 +136,7 @@ def test_a_batch_has_the_same_outcome_as_separate_verdicts(steps) -> None:
 def test_a_rebuild_skips_exactly_the_declined_messages(tmp_path_factory, steps, trimmed) -> None:
     member = Member()
     member.run(steps, member.end_together)
-    snapshot = encode_snapshot(member.state, SnapshotPoint(index=1, term=1, position=1))
+    snapshot = encode_snapshot(member.state, AppliedPoint(index=1, term=1, position=1))
     queues = empty_queues(tmp_path_factory.mktemp("queues"))
     kept = member.entries[trimmed:]
     rebuild_queues(queues, restore_snapshot(snapshot)[0], lambda: kept)

@@ -10,11 +10,12 @@ from dledger_py.broker.state.machine import ReplicatedState
 from dledger_py.broker.state.names import HALF_TOPIC
 from dledger_py.broker.state.put_messages import encode_put_messages
 from dledger_py.broker.state.replies import Declined, Done
-from dledger_py.broker.state.snapshot import SnapshotPoint, encode_snapshot, restore_snapshot
+from dledger_py.broker.state.snapshot import encode_snapshot, restore_snapshot
 from dledger_py.broker.state.topics import TopicConfig
+from dledger_py.ledger.machine import AppliedPoint
 from tests.broker.state.example_commands import Entry
 
-AT = SnapshotPoint(index=1, term=1, position=1)
+AT = AppliedPoint(index=1, term=1, position=1)
 TOPICS = tuple(TopicConfig(name=name) for name in (HALF_TOPIC, "orders"))
 
 # Each step adds a half message, sends a verdict for one of the first five, or restores a snapshot.

@@ -28,10 +28,11 @@ from dledger_py.broker.state.lease_requests import LeaseRequest
 from dledger_py.broker.state.machine import ReplicatedState
 from dledger_py.broker.state.moves import Move
 from dledger_py.broker.state.put_messages import encode_put_messages
-from dledger_py.broker.state.snapshot import SnapshotPoint, capture, restore_snapshot
+from dledger_py.broker.state.snapshot import capture, restore_snapshot
 from dledger_py.broker.state.topics import TopicConfig
 from dledger_py.broker.store.consume_queues import ConsumeQueues
 from dledger_py.broker.store.rebuild import rebuild_queues
+from dledger_py.ledger.machine import AppliedPoint
 from dledger_py.raft.membership import Configuration, encode
 from dledger_py.storage import Identity, RealFiles, recover
 from tests.broker.running_brokers import brokers, dial, pull, send
@@ -188,7 +189,7 @@ def test_a_rebuild_indexes_moved_messages_and_skips_declined_ones(
     log = log_of(payloads)
     for entry in log:
         perform(queues, machine.apply(entry).effects)
-    body = b"".join(capture(machine, SnapshotPoint(index=9, term=1, position=9)).chunks())
+    body = b"".join(capture(machine, AppliedPoint(index=9, term=1, position=9)).chunks())
     restored, _at = restore_snapshot(body)
     again = empty_queues(folder / "again")
     rebuild_queues(again, restored, lambda: log[kept:])
@@ -240,7 +241,7 @@ def test_a_rebuild_indexes_redelivered_messages_and_skips_declined_ones(
     log = log_of(payloads)
     for entry in log:
         perform(queues, machine.apply(entry).effects)
-    body = b"".join(capture(machine, SnapshotPoint(index=9, term=1, position=9)).chunks())
+    body = b"".join(capture(machine, AppliedPoint(index=9, term=1, position=9)).chunks())
     restored, _at = restore_snapshot(body)
     again = empty_queues(folder / "again")
     rebuild_queues(again, restored, lambda: log[kept:])
@@ -300,7 +301,7 @@ def test_queues_can_be_rebuilt_with_a_restored_state(tmp_path) -> None:
     )
     for entry in log:
         machine.apply(entry)
-    body = b"".join(capture(machine, SnapshotPoint(index=6, term=1, position=999)).chunks())
+    body = b"".join(capture(machine, AppliedPoint(index=6, term=1, position=999)).chunks())
     restored, _at = restore_snapshot(body)
     queues = empty_queues(tmp_path)
     rebuild_queues(queues, restored, lambda: log[4:])

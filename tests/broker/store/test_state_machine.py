@@ -8,7 +8,7 @@ from dledger_py.broker.state.codec import encode_command
 from dledger_py.broker.state.commands import topics_and_groups as commands
 from dledger_py.broker.state.feature_level import HIGHEST
 from dledger_py.broker.state.machine import ReplicatedState
-from dledger_py.broker.state.snapshot import SnapshotPoint, encode_snapshot
+from dledger_py.broker.state.snapshot import encode_snapshot
 from dledger_py.broker.state.topics import TopicConfig
 from dledger_py.broker.store.consume_queues import ConsumeQueues
 from dledger_py.broker.store.queue_files import QueueFiles
@@ -173,7 +173,7 @@ def test_an_empty_state_can_be_saved_while_the_first_command_arrives(tmp_path) -
 def test_a_large_state_is_encoded_in_slices_as_it_was_captured(tmp_path) -> None:
     machine = ReplicatedState()
     machine.topics.put([TopicConfig(name=f"t{number}") for number in range(3000)], 0)
-    expected = encode_snapshot(machine, SnapshotPoint(index=1, term=1, position=40))
+    expected = encode_snapshot(machine, AppliedPoint(index=1, term=1, position=40))
     state_machine = BrokerStateMachine(
         machine, ConsumeQueues(QueueFiles(tmp_path / "consumequeue"))
     )
