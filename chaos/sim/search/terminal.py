@@ -83,9 +83,12 @@ async def run_command(
     program.holds_back = terminal.holds_back
     program.watchers = [*program.watchers, terminal.interrupt]
 
+    exit_code = None
+
     async def run() -> None:
+        nonlocal exit_code
         _TERMINAL.set(terminal)
-        command.exit_code = await greenback.with_portal_run_sync(
+        exit_code = await greenback.with_portal_run_sync(
             _main, [*command.words, "--json", "-n", name_servers]
         )
 
@@ -94,7 +97,7 @@ async def run_command(
     except Exception as error:
         raise Violation(f"{command} ended with a traceback: {error!r}") from error
     finally:
-        command.ended_s = trio.current_time()
+        command.exit_code, command.ended_s = exit_code, trio.current_time()
         command.output, command.warnings = terminal.stdout.getvalue(), terminal.stderr.getvalue()
 
 
