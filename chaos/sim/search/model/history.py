@@ -329,7 +329,9 @@ class History:
         )
         if created_s < consumer.began_s and not (is_cut_off or consumer.kind.is_grpc):
             times.append(consumer.joined_s)
-        return min(times, default=inf)
+        losses = [fault for fault in self.disturbances() if fault.loses_since_s < inf]
+        kept = (s for s in times if not any(f.loses_since_s - 1 <= s <= f.ended_s for f in losses))
+        return min(kept, default=inf)
 
     def results(self, *names: str) -> list[Command]:
         return [c for c in self.commands if c.name in names and c.exit_code == 0]
