@@ -667,6 +667,18 @@ def kind_of_consumer_changed(case: Case) -> object:
     return False
 
 
+@excuse(Rule.LEFTOVER, page="reference/consuming")
+def committed_during_an_ordered_lease(case: Case) -> object:
+    """While an ordered lease lasts, their commits in its queue are ignored"""
+    runs = [run for run in case.history.runs if run.consumer in case.delivery.consumers]
+    pops = [c for c in case.delivery.consumers if c.kind.is_ordered and not c.kind.pulls]
+    return any(
+        run.consumer.kind is Kind.PUSH and run.overlaps(pop.began_s, pop.ended_s + pop.lease_s)
+        for run in runs
+        for pop in pops
+    )
+
+
 @excuse(*REPEATS, Rule.OVERLAP, page="reference/client")
 def queue_handed_over(case: Case) -> object:
     """the old consumer waits up to 10 s for the messages in progress to finish"""
