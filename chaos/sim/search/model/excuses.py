@@ -867,7 +867,9 @@ def retried_in_another_group(case: Case) -> object:
 def original_trimmed_before_the_retry(case: Case) -> object:
     """Repeated sends after the original has been recalled or has expired"""
     message = case.message
-    is_retried = message.ended_s - message.began_s > 2 and not message.is_transaction
+    is_retried = message.ended_s - message.began_s > 2
+    if message.is_transaction:  # Its duration includes the local transaction.
+        is_retried = any(f.overlaps(message.began_s, message.ended_s) for f in case.faults())
     return case.history.is_trimmed and is_retried and not message.is_idempotent
 
 
