@@ -149,7 +149,10 @@ class Delivery:
     def was_given_up(self, before_s: float = inf) -> bool:
         """Check whether a handler rejected it, or it failed as often as some limit allows."""
         rejections = (run.outcome == "reject" and run.ended_s <= before_s for run in self.runs)
-        return any(rejections) or self.failures(before_s) >= self.attempts_allowed[0]
+        # For push consumers, the attempts of a dead letter continue.
+        earlier = self.runs[0].attempt - 1 if self.runs and self.message.is_dead_letter else 0
+        failures = self.failures(before_s)
+        return any(rejections) or (failures > 0 and earlier + failures >= self.attempts_allowed[0])
 
     def may_have_ended(self, before_s: float) -> bool:
         is_finished = self.state(before_s) in (State.DONE, State.DEAD)

@@ -865,7 +865,7 @@ def retried_in_another_group(case: Case) -> object:
 
 @excuse(Rule.COPY, Rule.PHANTOM, *REPEATS, page="reference/sending")
 def original_trimmed_before_the_retry(case: Case) -> object:
-    """Repeated sends after the original has been recalled or has expired"""
+    """Repeated sends after the original has been recalled or has left the log"""
     message = case.message
     is_retried = message.ended_s - message.began_s > 2
     if message.is_transaction:  # Its duration includes the local transaction.
