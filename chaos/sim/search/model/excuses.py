@@ -171,6 +171,8 @@ def resent(case: Case) -> object:
         case.runs[0].outcome != "ack"
         and (case.rule is not Rule.ATTEMPT or case.runs[1].attempt == 1)
     )
+    # Deleting the retry topic forgets the key with which a repeated resend is recognised.
+    is_new_life = is_new_life or case.has_command("deleteTopic", "deleteSubGroup")
     return any(
         command.name == "resendDeadLetters"
         and command.began_s <= case.ended_s
