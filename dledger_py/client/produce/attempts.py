@@ -49,7 +49,9 @@ class Attempts:
 
     def final_error(self, encoded: EncodedSend, *, retryable: bool, hint: str = "") -> ClientError:
         if self.uncertain:
-            return SendUncertain(encoded.topic, encoded.unique_id, self.reason)
+            # A rejection may say that nothing was stored, which is true only of its own attempt.
+            subject = "the last attempt failed: " if self.failures > 1 else ""
+            return SendUncertain(encoded.topic, encoded.unique_id, subject + self.reason)
         if self.throttled:
             return QuotaExceeded(encoded.topic, encoded.unique_id, self.reason)
         return SendRefused(

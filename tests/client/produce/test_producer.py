@@ -219,7 +219,7 @@ async def test_an_error_response_after_a_timeout_leaves_the_send_uncertain() -> 
             return encode_response(frame, 14, remark="no leader")
 
         cluster.broker.handlers[SEND] = answer
-        with pytest.raises(SendUncertain, match=r"14 \(SERVICE_NOT_AVAILABLE\): no leader"):
+        with pytest.raises(SendUncertain, match=r"stored: the last attempt failed: .*: no leader"):
             await mq.send("t", b"body", timeout_s=1)
 
 
