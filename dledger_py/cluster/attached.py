@@ -48,8 +48,14 @@ class AttachedCluster:
         if not self.parent_alive:
             raise NotRunning(
                 f"the cluster in {self.directory} is not running",
-                hint=f"to start it, run: dledger cluster up --data {self.directory}",
+                hint=f"to start it, run: dledger {self.start_arguments}",
             )
+
+    @property
+    def start_arguments(self) -> str:
+        """The arguments of `dledger` that start this cluster again."""
+        count = len(self.state.broker_names)
+        return f"cluster up --data {self.directory}" + (f" --groups {count}" if count > 1 else "")
 
     def kill(self, node: str) -> int:
         """Kill a broker with SIGKILL, wait until it has exited, and return its pid.

@@ -154,6 +154,18 @@ def test_a_suggested_command_uses_the_invoked_program_name(
     assert f"/of/an/environment/dledger cluster up --data {dead}" in shown.out
 
 
+def test_the_advice_for_a_dead_cluster_has_its_number_of_groups(dledger: Any, dead: Path) -> None:
+    state = json.loads((dead / "cluster.json").read_text())
+    state["servers"][1]["groups"] = {"broker-a": "127.0.0.1:2", "broker-b": "127.0.0.1:3"}
+    (dead / "cluster.json").write_text(json.dumps(state))
+
+    shown = dledger("cluster", "status", "--data", str(dead))
+    refused = dledger("cluster", "kill-leader", "--data", str(dead))
+
+    assert f"cluster up --data {dead} --groups 2" in shown.out
+    assert f"cluster up --data {dead} --groups 2" in refused.err
+
+
 def test_commands_do_not_act_on_a_dead_cluster(dledger: Any, dead: Path) -> None:
     assert dledger("cluster", "kill-leader", "--data", str(dead)).code == 3
     assert dledger("cluster", "start", "n0", "--data", str(dead)).code == 3

@@ -154,14 +154,12 @@ def status(directory: Path, as_json: bool) -> None:
             if group.stable_address:
                 say(f"Clients connect to {group.name} at {group.stable_address}.")
         if not attached.parent_alive:
-            say(
-                f"the cluster is not running; to start it, run: {program()} cluster up --data "
-                f"{directory}"
-            )
+            command = f"{program()} {attached.start_arguments}"
+            say(f"the cluster is not running; to start it, run: {command}")
         for group in groups if attached.parent_alive else ():
             if group.leader is None:
                 suffix = "" if len(groups) == 1 else f": {group.name}"
-                say(f"no leader{suffix}", style="bold red")
+                say(f"no leader is known{suffix}", style="bold red")
     have_leaders = all(group.leader is not None for group in groups)
     code = UNREACHABLE if not attached.parent_alive else DONE if have_leaders else FAILED
     raise click.exceptions.Exit(code)
