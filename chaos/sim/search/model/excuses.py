@@ -374,7 +374,10 @@ def changed_by_a_command(case: Case) -> object:
 @excuse(Rule.QUEUES, page="guide/operations/topics-and-groups")
 def created_by_a_send(case: Case) -> object:
     """By default, a topic is created by its first message"""
-    return not case.before and any(
+    if case.before:
+        return False
+    # The earlier route may have shown only the first broker group of a re-created topic.
+    return case.has_command("deleteTopic", since_s=case.began_s - 6) or any(
         command.name == "topicRoute"
         and command.option("-t") == case.message.topic
         and not command.succeeded
