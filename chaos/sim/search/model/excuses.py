@@ -856,26 +856,28 @@ def sent_during_an_outage(case: Case) -> object:
     return message.producer != "probe" and faults
 
 
+def _may_be_retried(case: Case) -> bool:
+    since_s, until_s = case.message.began_s - RECOVERY_S, case.message.ended_s
+    return any(fault.overlaps(since_s, until_s) for fault in case.history.disturbances())
+
+
 @excuse(Rule.COPY, *REPEATS, Rule.OVERLAP, page="guide/features/deduplication")
 def retried_in_another_group(case: Case) -> object:
     """The retry goes to another broker group."""
-    message = case.message
-    faults = case.history.disturbances()
-    return (
-        case.is_in_two_broker_groups
-        and not (message.key or message.is_idempotent)
-        and any(fault.overlaps(message.began_s - RECOVERY_S, message.ended_s) for fault in faults)
-    )
+    may_move = not (case.message.key or case.message.is_idempotent)
+    return case.is_in_two_broker_groups and may_move and _may_be_retried(case)
 
 
-@excuse(Rule.COPY, Rule.PHANTOM, *REPEATS, page="reference/sending")
+@excuse(Rule.COPY, *REPEATS, page="reference/sending")
 def original_trimmed_before_the_retry(case: Case) -> object:
     """Repeated sends after the original has been recalled or has left the log"""
-    message = case.message
-    is_retried = message.ended_s - message.began_s > 2
-    if message.is_transaction:  # Its duration includes the local transaction.
-        is_retried = any(f.overlaps(message.began_s, message.ended_s) for f in case.faults())
-    return case.history.is_trimmed and is_retried and not message.is_idempotent
+    return case.history.is_trimmed and _may_be_retried(case) and not case.message.is_idempotent
+
+
+@excuse(Rule.PHANTOM, page="reference/sending")
+def copy_expired_before_the_recall(case: Case) -> object:
+    """It also succeeds if a copy has already been delivered and retention has deleted its timer."""
+    return case.history.is_trimmed and _may_be_retried(case) and case.message.recall
 
 
 @excuse(*REPEATS, Rule.DEATH, Rule.JOBS, page="reference/guarantees")
