@@ -141,7 +141,7 @@ class Model:
         for delivery in self.deliveries:
             message = delivery.message
             for run in delivery.runs[:1]:
-                if message.is_withdrawn:
+                if message.is_withdrawn and not message.is_dead_letter:  # Its original is judged.
                     rule, text = (
                         Rule.PHANTOM,
                         "ran although it was refused, rolled back or recalled",
