@@ -900,6 +900,19 @@ def subscription_not_yet_reported(case: Case) -> object:
     )
 
 
+@excuse(Rule.DROPPED, Rule.COUNT, Rule.JOBS, page="reference/command-line")
+def topic_unknown_to_the_running_groups(case: Case) -> object:
+    """it is wrong if the missing group got the topic after their last contact"""
+    broker, faults = case.message.broker, case.history.faults
+    others = [fault for fault in faults if not fault.client and fault.brokers - {broker}]
+    return any(
+        other.began_s < case.message.ended_s and own.began_s < other.ended_s + RECOVERY_S
+        for own in case.faults()
+        for other in others
+        if own.brokers == {broker} and not own.client
+    )
+
+
 @excuse(Rule.READY, page="reference/command-line")
 def cluster_changed_since_the_preview(case: Case) -> object:
     """A group is missing if it is not registered, does not respond, has no leader"""
