@@ -419,6 +419,17 @@ def changed_since_the_preview(case: Case) -> object:
 
 
 @excuse(Rule.READY, page="reference/definitions")
+def changed_simultaneously(case: Case) -> object:
+    """A definition is *undecided* if its versions were changed within two seconds of each other"""
+    # The ages are measured for each command, so a close decision can differ from its preview.
+    changes = (command for command in case.history.commands if not command.is_query)
+    return "no change is known to be the newest" in case.text and any(
+        one.overlaps(other.began_s - 2, other.ended_s + 2)
+        for one, other in combinations(changes, 2)
+    )
+
+
+@excuse(Rule.READY, page="reference/definitions")
 def route_left_by_a_deletion(case: Case) -> object:
     """An interrupted `deleteTopic` can leave the routes to broker groups that have deleted the"""
     deletions = case.commands("deleteTopic", since_s=0)
