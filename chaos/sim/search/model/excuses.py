@@ -328,7 +328,10 @@ def _was_created_during_a_fault(case: Case) -> bool:
 
 def _was_topic_absent(case: Case) -> bool:
     """Check whether the topic had no route when the producers may have looked it up."""
-    return any(
+    sends = (m for m in case.history.messages.values() if m.topic == case.message.topic)
+    creations = (*(m for m in sends if m.broker), *case.delivery.commands("updateTopic"))
+    existed = any(span.ended_s < max(SET_UP_S, case.routed_s) for span in creations)
+    return not existed or any(
         route.name == "topicRoute"
         and route.option("-t") == case.message.topic
         and not route.succeeded
