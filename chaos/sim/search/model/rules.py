@@ -18,6 +18,7 @@ from chaos.sim.search.model.history import (
     Command,
     Consumer,
     History,
+    Kind,
     Message,
 )
 from chaos.sim.search.model.reports import controlled_things, ready_sites
@@ -420,7 +421,8 @@ class Model:
         for command in (command for command in reports if command.name == "consumerProgress"):
             group = command.option("-g")
             states = command.result[0]["states"] or {}
-            read = {t for c in self.history.consumers if c.group == group for t in c.topics}
+            readers = (c for c in self.history.consumers if c.kind is not Kind.BROADCAST)
+            read = {t for c in readers if c.group == group for t in c.topics}
             for row in states.get("topics", ()):
                 left = {state: row[state] for state in UNFINISHED if row[state]}
                 if left and row["topic"] in read and group != PERIODIC_GROUP:
