@@ -950,6 +950,18 @@ def lease_lost_in_an_outage(case: Case) -> object:
     )
 
 
+@excuse(*Rule, page="guide/operations/members")
+def removed_before_a_lost_disk_was_noticed(case: Case) -> object:
+    """If a member has lost its disk, replace it before you remove any other member."""
+    # The leader counts a member as reachable for one election timeout after its last response.
+    return any(
+        loss.kind.startswith("loss of the disk") and 0 <= removal.began_s - loss.began_s < 1
+        for loss in case.history.faults
+        for removal in case.commands("removeMember", since_s=0)
+        if not removal.succeeded
+    )
+
+
 @excuse(*UNDONE, page="reference/guarantees")
 def writes_lost(case: Case) -> object:
     """can lose acknowledged writes. So can the"""
