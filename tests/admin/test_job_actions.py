@@ -212,6 +212,9 @@ async def test_skipping_the_backlog_drops_the_failed_messages_in_the_wheel(shop,
 
 
 async def test_an_id_follows_its_job_into_the_wheel_and_through_its_rings(shop, monkeypatch):
+    # A timer that is due at the very start of an outer slot would leave that slot too late.
+    slot_s = HOUR_S / 2
+    await shop.advance((slot_s / 2 - shop.cluster.clock.now().timestamp()) % slot_s)
     await shop.send("retry")
     await shop.fail(1)
     await shop.send("far", delay=30 * HOUR_S)
