@@ -95,6 +95,8 @@ def _main(
 
     from dledger_py.worker.process.application import Application
 
+    # The application chooses how to start its own processes, as it does without a supervisor.
+    multiprocessing.set_start_method(None, force=True)
     # Python checks cached bytecode only to the second, so it could miss a quick second edit.
     sys.dont_write_bytecode |= options.reload
     application = Application(options, stop, process_name=f"process {number}")

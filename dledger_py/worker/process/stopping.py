@@ -8,8 +8,9 @@ import os
 import signal
 import sys
 import threading
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
+from functools import partial
 from typing import Final, NoReturn
 
 import anyio
@@ -58,8 +59,7 @@ def stop_on_signals(stop: StopRequest) -> None:
             exit_immediately("stopped by a second signal", INTERRUPTED)
         stop.request()
 
-    for number in STOP_SIGNALS:
-        signal.signal(number, handle)
+    _install(handle)
 
 
 @contextmanager
@@ -88,10 +88,27 @@ def stop_child_on_signals(stop: StopRequest) -> None:
     A terminal or systemd signals the supervisor and its children together, and the supervisor then
     stops the children too. Only the supervisor can tell that this is not a second request.
     """
-    for number in STOP_SIGNALS:
-        signal.signal(number, lambda _number, _frame: stop.request())
-    if sys.platform != "win32":
-        signal.pthread_sigmask(signal.SIG_UNBLOCK, STOP_SIGNALS)
+    _install(lambda _number, _frame: stop.request())
+
+
+def _install(handler: Callable[[int, object], None]) -> None:
+    """Handle the stop signals in this process, but not in those that the application forks."""
+    previous = {number: signal.signal(number, handler) for number in STOP_SIGNALS}
+    if sys.platform == "win32":
+        return
+    block = partial(signal.pthread_sigmask, signal.SIG_BLOCK, STOP_SIGNALS)
+    unblock = partial(signal.pthread_sigmask, signal.SIG_UNBLOCK, STOP_SIGNALS)
+    unblock()  # See `signals_deferred`.
+
+    def reset() -> None:
+        signal.set_wakeup_fd(-1)  # It would pass the child's signals to the parent's event loop.
+        for number in STOP_SIGNALS:
+            if signal.getsignal(number) is handler:  # The application may have installed its own.
+                signal.signal(number, previous[number])
+        unblock()
+
+    # Without `block`, a child would lose a signal that arrived before `reset`.
+    os.register_at_fork(before=block, after_in_parent=unblock, after_in_child=reset)
 
 
 def exit_immediately(reason: str, exit_code: int) -> NoReturn:
