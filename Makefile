@@ -231,9 +231,11 @@ test-wheel: $(READY)  ## suite: A wheel that is built with one Python version an
 	rm -rf $(WHEEL) && $(BIN)/python -m build --sdist --outdir $(WHEEL)
 	$(NEWEST_PYTHON) -m venv $(WHEEL)/newest && $(OLDEST_PYTHON) -m venv $(WHEEL)/oldest
 	$(WHEEL)/newest/bin/python -m pip wheel --quiet --no-deps --no-cache-dir --wheel-dir $(WHEEL) $(WHEEL)/*.tar.gz
-	$(WHEEL)/oldest/bin/python -m pip install --quiet "$$(echo $(WHEEL)/*.whl)[test]" hypothesis trustme
+	for venv in oldest newest; do \
+		$(WHEEL)/$$venv/bin/python -m pip install --quiet "$$(echo $(WHEEL)/*.whl)[test]" hypothesis trustme || exit; done
 	tar -c --exclude=interop tests chaos/__init__.py chaos/doubles chaos/nemesis bench/*.py pyproject.toml | tar -xC $(WHEEL)
 	cd $(WHEEL) && oldest/bin/python -m pytest -m 'not e2e' tests/native
+	cd $(WHEEL) && newest/bin/python -m pytest tests/worker/test_annotations.py
 
 SEED ?= 1
 RUNS ?= 200

@@ -18,6 +18,7 @@ from dledger_py.worker.signatures import (
     is_async,
     name_of,
     read_signature,
+    signature_of,
 )
 
 HookKind = Literal["on_startup", "on_shutdown", "lifespan"]
@@ -71,7 +72,7 @@ def check_surrounds(function: Function) -> None:
     is_generator = inspect.isgeneratorfunction(function) or inspect.isasyncgenfunction(function)
     if is_generator:
         with suppress(TypeError):
-            inspect.signature(function).bind()
+            signature_of(function).bind()
             return
     raise TypeError(
         f"{name_of(function)}() must yield once and need no arguments, without @contextmanager"

@@ -1,6 +1,7 @@
 """Determines from a function's annotations which arguments the worker passes to it."""
 
 import inspect
+import sys
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from enum import IntEnum
 from functools import partial
@@ -15,8 +16,6 @@ from attrs import frozen
 from dledger_py.client import Client, Message, sync
 
 Function = Callable[..., Any]
-
-
 Decoder = Callable[[Message], Any]
 
 
@@ -74,6 +73,15 @@ def is_async(function: Function) -> bool:
     )
 
 
+def signature_of(function: Function) -> inspect.Signature:
+    """Like `inspect.signature`, but an annotation that cannot be evaluated is not an error."""
+    if sys.version_info >= (3, 14):
+        from annotationlib import Format
+
+        return inspect.signature(function, annotation_format=Format.FORWARDREF)
+    return inspect.signature(function)
+
+
 def read_signature(
     function: Function, local_names: Mapping[str, Any], *, batch: bool = False
 ) -> Signature:
@@ -84,7 +92,7 @@ def read_signature(
     positional: list[Argument] = []
     keywords: dict[str, Argument] = {}
     decode = None
-    for index, parameter in enumerate(inspect.signature(function).parameters.values()):
+    for index, parameter in enumerate(signature_of(function).parameters.values()):
         is_optional = parameter.default is not parameter.empty
         if parameter.kind in _VARIADIC:
             continue
@@ -137,11 +145,11 @@ def _annotation(
     holder = SimpleNamespace(__annotations__={"value": parameter.annotation})
     try:
         return get_type_hints(holder, global_names, local_names, include_extras=True)["value"]
-    except NameError as error:
+    except (NameError, AttributeError) as error:
         raise _unresolved(where, error) from None
 
 
-def _unresolved(where: str, error: NameError) -> UnresolvedAnnotation:
+def _unresolved(where: str, error: Exception) -> UnresolvedAnnotation:
     return UnresolvedAnnotation(
         f"cannot evaluate the annotation of {where}: {error}; define or import the name at the top "
         "level of the module, and not under `if TYPE_CHECKING:`"
