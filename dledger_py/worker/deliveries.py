@@ -25,7 +25,7 @@ import anyio
 
 from dledger_py.client import Message
 from dledger_py.client.failures import Failure, FailureReport
-from dledger_py.client.logs import escaping_logger
+from dledger_py.client.logs import escaping_logger, short_traceback, shorten
 from dledger_py.client.messages import as_reason
 from dledger_py.client.worker_consumer import postpone, proven_deaths, report_failure
 from dledger_py.worker.abandoned import AbandonedThreads
@@ -335,8 +335,9 @@ async def release(messages: Sequence[Message], cancellation: BaseException) -> N
 
 def _record_in_span(error: BaseException) -> None:
     """Mark the current span as failed, if the application uses OpenTelemetry."""
-    if (trace := sys.modules.get("opentelemetry.trace")) is not None:
-        span = trace.get_current_span()
-        span.record_exception(error)
+    trace = sys.modules.get("opentelemetry.trace")
+    if trace is not None and (span := trace.get_current_span()).is_recording():
+        text, traceback = shorten(str(error)), short_traceback(error)
+        span.record_exception(error, {"exception.message": text, "exception.stacktrace": traceback})
         span.set_attribute("error.type", type(error).__qualname__)
-        span.set_status(trace.StatusCode.ERROR, describe(error))
+        span.set_status(trace.StatusCode.ERROR, shorten(describe(error)))

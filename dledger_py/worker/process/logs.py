@@ -4,9 +4,9 @@ import io
 import logging
 import sys
 import traceback
-from typing import Final
+from typing import Any, Final
 
-from dledger_py.client.logs import as_continuation, escape
+from dledger_py.client.logs import as_continuation, escape, short_traceback
 
 logger: Final = logging.getLogger("dledger_py.worker")
 
@@ -20,6 +20,9 @@ class _EscapingFormatter(logging.Formatter):
     def format(self, record: logging.LogRecord) -> str:
         first, _, rest = super().format(record).partition("\n")
         return f"{escape(first)}\n{as_continuation(rest)}" if rest else escape(first)
+
+    def formatException(self, ei: Any) -> str:
+        return short_traceback(ei[1])
 
 
 def configure_logging(level: str, process_name: str | None = None) -> None:
