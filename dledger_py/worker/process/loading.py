@@ -39,7 +39,8 @@ def load_application(name: str) -> Worker:
 
 
 def _import(module_name: str, attribute: str) -> ModuleType:
-    if module_name.endswith(".py") or not all(map(str.isidentifier, _parts(module_name))):
+    names = module_name.replace("-", "_").split(".")  # Only the `import` statement rejects hyphens.
+    if module_name.endswith(".py") or not all(map(str.isidentifier, names)):
         parts = module_name.removesuffix(".py").replace("\\", "/").removeprefix("./").split("/")
         example = ".".join(parts) if all(map(str.isidentifier, parts)) else "shop"
         raise ProgramFailed(
@@ -59,8 +60,3 @@ def _import(module_name: str, attribute: str) -> ModuleType:
             message = f"there is no module {error.name!r} in {directory} or on Python's path"
             raise ProgramFailed(message, USAGE) from None
         raise ProgramFailed(f"cannot import {module_name!r}:\n{format_traceback(error)}") from None
-
-
-def _parts(module_name: str) -> list[str]:
-    """Split a module name. A file name may contain hyphens, although `import` rejects them."""
-    return module_name.replace("-", "_").split(".")
