@@ -183,12 +183,29 @@ async def discard_dead_letter(
 
 
 async def discard_all_dead_letters(
-    admin: Admin, group: str, *, preview: Discard | None = None, dry_run: bool = False
+    admin: Admin,
+    group: str,
+    *,
+    task: str | None = None,
+    preview: Discard | None = None,
+    dry_run: bool = False,
 ) -> Discard:
-    """Discard a consumer group's dead letters.
+    """Discard a consumer group's dead letters, or those that `list_jobs` lists for a *task*.
 
     With the result of a dry run as *preview*, those that have arrived since then are kept.
     """
+    if task is not None:
+        ranges, cursor = list[tuple[tuple[str, int], int, int]](), None
+        while True:
+            page = await jobs.list_jobs(
+                admin, group, "dead", task=task, limit=PAGE_JOBS_MAX, cursor=cursor
+            )
+            for letter in (JobId.parse(job.id) for job in page.jobs):
+                queue = letter.broker, letter.queue_id
+                if preview is None or letter.offset < preview.end_offsets.get(queue, 0):
+                    ranges.append((queue, letter.offset, letter.offset + 1))
+            if (cursor := page.cursor) is None:
+                return await _discard(admin, group, sorted(ranges), dry_run=dry_run)
     if preview is not None:
         ranges = [(queue, 0, end) for queue, end in preview.end_offsets.items()]
         return await _discard(admin, group, ranges, dry_run=dry_run)
@@ -215,7 +232,7 @@ async def _discard(
     dry_run: bool,
 ) -> Discard:
     """Discard ranges of offsets, each of which is (queue, first offset, end offset)."""
-    parts: dict[tuple[str, int], Discarded] = {}
+    parts: list[tuple[tuple[str, int], Discarded]] = []
     for queue, first, end in ranges:
         request = DiscardDeadLetters(
             topic=DEAD_LETTER_PREFIX + group,
@@ -224,11 +241,12 @@ async def _discard(
             end_offset=end,
             check_only=dry_run,
         )
-        parts[queue] = (await _ask(admin, await address_of(admin, queue[0]), request)).header
+        reply = await _ask(admin, await address_of(admin, queue[0]), request)
+        parts.append((queue, reply.header))
     return Discard(
-        dead=sum(part.dead for part in parts.values()),
-        resent=sum(part.resent for part in parts.values()),
-        end_offsets={queue: part.end_offset for queue, part in parts.items()},
+        dead=sum(part.dead for _queue, part in parts),
+        resent=sum(part.resent for _queue, part in parts),
+        end_offsets={queue: part.end_offset for queue, part in parts},
     )
 
 

@@ -7,6 +7,7 @@ they are called in a `partial_results` block. See docs/guide/operations/jobs.md.
 
 from base64 import urlsafe_b64decode, urlsafe_b64encode
 from collections import deque
+from contextlib import suppress
 from typing import Final
 
 import anyio
@@ -16,9 +17,10 @@ from attrs.filters import exclude
 
 from dledger_py.admin.admin import Admin
 from dledger_py.admin.messages.lookups import messages_in
+from dledger_py.admin.messages.task_calls import TASK_START, is_of_task, task_call
 from dledger_py.admin.records import UnknownName
 from dledger_py.admin.requests.requester import decode_response, map_concurrently, preferred_address
-from dledger_py.client.errors import MalformedAnswer, NoRoute, ResponseError
+from dledger_py.client.errors import ClientError, MalformedAnswer, NoRoute, ResponseError
 from dledger_py.client.messages import Message
 from dledger_py.remoting.commands.job_ids import JobId
 from dledger_py.remoting.commands.job_lists import (
@@ -37,6 +39,9 @@ __all__ = ["LISTED_STATES", "Job", "JobDetails", "JobPage", "get_job", "list_job
 
 PAGE_S_MAX: Final = 5.0
 """How long `list_jobs` continues to fill a page, if the brokers return short ones."""
+
+CALLS_S_MAX: Final = 3.0
+"""How long `calls_of` may fetch messages, so that huge ones cannot hold up a list."""
 
 
 @frozen(kw_only=True)
@@ -98,6 +103,7 @@ async def list_jobs(
     state: MessageState | str,
     *,
     topic: str | None = None,
+    task: str | None = None,
     limit: int = 50,
     cursor: str | None = None,
     cluster: str | None = None,
@@ -106,7 +112,8 @@ async def list_jobs(
 
     *state* is one of the `LISTED_STATES`, or `"retrying"`, `"scheduled"` or `"dead"`. Waiting jobs
     are listed soonest first, and dead letters newest first. To get the next page, repeat the call
-    with the page's `cursor`. A page can be short or empty although more follow.
+    with the page's `cursor`. A page can be short or empty although more follow. *task* selects the
+    jobs of a Django or Celery task by its full name, which is their tag.
 
     **Raises** ValueError if *state*, *limit* or *cursor* is invalid, and ResponseError if a broker
     cannot list jobs, like RocketMQ's and releases before 0.10.0.
@@ -117,7 +124,8 @@ async def list_jobs(
     if not 1 <= limit <= PAGE_JOBS_MAX:
         raise ValueError(f"limit must be from 1 to {PAGE_JOBS_MAX}, not {limit}")
     cursors = _parse_cursor(cursor)
-    request = ListJobs(consumer_group=group, state=key, topic=topic, limit=limit)
+    rows_max = limit if task is None else PAGE_JOBS_MAX  # The brokers do not filter by task.
+    request = ListJobs(consumer_group=group, state=key, topic=topic, limit=rows_max)
     brokers = {broker.broker_name: broker for broker in await admin.broker_groups(cluster)}
     sources = [
         _Source(admin, request, name, preferred_address(broker), cursors.get(name, ""))
@@ -133,7 +141,8 @@ async def list_jobs(
             await map_concurrently(short, _Source.fill)
         elif waiting := [source for source in sources if source.rows]:
             first = min(waiting, key=lambda source: sign * source.rows[0].time_ms)
-            jobs.append(_as_job(first.rows.popleft(), first.broker))
+            if is_of_task((row := first.rows.popleft()).tag, task):
+                jobs.append(_as_job(row, first.broker))
         else:
             break
     remaining = {source.broker: source.remaining for source in sources}
@@ -171,6 +180,21 @@ async def get_job(admin: Admin, group: str, job_id: str) -> JobDetails:
         message = evolve(message, topic=job.topic)
         return JobDetails(job=job, message=message, traceback=traceback or "")
     raise MalformedAnswer(address, "the job has no message")
+
+
+async def calls_of(admin: Admin, group: str, page: JobPage) -> dict[str, str]:
+    """Return the `task_call` of each job that has one and can be fetched in time, by job id."""
+    calls: dict[str, str] = {}
+
+    async def fetch(job: Job) -> None:
+        with suppress(ClientError):  # The job may have run since it was listed.
+            if call := task_call((await get_job(admin, group, job.id)).message):
+                calls[job.id] = call
+
+    tasks = [job for job in page.jobs if job.tag and TASK_START.search(job.preview)]
+    with anyio.move_on_after(CALLS_S_MAX):
+        await map_concurrently(tasks, fetch)
+    return calls
 
 
 @define(eq=False)

@@ -1,5 +1,6 @@
 """Describes a failed attempt: its reason, its traceback, and what the consumer wants to follow."""
 
+import re
 from collections.abc import Callable
 from traceback import format_exception
 from typing import Final, Self
@@ -10,6 +11,12 @@ from dledger_py.remoting.wire import properties as props
 
 FRAME_LIMITS: Final = (None, -12, -4, -1)
 """How many frames of each exception to try. A negative limit keeps the innermost frames."""
+
+_LIBRARY_FRAMES: Final = re.compile(
+    r'^(?:([ |]*)File "(?:<frozen |.*/(?:lib/python3[^/]*|(?:site|dist)-packages|dledger_py)/).*\n'
+    r"(?:\1  .*\n)*)+",  # A frame's source code is indented further than its first line.
+    re.MULTILINE,
+)
 
 
 @frozen(kw_only=True)
@@ -44,14 +51,22 @@ def traceback_of(reason: str | None) -> str | None:
     return reason.traceback or None if isinstance(reason, Failure) else None
 
 
+def own_frames(traceback: str) -> str:
+    """Omit the frames of Python and of installed packages, unless a traceback has no others."""
+    text = _LIBRARY_FRAMES.sub(r"\1[frames in libraries]\n", traceback)
+    return text if '  File "' in text else traceback
+
+
 def _format(error: BaseException) -> str:
-    """Format an error and its causes. If the text is too long, each of them loses outer frames."""
+    """Format an error and its causes. A long text loses libraries' frames, then outer frames."""
     for limit in FRAME_LIMITS:
         parts = format_exception(error, limit=limit)
         text = "".join(
             part if len(part) <= props.REASON_BYTES_MAX else part[: props.REASON_BYTES_MAX] + "…\n"
             for part in parts
         )
+        if len(text.encode(errors="replace")) > props.TRACEBACK_BYTES_MAX:
+            text = own_frames(text)
         if len(text.encode(errors="replace")) <= props.TRACEBACK_BYTES_MAX:
             break
     return props.clean_traceback(text)

@@ -11,6 +11,8 @@ from starlette.responses import PlainTextResponse, Response
 
 from dledger_py import __version__
 from dledger_py.admin.jobs import LISTED_STATES
+from dledger_py.admin.messages.task_calls import task_call
+from dledger_py.client.failures import own_frames
 from dledger_py.console import bodies, charts, formats
 from dledger_py.console.checks import HEADERS
 from dledger_py.console.summaries import is_system_topic
@@ -40,6 +42,8 @@ def load_templates() -> Environment:
         link=formats.link,
         queue_link=formats.queue_link,
         dead_letter_id=formats.dead_letter_id,
+        task_call=task_call,
+        own_frames=own_frames,
         plot=charts.plot,
         counted_states=COUNTED_STATES,
         listed_states=LISTED_STATES,

@@ -6,6 +6,7 @@ from typing import Final
 import msgspec
 from attrs import frozen
 
+from dledger_py.admin.messages.task_calls import task_call
 from dledger_py.client import Message
 from dledger_py.console.formats import size, visible
 from dledger_py.remoting.wire.compression import CompressionError, decompress_start
@@ -57,6 +58,8 @@ def format_body(message: Message, view: str) -> Body:
 
 def excerpt(message: Message) -> str:
     """Return a one-line excerpt of the body, for use in a list."""
+    if call := task_call(message):
+        return visible(call)
     start = _body_prefix(message, EXCERPT_BYTES_MAX + 1)
     if start is None or not _is_text(start):
         return f"({size(len(message.stored_body))} of binary data)"

@@ -4,7 +4,7 @@ import re
 from collections.abc import Callable, Mapping
 from datetime import UTC, datetime
 from typing import Final
-from urllib.parse import urlencode
+from urllib.parse import unquote, urlencode
 
 from dledger_py.client import Queue
 from dledger_py.client.errors import NoRoute, ResponseError
@@ -113,4 +113,5 @@ FILTERS: Final[Mapping[str, Callable[..., str]]] = {
     "relative": relative,
     "moment": moment,
     "visible": visible,
+    "unquote": unquote,
 }

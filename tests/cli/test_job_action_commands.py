@@ -1,15 +1,17 @@
 """Tests the commands that run, cancel, purge, discard and resend jobs, on real brokers."""
 
 import json
+import re
 
 import pytest
 import trio
 
 from dledger_py.client.sync import connect
 from dledger_py.embedded import Options, ThreadedCluster
+from tests.admin.task_bodies import celery, django
 from tests.broker.peers.cluster import open_cluster
 from tests.cli.output import counts
-from tests.polling import wait_until
+from tests.polling import block_until, wait_until
 
 
 @pytest.fixture(scope="module")
@@ -69,6 +71,32 @@ def test_dead_letters_are_resent_once_and_discarded_with_consent(run, client):
     assert "--force" in run("admin discardDeadLetters -g billing --all", 1).err
     run("admin discardDeadLetters -g billing --all --force")
     assert "has no dead letters" in run("admin deadLetters -g billing").out
+
+
+def test_dead_letters_are_listed_resent_and_discarded_by_task(run, client):
+    client.create_topic("Tasks", queues=1)
+    for number in range(2):
+        client.send("Tasks", django("shop.remind", number), tag="shop.remind", compression="zlib")
+        client.send("Tasks", celery("shop.größe", f"({number},)"), tag="shop.gr%C3%B6%C3%9Fe")
+    client.send("Tasks", django("shop.other")[:-9], tag="shop.other")
+    with client.pop_consumer("tasks", "Tasks", from_="first") as consumer:
+        for _ in range(5):
+            next(consumer).reject("broken")
+    block_until(lambda: 5 == len(ids(run, "tasks", "dead")))
+    resend, discard = (f"admin {verb}DeadLetters -g tasks --task" for verb in ("resend", "discard"))
+
+    table = run("admin jobs -g tasks dead --task shop.größe").out
+    assert ["größe(1)", "größe(0)"] == re.findall(r"\w+\(\d\)", table)
+    assert "remind(1)" in run("admin deadLetters -g tasks").out
+    assert "full name 'remind'" in run("admin jobs -g tasks dead --task remind").out
+    assert "0 sent" in run(f"{resend} ''").out
+    assert "either" in run(f"{discard} shop.remind --all", 2).err
+    assert "--force" in run(f"{discard} shop.remind", 1).err
+    assert "discarded 2 dead" in run(f"{discard} shop.remind --force").out
+    assert "2 sent" in run(f"{resend} shop.größe").out
+    assert "2 skipped" in run(f"{resend} shop.größe").err
+    assert {"ready": 2, "dead": 1} == counts(run, "tasks")
+    assert '{"id": ' in run("admin jobs -g tasks dead").out
 
 
 @pytest.mark.usefixtures("_no_log_lines")

@@ -1,6 +1,7 @@
 """Tests of the pages that list and manage a consumer group's jobs."""
 
 import html
+import json
 import re
 
 import pytest
@@ -13,6 +14,7 @@ from dledger_py.console.formats import link
 from dledger_py.console.pages import dead_letters as dead_letter_pages
 from dledger_py.console.pages import jobs as job_pages
 from dledger_py.worker import Worker
+from tests.admin.task_bodies import celery, django
 from tests.admin.two_groups import USER, open_two_groups
 from tests.console.scenes import MARKUP, open_orders, signed_in
 from tests.console.visitor import Visitor, confirm, open_console, preview
@@ -76,6 +78,35 @@ async def test_the_group_page_shows_the_attempts_and_delays_of_its_worker():
 
     async with open_orders() as (visitor, admin), app.running(admin.name_servers):
         await visitor.wait_for(GROUP, "bill (attempts: 50; delays: 10s, 1m30s)")
+
+
+async def test_tasks_are_shown_as_calls_and_selected_by_name():
+    async with open_orders() as (visitor, admin):
+        async with connect(admin.name_servers, timeout_s=30) as client:
+            await client.send("Orders", celery("shop.mail", "(7,)"), tag="shop.mail", delay=3600)
+            for task in ("shop.remind", "shop.charge", "shop.remind"):
+                await client.send("Orders", django(task, 4711, MARKUP), tag=task)
+            async with client.pop_consumer("billing", "Orders", from_="first") as consumer:
+                for _ in range(3):
+                    with pytest.raises(json.JSONDecodeError) as caught:
+                        json.loads("")
+                    (await anext(consumer)).reject(caught.value)
+        await visitor.wait_for(DEAD, "Scheduled 1 Dead 3")
+
+        scheduled = await visitor.get(SCHEDULED)
+        for label in (r"mail\(7\)", "Cancel"):
+            assert "mail(7)" in (await visitor.get(*links(scheduled, label))).text
+        page = await visitor.get(links(await visitor.get(DEAD), "shop.remind")[0])
+        assert (2, 0) == (page.text.count(f"remind(4711, '{MARKUP}')"), page.text.count("charge"))
+        letter = await follow(visitor, await visitor.get(links(page, r"remind\(")[0]))
+        assert b"<h1>shop.remind</h1>" in letter.body
+        assert ("test_jobs.py" in letter.text, "decoder.py" in letter.text) == (True, False)
+        assert "decoder.py" in (await visitor.get(*links(letter, "Show all frames"))).text
+        assert "Resend 2 dead" in (await visitor.get(*links(page, "Resend all"))).text
+        await confirm(visitor, "/group/discard", await visitor.get(*links(page, "Discard all")))
+        assert ["shop.charge"] == [
+            job.tag for job in (await jobs.list_jobs(admin, "billing", "dead")).jobs
+        ]
 
 
 async def test_jobs_are_listed_in_pages_and_shown_as_text(monkeypatch):

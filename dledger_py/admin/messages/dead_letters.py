@@ -34,6 +34,7 @@ from attrs import define, field, frozen
 
 from dledger_py.admin.admin import Admin
 from dledger_py.admin.messages import lookups, queue_browser
+from dledger_py.admin.messages.task_calls import is_of_task
 from dledger_py.admin.messages.topic_reader import available_queues, read_range
 from dledger_py.admin.records import UnknownName
 from dledger_py.admin.requests.missing_groups import partial_results
@@ -179,16 +180,18 @@ class Resender:
     _searched: set[Queue] = field(factory=set, init=False)
     """The queues in which the search for unmarked copies has ended."""
 
-    async def resend_all(self, on_total: Callable[[int], object]) -> int:
+    async def resend_all(self, on_total: Callable[[int], object], task: str | None = None) -> int:
         """Resend the current dead letters, with one block of them in memory at a time.
 
         *on_total* first receives their number. Return how many others were not read, because they
-        are marked as resent.
+        are marked as resent. With *task*, all are read and counted, but only that task's are sent.
         """
         wanted: dict[Queue, Ranges] = {}
         total = listed = 0
         for queue, stored, marks in await _queues(self.client, self.group):
-            wanted[queue] = outside(marks.discarded if self.again else marks.handled, stored)
+            wanted[queue] = outside(
+                marks.discarded if self.again or task else marks.handled, stored
+            )
             gaps = await queue_browser.gaps_of(self.admin, queue)
             total += sum(gaps.count(*offsets) for offsets in wanted[queue])
             listed += sum(gaps.count(*offsets) for offsets in outside(marks.discarded, stored))
@@ -200,7 +203,8 @@ class Resender:
                     if block and _block_of(letter) != _block_of(block[0]):
                         await self.resend(block)
                         block = []
-                    block.append(letter)
+                    if is_of_task(letter.tag, task):
+                        block.append(letter)
             await self.resend(block)
         return listed - total
 

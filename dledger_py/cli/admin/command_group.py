@@ -33,6 +33,7 @@ T = TypeVar("T")
 
 TOPIC = click.option("-t", "--topic", required=True, help="Topic name.")
 GROUP = click.option("-g", "--groupName", "group", required=True, help="Consumer group name.")
+TASK = click.option("--task", help="Select the jobs of the task with this full name, or tag.")
 CLUSTER = click.option(
     "-c", "--clusterName", "cluster", help="Cluster name. Required if there are several clusters."
 )

@@ -11,10 +11,12 @@ import click
 from dledger_py.admin import groups
 from dledger_py.admin.messages import dead_letters as letters
 from dledger_py.admin.messages.dead_letters import Resend
+from dledger_py.admin.messages.task_calls import task_call
 from dledger_py.admin.requests.missing_groups import qualified
 from dledger_py.cli.admin.command_group import (
     DEAD_LETTER_ID,
     GROUP,
+    TASK,
     admin,
     common_options,
     new_admin,
@@ -89,7 +91,9 @@ def _as_row(dead_letter: Message, *, is_resent: bool, in_full: bool) -> tuple[ob
         dead_letter.message_id,
         "yes" if is_resent else "",
         _reason_text(dead_letter, None if in_full else REASON_SHOWN_CHARACTERS),
-        body_text(dead_letter, None if in_full else BODY_SHOWN_CHARACTERS),
+        body_text(dead_letter, None)
+        if in_full
+        else task_call(dead_letter) or body_text(dead_letter, BODY_SHOWN_CHARACTERS),
     )
 
 
@@ -112,6 +116,7 @@ def _as_row(dead_letter: Message, *, is_resent: bool, in_full: bool) -> tuple[ob
     multiple=True,
     help="Resend the dead letter with this job id; repeatable.",
 )
+@TASK
 @click.option("--all", "resend_all", is_flag=True, help="Resend all current dead letters.")
 @click.option(
     "--to",
@@ -125,6 +130,7 @@ def resend_dead_letters(
     group: str,
     offsets: tuple[int, ...],
     jobs: tuple[JobId, ...],
+    task: str | None,
     resend_all: bool,
     to: str | None,
     again: bool,
@@ -134,8 +140,8 @@ def resend_dead_letters(
 
     The originals remain in the dead-letter topic, and are not resent again without --again.
     """
-    if resend_all == bool(offsets or jobs):
-        raise click.UsageError("specify either --offset, --id or --all")
+    if resend_all + bool(offsets or jobs) + (task is not None) != 1:
+        raise click.UsageError("specify either --offset, --id, --task or --all")
     requester = new_admin()
     counts = Counter[str]()
     documents: list[dict[str, object]] = []
@@ -156,8 +162,8 @@ def resend_dead_letters(
         resender = letters.Resender(
             requester, client, group, report, to=to, again=again, dry_run=dry_run
         )
-        if resend_all:
-            counts.update(resent=await resender.resend_all(begin))
+        if not (offsets or jobs):
+            counts.update(resent=await resender.resend_all(begin, task))
             return
         candidates = {*offsets, *(job.offset for job in jobs)}
         messages = [

@@ -9,6 +9,7 @@ from dledger_py.admin.job_actions import Discard, Purge
 from dledger_py.cli.admin.command_group import (
     DEAD_LETTER_ID,
     GROUP,
+    TASK,
     TOPIC,
     WAITING_JOB_ID,
     admin,
@@ -109,24 +110,31 @@ def _describe_purge(purge: Purge) -> str:
 @common_options
 @GROUP
 @click.option("-i", "--id", "job", type=DEAD_LETTER_ID, help="Discard this dead letter.")
+@TASK
 @click.option("--all", "discard_all", is_flag=True, help="Discard all current dead letters.")
 @DRY_RUN
 @NO_CONFIRMATION
 def discard_dead_letters(
-    as_json: bool, group: str, job: JobId | None, discard_all: bool, dry_run: bool, force: bool
+    as_json: bool,
+    group: str,
+    job: JobId | None,
+    task: str | None,
+    discard_all: bool,
+    dry_run: bool,
+    force: bool,
 ) -> None:
-    """Discard one or all of a group's dead letters."""
-    if discard_all == (job is not None):
-        raise click.UsageError("specify either --id or --all")
+    """Discard some or all of a group's dead letters."""
+    if discard_all + (job is not None) + (task is not None) != 1:
+        raise click.UsageError("specify either --id, --task or --all")
 
     def discard(preview: Discard | None, *, dry_run: bool) -> Discard:
         if job is not None:
             return run_admin(job_actions.discard_dead_letter, group, job, dry_run=dry_run)
         return run_admin(
-            job_actions.discard_all_dead_letters, group, preview=preview, dry_run=dry_run
+            job_actions.discard_all_dead_letters, group, task=task, preview=preview, dry_run=dry_run
         )
 
-    preview = discard(None, dry_run=True) if discard_all and not (dry_run or force) else None
+    preview = discard(None, dry_run=True) if job is None and not (dry_run or force) else None
     if preview is not None and preview.dead + preview.resent:
         confirm_deletion(f"this would discard {_describe_discard(preview, group)}")
     result = discard(preview, dry_run=dry_run)

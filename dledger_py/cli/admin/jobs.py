@@ -7,8 +7,9 @@ import click
 from dledger_py.admin import jobs
 from dledger_py.admin.jobs import Job, JobDetails
 from dledger_py.admin.messages.lookups import body_bytes
+from dledger_py.admin.messages.task_calls import task_call
 from dledger_py.admin.requests.missing_groups import qualified
-from dledger_py.cli.admin.command_group import GROUP, admin, common_options, run_admin
+from dledger_py.cli.admin.command_group import GROUP, TASK, admin, common_options, run_admin
 from dledger_py.cli.admin.dead_letters import warn_if_unknown
 from dledger_py.cli.admin.messages import BODY_SHOWN_CHARACTERS, body_text
 from dledger_py.cli.options.declarations import usage_errors
@@ -22,6 +23,7 @@ from dledger_py.cli.terminal.output import (
     say,
     shortened,
 )
+from dledger_py.client.failures import own_frames
 from dledger_py.remoting.commands.job_ids import JobId
 from dledger_py.remoting.wire import properties as props
 
@@ -33,19 +35,20 @@ ERROR_SHOWN_CHARACTERS: Final = 60  # This is enough for the type and the start 
 @GROUP
 @click.argument("state", type=click.Choice(["retrying", "scheduled", "dead"]))
 @click.option("-t", "--topic", help="List only the jobs of this topic.")
+@TASK
 @click.option(
     "--limit", type=Integer(1, 1000), default=50, show_default=True, help="Jobs per page."
 )
 @click.option("--cursor", help="Continue after an earlier page, which prints this value.")
 def list_jobs(
-    as_json: bool, group: str, state: str, topic: str | None, limit: int, cursor: str | None
+    as_json: bool, group: str, state: str, topic: str | None, task: str | None, **paging: Any
 ) -> None:
     """List a group's retrying, scheduled or dead messages.
 
     Waiting jobs are listed soonest first, and dead letters newest first.
     """
     with usage_errors():
-        page = run_admin(jobs.list_jobs, group, state, topic=topic, limit=limit, cursor=cursor)
+        page = run_admin(jobs.list_jobs, group, state, topic=topic, task=task, **paging)
     if not page.jobs:
         warn_if_unknown(group)
     if as_json:
@@ -58,16 +61,18 @@ def list_jobs(
             }
         )
     elif page.jobs:
+        calls = run_admin(jobs.calls_of, group, page)
         print_table(
             [
                 *("Died" if state == "dead" else "Due", "Topic", "Tag", "Keys"),
                 *(">Failed Attempts", "Last Error", "Body", "Job Id"),
             ],
-            [_job_row(job) for job in page.jobs],
+            [_job_row(job, calls.get(job.id)) for job in page.jobs],
         )
     elif page.cursor is None and page.is_complete and not page.is_restricted:
         scope = f" in topic {topic}" if topic else ""
-        more = "more " if cursor else ""
+        scope += "" if task is None else f" whose task has the full name {task!r}"
+        more = "more " if paging["cursor"] else ""
         say(qualified(f"consumer group {group} has no {more}{state} jobs{scope}"))
     if not page.is_complete:
         hint("jobs may be missing, because a broker has not read all messages; try again shortly")
@@ -120,10 +125,11 @@ def _print_details(details: JobDetails) -> None:
         say(f"{name + ':':<17}{printable(str(value))}")
     properties = [f"{k}={v}" for k, v in sorted(message.properties.items()) if k not in shown_below]
     for title, lines in (
+        ("Task", (task_call(message) or "").splitlines()),
         ("Properties", properties),
         ("Body", [body_text(message, None)]),
         ("Last error", job.last_error.splitlines()),
-        ("Traceback", details.traceback.splitlines()),
+        ("Traceback", own_frames(details.traceback).splitlines()),
     ):
         if lines:
             say(f"\n{title}:", style="bold")
@@ -139,7 +145,7 @@ def _state_text(job: Job) -> str:
     return job.state.label
 
 
-def _job_row(job: Job) -> tuple[object, ...]:
+def _job_row(job: Job, call: str | None) -> tuple[object, ...]:
     return (
         format_timestamp(job.time_ms),
         job.topic,
@@ -147,7 +153,7 @@ def _job_row(job: Job) -> tuple[object, ...]:
         shortened(" ".join(job.keys), BODY_SHOWN_CHARACTERS),
         job.failed_attempts,
         shortened(" ".join(job.last_error.split()), ERROR_SHOWN_CHARACTERS),
-        shortened(job.preview, BODY_SHOWN_CHARACTERS),
+        call or shortened(job.preview, BODY_SHOWN_CHARACTERS),
         job.id,
     )
 

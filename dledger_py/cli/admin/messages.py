@@ -8,6 +8,7 @@ import click
 from dledger_py.admin import Admin, UnknownName
 from dledger_py.admin.messages import lookups
 from dledger_py.admin.messages.lookups import Track
+from dledger_py.admin.messages.task_calls import task_call
 from dledger_py.admin.messages.topic_reader import stored_between
 from dledger_py.admin.messages.traces import Consumed, Trace
 from dledger_py.cli.admin.command_group import (
@@ -327,7 +328,7 @@ def _print_table(messages: list[Message] | tuple[Message, ...]) -> None:
                 *(message.queue.broker, message.queue.queue_id, message.queue_offset),
                 format_timestamp(as_timestamp(message.stored_at)),
                 *(message.tag, " ".join(message.keys), message.message_id),
-                body_text(message, BODY_SHOWN_CHARACTERS),
+                task_call(message) or body_text(message, BODY_SHOWN_CHARACTERS),
             )
             for message in messages
         ],

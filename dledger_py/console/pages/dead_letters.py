@@ -54,9 +54,7 @@ class _Selection:
 async def preview_resending(ctx: PageRequest) -> Response:
     if not ctx.fields.keys() & {"offset", "count", "id", "all"}:
         return _ask_for_selection(ctx)
-    selection, has_more = (
-        await _listed(ctx) if "all" in ctx.fields else (await _selected(ctx), False)
-    )
+    selection, remarks = await _previewed(ctx)
     group, count = selection.group, len(selection.ids)
     resent, discarded, is_incomplete = await _count_handled(ctx, selection)
     again = resent + discarded == count and "all" not in ctx.fields
@@ -77,12 +75,10 @@ async def preview_resending(ctx: PageRequest) -> Response:
     ]
     if discarded:
         effects.append(f"{counted(discarded, 'discarded dead letter')} will be skipped.")
-    if has_more:
-        effects.append("These are only the newest dead letters. Repeat the resend for the others.")
     return ctx.show(
         "confirm",
         title=f"Resend {counted(count, 'dead letter')} to {group}",
-        effects=effects,
+        effects=effects + remarks,
         obstacle="A discarded dead letter cannot be resent." if discarded == count else "",
         warning=warning if resent or is_incomplete else "",
         button="Resend again" if again else "Resend",
@@ -106,9 +102,9 @@ async def resend(ctx: PageRequest) -> Response:
 
 
 async def preview_discarding(ctx: PageRequest) -> Response:
-    if "id" not in ctx.fields:
+    if not ctx.fields.keys() & {"id", "all"}:
         return _ask_for_selection(ctx)
-    selection = await _selected(ctx)
+    selection, remarks = await _previewed(ctx)
     for queue in selection.offsets:  # This reports a broker group that is missing.
         await ctx.viewer.reader.topic_hosts(queue.topic, queue.broker)
     count = await _discard(ctx, selection, dry_run=True)
@@ -118,6 +114,7 @@ async def preview_discarding(ctx: PageRequest) -> Response:
         effects=[
             "The dead letters leave the list, and no longer count as dead.",
             "Their contents stay in the dead-letter topic until retention removes them.",
+            *remarks,
         ],
         warnings=["A discarded dead letter cannot be resent."],
         obstacle="" if count else "The selection has already been discarded or deleted.",
@@ -228,13 +225,19 @@ def _ask_for_selection(ctx: PageRequest) -> Response:
     return ctx.redirect(queue_link("/topic/queue", ctx.queue(), offset=shown, unselected=1))
 
 
-async def _listed(ctx: PageRequest) -> tuple[_Selection, bool]:
-    """Select the newest dead letters of the list, and say whether it has more."""
-    group, topic = ctx.text("group"), ctx.text("topic", "") or None
-    page = await jobs.list_jobs(ctx.viewer.reader, group, "dead", topic=topic, limit=BATCH_MAX)
+async def _previewed(ctx: PageRequest) -> tuple[_Selection, list[str]]:
+    """Return the selection, in which `all` means the newest of the list, and remarks about it."""
+    if "all" not in ctx.fields:
+        return await _selected(ctx), []
+    topic, task = (ctx.text(name, "") or None for name in ("topic", "task"))
+    reader, group = ctx.viewer.reader, ctx.text("group")
+    page = await jobs.list_jobs(reader, group, "dead", topic=topic, task=task, limit=BATCH_MAX)
     if not page.jobs:
         raise Rejected("No dead letters were found.", 404)
-    return _by_ids(ctx, [job.id for job in page.jobs]), page.cursor is not None
+    remarks = [f"Only the dead letters of {task} are selected."] if task else []
+    if page.cursor is not None:
+        remarks.append("These are only the newest dead letters. Repeat this for the others.")
+    return _by_ids(ctx, [job.id for job in page.jobs]), remarks
 
 
 async def _selected(ctx: PageRequest) -> _Selection:

@@ -5,6 +5,7 @@ from typing import Final
 from starlette.responses import Response
 
 from dledger_py.admin import job_actions, jobs
+from dledger_py.admin.messages.task_calls import task_call
 from dledger_py.admin.requests.missing_groups import missing_so_far
 from dledger_py.console.checks import Rejected
 from dledger_py.console.formats import counted, link
@@ -25,12 +26,12 @@ SCHEDULED: Final = Field(
 
 async def preview_run(ctx: PageRequest) -> Response:
     group, job_id = _waiting_job(ctx)
-    job = (await jobs.get_job(ctx.viewer.reader, group, str(job_id))).job
+    job = (details := await jobs.get_job(ctx.viewer.reader, group, str(job_id))).job
     await job_actions.run_now(ctx.viewer.admin, group, job_id, dry_run=True)
     effects = [f"The message is delivered to {_receivers(group, job)} now, instead of at its time."]
     if job.is_exhausted:
         effects.append("It has no attempts left, so it becomes a dead letter if it fails again.")
-    return _confirm(ctx, job, title="Run a job now", effects=effects, button="Run now")
+    return _confirm(ctx, details, title="Run a job now", effects=effects, button="Run now")
 
 
 async def run(ctx: PageRequest) -> Response:
@@ -42,12 +43,12 @@ async def run(ctx: PageRequest) -> Response:
 
 async def preview_cancellation(ctx: PageRequest) -> Response:
     group, job_id = _waiting_job(ctx)
-    job = (await jobs.get_job(ctx.viewer.reader, group, str(job_id))).job
+    job = (details := await jobs.get_job(ctx.viewer.reader, group, str(job_id))).job
     await job_actions.cancel(ctx.viewer.admin, group, job_id, dry_run=True)
     effects = [f"The message is dropped for {_receivers(group, job)}, and leaves no dead letter."]
     return _confirm(
         ctx,
-        job,
+        details,
         title="Cancel a job",
         effects=effects,
         button="Cancel job",
@@ -103,14 +104,15 @@ def _receivers(group: str, job: jobs.Job) -> str:
 
 def _confirm(
     ctx: PageRequest,
-    job: jobs.Job,
+    details: jobs.JobDetails,
     *,
     title: str,
     effects: list[str],
     button: str,
     warnings: tuple[str, ...] = (),
 ) -> Response:
-    facts = {"Topic": job.topic, "Tag": job.tag, "Keys": " ".join(job.keys), "Body": job.preview}
+    job, body = details.job, task_call(details.message) or details.job.preview
+    facts = {"Topic": job.topic, "Tag": job.tag, "Keys": " ".join(job.keys), "Body": body}
     return confirm(
         ctx,
         title=title,

@@ -39,6 +39,7 @@ async def listing(ctx: PageRequest) -> Response:
             group,
             state,
             topic=topic or None,
+            task=ctx.text("task", "") or None,
             limit=PAGE_JOBS,
             cursor=ctx.fields.get("cursor"),
         )
@@ -66,6 +67,7 @@ async def listing(ctx: PageRequest) -> Response:
         topics=sorted({row.topic for row in by_topic} | {topic} - {""}),
         counts=StateCounts.sum_of(row for row in by_topic if topic in ("", row.topic)),
         page=page,
+        calls=await jobs.calls_of(reader, group, page) if page else {},
         position=list_position(ctx),
         queues=queues,
         resent=await _resent_without_mark(reader, group, letters),
@@ -113,7 +115,7 @@ def offsets_by_queue(group: str, dead_letters: Iterable[JobId]) -> dict[Queue, l
 
 def list_position(ctx: PageRequest) -> dict[str, str]:
     """Return the fields that lead back to the page of jobs from which the user came."""
-    return {name: ctx.fields.get(name, "") for name in ("group", "topic", "cursor")}
+    return {name: ctx.fields.get(name, "") for name in ("group", "topic", "task", "cursor")}
 
 
 def list_link(ctx: PageRequest, state: MessageState, **fields: object) -> str:

@@ -29,6 +29,18 @@ def test_an_exception_is_described_by_its_type_and_text():
         as_reason(5)
 
 
+def test_a_long_traceback_keeps_the_frames_of_the_application():
+    library = {}
+    source = "def a(n): return b(n - 1) if n else 1 / 0\ndef b(n): return a(n)"
+    exec(compile(source, "/venv/site-packages/orm.py", "exec"), library)
+
+    with pytest.raises(ZeroDivisionError) as caught:
+        library["a"](200)
+
+    traceback = as_reason(caught.value).traceback
+    assert ('library["a"](200)' in traceback, "orm.py" in traceback) == (True, False)
+
+
 def test_a_long_traceback_keeps_its_causes_and_its_end():
     def fail(depth):
         return again(depth) if depth else {}["city"]
