@@ -114,7 +114,7 @@ class BrokerContext:
         cold_reads: ColdReads | None = None,
     ) -> None:
         config = settings.config
-        self.clock = GroupClock(environment.host)
+        self.clock = GroupClock(environment.host, environment.follows_machine_clock)
         now_ms, monotonic_ms = self.clock.now_ms, environment.monotonic_ms
 
         self.settings = settings

@@ -28,6 +28,8 @@ class Environment:
     """An object store for the archive, which is used instead of the one in the settings."""
     shared_listeners: Mapping[int, Socket] = field(factory=dict)
     """The listening sockets that all members on this machine share, by port."""
+    follows_machine_clock: bool = False
+    """Whether the group time follows a jump of the wall clock immediately, as in development."""
 
     def monotonic_ms(self) -> int:
         """Return the monotonic time, for local deadlines that must ignore wall clock changes."""

@@ -65,6 +65,8 @@ class GroupClock:
     """One member's copy of the group time. Its initial value is the member's wall clock."""
 
     host: Host
+    follows_machine_clock: bool = False
+    """Whether a jump of the wall clocks is accepted without the usual delay."""
     initialised: bool = field(default=False, init=False)
     """Whether the initial time has been set. A leader does not serve clients until then."""
     agreed: bool = field(default=False, init=False)
@@ -228,7 +230,8 @@ class GroupClock:
     def _should_step(self, step_ns: int, voters: int) -> bool:
         """Decide whether to apply a proposed clock step."""
         is_catching_up = step_ns > 0 and not self.agreed
-        if abs(step_ns) <= _SKEW_MAX_NS or is_catching_up or self._undoes_recent_step(step_ns):
+        is_trusted = self.follows_machine_clock or abs(step_ns) <= _SKEW_MAX_NS
+        if is_trusted or is_catching_up or self._undoes_recent_step(step_ns):
             self._skewed_since_ns = None
             return True
         uptime_ns = self.host.uptime_ns()

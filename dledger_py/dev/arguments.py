@@ -62,6 +62,7 @@ class Arguments:
         first_port = self.broker_port
         return Options(
             nodes=self.nodes,
+            follows_machine_clock=True,
             data_dir=self.data,
             settings=self.settings,
             namesrv_settings={"loopback_brokers_as": self.advertise or "auto"},

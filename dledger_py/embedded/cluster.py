@@ -61,8 +61,7 @@ class Cluster:
         in_memory = options.data_dir is None
         offset = ClockOffset() if in_memory else ClockOffset.load(folder)
         members = {
-            name: Member(layout.config_of(name), network, offset, in_memory=in_memory)
-            for name in self.nodes
+            name: Member(layout.config_of(name), network, offset, options) for name in self.nodes
         }
         self.group = Group(members, network)
         self.clock = Clock(self.group, offset)

@@ -14,6 +14,7 @@ from dledger_py.embedded.host import EmbeddedHost
 from dledger_py.embedded.logs import SOURCE, LogSource, logged_as
 from dledger_py.embedded.memory_files import MemoryFiles
 from dledger_py.embedded.network import Network
+from dledger_py.embedded.options import Options
 from dledger_py.embedded.virtual_time import ClockOffset, components
 from dledger_py.remoting.memory_budget import MemoryBudget
 from dledger_py.storage import FileSystem, RealFiles
@@ -29,21 +30,22 @@ class Member:
     """The node of the current or most recent run."""
 
     def __init__(
-        self, config: BrokerConfig, network: Network, offset: ClockOffset, *, in_memory: bool
+        self, config: BrokerConfig, network: Network, offset: ClockOffset, options: Options
     ) -> None:
         self.name = config.node
         self.config = config
         self.is_serving = False
         self._network = network
         self._offset = offset
-        self._in_memory = in_memory
-        self._files: FileSystem = MemoryFiles() if in_memory else RealFiles()
+        self._in_memory = options.data_dir is None
+        self._follows_machine_clock = options.follows_machine_clock
+        self._files: FileSystem = MemoryFiles() if self._in_memory else RealFiles()
         self._host: EmbeddedHost | None = None
         self._scope = trio.CancelScope()
         self._run_lock = trio.Lock()
         try:
             config.data_dir.mkdir(parents=True, exist_ok=True)
-            if not in_memory:
+            if not self._in_memory:
                 check_initial_members(config)
                 record_initial_members(config)
         except (OSError, FailStop) as error:
@@ -103,6 +105,7 @@ class Member:
             files=self._files,
             client=ClientEnvironment(dial=self._host.dial_as_client),
             memory=MemoryBudget(self.config.client_memory_bytes),
+            follows_machine_clock=self._follows_machine_clock,
         )
         self.is_serving = False
         self.node = Node(

@@ -59,6 +59,8 @@ class Options:
     grpc_port: int = 0
     broker_ports: tuple[int, ...] = ()
     """One client port per member. By default, free ports are used."""
+    follows_machine_clock: bool = False
+    """Whether the members follow a jump of the machine's clock, even one that a test fakes."""
 
     def __attrs_post_init__(self) -> None:
         if type(self.nodes) is not int or self.nodes not in NODE_COUNTS:

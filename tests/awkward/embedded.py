@@ -73,8 +73,7 @@ class AwkwardCluster(Cluster):
             client_ports={name: network.reserve(name, options.host) for name in names},
             peer_ports={name: network.reserve(name, LOOPBACK) for name in names},
         )
-        offset, in_memory = self.clock._offset, options.data_dir is None
-        members = [Member(layout.config_of(n), network, offset, in_memory=in_memory) for n in names]
+        members = [Member(layout.config_of(n), network, self.clock._offset, options) for n in names]
         return Group(dict(zip(names, members, strict=True)), network)
 
     async def _start(self) -> None:

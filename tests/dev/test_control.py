@@ -2,6 +2,7 @@
 
 import json
 import socket
+import time
 from contextlib import asynccontextmanager, closing
 from datetime import UTC, datetime, timedelta
 from http.client import HTTPConnection
@@ -242,3 +243,19 @@ def test_the_commands_report_mistakes(reserved_port):
     assert 2 == run("advance", "soon").exit_code
     misplaced = run("--port", "1", "reset", "--control", f"127.0.0.1:{reserved_port}")
     assert "--port applies only when starting" in misplaced.output
+
+
+async def test_the_broker_follows_the_clock_of_a_machine_that_wakes(monkeypatch):
+    def wake():  # The uptime of a virtual machine does not include the time that its host slept.
+        monkeypatch.setattr(
+            time, "time_ns", lambda now_ns=time.time_ns: now_ns() + 8 * 3600 * 10**9
+        )
+
+    monkeypatch.setattr("dledger_py.broker.clock.monitor.ROUND_INTERVAL_S", 0.02)
+    options = FREE_PORTS.cluster_options()
+    with trio.fail_after(WAIT_S):
+        async with open_cluster(options) as cluster, connect(cluster.address) as mq:
+            await mq.send("Reminders", b"due", delay=7 * 3600)
+            wake()
+            async with mq.pop_consumer("mail", "Reminders", from_="first") as consumer:
+                assert b"due" == (await anext(aiter(consumer))).body
