@@ -132,7 +132,7 @@ def send(
         return await send_body(body.encode(errors="surrogateescape"))
 
     result = run_sender(run)
-    if delay:
+    if delay and not (isinstance(result, Receipt) and result.duplicate):
         due = format_time(round(time.time() + delay) * 1000)
         hint(f"delivery is delayed by {format_duration(delay)}, until about {due}")
     if isinstance(result, int):
@@ -144,9 +144,11 @@ def send(
         "queueId": result.queue_id,
         "offset": result.queue_offset,
         "messageId": result.message_id,
+        "duplicate": result.duplicate,
     }
     location = f"queue {result.queue_id} of {result.broker}, offset {result.queue_offset}"
-    print_result(document, f"stored in {location}; id {result.message_id}", as_json=as_json)
+    outcome = "already stored" if result.duplicate else "stored"
+    print_result(document, f"{outcome} in {location}; id {result.message_id}", as_json=as_json)
 
 
 def run_sender(send: Callable[[Client], Awaitable[T]]) -> T:

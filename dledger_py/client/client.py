@@ -216,7 +216,8 @@ class Client:
         - *lite_topic*: the lite topic to send to. *topic* is its parent, which must have the type
           LITE. The first message creates the lite topic.
         - *idempotency_key*: a name for this send, such as `"invoice-17"`. For one hour, further
-          sends to the topic with this key store nothing, and return the receipt of the first one.
+          sends to the topic with this key store nothing, and return the receipt of the first one,
+          with `duplicate` set.
         - *compression*: `"zlib"`, or with the `compression` extra, `"lz4"` or `"zstd"`. The body is
           compressed only if that makes it smaller. Consumers decompress it automatically.
         - *timeout_s*: the total timeout across all attempts. The default is the client's timeout.
@@ -249,8 +250,6 @@ class Client:
         frame, stored_queue = await self._producer.send(
             encoded, timeout_or_default(timeout_s, self._timeout_s)
         )
-        if idempotency_key is not None:
-            encoded.unique_id = frame.fields.get("transactionId", encoded.unique_id)
         return parse_receipt(encoded, frame, stored_queue)
 
     async def recall(self, receipt: Receipt | str) -> None:

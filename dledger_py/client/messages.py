@@ -120,6 +120,9 @@ class Receipt(Struct, frozen=True, kw_only=True, gc=False):
     replica has the message.
     """
 
+    duplicate: bool = False
+    """Whether another call had already sent the idempotency key. Automatic retries do not count."""
+
 
 class MessageSource(Protocol):
     """The consumer that delivered a message and receives its outcome.

@@ -1,5 +1,6 @@
-"""Tests of how `dledger send` reads standard input."""
+"""Tests of how `dledger send` reads standard input and reports its result."""
 
+import json
 import subprocess
 import sys
 
@@ -47,3 +48,23 @@ def test_ctrl_c_in_a_task_group_prints_no_traceback(dledger, monkeypatch) -> Non
     ended = dledger("send", "Orders", "--lines")
 
     assert (INTERRUPTED, "") == (ended.code, ended.err)
+
+
+def test_a_duplicate_is_reported_as_one(rocketmq, dledger) -> None:
+    send = (
+        "send",
+        "Orders",
+        "x",
+        "--idempotency-key",
+        "k",
+        "--delay",
+        "1h",
+        "-n",
+        rocketmq.address,
+    )
+
+    first, second = dledger(*send, "--json"), dledger(*send)
+
+    assert json.loads(first.out)["duplicate"] is False
+    assert second.out.startswith("already stored in")
+    assert "delayed" not in second.err

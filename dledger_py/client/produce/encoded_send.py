@@ -124,9 +124,12 @@ def parse_receipt(encoded: EncodedSend, frame: Frame, queue: Queue) -> Receipt:
     **Raises** SendUncertain if the response is malformed.
     """
     fields = frame.fields
+    stored_id = encoded.unique_id
+    if encoded.code == RequestCode.SEND_ONCE:
+        stored_id = fields.get("transactionId", stored_id)
     try:
         return Receipt(
-            message_id=encoded.unique_id,
+            message_id=stored_id,
             offset_message_id=fields["msgId"],
             topic=encoded.topic,
             broker=queue.broker,
@@ -134,6 +137,7 @@ def parse_receipt(encoded: EncodedSend, frame: Frame, queue: Queue) -> Receipt:
             queue_offset=int(fields["queueOffset"]),
             recall_handle=fields.get("recallHandle"),
             status=frame.code,
+            duplicate=stored_id != encoded.unique_id,  # All attempts of a call have the same id.
         )
     except (KeyError, ValueError) as error:
         reason = f"the broker's response has a missing or invalid field: {error!r}"
