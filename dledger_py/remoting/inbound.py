@@ -122,6 +122,9 @@ PROBE_INTERVAL_S: Final = 5
 PEER_TIMEOUT_S: Final = 20
 """How long the machine of a probed client may fail to acknowledge data or keepalive probes."""
 
+UNANSWERED_MAX: Final = PEER_TIMEOUT_S // PROBE_INTERVAL_S - 1
+"""The number of keepalive probes that a dead machine misses before `PEER_TIMEOUT_S` is over."""
+
 
 def enable_probes(sock: Socket) -> None:
     """Make the socket fail if the peer's machine does not respond for `PEER_TIMEOUT_S`."""
@@ -135,6 +138,20 @@ def enable_probes(sock: Socket) -> None:
         if option is not None:
             with suppress(OSError):  # The connection has closed.
                 sock.setsockopt(level, option, value)
+
+
+def update_peer_timeout(sock: Socket) -> None:
+    """Turn off the timeout of `enable_probes` while the peer's machine responds, and on otherwise.
+
+    Linux also applies that timeout to a full receive window, so it would disconnect a live process
+    that is not reading. The timeout counts from the start of the silence, whenever it is turned on.
+    """
+    if system.TCP_USER_TIMEOUT is None:
+        return
+    with suppress(OSError):  # The connection has closed.
+        _, _, retransmits, probes = sock.getsockopt(socket.IPPROTO_TCP, socket.TCP_INFO, 4)
+        timeout_ms = PEER_TIMEOUT_S * 1000 if max(retransmits, probes) >= UNANSWERED_MAX else 0
+        sock.setsockopt(socket.IPPROTO_TCP, system.TCP_USER_TIMEOUT, timeout_ms)
 
 
 class InboundConnection:

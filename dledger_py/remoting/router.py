@@ -128,7 +128,7 @@ class Connection(Protocol):
         """Close the connection if the client's machine stops responding."""
 
     def watch_peer(self) -> None:
-        """Like `probe_peer`, but also keep the connection open however long it is idle."""
+        """Like `probe_peer`, but never close the connection because it is idle or unread."""
 
     def mark_authenticated(self, user: str) -> None:
         """Count an unauthenticated connection as one of the user's connections.

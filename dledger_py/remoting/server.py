@@ -45,6 +45,7 @@ from dledger_py.remoting.inbound import (
     ServerLimits,
     ServerStatistics,
     log_failure,
+    update_peer_timeout,
 )
 from dledger_py.remoting.listeners import AddressUnavailable
 from dledger_py.remoting.memory_budget import COUNTED_MIN_BYTES, MemoryBudget, Overloaded
@@ -281,8 +282,10 @@ class Server(ConnectionTable):
             await reactor.wait_period(tick_s)
             self._tick += 1
             for connection in list(self._connections.values()):
-                is_idle = self._tick - connection.last_active_tick > ticks_max
-                if is_idle and not connection.is_watched:
+                if connection.is_watched:
+                    if not connection.is_local:
+                        update_peer_timeout(connection.socket)
+                elif self._tick - connection.last_active_tick > ticks_max:
                     self.close(connection, "idle")
             self._close_overdue()
             self._resume_accepting()

@@ -399,6 +399,9 @@ class TlsSocket:
     def setblocking(self, flag: bool, /) -> None:
         self._socket.setblocking(flag)
 
+    def getsockopt(self, level: int, option: int, size: int, /) -> bytes:
+        return self._socket.getsockopt(level, option, size)
+
     def setsockopt(self, level: int, option: int, value: int | bytes, /) -> None:
         self._socket.setsockopt(level, option, value)
 

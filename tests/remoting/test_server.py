@@ -7,6 +7,7 @@ import socket
 import struct
 from collections.abc import Iterator
 from contextlib import contextmanager
+from unittest.mock import Mock
 
 import pytest
 import structlog
@@ -15,7 +16,7 @@ import trio
 from dledger_py.actors.incarnation import FailStop
 from dledger_py.remoting.commands.clients import NotifyConsumersChanged
 from dledger_py.remoting.commands.queries import ViewMessage
-from dledger_py.remoting.inbound import OUTSTANDING_REQUESTS_MAX
+from dledger_py.remoting.inbound import OUTSTANDING_REQUESTS_MAX, update_peer_timeout
 from dledger_py.remoting.memory_budget import MemoryBudget
 from dledger_py.remoting.router import (
     Response,
@@ -580,6 +581,32 @@ async def test_a_watched_connection_is_probed_instead_of_being_closed_when_idle(
 
         await watched.works()
         assert connection.socket.getsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE)
+
+
+async def test_a_watched_client_has_no_time_limit_for_reading() -> None:
+    async with serving(ServerLimits(idle_timeout_s=0.5)) as served:
+        client = await served.connect()
+        await client.works()
+        (connection,) = served.server._connections.values()
+        connection.watch_peer()
+        connection.socket.setsockopt(socket.SOL_SOCKET, socket.SO_SNDBUF, 4096)
+        client.stream.setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, 65536)
+        connection.request(NotifyConsumersChanged(consumer_group="g"), bytes(500_000))
+        await wait_until(lambda: connection.blocked)
+
+        timeout = (socket.IPPROTO_TCP, socket.TCP_USER_TIMEOUT)
+        await wait_until(lambda: 0 == connection.socket.getsockopt(*timeout))
+
+
+@pytest.mark.parametrize(
+    ("retransmits", "probes", "timeout_ms"), [(2, 2, 0), (3, 0, 20_000), (0, 3, 20_000)]
+)
+def test_the_timeout_applies_once_a_machine_stops_responding(retransmits, probes, timeout_ms):
+    sock = Mock(**{"getsockopt.return_value": bytes((1, 0, retransmits, probes))})
+
+    update_peer_timeout(sock)
+
+    sock.setsockopt.assert_called_once_with(socket.IPPROTO_TCP, socket.TCP_USER_TIMEOUT, timeout_ms)
 
 
 async def test_main_and_vip_ports_behave_the_same() -> None:

@@ -356,6 +356,9 @@ class SimSocket:
     def setblocking(self, flag: bool, /) -> None:
         assert not flag
 
+    def getsockopt(self, level: int, option: int, size: int, /) -> bytes:
+        raise OSError(errno.ENOPROTOOPT, os.strerror(errno.ENOPROTOOPT))
+
     def setsockopt(self, level: int, option: int, value: int | bytes, /) -> None:
         if isinstance(value, bytes):
             assert (level, option) == (socket.SOL_SOCKET, socket.SO_LINGER)
