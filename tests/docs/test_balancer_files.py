@@ -11,6 +11,7 @@ from pathlib import Path
 import pytest
 
 from chaos.machines import guide
+from dledger_py.broker.pop.invisible_time import INVISIBLE_MS_MAX
 from dledger_py.broker.settings.config import BrokerConfig
 from dledger_py.monitoring.endpoint import Endpoint
 from dledger_py.namesrv.config import NamesrvConfig
@@ -74,6 +75,13 @@ def test_haproxy_connects_to_the_addresses_that_the_servers_listen_on(
         f"{host}:{port_of(namesrv.listen)} check port {port_of(namesrv.metrics.listen)} " in HAPROXY
     )
     assert f"peer {node} {host}:" in HAPROXY
+
+
+def test_haproxy_keeps_a_frozen_worker_connected_and_probes_its_machine() -> None:
+    (hours,) = re.findall(r"timeout tunnel (\d+)h", section("backend broker-a.members"))
+
+    assert int(hours) * 3_600_000 > INVISIBLE_MS_MAX
+    assert "option clitcpka" in section("frontend broker-a.clients")
 
 
 def test_the_servers_trust_the_proxy_header_and_always_receive_it(tmp_path: Path) -> None:
