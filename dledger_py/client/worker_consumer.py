@@ -13,6 +13,7 @@ from contextlib import (
     asynccontextmanager,
     suppress,
 )
+from datetime import datetime
 from typing import Final, Literal
 
 import anyio
@@ -20,6 +21,7 @@ from attrs import asdict, evolve
 
 from dledger_py.client import sync
 from dledger_py.client.client import Client
+from dledger_py.client.consume.queue_reader import find_offset
 from dledger_py.client.errors import ClientError
 from dledger_py.client.failures import FailureReport
 from dledger_py.client.logs import escaping_logger
@@ -29,6 +31,7 @@ from dledger_py.client.pop.handles import PoppedMessage
 from dledger_py.client.pop.options import PopOptions, pop_options
 from dledger_py.client.pop.postponements import postpone_popped
 from dledger_py.client.pop.suspects import deaths_of
+from dledger_py.client.produce.queue_choice import by_key
 from dledger_py.client.subscriptions import (
     Selection,
     Subscription,
@@ -39,6 +42,7 @@ from dledger_py.client.transport.tasks import Starter, open_tasks
 from dledger_py.remoting.commands.pop import ALONE_DEATHS, SUSPECT_DEATHS
 from dledger_py.remoting.wire.properties import (
     FIRST_POP_TIME,
+    IDEMPOTENCY_KEY,
     RESEND_KEYS,
     TIMER_DEQUEUE_MS,
     TIMER_OUT_MS,
@@ -258,6 +262,24 @@ async def refresh_route(client: Client, topic: str) -> None:
     routes = client._services.routes
     with suppress(ClientError), anyio.move_on_after(ROUTE_TIMEOUT_S):
         await routes.refresh(topic, routes.get_cached(topic), publish=True)
+
+
+async def was_sent(client: Client, topic: str, group: str, *, key: str, since: datetime) -> bool:
+    """Check whether a periodic job's *topic* has a message with the idempotency key *key*.
+
+    **Raises** ClientError if the queue of the message group *group* cannot be read.
+    """
+    route = await client._services.routes.get(topic)
+    # The route omits the readable queues of a broker group that is down.
+    own_queues = [by_key(route.key_queues, group)] if route.key_queues else []
+    for queue in dict.fromkeys([*own_queues, *route.read_queues]):
+        offset, end = await find_offset(client._services.requester, queue, topic, since), math.inf
+        while offset < end:
+            pulled = await client.pull(topic, queue.queue_id, offset, broker=queue.broker)
+            if any(message.properties.get(IDEMPOTENCY_KEY) == key for message in pulled.messages):
+                return True
+            offset, end = pulled.next_offset, pulled.max_offset
+    return False
 
 
 def was_run_early(message: Received) -> bool:

@@ -7,8 +7,8 @@ next timer. A *request* is a timer without a delay that starts or repairs the ch
 Invariants:
 
 * Only the brokers' clock decides which ticks are due.
-* A tick is sent only between its time and `CATCH_UP_S` later, with its time as the idempotency key.
-  Any number of timers may therefore exist for it.
+* A tick is sent with its time as the idempotency key. After `CATCH_UP_S`, it is sent only if the
+  topic does not have it. Any number of timers may therefore exist for it.
 * Keys are forgotten when the job moves to another broker group, so a repair sends no ticks, and a
   tick is sent with a current route.
 * A timer is acknowledged only after its ticks and the next timer have been stored.
@@ -27,7 +27,7 @@ import anyio
 from attrs import define, evolve, field, frozen
 
 from dledger_py.client import Client, ClientError, Message, open_tasks
-from dledger_py.client.worker_consumer import broker_time_s, refresh_route, was_run_early
+from dledger_py.client.worker_consumer import broker_time_s, refresh_route, was_run_early, was_sent
 from dledger_py.worker.handlers import Handler
 from dledger_py.worker.hooks import Hook
 from dledger_py.worker.options import checked_name
@@ -45,8 +45,8 @@ TIMER: Final = "timer"
 """The tags and message groups. Each kind is handled in order, and does not wait for the other."""
 
 CATCH_UP_S: Final = 50 * 60
-"""How late a tick may be enqueued. Brokers remember an idempotency key for an hour, and the
-difference allows for a slow send and for the clocks of different broker groups.
+"""For how long a tick's idempotency key prevents a duplicate. Brokers remember it for an hour, and
+the difference allows for a slow send and for the clocks of different broker groups.
 """
 
 CATCH_UP_TICKS_MAX: Final = 60
@@ -140,7 +140,10 @@ class Scheduler:
         if due_s <= now_s and self.schedule.tick_after(due_s - 1) == due_s:
             await refresh_route(mq, self.topic)
             for tick_s in self._ticks_to_enqueue(due_s, now_s):
-                await self._send_tick(mq, tick_s, key=f"{TICK}-{tick_s}")
+                key, since = f"{TICK}-{tick_s}", self._as_datetime(tick_s - CATCH_UP_S)
+                is_recent = now_s - tick_s < CATCH_UP_S
+                if is_recent or not await was_sent(mq, self.topic, TICK, key=key, since=since):
+                    await self._send_tick(mq, tick_s, key=key)
         next_s = self.schedule.tick_after(now_s)
         delay_s = max(0.0, next_s - broker_s - (anyio.current_time() - started_at))
         await self._send_timer(mq, next_s, delay=delay_s, key=f"{TIMER}-{next_s}")
@@ -195,17 +198,17 @@ class Scheduler:
         )
 
     def _ticks_to_enqueue(self, due_s: int, now_s: float) -> deque[int]:
-        ticks = deque[int](maxlen=CATCH_UP_TICKS_MAX)
-        tick_s = self.schedule.tick_after(max(due_s - 1, now_s - CATCH_UP_S))
-        while tick_s <= now_s:
+        tick_s, ticks = max(due_s - 1, now_s - CATCH_UP_S), deque[int](maxlen=CATCH_UP_TICKS_MAX)
+        if self.schedule.tick_after(tick_s) > now_s:  # No tick is recent, so only the newest runs.
+            tick_s, ticks = due_s - 1, deque(maxlen=1)
+        while (tick_s := self.schedule.tick_after(tick_s)) <= now_s:
             ticks.append(tick_s)
-            tick_s = self.schedule.tick_after(tick_s)
         if due_s not in ticks:
             logger.warning(
                 "%s skips the ticks that were missed from %s until %s",
                 self.topic,
                 self._as_datetime(due_s),
-                self._as_datetime(ticks[0] if ticks else int(now_s)),
+                self._as_datetime(ticks[0]),
             )
         return ticks
 

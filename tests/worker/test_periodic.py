@@ -13,7 +13,7 @@ import trio
 
 from dledger_py.admin import Admin, job_actions, jobs
 from dledger_py.client import ClientError
-from dledger_py.client.sync import Client
+from dledger_py.client.sync import Client, connect
 from dledger_py.worker import Worker, periodic
 from dledger_py.worker.periodic_schedules import parse_schedule
 from tests.polling import PATIENCE_S, block_until
@@ -70,13 +70,13 @@ def test_a_daily_job_runs_once_although_workers_started_hours_apart(rocketmq, ro
 
 @pytest.mark.parametrize(
     ("every", "outage", "count", "skips"),
-    [("10m", 25, 2, False), ("10m", 124, 5, True), ("2h", 60 * 48, None, True), (1, 5, 60, True)],
+    [("10m", 25, 2, False), ("10m", 124, 5, True), ("1h", 60 * 48, 1, True), (1, 5, 60, True)],
 )
-def test_recent_missed_ticks_are_run_and_older_ones_are_skipped(
+def test_the_newest_and_the_recent_missed_ticks_are_run_and_others_are_skipped(
     rocketmq, rocketmq_worker, caplog, every, outage, count, skips
 ):
     ticks = []
-    set_clock(rocketmq, 55 if count is None else 1)
+    set_clock(rocketmq, 55 if every == "1h" else 1)
     with rocketmq_worker(job([], every=every)) as worker:
         worker.wait_idle()
     rocketmq.clock.advance(minutes=outage)
@@ -87,9 +87,29 @@ def test_recent_missed_ticks_are_run_and_older_ones_are_skipped(
             assert restarted_at - ticks[0] <= timedelta(seconds=count)
         else:
             worker.wait_idle()
-            assert (count or 0) == len(ticks)
+            assert count == len(ticks)
+            assert restarted_at - ticks[-1] < timedelta(hours=1)
     assert len({later - earlier for earlier, later in pairwise(ticks)}) <= 1
     assert skips == ("skips the ticks that were missed" in caplog.text)
+
+
+def test_a_missed_nightly_tick_runs_once_however_late_its_timers_arrive(rocketmq, rocketmq_worker):
+    ticks = []
+    tick = (rocketmq.clock.now() + timedelta(minutes=10)).replace(second=0, microsecond=0)
+    app = job(ticks, cron=f"{tick.minute} {tick.hour} * * *")
+    with rocketmq_worker(app) as worker:
+        worker.wait_idle()
+    rocketmq.clock.advance(minutes=70)
+    with rocketmq_worker(app) as worker, connect(rocketmq.address) as mq:
+        worker.wait_idle()
+        assert [tick] == ticks
+        rocketmq.clock.advance(hours=2)  # The key of the tick expires.
+        for timer in (int(tick.timestamp()), periodic.StartRequest("cut off", 4 * 3600)):
+            mq.send("periodic-report", json=timer, tag="timer", group="timer")
+        worker.wait_idle()
+        assert [tick] == ticks
+        rocketmq.clock.advance(hours=22)
+    assert [tick, tick + timedelta(days=1)] == ticks
 
 
 def test_a_new_schedule_replaces_the_old_one_from_its_deployment(rocketmq, rocketmq_worker):
