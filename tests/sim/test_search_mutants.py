@@ -21,6 +21,7 @@ from dledger_py.broker.state.locks import Locks
 from dledger_py.broker.state.snapshot_sections import SECTIONS, SectionKind
 from dledger_py.client.produce import merged_sends, queue_choice
 from dledger_py.monitoring.succession import Succession
+from dledger_py.worker import periodic
 
 NO_PURGED_POPS = evolve(SECTIONS[SectionKind.PURGED_POPS], capture=lambda _state: [])
 BUSY_KEY = """
@@ -29,8 +30,38 @@ BUSY_KEY = """
     0 Send name=n key=k2
     1 Consume name=slow kind={} work_s=15 concurrency=4
 """
+PERIODIC = "group=periodic-report kind=periodic topics=periodic-report"
+
+
+async def always(*_args, **_options):
+    return True
+
+
+async def never(*_args, **_options):
+    return False
+
 
 MUTANTS = {
+    "a late tick is skipped": (
+        (periodic, "was_sent", always),
+        "loss",
+        f"""
+        0 Layout has_rare_ticks=True
+        0 Consume name=early {PERIODIC} for_s=5
+        50 Consume name=late {PERIODIC}
+        """,
+    ),
+    "a late request repeats a tick": (
+        (periodic, "was_sent", never),
+        "copy",
+        f"""
+        0 Layout has_rare_ticks=True
+        0 Consume name=healthy {PERIODIC}
+        30 BadLink source=isolated target=broker-a for_s=32
+        31 Consume name=isolated {PERIODIC}
+        70 Dledger line='admin consumerProgress -g periodic-report'
+        """,
+    ),
     "a reset ends ordered leases": (
         (pop_resets, "KEPT_LEASES", HIGHEST + 1),
         "overlap",

@@ -54,6 +54,8 @@ class Layout:
     """Whether the log is so short that finished messages leave it, and the others are archived."""
     has_short_routes: bool = False
     """Whether clients refresh their routes five times as often, so that resizes are short."""
+    has_rare_ticks: bool = False
+    """Whether brokers forget idempotency keys between two ticks, as those of a nightly job."""
 
     @property
     def route_age_s(self) -> float:

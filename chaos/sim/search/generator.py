@@ -188,6 +188,8 @@ class _Author:
         ):
             if self.random.random() < share:
                 self.groups[group] = topics
+        if PERIODIC_GROUP in self.groups:
+            self.layout = evolve(self.layout, has_rare_ticks=self.pick(True, False))
         if moves_keys and self.pick(True, False):
             self.topics = [*self.topics, UNREAD_TOPIC]
         if LITE_GROUP in self.groups:
@@ -293,7 +295,8 @@ class _Author:
             names_the_time=is_delayed and self.pick(True, False, False),
             recall_after_s=self.pick(0.1, 0.99, 5.0)
             * (is_delayed and self.pick(True, True, False)),
-            repeat_after_s=self.pick(0.1, 5.0, 40.0) * self.sometimes("idempotency keys", 0.2),
+            repeat_after_s=self.pick(0.1, 5.0, 40.0)
+            * (self.sometimes("idempotency keys", 0.2) and not self.layout.has_rare_ticks),
             transaction_s=self.pick(0.1, 3.0, 20.0) * is_transaction,
             rolls_back=is_transaction and self.pick(True, False, False),
         )

@@ -26,10 +26,11 @@ from chaos.sim.nodes.server_logs import ServerLogs
 from chaos.sim.search import programs, terminal
 from chaos.sim.search.cluster import Cluster
 from chaos.sim.search.ending import end, observe
-from chaos.sim.search.model.history import SETTLING_S, History
+from chaos.sim.search.model.history import PERIOD_S, RARE_PERIOD_S, SETTLING_S, History
 from chaos.sim.search.stage import Stage
 from chaos.sim.search.story import Story
 from dledger_py.broker import ticker
+from dledger_py.broker.state import idempotency_keys
 from dledger_py.broker.state.errors import SnapshotRefused
 from dledger_py.broker.state.snapshot import encode_snapshot, restore_snapshot
 from dledger_py.broker.store import key_index
@@ -38,6 +39,7 @@ from dledger_py.client.pop import routes as pop_routes
 from dledger_py.client.transport import connection, routes
 from dledger_py.ledger.machine import AppliedPoint
 from dledger_py.ledger.persistence import snapshotter
+from dledger_py.worker import periodic
 
 START_S = 2.0
 """The servers need this long to elect their leaders and register."""
@@ -57,6 +59,13 @@ _SHORT_ROUTE_INTERVALS: tuple[Patch, ...] = (
     (assignment, "REBALANCE_INTERVAL_S", 4.0),
     (pop_routes, "ROUTE_CHECK_INTERVAL_S", 4.0),
 )
+
+_SHORT_LIVED_KEYS: tuple[Patch, ...] = (
+    (idempotency_keys, "IDEMPOTENCY_WINDOW_MS", RARE_PERIOD_S * 1000 // 2),
+    (periodic, "CATCH_UP_S", 5),
+    (periodic, "REPAIR_INTERVAL_S", 2.0),
+)
+"""With the real times, a story about a nightly job would last for hours."""
 
 
 @frozen(kw_only=True)
@@ -97,15 +106,18 @@ def run(story: Story) -> Result:
 
 
 async def _run(agenda: scheduling.Agenda, story: Story, event_log: EventLog) -> Result:
-    seed, history = (
-        str(story.seed),
-        History(is_trimmed=story.layout.trims, route_age_s=story.layout.route_age_s),
+    seed = str(story.seed)
+    history = History(
+        is_trimmed=story.layout.trims,
+        route_age_s=story.layout.route_age_s,
+        period_s=RARE_PERIOD_S if story.layout.has_rare_ticks else PERIOD_S,
     )
     random.seed(f"{seed}/client jitter")
     network = Network(agenda, scheduling.random_source(seed, "network"), NetworkConditions())
     patches = scale.patches_of(Mix.of(), scheduling.random_source(seed, "secrets"))
     patches += scale.SHORT_INTERVALS * story.layout.trims
     patches += _SHORT_ROUTE_INTERVALS * story.layout.has_short_routes
+    patches += _SHORT_LIVED_KEYS * story.layout.has_rare_ticks
     violations: list[str] = []
     traceback_lines: list[str] = []
     excused = Counter[str]()

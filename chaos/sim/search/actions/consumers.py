@@ -22,7 +22,6 @@ from chaos.sim.search.model.history import (
     DEAD_LETTERS,
     EPOCH_S,
     LITE_TOPIC,
-    PERIOD_S,
     PERIODIC_GROUP,
     Kind,
     Run,
@@ -226,6 +225,7 @@ class _Application:
             or "__CONSUMED_TOPIC" in message.properties,
             broker=message.queue.broker,
             attempt=message.delivery_attempt,
+            message_id=message.message_id,
             began_s=trio.current_time(),
         )
         await self._handle(run, forward if self.action.forwards_to else None)
@@ -304,9 +304,8 @@ class _Application:
             report(await self._handle_message(message, client, name), message)
 
         if action.kind is Kind.PERIODIC:
-            app.periodic(PERIODIC_GROUP.removeprefix("periodic-"), every=PERIOD_S, **options)(
-                run_tick
-            )
+            job = PERIODIC_GROUP.removeprefix("periodic-")
+            app.periodic(job, every=self.stage.history.period_s, **options)(run_tick)
         for topic in () if action.kind is Kind.PERIODIC else self.record.topics:
             app.handler(
                 topic,

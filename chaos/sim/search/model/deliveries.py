@@ -15,7 +15,6 @@ from attrs import define, evolve, frozen
 from chaos.sim.search.model.history import (
     DEAD_LETTERS,
     EPOCH_S,
-    PERIOD_S,
     PERIODIC_GROUP,
     Command,
     Consumer,
@@ -268,7 +267,7 @@ def _ticks(history: History) -> Iterator[Message]:
     workers = [consumer for consumer in history.consumers if consumer.kind is Kind.PERIODIC]
     start_s = min((worker.joined_s for worker in workers), default=inf)
     times = {int(run.message[5:]) for run in history.runs if run.consumer in workers}
-    times |= {s for s in range(0, int(history.ending_s) + 1, PERIOD_S) if s > start_s + 1}
+    times |= {s for s in range(0, int(history.ending_s) + 1, history.period_s) if s > start_s + 1}
     for at_s in sorted(times):
         yield Message(
             name=f"tick-{at_s}",

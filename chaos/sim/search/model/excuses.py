@@ -18,8 +18,8 @@ from chaos.sim.search.model.history import (
     LITE_TOPIC,
     MEMBER_COMMANDS,
     MOVE_S,
-    PERIOD_S,
     PERIODIC_GROUP,
+    RARE_PERIOD_S,
     SETTLING_S,
     Kind,
 )
@@ -138,12 +138,12 @@ def cancelled(case: Case) -> object:
 
 
 @excuse(
-    *(Rule.PHANTOM, Rule.EARLY, Rule.EARLY_RETRY, Rule.REPEAT, Rule.JOBS, Rule.ORDER),
+    *(Rule.PHANTOM, Rule.EARLY, Rule.EARLY_RETRY, Rule.REPEAT, Rule.JOBS, Rule.ORDER, Rule.COPY),
     page="guide/operations/jobs",
 )
 def run_by_hand(case: Case) -> object:
     """`runJob` delivers a retrying or scheduled message immediately"""
-    if case.rule is Rule.ORDER and case.message.topic != PERIODIC_GROUP:
+    if case.rule in (Rule.ORDER, Rule.COPY) and case.message.topic != PERIODIC_GROUP:
         return False  # Only a periodic job gets an additional run, which can precede a due tick.
     names = (case.message.name, "a tick" if case.message.topic == PERIODIC_GROUP else None)
     return any(c.name == "runJob" and c.job in names for c in case.history.commands)
@@ -762,7 +762,7 @@ def timer_dropped(case: Case) -> object:
     if case.message.topic != PERIODIC_GROUP:
         return False
     # Only a running worker replaces the timer.
-    tick_s, needed_s = case.message.began_s, 40 + PERIOD_S
+    tick_s, needed_s = case.message.began_s, 40 + case.history.period_s
     ends = [(worker, min(worker.ended_s, tick_s)) for worker in case.delivery.consumers]
     since_s = max((s - needed_s for worker, s in ends if worker.joined_s < s - needed_s), default=0)
     names = ("purgeQueue", "cancelJob", "skipAccumulatedMessage", "resetOffsetByTime")
@@ -814,6 +814,33 @@ def periodic_job_never_started(case: Case) -> object:
         for worker in case.delivery.consumers
         if worker.joined_s < case.message.began_s
     )
+
+
+@excuse(*SKIPS, page="guide/applications/periodic")
+def tick_superseded(case: Case) -> object:
+    """Older ticks are skipped with a warning."""
+    history, tick_s = case.history, case.message.began_s
+    if case.message.topic != PERIODIC_GROUP or history.period_s != RARE_PERIOD_S:
+        return False
+    # The tick is owed if any worker could have enqueued it before the next one was due.
+    for worker in case.delivery.consumers:
+        began_s = max(tick_s, worker.joined_s)
+        ended_s = min(tick_s + history.period_s, history.leaves_s(worker))
+        period = evolve(case, began_s=began_s, ended_s=began_s + 2)
+        is_hindered = period.faults(began_s - history.route_age_s) or any(
+            command.began_s > SET_UP_S
+            for command in period.commands(*QUEUE_COMMANDS, "updateSubGroup", since_s=0)
+        )
+        if period.ended_s < ended_s and not is_hindered:
+            return False
+    return not case.delivery.runs
+
+
+@excuse(Rule.COPY, *REPEATS, page="reference/worker")
+def tick_deleted(case: Case) -> object:
+    """If the topic has lost the tick by then, it runs again."""
+    is_trimmed = case.history.is_trimmed and case.history.period_s == RARE_PERIOD_S
+    return case.message.topic == PERIODIC_GROUP and (is_trimmed or case.has_command("deleteTopic"))
 
 
 @excuse(Rule.ORDER, page="reference/worker")

@@ -18,6 +18,8 @@ EPOCH_S = 1_750_000_000
 PERIODIC_GROUP = "periodic-report"
 """The topic and the consumer group of the periodic job."""
 PERIOD_S = 10
+RARE_PERIOD_S = 40
+"""The period in stories whose brokers forget an idempotency key in half of that time."""
 DEAD_LETTERS = "%DLQ%"
 LITE_TOPIC = "Sessions"
 """The parent topic of the lite topics, which are named after the keys."""
@@ -185,6 +187,7 @@ class Run(Span):
     """Whether the consumer received it from a dead-letter topic."""
     broker: str
     attempt: int
+    message_id: str = ""
     outcome: Literal["ack", "retry", "reject", "release", "interrupted"] = "interrupted"
     retry_after_s: float = 0.0
 
@@ -280,6 +283,8 @@ class History:
     is_trimmed: bool
     route_age_s: float
     """How long a client may use a route that has changed."""
+    period_s: int
+    """The time between two ticks of the periodic job."""
     messages: dict[str, Message] = field(factory=dict)
     consumers: list[Consumer] = field(factory=list)
     runs: list[Run] = field(factory=list)

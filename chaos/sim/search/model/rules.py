@@ -47,6 +47,7 @@ class Model:
             *self.only_owed_messages_run(),
             *self.dropped_messages_do_not_run(),
             *self.finished_messages_do_not_run_again(),
+            *self.ticks_are_enqueued_once(),
             *self.attempts_are_counted(),
             *self.keys_keep_their_order(),
             *self.runs_do_not_overlap(),
@@ -190,6 +191,15 @@ class Model:
                     continue
                 case = Case.of(rule, delivery, text, delivery.runs[0].began_s, later.began_s)
                 yield case.with_runs(run, later)
+
+    def ticks_are_enqueued_once(self) -> Iterator[Case]:
+        """A fault may repeat the run of a tick, but all its runs are of one message."""
+        for delivery in self.deliveries:
+            if delivery.message.topic == PERIODIC_GROUP and not delivery.letters:
+                for run, later in pairwise(delivery.runs):
+                    if run.message_id != later.message_id:
+                        text, tick_s = "was enqueued twice", delivery.message.began_s
+                        yield Case.of(Rule.COPY, delivery, text, tick_s, later.began_s)
 
     def attempts_are_counted(self) -> Iterator[Case]:
         """Only a failure counts as an attempt, and only the last attempt leaves a dead letter."""
