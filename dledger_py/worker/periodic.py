@@ -91,6 +91,7 @@ class Scheduler:
     schedule: Schedule
     _started_at: float = field(init=False, default=0.0)
     """When the worker started, by `time.monotonic`."""
+    _log_level: int = field(init=False, default=logging.WARNING)
 
     def handlers(
         self, function: Function, local_names: Mapping[str, Any], **options: Any
@@ -182,7 +183,8 @@ class Scheduler:
         try:
             await self._send_timer(mq, request, key=key, timeout_s=REQUEST_TIMEOUT_S)
         except ClientError as error:
-            logger.warning("cannot schedule %s, and will keep trying: %s", self.topic, error)
+            level, self._log_level = self._log_level, logging.DEBUG  # Consumers report outages too.
+            logger.log(level, "cannot schedule %s, and will keep trying: %s", self.topic, error)
             return False
         return True
 

@@ -140,7 +140,9 @@ def test_a_timer_that_went_to_an_old_worker_is_replaced(rocketmq, rocketmq_worke
     assert [10] == minutes(ticks)
 
 
-def test_a_new_job_catches_up_if_its_broker_group_was_down(rocketmq, rocketmq_worker, monkeypatch):
+def test_a_new_job_catches_up_if_its_broker_group_was_down(
+    rocketmq, rocketmq_worker, monkeypatch, caplog
+):
     ticks, failures, send = [], [], periodic.Scheduler._send_timer
 
     async def fail_for_a_while(self, mq, timer, *, key, **options):
@@ -158,6 +160,8 @@ def test_a_new_job_catches_up_if_its_broker_group_was_down(rocketmq, rocketmq_wo
     with rocketmq_worker(job(ticks, every=1)):
         after = rocketmq.clock.now()
         block_until(lambda: len(ticks) >= 6)
+    warnings = [record.message for record in caplog.records if record.levelname == "WARNING"]
+    assert 1 == sum("cannot schedule" in warning for warning in warnings)
     assert before - timedelta(seconds=0.5) < ticks[0] <= after + timedelta(seconds=1.5)
     assert {timedelta(seconds=1)} == {later - earlier for earlier, later in pairwise(ticks)}
 
