@@ -24,6 +24,7 @@ from weakref import WeakKeyDictionary, WeakSet, proxy
 
 from billiard.einfo import ExceptionInfo
 from celery import bootsteps, signals
+from celery.app.defaults import DEFAULTS
 from celery.concurrency import get_implementation
 from celery.worker.state import reserved_requests
 
@@ -66,8 +67,8 @@ class WorkerStep(bootsteps.StartStopStep):
             celery_internals.keep_sent_jobs(consumer.pool)
 
 
-def choose_loop(worker: Any) -> None:
-    """Use the event loop only for the prefork pool.
+def configure_worker(worker: Any) -> None:
+    """Let the worker wait out any outage, and use the event loop only for the prefork pool.
 
     The loop sends the acknowledgements and heartbeats. A solo pool would block it during each task,
     and a thread pool during a warm shutdown.
@@ -75,6 +76,8 @@ def choose_loop(worker: Any) -> None:
     with worker.app.connection_for_read() as connection:
         if connection.transport.driver_type != SCHEME:
             return
+    if worker.app.conf.broker_connection_max_retries == DEFAULTS["broker_connection_max_retries"]:
+        worker.app.conf.broker_connection_max_retries = None
     pool_class = get_implementation(worker.pool_cls)
     if all(base.__module__ != "celery.concurrency.prefork" for base in pool_class.__mro__):
         celery_internals.disable_event_loop(worker)

@@ -158,10 +158,10 @@ def _watch_for_workers() -> None:
 
 
 def _on_worker_init(sender: Any, **_arguments: object) -> None:
-    from dledger_py.integrations.kombu.celery_worker import choose_loop
+    from dledger_py.integrations.kombu.celery_worker import configure_worker
 
     sender.app.steps["consumer"].add(_WORKER_STEP)
-    choose_loop(sender)
+    configure_worker(sender)
 
 
 _watch_for_workers()
