@@ -3,7 +3,9 @@
 Invariants:
 
 * A call starts with empty `Local` objects, in which Django keeps its cache clients, the language,
-  the time zone and the URL settings. Some cache clients cannot be used by two threads.
+  the time zone and the URL settings. Some cache clients cannot be used by two threads, so a plain
+  call gets those of its thread.
+* A failure of the clean-up does not fail the call, whose work would then be repeated.
 * A database connection is closed only by the thread that opened it, as Django requires.
 * A connection does not outlive its thread. Django would leave it to the garbage collector, and a
   worker's threads end whenever they have been idle for a few seconds.
@@ -12,7 +14,7 @@ Invariants:
 import os
 import sys
 import threading
-from collections.abc import AsyncIterator, Iterator
+from collections.abc import AsyncIterator, Callable, Iterator
 from contextlib import contextmanager, suppress
 from contextvars import Context, copy_context
 from typing import Any, Final
@@ -21,13 +23,16 @@ from asgiref.local import Local
 from asgiref.sync import SyncToAsync, ThreadSensitiveContext
 from django import db
 from django.conf import settings
-from django.core.cache import close_caches
+from django.core.cache import caches, close_caches
 from django.db.backends.signals import connection_created
 from django.urls import set_script_prefix
 
+from dledger_py.client.logs import escaping_logger
 from dledger_py.library_checks import check_internals
 from dledger_py.worker import Worker
 from dledger_py.worker.abandoned import record_abandoned
+
+logger = escaping_logger(__name__)
 
 _LOCAL: Final = "asgiref.local"
 """The name of the context variable of each `asgiref.local.Local`."""
@@ -74,7 +79,14 @@ def _like_a_request() -> Iterator[None]:
     try:
         yield
     finally:
-        close_caches()
+        _clean_up(close_caches)
+
+
+def _clean_up(step: Callable[[], None]) -> None:
+    try:
+        step()
+    except Exception:
+        logger.exception("Django's %s() failed after a call", step.__name__)
 
 
 def _around_plain_call() -> Iterator[None]:
@@ -86,11 +98,16 @@ def _around_plain_call() -> Iterator[None]:
         is_unchecked = not connection.settings_dict["CONN_HEALTH_CHECKS"]
         if is_unchecked and connection.connection is not None and not connection.is_usable():
             connection.close()
+    if getattr(_thread, "cache_settings", None) is not caches.settings:  # A test may change them.
+        _thread.cache_settings = caches.settings
+        _thread.caches = {alias: caches.create_connection(alias) for alias in caches}
+    for alias, cache in _thread.caches.items():
+        caches[alias] = cache
     try:
         with _like_a_request():
             yield
     finally:
-        db.close_old_connections()
+        _clean_up(db.close_old_connections)
 
 
 async def _around_async_call() -> AsyncIterator[None]:

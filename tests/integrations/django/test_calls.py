@@ -69,7 +69,21 @@ def test_no_call_sees_the_state_of_another(app, rocketmq_worker, loop):
         worker.client.send_batch("Orders", ["o-1", "o-2"])
         worker.wait_idle()
     assert 4 * [("en-us", "America/Chicago", None, "/shop/", None, "from start-up")] == states
-    assert 4 * [True] == [cache.is_closed for cache in set(used_caches)]
+    # The plain calls share the client of their thread, and each async call has its own.
+    assert 3 * [True] == [cache.is_closed for cache in set(used_caches)]
+
+
+def test_a_failing_clean_up_does_not_repeat_the_call(app, rocketmq_worker, monkeypatch):
+    monkeypatch.setattr(Cache, "close", lambda _: 1 / 0)
+
+    @app.handler("Orders", group="billing")
+    def bill(order: str):
+        caches["default"].get(order)
+
+    with rocketmq_worker(app) as worker:
+        worker.client.send("Orders", "o-1")
+        worker.wait_idle()
+        assert 1 == worker.statistics().handlers["bill"].succeeded
 
 
 def test_concurrent_async_calls_do_not_share_a_cache_client(app, rocketmq_worker):
