@@ -154,10 +154,10 @@ $(DJANGO_BIN)/django-admin: $(BUILD_INPUTS)
 		echo "Django 6 needs Python 3.12 or later. Install python=3.12 from conda-forge, or set DJANGO_PYTHON."; exit 1; }
 	$(DJANGO_PYTHON) -m venv build/django
 	$(DJANGO_BIN)/python -m pip install --disable-pip-version-check --quiet --no-compile \
-		--editable '.[test,django]' 'django>=6' gunicorn hypothesis
+		--editable '.[test,django]' 'django>=6' gunicorn hypothesis 'psycopg[binary]' pytest-django
 	@touch $@
 
-test-django: $(DJANGO_BIN)/django-admin  ## suite: The Django integration and its task backend, with Django 6
+test-django: $(DJANGO_BIN)/django-admin  ## suite: The Django integration and its task backends, with Django 6 and PostgreSQL
 	$(DJANGO_BIN)/python -m pytest $(PYTEST_OPTIONS) tests/integrations/django/check_*.py tests/integrations/django/test_*.py
 
 test-celery: $(READY)  ## suite: Celery's and Kombu's own integration suites, against the transport

@@ -95,6 +95,7 @@ HAPROXY: Final = _debian("haproxy", "haproxy")
 KEEPALIVED: Final = _debian("keepalived", "keepalived")
 NETWORK_TOOLS: Final = _debian("iproute2 nftables curl util-linux", "ip nft curl unshare nsenter")
 EXT4: Final = _debian("e2fsprogs mount", "mkfs.ext4 losetup")
+POSTGRESQL: Final = _debian("postgresql", "pg_lsclusters")
 PROMETHEUS: Final = _debian("prometheus", "prometheus promtool")
 BUILDAH: Final = _debian("buildah debootstrap", "buildah debootstrap")
 

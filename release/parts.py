@@ -170,7 +170,7 @@ PARTS: Final = (
             f"test-django PYTEST_OPTIONS='--awkward {situation}'"
             for situation in ("follower", "groups", "gap", "slow-link")
         ),
-        (needs.DJANGO,),
+        (needs.DJANGO, needs.POSTGRESQL),
         _NOT_AWKWARD,
     ).reading(Area.INTEGRATIONS, _DJANGO_GUIDE),
     _simulators("brokers", 35, "sim WHOLE=1 SEED=21 RUNS=20 ALL_PAIRS=1"),
@@ -272,10 +272,10 @@ PARTS: Final = (
     ).reading(Area.INTEGRATIONS),
     Part(
         "django",
-        1,
+        5,
         SHARED,
         "test-django",
-        (needs.DJANGO,),
+        (needs.DJANGO, needs.POSTGRESQL),
     ).reading(Area.INTEGRATIONS, _DJANGO_GUIDE),
     Part(
         "celery",
@@ -326,7 +326,7 @@ PARTS: Final = (
         SHARED,
         "test-wheel",
         (needs.GCC, needs.NEWEST_PYTHON, needs.OLDEST_PYTHON),
-    ).reading("tests/native/*"),
+    ).reading("tests/native/*", "tests/worker/test_annotations.py"),
     Part(
         "manual",
         3,

@@ -4,6 +4,7 @@ Each function reports when a broker group lacks the feature, as RocketMQ and fea
 that its caller can do without.
 """
 
+import math
 from collections.abc import Sequence
 from contextlib import suppress
 from typing import Final
@@ -88,6 +89,30 @@ async def _purge(client: Client, group: str, topic: str) -> int | None:
         counts = decode_response(MessageCounts, body, queue).total
         total += counts.ready + counts.in_flight + counts.retrying + counts.blocked
     return total
+
+
+def longest_wait_s(client: sync.Client, group: str, topic: str) -> float:
+    """Return the age of the oldest ready message, or infinity if it is unknown or any is blocked.
+
+    **Raises** ClientError if a request fails.
+    """
+    wait_s: float = client._call(_longest_wait_s, group, topic)
+    return wait_s
+
+
+async def _longest_wait_s(client: Client, group: str, topic: str) -> float:
+    wait_ms = 0
+    try:
+        queues = await client.queues(topic)
+    except NoRoute:
+        return 0
+    for queue in {queue.broker: queue for queue in queues}.values():
+        body = await _request(client, queue, GetMessageCounts(consumer_group=group, topic=topic))
+        counts = None if body is None else decode_response(MessageCounts, body, queue).total
+        if counts is None or counts.blocked or (counts.ready and counts.oldest_ready_ms is None):
+            return math.inf
+        wait_ms = max(wait_ms, counts.oldest_ready_ms or 0)
+    return wait_ms / 1000
 
 
 async def _request(

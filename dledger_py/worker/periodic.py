@@ -20,6 +20,7 @@ import logging
 import time
 from collections import deque
 from collections.abc import AsyncIterator, Mapping, Sequence
+from contextlib import suppress
 from datetime import datetime
 from typing import Any, Final
 
@@ -89,6 +90,8 @@ class Scheduler:
 
     topic: str
     schedule: Schedule
+    former_topic: str | None = None
+    """The job's topic in an earlier release. Its function must ignore a tick that it has seen."""
     _started_at: float = field(init=False, default=0.0)
     """When the worker started, by `time.monotonic`."""
     _log_level: int = field(init=False, default=logging.WARNING)
@@ -164,6 +167,8 @@ class Scheduler:
     async def keep_timer(self, mq: Client, has_tried: anyio.Event) -> None:
         """Ask for a timer when the worker starts, and again for as long as it runs."""
         self._started_at = started_at = time.monotonic()
+        if await self._is_renamed(mq):  # Include the ticks that the former job could still enqueue.
+            self._started_at = started_at = started_at - CATCH_UP_S
         while not await self._ask_for_timer(
             mq, StartRequest(mq.client_id, time.monotonic() - started_at), key=None
         ):
@@ -176,6 +181,15 @@ class Scheduler:
             # The key of an earlier timer would expire, so a distant tick would collect many.
             if self.schedule.tick_after(now_s) - now_s < CATCH_UP_S:
                 await self._ask_for_timer(mq, None, key=f"repair-{now_s // REPAIR_INTERVAL_S:.0f}")
+
+    async def _is_renamed(self, mq: Client) -> bool:
+        """Check whether only the job's former topic exists."""
+        found = []
+        with suppress(ClientError), anyio.move_on_after(REQUEST_TIMEOUT_S):
+            for topic in (self.former_topic, self.topic) if self.former_topic else ():
+                await mq.queues(topic)
+                found.append(topic)
+        return found == [self.former_topic]
 
     async def _ask_for_timer(
         self, mq: Client, request: StartRequest | None, *, key: str | None

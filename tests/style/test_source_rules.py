@@ -68,6 +68,10 @@ BROAD_EXCEPT_ALLOWED = {
     "dledger_py/ledger/consensus/driver.py",
     "dledger_py/ledger/persistence/log_writer.py",
     "dledger_py/runtime/process.py",
+    "dledger_py/integrations/django/connections.py",  # A user's cache may raise anything.
+    "dledger_py/integrations/django/table/backend.py",  # No failure of a send may fail the view.
+    "dledger_py/integrations/django/table/runner.py",  # The sweeps must outlive any failure.
+    "dledger_py/integrations/django/task_handlers.py",  # A user's value may raise anything.
     "dledger_py/worker/cancellation.py",  # A user's handler may raise anything.
     "dledger_py/worker/deliveries.py",  # A user's handler may raise anything.
     "dledger_py/worker/process/application.py",
@@ -337,6 +341,10 @@ def test_every_module_is_used() -> None:
     imported = {"dledger_py.testing.plugin"}  # pytest imports this.
     imported |= {"bench.worker.worker_app", "chaos.workloads.worker_app"}  # `dledger worker` does.
     imported.add("dledger_py.integrations.kombu.transport")  # Kombu imports this.
+    table = "dledger_py.integrations.django.table"  # Django imports these modules by their names.
+    imported |= {
+        f"{table}.{name}" for name in ("admin", "apps", "migrations.0001_initial", "runner")
+    }
     imported.add("bench.tracer.sitecustomize")  # The interpreter imports this.
     for entry in COMMANDS.values():  # `dledger` imports these on first use.
         imported |= {f"dledger_py.cli.{name}" for name in (entry.module, *entry.subcommand_modules)}

@@ -1,6 +1,5 @@
 """Prepares a `Worker` to run in a Django project that has been set up."""
 
-import inspect
 from collections.abc import Mapping, Sequence
 from dataclasses import fields
 from datetime import datetime, timedelta, tzinfo
@@ -17,6 +16,8 @@ from django.utils.module_loading import autodiscover_modules
 from dledger_py.integrations.django.connections import manage_connections
 from dledger_py.integrations.django.sending import connect_arguments, read_setting
 from dledger_py.worker import Worker
+from dledger_py.worker.periodic import topic_of
+from dledger_py.worker.signatures import signature_of
 
 
 def prepare_worker(app: Worker) -> Worker:
@@ -68,6 +69,7 @@ def schedule_task(
 
     - *cron*, *timezone*, *every*: as for `Worker.periodic`. The default time zone is `TIME_ZONE`.
     - *name*: the name of the job. The default is the task's path, with hyphens instead of dots.
+      The backend's `TOPIC_PREFIX` precedes it, unless that is the default.
 
     **Raises** TypeError or ValueError if an argument is unsuitable.
     """
@@ -75,23 +77,28 @@ def schedule_task(
     from django.utils.json import normalize_json
 
     from dledger_py.integrations.django.task_types import DledgerTask
+    from dledger_py.integrations.django.tasks import DEFAULT_PREFIX
 
     if not isinstance(task, Task):
         raise TypeError(f"schedule_task() expects a function with @task, not {task!r}")
     if not isinstance(args, list | tuple):
         raise TypeError(f"args must be a list or a tuple, not {args!r}")
     arguments, keywords = normalize_json([args, dict(kwargs or {})])
-    inspect.signature(task.func).bind(*[None] * task.takes_context, *arguments, **keywords)
+    signature_of(task.func).bind(*[None] * task.takes_context, *arguments, **keywords)
     if cron is not None and timezone is None:
         timezone = settings.TIME_ZONE
     name = task.module_path.replace(".", "-") if name is None else name
-    keyed = DledgerTask(**{field.name: getattr(task, field.name) for field in fields(Task)})
+    prefix = getattr(task.get_backend(), "topic_prefix", DEFAULT_PREFIX)
+    job = name if prefix == DEFAULT_PREFIX else f"{prefix}{name}"
+    if not isinstance(task, DledgerTask):
+        task = DledgerTask(**{field.name: getattr(task, field.name) for field in fields(Task)})
 
-    @app.periodic(name, cron=cron, timezone=timezone, every=every, attempts=None)
+    @app.periodic(job, cron=cron, timezone=timezone, every=every, attempts=None)
     def enqueue(tick: datetime) -> None:
-        keyed.using(idempotency_key=f"{name}-{tick.timestamp():.0f}").enqueue(
-            *arguments, **keywords
-        )
+        task.using(idempotency_key=f"{name}-{tick.timestamp():.0f}").enqueue(*arguments, **keywords)
+
+    if job != name:  # Release 0.10 names the job without the prefix, and uses the same keys.
+        app._schedulers[-1].former_topic = topic_of(name)
 
 
 def choose_connection(given: Mapping[str, Any], default_name_servers: str) -> dict[str, Any]:

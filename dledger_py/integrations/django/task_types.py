@@ -1,11 +1,14 @@
-"""Extends Django's task and its result with an idempotency key and a recall handle."""
+"""Extends Django's task and its result with keys against duplicates and a recall handle."""
 
 import hashlib
 from dataclasses import dataclass, replace
 from typing import Any
 
 from django.tasks import Task, TaskResult
+from django.tasks.base import TaskError
 from django.utils.crypto import get_random_string
+
+from dledger_py.client.logs import short_traceback
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -13,15 +16,21 @@ class DledgerTask(Task):
     """What `@task` returns if its backend is a `DledgerBackend`."""
 
     idempotency_key: str | None = None
+    """The task is enqueued once for this key, within an hour or for as long as its row is kept."""
+    unique_key: str | None = None
+    """The task is not enqueued while one with this key is unfinished. This needs the table."""
 
-    def using(self, *, idempotency_key: str | None = None, **options: Any) -> "DledgerTask":
-        """Return a copy with other options. Within an hour, a key enqueues the task only once."""
+    def using(
+        self, *, idempotency_key: str | None = None, unique_key: str | None = None, **options: Any
+    ) -> "DledgerTask":
+        """Return a copy with other options."""
+        keys = {"idempotency_key": idempotency_key, "unique_key": unique_key}
+        given: dict[str, Any] = {name: key for name, key in keys.items() if key is not None}
+        for name, key in given.items():
+            if not isinstance(key, str) or not key:
+                raise ValueError(f"{name} must be a non-empty str, not {key!r}")
         task: DledgerTask = super().using(**options)
-        if idempotency_key is None:
-            return task
-        if not isinstance(idempotency_key, str) or not idempotency_key:
-            raise ValueError(f"idempotency_key must be a non-empty str, not {idempotency_key!r}")
-        return replace(task, idempotency_key=idempotency_key)
+        return replace(task, **given) if given else task
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -44,3 +53,15 @@ def identify(task: Task) -> tuple[str, str | None]:
         return get_random_string(32), None
     key = f"{task.module_path}:{key}"
     return hashlib.sha256(f"{task.queue_name}:{key}".encode()).hexdigest()[:32], key
+
+
+def as_task_error(error: BaseException) -> TaskError:
+    """Describe *error* as Django does, but with its texts shortened."""
+    path = f"{type(error).__module__}.{type(error).__qualname__}"
+    return TaskError(exception_class_path=path, traceback=short_traceback(error))
+
+
+def update(result: TaskResult, **fields: object) -> None:
+    """Change a frozen result in place, as Django's own backends do."""
+    for name, value in fields.items():
+        object.__setattr__(result, name, value)

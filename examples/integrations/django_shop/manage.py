@@ -1,5 +1,5 @@
 #!/usr/bin/env python
-"""A Django project that sends messages and handles them.
+"""A Django project that runs tasks, and sends and handles messages.
 
 docs/guide/applications/django.md explains how to run it.
 """

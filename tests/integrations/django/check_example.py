@@ -20,10 +20,38 @@ PLACE_AN_ORDER = """
 from django.test import Client
 assert 200 == Client(SERVER_NAME="localhost").post("/orders/100").status_code
 """
-WITHOUT_BILLING = """
-without_billing = type(app)()
-without_billing.periodic("unpaid-orders", every="10m")(send_unpaid_orders)
-assert any(handler.function is send_unpaid_orders for handler in app.handlers)
+CANCEL_THE_NEWEST_CHARGE = """
+from django.tasks import default_task_backend
+assert default_task_backend.cancel(TaskRecord.objects.latest("enqueued_at").id)
+"""
+USE_THE_ADMIN = """
+from django.test import Client
+from mail.tasks import remind
+
+URL = "/admin/dledger/taskrecord/"
+result, _ = remind.enqueue(4711, note="<b>Zoë</b>"), remind.enqueue(12)
+user = User.objects.create(username="ada", is_staff=True)
+browser = Client(SERVER_NAME="localhost")
+browser.force_login(user)
+
+def permit(name):
+    user.user_permissions.add(Permission.objects.get(codename=name))
+
+def apply(action):
+    browser.post(URL, {"action": action, "_selected_action": [result.id]})
+    result.refresh()
+    return result.status
+
+permit("view_taskrecord")
+for words in ("remind 4711", "Zoë", result.id):
+    page = browser.get(URL, {"q": words}).text
+    assert "remind(4711, note=&#x27;&lt;b&gt;Zoë" in page and "remind(12)" not in page
+assert "READY" == apply("cancel")
+permit("change_taskrecord")
+assert "FAILED" == apply("cancel")
+assert "the task was cancelled" in browser.get(f"{URL}{result.id}/change/").text
+assert 403 == browser.post(f"{URL}{result.id}/change/").status_code
+assert "READY" == apply("retry")
 """
 FAILING_CHECK = """
 from django.core import checks
@@ -54,35 +82,30 @@ def test_orders_pass_from_forked_web_processes_to_several_workers(example):
     assert 0 == worker.wait()
 
 
-def test_the_periodic_job_sends_only_the_order_whose_message_was_lost(example, rocketmq):
-    now = rocketmq.clock.now()
-    rocketmq.clock.advance((now.replace(minute=1) - now) % timedelta(hours=1))
-    example.manage("migrate", "--run-syncdb")
-    example.manage("shell", "-c", PLACE_AN_ORDER + "Order.objects.create(cents=200)")
-    example.append("orders/handlers.py", WITHOUT_BILLING)
-    example.worker("orders.handlers:without_billing")
-    rocketmq.assert_delivered("periodic-unpaid-orders", to="periodic-unpaid-orders")
-    assert ["1"] == [message.text for message in rocketmq.messages("Orders")]
-    rocketmq.clock.advance(minutes=10)
-    rocketmq.assert_delivered("periodic-unpaid-orders", tag="tick", to="periodic-unpaid-orders")
-    assert ["1", "2"] == sorted(message.text for message in rocketmq.messages("Orders"))
-
-
 def test_only_an_order_that_is_unpaid_after_an_hour_has_a_reminder(example, rocketmq):
     example.manage("migrate", "--run-syncdb")
-    example.manage("shell", "-c", PLACE_AN_ORDER)
+    example.manage("shell", "-c", PLACE_AN_ORDER + PLACE_AN_ORDER + CANCEL_THE_NEWEST_CHARGE)
     worker = example.worker("mysite.worker:app")
     worker.expect("order 1 is paid")
+    rocketmq.clock.advance(hours=1)
+    worker.expect("order 2 is still unpaid")
     worker.process.terminate()
     assert 0 == worker.wait()
-    example.manage("shell", "-c", PLACE_AN_ORDER)
-    rocketmq.clock.advance(hours=1)
-    rocketmq.assert_delivered("Reminders")
-    assert ["2"] == [message.text for message in rocketmq.messages("Reminders")]
+    assert 1 == len(set(re.findall(r"id=(\w+) path=mail.tasks.remind", worker.output)))
+
+
+def test_the_admin_finds_retries_and_cancels_tasks(example):
+    example.manage("migrate", "--run-syncdb")
+    example.manage("shell", "-c", USE_THE_ADMIN)
+
+
+def test_the_migration_matches_the_model(example):
+    example.manage("makemigrations", "--check", "dledger")
 
 
 def test_the_digest_is_sent_within_a_week(example, rocketmq):
-    worker = example.worker("mysite.task_worker:app")
+    example.manage("migrate", "--run-syncdb")
+    worker = example.worker("mysite.worker:app")
     topic = "periodic-mail-tasks-send_digest"
     rocketmq.assert_delivered(topic, to=topic)
     rocketmq.assert_delivered(topic, tag="tick", to=topic, within=timedelta(days=7))
@@ -90,14 +113,16 @@ def test_the_digest_is_sent_within_a_week(example, rocketmq):
 
 
 def test_a_task_that_is_enqueued_in_the_shell_runs_in_the_worker(example):
-    example.manage("shell", "-c", "from mail.tasks import remind; remind.enqueue('Ada')")
-    worker = example.worker("mysite.task_worker:app", "--log-level", "warning")
-    worker.expect("reminding Ada")
+    example.manage("migrate", "--run-syncdb")
+    example.manage("shell", "-c", "from mail.tasks import send_digest; send_digest.enqueue()")
+    worker = example.worker("mysite.worker:app", "--log-level", "warning")
+    worker.expect("sending the weekly digest")
     assert "INFO" not in worker.output
 
 
 def test_an_application_may_set_django_up_itself_and_is_warned_about_trio(example):
-    example.append("mysite/worker.py", OWN_SET_UP)
+    module = example.folder / "mysite/worker.py"
+    module.write_text(OWN_SET_UP + module.read_text())
     worker = example.worker("mysite.worker:app", "--backend", "trio", DJANGO_SETTINGS_MODULE="")
     worker.expect("async handlers cannot use Django's ORM under Trio")
     worker.expect("handler send_receipt is consuming")
@@ -145,7 +170,6 @@ def test_the_manual_s_test_passes(example):
         if "def test_" in code
     )
     example.append("test_recipe.py", recipe)
-    example.append("conftest.py", "import django; django.setup()")
     command = [sys.executable, "-m", "pytest", "test_recipe.py"]
     options = {"cwd": example.folder, "env": os.environ | example.variables}
     result = subprocess.run(command, capture_output=True, text=True, **options)

@@ -7,6 +7,7 @@ from zoneinfo import ZoneInfo
 
 import anyio
 import pytest
+from anyio.from_thread import start_blocking_portal
 from django.core import checks
 from django.core.exceptions import ImproperlyConfigured
 from django.tasks import TaskResultStatus, signals
@@ -155,6 +156,47 @@ def test_a_scheduled_task_runs_once_per_tick(jobs, rocketmq, rocketmq_worker, lo
     assert 2 == len(jobs.calls)
 
 
+@pytest.fixture
+def environments(jobs, rocketmq):
+    """Set the clock to a minute past an hour, and define a backend for each of two prefixes."""
+    now = rocketmq.clock.now()
+    rocketmq.clock.advance((now.replace(minute=1) - now) % timedelta(hours=1))
+    backends = {
+        name: {"BACKEND": BACKEND, "OPTIONS": {"TOPIC_PREFIX": f"{name}-"}}
+        for name in ("default", "staging")
+    }
+    with override_settings(TASKS=backends):
+        yield
+
+
+def scheduling(jobs, alias):
+    handle_tasks(app := Worker(), backend=alias)
+    schedule_task(app, jobs.record.using(backend=alias), every="10m", args=[alias], name="report")
+    return prepare_worker(app)
+
+
+def test_each_prefix_has_its_own_periodic_job(jobs, environments, rocketmq, rocketmq_worker):
+    with rocketmq_worker(scheduling(jobs, "default")), rocketmq_worker(scheduling(jobs, "staging")):
+        rocketmq.clock.advance(hours=1)
+    assert 6 * ["default"] + 6 * ["staging"] == sorted(jobs.calls)
+
+
+def test_the_job_with_a_prefix_takes_over_from_the_one_without(jobs, environments, rocketmq):
+    def run(app, minutes, count):
+        running = app.running(rocketmq.address)  # The fixture would create the job's topic.
+        with start_blocking_portal() as portal, portal.wrap_async_context_manager(running):
+            rocketmq.clock.advance(minutes=minutes)
+            block_until(lambda: len(jobs.calls) >= count)
+            rocketmq.clock.advance(minutes=1)
+
+    with pytest.MonkeyPatch.context() as old_release:
+        old_release.setattr("dledger_py.integrations.django.tasks.DEFAULT_PREFIX", "staging-")
+        run(scheduling(jobs, "staging"), minutes=60, count=6)
+    rocketmq.clock.advance(minutes=20)
+    run(scheduling(jobs, "staging"), minutes=0, count=8)
+    assert 8 == len(rocketmq.messages("staging-default"))
+
+
 def test_a_mistake_in_a_scheduled_task_raises_immediately(jobs):
     schedule_task(Worker(), jobs.fail, every=5, args=[1])
     for task, options, complaint in [
@@ -198,6 +240,18 @@ def test_a_task_has_failed_only_after_its_last_attempt(jobs, work, events, rocke
         rocketmq.assert_dead_letter("tasks-default")
     assert [1, 2] == jobs.calls
     assert [("finished", "READY", 1), ("finished", "FAILED", 2)] == events[2::2]
+
+
+def test_a_return_value_that_is_not_json_does_not_repeat_the_task(jobs, work, events, rocketmq):
+    jobs.charge.enqueue()
+    with work(attempts=3):
+        rocketmq.clock.advance(minutes=5)
+    assert (["charged"], ("finished", "SUCCESSFUL", 1)) == (jobs.calls, events[-1])
+
+
+def test_a_unique_key_is_refused_without_the_table(jobs):
+    with pytest.raises(InvalidTask, match="needs the TableBackend"):
+        jobs.record.using(unique_key="a").enqueue(1)
 
 
 def test_a_rejected_task_fails_immediately(jobs, work, events, rocketmq):

@@ -1,4 +1,4 @@
-"""Sets Django up in the test process, with two SQLite databases and the test's broker."""
+"""Sets Django up in the test process, with its databases and the test's broker."""
 
 import shutil
 
@@ -9,16 +9,35 @@ from django.db import connections
 from django.test import override_settings
 
 from tests.integrations.django.example import FOLDER, Example
+from tests.integrations.django.postgres import Postgres
 
 
 @pytest.fixture(scope="session")
-def django_set_up(tmp_path_factory):
+def postgres():
+    """A server that has not been started."""
+    server = Postgres()
+    yield server
+    server.stop()
+    shutil.rmtree(server.folder)
+
+
+@pytest.fixture(scope="session")
+def running_postgres(postgres):
+    postgres.start()
+    return postgres
+
+
+@pytest.fixture(scope="session")
+def django_set_up(tmp_path_factory, postgres):
     folder, engine = tmp_path_factory.mktemp("django"), "django.db.backends.sqlite3"
+    has_tasks = django.VERSION >= (6,)
     settings.configure(
         LOGGING_CONFIG=None,
+        INSTALLED_APPS=["dledger_py.integrations.django.table"] if has_tasks else [],
         DATABASES={
             "default": {"ENGINE": engine, "NAME": folder / "default"},
             "persistent": {"ENGINE": engine, "NAME": folder / "persistent", "CONN_MAX_AGE": None},
+            **({"postgres": postgres.settings} if has_tasks else {}),
         },
     )
     django.setup()

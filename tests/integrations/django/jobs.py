@@ -1,13 +1,18 @@
 """Tasks for the tests. They are defined for Django's default backend, and sent with `using`."""
 
+import threading
+from decimal import Decimal
+
 from asgiref.sync import sync_to_async
 from django.db import connection
 from django.tasks import task
 from django.utils.functional import SimpleLazyObject
 
 from dledger_py.worker import Reject
+from tests.polling import PATIENCE_S
 
 calls = []
+may_finish = threading.Event()
 
 
 @task
@@ -21,6 +26,26 @@ def fail(context, times):
     calls.append(context.attempt)
     if context.attempt <= times:
         raise KeyError("price")
+
+
+@task
+def charge():
+    calls.append("charged")
+    return Decimal("19.99")
+
+
+@task
+def echo(text, fails):
+    calls.append(text)
+    if fails:
+        raise ValueError(text + "\ud800" + 10**6 * "x")
+    return [text, "\ud800", float("inf")]
+
+
+@task
+def wait():
+    calls.append("started")
+    assert may_finish.wait(PATIENCE_S)
 
 
 @task

@@ -6,8 +6,19 @@ from dledger_py.client.sync import connect
 
 pytestmark = pytest.mark.e2e
 
-CREATE_AN_ORDER = """
+WITHOUT_TASKS = """
+INSTALLED_APPS, MIDDLEWARE, TEMPLATES, TASKS, ROOT_URLCONF = ["orders", "mail"], [], [], {}, None
+DEFAULT_AUTO_FIELD = "django.db.models.BigAutoField"
+"""
+BILLING = """
 from django.core.management import call_command
+from dledger_py.integrations.django import send_on_commit
+from mysite.worker import app
+from orders.models import Order
+
+@app.handler("Orders", group="billing")
+def bill(order_id: int):
+    send_on_commit("Payments", json=order_id)
 
 @app.on_startup
 def create():
@@ -16,8 +27,18 @@ def create():
 """
 
 
+@pytest.fixture
+def example(example):
+    """The example with a handler instead of its tasks, which need Django 6."""
+    example.append("mysite/settings.py", WITHOUT_TASKS)
+    (example.folder / "mysite/worker.py").write_text(
+        "from dledger_py.worker import *; app = Worker()"
+    )
+    example.append("orders/handlers.py", BILLING)
+    return example
+
+
 def test_the_handlers_of_all_apps_run_against_the_cluster_on_the_command_line(example, rocketmq):
-    example.append("orders/handlers.py", CREATE_AN_ORDER)
     example.append("mysite/settings.py", "DLEDGER = {'NAME_SERVERS': 'not an address'}")
     example.append("mysite/settings.py", "LOGGING = {'version': 1}")  # It disables existing logs.
     for topic in ("Orders", "Payments"):

@@ -1,9 +1,11 @@
 from django.tasks import task
+from orders.models import Order
 
 
-@task(priority=10)
-def remind(customer: str) -> None:
-    print(f"reminding {customer}")
+@task
+def remind(order_id: int) -> None:
+    if Order.objects.filter(id=order_id, is_paid=False).exists():
+        print(f"order {order_id} is still unpaid")
 
 
 @task

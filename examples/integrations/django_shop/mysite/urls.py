@@ -1,4 +1,5 @@
+from django.contrib import admin
 from django.urls import path
 from orders import views
 
-urlpatterns = [path("orders/<int:cents>", views.place_order)]
+urlpatterns = [path("admin/", admin.site.urls), path("orders/<int:cents>", views.place_order)]

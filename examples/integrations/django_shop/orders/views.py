@@ -1,16 +1,21 @@
+from datetime import timedelta
+
 from django.db import transaction
 from django.http import JsonResponse
+from django.utils import timezone
 from django.views.decorators.http import require_POST
+from mail.tasks import remind
 
-from dledger_py.integrations.django import get_client, send_on_commit
 from orders.models import Order
+from orders.tasks import charge
 
 
 @require_POST
 @transaction.atomic
 def place_order(request, cents):
     order = Order.objects.create(cents=cents)
-    order.reminder = get_client().send("Reminders", json=order.id, delay=3600).recall_handle
+    in_an_hour = timezone.now() + timedelta(hours=1)
+    order.reminder_id = remind.using(run_after=in_an_hour).enqueue(order.id).id
     order.save()
-    send_on_commit("Orders", json=order.id, idempotency_key=f"order-{order.id}")
+    charge.enqueue(order.id)
     return JsonResponse({"id": order.id})
