@@ -276,6 +276,13 @@ def test_a_retry_is_sent_again_only_after_its_delay(shop):
     assert [1, 2] == shop.run_all()
 
 
+def test_only_the_newest_message_of_a_task_starts_it(shop):
+    shop.task("fail").enqueue(9)
+    shop.rows().update(is_sent=False, check_at=0)  # The web process has died after its send.
+    shop.sweep()
+    assert [1] == shop.run_all(concurrency=1, attempts=2, backoff=600)
+
+
 def test_a_restored_database_finishes_its_rows_and_ignores_later_tasks(shop):
     results = [shop.task("record").enqueue(name) for name in ("ready", "running")]
     shop.rows().filter(id=results[1].id).update(status="RUNNING", worker_ids=["a"])
