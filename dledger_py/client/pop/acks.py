@@ -3,8 +3,8 @@
 Invariants:
 
 * At most one request is in flight to each broker group. Acknowledgements made in the meantime go
-  into the next batch (request code 200151). The client never waits for a batch to fill. A single
-  acknowledgement is sent as an ordinary request.
+  into the next batch (request code 200151). A batch waits only while the consumer uses `hold`. A
+  single acknowledgement is sent as an ordinary request.
 * One task for each broker group sends the requests, because a task for each message would cost a
   fifth of the consumer's CPU time.
 * Each caller receives the result of the request that carried its acknowledgement. The broker skips
@@ -42,6 +42,8 @@ from dledger_py.remoting.wire.codes import ResponseCode
 
 REPORT_TIMEOUT_S = 5.0
 """How long to retry a request about a popped message. See `outcomes` for what follows."""
+
+HOLD_S_MAX = 0.02  # This limits the delay if the quick handlers become slow.
 
 BATCH_MAX = 1024
 """The maximum number of messages per request. This project's broker accepts 16,384."""
@@ -97,6 +99,15 @@ class Acknowledger:
     tasks: Starter
     group: str
     _brokers: dict[str, _BrokerAcks] = field(factory=dict, init=False)
+    _released: anyio.Event | None = field(default=None, init=False)
+
+    def hold(self, is_held: bool) -> None:
+        """Start or stop holding back the batches, so that they share a round with the next pop."""
+        if is_held and self._released is None:
+            self._released = anyio.Event()
+        elif not is_held and self._released is not None:
+            self._released.set()
+            self._released = None
 
     def submit(
         self,
@@ -135,6 +146,9 @@ class Acknowledger:
     async def _send_pending(self, broker: _BrokerAcks) -> None:
         while broker.pending_acks:
             await anyio.lowlevel.checkpoint()  # Other runnable tasks can join the batch.
+            if self._released is not None:
+                with anyio.move_on_after(HOLD_S_MAX):
+                    await self._released.wait()
             batch = list(islice(broker.pending_acks, BATCH_MAX))
             await self._send(broker, batch)
             for ack in batch:

@@ -219,6 +219,7 @@ class PopConsumer:
         self._postponing_until = self._now()
         self._handed_over: deque[str] = deque(maxlen=HANDOVERS_MAX)
         self._pending_pops: list[PendingPop] = []
+        self._backlogs: dict[Queue, int] = {}
         self._needs_client_time: set[Queue] = set()
         self._changed = anyio.Event()
         self._loops = anyio.CancelScope()
@@ -300,12 +301,12 @@ class PopConsumer:
     def _free_slots(self) -> int:
         """Return how many more messages the application may receive.
 
-        A message normally occupies its slot until the broker has confirmed its outcome. A keyed
-        consumer allows one unconfirmed outcome per slot, so that handlers do not wait for it. A
-        stalled report occupies no slot.
+        Each slot may have one outcome that the broker has not confirmed, so that acknowledgements
+        and the next pop share a replication round. In order per queue, it has none. A stalled
+        report occupies no slot.
         """
         reports = self._outcomes.pending - len(self._outcomes.stalled)
-        if self._keyed:
+        if self._keyed or not self._ordered:
             reports = max(0, reports - self._concurrency)
         return self._concurrency - len(self._in_progress) - reports
 
@@ -538,7 +539,13 @@ class PopConsumer:
         free_slots, receivers = self._free_slots(), self._receivers.count
         if not self._keyed:
             demand = self._prefetch.demand(queue.topic, receivers)
-            return max(0, min(POP_BATCH_SIZE, free_slots - len(self._prefetch), demand))
+            ahead = self._prefetch.count_ahead(self._concurrency, self._now())
+            ahead = min(ahead, self._backlogs.get(queue, 0))  # A long poll must not hoard a burst.
+            count = ahead + min(free_slots - len(self._prefetch), demand)
+            # Every pop costs a replication round, so quick handlers get their messages in batches.
+            is_early = count < min(ahead, POP_BATCH_SIZE) and self._prefetch.ready_count > 0
+            self._outcomes.acknowledger.hold(is_early)
+            return 0 if is_early else max(0, min(POP_BATCH_SIZE, count))
         demand = self._prefetch.demand(queue.topic, max(0, min(receivers, free_slots)))
         requested = sum(pop.messages_max for pop in self._pending_pops if pop.queue == queue)
         needs_pop = not requested or demand - requested >= POP_BATCH_SIZE
@@ -566,6 +573,7 @@ class PopConsumer:
                 self._notify()
         tags.update(sent_tags, reply.header.group_tags)
         sequence.record_response()
+        self._backlogs[queue] = reply.header.rest_num
         if reply.code == ResponseCode.SUCCESS:
             popped_messages = self._parse(queue, reply)
             hold_s = 0.0 if self._services.requester.is_apache(queue) else self._hold_s

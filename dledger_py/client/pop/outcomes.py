@@ -62,11 +62,11 @@ class OutcomeReporter:
     """The number of reports that have not completed."""
     stalled: set[PoppedMessage] = field(factory=set, init=False)
     """The messages whose pending reports are stalled."""
-    _acknowledger: Acknowledger = field(init=False)
+    acknowledger: Acknowledger = field(init=False)
     _fallback_until: dict[str, float] = field(factory=dict, init=False)
 
     def __attrs_post_init__(self) -> None:
-        self._acknowledger = Acknowledger(self.requester, self.tasks, self.group)
+        self.acknowledger = Acknowledger(self.requester, self.tasks, self.group)
 
     def acknowledge(self, popped: PoppedMessage) -> None:
         """Report that a message was handled. This needs a task only if something goes wrong."""
@@ -75,7 +75,7 @@ class OutcomeReporter:
             return
         self.pending += 1
         on_result = partial(self._on_ack_result, popped)
-        self._acknowledger.submit(
+        self.acknowledger.submit(
             popped.message.queue, popped.handle, popped.order_key.lite_topic, on_result
         )
 
@@ -168,7 +168,7 @@ class OutcomeReporter:
 
     def _ack_request(self, popped: PoppedMessage) -> Callable[[], Awaitable[None]]:
         queue, lite_topic = popped.message.queue, popped.order_key.lite_topic
-        return partial(self._acknowledger.acknowledge, queue, popped.handle, lite_topic)
+        return partial(self.acknowledger.acknowledge, queue, popped.handle, lite_topic)
 
     async def _fail(self, popped: PoppedMessage, report: FailureReport) -> None:
         is_dead_letter = False
@@ -193,7 +193,7 @@ class OutcomeReporter:
                 self._fallback_until[queue.broker] = now + FALLBACK_S
         fallback = FallbackReport(
             requester=self.requester,
-            acknowledger=self._acknowledger,
+            acknowledger=self.acknowledger,
             group=self.group,
             ordered=self.ordered,
             popped=popped,

@@ -63,12 +63,11 @@ The remaining time is enough for a leader election.
 CHECK_FRACTION = 0.1
 """How often waiting messages are checked, as a fraction of the invisible time."""
 
-KEYED_HORIZON_S = 0.25
-"""How much work a consumer prefetches if it keeps order per message group or lite topic.
+HORIZON_S = 0.25
+"""How much work a consumer prefetches beyond its free slots, judging by its recent deliveries.
 
-The buffer is refilled when it is half empty, which leaves enough time for a pop and lets each pop
-return several messages. Prefetching more would block message groups that idle consumers could
-handle.
+A keyed consumer refills its buffer when it is half empty, which leaves enough time for a pop and
+lets each pop return several messages. Prefetching more would withhold work from idle consumers.
 """
 
 SLOW_LINK_BYTES_PER_S = 125_000
@@ -110,7 +109,7 @@ class Prefetch:
     """The last time that a message was either delivered or added to an empty buffer."""
     _delivered_at: float = field(default=0.0, init=False)
     _recent_deliveries: deque[float] = field(factory=deque, init=False)
-    """The times of a keyed consumer's deliveries within `KEYED_HORIZON_S`."""
+    """The times of the deliveries within `HORIZON_S`."""
     _received_topics: set[str] = field(factory=set, init=False)
     _classified_topics: set[str] = field(factory=set, init=False)
     _has_priorities: bool = field(default=False, init=False)
@@ -155,13 +154,20 @@ class Prefetch:
         if self._may_be_full:
             return unserved
         if self.keyed:  # Messages that wait for their predecessor cannot keep a handler busy.
-            window = min(self._window, max(0, self._count_recent_deliveries() - 1))
+            recent = self._count_recent_deliveries(anyio.current_time())
+            window = min(self._window, max(0, recent - 1))
             spare = len(self._ready) - receivers
             return window - spare if 2 * spare <= window else 0
         return unserved + max(0, self._window - len(self._waiting))
 
-    def _count_recent_deliveries(self) -> int:
-        oldest = anyio.current_time() - KEYED_HORIZON_S
+    def count_ahead(self, slots: int, now: float) -> int:
+        """Return how many messages may wait for busy *slots*, which is 0 unless those are quick."""
+        if self.is_limited or self.order is not None:
+            return 0
+        return max(0, min(slots, self._count_recent_deliveries(now) - slots))
+
+    def _count_recent_deliveries(self, now: float) -> int:
+        oldest = now - HORIZON_S
         while self._recent_deliveries and self._recent_deliveries[0] < oldest:
             self._recent_deliveries.popleft()
         return len(self._recent_deliveries)
@@ -222,9 +228,8 @@ class Prefetch:
         elif now - self._delivered_at < self.invisible_s * FRESH_FRACTION:
             self._window = min(self.waiting_max, self._window + 1)
         self._delivered_at = self._progress_at = now
-        if self.keyed:
-            self._recent_deliveries.append(now)
-            self._count_recent_deliveries()
+        self._recent_deliveries.append(now)
+        self._count_recent_deliveries(now)
         if self.order is not None:
             self._delivered_by_key[popped.order_key] = popped
 
