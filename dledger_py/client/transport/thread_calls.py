@@ -4,18 +4,19 @@ AnyIO's portal also waits until its task has been created, which doubles the han
 
 Invariants:
 
-* A function runs in a task of its own, with the context variables of the calling thread.
+* A function has the context variables of the calling thread. An async one runs in a task of its
+  own. Plain ones run without a task, which is cheaper, in the order in which they were started.
 * Every call ends. If it is cancelled or the block has exited, it raises CancelledError.
 * Starting a call does not block, so it is safe in a signal handler.
 """
 
-from collections.abc import AsyncIterator, Callable
+from collections.abc import AsyncIterator, Callable, Coroutine
 from concurrent.futures import CancelledError
-from contextlib import asynccontextmanager, suppress
+from contextlib import asynccontextmanager, closing, suppress
 from contextvars import copy_context
 from functools import partial
-from inspect import isawaitable
 from threading import Lock, get_ident
+from types import CoroutineType
 from typing import Any
 
 import anyio
@@ -62,13 +63,23 @@ class Call:
         if self._scope is not None:
             self._scope.cancel()
 
-    async def _run(self) -> None:
+    def _begin(self) -> None:
         try:
-            with self._calls._new_scope() as self._scope:
+            value = self._function()
+        except Exception as error:
+            self._error = error
+        else:
+            if isinstance(value, CoroutineType):
+                self._calls._tasks.start_soon(self._await, value)
+                return
+            self._value, self._has_returned = value, True
+        self._calls._finish(self)
+
+    async def _await(self, coroutine: Coroutine[Any, Any, Any]) -> None:
+        try:
+            with closing(coroutine), self._calls._new_scope() as self._scope:
                 if not self._is_cancelled:
-                    value = self._function()
-                    self._value = await value if isawaitable(value) else value
-                    self._has_returned = True
+                    self._value, self._has_returned = await coroutine, True
         except Exception as error:
             self._error = error
         finally:
@@ -97,13 +108,13 @@ class ThreadCalls:
             self._finish(call)
         else:
             with suppress(RuntimeError):  # The block has exited meanwhile, and finished the call.
-                self._call_in_loop(partial(copy_context().run, self._spawn, call))
+                self._call_in_loop(partial(copy_context().run, self._begin, call))
         return call
 
-    def _spawn(self, call: Call) -> None:
+    def _begin(self, call: Call) -> None:
         if not self._is_closed:
             sniffio.current_async_library_cvar.set(self._library)
-            self._tasks.start_soon(call._run)
+            call._begin()
 
     def _finish(self, call: Call) -> None:
         try:

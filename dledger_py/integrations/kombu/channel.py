@@ -7,6 +7,7 @@ import logging
 import os
 from collections.abc import Callable, Mapping
 from functools import lru_cache
+from itertools import count
 from threading import Event
 from typing import TYPE_CHECKING, Any, Final
 
@@ -61,6 +62,8 @@ _IGNORED_ARGUMENTS: Final = {
 
 _WARNINGS_MAX: Final = 1024
 """The number of warnings to remember, because a program may declare a queue for every message."""
+
+_delivery_numbers: Final = count(1)
 
 
 @define(eq=False, kw_only=True)
@@ -420,7 +423,7 @@ class Channel(virtual.Channel):
 
     def _as_message(self, payload: Payload) -> Any:
         # A message can be delivered twice, so the tag that its publisher chose is not unique.
-        payload["properties"]["delivery_tag"] = uuid()
+        payload["properties"]["delivery_tag"] = str(next(_delivery_numbers))
         try:
             return self.Message(payload, channel=self)
         except (AttributeError, TypeError, ValueError):

@@ -15,9 +15,6 @@ from typing import Any, Final
 CHECK_S: Final = 0.25
 """How often to try a delivery, because Celery does not report every way of freeing a slot."""
 
-_WAKE_UPS_MAX: Final = 4096
-"""The number of wake-ups to read together. Any others only cause another attempt."""
-
 
 class Arrival(Event):
     """An event that also wakes an event loop, once it has a reader."""
@@ -37,7 +34,7 @@ class LoopReader:
     def __init__(self, hub: Any, deliver_one: Callable[[], bool]) -> None:
         self._hub = hub
         self._deliver_one = deliver_one
-        self._pid = os.getpid()
+        self._pid, self._is_scheduled = os.getpid(), False
         self._receiver, self._sender = socket.socketpair()
         for end in (self._receiver, self._sender):
             end.setblocking(False)
@@ -49,8 +46,10 @@ class LoopReader:
 
     def wake(self) -> None:
         """Schedule a delivery. This is thread-safe."""
-        with suppress(OSError):  # If the socket is full, a delivery is already scheduled.
-            self._sender.send(b"\0")
+        if not self._is_scheduled:
+            self._is_scheduled = True
+            with suppress(OSError):  # The process is exiting.
+                self._sender.send(b"\0")
 
     def stop(self) -> None:
         """Leave the event loop. A forked child shares its parent's poller, and leaves it alone."""
@@ -60,6 +59,7 @@ class LoopReader:
 
     def _on_readable(self) -> None:
         with suppress(BlockingIOError):
-            self._receiver.recv(_WAKE_UPS_MAX)
+            self._receiver.recv(1)
+        self._is_scheduled = False
         if self._deliver_one():
             self.wake()  # The loop handles results and a shutdown before the next message.
