@@ -113,10 +113,9 @@ class SharedClient(Client):
 
     def _call(self, method: Callable[..., Any], *arguments: Any, **options: Any) -> Any:
         if self._connected_client is not None:
-            return super()._call(method, *arguments, **options)
+            return self._connected_client._call(method, *arguments, **options)
         with self._first_call_limit(options):
-            self._connection()
-            return super()._call(method, *arguments, **options)
+            return self._connection()._call(method, *arguments, **options)
 
     @_same_signature_as(AsyncClient.transaction)
     def transaction(self, *arguments: Any, **options: Any) -> AbstractContextManager[Transaction]:

@@ -34,7 +34,7 @@ from datetime import timedelta
 from functools import partial, update_wrapper
 from threading import current_thread
 from types import TracebackType
-from typing import Any, Concatenate, Literal, ParamSpec, TypeVar
+from typing import Any, Concatenate, Literal, ParamSpec, TypeVar, cast
 
 import anyio
 from attrs import field, fields, frozen
@@ -57,6 +57,8 @@ from dledger_py.client.messages import (
 from dledger_py.client.pop import consumer as async_pop_consumer
 from dledger_py.client.pop import lite_consumer as async_lite_consumer
 from dledger_py.client.pop.lite_subscriptions import LiteFrom
+from dledger_py.client.produce.direct_sends import DirectSender
+from dledger_py.client.produce.producer import Producer
 from dledger_py.client.pull import pull_timeout_s
 from dledger_py.client.queues import Queue
 from dledger_py.client.subscriptions import From
@@ -64,7 +66,7 @@ from dledger_py.client.telemetry.metrics import Metrics
 from dledger_py.client.telemetry.trace_context import ProcessSpan
 from dledger_py.client.transactions import Transaction, TransactionState
 from dledger_py.client.transport import retry
-from dledger_py.client.transport.loop_thread import LoopThread, run_blocking
+from dledger_py.client.transport.loop_thread import LoopThread, is_patched_by_gevent, run_blocking
 from dledger_py.client.transport.tls import Tls
 from dledger_py.client.usage import SyncContext
 from dledger_py.readers.environment import DEFAULT_NAME_SERVERS
@@ -116,7 +118,8 @@ class _ThreadedSource:
         return self.source.group
 
     def acknowledge(self, _message: Received) -> None:
-        self.thread.call(self.source.acknowledge, self.message)
+        self.thread.check()  # Later calls follow this one, so the thread need not wait for it.
+        self.thread.call_soon(partial(self.source.acknowledge, self.message))
 
     def fail_message(
         self, _message: Received, after_s: float | None, reason: str | None = None
@@ -324,6 +327,8 @@ class LiteConsumer(PopConsumer):
 class Client:
     """A connected synchronous client, created by `connect`. Any number of threads may share it."""
 
+    _direct: DirectSender | None = None
+
     def __init__(self, thread: LoopThread, client: AsyncClient) -> None:
         self._thread = thread
         self._client = client
@@ -333,6 +338,12 @@ class Client:
     def _call(self, method: Callable[..., Awaitable[T]], *arguments: Any, **options: Any) -> T:
         """Run *method* of the async client in the event loop thread, and wait for the result."""
         timeout_s, remaining_s = self._timeout_of(options), deadlines.remaining_s()
+        if method is AsyncClient.send and (direct := self._direct) and direct.lock.acquire(False):
+            try:
+                options["timeout_s"] = min(timeout_s, remaining_s)
+                return cast(T, direct.call(*arguments, **options))
+            finally:
+                direct.lock.release()
         function: Callable[..., Awaitable[T]] = partial(method, self._client, *arguments, **options)
         if remaining_s < math.inf:
             cancel_after_s = timeout_s = min(timeout_s, remaining_s)
@@ -468,8 +479,13 @@ class _ClientContext:
             self._thread = LoopThread(self._backend)
             stack.callback(self._thread.end)
             client = stack.enter_context(self._thread.open(self._client_context))
+            blocking, producer = Client(self._thread, client), client._producer
+            has_plain_sockets = client._services.pool.tls is None and not is_patched_by_gevent()
+            if has_plain_sockets and type(producer) is Producer:  # It has no traces or metrics.
+                blocking._direct = DirectSender(self._thread, client, producer)
+                stack.callback(blocking._direct.close)
             self._stack = stack.pop_all()
-        return Client(self._thread, client)
+        return blocking
 
     def __exit__(self, *exception: Any) -> bool | None:
         if self._thread.forked:

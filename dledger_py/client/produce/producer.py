@@ -19,9 +19,9 @@ selects the broker. `key_order` keeps a retry from being overtaken.
 import random
 from collections import defaultdict
 from collections.abc import Awaitable, Callable, Coroutine, Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from enum import IntEnum
-from typing import Any, Protocol
+from typing import Any, Protocol, cast
 
 import anyio
 
@@ -112,7 +112,7 @@ class Producer:
         self._pool = pool
         self._routes = routes
         self._members = members
-        self._head = SendHeads(group, pool.credentials, routes, now_s).render
+        self.head = SendHeads(group, pool.credentials, routes, now_s).render
         self._now = pending_call.running_backend().clock()
         self._round_robins: defaultdict[str, queue_choice.RoundRobin] = defaultdict(
             lambda: queue_choice.RoundRobin(random.randrange(1024))
@@ -131,6 +131,39 @@ class Producer:
         if encoded.key is not None and encoded.is_ordered:
             return self._order.send(encoded, timeout_s)
         return self._send_now(encoded, timeout_s, Attempts())
+
+    def healthy_target(self, encoded: EncodedSend) -> tuple[TopicRoute, Queue, Connection] | None:
+        """Choose where an unordered send goes, unless anything is unusual. This is thread-safe."""
+        pool, route = self._pool, self._routes.get_cached(encoded.topic)
+        has_order = encoded.queue_id is not None or (encoded.key is not None and encoded.is_ordered)
+        is_troubled = self._members.has_failures or self._avoid_until or pool.has_met_apache
+        if route is None or route.inherited or has_order or is_troubled or pool.watch:
+            return None
+        leaders = {
+            name: pool.get_if_open(group.leader or "") for name, group in route.groups.items()
+        }
+        with suppress(NoRoute):
+            if all(connection and connection.software for connection in leaders.values()):
+                queue = self._choose(encoded, route, None)
+                return route, queue, cast(Connection, leaders[queue.broker])
+        return None
+
+    async def resume(
+        self,
+        encoded: EncodedSend,
+        route: TopicRoute,
+        queue: Queue,
+        outcome: Frame | ClientError,
+        timeout_s: float,
+    ) -> Stored:
+        """Continue a send whose first attempt, at a `healthy_target`, has failed."""
+        attempts, group = Attempts(), route.groups[queue.broker]
+        address = group.leader or ""
+        if isinstance(outcome, ClientError):
+            self._handle_failure(encoded, route, attempts, group, address, outcome)
+        elif (decision := retry.classify_send(outcome.code)) is RetryDecision.UNCERTAIN:
+            self._handle_rejection(encoded, outcome, decision, attempts, route, queue, address)
+        return await self._send_now(encoded, timeout_s, attempts)  # It meets a refusal again.
 
     async def _send_now(self, encoded: EncodedSend, timeout_s: float, attempts: Attempts) -> Stored:
         deadline = self._now() + timeout_s
@@ -234,7 +267,7 @@ class Producer:
             self._avoid_group(group, attempts)
             attempts.record(str(error), uncertain=False)
             return False
-        head = self._head(encoded, queue, connection.next_opaque(), ONE_WAY)
+        head = self.head(encoded, queue, connection.next_opaque(), ONE_WAY)
         await connection.send_oneway_encoded(head + encoded.body)
         return True
 
@@ -266,7 +299,7 @@ class Producer:
                 frame = await self._exchange(encoded, queue, group, connection, budget_s, deadline)
             else:
                 opaque = connection.next_opaque()
-                data = self._head(encoded, queue, opaque) + encoded.body
+                data = self.head(encoded, queue, opaque) + encoded.body
                 frame = await connection.exchange(opaque, data, budget_s, deadline)
         except (ClientClosed, SendUncertain):
             raise
@@ -340,7 +373,7 @@ class Producer:
     ) -> Frame:
         """Send the message, and wait until *deadline* if the broker is one of Apache's."""
         opaque, remaining_s = connection.next_opaque(), deadline - self._now()
-        data = self._head(encoded, queue, opaque) + encoded.body
+        data = self.head(encoded, queue, opaque) + encoded.body
         software = self._pool.software(group.addresses)
         if software is None:
             return await masters.first_exchange(

@@ -50,9 +50,10 @@ class UniqueIds:
         self._now_s = environment.now_s
         self._randbits = environment.randbits
         self._count = self._randbits(16)
-        self._restart()
+        self.restart()
 
-    def _restart(self) -> None:
+    def restart(self) -> None:
+        """Choose new random bytes."""
         self._forks = _forks
         salt = self._randbits(32)
         host = pack_host(self._address, 0)
@@ -70,7 +71,7 @@ class UniqueIds:
     def make(self) -> str:
         """Return the next id."""
         if _forks != self._forks:
-            self._restart()
+            self.restart()
         now_ms = int(self._now_s() * 1000)
         if now_ms != self._current_ms:
             self._start_millisecond(now_ms)
@@ -80,7 +81,7 @@ class UniqueIds:
     def _start_millisecond(self, now_ms: int) -> None:
         """Compute the part of the id that stays constant within a millisecond."""
         if now_ms < self._current_ms:
-            self._restart()
+            self.restart()
         if not self._month_started_ms <= now_ms < self._month_ends_ms:
             self._start_month()
         self._current_ms = now_ms

@@ -124,6 +124,9 @@ SWEEP_INTERVAL_S = 0.05
 READ_BYTES = 256 * 1024
 """The maximum size of one read. It is about the size of a large pull response."""
 
+FIRST_READ_BYTES = 64 * 1024
+"""The same at the start of a frame. The allocator maps and unmaps memory for a larger read."""
+
 OUT_BYTES_MAX = 8 * 1024 * 1024
 """Callers block once this many bytes are unsent. The limit fits two maximum-size messages."""
 
@@ -536,7 +539,7 @@ class Connection:
         After a network partition, that data would otherwise arrive long after the caller gave up.
         """
         if not self.closed:
-            reset_on_close(self._stream)
+            reset_on_close(self._stream.extra(SocketAttribute.raw_socket, None))
         self.end(reason)
 
     def abort_if_unsent(self, reason: str) -> None:
@@ -547,7 +550,8 @@ class Connection:
     async def _read(self) -> None:
         while True:
             try:
-                data = await self._stream.receive(READ_BYTES)
+                size = READ_BYTES if self.framer.pending_bytes else FIRST_READ_BYTES
+                data = await self._stream.receive(size)
                 self._received_at = self._now()
                 frames = self.framer.feed(data)
                 if self.framer.pending_bytes:

@@ -111,7 +111,7 @@ class LoopThread:
 async def run_blocking(function: Callable[[], T]) -> T:
     """Call *function* without blocking the event loop. A cancellation leaves it running."""
     # AnyIO's worker threads cannot be greenlets if it was imported before gevent's patch.
-    if _is_patched_by_gevent():
+    if is_patched_by_gevent():
         import asyncio
 
         return await asyncio.get_running_loop().run_in_executor(None, function)
@@ -121,19 +121,20 @@ async def run_blocking(function: Callable[[], T]) -> T:
 def _start_portal(backend: str | None) -> _Portal:
     """Start an event loop. If *backend* is None, prefer Trio wherever it can run."""
     lacks_epoll = sys.platform == "linux" and not hasattr(select, "epoll")
-    if backend == "trio" and (lacks_epoll or _is_patched_by_gevent()):
+    if backend == "trio" and (lacks_epoll or is_patched_by_gevent()):
         raise ValueError(
             "backend='trio' cannot run in a process that gevent or a similar library has patched; "
             "omit backend= to let the client choose"
         )
-    if backend in (None, "asyncio") and _is_patched_by_gevent():
+    if backend in (None, "asyncio") and is_patched_by_gevent():
         from dledger_py.client.transport.gevent_portal import GeventPortal
 
         return GeventPortal()
     return _ThreadPortal(backend or ("asyncio" if lacks_epoll else "trio"))
 
 
-def _is_patched_by_gevent() -> bool:
+def is_patched_by_gevent() -> bool:
+    """Check whether gevent has replaced the standard library's blocking functions."""
     monkey = sys.modules.get("gevent.monkey")
     return monkey is not None and bool(monkey.is_module_patched("select"))
 

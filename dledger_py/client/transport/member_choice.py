@@ -40,6 +40,11 @@ class MemberChooser:
     def __init__(self) -> None:
         self._failed_members: dict[str, _FailedMembers] = {}
 
+    @property
+    def has_failures(self) -> bool:
+        """Whether any member may still be avoided."""
+        return bool(self._failed_members)
+
     def address(self, group: BrokerGroup) -> str:
         """Return the address for the next request to *group*."""
         if self._failed_members:

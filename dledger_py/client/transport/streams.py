@@ -7,7 +7,7 @@ import struct
 from contextlib import suppress
 
 import anyio
-from anyio.abc import ByteStream, SocketAttribute
+from anyio.abc import ByteStream
 
 from dledger_py.client.environment import Dial
 from dledger_py.client.errors import Unreachable
@@ -51,8 +51,8 @@ def describe_os_error(error: BaseException) -> str:
     return (error.strerror if has_own_number else os.strerror(error.errno)) or str(error)
 
 
-def reset_on_close(stream: ByteStream) -> None:
-    """Make closing *stream* discard the undelivered data and reset the connection."""
-    if (raw_socket := stream.extra(SocketAttribute.raw_socket, None)) is not None:
+def reset_on_close(raw_socket: socket.socket | None) -> None:
+    """Make closing *raw_socket* discard the undelivered data and reset the connection."""
+    if raw_socket is not None:
         with suppress(OSError):  # The socket is already broken, so nothing can arrive.
             raw_socket.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, struct.pack("ii", 1, 0))

@@ -1,0 +1,119 @@
+"""Compares the blocking client's direct sends with those that pass through its event loop."""
+
+import threading
+from concurrent.futures import ThreadPoolExecutor
+
+import pytest
+
+from dledger_py.client import ClientClosed, ClientError, SendUncertain, sync
+from dledger_py.client.transport import retry
+from dledger_py.client.transport.retry import BackOff
+from dledger_py.remoting.wire.frame import encode_response
+from tests.client.fake_broker import SEND
+
+GARBAGE = b"HTTP/1.1 400 Bad Request\r\n\r\n"
+SILENCE = "silence"
+UNKNOWN, BUSY, ILLEGAL, DENIED, NOT_FLUSHED = 1, 2, 13, 16, 10
+
+
+@pytest.fixture(autouse=True)
+def quick_attempts(monkeypatch):
+    monkeypatch.setattr(retry, "SEND_BACK_OFF", BackOff(0.001, 0.001))
+
+
+def send_once(servers, responses, *, is_direct, **options):
+    """Return what a send does if its attempts get these *responses*, of which the last repeats."""
+    broker, attempts = servers.cluster.broker, []
+
+    def respond(peer, frame):
+        attempts.append((peer, frame))
+        response = responses[min(len(attempts), len(responses)) - 1]
+        if response in (SILENCE, GARBAGE):
+            return None if response == SILENCE else GARBAGE
+        if response in (0, NOT_FLUSHED):
+            fields = {"msgId": "0" * 32, "queueId": "0", "queueOffset": "7"}
+            return encode_response(frame, response, fields)
+        return encode_response(frame, response, remark="no")
+
+    with sync.connect(servers.address) as mq:
+        broker.handlers[SEND] = broker.store_one
+        mq.send("t", b"connects")
+        (shared,) = broker.peers
+        broker.handlers[SEND] = respond
+        if not is_direct:
+            mq._direct = None
+        try:
+            receipt = mq.send("t", json=[1], **options)
+            outcome = (receipt.status, receipt.queue_offset, receipt.broker, receipt.duplicate)
+        except ClientError as error:
+            outcome = (type(error), error.retryable)
+    servers.wait_for(lambda: not broker.peers)
+    assert is_direct == (attempts[0][0] is not shared)
+    requests = {(frame.fields["i"], frame.body) for _, frame in attempts}
+    assert 1 == len(requests)  # Every attempt has the same unique id.
+    first = attempts[0][1]
+    properties = [item for item in first.fields["i"].split("\x02") if "UNIQ_KEY" not in item]
+    return outcome, first.body, {**first.fields, "g": "time", "i": properties}
+
+
+@pytest.mark.parametrize(
+    "responses",
+    [
+        [0],
+        [NOT_FLUSHED],
+        [BUSY, 0],
+        [UNKNOWN, 0],
+        [GARBAGE, 0],
+        [ILLEGAL],
+        [DENIED],
+        [UNKNOWN, ILLEGAL],
+        [GARBAGE, ILLEGAL],
+    ],
+    ids=str,
+)
+def test_both_paths_send_the_same_request_and_have_the_same_outcome(servers, responses):
+    options = {"tag": "paid", "properties": {"city": "Zürich"}}
+    direct, general = (
+        send_once(servers, responses, is_direct=is_direct, keys=iter("ab"), **options)
+        for is_direct in (True, False)
+    )
+    assert general == direct
+
+
+def test_a_silent_broker_leaves_the_outcome_unknown_on_both_paths(servers, monkeypatch):
+    monkeypatch.setattr("dledger_py.client.produce.direct_sends.CONNECT_TIMEOUT_S", 0.1)
+    direct, general = (
+        send_once(servers, [SILENCE], is_direct=is_direct, timeout_s=0.5)[0]
+        for is_direct in (True, False)
+    )
+    assert general == direct == (SendUncertain, True)
+
+
+@pytest.mark.parametrize("options", [{"group": "key"}, {"queue": 0}, {"body": bytes(20_000)}])
+def test_an_ordered_or_large_message_uses_the_shared_connection(servers, options):
+    with sync.connect(servers.address) as mq:
+        mq.send("t", b"connects")
+        mq.send("t", **{"body": b"x"} | options)
+        assert 1 == len(servers.cluster.broker.peers)
+    with pytest.raises(ClientClosed):
+        mq.send("t", b"late")
+
+
+def test_threads_that_take_either_path_have_distinct_ids_and_their_own_receipts(servers):
+    everyone = threading.Barrier(4)
+
+    def send_many(thread):
+        everyone.wait()
+        return [(f"{thread}.{n}", mq.send("t", f"{thread}.{n}")) for n in range(25)]
+
+    with sync.connect(servers.address) as mq, ThreadPoolExecutor(4) as threads:
+        mq.send("t", b"connects")
+        sent = [pair for pairs in threads.map(send_many, range(4)) for pair in pairs]
+        assert 2 == len(servers.cluster.broker.peers)
+        assert mq._direct._client._ids.make()[:20] != mq._client._ids.make()[:20]
+    stored = servers.cluster.store.queues["t", 0]
+    assert 100 == len({receipt.message_id for _, receipt in sent})
+    for body, receipt in sent:
+        record = stored[receipt.queue_offset]
+        assert body.encode() in record
+        assert receipt.message_id.encode() in record
