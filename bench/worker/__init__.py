@@ -1,1 +1,1 @@
-"""Compares the worker with the plain consumer loop, Celery and Dramatiq on empty tasks."""
+"""Compares what a Python team waits for with us, and with Celery and Dramatiq on Redis."""

@@ -1,52 +1,40 @@
-"""The body of every benchmark task: a counter that reports the rate after the last task."""
+"""What every system's application shares: the body of the job, and the program that enqueues it."""
 
 import json
 import os
 import time
-from itertools import count
-from pathlib import Path
+from collections.abc import Callable
+from functools import cache
 from typing import Final
 
-from attrs import define, field
-
-PREFETCH: Final = 128
-"""How many unacknowledged messages each system may hold. RabbitMQ recommends 100 to 300."""
-
-WARM_UP_SHARE: Final = 0.1
-
-RESULT_FILE: Final = "result.json"
-
-# The benchmark passes a run's parameters to the worker process in these environment variables.
+# The benchmark passes a run's parameters to its programs in these environment variables.
 ADDRESS: Final = "BENCH_ADDRESS"
-NAME: Final = "BENCH_NAME"
-TASKS: Final = "BENCH_TASKS"
-VARIANT: Final = "BENCH_VARIANT"
+IS_ASYNC: Final = "BENCH_IS_ASYNC"
+JOBS: Final = "BENCH_JOBS"
+PAUSE_S: Final = "BENCH_PAUSE_S"
 
-TOPIC: Final = "Tasks"
+STARTS_FILE: Final = "starts"
+"""It has a line for each job, with the times at which it was enqueued and started."""
 
 
-@define(eq=False)
-class Meter:
-    """Counts tasks from any thread, and writes `RESULT_FILE` in the current directory."""
+def record_start(enqueued_at: float) -> None:
+    """Append a line to `STARTS_FILE`. Any thread or process may do so."""
+    os.write(_starts_file(), f"{enqueued_at} {time.time()}\n".encode())
 
-    _last: int = field(factory=lambda: int(os.environ[TASKS]))
-    _first: int = field(init=False)
-    _numbers: "count[int]" = field(factory=lambda: count(1))
-    _start: tuple[float, float] = (0.0, 0.0)
 
-    def __attrs_post_init__(self) -> None:
-        self._first = max(1, int(self._last * WARM_UP_SHARE))
+@cache
+def _starts_file() -> int:
+    return os.open(STARTS_FILE, os.O_WRONLY | os.O_APPEND | os.O_CREAT)
 
-    def tick(self) -> None:
-        number = next(self._numbers)
-        if number == self._first:
-            self._start = time.perf_counter(), time.process_time()
-        elif number == self._last:
-            tasks = self._last - self._first
-            result = {
-                "tasks_per_s": tasks / (time.perf_counter() - self._start[0]),
-                "cpu_us": (time.process_time() - self._start[1]) / tasks * 1e6,
-            }
-            partial_file = Path(RESULT_FILE + ".partial")
-            partial_file.write_text(json.dumps(result))
-            partial_file.replace(RESULT_FILE)
+
+def enqueue_jobs(enqueue: Callable[[float], object]) -> None:
+    """Enqueue jobs one at a time, and print the mean cost of all but the first, which connects."""
+    count, pause_s = int(os.environ[JOBS]) - 1, float(os.environ[PAUSE_S])
+    enqueue(time.time())
+    started_at, cpu_at_start = time.perf_counter(), time.process_time()
+    for _ in range(count):
+        if pause_s:
+            time.sleep(pause_s)
+        enqueue(time.time())
+    elapsed_s, cpu_s = time.perf_counter() - started_at, time.process_time() - cpu_at_start
+    print(json.dumps([elapsed_s / count, cpu_s / count]))

@@ -1,24 +1,20 @@
-"""Our worker with an empty handler, which is async or plain depending on the variant."""
+"""Our worker with default settings. Running this module enqueues jobs with the blocking client."""
 
 import os
 
-from bench.worker.meter import NAME, PREFETCH, TOPIC, VARIANT, Meter
+from bench.worker import meter
+from dledger_py.client.sync import connect
 from dledger_py.worker import Worker
 
+
+async def record_start_in_loop(enqueued_at: float) -> None:
+    meter.record_start(enqueued_at)
+
+
 app = Worker()
-meter = Meter()
+register = app.handler("Jobs", group="jobs")
+register(record_start_in_loop if os.environ.get(meter.IS_ASYNC) else meter.record_start)
 
-
-async def async_task(body: bytes) -> None:
-    meter.tick()
-
-
-def plain_task(body: bytes) -> None:
-    meter.tick()
-
-
-register = app.handler(TOPIC, group=os.environ[NAME], concurrency=PREFETCH)
-if os.environ[VARIANT] == "async":
-    register(async_task)
-else:
-    register(plain_task)
+if __name__ == "__main__":
+    with connect(os.environ[meter.ADDRESS]) as mq:
+        meter.enqueue_jobs(lambda now: mq.send("Jobs", json=now))
