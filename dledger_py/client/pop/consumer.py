@@ -219,7 +219,6 @@ class PopConsumer:
         self._postponing_until = self._now()
         self._handed_over: deque[str] = deque(maxlen=HANDOVERS_MAX)
         self._pending_pops: list[PendingPop] = []
-        self._backlogs: dict[Queue, int] = {}
         self._needs_client_time: set[Queue] = set()
         self._changed = anyio.Event()
         self._loops = anyio.CancelScope()
@@ -539,8 +538,7 @@ class PopConsumer:
         free_slots, receivers = self._free_slots(), self._receivers.count
         if not self._keyed:
             demand = self._prefetch.demand(queue.topic, receivers)
-            ahead = self._prefetch.count_ahead(self._concurrency, self._now())
-            ahead = min(ahead, self._backlogs.get(queue, 0))  # A long poll must not hoard a burst.
+            ahead = self._prefetch.count_ahead(queue, self._concurrency, self._now())
             count = ahead + min(free_slots - len(self._prefetch), demand)
             # Every pop costs a replication round, so quick handlers get their messages in batches.
             is_early = count < min(ahead, POP_BATCH_SIZE) and self._prefetch.ready_count > 0
@@ -573,7 +571,7 @@ class PopConsumer:
                 self._notify()
         tags.update(sent_tags, reply.header.group_tags)
         sequence.record_response()
-        self._backlogs[queue] = reply.header.rest_num
+        self._prefetch.backlogs[queue] = reply.header.rest_num
         if reply.code == ResponseCode.SUCCESS:
             popped_messages = self._parse(queue, reply)
             hold_s = 0.0 if self._services.requester.is_apache(queue) else self._hold_s

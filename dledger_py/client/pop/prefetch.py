@@ -94,6 +94,8 @@ class Prefetch:
     on_renewed: Callable[[], None]
     renewing: int = field(default=0, init=False)
     """The number of renewals in flight."""
+    backlogs: dict[Queue, int] = field(factory=dict, init=False)
+    """How many messages the last pop has left in each topic and broker group."""
     _window: int = field(init=False)
     """The number of messages that may be prefetched."""
     _ready: deque[PoppedMessage] = field(factory=deque, init=False)
@@ -160,11 +162,12 @@ class Prefetch:
             return window - spare if 2 * spare <= window else 0
         return unserved + max(0, self._window - len(self._waiting))
 
-    def count_ahead(self, slots: int, now: float) -> int:
+    def count_ahead(self, queue: Queue, slots: int, now: float) -> int:
         """Return how many messages may wait for busy *slots*, which is 0 unless those are quick."""
         if self.is_limited or self.order is not None:
             return 0
-        return max(0, min(slots, self._count_recent_deliveries(now) - slots))
+        backlog = self.backlogs.get(queue, 0)  # A long poll must not hoard a later burst.
+        return max(0, min(slots, self._count_recent_deliveries(now) - slots, backlog))
 
     def _count_recent_deliveries(self, now: float) -> int:
         oldest = now - HORIZON_S

@@ -16,14 +16,14 @@ from contextlib import suppress
 from copy import copy
 from functools import partial
 from threading import Lock
-from typing import Any, Final
+from typing import Any, Final, cast
 
 from dledger_py.client.client import Client
 from dledger_py.client.deadlines import run_within
 from dledger_py.client.errors import CallTimedOut, ClientError, ConnectionLost
 from dledger_py.client.produce.encoded_send import EncodedSend
 from dledger_py.client.produce.key_order import Stored
-from dledger_py.client.produce.producer import Producer
+from dledger_py.client.produce.producer import Producer, Sender
 from dledger_py.client.transport import retry
 from dledger_py.client.transport.connection import FIRST_READ_BYTES, Connection
 from dledger_py.client.transport.loop_thread import LoopThread
@@ -45,8 +45,8 @@ class DirectSender:
     def __init__(self, thread: LoopThread, client: Client, producer: Producer) -> None:
         self.lock = Lock()
         self._thread, self._producer = thread, producer
-        self._client: Any = copy(client)
-        self._client._producer, self._client._ids = self, copy(client._ids)
+        self._client = copy(client)
+        self._client._producer, self._client._ids = cast(Sender, self), copy(client._ids)
         self._client._ids.restart()  # A generator is not thread-safe, and this changes its prefix.
         self._sockets: dict[Connection, socket.socket | None] = {}
         self._sockets_until = -math.inf
@@ -107,7 +107,7 @@ def _exchange(
     link: socket.socket, data: bytes, address: str, timeout_s: float
 ) -> Frame | ClientError:
     """Return the response, or else close *link*."""
-    framer, frames = Framer(), []
+    framer, frames = Framer(), list[Frame]()
     try:
         link.settimeout(min(max(0.0, timeout_s), retry.ATTEMPT_TIMEOUT_S))
         link.sendall(data)
