@@ -24,7 +24,6 @@ from dledger_py.storage.refusal import read_refusal_file, remove_refusal_file, w
 from dledger_py.storage.repair import ConflictingEntries, Repair, SegmentRepair, open_repair
 from dledger_py.storage.snapshots import (
     NO_SNAPSHOT,
-    SnapshotPoint,
     Snapshots,
     SnapshotSummary,
     StoredSnapshot,
@@ -53,7 +52,6 @@ __all__ = [
     "RecoveryResult",
     "Repair",
     "SegmentRepair",
-    "SnapshotPoint",
     "SnapshotSummary",
     "Snapshots",
     "StoredEntry",

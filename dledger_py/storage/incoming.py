@@ -145,7 +145,7 @@ class IncomingLog:
         match `expected` or the log, and OSError if I/O fails.
         """
         place = expected.place
-        if self._end_at(place.index) != End(place.index, place.term, place.position, place.crc):
+        if self._end_at(place.index) != place:
             self.drop_body()
             raise BadSnapshot(f"log entry {place.index} differs from the snapshot's last entry")
         crc = 0

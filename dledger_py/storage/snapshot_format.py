@@ -33,6 +33,7 @@ from dledger_py.storage.formats import (
     ADVICE_UPGRADE,
     NAME_DIGITS,
     Corrupt,
+    End,
     Identity,
     number_in_name,
 )
@@ -54,10 +55,7 @@ class SnapshotHeader:
     """The last entry that a snapshot covers, and the size and CRC of its body."""
 
     identity: Identity
-    index: int
-    term: int
-    position: int
-    entry_crc: int
+    place: End
     body_bytes: int
     body_crc: int
 
@@ -79,12 +77,12 @@ def encode_header(header: SnapshotHeader) -> bytes:
         MAGIC,
         VERSION,
         0,
-        header.index,
-        header.term,
-        header.position,
+        header.place.index,
+        header.place.term,
+        header.place.position,
         header.body_bytes,
         header.body_crc,
-        header.entry_crc,
+        header.place.crc,
         identity.cluster.encode(),
         identity.group.encode(),
         identity.member.encode(),
@@ -126,10 +124,7 @@ def _decode_copy(copy: bytes, file: str, at: int) -> SnapshotHeader:
     cluster, group, member = (padded.rstrip(b"\0").decode() for padded in names)
     return SnapshotHeader(
         identity=Identity(cluster=cluster, group=group, member=member),
-        index=index,
-        term=term,
-        position=position,
-        entry_crc=entry_crc,
+        place=End(index, term, position, entry_crc),
         body_bytes=length,
         body_crc=body_crc,
     )

@@ -27,7 +27,15 @@ from attrs import define, field, frozen
 from crc32c import crc32c
 
 from dledger_py.storage.files import File, FileSystem
-from dledger_py.storage.formats import ADVICE_UPGRADE, Corrupt, Identity, LogFailed, WrongIdentity
+from dledger_py.storage.formats import (
+    ADVICE_UPGRADE,
+    EMPTY,
+    Corrupt,
+    End,
+    Identity,
+    LogFailed,
+    WrongIdentity,
+)
 from dledger_py.storage.scan import read_at
 from dledger_py.storage.snapshot_format import (
     COPIES,
@@ -46,20 +54,11 @@ _HEADER_LOST: Final = "the snapshot has lost its header"
 
 
 @frozen(kw_only=True)
-class SnapshotPoint:
-    """The last entry that a snapshot covers, with its CRC and the log position just after it."""
-
-    index: int
-    term: int
-    position: int
-    crc: int
-
-
-@frozen(kw_only=True)
 class StoredSnapshot:
     """A complete, verified snapshot."""
 
-    place: SnapshotPoint
+    place: End
+    """The last entry that the snapshot covers, with its CRC and the log position just after it."""
     body: bytes
 
 
@@ -67,14 +66,12 @@ class StoredSnapshot:
 class SnapshotSummary:
     """The metadata of a finished snapshot."""
 
-    place: SnapshotPoint
+    place: End
     body_bytes: int
     body_crc: int
 
 
-NO_SNAPSHOT: Final = SnapshotSummary(
-    place=SnapshotPoint(index=0, term=0, position=0, crc=0), body_bytes=0, body_crc=0
-)
+NO_SNAPSHOT: Final = SnapshotSummary(place=EMPTY, body_bytes=0, body_crc=0)
 
 
 @define(eq=False)
@@ -98,7 +95,7 @@ class Snapshots:
         """The indices of all finished snapshots, in ascending order."""
         return tuple(self._indices)
 
-    def write(self, place: SnapshotPoint, chunks: Iterable[bytes]) -> None:
+    def write(self, place: End, chunks: Iterable[bytes]) -> None:
         """Store a snapshot.
 
         **Durability**: the snapshot is on disk on return. **Raises** OSError if I/O fails, and
@@ -142,7 +139,7 @@ class Snapshots:
             return NO_SNAPSHOT
         header, _chunk = self._read_header_and_chunk(index, 0, 0)
         return SnapshotSummary(
-            place=_place(header), body_bytes=header.body_bytes, body_crc=header.body_crc
+            place=header.place, body_bytes=header.body_bytes, body_crc=header.body_crc
         )
 
     def newest_bytes(self) -> int:
@@ -185,7 +182,7 @@ class Snapshots:
             chunk = file.pread(size, HEADER_BLOCK_BYTES + offset)
         return header, chunk
 
-    def _write_file(self, file: File, place: SnapshotPoint, chunks: Iterable[bytes]) -> None:
+    def _write_file(self, file: File, place: End, chunks: Iterable[bytes]) -> None:
         length = crc = 0
         for chunk in chunks:
             file.pwrite(chunk, HEADER_BLOCK_BYTES + length)
@@ -193,13 +190,7 @@ class Snapshots:
             crc = crc32c(chunk, crc)
         file.fdatasync()
         header = SnapshotHeader(
-            identity=self._identity,
-            index=place.index,
-            term=place.term,
-            position=place.position,
-            entry_crc=place.crc,
-            body_bytes=length,
-            body_crc=crc,
+            identity=self._identity, place=place, body_bytes=length, body_crc=crc
         )
         copy = encode_header(header)
         for at in COPIES:
@@ -217,19 +208,13 @@ class Snapshots:
         return f"{self._directory}/{snapshot_name(index)}"
 
 
-def _place(header: SnapshotHeader) -> SnapshotPoint:
-    return SnapshotPoint(
-        index=header.index, term=header.term, position=header.position, crc=header.entry_crc
-    )
-
-
 def _read_header(file: File, index: int, identity: Identity) -> SnapshotHeader | None:
     """Return the header, or None if the snapshot is unfinished."""
     header = decode_header(read_at(file, HEADER_BLOCK_BYTES, 0), file.path)
     if header is not None and header.identity != identity:
         raise WrongIdentity(f"{file.path} belongs to {header.identity}, not to {identity}")
-    if header is not None and header.index != index:
-        reason = f"snapshot index {header.index} does not match the file name ({index})"
+    if header is not None and header.place.index != index:
+        reason = f"snapshot index {header.place.index} does not match the file name ({index})"
         raise Corrupt(file.path, 12, reason)
     return header
 
@@ -249,7 +234,7 @@ def _read(
         raise Corrupt(path, HEADER_BLOCK_BYTES + len(body), reason)
     if crc32c(body) != header.body_crc:
         raise Corrupt(path, HEADER_BLOCK_BYTES, "CRC mismatch in the snapshot body")
-    return StoredSnapshot(place=_place(header), body=body)
+    return StoredSnapshot(place=header.place, body=body)
 
 
 def examine_snapshots(

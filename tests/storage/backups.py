@@ -4,7 +4,7 @@ from chaos.doubles.fault_injection import FaultyFiles
 from dledger_py.backup.backup import BackupResult, back_up
 from dledger_py.storage import Identity
 from dledger_py.storage.formats import End
-from dledger_py.storage.snapshots import SnapshotPoint, open_snapshots
+from dledger_py.storage.snapshots import open_snapshots
 from tests.storage.log_harness import DIRECTORY, ME, LogModel
 
 TO = "backup"
@@ -39,7 +39,7 @@ def save(model: LogModel, commit: int) -> None:
 
 def take_snapshot(model: LogModel, index: int) -> None:
     (entry,) = model.opened.log.read(index, 1)
-    place = SnapshotPoint(
+    place = End(
         index=index,
         term=entry.term,
         position=entry.position + len(entry.raw),

@@ -5,6 +5,7 @@ from attrs import evolve
 from crc32c import crc32c
 from hypothesis import given
 from hypothesis import strategies as st
+from msgspec.structs import replace
 
 from chaos.doubles.fault_injection import FaultyFiles, PowerCut
 from dledger_py.storage import BadBatch, Corrupt, open_snapshots
@@ -22,7 +23,7 @@ from dledger_py.storage.log_replacement import (
     is_marked_for_replacement,
     mark_for_replacement,
 )
-from dledger_py.storage.snapshots import SnapshotPoint, SnapshotSummary
+from dledger_py.storage.snapshots import SnapshotSummary
 from tests.storage.log_harness import DIRECTORY, ME, LogModel, all_entries, open_log
 
 BEFORE = (3, b"others")
@@ -45,7 +46,7 @@ class Source:
         self.raw = bytes(log.read_bytes(log.first_position, log.end_position - log.first_position))
         (entry,) = log.read(25, 1)
         (following,) = log.read(26, 1)
-        place = SnapshotPoint(
+        place = End(
             index=25,
             term=entry.term,
             position=following.position,
@@ -70,7 +71,7 @@ def behind(seed: int | str = 0) -> FaultyFiles:
     model.append(2, 10, 11)
     model.idle()
     snapshots = open_snapshots(model.files, f"{DIRECTORY}/snapshots", ME)
-    snapshots.write(SnapshotPoint(index=2, term=1, position=261, crc=7), [b"old"])
+    snapshots.write(End(index=2, term=1, position=261, crc=7), [b"old"])
     mark_for_replacement(model.files, DIRECTORY)
     model.opened.close()
     return model.files
@@ -205,9 +206,9 @@ def test_wrong_bytes_are_rejected() -> None:
     incoming.append_bytes(SOURCE.raw)
     for wrong_snapshot in (
         evolve(SOURCE.snapshot, body_crc=1),
-        evolve(SOURCE.snapshot, place=evolve(SOURCE.snapshot.place, crc=1)),
-        evolve(SOURCE.snapshot, place=evolve(SOURCE.snapshot.place, index=31)),
-        evolve(SOURCE.snapshot, place=evolve(SOURCE.snapshot.place, index=3)),
+        evolve(SOURCE.snapshot, place=replace(SOURCE.snapshot.place, crc=1)),
+        evolve(SOURCE.snapshot, place=replace(SOURCE.snapshot.place, index=31)),
+        evolve(SOURCE.snapshot, place=replace(SOURCE.snapshot.place, index=3)),
     ):
         incoming.append_body(0, BODY)
         with pytest.raises(BadSnapshot):

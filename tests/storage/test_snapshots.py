@@ -6,10 +6,10 @@ import pytest
 
 from chaos.doubles.fault_injection import FaultyFiles, PowerCut
 from dledger_py.storage import Corrupt, FileSystem, Identity, LogFailed, RealFiles, WrongIdentity
+from dledger_py.storage.formats import End
 from dledger_py.storage.snapshot_format import HEADER_BLOCK_BYTES, snapshot_name
 from dledger_py.storage.snapshots import (
     RETAINED_SNAPSHOTS,
-    SnapshotPoint,
     Snapshots,
     StoredSnapshot,
     open_snapshots,
@@ -20,8 +20,8 @@ FOLDER = "disk/snapshots"
 SEEDS = 60  # A crash that tears both copies of the header is rare.
 
 
-def place(index: int) -> SnapshotPoint:
-    return SnapshotPoint(index=index, term=3, position=index * 100, crc=index ^ 0xFFFF)
+def place(index: int) -> End:
+    return End(index=index, term=3, position=index * 100, crc=index ^ 0xFFFF)
 
 
 def body(index: int) -> bytes:

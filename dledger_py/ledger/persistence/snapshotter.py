@@ -42,14 +42,13 @@ from dledger_py.storage import (
     FileSystem,
     Identity,
     Log,
-    SnapshotPoint,
     Snapshots,
     StoredEntry,
     StoredSnapshot,
     WrongIdentity,
     open_snapshots,
 )
-from dledger_py.storage.formats import entry_crc
+from dledger_py.storage.formats import End, entry_crc
 
 log = structlog.get_logger()
 
@@ -320,15 +319,8 @@ class Snapshotter:
                 yield chunk
 
         snapshot.sync()
-        self._snapshots.write(
-            SnapshotPoint(
-                index=point.index,
-                term=point.term,
-                position=point.position,
-                crc=entry_crc(entry.raw),
-            ),
-            counted_chunks(),
-        )
+        place = End(point.index, point.term, point.position, entry_crc(entry.raw))
+        self._snapshots.write(place, counted_chunks())
         snapshot.release()
         return size
 

@@ -46,7 +46,8 @@ from dledger_py.ledger.repair.fetch_frames import (
 )
 from dledger_py.raft import membership
 from dledger_py.runtime.host import Host, Socket
-from dledger_py.storage import SnapshotPoint, SnapshotSummary
+from dledger_py.storage import SnapshotSummary
+from dledger_py.storage.formats import End
 from dledger_py.terms import epoch_of
 
 DIAL_TIMEOUT_S = 5.0
@@ -142,7 +143,7 @@ class FetchConnection:
 
 def snapshot_of(remote_log: DescribeLogResponse) -> SnapshotSummary:
     """Return the metadata of another member's newest snapshot."""
-    place = SnapshotPoint(
+    place = End(
         index=remote_log.snapshot_index,
         term=remote_log.snapshot_term,
         position=remote_log.snapshot_position,

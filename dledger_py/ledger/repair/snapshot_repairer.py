@@ -31,9 +31,9 @@ from dledger_py.ledger.repair.log_installer import DamagedLog
 from dledger_py.ledger.repair.log_repairer import RETRY_DELAY_S, WARNING_INTERVAL_S, NeedsCopy
 from dledger_py.runtime.host import Host
 from dledger_py.storage import Corrupt, FileSystem, Log, StoredSnapshot, open_snapshots
-from dledger_py.storage.formats import entry_crc
+from dledger_py.storage.formats import End, entry_crc
 from dledger_py.storage.log_replacement import SNAPSHOTS_NAME
-from dledger_py.storage.snapshots import SnapshotPoint, examine_snapshots, set_aside
+from dledger_py.storage.snapshots import examine_snapshots, set_aside
 
 log = structlog.get_logger()
 
@@ -131,7 +131,7 @@ class SnapshotRepairer:
         snapshots.write(snapshot.place, [snapshot.body])
 
 
-def log_contains(raft_log: Log, point: SnapshotPoint) -> bool:
+def log_contains(raft_log: Log, point: End) -> bool:
     """Check whether a snapshot's last entry is in the log or directly precedes it.
 
     **Blocks** for one read. **Raises** Reopen if the entry is corrupt, because that repairs it.

@@ -35,7 +35,7 @@ from dledger_py.ledger.machine import Applied, AppliedPoint, Committed
 from dledger_py.migration.errors import MigrationRefused
 from dledger_py.raft.membership import Configuration, encode
 from dledger_py.raft.types import Entry, Index, NodeId, Term
-from dledger_py.storage import DirectoryInUse, Identity, RealFiles, batch, open_snapshots, snapshots
+from dledger_py.storage import DirectoryInUse, Identity, RealFiles, batch, open_snapshots
 from dledger_py.storage.directory_id import DIRECTORY_ID_BITS
 from dledger_py.storage.files import replace_file
 from dledger_py.storage.formats import ENTRY_HEADER_BYTES, KIND_COMMAND, End
@@ -194,11 +194,8 @@ def _sync(member: _Member, end: End, snapshot: bytes) -> None:
     while checkpoint.write_some():
         pass
     checkpoint.sync()
-    place = snapshots.SnapshotPoint(
-        index=end.index, term=end.term, position=end.position, crc=end.crc
-    )
     directory = str(member.directory / SNAPSHOTS_NAME)
-    open_snapshots(RealFiles(), directory, member.identity).write(place, (snapshot,))
+    open_snapshots(RealFiles(), directory, member.identity).write(end, (snapshot,))
 
 
 @contextmanager
