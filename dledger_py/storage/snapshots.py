@@ -95,8 +95,8 @@ class Snapshots:
         """The indices of all finished snapshots, in ascending order."""
         return tuple(self._indices)
 
-    def write(self, place: End, chunks: Iterable[bytes]) -> None:
-        """Store a snapshot.
+    def write(self, place: End, chunks: Iterable[bytes]) -> int:
+        """Store a snapshot, and return the size of its body.
 
         **Durability**: the snapshot is on disk on return. **Raises** OSError if I/O fails, and
         LogFailed on every later call. The process must then exit.
@@ -107,7 +107,7 @@ class Snapshots:
         self._broken = True
         path = self._path(place.index)
         with closing(self._files.create(path)) as file:
-            self._write_file(file, place, chunks)
+            body_bytes = self._write_file(file, place, chunks)
         self._files.fsync_directory(self._directory)
         self._broken = False
         self._indices.append(place.index)
@@ -115,6 +115,7 @@ class Snapshots:
         for name in self._files.list(self._directory):
             if name.endswith(SET_ASIDE_SUFFIX):
                 self._files.remove(f"{self._directory}/{name}")
+        return body_bytes
 
     def read(self, index: int) -> StoredSnapshot:
         """Read and verify a finished snapshot.
@@ -182,7 +183,7 @@ class Snapshots:
             chunk = file.pread(size, HEADER_BLOCK_BYTES + offset)
         return header, chunk
 
-    def _write_file(self, file: File, place: End, chunks: Iterable[bytes]) -> None:
+    def _write_file(self, file: File, place: End, chunks: Iterable[bytes]) -> int:
         length = crc = 0
         for chunk in chunks:
             file.pwrite(chunk, HEADER_BLOCK_BYTES + length)
@@ -196,6 +197,7 @@ class Snapshots:
         for at in COPIES:
             file.pwrite(copy, at)
             file.fdatasync()
+        return length
 
     def drop_old(self) -> None:
         """Remove all snapshots except the newest `RETAINED_SNAPSHOTS`."""

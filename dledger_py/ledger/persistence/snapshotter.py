@@ -14,7 +14,6 @@ Invariants:
 
 from __future__ import annotations
 
-from collections.abc import Iterator
 from functools import partial
 from typing import Never
 
@@ -43,7 +42,6 @@ from dledger_py.storage import (
     Identity,
     Log,
     Snapshots,
-    StoredEntry,
     StoredSnapshot,
     WrongIdentity,
     open_snapshots,
@@ -308,19 +306,10 @@ class Snapshotter:
             started_s = trio.current_time()
 
     def _write(self, point: AppliedPoint, snapshot: Snapshot) -> int:
-        entry: StoredEntry
         (entry,) = self._log.read(point.index, 1)
-        size = 0
-
-        def counted_chunks() -> Iterator[bytes]:
-            nonlocal size
-            for chunk in snapshot.chunks():
-                size += len(chunk)
-                yield chunk
-
         snapshot.sync()
         place = End(point.index, point.term, point.position, entry_crc(entry.raw))
-        self._snapshots.write(place, counted_chunks())
+        size = self._snapshots.write(place, snapshot.chunks())
         snapshot.release()
         return size
 
