@@ -14,7 +14,6 @@ from random import Random
 
 from attrs import frozen
 
-from dledger_py.raft.far_behind import hard_state_with
 from dledger_py.raft.log_view import LogView
 from dledger_py.raft.membership import Configuration, decode
 from dledger_py.raft.types import Entry, HardState, Index, Kind, NodeId, Persist, Term
@@ -189,3 +188,14 @@ class SimDisk:
         if persist.first is not None:
             del self.log[persist.first - self.first_index :]
             self.log.extend(persist.entries[:entries])
+
+
+def hard_state_with(hard_state: HardState, commit: Index, last_term: Term) -> HardState:
+    """Return the hard state to use after the member's log has been replaced with a copy.
+
+    `hard_state` is the previous state. The copy is committed up to `commit`, and its last entry
+    has the term `last_term`.
+    """
+    if last_term > hard_state.term:
+        return HardState(term=last_term, vote=None, commit=commit)
+    return HardState(term=hard_state.term, vote=hard_state.vote, commit=commit)

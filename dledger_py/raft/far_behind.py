@@ -46,7 +46,7 @@ from typing import TYPE_CHECKING
 from dledger_py.raft.log_view import LogView
 from dledger_py.raft.progress import FollowerProgress, ProgressState
 from dledger_py.raft.roles import Leader
-from dledger_py.raft.types import FellBehind, HardState, Index, LossRisk, NodeId, Term, TooFarBehind
+from dledger_py.raft.types import FellBehind, Index, LossRisk, NodeId, Term, TooFarBehind
 
 if TYPE_CHECKING:
     from dledger_py.raft.raft import Raft
@@ -101,14 +101,3 @@ def may_replace(log: LogView, first_index: Index, previous_term: Term, last_inde
     return last_index >= first_index - 1 and not log.matches_or_is_trimmed(
         first_index - 1, previous_term
     )
-
-
-def hard_state_with(hard_state: HardState, commit: Index, last_term: Term) -> HardState:
-    """Return the hard state to use after the member's log has been replaced with a copy.
-
-    `hard_state` is the previous state. The copy is committed up to `commit`, and its last entry
-    has the term `last_term`.
-    """
-    if last_term > hard_state.term:
-        return HardState(term=last_term, vote=None, commit=commit)
-    return HardState(term=hard_state.term, vote=hard_state.vote, commit=commit)

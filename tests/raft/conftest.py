@@ -6,8 +6,9 @@ from itertools import count
 import attrs
 import pytest
 
+from chaos.sim.disk import hard_state_with
 from dledger_py.raft.config import RaftConfig
-from dledger_py.raft.far_behind import hard_state_with, may_replace
+from dledger_py.raft.far_behind import may_replace
 from dledger_py.raft.log_view import LogView
 from dledger_py.raft.membership import Configuration, decode
 from dledger_py.raft.raft import Raft

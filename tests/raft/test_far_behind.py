@@ -5,8 +5,9 @@ from typing import Any
 
 import pytest
 
+from chaos.sim.disk import hard_state_with
 from dledger_py.raft.config import RaftConfig
-from dledger_py.raft.far_behind import hard_state_with, may_replace
+from dledger_py.raft.far_behind import may_replace
 from dledger_py.raft.log_view import LogView
 from dledger_py.raft.membership import Configuration
 from dledger_py.raft.progress import ProgressState
