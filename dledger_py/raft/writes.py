@@ -21,7 +21,6 @@ from dledger_py.raft.types import (
     Index,
     Message,
     NodeId,
-    Round,
     Term,
     WriteId,
 )
@@ -102,11 +101,7 @@ class HeldMessages:
             if last == message:
                 return
             if type(last) is AppendAccepted and type(message) is AppendAccepted:
-                waiting[-1] = (
-                    write,
-                    to,
-                    merge_acknowledgements(last, message.match, message.round),
-                )
+                waiting[-1] = (write, to, merge_acknowledgements(last, message))
                 return
         if len(waiting) < HELD_MESSAGES_MAX:
             waiting.append((write, to, message))
@@ -120,10 +115,7 @@ class HeldMessages:
             if messages and type(message) is AppendAccepted:
                 previous_to, previous = messages[-1]
                 if previous_to == to and type(previous) is AppendAccepted:
-                    messages[-1] = (
-                        to,
-                        merge_acknowledgements(previous, message.match, message.round),
-                    )
+                    messages[-1] = (to, merge_acknowledgements(previous, message))
                     continue
             messages.append((to, message))
         return messages
@@ -133,9 +125,9 @@ class HeldMessages:
         self._waiting.clear()
 
 
-def merge_acknowledgements(earlier: AppendAccepted, match: Index, round: Round) -> AppendAccepted:
+def merge_acknowledgements(earlier: AppendAccepted, later: AppendAccepted) -> AppendAccepted:
     """Merge two acknowledgements from the same term into one."""
     term: Term = earlier.term
     return AppendAccepted(
-        term=term, match=max(earlier.match, match), round=max(earlier.round, round)
+        term=term, match=max(earlier.match, later.match), round=max(earlier.round, later.round)
     )
