@@ -1,6 +1,6 @@
 """Both ends of a connection between peers, without a ledger."""
 
-from contextlib import asynccontextmanager
+from contextlib import asynccontextmanager, closing
 from random import Random
 
 import trio
@@ -8,6 +8,7 @@ import trio
 from dledger_py.actors import Child, Supervisor
 from dledger_py.ledger.peers.peer_frames import CHANNEL_FETCH, Hello, encode_hello
 from dledger_py.ledger.peers.peer_link import PeerLink
+from dledger_py.ledger.repair.fetch_client import FetchConnection, dial_channel
 from dledger_py.runtime.host import RealHost
 
 HELLO = encode_hello(Hello(cluster="c", group="g", sender="a", receiver="b", incarnation=1))
@@ -76,3 +77,10 @@ async def running(**actors):
         await nursery.start(Supervisor("test", children).serve)
         yield
         nursery.cancel_scope.cancel()
+
+
+@asynccontextmanager
+async def open_fetch(hello, addresses, host, credentials=None):
+    """Connect to a member's fetch channel with a hello that the test has chosen."""
+    with closing(await dial_channel(hello, addresses, host, credentials)) as stream:
+        yield FetchConnection(hello.receiver, stream)

@@ -8,12 +8,12 @@ from structlog.testing import capture_logs
 
 from dledger_py.ledger.peers.peer_frames import CHANNEL_FETCH, Hello, encode_hello
 from dledger_py.ledger.repair import fetch_server
-from dledger_py.ledger.repair.fetch_client import FetchFailed, open_fetch
+from dledger_py.ledger.repair.fetch_client import FetchFailed
 from dledger_py.ledger.repair.fetch_frames import CHUNK_MAX_BYTES, decode_refusal
 from dledger_py.ledger.repair.fetch_server import FetchRateLimiter
 from dledger_py.raft.membership import decode
 from dledger_py.runtime.host import RealHost
-from tests.ledger.peer_links import directory_id_of, hello_to, sender_of
+from tests.ledger.peer_links import directory_id_of, hello_to, open_fetch, sender_of
 from tests.ledger.proposals import commands, commit_all, wait_directory_ids_recorded
 from tests.ledger.snapshot_recorder import SnapshotRecorder
 from tests.polling import wait_until

@@ -19,13 +19,13 @@ from dledger_py.ledger.peers.peer_acceptor import PeerAcceptor
 from dledger_py.ledger.peers.peer_frames import Hello, encode_hello
 from dledger_py.ledger.peers.peer_listener import HELLO_TIMEOUT_S, PeerListener, open_listener
 from dledger_py.ledger.repair import log_repairer
-from dledger_py.ledger.repair.fetch_client import FetchFailed, open_fetch
+from dledger_py.ledger.repair.fetch_client import FetchFailed
 from dledger_py.ledger.repair.fetch_frames import decode_refusal
 from dledger_py.runtime.host import RealHost
 from dledger_py.runtime.tls import TlsFiles, TlsSocket
 from tests.ledger.faulty_disks import Disks, filled, places
 from tests.ledger.observations import closed_by_the_other_side, logged_events
-from tests.ledger.peer_links import Inbox, hello_to, link_to, running
+from tests.ledger.peer_links import Inbox, hello_to, link_to, open_fetch, running
 from tests.ledger.proposals import commands, commit_all
 from tests.polling import wait_until
 from tests.runtime.certificates import CA, write_files

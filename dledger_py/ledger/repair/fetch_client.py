@@ -67,7 +67,7 @@ class FetchFailed(Exception):
 
 @define(eq=False)
 class FetchConnection:
-    """A connection to another member's fetch channel. Use `open_fetch` to create one."""
+    """A connection to another member's fetch channel, created by `FetchSources.connect_to`."""
 
     peer: str
     _stream: FrameStream
@@ -154,30 +154,15 @@ def snapshot_of(remote_log: DescribeLogResponse) -> SnapshotSummary:
     )
 
 
-@asynccontextmanager
-async def open_fetch(
-    hello: Hello,
-    addresses: Iterable[tuple[str, int]],
-    host: Host,
-    credentials: PeerCredentials | None = None,
-) -> AsyncIterator[FetchConnection]:
-    """Connect to the fetch channel of `hello.receiver`, trying `addresses` in order.
-
-    **Raises** FetchFailed if the member cannot be reached at any of them.
-    """
-    with closing(await dial_channel(hello, addresses, host, credentials)) as stream:
-        yield FetchConnection(hello.receiver, stream)
-
-
 async def dial_channel(
     hello: Hello,
     addresses: Iterable[tuple[str, int]],
     host: Host,
     credentials: PeerCredentials | None,
 ) -> FrameStream:
-    """Connect to the channel that `hello` specifies. The caller must close the stream.
+    """Connect to the channel that `hello` specifies, trying `addresses` in order.
 
-    **Raises** FetchFailed if the member cannot be reached.
+    The caller must close the stream. **Raises** FetchFailed if the member cannot be reached.
     """
     sock = await _dial(hello.receiver, addresses, host, credentials)
     stream = FrameStream(sock, host, FrameReader(RESPONSE_LIMIT_BYTES, first=False))
@@ -281,7 +266,8 @@ class FetchSources:
             directory_id=self.directory_id,
         )
         addresses = [split_address(address, owner=peer) for address in self.addresses[peer]]
-        async with open_fetch(hello, addresses, host, self.credentials) as fetch:
+        with closing(await dial_channel(hello, addresses, host, self.credentials)) as stream:
+            fetch = FetchConnection(peer, stream)
             if self.epoch and epoch_of((await fetch.describe()).commit_term) < self.epoch:
                 raise FetchFailed(f"the log of {peer} predates the last promotion")
             yield fetch
