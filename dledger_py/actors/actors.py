@@ -101,6 +101,10 @@ class Inbox(Generic[M]):
         """Wait until a stop is requested. Use this in actors that do not iterate over the inbox."""
         await self._mailbox.wait_closed()
 
+    async def cancel_when_closed(self, scope: trio.CancelScope) -> None:
+        await self.wait_closed()
+        scope.cancel()
+
     def __aiter__(self) -> Inbox[M]:
         return self
 

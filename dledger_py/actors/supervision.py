@@ -112,7 +112,7 @@ class _BaseSupervisor(ABC):
         """
         try:
             async with trio.open_nursery() as self._nursery:
-                self._nursery.start_soon(self._cancel_when_closed, inbox)
+                self._nursery.start_soon(inbox.cancel_when_closed, self._scope)
                 try:
                     with self._scope:
                         await self._supervise(inbox)
@@ -192,10 +192,6 @@ class _BaseSupervisor(ABC):
     def _cancel_all(self) -> None:
         for slot in self._slots.values():
             slot.cancel()
-
-    async def _cancel_when_closed(self, inbox: Inbox[Any]) -> None:
-        await inbox.wait_closed()
-        self._scope.cancel()
 
 
 @define(eq=False, repr=False)

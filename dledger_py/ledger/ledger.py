@@ -708,7 +708,7 @@ class Ledger:
         )
         try:
             async with trio.open_nursery() as nursery:
-                nursery.start_soon(_cancel_when_closed, inbox, nursery.cancel_scope)
+                nursery.start_soon(inbox.cancel_when_closed, nursery.cancel_scope)
                 recovered = await opener.open()
                 nursery.cancel_scope.cancel()
         except BaseException:
@@ -741,11 +741,6 @@ def _callback_error(method: str, on_complete: object) -> TypeError:
         f"{method}() received two callbacks; pass only on_complete (settle and the positional "
         "argument are aliases for it)"
     )
-
-
-async def _cancel_when_closed(inbox: Inbox[Never], scope: trio.CancelScope) -> None:
-    await inbox.wait_closed()
-    scope.cancel()
 
 
 def _reject_while_opening(hello: Hello) -> str:

@@ -78,7 +78,7 @@ class PeerAcceptor:
     async def run(self, inbox: Inbox[Never]) -> None:
         inbox.ready()
         async with trio.open_nursery() as nursery:
-            nursery.start_soon(_cancel_when_closed, inbox, nursery.cancel_scope)
+            nursery.start_soon(inbox.cancel_when_closed, nursery.cancel_scope)
             await self._all_registered.wait()
             nursery.cancel_scope.cancel()
         await self._acceptor.run(inbox)
@@ -122,8 +122,3 @@ async def _refuse(hello: Hello, stream: FrameStream) -> None:
     The member is stopping or is reopening its data directory, and its peers reconnect
     automatically.
     """
-
-
-async def _cancel_when_closed(inbox: Inbox[Never], scope: trio.CancelScope) -> None:
-    await inbox.wait_closed()
-    scope.cancel()
