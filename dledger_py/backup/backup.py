@@ -392,8 +392,7 @@ class _BackupJob:
         segments = self._segments()
         end = segments[-1].header.before
         with closing(self._files.open(segments[-1].path)) as file:
-            buffer = memoryview(bytearray(SCAN_BYTES))
-            for walk_result, _view, _offset, _bad in walk_segment(file, end.position, end, buffer):
+            for walk_result, _view, _offset, _bad in walk_segment(file, end.position, end):
                 end = walk_result.end
         return end.index
 
@@ -490,10 +489,7 @@ class _BackupJob:
             self._writing(segment_name(segment.start)) as target,
         ):
             target.write(_header_block(segment.header, starts_log=starts_log))
-            buffer = memoryview(bytearray(SCAN_BYTES))
-            for walk_result, view, _offset, bad in walk_segment(
-                file, segment.start, before, buffer
-            ):
+            for walk_result, view, _offset, bad in walk_segment(file, segment.start, before):
                 size, end = _up_to(limit, walk_result, view, end)
                 target.write(view[:size])
                 self._progress.advance(size)

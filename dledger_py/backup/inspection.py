@@ -245,9 +245,8 @@ def _locked_directory(files: FileSystem, directory: str) -> Iterator[list[str]]:
 def _entries(
     file: File, segment: ScannedSegment, preview_bytes: int
 ) -> Iterator[tuple[DumpedEntry, End]]:
-    buffer = memoryview(bytearray(SCAN_BYTES))
     end = segment.header.before
-    for walk_result, view, _offset, bad in walk_segment(file, segment.start, end, buffer):
+    for walk_result, view, _offset, bad in walk_segment(file, segment.start, end):
         position = end.position
         for index, term, kind, start, stop in walk_result.entries:
             crc = ENTRY_HEADER.unpack_from(view, start)[8]

@@ -53,7 +53,6 @@ from dledger_py.storage.nested_groups import nested_groups
 from dledger_py.storage.recovery import LOCK_NAME
 from dledger_py.storage.retention import mark_start
 from dledger_py.storage.scan import (
-    SCAN_BYTES,
     ScannedSegment,
     check_continues,
     find_segments,
@@ -199,8 +198,7 @@ def _copy_entries(
 ) -> End:
     end = segment.header.before
     with closing(files.open(segment.path)) as file:
-        buffer = memoryview(bytearray(SCAN_BYTES))
-        for walk_result, view, offset, bad in walk_segment(file, segment.start, end, buffer):
+        for walk_result, view, offset, bad in walk_segment(file, segment.start, end):
             if bad is not None:
                 raise BadBackup(f"{segment.path}, byte {bad.at}: {bad.reason}")
             new_file.pwrite(view[: walk_result.at], offset)

@@ -75,7 +75,6 @@ from dledger_py.storage.hard_state import (
 from dledger_py.storage.log_replacement import read_marker
 from dledger_py.storage.recovery import LOCK_NAME
 from dledger_py.storage.scan import (
-    SCAN_BYTES,
     ScannedSegment,
     has_no_entry,
     newest_watermark,
@@ -247,8 +246,7 @@ class SegmentRepair:
             )
             # A read error is treated as damage.
             with closing(self._files.open(path)) as file, suppress(Corrupt):
-                buffer = memoryview(bytearray(SCAN_BYTES))
-                for walk_result, view, _offset, _bad in walk_segment(file, start, before, buffer):
+                for walk_result, view, _offset, _bad in walk_segment(file, start, before):
                     self._append(bytes(view[: walk_result.at]), walk_result.end)
 
     def _append(self, raw: bytes, end: End) -> None:
@@ -501,10 +499,9 @@ class _DamageScan:
     def _intact_end(self, segment: ScannedSegment) -> tuple[End, WalkError | None]:
         end, walk_error = segment.header.before, None
         file = self._files.open(segment.path)
-        buffer = memoryview(bytearray(SCAN_BYTES))
         self.end_position = _written_end(file, segment.start)
         try:
-            for walk_result, view, _offset, bad in walk_segment(file, segment.start, end, buffer):
+            for walk_result, view, _offset, bad in walk_segment(file, segment.start, end):
                 end, walk_error = walk_result.end, bad
                 for _index, _term, kind, start, stop in walk_result.entries:
                     if kind == KIND_CONFIG:

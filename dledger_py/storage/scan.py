@@ -212,13 +212,14 @@ def log_bytes(files: FileSystem, segments: Sequence[ScannedSegment]) -> int:
 
 
 def walk_segment(
-    file: File, start: int, end: End, buffer: memoryview
+    file: File, start: int, end: End, buffer: memoryview | None = None
 ) -> Iterator[tuple[Walk, memoryview, int, WalkError | None]]:
     """Verify a segment's entries after `end`, reading them in chunks into a reused buffer.
 
     Yield a tuple for each chunk: the result of `walk`, the buffer itself, its offset in the file,
     and the error that stopped the scan early, if any.
     """
+    buffer = buffer or memoryview(bytearray(SCAN_BYTES))
     read_size = len(buffer)
     while True:
         offset = HEADER_BLOCK_BYTES + end.position - start
