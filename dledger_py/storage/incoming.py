@@ -104,8 +104,7 @@ class IncomingLog:
         """
         log = self._recovered.log
         content = self._partial + raw
-        end = End(log.last_index, log.last_term, log.end_position, log.last_crc)
-        walk_result = walk(content, end)
+        walk_result = walk(content, log.end)
         self._partial = b""
         if walk_result.bad is not None and not walk_result.bad.needed_bytes:
             raise BadBatch(walk_result.bad)

@@ -158,8 +158,8 @@ class Log:
         return self._end.term
 
     @property
-    def last_crc(self) -> int:
-        return self._end.crc
+    def end(self) -> End:
+        return self._end
 
     @property
     def end_position(self) -> int:

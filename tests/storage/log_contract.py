@@ -73,7 +73,7 @@ def _check_append_and_reopen(files: FileSystem, directory: str) -> None:
     assert ((1, 1), (5, 4)) == log.terms
     assert log.durable_index == log.last_index == 47
     opened.hard_state_file.save(7, "n2", 40)
-    end = (log.last_term, log.last_crc, log.end_position)
+    end = (log.last_term, log.end.crc, log.end_position)
     sparse_index = log.statistics().index_entries
     opened.close()
 
@@ -81,7 +81,7 @@ def _check_append_and_reopen(files: FileSystem, directory: str) -> None:
     assert not again.created
     assert again.torn_tail is None
     assert written == all_entries(again.log)
-    assert end == (again.log.last_term, again.log.last_crc, again.log.end_position)
+    assert end == (again.log.last_term, again.log.end.crc, again.log.end_position)
     assert ((1, 1), (5, 4)) == again.log.terms
     assert sparse_index == again.log.statistics().index_entries
     assert (7, "n2", 40) == (
@@ -122,7 +122,7 @@ def _check_truncation(files: FileSystem, directory: str) -> None:
     assert expected == all_entries(again.log)
     everything = again.log.truncate(1)
     again.log.write([], everything)
-    assert (0, 0, 0) == (again.log.last_index, again.log.end_position, again.log.last_crc)
+    assert (0, 0, 0) == (again.log.last_index, again.log.end_position, again.log.end.crc)
     assert () == again.log.terms
     again.close()
     opened = open_log(files, directory)

@@ -276,10 +276,9 @@ def rescue_member(
         replace_directory_id(files, directory, directory_id)
         remove_refusal_file(files, directory)
         abandon_incoming(files, directory)  # No other member is left to complete a copy.
-        end = End(log.last_index, log.last_term, log.end_position, log.last_crc)
     finally:
         recovered.close()
-    return RecoveredMember(identity=identity, voters=(identity.member,), end=end)
+    return RecoveredMember(identity=identity, voters=(identity.member,), end=log.end)
 
 
 def _single_member_configuration(
