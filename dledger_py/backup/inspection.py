@@ -26,7 +26,6 @@ from dledger_py.storage.files import File, FileSystem
 from dledger_py.storage.formats import (
     ADVICE_UPGRADE,
     EMPTY,
-    ENTRY_HEADER,
     ENTRY_HEADER_BYTES,
     HARD_COPIES,
     HARD_FILE_BYTES,
@@ -42,6 +41,7 @@ from dledger_py.storage.formats import (
     WalkError,
     Watermark,
     count_hard_copies,
+    entry_crc,
     segment_name,
     segment_start,
 )
@@ -249,7 +249,7 @@ def _entries(
     for walk_result, view, _offset, bad in walk_segment(file, segment.start, end):
         position = end.position
         for index, term, kind, start, stop in walk_result.entries:
-            crc = ENTRY_HEADER.unpack_from(view, start)[8]
+            crc = entry_crc(view[start:stop])
             body = start + ENTRY_HEADER_BYTES
             entry = DumpedEntry(
                 index=index,
@@ -301,8 +301,7 @@ class _Inspector:
             identity = readable[0].header.identity
         self._check_trimmed_files(readable)
         self._progress.begin("verifying", log_bytes(self._files, readable))
-        has_watermarks = any(segment.watermarks for segment in readable)
-        watermark = newest_watermark(readable) if has_watermarks else Watermark(0, 0, 0, 0)
+        watermark = newest_watermark(readable) if readable else Watermark(0, 0, 0, 0)
         commit = record.state.commit if record is not None else 0
         is_trimmed = bool(readable) and readable[0].start_marks > 0
         end: End | None = readable[0].header.before if is_trimmed else EMPTY

@@ -19,20 +19,13 @@ from dledger_py.storage.log_replacement import (
     is_marked_for_replacement,
     mark_for_replacement,
 )
-from dledger_py.storage.recovery import RecoveryResult, TornTail, recover
-from dledger_py.storage.refusal import read_refusal_file, remove_refusal_file, write_refusal_file
+from dledger_py.storage.recovery import RecoveryResult, recover
+from dledger_py.storage.refusal import read_refusal_file, write_refusal_file
 from dledger_py.storage.repair import ConflictingEntries, Repair, SegmentRepair, open_repair
-from dledger_py.storage.snapshots import (
-    NO_SNAPSHOT,
-    Snapshots,
-    SnapshotSummary,
-    StoredSnapshot,
-    open_snapshots,
-)
+from dledger_py.storage.snapshots import Snapshots, SnapshotSummary, StoredSnapshot, open_snapshots
 from dledger_py.storage.summaries import remove_all_summaries
 
 __all__ = [
-    "NO_SNAPSHOT",
     "BadBatch",
     "BadSnapshot",
     "Batch",
@@ -56,7 +49,6 @@ __all__ = [
     "Snapshots",
     "StoredEntry",
     "StoredSnapshot",
-    "TornTail",
     "Truncation",
     "WrongIdentity",
     "begin_incoming",
@@ -69,6 +61,5 @@ __all__ = [
     "read_refusal_file",
     "recover",
     "remove_all_summaries",
-    "remove_refusal_file",
     "write_refusal_file",
 ]

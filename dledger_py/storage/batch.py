@@ -94,10 +94,6 @@ class Batch(Struct, frozen=True, eq=False):
     def start_position(self) -> int:
         return self.previous_end.position
 
-    @property
-    def end_position(self) -> int:
-        return self.end.position
-
     def position_of(self, index: int) -> int:
         """Return the log position of the header of entry `index`."""
         return self.previous_end.position + self.starts[index - self.previous_end.index - 1]

@@ -48,7 +48,6 @@ from dledger_py.storage.snapshot_format import (
 )
 
 RETAINED_SNAPSHOTS: Final = 2
-READ_BYTES: Final = 1 << 20
 SET_ASIDE_SUFFIX: Final = ".damaged"
 _HEADER_LOST: Final = "the snapshot has lost its header"
 

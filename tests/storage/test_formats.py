@@ -126,7 +126,7 @@ def test_batch_knows_the_positions_of_its_entries() -> None:
         encoded.first_index,
         encoded.last_index,
         encoded.start_position,
-        encoded.end_position,
+        encoded.end.position,
     )
     assert ((2, 1), (3, 2)) == encoded.terms
     assert b"ef" == encoded.raw(3, 3)[40:]
