@@ -70,5 +70,5 @@ def collect_statistics(parts: Parts, pending: PendingProposals) -> LedgerStatist
         raft=parts.core.statistics(),
         log=parts.log.statistics(),
         writer=parts.writer.statistics(),
-        links=tuple(link.statistics() for link in parts.links.all()),
+        links=tuple(link.statistics() for link in parts.links.by_peer.values()),
     )

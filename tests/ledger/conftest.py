@@ -167,7 +167,9 @@ class Group:
         """Wait until every member has connected to every other member."""
         running = [member.ledger.parts for member in self.members.values()]
         await self.wait_until(
-            lambda: all(link.statistics().connected for p in running for link in p.links.all())
+            lambda: all(
+                link.statistics().connected for p in running for link in p.links.by_peer.values()
+            )
         )
 
     async def wait_heard(self) -> None:

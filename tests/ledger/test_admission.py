@@ -13,7 +13,7 @@ from tests.polling import wait_next_poll, wait_until
 async def dialled(member, times):
     """Wait until this member's only link has dialled the given number of times."""
     while True:
-        (link,) = member.ledger.parts.links.all()
+        (link,) = member.ledger.parts.links.by_peer.values()
         if link.statistics().dials >= times:
             return
         await wait_next_poll()

@@ -60,7 +60,9 @@ async def test_a_group_over_tls_elects_commits_and_fails_over(open_group, certif
         large = [b"%d" % n * 700_000 for n in range(6)]
         await commit_all(leader, [*commands(20), *large])
         await group.wait_applied(26)
-        links = [link for m in group.members.values() for link in m.ledger.parts.links.all()]
+        links = [
+            link for m in group.members.values() for link in m.ledger.parts.links.by_peer.values()
+        ]
         assert {TlsSocket} == {type(link._socket) for link in links}
         await group.stop(leader.name)
         successor = await group.wait_leader(but=leader.name)
@@ -118,7 +120,11 @@ async def test_members_with_and_without_tls_reject_each_other_and_log_the_reason
     ) as group:
         with capture_logs() as logs:
             await group.start()
-            links = [link for m in group.members.values() for link in m.ledger.parts.links.all()]
+            links = [
+                link
+                for m in group.members.values()
+                for link in m.ledger.parts.links.by_peer.values()
+            ]
             await wait_until(lambda: not any(link.statistics().dials < 5 for link in links))
 
         refusals = [event["reason"] for event in logged_events(logs, "peer.refused")]

@@ -12,7 +12,7 @@ Invariants:
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Callable, Mapping
 from functools import partial
 from typing import Final
 
@@ -56,9 +56,6 @@ class Links:
     def supervisor(self) -> DynamicSupervisor:
         """Create the supervisor that runs the links."""
         return DynamicSupervisor("links", self._children, max_restarts=RESTARTS_MAX)
-
-    def all(self) -> Iterable[PeerLink]:
-        return self.by_peer.values()
 
     def set_members(self, addresses: Mapping[str, tuple[str, ...]]) -> None:
         """Set the other members and their addresses.

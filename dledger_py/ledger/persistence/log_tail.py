@@ -17,23 +17,15 @@ from __future__ import annotations
 from bisect import bisect_left, bisect_right
 from collections.abc import Sequence
 from itertools import groupby
-from typing import Protocol
 
-from dledger_py.storage import Batch
+from dledger_py.storage import Batch, Log
 from dledger_py.storage.formats import EntryLike
-
-
-class DurableLog(Protocol):
-    """The part of the log's interface that the tail needs."""
-
-    @property
-    def durable_position(self) -> int: ...
 
 
 class LogTail:
     """A size-limited window of the most recent log entries."""
 
-    def __init__(self, max_bytes: int, log: DurableLog) -> None:
+    def __init__(self, max_bytes: int, log: Log) -> None:
         """Create an empty tail. `log` reports which entries can be read from disk."""
         self._max_bytes = max_bytes
         self._log = log
