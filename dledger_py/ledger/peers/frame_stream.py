@@ -9,10 +9,10 @@ See also: `fetch_frames` for the requests and responses of the fetch channel.
 from __future__ import annotations
 
 from collections import deque
-from collections.abc import Iterable
 from math import inf
 
 import trio
+from attrs import define, field
 
 from dledger_py.ledger.peers.peer_frames import FrameReader
 from dledger_py.runtime.host import Host, Socket
@@ -20,21 +20,16 @@ from dledger_py.runtime.host import Host, Socket
 RECEIVE_BYTES = 64 << 10
 
 
+@define(eq=False)
 class FrameStream:
     """An ordered, bidirectional stream of frames."""
 
-    def __init__(
-        self,
-        sock: Socket,
-        host: Host,
-        reader: FrameReader,
-        received: Iterable[tuple[bytes, bytes]] = (),
-    ) -> None:
-        """Wrap a connected socket. `received` contains the frames that were already parsed."""
-        self._socket = sock
-        self._host = host
-        self._reader = reader
-        self._received = deque(received)
+    _socket: Socket
+    """A connected socket."""
+    _host: Host
+    _reader: FrameReader
+    _received: deque[tuple[bytes, bytes]] = field(factory=deque)
+    """The frames that have been parsed, but not yet returned."""
 
     def close(self) -> None:
         """Close the socket. Call this only on the side that opened the connection."""

@@ -15,7 +15,7 @@ See also: `peer_link` for the connecting side, `admission` for which peers are a
 
 from __future__ import annotations
 
-from collections import Counter
+from collections import Counter, deque
 from collections.abc import Awaitable, Callable, Sequence
 from contextlib import suppress
 from mmap import MAP_PRIVATE, mmap
@@ -297,7 +297,8 @@ class PeerListener:
             with trio.CancelScope() as scope:
                 self._request_scopes[scope] = hello.group
                 try:
-                    stream = FrameStream(sock, self._host, identified.reader, identified.frames)
+                    frames = deque(identified.frames)
+                    stream = FrameStream(sock, self._host, identified.reader, frames)
                     await receiver.serve(hello, stream)
                 finally:
                     del self._request_scopes[scope]
