@@ -19,7 +19,7 @@ for the reasons.
 from __future__ import annotations
 
 from collections.abc import Callable
-from contextlib import suppress
+from contextlib import closing, suppress
 from typing import Final
 
 import trio
@@ -81,10 +81,8 @@ class LossTracker:
             file = self.files.open(f"{self.config.data_dir}/{FILE_NAME}")
         except FileNotFoundError:
             return None
-        try:
+        with closing(file):
             return file.pread(len(_CLOSED), 0)
-        finally:
-            file.close()
 
     async def _write(self, content: bytes) -> None:
         directory = self.config.data_dir

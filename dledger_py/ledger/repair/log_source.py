@@ -8,7 +8,7 @@ The functions in this module block.
 
 from __future__ import annotations
 
-from contextlib import suppress
+from contextlib import closing, suppress
 from typing import Final
 
 import msgspec
@@ -106,12 +106,9 @@ def source_note(
 def backup_source(files: FileSystem, backup: str, manifest: Manifest) -> LogSource:
     """Describe the member that was backed up. Damage is left for `check_backup` to report."""
     if any(file.name == SOURCE_NAME for file in manifest.files):
-        with suppress(OSError, ValueError, msgspec.DecodeError):
-            file = files.open(f"{backup}/{SOURCE_NAME}")
-            try:
-                return msgspec.json.decode(file.pread(_NOTE_BYTES_MAX, 0), type=LogSource)
-            finally:
-                file.close()
+        path = f"{backup}/{SOURCE_NAME}"
+        with suppress(OSError, ValueError, msgspec.DecodeError), closing(files.open(path)) as file:
+            return msgspec.json.decode(file.pread(_NOTE_BYTES_MAX, 0), type=LogSource)
     is_fenced = epoch_of(manifest.end.term) < epoch_of(manifest.term)  # Release 0.9 has no note.
     return LogSource(state="fenced") if is_fenced else LogSource()
 
