@@ -101,6 +101,13 @@ class Identity:
     def __str__(self) -> str:
         return f"cluster {self.cluster!r}, group {self.group!r}, member {self.member!r}"
 
+    def encode(self) -> tuple[bytes, bytes, bytes]:
+        return self.cluster.encode(), self.group.encode(), self.member.encode()
+
+    @classmethod
+    def decode(cls, cluster: bytes, group: bytes, member: bytes) -> Identity:
+        return cls(cluster=_decode_id(cluster), group=_decode_id(group), member=_decode_id(member))
+
 
 # --------------------------------------------------------------------------- the end of a log
 
@@ -330,9 +337,7 @@ def encode_segment_header(header: SegmentHeader) -> bytes:
         before.index,
         before.term,
         before.crc,
-        identity.cluster.encode(),
-        identity.group.encode(),
-        identity.member.encode(),
+        *identity.encode(),
         0,
     )
     return packed[:-4] + _U32.pack(crc32c(packed[:-4]))
@@ -355,9 +360,7 @@ def decode_segment_header(block: bytes, file: str) -> SegmentHeader:
             f"{SEGMENT_VERSION})"
         )
         raise Corrupt(file, 8, reason, ADVICE_UPGRADE)
-    identity = Identity(
-        cluster=_decode_id(cluster), group=_decode_id(group), member=_decode_id(member)
-    )
+    identity = Identity.decode(cluster, group, member)
     return SegmentHeader(identity=identity, before=End(index, term, position, prev_crc))
 
 
@@ -546,9 +549,7 @@ def encode_hard_slot(record: HardRecord) -> bytes:
         state.term,
         state.commit,
         _encode_vote(state.vote),
-        identity.cluster.encode(),
-        identity.group.encode(),
-        identity.member.encode(),
+        *identity.encode(),
         0,
     )
     copy = packed[:-4] + _U32.pack(crc32c(packed[:-4]))
@@ -607,9 +608,7 @@ def _decode_hard_copy(content: bytes, at: int, file: str) -> HardRecord | None:
     if version != HARD_STATE_VERSION or flags:
         reason = f"unsupported hard state version {version} (expected version {HARD_STATE_VERSION})"
         raise Corrupt(file, at + 8, reason, ADVICE_UPGRADE)
-    identity = Identity(
-        cluster=_decode_id(cluster), group=_decode_id(group), member=_decode_id(member)
-    )
+    identity = Identity.decode(cluster, group, member)
     state = HardState(term, _decode_id(vote) or None, commit)
     return HardRecord(identity=identity, seq=seq, state=state)
 

@@ -72,7 +72,6 @@ def snapshot_index(name: str) -> int | None:
 
 def encode_header(header: SnapshotHeader) -> bytes:
     """Encode one copy of the header."""
-    identity = header.identity
     packed = _HEADER.pack(
         MAGIC,
         VERSION,
@@ -83,9 +82,7 @@ def encode_header(header: SnapshotHeader) -> bytes:
         header.body_bytes,
         header.body_crc,
         header.place.crc,
-        identity.cluster.encode(),
-        identity.group.encode(),
-        identity.member.encode(),
+        *header.identity.encode(),
         0,
     )
     covered_bytes = packed[:_CHECKED_BYTES]
@@ -121,9 +118,8 @@ def _decode_copy(copy: bytes, file: str, at: int) -> SnapshotHeader:
             f"{VERSION})"
         )
         raise Corrupt(file, at + 8, reason, ADVICE_UPGRADE)
-    cluster, group, member = (padded.rstrip(b"\0").decode() for padded in names)
     return SnapshotHeader(
-        identity=Identity(cluster=cluster, group=group, member=member),
+        identity=Identity.decode(*names),
         place=End(index, term, position, entry_crc),
         body_bytes=length,
         body_crc=body_crc,
