@@ -15,6 +15,7 @@ from attrs import evolve, frozen
 from dledger_py.admin import jobs, message_states
 from dledger_py.admin.admin import Admin
 from dledger_py.admin.messages.queue_browser import address_of
+from dledger_py.admin.messages.task_calls import has_row
 from dledger_py.admin.records import UnknownName
 from dledger_py.admin.requests.missing_groups import partial_results
 from dledger_py.admin.requests.requester import (
@@ -88,7 +89,17 @@ async def run_now(
 
 
 async def cancel(admin: Admin, group: str, job: JobId | str, *, dry_run: bool = False) -> EndedWait:
-    """Drop a retrying or scheduled job. The arguments and errors are those of `run_now`."""
+    """Drop a retrying or scheduled job. The arguments and errors are those of `run_now`.
+
+    It also **raises** Refused if it finds that the job is a task in Django's table.
+    """
+    with suppress(ResponseError, UnknownName):  # The request below explains these better.
+        reader = group or JobId.parse(str(job)).topic  # Django's group is named like its topic.
+        if has_row((await jobs.get_job(admin, reader, str(job))).message):
+            raise Refused(
+                "the task has a row in Django's table, so a worker would send it again",
+                hint="cancel it in Django's admin",
+            )
     return await _end_wait(admin, group, job, cancel=True, dry_run=dry_run)
 
 

@@ -4,7 +4,6 @@ Each function reports when a broker group lacks the feature, as RocketMQ and fea
 that its caller can do without.
 """
 
-import math
 from collections.abc import Sequence
 from contextlib import suppress
 from typing import Final
@@ -24,7 +23,7 @@ from dledger_py.remoting.commands.job_actions import (
     ResentOffsets,
 )
 from dledger_py.remoting.commands.json_bodies import encode_body
-from dledger_py.remoting.commands.message_states import GetMessageCounts, MessageCounts
+from dledger_py.remoting.commands.message_states import GetMessageCounts, MessageCounts, StateCounts
 from dledger_py.remoting.wire.codes import ResponseCode
 from dledger_py.remoting.wire.properties import GRPC_BORN_HOST
 from dledger_py.remoting.wire.schema import Request
@@ -75,8 +74,8 @@ def purge(client: sync.Client, group: str, topic: str) -> int | None:
 
     **Raises** ClientError if a request fails.
     """
-    count: int | None = client._thread.call(_purge, client._client, group, topic)
-    return count
+    total: int | None = client._thread.call(_purge, client._client, group, topic)
+    return total
 
 
 async def _purge(client: Client, group: str, topic: str) -> int | None:
@@ -91,28 +90,25 @@ async def _purge(client: Client, group: str, topic: str) -> int | None:
     return total
 
 
-def longest_wait_s(client: sync.Client, group: str, topic: str) -> float:
-    """Return the age of the oldest ready message, or infinity if it is unknown or any is blocked.
+def count_blocking(client: sync.Client, group: str, topic: str) -> StateCounts | None:
+    """Like `count`, for a thread."""
+    counts: StateCounts | None = client._call(count, group, topic)
+    return counts
+
+
+async def count(client: Client, group: str, topic: str) -> StateCounts | None:
+    """Count a consumer group's messages, or return None if a running broker group cannot.
 
     **Raises** ClientError if a request fails.
     """
-    wait_s: float = client._call(_longest_wait_s, group, topic)
-    return wait_s
-
-
-async def _longest_wait_s(client: Client, group: str, topic: str) -> float:
-    wait_ms = 0
-    try:
-        queues = await client.queues(topic)
-    except NoRoute:
-        return 0
-    for queue in {queue.broker: queue for queue in queues}.values():
-        body = await _request(client, queue, GetMessageCounts(consumer_group=group, topic=topic))
-        counts = None if body is None else decode_response(MessageCounts, body, queue).total
-        if counts is None or counts.blocked or (counts.ready and counts.oldest_ready_ms is None):
-            return math.inf
-        wait_ms = max(wait_ms, counts.oldest_ready_ms or 0)
-    return wait_ms / 1000
+    parts = []
+    with suppress(NoRoute):
+        for queue in {queue.broker: queue for queue in await client.queues(topic)}.values():
+            request = GetMessageCounts(consumer_group=group, topic=topic)
+            if (body := await _request(client, queue, request)) is None:
+                return None
+            parts.append(decode_response(MessageCounts, body, queue).total)
+    return StateCounts.sum_of(parts)
 
 
 async def _request(

@@ -27,7 +27,7 @@ from typing import Any, Final
 import anyio
 from attrs import define, evolve, field, frozen
 
-from dledger_py.client import Client, ClientError, Message, open_tasks
+from dledger_py.client import Client, ClientError, Message, NoRoute, job_requests, open_tasks
 from dledger_py.client.worker_consumer import broker_time_s, refresh_route, was_run_early, was_sent
 from dledger_py.worker.handlers import Handler
 from dledger_py.worker.hooks import Hook
@@ -52,6 +52,9 @@ the difference allows for a slow send and for the clocks of different broker gro
 
 CATCH_UP_TICKS_MAX: Final = 60
 """Limits the burst after an outage, but covers a minute of the shortest interval."""
+
+TIMER_DELAY_S_MAX: Final = 60.0
+"""How long after its tick a timer is assumed to have become ready, at the latest."""
 
 REPAIR_INTERVAL_S: Final = 20.0
 """How often workers ask to replace a timer that was purged, or ended by another schedule."""
@@ -166,9 +169,8 @@ class Scheduler:
 
     async def keep_timer(self, mq: Client, has_tried: anyio.Event) -> None:
         """Ask for a timer when the worker starts, and again for as long as it runs."""
-        self._started_at = started_at = time.monotonic()
-        if await self._is_renamed(mq):  # Include the ticks that the former job could still enqueue.
-            self._started_at = started_at = started_at - CATCH_UP_S
+        started_at = time.monotonic() - await self._missed_under_former_name_s(mq)
+        self._started_at = started_at
         while not await self._ask_for_timer(
             mq, StartRequest(mq.client_id, time.monotonic() - started_at), key=None
         ):
@@ -182,14 +184,16 @@ class Scheduler:
             if self.schedule.tick_after(now_s) - now_s < CATCH_UP_S:
                 await self._ask_for_timer(mq, None, key=f"repair-{now_s // REPAIR_INTERVAL_S:.0f}")
 
-    async def _is_renamed(self, mq: Client) -> bool:
-        """Check whether only the job's former topic exists."""
-        found = []
-        with suppress(ClientError), anyio.move_on_after(REQUEST_TIMEOUT_S):
-            for topic in (self.former_topic, self.topic) if self.former_topic else ():
-                await mq.queues(topic)
-                found.append(topic)
-        return found == [self.former_topic]
+    async def _missed_under_former_name_s(self, mq: Client) -> float:
+        """Return for how long no worker has run the former job, unless this one has run before."""
+        if former := self.former_topic:
+            with suppress(ClientError), anyio.move_on_after(REQUEST_TIMEOUT_S):
+                with suppress(NoRoute):
+                    await mq.queues(self.topic)
+                    return 0
+                if (counts := await job_requests.count(mq, former, former)) and counts.ready:
+                    return (counts.oldest_ready_ms or 0) / 1000 + TIMER_DELAY_S_MAX
+        return 0
 
     async def _ask_for_timer(
         self, mq: Client, request: StartRequest | None, *, key: str | None

@@ -42,6 +42,12 @@ def task_call(message: Message) -> str | None:
     return None
 
 
+def has_row(message: Message) -> bool:
+    """Check whether *message* starts a task in Django's table, whose workers would replace it."""
+    has_token = re.search(rb'"token": "\w+"}$', message.stored_body[-64:])
+    return bool(has_token and task_call(message))
+
+
 def is_of_task(tag: str | None, task: str | None) -> bool:
     """Check whether a tag, which Celery quotes, names *task*. Without one, every tag matches."""
     return task is None or (tag is not None and task in (tag, unquote(tag)))

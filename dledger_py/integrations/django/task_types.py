@@ -58,7 +58,8 @@ def identify(task: Task) -> tuple[str, str | None]:
 def as_task_error(error: BaseException) -> TaskError:
     """Describe *error* as Django does, but with its texts shortened."""
     path = f"{type(error).__module__}.{type(error).__qualname__}"
-    return TaskError(exception_class_path=path, traceback=short_traceback(error))
+    traceback = short_traceback(error).encode(errors="backslashreplace").decode()
+    return TaskError(exception_class_path=path, traceback=traceback)
 
 
 def update(result: TaskResult, **fields: object) -> None:

@@ -29,7 +29,7 @@ from django.test import Client
 from mail.tasks import remind
 
 URL = "/admin/dledger/taskrecord/"
-result, _ = remind.enqueue(4711, note="<b>Zoë</b>"), remind.enqueue(12)
+result, _ = remind.enqueue(4711, note="<b>Zoë</b>"), remind.enqueue(14711)
 user = User.objects.create(username="ada", is_staff=True)
 browser = Client(SERVER_NAME="localhost")
 browser.force_login(user)
@@ -43,9 +43,9 @@ def apply(action):
     return result.status
 
 permit("view_taskrecord")
-for words in ("remind 4711", "Zoë", result.id):
+for words in ("remind 4711", "remind(4711)", "Zoë", result.id):
     page = browser.get(URL, {"q": words}).text
-    assert "remind(4711, note=&#x27;&lt;b&gt;Zoë" in page and "remind(12)" not in page
+    assert "remind(4711, note=&#x27;&lt;b&gt;Zoë" in page and "remind(14711)" not in page
 assert "READY" == apply("cancel")
 permit("change_taskrecord")
 assert "FAILED" == apply("cancel")

@@ -20,7 +20,8 @@ from django.tasks.exceptions import TaskResultDoesNotExist, TaskResultMismatch
 from django.test import override_settings
 
 from dledger_py.admin import Admin, job_actions
-from dledger_py.client import NoRoute
+from dledger_py.admin.jobs import list_jobs
+from dledger_py.client import NoRoute, Refused
 from dledger_py.integrations.django import get_client, handle_tasks, prepare_worker
 from dledger_py.worker import Worker
 from tests.polling import block_until
@@ -71,6 +72,9 @@ class Shop:
             self.rocketmq.clock.advance(seconds=after_s, patience_s=0)
         self.ahead_s += after_s
         self.runner.TableRunner(Worker(), default_task_backend, "default", 1).sweep()
+
+    def own_sweep(self):
+        self.app._hooks[-1].function.__self__.sweep()
 
     def run_all(self, **options):
         with self.worker(**options) as worker:
@@ -160,7 +164,7 @@ def test_any_text_can_be_stored(shop):
     assert 3 == len(shop.run_all())
     assert ["SUCCESSFUL", "FAILED", "SUCCESSFUL"] == [*map(status, (good, bad, card))]
     assert (["\0é", "\ud800", float("inf")], None) == (good.return_value, card.return_value)
-    assert len(bad.errors[0].traceback) < 10_000
+    assert len(bad.errors[0].traceback.encode()) < 10_000
 
 
 def test_what_could_never_be_sent_is_refused(shop):
@@ -187,12 +191,62 @@ def test_a_running_task_is_neither_repeated_nor_cancelled(shop):
         shop.copy_messages()
         block_until(lambda: worker.statistics().handlers[TOPIC].succeeded)
         shop.ahead_s += 86_400
-        shop.app._hooks[-1].function.__self__.sweep()
+        shop.own_sweep()
         shop.sweep()
         assert ("RUNNING", False) == (status(result), default_task_backend.cancel(result.id))
         shop.jobs.may_finish.set()
         worker.wait_idle()
     assert (["started"], "SUCCESSFUL") == (shop.jobs.calls, status(result))
+
+
+def test_a_redelivery_waits_for_a_worker_that_is_alive(shop, monkeypatch):
+    monkeypatch.setattr(shop.runner, "is_redelivered", lambda _message: True)
+    monkeypatch.setattr(shop.runner, "PAUSE_S", 0.01)
+    monkeypatch.setattr(shop.runner.time, "sleep", lambda _s: shop.jobs.may_finish.set())
+    shop.task("wait").enqueue()
+    with shop.worker() as worker:
+        block_until(lambda: shop.jobs.calls)
+        shop.copy_messages()
+        worker.wait_idle()
+    assert ["started"] == shop.jobs.calls
+
+
+def test_a_task_that_hangs_past_its_time_limit_fails_and_frees_its_key(shop):
+    task = shop.task("wait", unique_key="weekly")
+    result = task.enqueue()
+    with shop.worker(timeout_s=60):
+        block_until(lambda: shop.jobs.calls)
+        shop.ahead_s += 7200
+        shop.own_sweep()
+        shop.own_sweep()
+        assert ("FAILED", 1) == (status(result), len(result.errors))
+        assert result.id != task.enqueue().id
+        shop.jobs.may_finish.set()
+
+
+def test_a_sweep_keeps_no_connection_of_a_pool(shop):
+    runner = shop.runner.TableRunner(Worker(), default_task_backend, "default", 1)
+    is_connected = []
+
+    def wait(_timeout_s):
+        is_connected.append(connections[shop.alias].connection is not None)
+        return len(is_connected) == 2
+
+    runner._sweep_until(SimpleNamespace(wait=wait))
+    assert not is_connected[1]
+
+
+def test_the_brokers_tools_refuse_to_cancel_a_task_that_would_come_back(shop):
+    shop.run_all()
+    shop.task("record", run_after=datetime.now(UTC) + timedelta(hours=1)).enqueue(1)
+    with use_backend("tasks.DledgerBackend"):
+        shop.task("record", run_after=datetime.now(UTC) + timedelta(hours=2)).enqueue(2)
+    admin = Admin(shop.rocketmq.address)
+    with_row, without_row = anyio.run(list_jobs, admin, TOPIC, "scheduled").jobs
+    for group in (TOPIC, ""):
+        with pytest.raises(Refused, match="cancel it in Django's admin"):
+            anyio.run(job_actions.cancel, admin, group, with_row.id)
+    anyio.run(job_actions.cancel, admin, TOPIC, without_row.id)
 
 
 def test_a_cancelled_task_runs_only_if_it_is_retried(shop):

@@ -23,7 +23,8 @@ from dledger_py.integrations.django import handle_tasks
 from dledger_py.integrations.django.table import backend, models, runner
 from dledger_py.worker import Worker
 
-runner.SWEEP_INTERVAL_S = models.SEND_WAIT_S = 0.3
+runner.SWEEP_INTERVAL_S = models.SEND_WAIT_S = runner.PAUSE_S = 0.3
+runner.ALIVE_S = int(os.environ["INVISIBLE_S"])
 
 def reach(step):
     if step == os.environ["STEP"] and not Path("paused").exists():

@@ -192,9 +192,24 @@ def test_the_job_with_a_prefix_takes_over_from_the_one_without(jobs, environment
     with pytest.MonkeyPatch.context() as old_release:
         old_release.setattr("dledger_py.integrations.django.tasks.DEFAULT_PREFIX", "staging-")
         run(scheduling(jobs, "staging"), minutes=60, count=6)
-    rocketmq.clock.advance(minutes=20)
+    rocketmq.clock.advance(minutes=20, patience_s=0)
     run(scheduling(jobs, "staging"), minutes=0, count=8)
     assert 8 == len(rocketmq.messages("staging-default"))
+
+
+def test_a_new_prefix_does_not_catch_up_with_a_running_job(
+    jobs, environments, rocketmq, rocketmq_worker
+):
+    with pytest.MonkeyPatch.context() as production:
+        production.setattr("dledger_py.integrations.django.tasks.DEFAULT_PREFIX", "default-")
+        without_prefix = scheduling(jobs, "default")
+    running = scheduling(jobs, "staging").running(rocketmq.address)
+    with rocketmq_worker(without_prefix):
+        rocketmq.clock.advance(hours=1)
+        with start_blocking_portal() as portal, portal.wrap_async_context_manager(running):
+            rocketmq.clock.advance(minutes=10)
+            block_until(lambda: "staging" in jobs.calls)
+    assert 1 == len(rocketmq.messages("staging-default"))
 
 
 def test_a_mistake_in_a_scheduled_task_raises_immediately(jobs):

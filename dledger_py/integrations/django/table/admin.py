@@ -1,6 +1,7 @@
 """Lists the tasks in Django's admin, and retries or cancels them."""
 
 import json
+import re
 from typing import Any
 
 from django.contrib import admin
@@ -16,16 +17,23 @@ from dledger_py.integrations.django.table.models import TaskRecord
 class TaskAdmin(admin.ModelAdmin):
     """The rows cannot be edited, because saving a form would undo a worker's changes."""
 
-    list_display = ("call", "status", "attempts", "queue", "enqueued_at", "finished_at")
+    list_display = ("call", "status", "attempts", "queue", "enqueued_at", "run_after")
     list_filter = ("status", "queue")
-    search_fields = ("task", "arguments", "=id")
-    search_help_text = "Search by the name of a task, an argument or an id."
+    search_fields = ("task", "arguments", "errors", "=id")
+    search_help_text = "Search by the name of a task, an argument, an error or an id."
     ordering = ("-enqueued_at",)
     actions = ("retry", "cancel")
     fields = (
         *("task", "arguments", "status", "return_value", "tracebacks", "queue", "priority"),
         *("enqueued_at", "run_after", "started_at", "finished_at", "worker_ids"),
     )
+
+    def get_search_results(self, request: HttpRequest, rows: QuerySet, text: str) -> Any:
+        """Accept a call as the list shows it, and find a number only as a whole argument."""
+        words = re.findall(r"[^\s(),='\"]+", text)
+        for number in filter(str.isdecimal, words):
+            rows = rows.filter(arguments__regex=f"[^0-9.]{number}[^0-9.]")
+        return super().get_search_results(request, rows, " ".join(words))
 
     def call(self, row: TaskRecord) -> str:
         """Show the task with its arguments, as in `remind(4711)`."""

@@ -138,6 +138,11 @@ class TaskRecord(models.Model):
         return max(as_aware(moment).timestamp() for moment in times)
 
     @property
+    def attempt_s(self) -> float:
+        """How long ago the last attempt started."""
+        return time.time() - as_aware(self.last_attempted_at).timestamp()
+
+    @property
     def deaths(self) -> int:
         """How many attempts of an unsuccessful task have no outcome."""
         return len(self.worker_ids) - len(json.loads(self.errors))
@@ -147,6 +152,10 @@ class TaskRecord(models.Model):
     def mark_sent(self) -> bool:
         """Record that the broker has stored the message."""
         return self._change(is_sent=True, check_at=max(time.time(), self.due_at) + START_WAIT_S)
+
+    def renew(self, check_in_s: float) -> bool:
+        """Record that the task is still running."""
+        return self._change(check_at=time.time() + check_in_s)
 
     def replace_message(self) -> bool:
         """Make the task ready and its message invalid. The caller should send the new one."""

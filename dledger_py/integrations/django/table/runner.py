@@ -3,13 +3,16 @@
 Invariants:
 
 * A message is settled only after the outcome is in the row, however long the database is down.
+* A redelivered message waits while another worker renews its row, up to the task's time limit.
 * A row that is overdue gets a new message, unless the broker still has messages that are as old.
 """
 
 import logging
+import math
 import threading
 import time
 from collections.abc import AsyncIterator, Callable
+from copy import copy
 from functools import partial
 from typing import Any, Final, TypeVar
 
@@ -17,7 +20,7 @@ from django import db
 from django.tasks import TaskResult
 from django.utils import timezone
 
-from dledger_py.client.job_requests import longest_wait_s
+from dledger_py.client.job_requests import count_blocking
 from dledger_py.client.logs import escaping_logger
 from dledger_py.client.sync import Message
 from dledger_py.client.worker_consumer import is_redelivered, was_resent
@@ -27,7 +30,7 @@ from dledger_py.integrations.django.table.models import START_WAIT_S, Status, Ta
 from dledger_py.integrations.django.task_handlers import QueueRunner, mark_started
 from dledger_py.integrations.django.tasks import TaskMessage
 from dledger_py.worker import Reject, Retry, Worker
-from dledger_py.worker.outcomes import RETRY_DELAY_S_MAX, UnknownTask
+from dledger_py.worker.outcomes import RETRY_DELAY_S_MAX, TimeLimitExceeded, UnknownTask
 
 logger = escaping_logger(__name__)
 
@@ -36,6 +39,9 @@ T = TypeVar("T")
 SWEEP_INTERVAL_S: Final = 3.0
 SWEEP_ROWS_MAX: Final = 500
 """How many rows one step of a sweep handles, so that it does not delay the other steps."""
+
+ALIVE_S: Final = 20.0
+"""How long a renewal shows that a worker is alive. A sweep can wait 10 s for the brokers."""
 
 SILENCE_S: Final = 15 * 60.0
 """When a running task's worker is presumed dead. Normally, the broker notices that much earlier."""
@@ -49,7 +55,7 @@ DEATHS_MAX: Final = 5
 WAIT_S_MAX: Final = 12 * 3600.0
 """How long a message is assumed to wait if the broker does not say."""
 
-DATABASE_PAUSE_S: Final = 1.0
+PAUSE_S: Final = 1.0
 
 
 class TableRunner(QueueRunner):
@@ -60,7 +66,9 @@ class TableRunner(QueueRunner):
     def __init__(self, app: Worker, *arguments: Any, **options: Any) -> None:
         super().__init__(app, *arguments, **options)
         self._handler = app.handlers[-1]
-        self._running: list[str] = []
+        self._limit_s = self._handler.timeout_s or math.inf
+        self._running: dict[int, tuple[TaskRecord, bool]] = {}
+        """Each thread's row, and whether this is its last attempt."""
         app.lifespan(self._sweeping)
 
     # --- deliveries ------------------------------------------------------------------------------
@@ -80,23 +88,26 @@ class TableRunner(QueueRunner):
             check_in_s = START_WAIT_S + (RETRY_DELAY_S_MAX if delay_s is None else delay_s)
             _with_database(partial(row.record, result, check_in_s))
 
-        self._running.append(row.id)
+        is_last = message.delivery_attempt >= self.attempts
+        self._running[threading.get_ident()] = (copy(row), is_last)  # The sweeps change the copy.
         try:
             self.run(result, message, save)
         finally:
-            self._running.remove(row.id)
+            del self._running[threading.get_ident()]
 
     def _start(self, body: TaskMessage, message: Message) -> tuple[TaskRecord, TaskResult] | None:
         """Mark the row as running, or return None if *message* must not start its task."""
-        if (row := TaskRecord.rows().filter(id=body.id).first()) is None:
+        rows, may_take_over = TaskRecord.rows().filter(id=body.id), is_redelivered(message)
+        while (row := rows.first()) and may_take_over and self._is_running_elsewhere(row):
+            time.sleep(PAUSE_S)
+        if row is None:
             logger.warning("task %.200s (%.40s) has no row, so it is dropped", body.task, body.id)
         if row is None or row.token != body.token:
             return None
         if row.status == Status.FAILED and was_resent(message):
             self.backend.retry(row.id)
             return None
-        has_lost_its_worker = row.status == Status.RUNNING and is_redelivered(message)
-        if row.status != Status.READY and not has_lost_its_worker:
+        if row.status != Status.READY and not (row.status == Status.RUNNING and may_take_over):
             return None
         try:
             result = row.as_result(self.task_of(row.as_message()))
@@ -107,6 +118,12 @@ class TableRunner(QueueRunner):
             raise Reject(str(error)) from None
         mark_started(result)
         return (row, result) if row.record(result, SILENCE_S) else None
+
+    def _is_running_elsewhere(self, row: TaskRecord) -> bool:
+        if row.status != Status.RUNNING or row.attempt_s > self._limit_s:
+            return False
+        renewed_at: float = row.check_at - SILENCE_S
+        return time.time() < renewed_at + ALIVE_S
 
     # --- sweeps ----------------------------------------------------------------------------------
 
@@ -128,14 +145,18 @@ class TableRunner(QueueRunner):
                 if not has_failed:
                     logger.warning("cannot sweep %s, and will keep trying: %s", self.topic, error)
                 is_behind, has_failed = False, True
-                db.connections.close_all()
-        db.connections.close_all()
+            db.connections.close_all()  # The tasks may need this connection of a pool.
 
     def sweep(self) -> bool:
         """Renew, prune and repair the rows, and return whether there are more to handle."""
         rows, now = TaskRecord.rows().filter(backend=self.backend.alias), time.time()
-        running = rows.filter(id__in=self._running.copy(), status=Status.RUNNING)
-        running.filter(check_at__lt=now + SILENCE_S - START_WAIT_S).update(check_at=now + SILENCE_S)
+        for row, is_last in list(self._running.values()):
+            if row.status != Status.RUNNING or row.attempt_s < SWEEP_INTERVAL_S:
+                continue
+            if is_last and row.attempt_s > self._limit_s:  # The worker has made a dead letter.
+                row.give_up(TimeLimitExceeded(f"it exceeded its time limit of {self._limit_s:g} s"))
+            else:
+                row.renew(SILENCE_S)
 
         expired = rows.filter(finished_at__lt=timezone.now() - self.backend.keep_finished)
         if pruned := list(expired.values_list("id", flat=True)[:SWEEP_ROWS_MAX]):
@@ -146,13 +167,18 @@ class TableRunner(QueueRunner):
         sent, unsent = overdue.filter(is_sent__in=[True]), overdue.filter(is_sent__in=[False])
         lost = []
         if sent.exists():
-            wait_s = min(WAIT_S_MAX, longest_wait_s(get_client(), self.topic, self.topic))
-            lost = list(sent.filter(check_at__lte=now - wait_s)[:SWEEP_ROWS_MAX])
+            lost = list(sent.filter(check_at__lte=now - self._longest_wait_s())[:SWEEP_ROWS_MAX])
         if repairs := [*lost, *unsent[:SWEEP_ROWS_MAX]]:
             for row in repairs:
                 self._repair(row)
             logger.info("tasks of %s that had no message: %d", self.topic, len(repairs))
         return max(len(pruned), len(repairs)) >= SWEEP_ROWS_MAX
+
+    def _longest_wait_s(self) -> float:
+        counts = count_blocking(get_client(), self.topic, self.topic)
+        if counts is None or counts.blocked or (counts.ready and counts.oldest_ready_ms is None):
+            return WAIT_S_MAX
+        return (counts.oldest_ready_ms or 0) / 1000
 
     def _repair(self, row: TaskRecord) -> None:
         if row.status == Status.RUNNING and row.deaths > DEATHS_MAX:
@@ -171,4 +197,4 @@ def _with_database(step: Callable[[], T]) -> T:
             logger.log(level, "cannot use the table of tasks, and will keep trying: %s", error)
             db.connections.close_all()
         level = logging.DEBUG
-        time.sleep(DATABASE_PAUSE_S)
+        time.sleep(PAUSE_S)
