@@ -97,8 +97,8 @@ async def cancel(admin: Admin, group: str, job: JobId | str, *, dry_run: bool = 
         reader = group or JobId.parse(str(job)).topic  # Django's group is named like its topic.
         if has_row((await jobs.get_job(admin, reader, str(job))).message):
             raise Refused(
-                "the task has a row in Django's table, so a worker would send it again",
-                hint="cancel it in Django's admin",
+                "the task has a row in Django's table, so a worker would send it again; cancel it "
+                "in Django's admin"
             )
     return await _end_wait(admin, group, job, cancel=True, dry_run=dry_run)
 

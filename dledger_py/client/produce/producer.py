@@ -158,12 +158,16 @@ class Producer:
     ) -> Stored:
         """Continue a send whose first attempt, at a `healthy_target`, has failed."""
         attempts, group = Attempts(), route.groups[queue.broker]
-        address = group.leader or ""
+        address, deadline = group.leader or "", self._now() + timeout_s
         if isinstance(outcome, ClientError):
             self._handle_failure(encoded, route, attempts, group, address, outcome)
         elif (decision := retry.classify_send(outcome.code)) is RetryDecision.UNCERTAIN:
             self._handle_rejection(encoded, outcome, decision, attempts, route, queue, address)
-        return await self._send_now(encoded, timeout_s, attempts)  # It meets a refusal again.
+        if isinstance(outcome, CallTimedOut):
+            self._handle_slow_failure(route, attempts)
+        if attempts.failures:  # A refusal is not recorded, because the next attempt meets it again.
+            await self._pause(encoded.topic, route, attempts, deadline)
+        return await self._send_now(encoded, deadline - self._now(), attempts)
 
     async def _send_now(self, encoded: EncodedSend, timeout_s: float, attempts: Attempts) -> Stored:
         deadline = self._now() + timeout_s

@@ -80,6 +80,27 @@ def test_both_paths_send_the_same_request_and_have_the_same_outcome(servers, res
     assert general == direct
 
 
+@pytest.mark.parametrize("is_direct", [True, False])
+@pytest.mark.parametrize("failure", [UNKNOWN, GARBAGE], ids=["unknown", "lost"])
+def test_the_route_is_looked_up_again_before_the_second_attempt(servers, failure, is_direct):
+    """A route may list only the leader, which would otherwise get the second attempt too."""
+    names, broker, lookups = servers.cluster.names, servers.cluster.broker, []
+
+    def respond(peer, frame):
+        lookups.append(len(names.requests))
+        if len(lookups) != 2:
+            return broker.store_one(peer, frame)
+        return GARBAGE if failure == GARBAGE else encode_response(frame, failure)
+
+    broker.handlers[SEND] = respond
+    with sync.connect(servers.address) as mq:
+        mq.send("t", b"connects")
+        if not is_direct:
+            mq._direct = None
+        mq.send("t", b"fails once")
+    assert lookups[1] < lookups[2]
+
+
 def test_a_silent_broker_leaves_the_outcome_unknown_on_both_paths(servers, monkeypatch):
     monkeypatch.setattr("dledger_py.client.produce.direct_sends.CONNECT_TIMEOUT_S", 0.1)
     direct, general = (
