@@ -109,7 +109,7 @@ def _exchange(
     """Return the response, or else close *link*."""
     framer, frames = Framer(), list[Frame]()
     try:
-        link.settimeout(min(max(0.0, timeout_s), retry.ATTEMPT_TIMEOUT_S))
+        link.settimeout(retry.attempt_timeout_s(timeout_s) or 0)
         link.sendall(data)
         while not frames and (received := link.recv(FIRST_READ_BYTES)):
             frames = framer.feed(received)

@@ -101,13 +101,37 @@ def test_the_route_is_looked_up_again_before_the_second_attempt(servers, failure
     assert lookups[1] < lookups[2]
 
 
-def test_a_silent_broker_leaves_the_outcome_unknown_on_both_paths(servers, monkeypatch):
-    monkeypatch.setattr("dledger_py.client.produce.direct_sends.CONNECT_TIMEOUT_S", 0.1)
+def test_a_silent_broker_leaves_the_outcome_unknown_on_both_paths(servers):
     direct, general = (
-        send_once(servers, [SILENCE], is_direct=is_direct, timeout_s=0.5)[0]
+        send_once(servers, [SILENCE], is_direct=is_direct, timeout_s=1.5)[0]
         for is_direct in (True, False)
     )
     assert general == direct == (SendUncertain, True)
+
+
+@pytest.mark.parametrize("is_direct", [True, False])
+def test_no_connection_to_a_silent_server_is_used_again(servers, monkeypatch, is_direct):
+    """Behind a stable address, only a new connection can reach another member."""
+    monkeypatch.setattr(retry, "attempt_timeout_s", lambda left_s: 0.3 if left_s > 0 else None)
+    monkeypatch.setattr("dledger_py.client.transport.connection.SILENCE_TIMEOUT_S", 0.1)
+    monkeypatch.setattr("dledger_py.client.produce.producer.LIVENESS_WINDOW_S", 0)
+    broker, peers, stale = servers.cluster.broker, [], []
+
+    def respond(peer, frame):
+        if frame.body == b"meets silence":
+            peers.append(peer)
+            if len(peers) == 1:
+                stale.extend(broker.peers)
+                return None
+        return broker.store_one(peer, frame)
+
+    broker.handlers[SEND] = respond
+    with sync.connect(servers.address) as mq:
+        mq.send("t", b"connects")
+        if not is_direct:
+            mq._direct = None
+        mq.send("t", b"meets silence")
+    assert peers[-1] not in stale
 
 
 @pytest.mark.parametrize("options", [{"group": "key"}, {"queue": 0}, {"body": bytes(20_000)}])
