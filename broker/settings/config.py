@@ -318,8 +318,8 @@ class BrokerConfig:
     keep_unfinished: bool | str = setting(
         "",
         doc="whether unconsumed messages and dead letters outlive these two limits; with 'auto', "
-        "they outlive only the default age limit, and only if release 0.10 or later created the "
-        "broker group; the default is 'auto', or false if retention_hours is set",
+        "they outlive only the default age limit, and not in an imported group or one that "
+        "has run releases 0.2 to 0.9; the default is 'auto', or false if retention_hours is set",
     )
     abandoned_after_s: int = setting(
         7 * 86_400,
