@@ -328,7 +328,7 @@ class PopConsumer:
         """Acknowledge *message* to the broker."""
         if (popped := self._end_delivery(message, success=True)) is not None:
             self._outcomes.acknowledge(popped)
-            self._advance_order(popped)
+            self._advance(popped)
 
     def fail_message(
         self, message: Received, after_s: float | None, reason: str | None = None
@@ -407,7 +407,7 @@ class PopConsumer:
                 report.on_decided(False)
         elif report.attempts_max == 0:
             self._outcomes.fail(popped, report)
-            self._advance_order(popped)
+            self._advance(popped)
         else:
             self._release_successors(popped)
             self._outcomes.fail(popped, report)
@@ -424,11 +424,13 @@ class PopConsumer:
             self._lateness.record(message.message_id)
         return None if self._ended else popped
 
-    def _advance_order(self, popped: PoppedMessage) -> None:
-        """In ordered mode, make the message after *popped* ready for delivery."""
+    def _advance(self, popped: PoppedMessage) -> None:
+        """Announce the free slot. In ordered mode, make the message after *popped* ready."""
         if self._ordered:
             self._prefetch.done(popped)
             self._dispatch_ready()
+        else:
+            self._notify()
 
     def _dispatch_ready(self) -> None:
         """Return the ready messages with other consumers' tags, and announce the rest."""
