@@ -198,7 +198,10 @@ class ClientIdTaken(ConsumerFailed):
 
 
 class ClientClosed(Refused):
-    """The client was used after it was closed, usually outside its `connect` block."""
+    """The client was used after it was closed, usually outside its `connect` block.
+
+    Unlike other refusals, a call that was in progress during the close may have taken effect.
+    """
 
     def __init__(self) -> None:
         super().__init__("the client is closed", hint="use it inside its `with` block")

@@ -199,7 +199,13 @@ async def open_worker_consumer(
 
 
 def open_blocking_worker_consumer(
-    client: sync.Client, group: str, topic: str, *, concurrency: int, invisible_s: float
+    client: sync.Client,
+    group: str,
+    topic: str,
+    *,
+    concurrency: int,
+    invisible_s: float,
+    acks_late: bool,
 ) -> AbstractContextManager[sync.PopConsumer]:
     """Like `open_worker_consumer` with `keep_invisible`, for unordered tasks of any duration."""
     manager = open_worker_consumer(
@@ -212,14 +218,15 @@ def open_blocking_worker_consumer(
         ordered=False,
         hold_s=HOLD_S_MAX,
     )
-    return client._open_consumer(_keeping_invisible(manager), sync.PopConsumer)
+    return client._open_consumer(_keeping_invisible(manager, acks_late), sync.PopConsumer)
 
 
 @asynccontextmanager
 async def _keeping_invisible(
-    manager: AbstractAsyncContextManager[WorkerConsumer],
+    manager: AbstractAsyncContextManager[WorkerConsumer], acks_late: bool
 ) -> AsyncIterator[WorkerConsumer]:
     async with manager as consumer, open_tasks() as tasks:
+        consumer._outcomes.acknowledger.may_hold = acks_late
         tasks.start_soon(consumer.keep_invisible, name=f"{consumer.group} extensions")
         yield consumer
 

@@ -98,6 +98,8 @@ class Acknowledger:
     requester: QueueRequester
     tasks: Starter
     group: str
+    may_hold: bool = True
+    """This is false if messages are acknowledged before their work, which a crash would repeat."""
     _brokers: dict[str, _BrokerAcks] = field(factory=dict, init=False)
     _released: anyio.Event | None = field(default=None, init=False)
 
@@ -146,7 +148,7 @@ class Acknowledger:
     async def _send_pending(self, broker: _BrokerAcks) -> None:
         while broker.pending_acks:
             await anyio.lowlevel.checkpoint()  # Other runnable tasks can join the batch.
-            if self._released is not None:
+            if self._released is not None and self.may_hold:
                 with anyio.move_on_after(HOLD_S_MAX):
                     await self._released.wait()
             batch = list(islice(broker.pending_acks, BATCH_MAX))

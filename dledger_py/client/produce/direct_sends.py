@@ -12,7 +12,6 @@ See also: docs/decisions/direct-sends.md.
 import math
 import socket
 import time
-from contextlib import suppress
 from copy import copy
 from functools import partial
 from threading import Lock
@@ -96,11 +95,21 @@ class DirectSender:
         if connection not in self._sockets:
             self._sockets[connection] = None
             if addresses := connection.socket_addresses():
-                with suppress(OSError):
-                    link = socket.create_connection(addresses[1], CONNECT_TIMEOUT_S)
-                    self._sockets[connection] = link
-                    link.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, True)
+                self._sockets[connection] = _connect(addresses[1])
         return self._sockets[connection]
+
+
+def _connect(address: tuple[str, int]) -> socket.socket | None:
+    try:
+        link = socket.socket(socket.AF_INET6 if ":" in address[0] else socket.AF_INET)
+    except OSError:  # The process has no descriptor left.
+        return None
+    link.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, True)
+    link.settimeout(CONNECT_TIMEOUT_S)
+    if link.connect_ex(address) == 0:
+        return link
+    link.close()
+    return None
 
 
 def _exchange(
@@ -113,9 +122,11 @@ def _exchange(
         link.sendall(data)
         while not frames and (received := link.recv(FIRST_READ_BYTES)):
             frames = framer.feed(received)
-    except TimeoutError:
-        return CallTimedOut(f"{address} did not respond in time")
     except (OSError, FrameError) as error:
+        if isinstance(error, OSError) and error.__traceback__ and error.__traceback__.tb_next:
+            raise  # It comes from the application's signal handler, since a socket has no frame.
+        if isinstance(error, TimeoutError):
+            return CallTimedOut(f"{address} did not respond in time")
         return ConnectionLost(f"the connection to {address} broke: {error}")
     finally:
         if not frames:

@@ -53,7 +53,7 @@ from dledger_py.client.produce.key_order import KeyOrder, Stored
 from dledger_py.client.produce.send_heads import SendHeads
 from dledger_py.client.queues import Queue
 from dledger_py.client.transport import masters, pending_call, retry
-from dledger_py.client.transport.connection import LIVENESS_WINDOW_S, Connection
+from dledger_py.client.transport.connection import SILENCE_TIMEOUT_S, Connection
 from dledger_py.client.transport.member_choice import AVOID_DURATION_S, MemberChooser
 from dledger_py.client.transport.pool import Pool
 from dledger_py.client.transport.retry import RetryDecision
@@ -167,9 +167,8 @@ class Producer:
             self._handle_rejection(encoded, outcome, decision, attempts, route, queue, address)
         if isinstance(outcome, CallTimedOut):
             self._handle_slow_failure(route, attempts)
-            # A whole attempt without a response ends a silent connection, as in `connection`.
-            shared = self._pool.get_if_open(address)
-            if timeout_s > 0 and shared is not None and shared.silent_s() > LIVENESS_WINDOW_S:
+            shared = self._pool.get_if_open(address)  # It ends as if the timeout had been its own.
+            if shared is not None and shared.silent_s() >= SILENCE_TIMEOUT_S:
                 shared.abort(partial(ConnectionLost, str(outcome)))
         if attempts.failures:  # A refusal is not recorded, because the next attempt meets it again.
             await self._pause(encoded.topic, route, attempts, deadline)

@@ -32,6 +32,7 @@ from dledger_py.client.shared_routes import share_with_forks
 from dledger_py.integrations.kombu import SCHEME, celery_internals, outbox
 from dledger_py.integrations.kombu.channel import Channel
 from dledger_py.integrations.kombu.failed_publishes import requeue_after_failed_publishes
+from dledger_py.integrations.kombu.work_queues import WorkConsumer
 
 logger = logging.getLogger(__name__)
 
@@ -51,6 +52,7 @@ class WorkerStep(bootsteps.StartStopStep):
     def __init__(self, consumer: Any, **_options: object) -> None:
         """Install the hooks. The pool has not forked its processes yet."""
         share_with_forks()
+        WorkConsumer.acks_late = all(task.acks_late for task in consumer.app.tasks.values())
         outbox.record_worker(consumer.app.conf.event_exchange, consumer.hub is not None)
         requeue_after_failed_publishes(consumer.app)
         celery_internals.intercept_unknown_tasks(consumer, _postpone_unknown_task)

@@ -149,6 +149,9 @@ class WorkConsumer:
     because a client can join a consumer group only once.
     """
 
+    acks_late = False
+    """A Celery worker sets this if all its tasks are acknowledged only after they have run."""
+
     def __init__(self, settings: Settings, topic: str, prefetch_count: int, arrived: Event) -> None:
         self._arrived = arrived
         self._unsettled: dict[int, Message] = {}
@@ -165,6 +168,7 @@ class WorkConsumer:
                 topic,
                 invisible_s=settings.invisible_s,
                 concurrency=self._concurrency,
+                acks_late=self.acks_late,
             )
             self._messages = stack.enter_context(consumer)
             self._stack = stack.pop_all()

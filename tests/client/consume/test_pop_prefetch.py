@@ -239,6 +239,21 @@ async def test_quick_handlers_leave_no_large_pop_waiting_after_a_backlog(autojum
         assert ({}, True) == (broker.visible_at, broker.last_pop.max_msg_nums <= 4)
 
 
+@pytest.mark.parametrize("may_hold", [True, False])
+async def test_acknowledgements_wait_briefly_for_the_next_pop(autojump_clock, may_hold) -> None:
+    broker = Broker(a=1)
+    async with client(broker) as consumer, consumer() as messages:
+        message, acknowledger = await anext(messages), messages._outcomes.acknowledger
+        acknowledger.may_hold = may_hold
+        messages._pop_size = lambda _queue: 0
+        acknowledger.hold(True)
+        message.ack()
+        await trio.sleep(0.01)
+        assert may_hold == bool(broker.visible_at)
+        await trio.sleep(0.02)
+        assert {} == broker.visible_at
+
+
 async def test_a_pop_does_not_wait_for_the_previous_acknowledgement(autojump_clock) -> None:
     broker = Broker(a=3)
     async with client(broker) as consumer, consumer(concurrency=1) as messages:

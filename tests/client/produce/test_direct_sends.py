@@ -1,5 +1,6 @@
 """Compares the blocking client's direct sends with those that pass through its event loop."""
 
+import signal
 import threading
 from concurrent.futures import ThreadPoolExecutor
 
@@ -114,7 +115,7 @@ def test_no_connection_to_a_silent_server_is_used_again(servers, monkeypatch, is
     """Behind a stable address, only a new connection can reach another member."""
     monkeypatch.setattr(retry, "attempt_timeout_s", lambda left_s: 0.3 if left_s > 0 else None)
     monkeypatch.setattr("dledger_py.client.transport.connection.SILENCE_TIMEOUT_S", 0.1)
-    monkeypatch.setattr("dledger_py.client.produce.producer.LIVENESS_WINDOW_S", 0)
+    monkeypatch.setattr("dledger_py.client.produce.producer.SILENCE_TIMEOUT_S", 0)
     broker, peers, stale = servers.cluster.broker, [], []
 
     def respond(peer, frame):
@@ -132,6 +133,28 @@ def test_no_connection_to_a_silent_server_is_used_again(servers, monkeypatch, is
             mq._direct = None
         mq.send("t", b"meets silence")
     assert peers[-1] not in stale
+
+
+def test_the_timeout_that_a_signal_handler_raises_reaches_the_caller(servers):
+    def interrupt(*_):
+        raise TimeoutError("the application's own")
+
+    def stay_silent(_peer, _frame):
+        signal.pthread_kill(threading.main_thread().ident, signal.SIGUSR1)
+
+    previous = signal.signal(signal.SIGUSR1, interrupt)
+    with sync.connect(servers.address) as mq:
+        mq.send("t", b"connects")
+        handlers = servers.cluster.broker.handlers
+        store_one = handlers[SEND]
+        handlers[SEND] = lambda *request: (
+            handlers.update({SEND: store_one}) or stay_silent(*request)
+        )
+        try:
+            with pytest.raises(TimeoutError, match="own"):
+                mq.send("t", b"is interrupted")
+        finally:
+            signal.signal(signal.SIGUSR1, previous)
 
 
 @pytest.mark.parametrize("options", [{"group": "key"}, {"queue": 0}, {"body": bytes(20_000)}])
