@@ -146,10 +146,10 @@ def update_peer_timeout(sock: Socket) -> None:
     Linux also applies that timeout to a full receive window, so it would disconnect a live process
     that is not reading. The timeout counts from the start of the silence, whenever it is turned on.
     """
-    if system.TCP_USER_TIMEOUT is None:
+    if system.TCP_USER_TIMEOUT is None or system.TCP_INFO is None:
         return
     with suppress(OSError):  # The connection has closed.
-        _, _, retransmits, probes = sock.getsockopt(socket.IPPROTO_TCP, socket.TCP_INFO, 4)
+        _, _, retransmits, probes = sock.getsockopt(socket.IPPROTO_TCP, system.TCP_INFO, 4)
         timeout_ms = PEER_TIMEOUT_S * 1000 if max(retransmits, probes) >= UNANSWERED_MAX else 0
         sock.setsockopt(socket.IPPROTO_TCP, system.TCP_USER_TIMEOUT, timeout_ms)
 

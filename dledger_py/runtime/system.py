@@ -30,6 +30,7 @@ IS_LINUX: Final = sys.platform == "linux" and os.access("/proc/self", os.F_OK)
 """Whether this is Linux with /proc mounted. Code that uses pidfds and memfds needs both."""
 
 TCP_KEEPIDLE: Final[int | None] = getattr(socket, "TCP_KEEPIDLE", None)
+TCP_INFO: Final[int | None] = getattr(socket, "TCP_INFO", None)
 TCP_NOTSENT_LOWAT: Final[int | None] = getattr(socket, "TCP_NOTSENT_LOWAT", None)
 TCP_USER_TIMEOUT: Final[int | None] = getattr(socket, "TCP_USER_TIMEOUT", None)
 
