@@ -686,6 +686,17 @@ def kind_of_consumer_changed(case: Case) -> object:
     return False
 
 
+@excuse(Rule.OVERLAP, page="reference/pop")
+def retry_of_an_unordered_consumer(case: Case) -> object:
+    """It blocks nothing, and returns through the retry topic."""
+    return case.other is not case.delivery and any(
+        not run.consumer.kind.is_ordered and run.began_s < case.began_s
+        for delivery in (case.delivery, case.other)
+        if delivery
+        for run in delivery.runs
+    )
+
+
 @excuse(Rule.LEFTOVER, page="reference/consuming")
 def committed_during_an_ordered_lease(case: Case) -> object:
     """While an ordered lease lasts, their commits in its queue are ignored"""
