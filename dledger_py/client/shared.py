@@ -13,7 +13,7 @@ Invariants:
   one attempt. If it fails, they all raise its exception, and the next call tries again.
 * The attempt runs in a thread of its own, so that each call waits only for its own timeout.
 * A forked process (gunicorn, uWSGI, Celery) opens a new connection, and does not touch its parent's
-  connection.
+  connection. It is recognised by its process id, because uWSGI does not run Python's fork hooks.
 * The client is closed by `close` or when the process exits. After that, every call raises
   ClientClosed.
 """
@@ -28,6 +28,8 @@ from contextvars import Context
 from functools import partial
 from typing import Any, Literal
 from weakref import WeakSet
+
+from attrs import define, field
 
 from dledger_py.client import deadlines
 from dledger_py.client.client import PRODUCER_GROUP
@@ -92,28 +94,22 @@ class SharedClient(Client):
         self._timeout_s = timeout_or_default(timeout_s, retry.CALL_TIMEOUT_S)
         self._startup_wait_s = timeout_or_default(startup_wait_s, 0)
         self._closed = False
-        self._reset()
+        self._states: dict[int, _State] = {}
         _clients.add(self)
 
-    def _reset(self) -> None:
-        """Reset to the unconnected state. After a fork, the connection belongs to the parent."""
-        self._locks: dict[None, threading.Lock] = {}
-        self._connected_client: Client | None = None
-        self._attempt: Future[Client] | None = None
-        self._stack = ExitStack()
-
     @property
-    def _lock(self) -> "threading.Lock":
-        """The lock, which is created on first use and is not held while connecting.
+    def _state(self) -> "_State":
+        """The state of this process, which is created on first use.
 
         gunicorn applies gevent's patches after the fork, and an unpatched lock would block all
         greenlets, including the one that holds it.
         """
-        return self._locks.setdefault(None, threading.Lock())
+        pid = os.getpid()
+        return self._states.get(pid) or self._states.setdefault(pid, _State(threading.Lock()))
 
     def _call(self, method: Callable[..., Any], *arguments: Any, **options: Any) -> Any:
-        if self._connected_client is not None:
-            return self._connected_client._call(method, *arguments, **options)
+        if (client := self._state.client) is not None:
+            return client._call(method, *arguments, **options)
         with self._first_call_limit(options):
             return self._connection()._call(method, *arguments, **options)
 
@@ -129,18 +125,18 @@ class SharedClient(Client):
         return deadlines.time_limit(max(self._timeout_of(options), startup_wait_s))
 
     def _connection(self) -> Client:
-        client = self._connected_client
-        if client is not None:
-            return client
+        state = self._state
+        if state.client is not None:
+            return state.client
         timeout_s = min(deadlines.remaining_s(), max(self._timeout_s, self._startup_wait_s))
-        with self._lock:
+        with state.lock:
             if self._closed:
                 raise ClientClosed
-            if (attempt := self._attempt) is None:
+            if (attempt := state.attempt) is None:
                 attempt = Future()
-                connecting = partial(Context().run, self._connect, attempt)
+                connecting = partial(Context().run, self._connect, state, attempt)
                 threading.Thread(target=connecting, name="dledger connect", daemon=True).start()
-                self._attempt = attempt
+                state.attempt = attempt
         try:
             return attempt.result(deadlines.as_lock_timeout(timeout_s + deadlines.GRACE_S))
         except TimeoutError:
@@ -148,17 +144,17 @@ class SharedClient(Client):
             details = f"{', '.join(addresses)} (no response within {timeout_s:.2g} s)"
             raise NoNameServer(addresses, details, hint=HINT) from None
 
-    def _connect(self, attempt: Future[Client]) -> None:
+    def _connect(self, state: "_State", attempt: Future[Client]) -> None:
         try:
             with ExitStack() as stack:
                 client = stack.enter_context(self._open_client())
-                with self._lock:
+                with state.lock:
                     if self._closed:
                         raise ClientClosed
-                    self._stack, self._connected_client = stack.pop_all(), client
+                    state.stack, state.client = stack.pop_all(), client
         except BaseException as error:  # The waiting calls raise it.
-            with self._lock:
-                self._attempt = None
+            with state.lock:
+                state.attempt = None
             attempt.set_exception(error)
         else:
             attempt.set_result(client)
@@ -170,17 +166,22 @@ class SharedClient(Client):
 
     def close(self) -> None:
         """Flush pending data and disconnect. Any calls in progress raise ClientClosed."""
-        with self._lock:
+        with self._state.lock:
             self._closed = True
-            self._stack.close()
+            self._state.stack.close()
+
+
+@define(eq=False)
+class _State:
+    """What a `SharedClient` has in one process. The lock is not held while connecting."""
+
+    lock: "threading.Lock"
+    client: Client | None = None
+    attempt: Future[Client] | None = None
+    stack: ExitStack = field(factory=ExitStack)
 
 
 _clients: WeakSet[SharedClient] = WeakSet()
-
-
-def _after_fork() -> None:
-    for client in list(_clients):
-        client._reset()
 
 
 def _close_all() -> None:
@@ -189,5 +190,3 @@ def _close_all() -> None:
 
 
 atexit.register(_close_all)
-if hasattr(os, "register_at_fork"):  # Platforms without this function cannot fork.
-    os.register_at_fork(after_in_child=_after_fork)

@@ -46,14 +46,15 @@ def test_a_call_that_cannot_connect_fails_and_the_next_one_tries_again() -> None
 
 
 FORKS = """
-import os, sys
+import concurrent.futures.thread, logging, os, random, sys
+os.register_at_fork = lambda **_hooks: None  # uWSGI does not run them.
 from dledger_py.client.shared import SharedClient
 
 mq = SharedClient(sys.argv[1])
-mq.send("t", b"parent")
+first = mq.send("t", b"parent")
 child = os.fork()
 if child == 0:
-    mq.send("t", b"child")
+    assert first.message_id[:20] != mq.send("t", b"child").message_id[:20]
     sys.exit()
 assert os.waitpid(child, 0)[1] == 0
 mq.send("t", b"parent again")

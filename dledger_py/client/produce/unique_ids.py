@@ -12,32 +12,10 @@ bytes also change when the clock goes backwards, because a broker would treat me
 ids as duplicates.
 """
 
-import os
 import time
 
 from dledger_py.client.environment import DEFAULT_ENVIRONMENT, ClientEnvironment
 from dledger_py.remoting.wire.message import pack_host, unique_key
-
-_forks = 0
-"""The number of forks between the process that loaded this module and the current process.
-
-Checking this counter is cheaper than calling `getpid`, which would add about 10% to the cost of a
-send.
-"""
-
-
-def forks() -> int:
-    """Return a counter that increases in the child process after each fork."""
-    return _forks
-
-
-def _after_fork() -> None:
-    global _forks
-    _forks += 1
-
-
-if hasattr(os, "register_at_fork"):  # Platforms without this function cannot fork.
-    os.register_at_fork(after_in_child=_after_fork)
 
 
 class UniqueIds:
@@ -54,10 +32,10 @@ class UniqueIds:
 
     def restart(self) -> None:
         """Choose new random bytes."""
-        self._forks = _forks
+        self._owner = self._pid()
         salt = self._randbits(32)
         host = pack_host(self._address, 0)
-        self._prefix = unique_key(host, self._pid(), salt, 0, 0)[:-12]
+        self._prefix = unique_key(host, self._owner, salt, 0, 0)[:-12]
         self._start_month()
         self._current_ms = -1
 
@@ -70,7 +48,7 @@ class UniqueIds:
 
     def make(self) -> str:
         """Return the next id."""
-        if _forks != self._forks:
+        if self._pid() != self._owner:
             self.restart()
         now_ms = int(self._now_s() * 1000)
         if now_ms != self._current_ms:

@@ -7,6 +7,7 @@ Invariants:
 * In a forked child, every call raises ClientForked, and leaving a block does nothing.
 """
 
+import os
 import select
 import sys
 from collections.abc import Callable
@@ -22,7 +23,6 @@ from anyio.from_thread import BlockingPortal
 
 from dledger_py.client.deadlines import GRACE_S, as_lock_timeout
 from dledger_py.client.errors import CallTimedOut, ClientClosed, ClientForked
-from dledger_py.client.produce.unique_ids import forks
 from dledger_py.client.transport.thread_calls import ThreadCalls, open_thread_calls
 
 T = TypeVar("T")
@@ -54,14 +54,14 @@ class LoopThread:
 
     def __init__(self, backend: str | None = None, *, portal: _Portal | None = None) -> None:
         """Start a loop, unless *portal* leads to one that the application runs."""
-        self._forks = forks()
+        self._pid = os.getpid()
         self.ended = False
         self._portal = portal or _start_portal(backend)
 
     @property
     def forked(self) -> bool:
         """Whether this process is a fork of the one that started the thread."""
-        return forks() != self._forks
+        return os.getpid() != self._pid
 
     def check(self) -> None:
         """Raise ClientForked or ClientClosed if the loop cannot be used."""
