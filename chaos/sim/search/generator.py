@@ -41,6 +41,7 @@ from chaos.sim.search.model.history import (
     Kind,
 )
 from chaos.sim.search.story import Step, Story
+from dledger_py.broker.clients.tags_in_force import IN_FORCE_MS
 from dledger_py.terms import MAIN_SITE
 
 T = TypeVar("T")
@@ -55,6 +56,9 @@ CONSUMERS_MAX = 3
 """The number of consumers that run in one group at a time."""
 
 STEADY_MESSAGES = 25
+
+TAG_EXPIRY_S = IN_FORCE_MS / 1000 + 20
+"""After this pause, the tags of the consumers that have stopped are no longer in force."""
 
 
 def draw_story(seed: int) -> Story:
@@ -112,6 +116,8 @@ class _Author:
         self.now_s += self.pick(0, 3, 12)
         if self.random.random() < 0.85:
             self._add_steady_traffic()
+        if seed % 3 == 0 and len(self.filters) > 1 and all(k.is_python_pop for k in self.kinds):
+            self.now_s += TAG_EXPIRY_S
         if not self._running("billing") and self.pick(True, False):
             # Otherwise, the ending starts consumers before it resends the dead letters.
             self._add(Dledger(line="admin resendDeadLetters -g billing --all"))

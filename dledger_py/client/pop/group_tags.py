@@ -64,10 +64,10 @@ class GroupTags:
                 continue
             if message.tag in self._until_ms or "*" in self._until_ms:
                 popped.has_other_tag = True
-            elif popped.handle.origin is not Origin.TOPIC and (
-                message.reconsume_times
-                or RESEND_KEYS in message.properties
-                or popped.handle.revive_qid == IN_ORDER  # It hides the count of an unordered pop.
+            elif message.reconsume_times or (
+                popped.handle.origin is not Origin.TOPIC
+                # An ordered pop hides the count of an unordered one.
+                and (RESEND_KEYS in message.properties or popped.handle.revive_qid == IN_ORDER)
             ):
                 popped.has_other_tag = popped.has_removed_tag = True
         returned = {  # Popping more successors of an ordered message would not help.

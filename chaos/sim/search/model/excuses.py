@@ -288,7 +288,7 @@ def owed_after_a_topic_was_drained(case: Case) -> object:
     """After resetting an offset, run the command again to make the queues readable."""
     return case.states == {"ready"} and any(
         case.has_command(*REPLAYS, since_s=retirement.ended_s)
-        or all(consumer.joined_s > retirement.ended_s for consumer in case.delivery.consumers)
+        or case.delivery.joined_s > retirement.ended_s
         for retirement in case.commands("retireBrokerGroup", since_s=0)
     )
 
@@ -592,6 +592,18 @@ def skipped_by_another_filter(case: Case) -> object:
             if not (consumer.shares_tags and is_in_force):
                 return True
     return False
+
+
+@excuse(*SKIPS, page="decisions/worker-consumers")
+def tag_expired(case: Case) -> object:
+    """A tag that is not in force is skipped."""
+    owners = [c for c in case.delivery.consumers if c.accepts(case.message)]
+    return not case.delivery.failures() and any(
+        expired_s < case.ended_s
+        and not any(c.overlaps(owner.ended_s + 1, expired_s) for c in owners)
+        for owner in owners
+        for expired_s in [owner.ended_s + 290]
+    )
 
 
 @excuse(*SKIPS, page="reference/pop")
