@@ -10,6 +10,7 @@ import socket
 import subprocess
 import sys
 import time
+import traceback
 from contextlib import contextmanager, suppress
 from datetime import UTC, datetime, timedelta
 from importlib.util import find_spec
@@ -35,6 +36,7 @@ from dledger_py.client.sync import connect
 from dledger_py.cluster.ports import PortReservations
 from dledger_py.embedded import Options, ThreadedCluster
 from dledger_py.integrations.kombu import bindings, formats
+from dledger_py.integrations.kombu.channel import TEMPORARY_NOTE
 from dledger_py.integrations.kombu.process_state import _states
 from dledger_py.remoting.secret_files import create_secret_file
 from tests.dev.running import dev, running
@@ -488,6 +490,15 @@ def test_only_a_temporary_failure_to_publish_requeues_the_task(address, tmp_path
                 assert ["run", "run", "next"] == lines(path)
     assert ["run"] == lines(tmp_path / "forbidden")
     assert ["run", "next"] == lines(tmp_path / "handled")
+
+
+def test_the_traceback_of_a_spawned_process_shows_that_connecting_met_an_outage():
+    with socket.socket() as reserved:  # The socket does not listen.
+        reserved.bind(("127.0.0.1", 0))
+        url = f"dledger://127.0.0.1:{reserved.getsockname()[1]}?timeout_s=0.1"
+        with Connection(url) as connection, pytest.raises(OperationalError) as raised:
+            connection.ensure_connection(max_retries=0)
+    assert TEMPORARY_NOTE in "".join(traceback.format_exception(raised.value))
 
 
 def test_a_broadcast_needs_no_listener(address):

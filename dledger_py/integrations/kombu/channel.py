@@ -5,7 +5,8 @@ See also: `publisher` for the routing of messages.
 
 import logging
 import os
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterator, Mapping
+from contextlib import contextmanager
 from functools import lru_cache
 from itertools import count
 from threading import Event
@@ -42,8 +43,8 @@ if TYPE_CHECKING:
 
 logger = logging.getLogger(__name__)
 
-TEMPORARY_NOTE: Final = "The dledger transport may be able to publish this message later."
-"""The note on the error of a publish that met an outage. `failed_publishes` looks for it."""
+TEMPORARY_NOTE: Final = "The dledger transport may be able to do this later."
+"""The note on an error that was caused by an outage. `failed_publishes` looks for it."""
 
 GET_WAIT_S: Final = 1.0
 """How long `basic_get` waits for a work queue, because a pop cannot report that it is empty."""
@@ -64,6 +65,17 @@ _WARNINGS_MAX: Final = 1024
 """The number of warnings to remember, because a program may declare a queue for every message."""
 
 _delivery_numbers: Final = count(1)
+
+
+@contextmanager
+def noting_outages() -> Iterator[None]:
+    """Add the note to a temporary error. Each step of Kombu's `publish` needs this."""
+    try:
+        yield
+    except ClientError as error:
+        if error.retryable:
+            error.add_note(TEMPORARY_NOTE)
+        raise
 
 
 @define(eq=False, kw_only=True)
@@ -122,6 +134,7 @@ class Channel(virtual.Channel):
         """Convert options such as `max_priority` to queue arguments."""
         return to_rabbitmq_queue_arguments(arguments, **options)
 
+    @noting_outages()
     def exchange_declare(self, exchange: str | None = None, *others: Any, **options: Any) -> None:
         """Declare an exchange."""
         super().exchange_declare(exchange, *others, **options)
@@ -129,6 +142,7 @@ class Channel(virtual.Channel):
         if exchange and alternate is not None and not options.get("passive"):
             shared.share_alternate(self._process.bindings, exchange, alternate)
 
+    @noting_outages()
     def queue_declare(self, queue: str | None = None, passive: bool = False, **options: Any) -> Any:
         """Declare a queue. Only a passive declaration counts its messages."""
         name = queue or f"amq.gen-{uuid()}"
@@ -185,6 +199,7 @@ class Channel(virtual.Channel):
         if (stored := self._process.bindings.default_binding(name)) is not None:
             self._process.bindings.unbind(lambda binding: binding == stored)
 
+    @noting_outages()
     def queue_bind(
         self,
         queue: str,
@@ -293,6 +308,7 @@ class Channel(virtual.Channel):
 
     # --- publishing ------------------------------------------------------------------------------
 
+    @noting_outages()
     def basic_publish(
         self, message: Payload, exchange: str | None, routing_key: str | None, **_options: Any
     ) -> None:
@@ -300,12 +316,7 @@ class Channel(virtual.Channel):
 
         **Raises** ChannelError if a task matches no queue.
         """
-        try:
-            self._publisher.publish(message, exchange or "", routing_key or "")
-        except ClientError as error:
-            if error.retryable:
-                error.add_note(TEMPORARY_NOTE)
-            raise
+        self._publisher.publish(message, exchange or "", routing_key or "")
 
     # --- consuming -------------------------------------------------------------------------------
 

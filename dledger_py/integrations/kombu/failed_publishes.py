@@ -8,8 +8,8 @@ A task may hide the error, and a hard time limit kills its process. Before each 
 therefore marks the delivery in shared memory with the time from which the publish counts as failed.
 Each delivery has its own mark, so that one queue that refuses sends does not repeat other tasks.
 
-A task's own threads and a pool that does not fork cannot set a mark. For them, the channel adds a
-note to its error, which reaches the main process in the text of the traceback.
+A task's own threads and a pool that does not fork cannot set a mark. For them, the transport adds
+a note to its error, which reaches the main process in the text of the traceback.
 """
 
 import logging

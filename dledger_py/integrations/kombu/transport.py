@@ -14,7 +14,7 @@ from kombu.transport import virtual
 from dledger_py import __version__
 from dledger_py.client import ClientError, InvalidAddress, InvalidSetting
 from dledger_py.integrations.kombu import SCHEME, celery_internals
-from dledger_py.integrations.kombu.channel import Channel
+from dledger_py.integrations.kombu.channel import Channel, noting_outages
 from dledger_py.integrations.kombu.event_loop import CHECK_S, Arrival, LoopReader
 from dledger_py.integrations.kombu.process_state import process_state
 from dledger_py.integrations.kombu.publisher import Declaration
@@ -79,6 +79,7 @@ class Transport(virtual.Transport):
         hosts = ",".join(settings.name_servers)
         return f"{SCHEME}://{credentials}{hosts}/{settings.namespace}{separator}{query}"
 
+    @noting_outages()
     def establish_connection(self) -> Any:
         """Connect the process's client, unless it is already connected."""
         try:
