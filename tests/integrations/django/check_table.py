@@ -12,6 +12,7 @@ from types import SimpleNamespace
 
 import anyio
 import pytest
+from django.contrib import admin as django_admin
 from django.core import checks
 from django.core.management import call_command
 from django.db import connections, transaction
@@ -21,7 +22,7 @@ from django.test import override_settings
 
 from dledger_py.admin import Admin, job_actions
 from dledger_py.admin.jobs import list_jobs
-from dledger_py.client import NoRoute, Refused
+from dledger_py.client import NoRoute, Refused, Unreachable
 from dledger_py.integrations.django import get_client, handle_tasks, prepare_worker
 from dledger_py.worker import Worker
 from tests.polling import block_until
@@ -135,6 +136,41 @@ def test_the_workers_send_what_an_outage_has_left_behind(shop, monkeypatch):
     assert [0, 1, 2] == sorted(shop.run_all())
 
 
+def test_a_broker_group_that_is_down_does_not_hold_back_unsent_tasks(shop, monkeypatch):
+    def fail(*_):
+        raise Unreachable("broker-b", "it is down")
+
+    shop.task("record").enqueue("sent")
+    monkeypatch.setattr(f"{PACKAGE}.table.backend._paused_until", float("inf"))
+    shop.task("record").enqueue("unsent")
+    monkeypatch.setattr(shop.runner, "count_blocking", fail)
+    shop.sweep(100)
+    assert ["sent", "unsent"] == sorted(shop.run_all())
+
+
+def test_the_outcome_is_saved_if_the_task_leaves_autocommit_off(shop):
+    result = shop.task("turn_autocommit_off").enqueue(shop.alias)
+    shop.run_all()
+    assert "SUCCESSFUL" == status(result)
+
+
+def test_the_admin_finds_a_whole_number_in_the_arguments_or_the_errors(shop, monkeypatch):
+    shop.task("record").enqueue(4711)
+    failed = shop.task("record").enqueue(47)
+    error = '[{"traceback": "File shop.py, line 4711, in record HTTP 503"}]'
+    shop.rows().filter(id=failed.id).update(errors=error)
+    monkeypatch.setitem(vars(django_admin), "site", site := django_admin.AdminSite())
+    view = import_module(f"{PACKAGE}.table.admin").TaskAdmin(shop.models.TaskRecord, site)
+
+    def find(text):
+        return [
+            row.as_message().args for row in view.get_search_results(None, shop.rows(), text)[0]
+        ]
+
+    assert [[47]] == find("record(47)") == find("HTTP 503")
+    assert [[4711]] == find("4711")
+
+
 def test_a_result_has_the_status_the_errors_and_the_value(shop):
     seen = []
 
@@ -171,6 +207,8 @@ def test_what_could_never_be_sent_is_refused(shop):
     for value in (float("nan"), "\ud800", 5_000_000 * "x"):
         with pytest.raises(ValueError):
             shop.task("record").enqueue(value)
+    with pytest.raises(ValueError, match="within 100 years"):
+        shop.task("record", run_after=datetime(9999, 12, 31, tzinfo=UTC)).enqueue("never")
     assert not shop.rows().exists()
 
 

@@ -4,7 +4,7 @@ import threading
 from decimal import Decimal
 
 from asgiref.sync import sync_to_async
-from django.db import connection
+from django.db import connection, transaction
 from django.tasks import task
 from django.utils.functional import SimpleLazyObject
 
@@ -46,6 +46,11 @@ def echo(text, fails):
 def wait():
     calls.append("started")
     assert may_finish.wait(PATIENCE_S)
+
+
+@task
+def turn_autocommit_off(alias):
+    transaction.set_autocommit(False, alias)
 
 
 @task

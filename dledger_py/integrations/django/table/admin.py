@@ -5,7 +5,7 @@ import re
 from typing import Any
 
 from django.contrib import admin
-from django.db.models import QuerySet
+from django.db.models import Q, QuerySet
 from django.http import HttpRequest
 from django.tasks import task_backends
 from django.utils.html import format_html_join
@@ -29,10 +29,11 @@ class TaskAdmin(admin.ModelAdmin):
     )
 
     def get_search_results(self, request: HttpRequest, rows: QuerySet, text: str) -> Any:
-        """Accept a call as the list shows it, and find a number only as a whole argument."""
+        """Accept a call as the list shows it, and find only whole numbers, but no line numbers."""
         words = re.findall(r"[^\s(),='\"]+", text)
         for number in filter(str.isdecimal, words):
-            rows = rows.filter(arguments__regex=f"[^0-9.]{number}[^0-9.]")
+            whole = f"[^0-9.]{number}[^0-9.]"
+            rows = rows.filter(Q(arguments__regex=whole) | Q(errors__regex=f"(?<!line){whole}"))
         return super().get_search_results(request, rows, " ".join(words))
 
     def call(self, row: TaskRecord) -> str:

@@ -28,6 +28,9 @@ SEND_WAIT_S: Final = 3.0
 START_WAIT_S: Final = 60.0
 """How long after it is due a task may start before the workers suspect that its message is lost."""
 
+DELAY_S_MAX: Final = 36_525 * 86_400.0
+"""The brokers refuse a delay that is much longer than these 100 years."""
+
 
 class TaskCancelled(Exception):
     """The error in the result of a cancelled task. Django has no status for such a task."""
@@ -100,6 +103,8 @@ class TaskRecord(models.Model):
             **fields,
         )
         row.as_message().encode()
+        if row.due_at > time.time() + DELAY_S_MAX:
+            raise ValueError(f"run_after must be within 100 years, got {message.run_after}")
         return row
 
     def as_message(self) -> TaskMessage:

@@ -20,6 +20,7 @@ from django import db
 from django.tasks import TaskResult
 from django.utils import timezone
 
+from dledger_py.client.errors import ClientError
 from dledger_py.client.job_requests import count_blocking
 from dledger_py.client.logs import escaping_logger
 from dledger_py.client.sync import Message
@@ -86,6 +87,9 @@ class TableRunner(QueueRunner):
             if delay_s is None:
                 delay_s = self._handler.retry_delay_s(message.delivery_attempt)
             check_in_s = START_WAIT_S + (RETRY_DELAY_S_MAX if delay_s is None else delay_s)
+            connection = db.connections[TaskRecord.rows().db]
+            if not (connection.autocommit or connection.in_atomic_block):
+                connection.close()  # The task has left autocommit off.
             _with_database(partial(row.record, result, check_in_s))
 
         is_last = message.delivery_attempt >= self.attempts
@@ -175,7 +179,10 @@ class TableRunner(QueueRunner):
         return max(len(pruned), len(repairs)) >= SWEEP_ROWS_MAX
 
     def _longest_wait_s(self) -> float:
-        counts = count_blocking(get_client(), self.topic, self.topic)
+        try:
+            counts = count_blocking(get_client(), self.topic, self.topic)
+        except ClientError:  # The other broker groups can still take the unsent tasks.
+            counts = None
         if counts is None or counts.blocked or (counts.ready and counts.oldest_ready_ms is None):
             return WAIT_S_MAX
         return (counts.oldest_ready_ms or 0) / 1000
