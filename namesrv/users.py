@@ -35,7 +35,8 @@ class RegisteredUsers:
     _by_group: dict[str, Accounts] = field(factory=dict)
 
     def any_registered(self) -> bool:
-        return bool(self._by_group)
+        """Check whether any group has users. A new one can register before those that have."""
+        return any(any(group.users) for group in self._by_group.values())
 
     def find(self, name: str) -> Sequence[Account]:
         return [account for group in self._by_group.values() for account in group.find(name)]

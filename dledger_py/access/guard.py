@@ -262,7 +262,7 @@ class Guard:
         except AccessDenied as denied:
             if name not in ("", SERVER_USER) and not self._is_current():
                 raise Refused(
-                    "this server is still loading user accounts, or its copy of them is outdated",
+                    "this server is still loading user accounts, has none, or has an outdated copy",
                     code=ResponseCode.SERVICE_NOT_AVAILABLE,
                 ) from None
             if name not in ("", SERVER_USER) and self._awaits_users():

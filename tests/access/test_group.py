@@ -1,5 +1,7 @@
 """Tests for access control in a group of three members with a name server."""
 
+from functools import partial
+
 import pytest
 
 from dledger_py.access.cluster_keys import SERVER_USER, ClusterKeys
@@ -67,6 +69,17 @@ async def test_all_servers_make_the_same_access_decisions_before_and_after_failo
             ):
                 asked = Frame(code=code, fields=fields)
                 assert expected == (await names.call_frame(asked, timeout_s=PATIENCE_S)).code
+
+
+def test_a_name_server_waits_for_users_if_only_a_new_group_has_registered():
+    registered, users = RegisteredUsers(None), Users()
+    users.put(User(name="shop", encrypted_secret=""))
+    request = partial(RegisterUsers, cluster_name="c", version=1)
+
+    registered.register(Connection(1), request(broker_name="new"), Users())
+    assert not registered.any_registered()
+    registered.register(Connection(2), request(broker_name="old"), users)
+    assert registered.any_registered()
 
 
 def test_a_name_server_knows_the_newest_users_of_each_connected_group():
