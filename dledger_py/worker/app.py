@@ -95,7 +95,7 @@ class Worker:
           group's limit, but an ordered handler then has no limit.
         - *backoff*: the delay before each retry, or a list of delays whose last item repeats. A
           delay is a number of seconds, a `timedelta`, or a text such as `"30s"` or `"1h30m"`.
-          Without it, the consumer group's retry policy applies.
+          Without it, the group's retry policy applies, or by default 1 to 60 s if *ordered*.
         - *timeout_s*: the time limit of a call. An async handler is cancelled at the limit. A plain
           handler cannot be interrupted, so it continues while its message is retried.
         - *ordered*: handle the messages that were sent with the same `group=` one at a time.
