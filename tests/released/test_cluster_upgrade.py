@@ -1,4 +1,4 @@
-"""Tests a rolling upgrade of two broker groups and a standby site from release 0.9, under load."""
+"""Tests a rolling upgrade of two broker groups and a standby site under load."""
 
 from collections import Counter, defaultdict
 
@@ -17,7 +17,8 @@ from tests.released.sources import extract_sources
 
 pytestmark = pytest.mark.e2e
 
-COMMIT, VERSION, LEVEL = "e632c2ab", "0.9.0", 7
+RELEASES = {"0.9.0": ("e632c2ab", 7), "0.10.0": ("ba896181", 8)}
+"""The commit and the highest feature level of each release."""
 SERVERS = ("namesrv-west", "n3", "namesrv", "n0", "n1", "n2")
 """The manual's order: the standby site first, and a site's name server before its brokers."""
 TOPIC = "Orders"
@@ -86,10 +87,15 @@ async def wait_all_members_at(cluster, version, level):
         assert version in cluster.layout.log_path(server).read_text()
 
 
-async def test_an_upgrade_and_a_site_switch_lose_and_reorder_nothing(tmp_path, exhaustive) -> None:
-    extract_sources(COMMIT, tmp_path / VERSION)
+@pytest.mark.sampled(1)
+@pytest.mark.parametrize("release", RELEASES)
+async def test_an_upgrade_and_a_site_switch_lose_and_reorder_nothing(
+    release, tmp_path, exhaustive
+) -> None:
+    commit, level = RELEASES[release]
+    extract_sources(commit, tmp_path / release)
     for server in SERVERS:
-        set_release(tmp_path, server, tmp_path / VERSION)
+        set_release(tmp_path, server, tmp_path / release)
     cluster = LocalCluster(tmp_path, groups=2, standby=1, modules=MODULES)
     async with (
         cluster.running(),
@@ -97,7 +103,7 @@ async def test_an_upgrade_and_a_site_switch_lose_and_reorder_nothing(tmp_path, e
         trio.open_nursery() as consumers,
     ):
         admin, load = cluster.admin(), Load(0 if exhaustive else SEND_INTERVAL_S)
-        await wait_all_members_at(cluster, VERSION, LEVEL)
+        await wait_all_members_at(cluster, release, level)
         await wait_healthy(admin)
         await admin.update_topic(TOPIC, read_queues=2, write_queues=2)
         push = mq.consumer("push", TOPIC, from_="first", ordered=True)
