@@ -14,9 +14,11 @@ from dledger_py.admin.groups import settings as group_settings
 from dledger_py.admin.sites.export_files import read_export
 from dledger_py.admin.sites.site_export import export_site
 from dledger_py.broker.state.feature_level import HIGHEST
+from dledger_py.broker.state.snapshot import restore_snapshot
 from dledger_py.client import AccessDenied, SendRefused, TransactionState, connect
 from dledger_py.cluster.local import LocalCluster
 from dledger_py.remoting.commands.operations import GetFeatureLevel
+from dledger_py.storage.snapshot_format import HEADER_BLOCK_BYTES
 from tests.polling import wait_next_poll
 from tests.released import level_6, level_7, level_8
 from tests.released.make_data import KEY_FILE, POPPED_PAIRS, access_settings, keys_of
@@ -241,3 +243,13 @@ async def test_the_decisions_of_several_groups_are_preserved(archive, ended, tmp
             await cluster.wait_leaders()
             async with connect(cluster.namesrv_address, timeout_s=30) as mq:
                 await level_8.check(mq, cluster.admin(), expected)
+
+
+@pytest.mark.parametrize("archive", archives_since(0, 11), ids=lambda path: path.name)
+def test_the_times_of_idle_consumer_groups_are_preserved(archive, tmp_path) -> None:
+    """Only a full disk would show them. The test above replays the other commands of level 9."""
+    snapshot = max((unpack(archive, tmp_path) / "stopped/n0/snapshots").iterdir())
+    state, _point = restore_snapshot(snapshot.read_bytes()[HEADER_BLOCK_BYTES:])
+
+    created_ms = state.change_times.get("topic", "KeptSettings")
+    assert 0 < state.idle_groups.since_ms["kept-reader"] - created_ms < 300_000
