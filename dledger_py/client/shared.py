@@ -184,9 +184,17 @@ class _State:
 _clients: WeakSet[SharedClient] = WeakSet()
 
 
+def _forget_ancestors() -> None:
+    """A later descendant could get the process id of one that has exited."""
+    for client in list(_clients):
+        client._states.clear()
+
+
 def _close_all() -> None:
     for client in list(_clients):
         client.close()
 
 
 atexit.register(_close_all)
+if hasattr(os, "register_at_fork"):  # Platforms without this function cannot fork.
+    os.register_at_fork(after_in_child=_forget_ancestors)

@@ -47,7 +47,7 @@ def test_a_call_that_cannot_connect_fails_and_the_next_one_tries_again() -> None
 
 FORKS = """
 import concurrent.futures.thread, logging, os, random, sys
-os.register_at_fork = lambda **_hooks: None  # uWSGI does not run them.
+exec(sys.argv[2])
 from dledger_py.client.shared import SharedClient
 
 mq = SharedClient(sys.argv[1])
@@ -61,9 +61,16 @@ mq.send("t", b"parent again")
 """
 
 
-def test_a_forked_child_reconnects_and_both_processes_exit_cleanly(servers: Servers) -> None:
+@pytest.mark.parametrize(
+    "set_up",
+    ["os.register_at_fork = lambda **_hooks: None", "os.getpid = lambda: 7"],
+    ids=["without hooks, as under uWSGI", "with the process id of an ancestor"],
+)
+def test_a_forked_child_reconnects_and_both_processes_exit_cleanly(
+    servers: Servers, set_up: str
+) -> None:
     done = subprocess.run(
-        [sys.executable, "-W", "ignore", "-c", FORKS, servers.address],
+        [sys.executable, "-W", "ignore", "-c", FORKS, servers.address, set_up],
         capture_output=True,
         text=True,
         timeout=60,
