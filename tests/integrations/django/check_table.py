@@ -157,7 +157,7 @@ def test_the_outcome_is_saved_if_the_task_leaves_autocommit_off(shop):
 def test_the_admin_finds_a_whole_number_in_the_arguments_or_the_errors(shop, monkeypatch):
     shop.task("record").enqueue(4711)
     failed = shop.task("record").enqueue(47)
-    error = '[{"traceback": "File shop.py, line 4711, in record HTTP 503"}]'
+    error = '[{"traceback": "File shop.py, line 4711, in record HTTP 503."}]'
     shop.rows().filter(id=failed.id).update(errors=error)
     monkeypatch.setitem(vars(django_admin), "site", site := django_admin.AdminSite())
     view = import_module(f"{PACKAGE}.table.admin").TaskAdmin(shop.models.TaskRecord, site)

@@ -32,8 +32,8 @@ class TaskAdmin(admin.ModelAdmin):
         """Accept a call as the list shows it, and find only whole numbers, but no line numbers."""
         words = re.findall(r"[^\s(),='\"]+", text)
         for number in filter(str.isdecimal, words):
-            whole = f"[^0-9.]{number}[^0-9.]"
-            rows = rows.filter(Q(arguments__regex=whole) | Q(errors__regex=f"(?<!line){whole}"))
+            whole = f"[^0-9.]{number}(?![.]?[0-9])"
+            rows = rows.filter(Q(arguments__regex=whole) | Q(errors__regex=f"(?<!, line){whole}"))
         return super().get_search_results(request, rows, " ".join(words))
 
     def call(self, row: TaskRecord) -> str:
