@@ -335,8 +335,11 @@ async def release(messages: Sequence[Message], cancellation: BaseException) -> N
 
 def _record_in_span(error: BaseException) -> None:
     """Mark the current span as failed, if the application uses OpenTelemetry."""
-    trace = sys.modules.get("opentelemetry.trace")
-    if trace is not None and (span := trace.get_current_span()).is_recording():
+    if "opentelemetry.trace" not in sys.modules:
+        return
+    from opentelemetry import trace  # This waits if another thread is still importing it.
+
+    if (span := trace.get_current_span()).is_recording():
         text, traceback = shorten(str(error)), short_traceback(error)
         span.record_exception(error, {"exception.message": text, "exception.stacktrace": traceback})
         span.set_attribute("error.type", type(error).__qualname__)

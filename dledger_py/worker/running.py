@@ -143,6 +143,8 @@ class RunningWorker:
             if self._scope.cancelled_caught and self._started.is_set():
                 logger.warning("the shutdown hooks were cancelled after %g s", SHUTDOWN_TIMEOUT_S)
         except Exception as error:
+            if self._error is not None:  # It may have been only a consequence of this one.
+                logger.exception("the worker has met a further error")
             self._error = self._error or error
         finally:
             self._is_stopping = True

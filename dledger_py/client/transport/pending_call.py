@@ -86,8 +86,8 @@ class Backend(Protocol):
 
 def running_backend() -> Backend:
     """Return the implementation for the running event loop."""
-    trio = sys.modules.get("trio")
-    if trio is not None and trio.lowlevel.in_trio_run():
+    lowlevel = getattr(sys.modules.get("trio"), "lowlevel", None)  # A thread may be importing it.
+    if lowlevel is not None and lowlevel.in_trio_run():
         from dledger_py.client.transport import pending_call_trio
 
         return pending_call_trio

@@ -40,8 +40,8 @@ async def open_tasks() -> AsyncIterator[Starter]:
 
 
 def _group_for_running_loop() -> AbstractAsyncContextManager[Starter]:
-    trio = sys.modules.get("trio")
-    if trio is not None and trio.lowlevel.in_trio_task():
+    lowlevel = getattr(sys.modules.get("trio"), "lowlevel", None)  # A thread may be importing it.
+    if lowlevel is not None and lowlevel.in_trio_task():
         return _open_trio_group()
     from dledger_py.client.transport.tasks_asyncio import AsyncioGroup
 

@@ -1,11 +1,14 @@
 """Tests of errors and cancellation in the client's background tasks."""
 
 import asyncio
+import sys
+from types import ModuleType
 
 import anyio
 import pytest
 
 from dledger_py.client import open_tasks
+from dledger_py.client.transport.pending_call import running_backend
 from tests.client.fake_servers import on_both_loops
 
 
@@ -118,3 +121,12 @@ def test_another_asyncio_task_can_exit_the_block_and_receives_the_errors(caplog)
         with pytest.RaisesGroup(LookupError):
             runner.run(manager.__aexit__(None, None, None))
         assert ["started", "task ended"] == events
+
+
+def test_asyncio_is_recognised_while_another_thread_imports_trio(monkeypatch):
+    async def start():
+        async with open_tasks():
+            return running_backend().__name__
+
+    monkeypatch.setitem(sys.modules, "trio", ModuleType("trio"))
+    assert asyncio.run(start()).endswith("asyncio")
