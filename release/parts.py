@@ -164,7 +164,7 @@ PARTS: Final = (
     _awkward("slow-link", 7),
     Part(
         "awkward-django",
-        4,
+        20,
         SHARED,
         tuple(
             f"test-django PYTEST_OPTIONS='--awkward {situation}'"

@@ -11,7 +11,8 @@ from kombu import Connection
 import dledger_py.integrations.kombu as package
 
 for module in pkgutil.walk_packages(package.__path__, f"{package.__name__}."):
-    import_module(module.name)
+    if not module.name.endswith(("celery_worker", "failed_publishes")):  # Celery would need Unix.
+        import_module(module.name)
 url = "dledger://" + os.environ["NAMESRV_ADDR"]
 with Connection(url) as broker, broker.SimpleQueue("jobs") as jobs:
     jobs.put("resize")
