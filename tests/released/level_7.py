@@ -38,7 +38,8 @@ async def store(folder, modules):
         await wait_for(cluster, "n1", lambda status: status.messages >= 2)
         await cluster.stop("n1")
         await mq.send(TOPIC, b"lost")
-        await cluster.kill("n0")
+        # Without a snapshot, it would look like an empty copy at the new addresses of a test.
+        await cluster.stop("n0")
         await cluster.start("n1")
         group = await wait_for(cluster, "n1", lambda status: status.state == "standby")
         await cluster.admin().promote_site(group, "west", accept_data_loss=True)
