@@ -30,7 +30,7 @@ class Area(Enum):
     SIMULATORS = ("chaos/sim/*", "tests/sim/*")
     CONSOLE = ("dledger_py/console/*", "tests/console/*")
     INTEGRATIONS = ("dledger_py/integrations/*", "tests/integrations/*", "examples/*")
-    TESTS = ("tests/test_*.py", "tests/*/test_*.py")
+    TESTS = ("tests/test_*.py", "tests/*/test_*.py", "tests/released/*")
     SUITES = ("tests/*/check_*.py",)
     MIGRATION = ("dledger_py/migration/*",)
     LOCAL_CLUSTERS = (

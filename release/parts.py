@@ -164,7 +164,7 @@ PARTS: Final = (
     _awkward("slow-link", 7),
     Part(
         "awkward-django",
-        20,
+        25,
         SHARED,
         tuple(
             f"test-django PYTEST_OPTIONS='--awkward {situation}'"
