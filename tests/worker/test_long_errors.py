@@ -1,7 +1,6 @@
 """Tests that the text of an error cannot fill a log or a span."""
 
 import logging
-import sys
 from unittest.mock import Mock
 
 import pytest
@@ -57,11 +56,10 @@ def test_the_default_configuration_shortens_the_tracebacks_of_other_loggers(erro
 
 
 def test_a_span_receives_shortened_texts(error, monkeypatch):
-    trace = Mock()
-    monkeypatch.setitem(sys.modules, "opentelemetry.trace", trace)
+    span = Mock()
+    monkeypatch.setattr("opentelemetry.trace.get_current_span", lambda: span)
     deliveries._record_in_span(error)
 
-    span = trace.get_current_span()
     assert len(span.set_status.call_args.args[1]) < 2_100
     attributes = span.record_exception.call_args.args[1]
     assert len(attributes["exception.message"]) < 2_100
