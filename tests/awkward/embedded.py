@@ -25,6 +25,7 @@ from dledger_py.embedded.member import Member
 from dledger_py.embedded.network import Network
 from dledger_py.embedded.options import LOOPBACK, Layout
 from dledger_py.embedded.reactions import Reaction
+from dledger_py.embedded.virtual_time import time_controls
 from dledger_py.ledger.machine import LOSS_COMMAND
 from dledger_py.testing.backends import ClusterSnapshot, EmbeddedBackend
 from dledger_py.testing.workers import _WorkerWatch
@@ -130,9 +131,11 @@ class AwkwardClock(Clock):
         _clocks.add(self)
 
     def leaders_of_others(self) -> Iterator[tuple[Clock, Broker]]:
+        # `Group.leader` would omit a leader while it registers a new topic.
         for other in self.others:
-            if (leader := other._group.leader()) is not None:
-                yield other, leader.broker
+            for member in other._group.members.values():
+                if member.is_serving and member.broker.context.leadership.leads:
+                    yield other, member.broker
 
     async def wait_arrived(self) -> Broker:
         await super().wait_arrived()
@@ -152,9 +155,18 @@ class AwkwardClock(Clock):
             yield
 
     async def _run_due(self) -> Broker:
-        for other in self.others:
-            await other._run_due()
-        return await super()._run_due()
+        while True:
+            for other in self.others:
+                await other._run_due()
+            broker = await super()._run_due()
+            # Real time has passed, so more work may have become due in the other group.
+            others = list(self.leaders_of_others())
+            if not any(_has_work(leader) for _other, leader in others):
+                break
+        for other, leader in others:
+            if clock_module._finished_work(leader) != other._awaited_work:
+                self._awaited_work = -1  # `advance` then waits for reactions before its next step.
+        return broker
 
     async def _step(self, broker: Broker, step_ms: int) -> bool:
         # A step of 0 withholds messages from idle consumers, and runs the work that is due.
@@ -177,6 +189,11 @@ class AwkwardClock(Clock):
         for other in self.others:
             await other._wait_reactions(patience_s)
         await super()._wait_reactions(patience_s)
+
+
+def _has_work(broker: Broker) -> bool:
+    now_ms = broker.context.now_ms()
+    return any(scheduler.has_work(now_ms) for scheduler in time_controls(broker).schedulers)
 
 
 def _next_due_in_any_group_ms(broker: Broker, limit_ms: int) -> int:
