@@ -27,6 +27,8 @@ async def test_the_current_state_of_each_server_is_shown(tmp_path: Path) -> None
             cluster.pause("n0")
             await cluster.kill("n1")
             attached = AttachedCluster.find(tmp_path)
+            # The signal takes effect only when the process is next scheduled.
+            await wait_until(lambda: "paused" in {server.state for server in attached.servers()})
             shown = {server.name: server.state for server in attached.servers()}
             pids = {server.name: server.pid for server in attached.servers()}
 

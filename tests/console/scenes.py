@@ -27,9 +27,10 @@ async def open_orders(key_file=None, *, one_group=False):
         open_cluster(Options(settings=settings)) as cluster,
         open_console(cluster.address, host_names=["Console.test"]) as port,
     ):
-        admin = Admin(cluster.address, 30)
+        admin_class = _admin_class_of(cluster)
+        admin = admin_class(cluster.address, 30)
         if key_file:
-            admin = Admin.with_cluster_key(cluster.address, key_file, timeout_s=30)
+            admin = admin_class.with_cluster_key(cluster.address, key_file, timeout_s=30)
         address = await first_group(admin) if one_group else None
         await admin.update_topic("Orders", broker_address=address, read_queues=1, write_queues=1)
         await groups.update(admin, "billing", {})
@@ -39,6 +40,22 @@ async def open_orders(key_file=None, *, one_group=False):
 
         await wait_until(is_routed, "the name server lists Orders")
         yield Visitor(port), admin
+
+
+def _admin_class_of(cluster):
+    class WaitingAdmin(Admin):
+        """Waits for the followers, which apply a change a moment after the leader's response."""
+
+        async def wait_applied(self):
+            for group in getattr(cluster, "groups", [cluster.group]):
+                await group.wait_applied()
+
+        async def set_entries(self, *arguments, **options):
+            changed = await super().set_entries(*arguments, **options)
+            await self.wait_applied()
+            return changed
+
+    return WaitingAdmin
 
 
 async def signed_in(port, user):

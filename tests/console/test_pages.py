@@ -143,6 +143,7 @@ async def test_each_user_can_view_and_change_only_what_its_policies_allow(
         assert 403 == (await visitor.submit("/sign-in", user="root", secret="a typo")).status
 
         await admin.update_user("ada", enabled=False)
+        await admin.wait_applied()
         assert 303 == (await ada.get("/topic?name=Orders")).status
         same_cookie = Visitor(visitor.port, root.cookie)
         await root.post("/sign-out", (await root.get("/")).fields)

@@ -115,6 +115,7 @@ async def test_pages_show_sizes_disks_and_how_long_the_default_retention_is():
         await broker_settings.update(
             admin, {"fileReservedTime": "36", "retentionBytes": "10000000000"}
         )
+        await admin.wait_applied()
         page = await preview(visitor, "/topic/settings", name="Orders", retention="1w")
         assert "from default (1d12h, 10 GB for all topics) to 7d." in page.text
         await retention.set_rule(admin, "Orders", "30d")
