@@ -44,8 +44,6 @@ def committed_from_the_start(raft: Raft, leader: Leader) -> bool:
 
 
 def only_own_term_matters(raft: Raft, leader: Leader) -> str:
-    if raft.node not in raft.configuration.voters:
-        return "leaving"  # A leader that promoted itself would crash before any check could fail.
     return "" if changes.own_term_is_committed(raft, leader) else "not yet"
 
 
