@@ -1025,10 +1025,10 @@ def writes_lost(case: Case) -> object:
             is_lost = message.ended_s >= since_s or delivery.letters
             if is_lost and message.began_s <= loss.ended_s:
                 return True
-        elif (
-            case.rule is not Rule.SEND
-            and message.began_s <= loss.ended_s + case.history.route_age_s
-        ):
+        elif case.rule is Rule.SEND:
+            if message.is_transaction and since_s <= message.began_s <= loss.ended_s:
+                return True  # The commit is refused, because the half message is lost.
+        elif message.began_s <= loss.ended_s + case.history.route_age_s:
             return True
     return False
 
