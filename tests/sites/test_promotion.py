@@ -145,6 +145,8 @@ async def test_the_old_site_keeps_its_log_until_it_rejoins_and_can_then_take_ove
         await sites.start(*sites.main)
         group = await sites.wait_state("superseded", *sites.main)
         assert [group.statuses[name].messages for name in sites.main] == [3, 3, 3]
+        ledgers = [sites.context(name).ledger for name in sites.main]
+        await wait_until(lambda: all(ledger.is_connected_to("n3") for ledger in ledgers))
         with pytest.raises(ResponseError, match=r"site rejoin main'.*site switch main'"):
             await sites.promote("main")
         assert await sites.admin.rejoin_site(group, "main") == sites.main

@@ -54,5 +54,6 @@ async def test_a_refused_promotion_does_not_advise_a_switch_that_would_be_refuse
         await sites.stop("n1")
         await sites.start("n1", cluster_name="other")
         await sites.wait_state("standby", "n1")
+        await wait_until(lambda: sites.context("n1").ledger.is_connected_to("n0"))
         with pytest.raises(ResponseError, match=r"once the site is ready: n1.* cluster_name"):
             await sites.promote()

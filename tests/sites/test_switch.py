@@ -119,7 +119,9 @@ async def test_a_standby_with_a_working_stable_address_is_switched_to(tmp_path):
         await sites.start("n1", stable_address=balancer.address)
         await sites.wait_state("standby", "n1")
         await sites.wait_registered("n1")
-        await sites.wait_registered("n1")
+        # The leader probes a member that has restarted, which cannot become a voter meanwhile.
+        leader = sites.context("n0").ledger
+        await wait_until(lambda: leader.statistics().raft.peers[0].state == "streaming")
         assert 1 == (await sites.admin.health()).groups[0].standby.members_ready
         assert "n1" == (await sites.admin.switch_site(await sites.status(), "west")).node
 
