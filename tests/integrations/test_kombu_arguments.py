@@ -29,6 +29,7 @@ from dledger_py.integrations.kombu import (
     formats,
     work_queues,
 )
+from dledger_py.integrations.kombu.channel import TEMPORARY_NOTE
 from dledger_py.integrations.kombu.process_state import _states
 from dledger_py.integrations.kombu.recalls import Recalls
 from tests.polling import PATIENCE_S, block_until
@@ -525,3 +526,18 @@ def test_priority_0_is_the_lowest_for_a_publisher_that_does_not_know_the_maximum
         publish(publisher, queue, priority=0, headers=TASK)
     assert {0} == {message.queue.queue_id for message in stored(rocketmq, "ranked")}
     assert 1 < len({message.queue.queue_id for message in stored(rocketmq, "plain")})
+
+
+def test_a_declaration_that_meets_an_outage_is_marked_as_temporary(process, monkeypatch):
+    def time_out(*_arguments, **_options):
+        raise CallTimedOut("no response")
+
+    channel = process(Exchange("shop"), Queue("orders"))
+    monkeypatch.setattr(bindings.BindingTable, "_refresh", time_out)
+    for declare in (
+        partial(channel.exchange_declare, "mail", arguments={"alternate-exchange": "shop"}),
+        partial(channel.queue_declare, "urgent", arguments={"x-max-priority": 9}),
+        partial(channel.queue_bind, "orders", "shop", "paid"),
+    ):
+        with pytest.raises(CallTimedOut, match=TEMPORARY_NOTE):
+            declare()

@@ -1,6 +1,8 @@
 """Tests that the text of an error cannot fill a log or a span."""
 
 import logging
+import sys
+from types import ModuleType
 from unittest.mock import Mock
 
 import pytest
@@ -64,3 +66,12 @@ def test_a_span_receives_shortened_texts(error, monkeypatch):
     attributes = span.record_exception.call_args.args[1]
     assert len(attributes["exception.message"]) < 2_100
     assert_shortened(attributes["exception.stacktrace"])
+
+
+def test_a_span_is_not_looked_up_in_a_module_that_is_still_being_imported(error, monkeypatch):
+    span = Mock()
+    monkeypatch.setattr("opentelemetry.trace.get_current_span", lambda: span)
+    monkeypatch.setitem(sys.modules, "opentelemetry.trace", ModuleType("opentelemetry.trace"))
+    deliveries._record_in_span(error)
+
+    span.record_exception.assert_called_once()

@@ -421,6 +421,23 @@ async def test_a_refused_consumer_stops_the_worker_and_is_raised(rocketmq):
         await run()
 
 
+async def test_the_first_error_is_raised_and_a_further_one_is_logged(rocketmq, caplog):
+    app = Worker()
+    await rocketmq.create_topic("Orders", queues=1)
+
+    @app.handler("Orders", group="billing", tags=Sql("amount >"))
+    async def bill(body: bytes): ...
+
+    @app.on_shutdown
+    async def close():
+        raise LookupError("the pool is already closed")
+
+    with pytest.raises(ConsumerFailed):
+        async with app.running(rocketmq.address) as running:
+            await running.wait()
+    assert "LookupError: the pool is already closed" in caplog.text
+
+
 @on_both_loops
 async def test_a_failing_or_cancelled_start_up_releases_its_resources(rocketmq):
     app, events, scope = Worker(), [], anyio.CancelScope()
