@@ -130,6 +130,7 @@ class Operator:
             await cluster.wait_listening(str(step.old))
             await self.load.wait_for_sends()
         if step.old is not None and DELETION_ADVICE in output:
+            await cluster.wait_listening(step.old)  # A killed process may still be restarting.
             await self._repeat(["remove", client_address(step.old)])
         await cluster.wait_healthy()
         await self.load.wait_for_sends()
