@@ -16,6 +16,7 @@ Once all members support a higher level, the leader raises the group's level wit
 | 7 | 0.9.0 | positions in every queue; gaps after a loss; lost chunks; trims per topic; sites |
 | 8 | 0.10.0 | other broker groups' topics; closed groups; the times of changes; settings |
 | 9 | 0.11.0 | idle consumer groups; failure reports; request versions; recorded replacements |
+| 10 | 0.12.0 | unread topics and lite messages are kept; the filters of all consumers |
 
 Invariants: The level never decreases, and the meaning of a level never changes. A member stops if
 it does not support its group's level.
@@ -160,7 +161,7 @@ VERSIONS: Final = 9
 REPLACEMENTS: Final = 9
 """The replacement of a member's data directory is one recorded change (see `membership.moves`)."""
 
-HIGHEST: Final = 9
+HIGHEST: Final = 10
 """The highest level that this build supports."""
 
 

@@ -1,5 +1,5 @@
 # One group of three brokers, and two name servers: see docs/guide/operations/kubernetes.md.
-# `make manifest` generates this file from deploy/helm/dledger (digest 64c7025f9235).
+# `make manifest` generates this file from deploy/helm/dledger (digest ee5fb592ceca).
 apiVersion: v1
 kind: Namespace
 metadata: {name: dledger}
@@ -163,7 +163,7 @@ spec:
             matchLabels: {app: broker}
       containers:
         - name: broker
-          image: "localhost/dledger-py:0.11.0"
+          image: "localhost/dledger-py:0.12.0.dev0"
           imagePullPolicy: IfNotPresent
           terminationMessagePolicy: FallbackToLogsOnError
           securityContext:
@@ -262,7 +262,7 @@ spec:
             matchLabels: {app: namesrv}
       containers:
         - name: namesrv
-          image: "localhost/dledger-py:0.11.0"
+          image: "localhost/dledger-py:0.12.0.dev0"
           imagePullPolicy: IfNotPresent
           terminationMessagePolicy: FallbackToLogsOnError
           securityContext:
