@@ -119,8 +119,6 @@ class ClientListener:
                 await broker.watch.has_looked.wait()
             else:
                 await broker.ledger.wait_current()
-        if warning := broker.settings.unfinished_warning():  # The log may have the setting.
-            log.warning("settings.keep_unfinished_off", advice=warning)
         await broker.users.read_unapplied(broker.environment.host)
         broker.renew_server()
         self._use_routes()

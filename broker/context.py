@@ -75,6 +75,7 @@ from dledger_py.ledger.ledger import Ledger
 from dledger_py.ledger.machine import Applied, Committed, RoleView
 from dledger_py.ledger.peers.peer_acceptor import PeerAcceptor
 from dledger_py.limits import ReachedLimits
+from dledger_py.monitoring.unread_topics import UnreadTopicsReport
 from dledger_py.remoting.commands.statistics import MessageQueue
 from dledger_py.remoting.connection_reporter import ConnectionReporter
 from dledger_py.remoting.router import RequestContext, ResponseWriter, Routes
@@ -186,6 +187,7 @@ class BrokerContext:
             now_ms=self.now_ms,
         )
         self.disk = DiskMonitor(settings, environment.files, ledger, state.archive)
+        self.unread_topics = UnreadTopicsReport()  # The leader's last survey found these.
 
         self._make_batches()
 
@@ -320,7 +322,7 @@ class BrokerContext:
     @property
     def keeps_unfinished(self) -> bool:
         """Whether `keep_unfinished` applies. An earlier release would delete what it keeps."""
-        return self.state.feature_level.has(UNFINISHED) and self.config.keep_unfinished is True
+        return self.state.feature_level.has(UNFINISHED) and bool(self.config.keep_unfinished)
 
     def require_level(self, level: int, feature: str) -> None:
         """**Raises** UpgradeIncomplete if the group is below the level that a feature needs."""
@@ -475,7 +477,6 @@ def open_context(
         files=environment.files,
         host=environment.host,
         recorded=state.settings,
-        adoption=state.adoption,
     )
     config = settings.config
     cache = DeduplicationCache(config.deduplication_messages) if config.deduplicates else None

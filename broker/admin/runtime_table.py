@@ -115,6 +115,7 @@ class RuntimeTable:
             | self._archive()
             | self._clock()
             | settings_report(broker)
+            | broker.unread_topics.to_runtime()
             | self._rates()
             | self._transactions()
             | self._pops()
@@ -362,8 +363,6 @@ def settings_report(broker: BrokerContext) -> dict[str, str]:
     if broker.leadership.leads:
         problems += _unknown_limits(broker.settings)
         notes += _setting_differences(broker.settings)
-        if warning := broker.settings.unfinished_warning():
-            notes.append(warning)
     return {
         "settingsProblems": " | ".join(problems),
         "settingsNotes": " | ".join(notes),

@@ -21,7 +21,7 @@ from dledger_py.broker.leadership.settings_survey import MEMBER_FILES
 from dledger_py.broker.settings.apache_view import rocketmq_settings
 from dledger_py.broker.settings.live import MEMBER_SETTINGS
 from dledger_py.broker.sites.peers import connect_to_member
-from dledger_py.broker.state import cbor, names
+from dledger_py.broker.state import cbor
 from dledger_py.broker.state.commands.settings import ChangeSettings
 from dledger_py.broker.state.feature_level import SETTINGS
 from dledger_py.client.errors import ClientError, Indefinite, ResponseError
@@ -122,24 +122,7 @@ class SettingsHandler:
 
     def _command(self, changes: Mapping[str, str]) -> ChangeSettings:
         values = self.broker.settings.validate(changes)
-        self._check_keeps_unfinished(dict(values))
         return ChangeSettings(stamped_ms=self.broker.now_ms(), changes=values)
-
-    def _check_keeps_unfinished(self, values: Mapping[str, int | None]) -> None:
-        """Reject an age limit that would delete kept messages by ending the default of keeping."""
-        broker, state, hours = self.broker, self.broker.state, values.get("retention_hours")
-        is_default = broker.keeps_unfinished and not broker.settings.keeps_beyond_size
-        if not hours or not is_default or values.get("keep_unfinished") is not None:
-            return
-        for topic in sorted(state.archive.topics()):
-            is_own = topic not in names.SYSTEM_TOPICS and state.retention_rule(topic) is None
-            oldest_ms = min(chunk.newest_ms for chunk in state.archive.of_topic(topic))
-            if is_own and oldest_ms <= broker.now_ms() - hours * 3_600_000:
-                raise InvalidParameter(
-                    f"this limit would delete old unfinished messages, such as those of topic "
-                    f"{topic!r}; first set keepUnfinished to true to keep them, or to false to "
-                    "delete them"
-                )
 
     async def _commit(self, changes: Mapping[str, str], freezes_before: int) -> None:
         broker = self.broker

@@ -5,7 +5,8 @@ the other broker groups, and below feature level 7. It must hold messages in the
 """
 
 from dledger_py.broker.context import BrokerContext
-from dledger_py.broker.state.readers import readers_of, topics_read_by
+from dledger_py.broker.state import names
+from dledger_py.broker.state.readers import first_unread_offsets, readers_of, topics_read_by
 
 
 def current_readers(broker: BrokerContext, topic: str) -> list[str]:
@@ -13,6 +14,19 @@ def current_readers(broker: BrokerContext, topic: str) -> list[str]:
     connected = broker.client_table.consumer_groups()
     subscribing = (group.name for group in connected if group.subscribes_to(topic))
     return list(dict.fromkeys((*readers_of(broker.state, topic), *subscribing)))
+
+
+def awaited_offsets(broker: BrokerContext, topic: str) -> dict[int, int] | None:
+    """Like `first_unread_offsets`, but also return None for the broker's own topics."""
+    config = broker.config
+    if (
+        topic not in broker.state.topics
+        or topic.startswith((names.RETRY_PREFIX, names.DEAD_LETTER_PREFIX))
+        or names.is_system_topic(topic, cluster=config.cluster_name, broker=config.broker_name)
+    ):
+        return None
+    offsets = first_unread_offsets(broker.state, topic)
+    return None if offsets is None or current_readers(broker, topic) else offsets
 
 
 def current_topics(broker: BrokerContext, group: str) -> list[str]:

@@ -16,7 +16,7 @@ def notify_consumers(broker: BrokerContext, groups: Iterable[ConsumerGroup]) -> 
     The other members notify the remaining consumers.
     """
     for group in groups:
-        record_use(broker, group.name)
+        record_use(broker, group)
         broker.tags_in_force.update((group.name,))
         for topic in group.subscriptions:
             if group.consumer_subscriptions.differing_expressions(topic):

@@ -20,7 +20,7 @@ the reasons.
 """
 
 from collections import Counter
-from collections.abc import Awaitable, Callable, Container, Iterable, Iterator, Sequence
+from collections.abc import Container, Iterable, Iterator, Sequence
 from heapq import nlargest
 from itertools import pairwise
 from typing import Final, NamedTuple
@@ -107,9 +107,6 @@ class _Part(NamedTuple):
     command: TrimMessages
 
 
-FindCuts = Callable[[], Awaitable[Cuts]]
-"""Evaluates what a trim must keep. It is called for every step."""
-
 _NO_TOPIC: Final = ""
 """The name for a conflict that no topic has caused."""
 
@@ -130,12 +127,12 @@ class Archiver:
     _halvings: int = field(default=0, init=False)
     _recorded_chunks: int = field(default=0, init=False)
 
-    async def trim(self, trim_point: End, find_cuts: FindCuts) -> None:
+    async def trim(self, trim_point: End) -> None:
         """Trim the log up to an applied entry. **Raises** `StoreFailed` and `TrimDelayed`."""
         recorded_chunks = self._recorded_chunks
         while True:
             try:
-                position = await self._trim_step(trim_point, find_cuts)
+                position = await self._trim_step(trim_point)
             except StoreFailed:
                 self._halvings = min(self._halvings + 1, HALVINGS_MAX)
                 if recorded_chunks == self._recorded_chunks:
@@ -164,11 +161,11 @@ class Archiver:
 
     # --- trimming --------------------------------------------------------------------------------
 
-    async def _trim_step(self, trim_point: End, find_cuts: FindCuts) -> int:
+    async def _trim_step(self, trim_point: End) -> int:
         """Repeat a step until all topics have been trimmed, and return the position of its end."""
         attempts, contended, limit = Counter[str](), set[str](), trim_point.position
         while True:
-            cuts = await find_cuts()
+            cuts = await self.unfinished.cuts_for_trim()
             limit, topics = await self._plan_step(cuts, limit, contended)
             ends = (*self.broker.ledger.log.boundaries, trim_point)
             end = [EMPTY, *(end for end in ends if end.position <= limit)][-1]

@@ -55,7 +55,7 @@ class StorageHandler:
         async def deletion(name: str) -> Deletion:
             unfinished, cut = self.retention.unfinished, await self._cut(name, rules, positions)
             if self.broker.keeps_unfinished and (kept := unfinished.cut(name, excluded)):
-                cut = unfinished.within_size(name, kept, by_rule=cut)
+                cut = kept
             return await self._deletion(name, cut, readers)
 
         retries = {name: await deletion(name) for name in retry_topics}

@@ -40,7 +40,7 @@ from attrs import define, field, frozen
 from dledger_py.actors import SupervisedTask
 from dledger_py.broker.archive.errors import StoreFailed
 from dledger_py.broker.archive.rewriter import Rewriter
-from dledger_py.broker.clients.group_use import record_idle_groups
+from dledger_py.broker.clients.group_use import record_all_use
 from dledger_py.broker.clock.group_clock import SKEW_MAX_MS
 from dledger_py.broker.context import BrokerContext
 from dledger_py.broker.delay.deliveries import Deliveries
@@ -49,6 +49,7 @@ from dledger_py.broker.retention.archiver import Archiver, TableFull, TrimDelaye
 from dledger_py.broker.retention.rules import Rules
 from dledger_py.broker.retention.unfinished import Unfinished
 from dledger_py.broker.retention.unread_losses import Losses, UnreadLosses
+from dledger_py.broker.retention.unread_topics import UnreadTopicSurvey
 from dledger_py.broker.state.commands.log import TrimLog
 from dledger_py.broker.state.commands.trims import QueueTrim
 from dledger_py.broker.state.feature_level import ARCHIVE
@@ -138,6 +139,7 @@ class Retention(SupervisedTask):
     unfinished: Unfinished = field(init=False)
     rewriter: Rewriter = field(init=False)
     _archiver: Archiver = field(init=False)
+    _unread_topics: UnreadTopicSurvey = field(init=False)
     due_position: float = field(default=inf, init=False)
     """The log position at which the size limit needs a check. Call `check_soon` when it is applied.
     """
@@ -154,6 +156,7 @@ class Retention(SupervisedTask):
         self.unfinished = Unfinished(self.broker, self.rules)
         self.rewriter = Rewriter(self.broker)
         self._archiver = Archiver(self.broker, self.unfinished, self.losses)
+        self._unread_topics = UnreadTopicSurvey(self.broker)
 
     async def work(self) -> None:
         async with trio.open_nursery() as nursery:
@@ -232,7 +235,8 @@ class Retention(SupervisedTask):
             trim_point = None
             try:
                 if self._has_archive:
-                    await record_idle_groups(self.broker)
+                    await record_all_use(self.broker)
+                    await self._unread_topics.run_if_due()
                     await self._archiver.expire()
                 trim_point = self._choose(boundaries, timestamps)
                 if trim_point is not None:
@@ -360,10 +364,7 @@ class Retention(SupervisedTask):
         if not self._has_archive:
             await self._trim_without_archive(trim_point)
             return
-        if uncopied_point := self.unfinished.uncopied_point(trim_point):
-            await self._archiver.trim(uncopied_point, self.rules.cuts)
-        if uncopied_point != trim_point:
-            await self._archiver.trim(trim_point, self.unfinished.cuts_for_trim)
+        await self._archiver.trim(trim_point)
 
     async def _trim_without_archive(self, trim_point: End) -> None:
         """Commit the new first offsets of the queues. The last command also drops the entries."""

@@ -1,12 +1,13 @@
 """Keeps the unfinished messages of topics without a rule (`keep_unfinished`).
 
-A message is *unfinished* if it is a dead letter that was neither resent nor discarded, or if a
-group that reads its topic has not consumed it. This module adds such messages to what the topics'
-rules keep, as `until consumed` without a bound would, and `archiver` treats them alike.
+A message is *unfinished* if it is a dead letter that was neither resent nor discarded, if a group
+that reads its topic has not consumed it, or if its topic waits for a first reader. This module adds
+such messages to what the topics' rules keep, as `until consumed` without a bound would, and
+`archiver` treats them alike.
 
 Invariants:
 - To make room, only chunks that nothing but abandoned groups need are given up. That excludes dead
-  letters, what a rule keeps, and every message that is still in the log.
+  letters, topics without a reader, what a rule keeps, and every message that is still in the log.
 - Whether a backlog may be given up depends only on the log. The free space decides only when that
   happens. Nothing is given up unless it is enough to end a shortage.
 
@@ -21,7 +22,7 @@ from typing import Final
 
 from attrs import define, evolve, field
 
-from dledger_py.broker.clients.current_readers import current_readers
+from dledger_py.broker.clients.current_readers import awaited_offsets, current_readers
 from dledger_py.broker.context import BrokerContext
 from dledger_py.broker.retention.rules import Cuts, Rules, TopicCut, ends_of, highest
 from dledger_py.broker.retention.sizes import stored_messages
@@ -65,16 +66,10 @@ class Unfinished:
             sources = rule_sources(self.broker.state, topic)
             is_read = any(group in self._readers(source, with_rule) for source in sources)
             groups = [group] if is_read else []
-        else:
-            groups = self._readers(topic, with_rule)
+        elif not (groups := self._readers(topic, with_rule)):
+            return self._until_first_reader(topic, with_rule)
         groups = [group for group in groups if group not in abandoned]
         return self.rules.until_consumed(topic, groups) if groups else None
-
-    def within_size(self, topic: str, cut: TopicCut, *, by_rule: TopicCut) -> TopicCut:
-        """Restrict the result of `cut` to what the size limit allows, or a rule keeps."""
-        spare = list(filter(by_rule.releases, self.broker.state.archive.of_topic(topic)))
-        chunks = self._beyond_limits({topic: spare}, age_ms=0)[topic]
-        return evolve(cut, unneeded=highest(cut.unneeded, ends_of(chunks)))
 
     async def cuts_for_trim(self) -> Cuts:
         """Return what must be copied before it leaves the log."""
@@ -93,10 +88,9 @@ class Unfinished:
             spare[topic] = list(filter(by_rule.releases, state.archive.of_topic(topic)))
             await self._yielder.step(len(spare[topic]))
         if self.broker.keeps_unfinished:
-            given_up = await self._beyond_room(spare, kept) or self._beyond_limits(spare, age_ms=0)
+            given_up = await self._beyond_room(spare, kept)
         else:
-            age_ms = self.broker.settings.limit("retention_hours") * 3_600_000
-            given_up = self._beyond_limits(spare, age_ms=age_ms)
+            given_up = self._beyond_limits(spare)
         for topic, chunks in given_up.items():
             if len(chunks) == len(spare[topic]) and not self.broker.keeps_unfinished:
                 del kept[topic]
@@ -104,17 +98,6 @@ class Unfinished:
                 unneeded = highest(kept[topic].unneeded, ends_of(chunks))
                 kept[topic] = evolve(kept[topic], unneeded=unneeded)
         return evolve(cuts, by_topic={**cuts.by_topic, **kept})
-
-    def uncopied_point(self, trim_point: End) -> End | None:
-        """Return how far the size limit trims the log without copying, or None."""
-        if not self.broker.keeps_unfinished or not (size_bytes := self._size_limit()):
-            return None
-        ledger = self.broker.ledger
-        last_position = min(trim_point.position, ledger.committed_position - size_bytes)
-        ends = (
-            end for end in (*ledger.log.boundaries, trim_point) if end.position <= last_position
-        )
-        return max(ends, key=lambda end: end.position, default=None)
 
     async def backlogs(self, delayed_trim: End | None) -> list[Backlog]:
         """Return the backlogs that would free disk space if they were finished, largest first.
@@ -150,6 +133,14 @@ class Unfinished:
             )
             unneeded[queue_id] = next((first for first, _end in stored), end)
         return evolve(cut, unneeded=unneeded)
+
+    def _until_first_reader(self, topic: str, with_rule: Container[str]) -> TopicCut | None:
+        """Keep the messages of a topic without a reader, unless an operator has released them."""
+        if topic in with_rule or (offsets := awaited_offsets(self.broker, topic)) is None:
+            return None
+        # If a group subscribes in the meantime, it needs the released messages too.
+        guard = tuple((topic, queue_id, offset) for queue_id, offset in offsets.items())
+        return TopicCut(unneeded=offsets, consumed=guard)
 
     def _readers(self, topic: str, with_rule: Container[str]) -> list[str]:
         """Return the readers of a topic that could have a rule, but has none."""
@@ -191,18 +182,13 @@ class Unfinished:
             self._given_up_ms = broker.monotonic_ms()
         return given_up
 
-    def _size_limit(self) -> int:
-        """Return `retention_bytes` if it applies to unfinished messages, and otherwise 0."""
-        settings = self.broker.settings
-        is_overridden = self.broker.keeps_unfinished and settings.keeps_beyond_size
-        return 0 if is_overridden else settings.limit("retention_bytes")
-
-    def _beyond_limits(self, spare: Spare, *, age_ms: int) -> Spare:
+    def _beyond_limits(self, spare: Spare) -> Spare:
         """Choose the chunks that the log would not have any more.
 
-        Writing a limit must not delete what that limit allows.
+        Turning `keep_unfinished` off must not delete what the log's limits allow.
         """
-        broker, size_bytes = self.broker, self._size_limit()
+        broker, size_bytes = self.broker, self.broker.settings.limit("retention_bytes")
+        age_ms = broker.settings.limit("retention_hours") * 3_600_000
         cutoff_ms = broker.now_ms() - broker.clock.age_limit_ms(age_ms) if age_ms else -1
         end, in_log = broker.ledger.committed_position, broker.state.log_losses.in_log
         return {

@@ -27,8 +27,6 @@ CAUTIOUS_SETTINGS: Final = (
 _NO_LIMIT: Final = 0
 
 KEEP_UNFINISHED: Final = "keep_unfinished"
-UNDECIDED: Final = -1
-"""The value of `keep_unfinished` if it is "auto" and `retention_hours` has its default value."""
 
 _SAVED_LIMITS: Final = ("retention_hours", "retention_bytes", "transaction_check_max")
 """The limits that an unreadable `settings.json` may have raised."""
@@ -41,8 +39,6 @@ class Agreement:
     changes: Mapping[str, int | None]
     members: Mapping[str, MemberFiles]
     voters: Collection[str]
-    is_new: bool = False
-    """Whether the broker group started at feature level 8."""
 
     def values_of(self, node: str) -> dict[str, int]:
         """Return the values that apply on a member."""
@@ -51,10 +47,6 @@ class Agreement:
             values[name] = max(self._by_member(name).values(), key=_caution)
         values[KEEP_UNFINISHED] = max(self._by_member(KEEP_UNFINISHED).values(), default=0)
         return values
-
-    def keeps_beyond_size(self) -> bool:
-        """Check whether `keep_unfinished` is set to true. "auto" obeys `retention_bytes`."""
-        return any(self._stated(files).get(KEEP_UNFINISHED) == 1 for files in self.members.values())
 
     def differences(self) -> dict[str, dict[str, int]]:
         """Return each member's own value of the settings about which the members disagree."""
@@ -113,14 +105,10 @@ class Agreement:
         return {node: own[name] for node, own in values.items() if name in own}
 
     def _own_values(self, member: MemberFiles) -> dict[str, int]:
-        values = self._stated(member)
-        if values.get(KEEP_UNFINISHED) == UNDECIDED:
-            has_age_limit = "retention_hours" in self._changed(member)
-            values[KEEP_UNFINISHED] = int(self.is_new and not has_age_limit)
+        values = dict(member.configured) | self._changed(member)
+        if KEEP_UNFINISHED in values:  # Releases 0.10 and 0.11 have recorded their default as -1.
+            values[KEEP_UNFINISHED] = abs(values[KEEP_UNFINISHED])
         return values
-
-    def _stated(self, member: MemberFiles) -> dict[str, int]:
-        return dict(member.configured) | self._changed(member)
 
     def _changed(self, member: MemberFiles) -> dict[str, int]:
         saved = {name: value for name, value in member.saved or () if name not in self.changes}

@@ -272,7 +272,6 @@ def _combine(
         properties.notes.append(
             f"{', '.join(roles)}: the members of a broker group elect their leader"
         )
-    properties.set_value("keep_unfinished", False)
     _configure_name_servers(properties, environ)
     _configure_data_directory(properties)
     peers = _parse_peers(properties)

@@ -45,7 +45,7 @@ def rocketmq_settings(config: BrokerConfig, *, leads: bool) -> dict[str, str]:
         "maxMessageSize": config.max_message_bytes,
         "fileReservedTime": config.retention_hours,
         "retentionBytes": config.retention_bytes,
-        "keepUnfinished": config.keep_unfinished is True,
+        "keepUnfinished": config.keep_unfinished,
         "abandonedAfterSeconds": config.abandoned_after_s,
         "diskFloorBytes": config.disk_floor_bytes,
         "flushDiskType": "SYNC_FLUSH" if config.flush == "sync" else "ASYNC_FLUSH",

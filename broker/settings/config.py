@@ -53,7 +53,7 @@ The cache has room for four full entries. A leader keeps two copies of each cach
 """
 
 
-RETENTION_HOURS: Final = Unwritten(72)
+RETENTION_HOURS: Final = 72
 DISK_FLOOR_BYTES: Final = Unwritten(256 * 1024 * 1024)
 METRICS_PORT: Final = 5557  # The same default as in RocketMQ.
 
@@ -309,20 +309,20 @@ class BrokerConfig:
     )
     retention_hours: int = setting(
         RETENTION_HOURS,
-        doc="the age at which messages are deleted, one log segment at a time; 0 keeps them "
-        "forever (RocketMQ: 72)",
+        doc="the age at which finished messages are deleted, one log segment at a time; 0 keeps "
+        "them forever (RocketMQ: 72)",
     )
     retention_bytes: int = setting(
-        0, doc="the log size above which the oldest messages are deleted; 0 means no limit"
+        0,
+        doc="the log size above which the oldest finished messages are deleted; 0 means no limit",
     )
     keep_unfinished: bool | str = setting(
-        "",
-        doc="whether unconsumed messages and dead letters outlive these two limits; with 'auto', "
-        "they outlive only the default age limit, and not in an imported group or one that "
-        "has run releases 0.2 to 0.9; the default is 'auto', or false if retention_hours is set",
+        True,
+        doc="whether unconsumed messages and dead letters outlive these two limits; 'auto' means "
+        "true",
     )
     abandoned_after_s: int = setting(
-        7 * 86_400,
+        0,
         doc="how long a consumer group must have had no consumer before its backlog may be deleted "
         "to make room on a nearly full disk; 0 means never",
     )
@@ -366,8 +366,6 @@ class BrokerConfig:
     """Which of the `group_count` processes this is, from 0, if there are several."""
     machine_groups: tuple[tuple[str, str], ...] = derived(())
     """The name and the client address of each broker group on this machine, if it has several."""
-    omits_keep_unfinished: bool = derived(False, eq=False)
-    """Whether `keep_unfinished` was derived from `retention_hours`, instead of being written."""
 
     def __attrs_post_init__(self) -> None:
         if self.flush not in {"sync", "async"}:
@@ -376,10 +374,8 @@ class BrokerConfig:
             raise ValueError(
                 f"node = {self.node!r}: expected a letter followed by a number, such as 'n0'"
             )
-        if self.keep_unfinished == "":
-            default = "auto" if isinstance(self.retention_hours, Unwritten) else False
-            object.__setattr__(self, "keep_unfinished", default)
-            object.__setattr__(self, "omits_keep_unfinished", True)
+        if self.keep_unfinished == "auto":
+            object.__setattr__(self, "keep_unfinished", True)
         self._check_values()
         if self.groups:
             self._check_groups()
@@ -408,10 +404,8 @@ class BrokerConfig:
     def _check_values(self) -> None:
         for name in RANGES:
             check_range(name, attrgetter(name)(self))
-        if self.keep_unfinished not in (True, False, "auto"):
-            raise ValueError(
-                f"keep_unfinished = {self.keep_unfinished!r}: expected true, false or 'auto'"
-            )
+        if isinstance(self.keep_unfinished, str):
+            raise ValueError(f"keep_unfinished = {self.keep_unfinished!r}: expected true or false")
         check_name("cluster_name", self.cluster_name, example="DefaultCluster", blanks=True)
         check_identity("cluster_id", self.cluster_id, example="dledger")
         if not self.groups:

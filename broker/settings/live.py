@@ -18,17 +18,10 @@ import structlog
 from attrs import define, evolve, field
 
 from dledger_py.broker.errors import InvalidParameter, NotPermitted
-from dledger_py.broker.settings.agreement import (
-    CAUTIOUS_SETTINGS,
-    KEEP_UNFINISHED,
-    UNDECIDED,
-    Agreement,
-    merge_files,
-)
+from dledger_py.broker.settings.agreement import CAUTIOUS_SETTINGS, Agreement, merge_files
 from dledger_py.broker.settings.apache import COMBINED_KEYS, IGNORED_KEYS, KEY_MAPPINGS
-from dledger_py.broker.settings.config import RETENTION_HOURS, BrokerConfig
+from dledger_py.broker.settings.config import BrokerConfig
 from dledger_py.broker.settings.rules import RANGES
-from dledger_py.broker.state.adoption import Adoption
 from dledger_py.broker.state.recorded_settings import Change, MemberFiles, RecordedSettings
 from dledger_py.readers.json_text import parse_json
 from dledger_py.readers.text_files import decode_text
@@ -118,19 +111,13 @@ def _with_values(config: BrokerConfig, values: Mapping[str, int]) -> BrokerConfi
     """Apply values, ignoring settings that only a later release has. **Raises** ValueError."""
     fields: dict[str, Any] = {
         # A flag is recorded as 0 or 1.
-        name: bool(value) if isinstance(getattr(config, name), bool | str) else value
+        name: bool(value) if isinstance(getattr(config, name), bool) else value
         for name, value in values.items()
         if hasattr(config, name)
     }
     if keep_unused_s := values.get("archive.keep_unused_s"):
         fields["archive"] = evolve(config.archive, keep_unused_s=keep_unused_s)
     return evolve(config, **fields)
-
-
-def _configured(config: BrokerConfig, name: str) -> int:
-    if (value := attrgetter(name)(config)) == "auto":  # This is `keep_unfinished`.
-        return UNDECIDED if config.retention_hours == RETENTION_HOURS else 0
-    return int(value)
 
 
 def files_from_shown_settings(node: str, shown: Mapping[str, str]) -> MemberFiles:
@@ -152,8 +139,7 @@ class LiveSettings:
     files: FileSystem
     host: Host
     recorded: RecordedSettings = field(factory=RecordedSettings)
-    adoption: Adoption = field(factory=Adoption)
-    """These two are tables of the replicated state."""
+    """This is a table of the replicated state."""
     surveyed: Mapping[str, MemberFiles] = field(factory=dict, init=False)
     """The latest responses of the other members, if this member is the leader."""
     is_survey_late: bool = field(default=False, init=False)
@@ -165,8 +151,6 @@ class LiveSettings:
     """
     config: BrokerConfig = field(init=False)
     unknown_limits: frozenset[str] = field(default=frozenset(), init=False)
-    keeps_beyond_size: bool = field(default=False, init=False)
-    """Whether `keep_unfinished` also overrides `retention_bytes`."""
     is_file_unreadable: bool = field(default=False, init=False)
     _saved: dict[str, int] = field(factory=dict, init=False)
     """The changes in the file, keyed by their `BrokerConfig` fields."""
@@ -195,22 +179,6 @@ class LiveSettings:
         value: int = attrgetter(name)(self.config)
         return RANGES[name][1] if name in self.unknown_limits else value
 
-    def unfinished_warning(self) -> str:
-        """Return a warning if `retention_hours` turns `keep_unfinished` off, or an empty string."""
-        changes = self._saved | self.recorded.changes
-        is_default = self.start.omits_keep_unfinished or self.start.keep_unfinished == "auto"
-        if not is_default or changes.get(KEEP_UNFINISHED) is not None:
-            return ""
-        is_off_by_file = _configured(self.start, KEEP_UNFINISHED) == 0
-        has_age_limit = is_off_by_file or changes.get("retention_hours") is not None
-        if self.config.keep_unfinished or not has_age_limit:
-            return ""
-        return (
-            "keep_unfinished is off because retention_hours is set, so the log's limits also "
-            "delete unconsumed messages and dead letters; set keep_unfinished to true to keep "
-            "them, or to false to confirm this"
-        )
-
     def of_group(self) -> dict[str, str]:
         """Return the broker group's changeable settings, as `validate` accepts them."""
         return {
@@ -229,7 +197,7 @@ class LiveSettings:
 
     def own_files(self) -> MemberFiles:
         """Return what this member's files say about the settings of the broker group."""
-        configured = tuple((name, _configured(self.start, name)) for name in _GROUP_SETTINGS)
+        configured = tuple((name, int(attrgetter(name)(self.start))) for name in _GROUP_SETTINGS)
         saved = tuple((name, self._saved[name]) for name in _GROUP_SETTINGS if name in self._saved)
         return MemberFiles(self.start.node, configured, None if self.is_file_unreadable else saved)
 
@@ -239,18 +207,12 @@ class LiveSettings:
         for files in (*self.surveyed.values(), self.own_files()):
             members[files.node] = merge_files(self.recorded.members, files)
         voters = [node for node in self.voters if self.has_unrecorded_past or node in members]
-        return Agreement(
-            changes=self.recorded.changes,
-            members=members,
-            voters=voters,
-            is_new=self.adoption.founded_ms is not None,
-        )
+        return Agreement(changes=self.recorded.changes, members=members, voters=voters)
 
     def refresh(self) -> None:
         """Derive `config` and `unknown_limits`, and notify the listeners if `config` changes."""
         agreement = self.agreement()
         self.unknown_limits = agreement.unknown_limits()
-        self.keeps_beyond_size = agreement.keeps_beyond_size()
         values = self._saved | agreement.values_of(self.start.node)
         if values != self._values:
             self._values, self.config = values, _with_values(self.start, values)

@@ -9,6 +9,7 @@ and docs/reference/recovery.md lists all rules.
 
 from attrs import frozen
 
+from dledger_py.broker.clients.current_readers import awaited_offsets
 from dledger_py.broker.context import BrokerContext
 from dledger_py.broker.errors import IllegalMessage
 from dledger_py.broker.pop.lite_cleanup import expiration_ms
@@ -133,7 +134,11 @@ class ResendRules:
             if is_deleted and 0 < expiration_ms(topic) < age_ms:
                 return "the lite topic has expired"
         rule = state.retention_rule(topic.name)
-        is_awaited = bool(skip_times) or is_dead_letter_topic(topic.name)
+        is_awaited = (
+            bool(skip_times)
+            or is_dead_letter_topic(topic.name)
+            or awaited_offsets(self.broker, topic.name) is not None
+        )
         if rule is None and self.broker.keeps_unfinished and can_have_rule(topic) and is_awaited:
             return ""
         age_max_ms = rule.age_ms if rule else self.broker.config.retention_hours * 3_600_000

@@ -99,6 +99,7 @@ from dledger_py.broker.state.commands.transactions import (
     encode_end_transaction,
 )
 from dledger_py.broker.state.commands.trims import TrimMessages
+from dledger_py.broker.state.commands.unread_topics import RecordBroadcasts
 from dledger_py.broker.state.commands.users import (
     CreateUser,
     DeletePolicies,
@@ -178,6 +179,7 @@ COMMANDS: Final[Mapping[int, type[Command]]] = {
     91: PopSortedMessages,
     92: RecordGroupUse,
     95: IfUnchanged,
+    96: RecordBroadcasts,
 }
 """The commands that are encoded as CBOR, keyed by tag. All of them have version 1."""
 

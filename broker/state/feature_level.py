@@ -161,6 +161,9 @@ VERSIONS: Final = 9
 REPLACEMENTS: Final = 9
 """The replacement of a member's data directory is one recorded change (see `membership.moves`)."""
 
+UNREAD_TOPICS: Final = 10
+"""A topic's first reader skips nothing that has waited for it (see `unread_topics`)."""
+
 HIGHEST: Final = 10
 """The highest level that this build supports."""
 

@@ -3,6 +3,7 @@
 A queue's *history* is what it contained when the group subscribed to the topic. A consumer may
 choose to skip the history, but it receives every later message. A queue that had not been trimmed
 from the log, or did not exist, has no history, so the group starts at its first readable message.
+The messages that have waited for a topic's first reader are not history either.
 
 See also: docs/decisions/subscriptions.md explains the reasons.
 """
@@ -11,8 +12,8 @@ from typing import Final
 
 from dledger_py.broker.state import names
 from dledger_py.broker.state.change_times import SUBSCRIPTION, subscription_name
-from dledger_py.broker.state.feature_level import SUBSCRIPTIONS
-from dledger_py.broker.state.readers import subscribers_of
+from dledger_py.broker.state.feature_level import SUBSCRIPTIONS, UNREAD_TOPICS
+from dledger_py.broker.state.readers import first_unread_offsets, subscribers_of
 from dledger_py.broker.state.subscribers import SubscriberRow
 from dledger_py.broker.state.tables import Tables
 from dledger_py.limits import has_room
@@ -50,6 +51,16 @@ def history_end_for_new_group(tables: Tables, topic: str, queue_id: int) -> int 
         return None
     gap_ends = (end for _start, end in gaps.ranges if first_in_log <= end)
     return next(gap_ends, queues.next_offset(topic, queue_id))
+
+
+def without_unread_history(tables: Tables, row: SubscriberRow) -> SubscriberRow:
+    """Return a subscription whose history lacks the messages that have waited for a reader."""
+    if not row.history_ends or not tables.feature_level.has(UNREAD_TOPICS):
+        return row
+    if (unread := first_unread_offsets(tables, row.topic)) is None:
+        return row
+    ends = ((queue_id, min(end, unread.get(queue_id, 0))) for queue_id, end in row.history_ends)
+    return row._replace(history_ends=tuple((queue_id, end) for queue_id, end in ends if end))
 
 
 def undecided_history_end(tables: Tables, group: str, topic: str, queue_id: int) -> int | None:

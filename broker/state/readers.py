@@ -48,6 +48,17 @@ def topics_read_by(tables: Tables, group: str) -> list[str]:
     return list(dict.fromkeys(topics))
 
 
+def first_unread_offsets(tables: Tables, topic: str) -> dict[int, int] | None:
+    """Return the offset from which the messages of each queue wait for a first reader.
+
+    Return None if the topic has a reader, or if its consumers keep their own offsets.
+    """
+    if topic in tables.unread_topics.broadcast or readers_of(tables, topic):
+        return None
+    released = tables.unread_topics.released.get(topic, {})
+    return {queue_id: released.get(queue_id, 0) for queue_id in tables.queues.queue_ids(topic)}
+
+
 def subscribers_of(tables: Tables, topic: str) -> list[str]:
     """Return the readers that have a subscription or an offset. Commands depend on the result."""
     return [group for group in tables.subscribed_groups(topic) if group in tables.groups]

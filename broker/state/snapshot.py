@@ -34,12 +34,12 @@ from dledger_py.broker.state.snapshot_sections import SECTIONS, SectionKind
 from dledger_py.ledger.machine import AppliedPoint
 
 MAGIC: Final = b"DLEDGMS\0"
-VERSION: Final = 11
-VERSIONS: Final = (1, 2, 3, 4, 5, 6, 7, 8, 9, 10, 11)
+VERSION: Final = 12
+VERSIONS: Final = (1, 2, 3, 4, 5, 6, 7, 8, 9, 10, 11, 12)
 # Version 2 added locks. Version 3 added moves, resets and transactions. Version 4 added pops,
 # version 5 added feature levels above 1, and version 6 added released messages. Version 7 added
 # the keys of popped messages, and lite topics. Version 8 added the archive and users' quotas.
-# Versions 9 to 11 added the tables of feature levels 7 to 9.
+# Versions 9 to 12 added the tables of feature levels 7 to 10.
 
 _FORMAT_BY_FEATURE_LEVEL: Final = {
     1: (4, SectionKind.REQUEST_MODES),
@@ -50,7 +50,8 @@ _FORMAT_BY_FEATURE_LEVEL: Final = {
     6: (8, SectionKind.USER_QUOTAS),
     7: (9, SectionKind.POP_MARKS),
     8: (10, SectionKind.GROUP_TAGS),
-    9: (11, max(SectionKind)),
+    9: (11, SectionKind.IDLE_GROUPS),
+    10: (12, max(SectionKind)),
 }
 """The snapshot version and last section kind to write at each feature level."""
 

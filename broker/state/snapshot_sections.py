@@ -45,6 +45,7 @@ from dledger_py.broker.state.resizes import ResizeRow
 from dledger_py.broker.state.subscribers import SubscriberRow
 from dledger_py.broker.state.tables import Tables
 from dledger_py.broker.state.topics import TopicConfig
+from dledger_py.broker.state.unread_topics import UnreadTopicRow
 from dledger_py.broker.state.writers import Writer
 from dledger_py.remoting.commands.gaps import Range
 
@@ -109,6 +110,7 @@ class SectionKind(IntEnum):
     PURGED_POPS = 53
     GROUP_TAGS = 58
     IDLE_GROUPS = 59
+    UNREAD_TOPICS = 60
 
 
 @frozen(kw_only=True)
@@ -493,6 +495,12 @@ SECTIONS: Final[dict[SectionKind, Section]] = {
         lambda tables: tables.idle_groups.rows(),
         lambda tables, row: tables.idle_groups.since_ms.update([row]),
         key=itemgetter(0),
+    ),
+    SectionKind.UNREAD_TOPICS: _table_section(
+        UnreadTopicRow,
+        lambda tables: tables.unread_topics.rows(),
+        lambda tables, row: tables.unread_topics.restore(row),
+        key=attrgetter("topic"),
     ),
 }
 """The definition of each kind of section, in the order in which the sections are written."""

@@ -53,6 +53,7 @@ from dledger_py.broker.state.subscribers import Subscribers
 from dledger_py.broker.state.teams import NO_TEAM, Prefixes, Teams
 from dledger_py.broker.state.topics import Topics
 from dledger_py.broker.state.transactions import Transactions
+from dledger_py.broker.state.unread_topics import UnreadTopics
 from dledger_py.broker.state.writers import Writers
 from dledger_py.ledger.machine import Applied
 from dledger_py.limits import Usage, has_room
@@ -95,6 +96,7 @@ class Tables:
     group_tags: GroupTags = field(factory=GroupTags)
     resizes: Resizes = field(factory=Resizes)
     idle_groups: IdleGroups = field(factory=IdleGroups)
+    unread_topics: UnreadTopics = field(factory=UnreadTopics)
     feature_level: FeatureLevel = field(factory=FeatureLevel)
     topic_teams: Teams = field(factory=lambda: Teams(Prefixes("Topic")))
     group_teams: Teams = field(factory=lambda: Teams(Prefixes("Group")))

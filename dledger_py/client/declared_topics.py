@@ -7,6 +7,7 @@ next send would then create an ordinary topic from the template.
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from functools import partial
+from typing import Final
 
 from dledger_py.client import sync
 from dledger_py.client.client import Client
@@ -14,6 +15,12 @@ from dledger_py.client.deadlines import within
 from dledger_py.client.errors import ClientError, NoRoute
 from dledger_py.client.produce.topic_creation import create_topic, ensure_topic
 from dledger_py.client.queues import Queue
+from dledger_py.remoting.wire.properties import BROADCAST
+
+BROADCAST_PROPERTIES: Final = {BROADCAST: "true"}
+"""Marks the messages of a topic that is read without a consumer group. The brokers would otherwise
+keep them until a group subscribes.
+"""
 
 
 def keep_priority_topic(client: sync.Client, topic: str, priorities: range) -> None:

@@ -3,6 +3,7 @@
     topics_and_groups   create, update and delete topics and consumer groups
     offsets             record subscriptions, and commit and reset consumer offsets
     idle_groups         record which consumer groups have no consumers
+    unread_topics       record which topics do not wait for a first reader
     locks               lock and unlock queues for ordered consumption
     delays              move delayed messages when they are due, or recall them
     transactions        resolve half messages, and count transaction checks

@@ -5,6 +5,7 @@ from attrs import frozen
 from dledger_py.broker.state import topics as topic_settings
 from dledger_py.broker.state.change_times import BACKLOG_SKIP, SUBSCRIPTION, subscription_name
 from dledger_py.broker.state.commands.idle_groups import end_idleness
+from dledger_py.broker.state.commands.unread_topics import release_without_readers
 from dledger_py.broker.state.effects import (
     Effect,
     LimitReached,
@@ -27,6 +28,7 @@ from dledger_py.broker.state.positions import (
     start_after_hidden_messages,
     undecided_history_end,
     was_unsubscribed,
+    without_unread_history,
 )
 from dledger_py.broker.state.replies import Done, Reason, decline
 from dledger_py.broker.state.resets import RESETS_MAX
@@ -52,7 +54,7 @@ class Subscribe:
     def apply(self, tables: Tables, position: int) -> Applied:
         recorded = tables.subscribers.by_pair
         topics = set()
-        for row in self.rows:
+        for row in [without_unread_history(tables, row) for row in self.rows]:
             if row[:2] not in recorded and can_subscribe(tables, row.group, row.topic):
                 tables.subscribers.put(row)
                 start_after_hidden_messages(tables, row)
@@ -79,6 +81,8 @@ class Unsubscribe:
         tables.record_change(SUBSCRIPTION, subscription_name(group, topic), self.stamped_ms)
         tables.subscribers.drop(group, topic)
         tables.offsets.drop(group, topic)
+        if was_subscribed and group in tables.groups:
+            release_without_readers(tables, [topic])
         # A new leader may not know a running consumer yet, which still relies on its locks.
         if tables.feature_level.has(KEPT_TOPIC_LOCKS):
             tables.locks.sweep(group, self.stamped_ms)

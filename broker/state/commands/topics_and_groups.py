@@ -15,6 +15,7 @@ from dledger_py.broker.state.attributes import (
 )
 from dledger_py.broker.state.change_times import GROUP, TOPIC
 from dledger_py.broker.state.commands.lite import drop_lite_parent, end_subscriptions
+from dledger_py.broker.state.commands.unread_topics import release_without_readers
 from dledger_py.broker.state.deletions import Deletion
 from dledger_py.broker.state.effects import (
     BeginQueues,
@@ -37,7 +38,7 @@ from dledger_py.broker.state.groups import GroupConfig
 from dledger_py.broker.state.pop_resets import reset_pops
 from dledger_py.broker.state.pops import GroupQueue
 from dledger_py.broker.state.positions import can_subscribe
-from dledger_py.broker.state.readers import subscribers_of
+from dledger_py.broker.state.readers import subscribers_of, topics_read_by
 from dledger_py.broker.state.replies import Declined, Done, Reason, decline
 from dledger_py.broker.state.retention_rules import record_rule_change, rule_error
 from dledger_py.broker.state.subscribers import SubscriberRow
@@ -168,6 +169,7 @@ class DeleteTopic:
         tables.pops.drop_topic(name)
         tables.request_modes.drop_topic(name)
         tables.resizes.drop_topic(name)
+        tables.unread_topics.drop_topic(name)
         tables.peers.plans.pop(name, None)
         effects = drop_lite_parent(tables, name)
         if chunk_ids := tables.archive.drop_topic(name):
@@ -225,7 +227,9 @@ class DeleteGroup:
 
     def apply(self, tables: Tables, position: int) -> Applied:
         tables.record_change(GROUP, self.name, self.stamped_ms)
+        read_topics = topics_read_by(tables, self.name) if self.name in tables.groups else []
         dropped = tables.groups.drop(self.name, self.stamped_ms)
+        release_without_readers(tables, read_topics)
         # Running consumers may re-create the group, so they keep their locks and ordered leases.
         if tables.feature_level.has(KEPT_LEASES):
             tables.locks.sweep(self.name, self.stamped_ms)

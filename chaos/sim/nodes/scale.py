@@ -86,8 +86,8 @@ def settings_of(mix: Mix, folder: Path) -> dict[str, Any]:
         settings["access"] = AccessSettings(mode="enforcing", key_file=str(folder / "key"))
     if Feature.TRIMMING in mix:
         settings["retention_bytes"] = TRIMMED_LOG_BYTES
+    settings["keep_unfinished"] = Feature.UNFINISHED in mix
     if Feature.UNFINISHED in mix:
-        settings["keep_unfinished"] = True
         # The archive's clients excuse no loss, even if faults keep them away for long.
         settings["abandoned_after_s"] = 0 if Workload.ARCHIVE in mix else ABANDONED_AFTER_S
     if Feature.BUCKET in mix:

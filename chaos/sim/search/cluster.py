@@ -158,7 +158,7 @@ class Cluster:
             ),
         )
         if layout.trims:
-            return evolve(config, retention_bytes=TRIMMED_LOG_BYTES, keep_unfinished=True)
+            return evolve(config, retention_bytes=TRIMMED_LOG_BYTES)
         return config
 
     async def _keep_running(self, member: Member) -> None:

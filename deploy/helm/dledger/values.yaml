@@ -36,7 +36,7 @@ site:
     networks: [] # If that release is in another cluster, the networks from which its pods connect.
 
 broker:
-  # Additional broker settings, such as {keep_unfinished: true, ledger: {lease_reads: true}}.
+  # Additional broker settings, such as {retention_hours: 24, ledger: {lease_reads: true}}.
   settings: {}
   # Kubernetes does not allow the size or class to change after installation.
   storage: {size: 20Gi, className: ""}

@@ -23,6 +23,7 @@ from dledger_py.admin.health.stable_addresses import (
     members_unreachable_error,
     standby_addresses,
 )
+from dledger_py.admin.health.unread_topics import unread_topic_findings
 from dledger_py.admin.machines.layout import Group, down_if_displaced
 from dledger_py.admin.records import MemberState, NameServerState, StableAddressState
 from dledger_py.admin.requests.membership import (
@@ -192,6 +193,7 @@ def evaluate_health(
     findings += [_closed_note(group) for group in groups if group.closed]
     findings += _removed_notes(responsive_servers)
     findings += _paused_topics(members)
+    findings += unread_topic_findings(members)
     worst_first = list(Severity)[::-1]
     return Health(
         name_servers=tuple(name_servers),

@@ -203,7 +203,6 @@ def _print_next_steps(options: "ImportOptions", document: dict[str, Any]) -> Non
         say(f'  delay_levels = "{options.levels}"')
     if options.conf.retention_hours:
         say(f"  retention_hours = {options.conf.retention_hours}")
-    say("  keep_unfinished = true")
     say("Set members and namesrv too. Retention also applies to the imported messages. Then run:")
     for member, directory in document["directories"].items():
         say(f"  {program()} broker -c broker.toml --set node={member} --set data_dir={directory}")

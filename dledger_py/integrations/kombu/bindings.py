@@ -54,7 +54,7 @@ from dledger_py.client import (
     UnsupportedCompression,
 )
 from dledger_py.client.deadlines import as_lock_timeout, one_timeout, remaining_s, time_limit
-from dledger_py.client.declared_topics import writable_groups
+from dledger_py.client.declared_topics import BROADCAST_PROPERTIES, writable_groups
 from dledger_py.client.gaps import may_include_gap
 from dledger_py.client.sync import Client
 from dledger_py.integrations.kombu.threads import sigterm_blocked
@@ -362,11 +362,12 @@ class BindingTable:
             # A failure does not affect this process, which may be allowed only to read the topic.
             with suppress(ClientError), time_limit(remaining_s() * COPY_TIMEOUT_FRACTION):
                 for record in missed:
+                    original_ms = str(round(record.stored_at.timestamp() * 1000))
                     self._client.send(
                         self._topic,
                         json=asdict(record.binding),
                         tag=_BOUND if record.is_bound else _UNBOUND,
-                        properties={_ORIGINAL_MS: str(round(record.stored_at.timestamp() * 1000))},
+                        properties={**BROADCAST_PROPERTIES, _ORIGINAL_MS: original_ms},
                         queue=Queue(self._topic, broker, QUEUE_ID),
                     )
 
@@ -381,7 +382,9 @@ class BindingTable:
     ) -> None:
         """Store one record, by default in the first broker group that is available."""
         tag = _BOUND if is_bound else _UNBOUND
-        receipt = self._client.send(self._topic, json=asdict(binding), tag=tag, queue=queue)
+        receipt = self._client.send(
+            self._topic, json=asdict(binding), tag=tag, properties=BROADCAST_PROPERTIES, queue=queue
+        )
         record = _Record(
             binding=binding,
             is_bound=is_bound,

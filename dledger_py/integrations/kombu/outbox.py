@@ -18,6 +18,7 @@ from typing import Final
 
 from dledger_py.client import ClientError, Outgoing
 from dledger_py.client.deadlines import as_lock_timeout
+from dledger_py.client.declared_topics import BROADCAST_PROPERTIES
 from dledger_py.client.sync import Client
 from dledger_py.integrations.kombu import formats
 from dledger_py.integrations.kombu.temporary_queues import QUEUE_ID, RETRY_PAUSE_S
@@ -84,7 +85,7 @@ class Outbox:
                 not batch or size + len(self._waiting[0][1]) <= BATCH_BYTES_MAX
             ):
                 tag, body = self._waiting.popleft()
-                batch.append(Outgoing(body=body, tag=tag))
+                batch.append(Outgoing(body=body, tag=tag, properties=BROADCAST_PROPERTIES))
                 size += len(body)
             self._waiting_bytes -= size
             if not batch:

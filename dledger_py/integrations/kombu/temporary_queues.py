@@ -33,7 +33,7 @@ from dledger_py.client import (
     UnsupportedCompression,
 )
 from dledger_py.client.deadlines import time_limit
-from dledger_py.client.declared_topics import current_queues
+from dledger_py.client.declared_topics import BROADCAST_PROPERTIES, current_queues
 from dledger_py.client.sync import Client
 from dledger_py.integrations.kombu import formats
 from dledger_py.integrations.kombu.arguments import DeadLetterRule
@@ -97,7 +97,14 @@ class _Position:
 def publish(client: Client, topic: str, payload: Payload, due: datetime | None) -> Receipt:
     """Send a message to the temporary queues that are bound to the exchange with this topic."""
     tag = formats.routing_tag(payload["properties"]["delivery_info"]["routing_key"])
-    return client.send(topic, formats.encode(payload), tag=tag, queue=QUEUE_ID, delay=due)
+    return client.send(
+        topic,
+        formats.encode(payload),
+        tag=tag,
+        properties=BROADCAST_PROPERTIES,
+        queue=QUEUE_ID,
+        delay=due,
+    )
 
 
 @define(eq=False, kw_only=True)
@@ -218,7 +225,9 @@ class TemporaryQueue:
         try:
             return {queue.broker for queue in current_queues(self.client, topic)}
         except NoRoute:
-            self.client.send(topic, b"-", tag=DECLARATION_TAG, queue=QUEUE_ID)
+            self.client.send(
+                topic, b"-", tag=DECLARATION_TAG, properties=BROADCAST_PROPERTIES, queue=QUEUE_ID
+            )
         deadline = time.monotonic() + self.timeout_s
         while True:
             try:

@@ -65,6 +65,7 @@ MULTI_DISPATCH: Final = "INNER_MULTI_DISPATCH"
 MULTI_QUEUE_OFFSET: Final = "INNER_MULTI_QUEUE_OFFSET"
 DEAD_LETTER_REASON: Final = "DEAD_LETTER_REASON"  # This property is an extension.
 DEAD_LETTER_TRACEBACK: Final = "DEAD_LETTER_TRACEBACK"  # This property is an extension.
+BROADCAST: Final = "DLEDGER_BROADCAST"  # An extension: the topic does not wait for a first reader.
 LAST_ERROR: Final = "__LAST_ERROR"
 """The reason that a consumer gave for the failure that led to a retry. This is an extension."""
 ATTEMPTS_MAX: Final = "__ATTEMPTS_MAX"  # on a retry whose consumer allows more than its group

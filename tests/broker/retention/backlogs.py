@@ -26,7 +26,7 @@ def check_only_on_request(monkeypatch):
 @asynccontextmanager
 async def open_session(folder, size=1, **settings):
     """Start a group whose log is short, and in which `workers` has not consumed `Jobs`."""
-    settings = {"retention_bytes": LIMIT_BYTES, "keep_unfinished": True} | settings
+    settings = {"retention_bytes": LIMIT_BYTES} | settings
     async with brokers(folder, size, disk_floor_bytes=FLOOR_BYTES, **settings) as group:
         group.ledger_settings["segment_size_bytes"] = SEGMENT_BYTES
         await group.start()

@@ -4,6 +4,7 @@ from attrs import define
 
 from dledger_py.broker.state.commands.offsets import CommitOffsets
 from dledger_py.broker.state.commands.topics_and_groups import EnsureGroups
+from dledger_py.broker.state.commands.unread_topics import RecordBroadcasts
 from dledger_py.broker.state.groups import GroupConfig
 from dledger_py.client.transport.connection import Connection
 from dledger_py.remoting.commands.json_bodies import decode_body
@@ -37,7 +38,12 @@ class Session:
             await send(self.client, topic, b"%0*d" % (size, number), queue_id=queue_id)
 
     async def flood(self, size_bytes=2 * LIMIT_BYTES):
+        """Send messages for which nothing waits."""
         await self.send("Clicks", range(size_bytes // 20_000), 20_000)
+        if self.leader.broker.context.keeps_unfinished:
+            await self.leader.broker.context.proposer.commit(
+                RecordBroadcasts(stamped_ms=1, topics=("Clicks",))
+            )
 
     async def check(self):
         return await self.leader.broker.retention.check()

@@ -85,6 +85,7 @@ def contents_of(tables: Tables) -> Primitives:
         tables.resizes.rows(),
         tables.group_tags.rows(),
         tables.idle_groups.rows(),
+        tables.unread_topics.rows(),
         tables.settings.rows(),
         tables.closure.row(),
         tables.adoption.row(),

@@ -82,6 +82,7 @@ from dledger_py.broker.state.commands.transactions import (
     Verdict,
 )
 from dledger_py.broker.state.commands.trims import QueueTrim, TrimMessages
+from dledger_py.broker.state.commands.unread_topics import RecordBroadcasts
 from dledger_py.broker.state.commands.versions import IfUnchanged
 from dledger_py.broker.state.commands.writers import RecordWriters
 from dledger_py.broker.state.feature_level import HIGHEST
@@ -449,6 +450,7 @@ EXAMPLES: dict[str, Command] = {
     "92-record-group-use": RecordGroupUse(
         stamped_ms=1_700_000_010_092, idle=("shop",), used=("billing",)
     ),
+    "96-record-broadcasts": RecordBroadcasts(stamped_ms=1_700_000_010_096, topics=("bills",)),
     "95-if-unchanged": IfUnchanged(
         subject=("closure", ""),
         version=1_700_000_010_004,
@@ -813,6 +815,7 @@ _subscribing = st.one_of(
         rows=st.tuples(st.builds(TagRow, _groups, _names, st.sampled_from("ab*"), _small)),
     ),
     st.builds(RecordGroupUse, stamped_ms=_times, idle=st.tuples(_groups), used=st.tuples(_groups)),
+    st.builds(RecordBroadcasts, stamped_ms=_times, topics=st.tuples(_names)),
     st.builds(PurgeMessages, stamped_ms=_times, group=_groups, topic=_names),
     st.builds(
         MarkDeadLetters,

@@ -204,6 +204,11 @@ def example(version: int = snapshot.VERSION) -> ReplicatedState:
             encode_command(evolve(EXAMPLES["23-raise-feature-level"], level=9)),
             encode_command(EXAMPLES["92-record-group-use"]),
         ]
+    if version >= 12:
+        log += [
+            encode_command(evolve(EXAMPLES["23-raise-feature-level"], level=10)),
+            encode_command(EXAMPLES["96-record-broadcasts"]),
+        ]
     return machine_of(log)
 
 
@@ -307,7 +312,7 @@ def test_a_snapshot_matches_its_golden_bytes() -> None:
     assert golden == encode_snapshot(example(), AT)
 
 
-@pytest.mark.parametrize("version", [4, 5, 6, 7, 8, 9, 10])
+@pytest.mark.parametrize("version", [4, 5, 6, 7, 8, 9, 10, 11])
 def test_an_earlier_release_can_read_snapshots_of_its_feature_level(version: int) -> None:
     golden = bytes.fromhex((GOLDEN / f"version-{version}.hex").read_text())
 
@@ -387,6 +392,7 @@ def test_every_field_of_the_state_is_in_the_snapshot() -> None:
                 "resizes",
                 "group_tags",
                 "idle_groups",
+                "unread_topics",
                 "feature_level",
                 "users",
                 "lite_topics",
@@ -594,8 +600,8 @@ def pops(checkpoints: object = None, in_order: object = ()) -> list[object]:
         (b"x" + GOOD[1:], "not a snapshot: bad magic number"),
         (damaged(20), "corrupt snapshot header: CRC is"),
         (
-            with_header(12),
-            r"version 12 with flags 0 \(expected a version up to 11 with flags 0\)",
+            with_header(13),
+            r"version 13 with flags 0 \(expected a version up to 12 with flags 0\)",
         ),
         (with_header(0), "unsupported snapshot version 0 with flags 0"),
         (with_header(1, 1), "unsupported snapshot version 1 with flags 1"),
