@@ -52,6 +52,7 @@ async def _open_cluster(
     """Run three members with the topic, which is archived if it has a rule."""
     settings = {
         "retention_bytes": str(log_bytes),
+        "keep_unfinished": "false",
         "ledger.segment_size_bytes": str(SEGMENT_BYTES),
         "ledger.election_timeout_ms": "3000",  # A paused cluster should keep its leader.
     }
@@ -153,6 +154,7 @@ async def downloads(run: Run) -> None:
             settings = {f"archive.{key}": value for key, value in bucket.items()} | {
                 "cluster_id": f"queues-{queues}",
                 "retention_bytes": str(LOG_BYTES),
+                "keep_unfinished": "false",
             }
             async with open_bench(run, nodes=1, flush="async", settings=settings) as bench:
                 ratios += await _count_downloads(run, bench, relay, queues)

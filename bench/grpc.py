@@ -166,7 +166,9 @@ def report_memory(run: Run, proxy: Proxy, broker_name: str, tls: ssl.SSLContext 
 
 async def measure(run: Run) -> None:
     raise_file_limit()
-    async with open_bench(run, nodes=1, settings={"retention_bytes": str(256 << 20)}) as bench:
+    async with open_bench(
+        run, nodes=1, settings={"retention_bytes": str(256 << 20), "keep_unfinished": "false"}
+    ) as bench:
         with closing(PortReservations()) as ports:
             await _measure_proxies(run, bench.cluster, ports)
 

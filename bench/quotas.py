@@ -255,6 +255,7 @@ async def prepare(cluster: LocalCluster, address: str) -> None:
 async def measure(run: Run) -> None:
     settings = {
         "retention_bytes": str(2 * SEGMENT_BYTES),
+        "keep_unfinished": "false",
         "ledger.segment_size_bytes": str(SEGMENT_BYTES),
     }
     async with open_bench(run, settings=settings) as bench:

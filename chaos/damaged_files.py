@@ -63,6 +63,7 @@ LOG_BYTES: Final = 6 << 20
 """The log holds enough traffic for the consumers of lite topics, which are not archived."""
 SETTINGS: Final = semantics.SETTINGS | {
     "retention_bytes": str(LOG_BYTES),
+    "keep_unfinished": "false",
     "ledger.segment_size_bytes": str(512 << 10),
 }
 BODY_BYTES: Final = 256

@@ -112,6 +112,7 @@ async def run(directory: Path, plan: Plan, *, say: Say) -> Verdict:
         archive = seaweed.settings | {"endpoint": bucket.endpoint}
         settings = SETTINGS | {f"archive.{key}": value for key, value in archive.items()}
         settings["retention_bytes"] = str(LOG_BYTES // plan.groups)
+        settings["keep_unfinished"] = "false"
         cluster = LocalCluster(
             directory,
             nodes=plan.nodes,

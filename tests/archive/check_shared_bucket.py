@@ -26,6 +26,7 @@ from toolchain.seaweed import Seaweed
 SEGMENT_BYTES = 64 * 1024
 SETTINGS = {
     "retention_bytes": str(2 * SEGMENT_BYTES),
+    "keep_unfinished": "false",
     "ledger.segment_size_bytes": str(SEGMENT_BYTES),
 }
 

@@ -19,6 +19,7 @@ from tests.migration.apache.application import eventually
 SEGMENT_BYTES = 128 * 1024
 SETTINGS = {
     "retention_bytes": str(2 * SEGMENT_BYTES),
+    "keep_unfinished": "false",
     "ledger.segment_size_bytes": str(SEGMENT_BYTES),
     "ledger.election_timeout_ms": "3000",  # Two JVMs share the machine.
 }

@@ -25,6 +25,7 @@ SEGMENT_BYTES = 128 * 1024
 BODY_BYTES = 3000  # The Java client compresses larger bodies.
 SETTINGS = {
     "retention_bytes": str(2 * SEGMENT_BYTES),
+    "keep_unfinished": "false",
     "ledger.segment_size_bytes": str(SEGMENT_BYTES),
     "ledger.election_timeout_ms": "3000",  # The JVM and the S3 server share the machine.
 }

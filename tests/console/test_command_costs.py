@@ -102,7 +102,6 @@ async def test_the_archived_chunks_of_other_topics_are_not_searched(monkeypatch)
     small_log = {
         "retention_bytes": 100_000,
         "ledger.segment_size_bytes": 100_000,
-        "keep_unfinished": True,
     }
     async with (
         open_dead_letters(2, small_log) as (cluster, admin, client, first),

@@ -117,7 +117,9 @@ async def test_pages_show_sizes_disks_and_how_long_the_default_retention_is():
         )
         await admin.wait_applied()
         page = await preview(visitor, "/topic/settings", name="Orders", retention="1w")
-        assert "from default (1d12h, 10 GB for all topics) to 7d." in page.text
+        assert (
+            "from default (1d12h, 10 GB for all topics, longer if unfinished) to 7d." in page.text
+        )
         await retention.set_rule(admin, "Orders", "30d")
         assert "3 MiB 30d" in (await visitor.get("/topics")).text
         text = (await visitor.get("/")).text

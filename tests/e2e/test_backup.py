@@ -102,7 +102,11 @@ async def test_a_backup_restores_lite_topics_and_their_offsets(
     tmp_path: Path, trimmed: bool
 ) -> None:
     """A backup has no lite index. The member replays a whole log, and re-indexes a trimmed one."""
-    settings = {"ledger.segment_size_bytes": "16384", "retention_bytes": "100000"}
+    settings = {
+        "ledger.segment_size_bytes": "16384",
+        "retention_bytes": "100000",
+        "keep_unfinished": "false",
+    }
     old, new, backup = tmp_path / "old", tmp_path / "new", tmp_path / "backup"
     count = 70  # Each lite topic has a mark.
     with trio.fail_after(DEADLINE_S):

@@ -60,6 +60,7 @@ def install(cluster, namespace, s3, source):
         "archive": archive
         | {"bucket": BUCKET, "endpoint": s3.url, "ca_file": "/run/bucket/ca.crt"},
         "retention_bytes": 2 * SEGMENT_BYTES,
+        "keep_unfinished": False,
         "ledger": {"segment_size_bytes": SEGMENT_BYTES},
     }
     values = {

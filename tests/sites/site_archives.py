@@ -6,7 +6,11 @@ from tests.broker.archive.bucket_groups import Incarnation
 from tests.polling import wait_until
 from tests.sites.two_sites import TwoSites
 
-SMALL_LOG = {"ledger": {"segment_size_bytes": 4096}, "retention_bytes": 8192}
+SMALL_LOG = {
+    "ledger": {"segment_size_bytes": 4096},
+    "retention_bytes": 8192,
+    "keep_unfinished": False,
+}
 
 
 @define(eq=False)

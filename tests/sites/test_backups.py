@@ -88,7 +88,11 @@ async def test_a_backup_records_the_state_of_a_standby_member(
     tmp_path, monkeypatch, run, case, state
 ):
     directory = str(tmp_path / "n1")
-    small_log = {"ledger": {"segment_size_bytes": 4096}, "retention_bytes": 8192}
+    small_log = {
+        "ledger": {"segment_size_bytes": 4096},
+        "retention_bytes": 8192,
+        "keep_unfinished": False,
+    }
     async with two_sites(tmp_path, **small_log) as sites:
         if case == "copying":
             await stall_a_copy(sites, monkeypatch)

@@ -130,7 +130,11 @@ async def test_the_best_old_log_is_read_and_a_minority_causes_a_warning(tmp_path
 
 async def test_trimmed_entries_are_reported_as_missing(tmp_path, run, file, monkeypatch):
     monkeypatch.setattr("dledger_py.broker.retention.retention.LAGGING_MEMBER_BYTES_MAX", 0)
-    small_log = {"ledger": {"segment_size_bytes": 4096}, "retention_bytes": 8192}
+    small_log = {
+        "ledger": {"segment_size_bytes": 4096},
+        "retention_bytes": 8192,
+        "keep_unfinished": False,
+    }
     async with two_sites(tmp_path, **small_log) as sites:
         async with only_at(sites):
             log = sites.context("n0").ledger.log

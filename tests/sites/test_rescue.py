@@ -33,7 +33,11 @@ def restore(directory):
 @pytest.mark.parametrize("recover", [rescue, restore])
 @pytest.mark.parametrize("state", ["fenced", "copying", "marked"])
 async def test_a_standby_member_becomes_a_new_group(tmp_path, monkeypatch, recover, state):
-    small_log = {"ledger": {"segment_size_bytes": 4096}, "retention_bytes": 8192}
+    small_log = {
+        "ledger": {"segment_size_bytes": 4096},
+        "retention_bytes": 8192,
+        "keep_unfinished": False,
+    }
     async with two_sites(tmp_path, **small_log) as sites:
         await sites.send(b"old")
         await sites.wait_replicated()

@@ -14,7 +14,11 @@ from tests.polling import wait_until
 from tests.sites.site_states import outrun_the_standby, stall_a_copy
 from tests.sites.two_sites import two_sites
 
-SMALL_LOG = {"ledger": {"segment_size_bytes": 4096}, "retention_bytes": 8192}
+SMALL_LOG = {
+    "ledger": {"segment_size_bytes": 4096},
+    "retention_bytes": 8192,
+    "keep_unfinished": False,
+}
 
 
 async def test_a_standby_member_is_in_no_route_and_cannot_be_made_the_leader(tmp_path):

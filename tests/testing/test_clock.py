@@ -150,7 +150,7 @@ def test_a_transaction_without_a_producer_expires(rocketmq):
     assert "stopped waiting for a producer of group shop" in rocketmq.report()
 
 
-@pytest.mark.rocketmq(retention_hours=3)
+@pytest.mark.rocketmq(retention_hours=3, keep_unfinished=False)
 async def test_retention_deletes_only_old_messages(rocketmq_cluster):
     async with client(rocketmq_cluster) as mq:
         for body in (b"old", b"new"):

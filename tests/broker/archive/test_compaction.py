@@ -251,7 +251,7 @@ async def read_all(member, topic):
 async def test_every_member_serves_the_compacted_topic_after_trims_and_a_leader_change(
     tmp_path,
 ) -> None:
-    async with brokers(tmp_path, 3, retention_bytes=SEGMENT_BYTES) as group:
+    async with brokers(tmp_path, 3, retention_bytes=SEGMENT_BYTES, keep_unfinished=False) as group:
         group.ledger_settings["segment_size_bytes"] = SEGMENT_BYTES
         await group.start()
         await group.wait_initialised()

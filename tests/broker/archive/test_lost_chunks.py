@@ -136,7 +136,7 @@ class Session:
 
 @asynccontextmanager
 async def running(folder, size=1, bucket=None, founders=()):
-    async with brokers(folder, size, retention_bytes=100_000) as group:
+    async with brokers(folder, size, retention_bytes=100_000, keep_unfinished=False) as group:
         group.ledger_settings |= {"segment_size_bytes": 100_000, "scrub_max_bytes_per_s": 0}
         group.environments = {name: Environment(bucket=bucket) for name in group.names}
         await group.start(*founders, **(group.settings_of(*founders) if founders else {}))

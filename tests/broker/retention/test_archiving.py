@@ -27,7 +27,7 @@ UNTIL_CONSUMED = "+reserve.mode=consumed,+reserve.time=24"
 
 @asynccontextmanager
 async def open_group(folder, size=1):
-    async with brokers(folder, size, retention_bytes=LIMIT_BYTES) as group:
+    async with brokers(folder, size, retention_bytes=LIMIT_BYTES, keep_unfinished=False) as group:
         group.ledger_settings["segment_size_bytes"] = SEGMENT_BYTES
         await group.start()
         leader = await group.wait_leader()

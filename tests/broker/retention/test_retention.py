@@ -238,7 +238,9 @@ def is_within_limit(log, wanted_bytes):
 
 
 async def test_a_group_deletes_the_oldest_messages_and_serves_the_rest(tmp_path, frequent_checks):
-    async with brokers(tmp_path, 3, retention_bytes=40_000, retention_hours=0) as group:
+    async with brokers(
+        tmp_path, 3, retention_bytes=40_000, retention_hours=0, keep_unfinished=False
+    ) as group:
         small = evolve(group.config("n0").ledger, segment_size_bytes=10_000)
         assert isinstance(small, LedgerSettings)
         await group.start(ledger=small)

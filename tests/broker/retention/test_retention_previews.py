@@ -35,7 +35,7 @@ from dledger_py.remoting.wire.message import decode_records
 from tests.broker.running_brokers import pull, send
 from tests.console.visitor import Visitor, open_console
 
-LIMITS = {"retention_bytes": 60_000, "ledger.segment_size_bytes": 30_000}
+LIMITS = {"retention_bytes": 60_000, "keep_unfinished": False, "ledger.segment_size_bytes": 30_000}
 RULES = ("default", "forever", "7d", "1KiB", "4KiB", "consumed, 7d", "consumed, 2KiB")
 RETRIES = retry_topic_name("billing")
 

@@ -6,7 +6,7 @@ from dledger_py.embedded import Options, open_cluster
 from tests.monitoring.scraping import scrape
 from tests.polling import wait_until
 
-WITH_LIMIT = Options(settings={"retention_hours": 72})
+WITH_LIMIT = Options(settings={"retention_hours": 72, "keep_unfinished": False})
 
 
 async def test_each_group_that_loses_messages_is_reported_with_topic_and_count():

@@ -233,8 +233,6 @@ async def test_the_most_cautious_configuration_applies_while_its_member_is_down(
             await group.start("n2")
         else:
             await change(leader, retentionBytes=LOW, fileReservedTime=72, transactionCheckMax=15)
-            assert Severity.NOTE is await wait_finding(leader, "keep_unfinished is off")
-            await change(leader, keepUnfinished="false")
         await wait_no_findings(leader)
         assert 0 < await deleted_by(leader)
 
