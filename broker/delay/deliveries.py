@@ -10,6 +10,7 @@ the task rests for `REST_MS`, so that a stream of due messages is moved in batch
 If a message becomes due in its queue before its delivery time, it moves to another delay queue (see
 `state.timer_wheel`). A message is dropped if it was recalled or purged, or has no destination
 topic. It is also dropped if the topic was deleted after the send, even if it has been re-created.
+While its topic has no queues, a message that is due keeps waiting.
 
 Messages in a chunk that cannot be read stay in their queue, and are tried again regularly. The
 later messages of the queue overtake them.
@@ -51,8 +52,11 @@ from dledger_py.broker.state.recalls import MINUTE_MS
 from dledger_py.broker.state.replies import Declined
 from dledger_py.broker.state.timer_wheel import (
     DELAY_TOPICS,
+    LEVELS_MS,
+    DelayQueue,
     is_exact_slot,
     longest_wait_ms,
+    queue_for_level,
     queue_for_time,
 )
 from dledger_py.broker.store.disk_monitor import COPIES_SHARE
@@ -78,6 +82,11 @@ consumers of its queues, which costs as much as moving dozens of messages.
 PAUSE_MS: Final = 100
 """How long to pause all moves after a rejection, since other moves would be rejected for the same
 reason.
+"""
+
+NO_QUEUE_LEVEL: Final = LEVELS_MS.index(10 * MINUTE_MS) + 1
+"""The delay level in which a due message waits while its topic has no queues. The message is
+rewritten after each wait, so a shorter one would fill the log.
 """
 
 _SLOW_PATH_MARKERS: Final = (PACKED_SIZE_PROPERTY.encode(),)
@@ -451,7 +460,6 @@ class MoveBuilder:
             return
         if (
             topic is None
-            or not topic.queues
             or not queue_id.isdecimal()
             or position < self.machine.dropped_before(topic.name, origin)
         ):
@@ -468,15 +476,10 @@ class MoveBuilder:
             return
         if deliver_ms is not None and int(deliver_ms) > self.now_ms and not early:
             lane = timer_lane(self.machine, topic.name)
-            delay_queue = queue_for_time(int(deliver_ms), self.now_ms, lane)
-            self.rescheduled += 1
-            self._put(
-                record,
-                delay_queue.topic,
-                delay_queue.queue_id,
-                delay_queue.due_ms,
-                record.properties,
-            )
+            self._reschedule(record, queue_for_time(int(deliver_ms), self.now_ms, lane))
+            return
+        if not topic.queues:
+            self._reschedule(record, queue_for_level(NO_QUEUE_LEVEL, self.now_ms))
             return
         record = unpack_record(record, property_map)
         properties = record.properties
@@ -492,6 +495,10 @@ class MoveBuilder:
             tags_code(tag) if tag else 0,
             properties,
         )
+
+    def _reschedule(self, record: Record, queue: DelayQueue) -> None:
+        self.rescheduled += 1
+        self._put(record, queue.topic, queue.queue_id, queue.due_ms, record.properties)
 
     def _properties_with_delay_times(self, record: Record) -> str:
         """Add the start and end times of the last delay to the properties, and return them."""

@@ -111,7 +111,8 @@ class DelayedJob:
     def commands(self, broker: BrokerContext, *, cancel: bool) -> list[bytes]:
         """Return the move, or nothing if the job has stopped waiting here.
 
-        **Raises** Refused if too many ranges have been moved ahead.
+        **Raises** Refused if too many ranges have been moved ahead, or if there is no queue in
+        which the job could run.
         """
         record, state, now_ms = self.record, broker.state, broker.now_ms()
         queue = (record.topic, record.queue_id)
@@ -119,6 +120,8 @@ class DelayedJob:
         target = destination(state, record.physical_offset, props.decode(record.properties))
         if target is None or not state.moves.waiting(*queue, offsets):
             return []
+        if not cancel and not state.topics.by_name[target.topic].queues:
+            raise Refused(f"topic {target.topic!r} has no queues in this broker group")
         has_room = (
             len(state.moves.ranges_ahead(*queue)) < QUEUE_RANGES_MAX
             and len(state.moves.moved_ahead()) < RANGES_MAX

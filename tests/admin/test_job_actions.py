@@ -299,6 +299,16 @@ async def test_a_job_without_attempts_runs_instead_of_dying(shop):
     assert ["a"] == await shop.receive(1)
 
 
+async def test_a_job_is_not_run_while_its_topic_has_no_queues(shop):
+    await shop.receive(0)
+    await shop.send("a", delay=HOUR_S)
+    job_id = (await shop.ids("scheduled"))["a"]
+    await shop.admin.update_topic(shop.name, read_queues=0, write_queues=0)
+
+    with pytest.raises(ResponseError, match="has no queues"):
+        await job_actions.run_now(shop.admin, shop.name, job_id)
+
+
 async def test_the_jobs_moved_ahead_in_a_slot_are_limited(shop, monkeypatch):
     monkeypatch.setattr(waiting_jobs, "QUEUE_RANGES_MAX", 0)
     await shop.receive(0)

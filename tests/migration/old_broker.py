@@ -37,13 +37,15 @@ class OldBroker:
 
     store: Path
     now_ms: int = START_MS
+    queue_count: int = 2
     records: list[Record] = Factory(list)
     offsets: dict[tuple[str, str, int], int] = Factory(dict)
     _next_offsets: Counter[tuple[str, int]] = Factory(Counter)
 
     def survey(self, *, after_ms: int = 0, **options: Any) -> Outcome:
+        queues = self.queue_count
         metadata = Metadata(
-            topics={TOPIC: TopicConfig(name=TOPIC, read_queues=2, write_queues=2)},
+            topics={TOPIC: TopicConfig(name=TOPIC, read_queues=queues, write_queues=queues)},
             groups={GROUP: GroupConfig(name=GROUP)},
             offsets=self.offsets,
         )

@@ -200,6 +200,13 @@ def test_a_message_with_the_longest_properties_is_delivered_intact(old) -> None:
     assert (record.body, record.property("padding")) == (b"full", padding)
 
 
+def test_a_delayed_message_for_a_topic_without_queues_is_imported(old) -> None:
+    old.queue_count = 0
+    old.level("waiting", 5)
+
+    assert old.survey().labels == ["waiting"]
+
+
 def test_messages_that_cannot_be_imported_are_reported(old) -> None:
     old.level("deleted", 5, REAL_TOPIC="gone")
     old.half("deleted", REAL_TOPIC="gone")

@@ -43,7 +43,7 @@ class Destinations:
         if config is None and names.is_retry_topic(topic) and not names.topic_name_error(topic):
             config = TopicConfig(name=topic, read_queues=1, write_queues=1)
             self.added_topics[topic] = config
-        if config is None or not config.queues:
+        if config is None:
             self._undeliverable[topic] += 1
             return False
         return True
@@ -56,8 +56,8 @@ class Destinations:
     def notes(self) -> list[str]:
         """Return a sentence for each topic whose messages are left out."""
         return [
-            f"Topic {topic!r} was deleted or has no queues, so the delayed or transactional "
-            f"messages that are waiting for it are not imported ({count} in total)."
+            f"Topic {topic!r} was deleted, so the delayed or transactional messages that are "
+            f"waiting for it are not imported ({count} in total)."
             for topic, count in sorted(self._undeliverable.items())
         ] + [
             f"Malformed records in {topic} are not imported ({count} in total, the first at log "

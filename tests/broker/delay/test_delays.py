@@ -640,13 +640,17 @@ def test_a_delayed_message_for_a_removed_queue_goes_to_another_queue(harness) ->
     assert [b"x", b"x"] == bodies(harness, queue_id=0)
 
 
-def test_a_delayed_message_to_a_topic_without_queues_is_dropped(harness) -> None:
-    send(harness, DELAY="1")
+@pytest.mark.parametrize("delay", [{"DELAY": "1"}, {"TIMER_DELAY_SEC": "30"}])
+def test_a_delayed_message_waits_while_its_topic_has_no_queues(harness, delay) -> None:
+    send(harness, **delay)
     create(harness, "orders", queues=0)
-    advance_clock(harness, 1000)
+    for step_ms in (29_000, 1000, HOUR_MS):
+        advance_clock(harness, step_ms)
+    create(harness, "orders", queues=1)
+    advance_clock(harness, 600_000)
 
-    assert 0 == harness.machine.topics.get("orders").queues
-    assert 1 == harness.deliveries.dropped
+    assert [b"x"] == bodies(harness, queue_id=0)
+    assert (1, 0) == (harness.deliveries.delivered, harness.deliveries.dropped)
 
 
 def test_foreign_messages_in_a_waiting_topic_are_dropped(harness) -> None:
