@@ -18,6 +18,7 @@ from dledger_py.cli.options.connection import name_servers_option, run_client
 from dledger_py.cli.options.declarations import JSON_LINES, usage_errors
 from dledger_py.cli.options.quantities import Integer
 from dledger_py.cli.options.timestamps import TIMESTAMP
+from dledger_py.cli.terminal.confirmation import confirm
 from dledger_py.cli.terminal.output import hint, printable
 from dledger_py.cli.terminal.partial_results import naming_missing_groups
 from dledger_py.client import Client, ClientError, Message, Sql
@@ -60,6 +61,11 @@ from dledger_py.client.subscriptions import Selection
     is_flag=True,
     help="Also print the queue, offset, tag and keys of each message.",
 )
+@click.option(
+    "--force",
+    is_flag=True,
+    help="Do not ask for confirmation if a filter makes the consumer group skip messages.",
+)
 @JSON_LINES
 @naming_missing_groups
 def consume(
@@ -71,6 +77,7 @@ def consume(
     count: int | None,
     stored: bool,
     verbose: bool,
+    force: bool,
     as_json: bool,
 ) -> None:
     """Print the messages of TOPIC as they arrive.
@@ -82,7 +89,8 @@ def consume(
     dledger consume Orders -g billing              advances the group's offsets
 
     Without -g, the command is read-only. It does not create a consumer group and does not affect
-    other consumers.
+    other consumers. With -g, the group skips the messages that --tag or --sql rejects, so the
+    command asks for confirmation.
     """
     if tag is not None and sql is not None:
         raise click.UsageError("--tag and --sql cannot be used together")
@@ -92,6 +100,12 @@ def consume(
         )
     selection: Selection = Sql(sql) if sql is not None else tag or "*"
     start = _start(begin, stored=stored)
+    if group is not None and selection != "*" and not force:
+        hint(
+            f"consumer group {group!r} would skip every message of {topic} that the filter "
+            "rejects, including those that are waiting for it; omit -g to only read them"
+        )
+        confirm("Skip these messages?", purpose="skip these messages")
 
     async def run(client: Client) -> None:
         remaining = count
