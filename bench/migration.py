@@ -83,6 +83,7 @@ def run_import(store: SyntheticStore, target: Path, members: int) -> tuple[float
         *(sys.executable, "-m", "dledger_py.cli", "migrate", "import", str(store.directory)),
         *("--into", str(target), "--group", BROKER_NAME, "--json"),
         *("--members", ",".join(f"n{n}" for n in range(members))),
+        "--accept-data-loss",  # A single DLedger store is not a majority.
     ]
     started_s = time.monotonic()
     with subprocess.Popen(command, stdout=subprocess.DEVNULL) as process:

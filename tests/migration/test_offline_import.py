@@ -32,7 +32,7 @@ from dledger_py.ledger.persistence.snapshotter import load_latest_snapshot
 from dledger_py.migration.errors import MigrationRefused
 from dledger_py.migration.metadata.layouts import LAYOUTS
 from dledger_py.migration.offline import conversion, store_import, target
-from dledger_py.migration.offline.broker_conf import read_broker_conf
+from dledger_py.migration.offline.broker_conf import BrokerConf, read_broker_conf
 from dledger_py.migration.offline.store_import import ImportOptions, import_store
 from dledger_py.remoting.wire.message import (
     BatchItem,
@@ -49,6 +49,7 @@ pytestmark = pytest.mark.usefixtures("instant_syncs")
 NOW_MS = time.time_ns() // 1_000_000
 FILE_BYTES = 4096
 IDENTITY = Identity(cluster="dledger", group=BROKER_NAME, member="n0")
+ONE_MEMBER = BrokerConf(dledger_members=1)
 both_formats = pytest.mark.parametrize("term", [None, 2], ids=["plain", "dledger"])
 
 
@@ -58,7 +59,7 @@ def store(tmp_path) -> SyntheticStore:
 
 
 def run(*stores: SyntheticStore, **options):
-    defaults = {"into": stores[0].directory.parent / "new", "members": ["n0"]}
+    defaults = {"into": stores[0].directory.parent / "new", "members": ["n0"], "conf": ONE_MEMBER}
     directories = [store.close() for store in stores]
     arguments = ImportOptions(stores=directories, broker_name=BROKER_NAME, **defaults | options)
     return import_store(arguments, now_ms=NOW_MS)
@@ -170,7 +171,9 @@ def test_retention_rules_are_imported_without_deleting_or_losing_anything_silent
         store.put(name, 0, b"x")
         store.topics[name] = {"attributes": values}
 
-    notes = notes_of(store)
+    with pytest.raises(MigrationRefused, match=r"keep them: 'old'\..* old broker: 'state'\."):
+        run(store)
+    notes = notes_of(store, accept_data_loss=True)
 
     state = Imported(store).state
     assert [format_retention(state.retention_rule(name)) for name in attributes] == [
@@ -441,7 +444,46 @@ def test_the_member_with_the_highest_term_wins_and_the_newest_offsets_are_used(t
     assert (result.source.store.directory.name, result.plan.messages) == ("b", 4)
     assert (result.plan.offsets, result.notes) == ({("g", "t", 0): 2}, [])
     assert "they are ahead of those in" in notes_of(follower, leader, into=None, dry_run=True)
-    assert "not a majority" in notes_of(leader, into=None, dry_run=True)
+
+
+def put_in_a_minority(store: SyntheticStore) -> None:
+    store.term = 1
+    fill(store, 1)
+
+
+def put_in_an_invalid_topic(store: SyntheticStore) -> None:
+    store.put("a.b", 0, b"x")
+
+
+def put_in_tiered_storage(store: SyntheticStore) -> None:
+    fill(store, 1)
+    (store.close() / "config" / "tieredStoreMetadata.json").write_text("{}")
+
+
+def put_before_a_power_failure(store: SyntheticStore) -> None:
+    fill(store, 1)
+    index_queue(store, "t", 2, store.position)
+    (store.close() / "abort").touch()
+
+
+@pytest.mark.parametrize(
+    "put, loss",
+    [
+        (put_in_a_minority, "not a majority"),
+        (put_in_an_invalid_topic, "invalid name or the limit on topics: 'a.b'"),
+        (put_in_tiered_storage, "only in tiered storage"),
+        (put_before_a_power_failure, "Messages are missing after"),
+    ],
+)
+def test_an_import_that_may_lack_messages_is_refused_unless_accepted(store, put, loss) -> None:
+    put(store)
+    options = {"conf": BrokerConf(dledger_members=3)}
+
+    for dry_run in (True, False):
+        with pytest.raises(MigrationRefused, match=f"{loss}.*use --accept-data-loss"):
+            run(store, dry_run=dry_run, **options)
+    assert not list((store.directory.parent / "new").iterdir())
+    assert loss in notes_of(store, accept_data_loss=True, **options)
 
 
 def test_another_member_supplies_a_new_topic_but_not_a_deleted_one(store, tmp_path) -> None:

@@ -77,7 +77,7 @@ _FILE = click.Path(path_type=Path, exists=True, dir_okay=False)
 @click.option(
     "--accept-data-loss",
     is_flag=True,
-    help="Import a damaged log up to the damage, and leave out messages that are too large.",
+    help="Import although messages would be missing, for example after damage to the log.",
 )
 @click.option("--dry-run", is_flag=True, help="Check the store and report, but write nothing.")
 @JSON_WITHOUT_PROGRESS
@@ -203,7 +203,7 @@ def _print_next_steps(options: "ImportOptions", document: dict[str, Any]) -> Non
         say(f'  delay_levels = "{options.levels}"')
     if options.conf.retention_hours:
         say(f"  retention_hours = {options.conf.retention_hours}")
-    say("Set members and namesrv too. Retention also applies to the imported messages. Then run:")
+    say("Set members and namesrv too. Then run:")
     for member, directory in document["directories"].items():
         say(f"  {program()} broker -c broker.toml --set node={member} --set data_dir={directory}")
 

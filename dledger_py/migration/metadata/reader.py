@@ -39,6 +39,8 @@ class Metadata:
 
     topics: Mapping[str, TopicConfig] = field(factory=dict)
     """The topics to import. Apache's internal topics are excluded."""
+    rejected_topics: frozenset[str] = frozenset()
+    """The topics that cannot be imported, because their names are invalid or there are too many."""
     groups: Mapping[str, GroupConfig] = field(factory=dict)
     offsets: Mapping[tuple[str, str, int], int] = field(factory=dict)
     """The consumer offsets, keyed by (group, topic, queue id).
@@ -90,7 +92,12 @@ class Metadata:
                 "These topics have messages but no saved settings, so they get the default "
                 f"settings: {list_names(added)}. If one had been deleted, delete it again."
             )
-        return evolve(self, topics={**self.topics, **added}, notes=tuple(notes))
+        return evolve(
+            self,
+            topics={**self.topics, **added},
+            rejected_topics=self.rejected_topics | (counts.keys() - added.keys()),
+            notes=tuple(notes),
+        )
 
 
 @frozen(kw_only=True)
@@ -138,17 +145,15 @@ def read_metadata(
     }
     if tables.may_lack_definitions:
         _add_missing_definitions(tables, queues, active_groups, broker_names)
-    topics = definitions.convert_topics(
-        (topic for name, topic in tables.topics.items() if not broker_names.is_internal(name)),
-        queues,
-        notes,
-    )
+    wanted = [name for name in tables.topics if not broker_names.is_internal(name)]
+    topics = definitions.convert_topics((tables.topics[name] for name in wanted), queues, notes)
     groups = definitions.convert_groups(tables.groups.values(), active_groups, notes)
     request_modes = _read_request_modes(config / "messageRequestMode.json", topics, notes)
     _note_blocked_groups(tables, topics)
     _note_static_topics(config / "topicQueueMapping.json", topics, notes)
     return Metadata(
         topics=topics,
+        rejected_topics=frozenset(wanted).difference(topics),
         groups=groups,
         offsets=offsets,
         request_modes=request_modes,

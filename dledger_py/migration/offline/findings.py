@@ -4,7 +4,7 @@ from collections import Counter
 from collections.abc import Iterator
 from typing import Final
 
-from dledger_py.migration.errors import MigrationRefused, UnreadableStore
+from dledger_py.migration.errors import MigrationRefused
 from dledger_py.migration.metadata.notes import list_names
 from dledger_py.migration.offline.consume_queues import ConsumeQueueEnds
 from dledger_py.migration.offline.plan import Plan
@@ -13,11 +13,34 @@ from dledger_py.migration.offline.survey import Survey
 HOUR_MS: Final = 3_600_000
 
 
-def check_log_is_complete(survey: Survey, ends: ConsumeQueueEnds) -> Iterator[str]:
+def losses(plan: Plan, ends: ConsumeQueueEnds) -> Iterator[str]:
+    """Yield a sentence for each way in which the new group would lack acknowledged messages.
+
+    Reading the log has already refused damage and oversized messages, unless they were accepted.
+    """
+    survey = plan.selection.survey
+    end = survey.reader.end
+    if survey.damage is None and end.path is not None and ends.last_position >= end.position:
+        yield (
+            f"Messages are missing after {end.path}, byte {end.offset}: the commit log ends at "
+            f"position {end.position} ({end.torn_reason or 'no data'}), but the consume queues "
+            f"refer to a message at position {ends.last_position}. Restore any missing file, or "
+            "import another member."
+        )
+    rejected = plan.metadata.rejected_topics & plan.selection.undefined_messages.keys()
+    if rejected:
+        yield (
+            "These topics have messages, but are left out because of an invalid name or the limit "
+            f"on topics: {list_names(rejected)}."
+        )
+    if (survey.store.directory / "config" / "tieredStoreMetadata.json").exists():
+        yield "Messages that exist only in tiered storage are left out."
+
+
+def log_notes(survey: Survey, ends: ConsumeQueueEnds) -> Iterator[str]:
     """Yield notes about the start and the end of the log.
 
-    **Raises** MigrationRefused if the consume queues prove that the end of the log is missing,
-    unless the operator accepts the loss.
+    **Raises** MigrationRefused if the consume queues prove that the whole log is missing.
     """
     store, end, start = survey.store, survey.reader.end, survey.reader.start_position
     place = f"{end.path}, byte {end.offset}"
@@ -33,16 +56,7 @@ def check_log_is_complete(survey: Survey, ends: ConsumeQueueEnds) -> Iterator[st
         )
     if survey.damage is not None:
         yield f"The log is damaged at {place}. All messages after that position are left out."
-    elif end.path is not None and ends.last_position >= end.position:
-        reason = (
-            f"the commit log ends at position {end.position} ({end.torn_reason or 'no data'}), but "
-            f"the consume queues refer to a message at position {ends.last_position}"
-        )
-        if store.stopped_cleanly and not survey.accept_data_loss:
-            advice = "restore any missing file, import another member, or use --accept-data-loss"
-            raise UnreadableStore(end.path, f"{reason}; {advice}", end.offset)
-        yield f"Messages are missing after {place}, as after a power failure: {reason}."
-    elif end.torn_reason is not None:
+    elif end.torn_reason is not None and ends.last_position < end.position:
         yield (
             f"The log ends with an incomplete record at {place} ({end.torn_reason}), which is left "
             "out. This is normal after a broker was killed."
@@ -75,8 +89,6 @@ def message_notes(plan: Plan) -> Iterator[str]:
             "These queues have messages but are beyond their topic's read queue count, so they are "
             f"not consumed until you raise it: {list_names(queues)}."
         )
-    if (survey.store.directory / "config" / "tieredStoreMetadata.json").exists():
-        yield "Messages that exist only in tiered storage are left out."
 
 
 def offset_notes(plan: Plan) -> Iterator[str]:
@@ -96,8 +108,8 @@ def setting_notes(plan: Plan, *, retention_hours: int, max_message_bytes: int) -
     if 0 < retention_hours <= age_hours + 1:
         yield (
             f"The oldest message is {age_hours} hours old. With retention_hours = "
-            f"{retention_hours}, older messages are deleted as soon as the group starts, even if "
-            "they have not been consumed. Raise the setting to keep them. It does not apply to "
+            f"{retention_hours}, older messages that have been consumed are deleted as soon as the "
+            "group starts. Raise the setting to keep them for a replay. It does not apply to "
             "topics with their own retention rule."
         )
     if survey.largest_body_bytes > max_message_bytes:

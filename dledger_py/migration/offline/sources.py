@@ -132,14 +132,15 @@ def _merge(newest: Path, everyone: Mapping[Path, Metadata]) -> Metadata:
 
 
 def majority_note(given: int, members: int | None) -> str | None:
-    """Return a warning if the given stores are not a majority of their DLedger group."""
+    """Describe the risk if the given stores are not a majority of their DLedger group."""
     size = members or max(USUAL_DLEDGER_MEMBERS, given)
     if given > size // 2:
         return None
     group = f"the group's {size} members" if members else f"a group of {size} members"
     return (
         f"The stores of {given} of {group} are not a majority, so acknowledged messages may be "
-        "missing. Specify the stores of the other members too."
+        "missing. Specify the stores of the other members too, or the old broker.conf if the group "
+        "was smaller."
     )
 
 

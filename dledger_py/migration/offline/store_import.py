@@ -173,13 +173,20 @@ def _survey(
     metadata = without_short_rules(
         metadata.with_topics_of(survey.queues), conf.retention_hours or FILE_RESERVED_HOURS
     )
-    notes = list(findings.check_log_is_complete(survey, ends))
-    if survey.reader.term != PLAIN and (note := majority_note(len(stores), conf.dledger_members)):
-        notes.append(note)
+    notes = list(findings.log_notes(survey, ends))
     topics = importable_topics(metadata, cluster, broker)
     selection = select_queues(survey, topics, ends, metadata.offsets)
     summary = pending.finish(selection)
     plan = make_plan(selection, metadata, summary, cluster=cluster, broker=broker, now_ms=now_ms)
+    losses = [*findings.losses(plan, ends), *rule_losses(plan)]
+    if survey.reader.term != PLAIN and (loss := majority_note(len(stores), conf.dledger_members)):
+        losses.append(loss)
+    if losses and not options.accept_data_loss:
+        raise MigrationRefused(
+            f"the import may lose messages. {' '.join(losses)} To import the store nevertheless, "
+            "use --accept-data-loss."
+        )
+    notes += losses
     notes += (*findings.message_notes(plan), *findings.offset_notes(plan), *rule_notes(plan))
     notes += (*metadata.notes, *summary.notes)
     notes += findings.setting_notes(
@@ -247,18 +254,18 @@ def without_short_rules(metadata: Metadata, log_hours: int) -> Metadata:
 
 
 def rule_notes(plan: Plan) -> Iterator[str]:
-    """Yield notes about the topics that have a rule."""
-    rules = {
-        name: rule for name, topic in plan.topics.items() if (rule := parse_rule(topic.attributes))
-    }
-    ages = {name: rule.age_hours for name, rule in rules.items() if rule.age_hours}
-    if ages:
+    """Yield a note about the topics that have their own age limit."""
+    if ages := _age_limits(plan):
         yield (
             f"These topics keep their messages for their {RESERVE_TIME} instead of retention_hours,"
             " and need disk space or a bucket for that: "
             f"{list_names(f'{name} ({hours} hours)' for name, hours in ages.items())}."
         )
-    expired = []
+
+
+def rule_losses(plan: Plan) -> Iterator[str]:
+    """Yield a sentence for each kind of rule under which a topic would lack messages."""
+    ages, expired = _age_limits(plan), []
     for (name, _queue_id), history in plan.selection.histories.items():
         oldest = plan.selection.record_at(history.first_position) if name in ages else None
         if oldest and plan.now_ms - oldest.store_timestamp_ms >= (ages[name] - 1) * HOUR_MS:
@@ -272,7 +279,7 @@ def rule_notes(plan: Plan) -> Iterator[str]:
     incomplete = [
         name
         for (name, _queue_id), offsets in plan.selection.ranges.items()
-        if offsets.start and name in rules and rules[name].compacted
+        if offsets.start and (rule := parse_rule(plan.topics[name].attributes)) and rule.compacted
     ]
     if incomplete:
         yield (
@@ -280,3 +287,9 @@ def rule_notes(plan: Plan) -> Iterator[str]:
             "log, which is not imported, so keys may be missing. Send the current value of every "
             f"key again before you stop the old broker: {list_names(incomplete)}."
         )
+
+
+def _age_limits(plan: Plan) -> dict[str, int]:
+    """Return the age limit, in hours, of each topic whose rule has one."""
+    rules = {name: parse_rule(topic.attributes) for name, topic in plan.topics.items()}
+    return {name: rule.age_hours for name, rule in rules.items() if rule and rule.age_hours}
