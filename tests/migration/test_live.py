@@ -293,6 +293,22 @@ async def test_an_ordered_topic_moves_only_while_it_is_idle_and_consumed(tmp_pat
         assert "new:2;other:2" == reply.header.value
 
 
+@pytest.mark.parametrize("option, name", [("unordered", "T"), ("abandoned", "G")])
+async def test_the_backlog_of_a_stopped_group_is_not_overtaken_unless_the_operator_allows_it(
+    tmp_path, option, name
+):
+    async with open_site(tmp_path) as site:
+        await site.send("old")
+
+        left = await site.run(steps.switch, is_paused=False)
+
+        assert "G has a backlog and is not running" in left["T"].reason
+        assert ["old"] == await site.writers()
+        site.migration = evolve(site.migration, **{option: frozenset({name})})
+        await site.run(steps.switch, is_paused=False)
+        assert ["new"] == await site.writers()
+
+
 async def test_an_ordered_topic_does_not_move_while_another_of_its_hosts_is_down(tmp_path):
     async with open_site(tmp_path, ("old", "new", "other")) as site:
         await site.create_topic("other", "T")
@@ -313,6 +329,7 @@ async def test_an_ordered_topic_does_not_move_while_another_of_its_hosts_is_down
 
 async def test_each_step_can_be_undone(tmp_path):
     async with open_site(tmp_path) as site:
+        site.migration = evolve(site.migration, unordered=frozenset({"T"}))
         await site.run(steps.switch, is_paused=False)
         await site.send("new")
         with pytest.raises(MigrationRefused, match="run `undo switch` first"):

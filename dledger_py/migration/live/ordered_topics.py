@@ -8,6 +8,7 @@ from collections.abc import Collection
 
 from attrs import frozen
 
+from dledger_py.admin.broker_groups.backlog import read_backlog
 from dledger_py.admin.queues.ordering import declared_reason, reports_order
 from dledger_py.admin.requests.requester import map_concurrently
 from dledger_py.migration.live.cluster_view import ClusterView
@@ -31,6 +32,7 @@ async def find_ordered(view: ClusterView, topics: Collection[str]) -> dict[str, 
         lambda group: reports_order(source.admin, source.address, group, source.consumers[group]),
     )
     orderly = dict(zip(groups, responses, strict=True))
+    stopped = await _stopped_readers(view, candidates)
     ordered = {}
     for topic in candidates:
         subscribers = source.subscribers_of(topic)
@@ -44,7 +46,25 @@ async def find_ordered(view: ClusterView, topics: Collection[str]) -> dict[str, 
                 f"order does not matter, pass --unordered {topic}",
                 is_certain=False,
             )
+        elif topic in stopped:
+            ordered[topic] = Ordering(
+                f"consumer group {stopped[topic]} has a backlog and is not running, so it may "
+                f"consume in order; if order does not matter, pass --unordered {topic}",
+                is_certain=False,
+            )
     return ordered
+
+
+async def _stopped_readers(view: ClusterView, topics: Collection[str]) -> dict[str, str]:
+    """Return a consumer group for each topic in which a group without consumers has a backlog."""
+    source = view.source
+    stopped = {
+        topic: groups
+        for topic in topics
+        if (groups := set(source.readers_of(topic)).difference(source.subscribers_of(topic)))
+    }
+    backlog = await read_backlog(source, stopped, view.migration.abandoned)
+    return {lag.topic: lag.group for lag in backlog.remainders if lag.group in stopped[lag.topic]}
 
 
 def _declared_reason(view: ClusterView, topic: str) -> str | None:
