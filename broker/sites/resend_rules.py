@@ -22,15 +22,19 @@ from dledger_py.broker.state.change_times import BACKLOG_SKIP, subscription_name
 from dledger_py.broker.state.feature_level import IDEMPOTENCY
 from dledger_py.broker.state.idempotency_keys import hash_key
 from dledger_py.broker.state.log_losses import OFFSETS_PER_MS
-from dledger_py.broker.state.names import is_dead_letter_topic
 from dledger_py.broker.state.readers import readers_of
-from dledger_py.broker.state.retention_rules import can_have_rule
 from dledger_py.broker.state.topics import TopicConfig
 from dledger_py.remoting.commands.gaps import OFFSET_GAP_MIN
 from dledger_py.remoting.commands.peers import Stage
 from dledger_py.remoting.commands.send import IDEMPOTENCY_WINDOW_MS
 from dledger_py.remoting.commands.site_exports import ExportedMessage
-from dledger_py.remoting.commands.site_resends import Decision
+from dledger_py.remoting.commands.site_resends import (
+    CLOSED,
+    NO_TOPIC,
+    READ_ONLY,
+    RESIZING,
+    Decision,
+)
 from dledger_py.remoting.wire import properties as props
 
 
@@ -50,7 +54,7 @@ class ResendRules:
                 skip_reason="the topic was deleted after the promotion", queue_id=queue_id
             )
         if topic is None:
-            return Decision(skip_reason="the topic does not exist", queue_id=queue_id)
+            return Decision(skip_reason=NO_TOPIC, queue_id=queue_id)
         is_due = _number(message, props.TIMER_DELIVER_MS) <= self.broker.now_ms()
         return Decision(
             skip_reason=self._refusal(topic, message)
@@ -88,11 +92,11 @@ class ResendRules:
     def _refusal(self, topic: TopicConfig, message: ExportedMessage) -> str:
         broker, properties = self.broker, message.properties
         if broker.state.closure.is_closed and topic.write_queues and not self._has_left(topic):
-            return "the broker group is closed"
+            return CLOSED
         if topic.name in broker.state.resizes.paused:
-            return "the topic is being resized"
+            return RESIZING
         if not topic.writable:
-            return "the topic is read-only"
+            return READ_ONLY
         try:
             if props.LITE_TOPIC in properties:
                 check_lite_message(broker, topic, properties)
@@ -134,13 +138,9 @@ class ResendRules:
             if is_deleted and 0 < expiration_ms(topic) < age_ms:
                 return "the lite topic has expired"
         rule = state.retention_rule(topic.name)
-        is_awaited = (
-            bool(skip_times)
-            or is_dead_letter_topic(topic.name)
-            or awaited_offsets(self.broker, topic.name) is not None
-        )
-        if rule is None and self.broker.keeps_unfinished and can_have_rule(topic) and is_awaited:
-            return ""
+        is_system = self.broker.config.is_system_topic(topic.name)
+        if rule is None and self.broker.keeps_unfinished and not is_system:
+            return ""  # No consumer of this site has received the message, so it is unfinished.
         age_max_ms = rule.age_ms if rule else self.broker.config.retention_hours * 3_600_000
         if 0 < (age_max_ms or 0) < age_ms:
             return "the topic's retention has passed"

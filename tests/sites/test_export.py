@@ -112,7 +112,7 @@ async def test_a_second_promotion_does_not_hide_the_first_fork(tmp_path, run, fi
         assert [message.body for message in exported(file)] == [b"lost"]
 
 
-async def test_the_best_old_log_is_read_and_a_minority_causes_a_warning(tmp_path, run, file):
+async def test_the_best_old_log_is_read_and_a_minority_is_incomplete(tmp_path, run, file):
     async with two_sites(tmp_path, 3, 1) as sites:
         await sites.stop("n3", "n0")
         await sites.send(b"lost")
@@ -124,7 +124,8 @@ async def test_the_best_old_log_is_read_and_a_minority_causes_a_warning(tmp_path
         for name, count in (("n0", 0), ("n1", 1)):
             await sites.start(name)
             await sites.wait_state("superseded", name)
-            (result,), err = await run(sites, "export", "main", tmp_path / f"{name}.jsonl")
+            path = tmp_path / f"{name}.jsonl"
+            (result,), err = await run(sites, "export", "main", path, code=0 if count else 1)
             assert (result["messages"], "majority" in err) == (count, not count)
 
 

@@ -148,7 +148,9 @@ async def test_changes_to_topics_are_respected(tmp_path, run, file):
             await admin.update_topic(topic, read_queues=1, write_queues=1)
         lines = [line(b"x", {"KEYS": "k"}, topic=t, queueId=3) for t in (*names, "kv", "only-old")]
         write(file, *lines, END)
-        assert outcomes((await run(sites, "resend", file))[0]) == {
+        result, err = await run(sites, "resend", file, code=1)
+        assert "some messages of only-old, read-only cannot be sent at present" in err
+        assert outcomes(result) == {
             "deleted": (0, {"the topic was deleted after the promotion": 1}),
             "recreated": (0, {"the topic was deleted after the promotion": 1}),
             "read-only": (0, {"the topic is read-only": 1}),
@@ -159,7 +161,7 @@ async def test_changes_to_topics_are_respected(tmp_path, run, file):
         }
         assert not {"deleted", "only-old"} & sites.context("n1").state.topics.by_name.keys()
         forced = ("--force", "recreated", "--force", "smaller")
-        assert (await run(sites, "resend", file, *forced))[0]["sent"] == 1
+        assert (await run(sites, "resend", file, *forced, code=1))[0]["sent"] == 1
         assert await sites.read("n1", topic="smaller") == [b"x"]
         assert "no messages of" in (await run(sites, "resend", file, "--force", "typo", code=1))[1]
 
@@ -201,6 +203,22 @@ async def test_transient_and_expired_messages_are_skipped(tmp_path, run, file, m
             "short": (1, {"the topic's retention has passed": 1}),
             "kept": (1, {}),
         }
+
+
+async def test_an_old_message_is_sent_although_no_group_reads_its_topic(
+    tmp_path, run, file, monkeypatch
+):
+    topics = ("unread", ""), ("lite", "+message.type=LITE")
+    async with promoted(tmp_path, *topics) as (sites, _new):
+        broker = sites.context("n1")
+        later_ms = broker.now_ms() + 100 * HOUR_MS
+        monkeypatch.setattr(broker, "now_ms", lambda: later_ms)
+        lite = line(b"lite", {props.LITE_TOPIC: "session"}, topic="lite")
+        write(file, line(b"job", topic="unread"), lite, END)
+
+        result, _ = await run(sites, "resend", file, "--dry-run")
+
+        assert outcomes(result) == {"unread": (1, {}), "lite": (1, {})}
 
 
 async def test_a_backlog_that_all_readers_have_skipped_is_not_sent(tmp_path, run, file):

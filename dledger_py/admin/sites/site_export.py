@@ -147,7 +147,7 @@ def _plan(group: GroupSites, site: str) -> tuple[GroupExport, ExportMessages | N
         result.warnings.append("after several promotions, both sites may have some of the messages")
     absent = [m.node for m in group.members if m.site == site and m.node not in superseded]
     if len(absent) >= len(superseded):
-        result.warnings.append(
+        result.missing.append(
             f"fewer than a majority of the old logs were compared, so {', '.join(absent)} may have "
             "further acknowledged messages; if possible, start them and export again"
         )

@@ -58,6 +58,8 @@ from dledger_py.remoting.commands.routes import BrokerData
 from dledger_py.remoting.commands.send import SendMessage
 from dledger_py.remoting.commands.site_exports import ExportedMessage
 from dledger_py.remoting.commands.site_resends import (
+    NO_TOPIC,
+    OBSTACLES,
     CheckLostMessages,
     CheckResult,
     Decision,
@@ -79,6 +81,7 @@ T = TypeVar("T")
 
 PRODUCER_GROUP: Final = "dledger-site-resend"
 ALL_TOPICS: Final = "*"
+NO_OPEN_QUEUE: Final = "no open broker group has a queue for it"
 
 SEND_TIMEOUT_S: Final = 30.0
 RETRIES_MAX: Final = 40
@@ -179,9 +182,10 @@ class Resender:
         """The number of undecided transactions that are not sent."""
         return sum(topic.skipped.get(UNDECIDED, 0) for topic in self.topics or ())
 
-    def is_unchecked(self, topic: TopicSummary) -> bool:
-        """Check whether messages of a topic are skipped because a broker group has failed."""
-        return any(_unchecked(name) in topic.skipped for name in self.failures)
+    def is_obstructed(self, topic: TopicSummary) -> bool:
+        """Check whether a topic has skipped messages that a later run should send."""
+        reasons = {*OBSTACLES, NO_OPEN_QUEUE, *map(_unchecked, self.failures)}
+        return not reasons.isdisjoint(topic.skipped)
 
     async def run(self, admin: Requester, progress: ProgressReporter = SILENT) -> None:
         """Check the file, and send its messages. **Raises** ClientError at the first failure."""
@@ -288,7 +292,7 @@ class Resender:
                 if moved := await self._redirect(number, message):
                     by_target.setdefault(moved.broker_name, {})[number] = moved
             except NoRoute:
-                self._plan.skip_line(number, "no broker group has the topic")
+                self._plan.skip_line(number, NO_TOPIC)
         for target, messages in by_target.items():
             for number, decision in (await self._decide(target, messages)).items():
                 if decision.replaces_value:
@@ -316,7 +320,7 @@ class Resender:
         else:
             queue = route.write_queues[message.queue_id % len(route.write_queues)]
         if queue is None or queue not in route.write_queues:
-            self._plan.skip_line(number, "no open broker group has a queue for it")
+            self._plan.skip_line(number, NO_OPEN_QUEUE)
             return None
         self._plan.redirect(number, queue.broker, queue.queue_id)
         return replace(message, broker_name=queue.broker, queue_id=queue.queue_id)

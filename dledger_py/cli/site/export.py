@@ -125,9 +125,12 @@ def resend_messages(
             _report(resender, as_json=as_json)
         raise
     _report(resender, as_json=as_json)
-    unchecked = [topic.topic for topic in resender.topics or () if resender.is_unchecked(topic)]
-    if unchecked:
-        fail(f"some messages of {', '.join(unchecked)} could not be checked; run the command again")
+    obstructed = [topic.topic for topic in resender.topics or () if resender.is_obstructed(topic)]
+    if obstructed:
+        fail(
+            f"some messages of {', '.join(obstructed)} cannot be sent at present; remove the "
+            "cause, and run the command again"
+        )
 
 
 def _print_summary(topics: list[TopicSummary], *, as_json: bool) -> None:

@@ -6,6 +6,7 @@ They extend RocketMQ's protocol, and their bodies are in MessagePack.
 from collections.abc import Mapping
 from enum import IntEnum
 from hashlib import blake2b
+from typing import Final
 
 from attrs import define, frozen
 from msgspec import Struct, field, msgpack
@@ -14,6 +15,13 @@ from dledger_py.remoting.commands.send import SendMessage
 from dledger_py.remoting.wire import properties as props
 from dledger_py.remoting.wire.codes import RequestCode
 from dledger_py.remoting.wire.schema import Request
+
+NO_TOPIC: Final = "the topic does not exist"
+READ_ONLY: Final = "the topic is read-only"
+RESIZING: Final = "the topic is being resized"
+CLOSED: Final = "the broker group is closed"
+OBSTACLES: Final = frozenset({NO_TOPIC, READ_ONLY, RESIZING, CLOSED})
+"""The reasons for skipping a message that the site may still want, but cannot accept at present."""
 
 
 @frozen(kw_only=True)
