@@ -18,11 +18,10 @@ def current_readers(broker: BrokerContext, topic: str) -> list[str]:
 
 def awaited_offsets(broker: BrokerContext, topic: str) -> dict[int, int] | None:
     """Like `first_unread_offsets`, but also return None for the broker's own topics."""
-    config = broker.config
     if (
         topic not in broker.state.topics
         or topic.startswith((names.RETRY_PREFIX, names.DEAD_LETTER_PREFIX))
-        or names.is_system_topic(topic, cluster=config.cluster_name, broker=config.broker_name)
+        or broker.config.is_system_topic(topic)
     ):
         return None
     offsets = first_unread_offsets(broker.state, topic)

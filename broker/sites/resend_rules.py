@@ -9,7 +9,6 @@ and docs/reference/recovery.md lists all rules.
 
 from attrs import frozen
 
-from dledger_py.broker.clients.current_readers import awaited_offsets
 from dledger_py.broker.context import BrokerContext
 from dledger_py.broker.errors import IllegalMessage
 from dledger_py.broker.pop.lite_cleanup import expiration_ms
