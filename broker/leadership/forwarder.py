@@ -16,7 +16,7 @@ Invariants:
 - A request is sent a second time only if the first leader definitely did not execute it. Either the
   request was never written to the connection, or the leader responded with SERVICE_NOT_AVAILABLE.
   Members use that code only for definite rejections. As an exception, a send request is also
-  repeated if the next leader would deduplicate it. This exception helps the Go client and ordered
+  repeated if the next leader looks for duplicates. This exception helps the Go client and ordered
   producers, which do not retry automatically. The C++ client's send-backs are repeated too.
 - During a handover, writes wait for the next leader, as they do during an election.
 - One owner has at most `WINDOW_BYTES` in flight to the leader, so that it cannot congest the

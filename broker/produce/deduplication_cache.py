@@ -18,6 +18,7 @@ decides when the cache is enabled and loaded.
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from functools import partial
 from itertools import accumulate, pairwise
@@ -72,6 +73,16 @@ class _UnreadEntry(Struct):
     identities: list[int] | None = None
 
 
+class Failover(Struct, frozen=True, kw_only=True):
+    """The part of the log that a leader took over from a predecessor that had failed."""
+
+    confirmed_position: int
+    """The predecessor had reported the entries before this position as committed, so it had also
+    responded to their sends.
+    """
+    end_position: int
+
+
 def _empty_tables() -> list[dict[int, int]]:
     return [{} for _ in range(_TABLE_COUNT)]
 
@@ -89,6 +100,12 @@ class DeduplicationCache:
     """Whether applied entries are being added to the cache."""
     oldest_position: int = field(default=0, init=False)
     """Messages before this log position are too old to be used for deduplication."""
+    reused: set[int] = field(factory=set, init=False)
+    """The identities that are known to have been sent more than once."""
+    failover: Failover | None = field(default=None, init=False)
+    """What this leader took over, or None if its predecessor is not known to have failed."""
+    is_taking_over: bool = field(default=False, init=False)
+    """Whether the applied entries are another leader's, whose repeats were not looked up here."""
     _tables: list[dict[int, int]] = field(factory=_empty_tables, init=False)
     """The tables, newest first, which map identities to payload locations. Each location is packed
     into an integer, because the garbage collector skips dicts that contain only numbers. Scanning
@@ -138,6 +155,12 @@ class DeduplicationCache:
                 )
         return None
 
+    def mark_reused(self, identity: int) -> None:
+        """Record that an identity has been sent again."""
+        if len(self.reused) >= self.count:
+            self.reused.clear()  # An identity that is still in use returns with its next send.
+        self.reused.add(identity)
+
     def start(self) -> None:
         """Clear the cache, and start adding applied entries to it."""
         self.stop()
@@ -146,6 +169,7 @@ class DeduplicationCache:
     def stop(self) -> None:
         """Clear the cache, and stop adding entries to it."""
         self.enabled, self.oldest_position = False, 0
+        self.reused, self.failover, self.is_taking_over = set(), None, False
         self._unread_entry = None
         self._tables = _empty_tables()
         self._slots, self._generation = bytearray(_SLOT_COUNT), _TABLE_COUNT
@@ -156,7 +180,9 @@ class DeduplicationCache:
         The other cache must not be used afterwards.
         """
         self.read_entry()
+        self.reused |= older_cache.reused
         for table in reversed(self._tables):
+            self.reused.update(filter(older_cache.__contains__, table))
             older_cache._add(table)
         self._tables = older_cache._tables
         self._slots, self._generation = older_cache._slots, older_cache._generation
@@ -232,6 +258,7 @@ class DeduplicationCache:
         """
         assert not len(self), "only an empty cache can be loaded"
         step_results: list[dict[int, int]] = []
+        occurrences = Counter[int]()
         count = size = age_ms = 0
         next_ms = None
         step = _STEP_ENTRIES
@@ -244,7 +271,7 @@ class DeduplicationCache:
         ):
             step_start = max(first_index, last_index - step + 1)
             try:
-                locations, timestamps_ms, step_size = self._read_step(
+                locations, identities, timestamps_ms, step_size = self._read_step(
                     payloads(step_start, last_index)
                 )
             except LookupError:
@@ -253,6 +280,7 @@ class DeduplicationCache:
                 step = max(1, (last_index - step_start + 1) // 8)
                 continue
             step_results.append(locations)
+            occurrences.update(identities)
             count += len(locations)
             size += step_size
             if timestamps_ms:
@@ -263,14 +291,18 @@ class DeduplicationCache:
         for locations in reversed(step_results):
             self._rotate_if_full()
             self._add(locations)
+        self.reused = _repeated(occurrences)
 
-    def _read_step(self, payloads: Iterable[Payload]) -> tuple[dict[int, int], list[int], int]:
+    def _read_step(
+        self, payloads: Iterable[Payload]
+    ) -> tuple[dict[int, int], list[int], list[int], int]:
         """Read one loading step, and stop early if it exceeds `_STEP_BYTES_MAX`.
 
-        Return the locations keyed by identity, the timestamps of the `PutMessages` commands, and
-        the number of bytes read.
+        Return the locations keyed by identity, the identity of every message, the timestamps of the
+        `PutMessages` commands, and the number of bytes read.
         """
         locations: dict[int, int] = {}
+        all_identities: list[int] = []
         hashes: dict[bytes, int | None] = {}
         timestamps_ms: list[int] = []
         read_bytes = 0
@@ -290,16 +322,22 @@ class DeduplicationCache:
                 )
                 if scattered_ids is not None:
                     locations.update(dict.fromkeys(scattered_ids, location))
+                    all_identities += scattered_ids
                     continue
             payload = bytes(data[start:end])
             for name, records in _records_by_topic(payload, position).items():
                 identities = self._reader.stored(name, records, payload, position)
                 locations.update(dict.fromkeys(identities, location))
-        return locations, timestamps_ms, read_bytes
+                all_identities += identities
+        return locations, all_identities, timestamps_ms, read_bytes
 
     # --- tables --------------------------------------------------------------------------------
 
     def _put_entry(self, identities: list[int], location: int) -> None:
+        if self.is_taking_over:
+            self.reused.update(
+                _repeated(Counter(identities)), filter(self.__contains__, identities)
+            )
         self._rotate_if_full()
         if compiled := native.compiled:
             compiled.add_identities(
@@ -348,6 +386,10 @@ def _records_by_topic(payload: bytes, position: int) -> dict[str, list[tuple[int
         records.setdefault(put.queues[number][0], []).append((record_position, size))
         record_position += size
     return records
+
+
+def _repeated(occurrences: Counter[int]) -> set[int]:
+    return {identity for identity, count in occurrences.items() if count > 1}
 
 
 def _mark_slots(slots: bytearray, generation: int, identities: Iterable[int]) -> None:

@@ -13,6 +13,8 @@ Invariants:
   missed.
 - Requests wait until the loaded entries have been merged into the cache.
 - If the cache is stopped during loading, the loaded data is discarded.
+- The cache has a `Failover` only if this member knew the previous leader, and was not asked to
+  succeed it. After a restart, the applied entries do not show which sends were answered.
 - A message's age is measured on this member's clock, because leaders' clocks may differ or be
   adjusted. The age counts from the message's arrival or the start of the term, whichever is later.
   The loader samples the end position of the log `SAMPLES_PER_WINDOW` times per deduplication
@@ -31,7 +33,7 @@ import trio
 from attrs import define, field
 
 from dledger_py.actors import SupervisedTask
-from dledger_py.broker.produce.deduplication_cache import DeduplicationCache
+from dledger_py.broker.produce.deduplication_cache import DeduplicationCache, Failover
 from dledger_py.broker.state.log_losses import LogLosses
 from dledger_py.ledger.errors import as_fail_stop
 from dledger_py.ledger.ledger import Ledger
@@ -73,6 +75,7 @@ class DeduplicationLoader(SupervisedTask):
     """
     _term: int | None = field(default=None, init=False)
     """The term in which this member is the leader, or None if it is not the leader."""
+    _has_known_leader: bool = field(default=False, init=False)
     _preload_deadline: float = field(default=inf, init=False)
     _last_index: int = field(default=0, init=False)
     """The index of the last entry to load. `_end_position` is the log position after that entry."""
@@ -91,8 +94,18 @@ class DeduplicationLoader(SupervisedTask):
     def role_changed(self, view: RoleView) -> None:
         """Start or stop the cache. This must be called before other components see the new role."""
         term = view.term if view.role == "leader" else None
-        if term == self._term:
-            return
+        if term != self._term:
+            self._term_changed(term)
+        self._has_known_leader |= view.leader is not None
+        if view.ready and self.cache.is_taking_over:
+            self.cache.read_entry()
+            self.cache.is_taking_over = False
+            self.cache.failover = Failover(
+                confirmed_position=self.losses.position_of(self._end_position),
+                end_position=self.losses.position_of(self.ledger.committed_position),
+            )
+
+    def _term_changed(self, term: int | None) -> None:
         is_prepared = self._term is None and self.cache.enabled
         self._term, self._preload_deadline = term, inf
         self._end_positions.clear()
@@ -100,6 +113,7 @@ class DeduplicationLoader(SupervisedTask):
             self._stop()
         elif not is_prepared:
             self._start()
+            self.cache.is_taking_over = self._has_known_leader
 
     async def prepare(self) -> None:
         """Load the cache before this member becomes the leader, and wait for loading to finish."""

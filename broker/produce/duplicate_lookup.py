@@ -12,12 +12,14 @@ Invariants:
   match but the contents differ, the message is stored as new.
 - A send is compared only with the newest message that has its topic and unique id, because an
   application may change a message and then change it back.
+- Our client and the gRPC clients give each call a new id, so every repeat of theirs is a retry.
+  Other clients reuse ids. Only the second send of an id can be their retry, and only if
+  `lost_responses` has evidence for it.
 - Three kinds of message are never treated as duplicates: messages that an operator or a consumer is
   forwarding, messages sent to a retry or dead-letter topic, and messages without a unique id.
 - A batch is a duplicate if all its messages appear consecutively in the log, in the same order.
 - A half message is a duplicate only while the original is pending. Without this rule, the producer
-  would continue a transaction that has already ended. If its verdict may be in transit, the half
-  message is stored again, and `transaction.repeated_halves` deduplicates the commits.
+  would continue a transaction that has already ended.
 - If the original was recalled, the resent message is stored as a new message.
 - The lookup ignores messages that were removed by retention or by a topic deletion, even if the
   topic has since been re-created.
@@ -25,13 +27,14 @@ Invariants:
 See also: `deduplication_cache` locates stored messages, and `put_batch` tracks pending messages.
 """
 
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from typing import Final, Protocol
 
 from attrs import define, field, frozen
 
 from dledger_py.broker.context import BrokerContext
 from dledger_py.broker.produce.deduplication_cache import DeduplicationCache, PayloadLocation
+from dledger_py.broker.produce.lost_responses import LostResponses
 from dledger_py.broker.produce.message_identity import (
     STAGING_TOPICS,
     destination_topic,
@@ -89,10 +92,9 @@ Candidate = tuple[int, list[bytearray]]
 class IncomingSend(Protocol):
     """A valid send that waits for a duplicate lookup, or for the check of its idempotency key."""
 
-    awaits_verdicts: bool
-    """Whether the producer waits for the response when it ends a transaction."""
-    repeated_half: int | None
-    """The log position of an identical pending half message. The lookup sets it before `store`."""
+    may_reuse_id: bool
+    """Whether the producer's client can give separate sends the same unique id."""
+    is_one_way: bool
 
     @property
     def messages(self) -> Sequence[Message]:
@@ -120,22 +122,17 @@ class DuplicateLookup:
 
     broker: BrokerContext
     cache: DeduplicationCache
-    _ignored_topics: frozenset[str] = field(init=False)
-    """The topics for which deduplication is disabled."""
+    lost_responses: LostResponses = field(init=False)
 
     def __attrs_post_init__(self) -> None:
-        self._ignored_topics = frozenset(self.broker.config.deduplication_not_in)
+        self.lost_responses = LostResponses(self.broker, self.cache)
 
     def is_checked(self, topic: str) -> bool:
         """Check whether messages that producers send to this topic are deduplicated."""
-        return not (
-            topic in self._ignored_topics
-            or names.is_retry_topic(topic)
-            or names.is_dead_letter_topic(topic)
-        )
+        return not (names.is_retry_topic(topic) or names.is_dead_letter_topic(topic))
 
     def covers(self, request: SendMessage) -> bool:
-        """Check whether the leader is certain to detect a duplicate of this send."""
+        """Check whether the leader looks for the original when a follower repeats this send."""
         return (
             not request.batch
             and _BROKER_ORIGIN_MARKER not in request.properties
@@ -162,21 +159,26 @@ class DuplicateLookup:
 
     def look_up(self, identity: int, send: IncomingSend) -> None:
         """Check for a duplicate, and report the result through `send`, possibly asynchronously."""
-        if (pending_send := self.broker.put_batch.pending.get(identity)) is not None:
+        pending_send = self.broker.put_batch.pending.get(identity)
+        location = self.cache.find(identity) if pending_send is None else None
+        if send.may_reuse_id and (pending_send is not None or location is not None):
+            is_reused = identity in self.cache.reused
+            self.cache.mark_reused(identity)
+            if is_reused or send.is_one_way:
+                send.store(identity)
+                return
+        if pending_send is not None:
             self._join_pending(identity, as_messages(pending_send), send)
-        elif (location := self.cache.find(identity)) is None:
-            send.store(identity)
-        else:
+        elif location is not None:
             self._compare(identity, send, location)
+        else:
+            send.store(identity)
 
     def _compare(self, identity: int, send: IncomingSend, location: PayloadLocation) -> None:
         """If the entry contains the send's original, respond as to that. Otherwise, store it."""
         candidate = self._candidate(location, identity, send.messages)
         originals = None if candidate is None else self._confirm(candidate, send.messages)
-        if originals is None:
-            send.store(identity)
-        elif originals[0].topic == names.HALF_TOPIC and not send.awaits_verdicts:
-            send.repeated_half = originals[0].physical_offset
+        if originals is None or not _is_retry(send, originals[0], self.lost_responses.has_missed):
             send.store(identity)
         else:
             self.broker.rates.put_duplicates.total += len(send.messages)
@@ -188,7 +190,10 @@ class DuplicateLookup:
     ) -> None:
         """If the send duplicates the pending messages, wait for them. Otherwise, store it."""
         originals = [decode_record(message.record) for message in pending_messages]
-        if not _are_same(originals, send.messages):
+        if not (
+            _are_same(originals, send.messages)
+            and _is_retry(send, originals[0], self.lost_responses.has_given_up)
+        ):
             send.store(identity)
             return
 
@@ -271,6 +276,15 @@ class DuplicateLookup:
         return self.broker.state.moves.recalled(
             _destination_topic(first) or "", unique_id, deliver_ms
         )
+
+
+def _is_retry(
+    send: IncomingSend, original: Record, is_response_lost: Callable[[Record, Record], bool]
+) -> bool:
+    """Check whether a send that equals this original is a retry of it."""
+    return not send.may_reuse_id or is_response_lost(
+        original, decode_record(send.messages[0].record)
+    )
 
 
 def _are_same(originals: Sequence[Record], messages: Sequence[Message]) -> bool:

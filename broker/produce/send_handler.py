@@ -64,6 +64,9 @@ class SendHandler:
     ) -> Response[Any] | DeferredResponse[Any]:
         """Store a message or a batch of messages, and respond with their ids and queue offset."""
         broker, quotas = self.broker, self.broker.quotas
+        if self.duplicates is not None and _may_reuse_id(context):
+            # A connection's first send always comes here, so the fast path need not do this.
+            self.duplicates.lost_responses.watch(context.connection)
         if not broker.leadership.leads:
             return self._store(request, context)
         return quotas.sends.admit(request, context, quotas.user_of(context), self._store)
@@ -104,7 +107,8 @@ class SendHandler:
             topic_is_new=bool(target.creations) or self.topic_checks.is_new(request.topic),
             body_bytes=len(body),
             deferred=context.deferred(),
-            awaits_verdicts=context.language == "PYTHON",  # This includes the gRPC proxy.
+            may_reuse_id=_may_reuse_id(context),
+            is_one_way=context.frame.is_one_way,
         )
         if key is not None:
             self.idempotent_sends.store_once(target.topic.name, key, send)
@@ -128,8 +132,8 @@ class _Send:
     topic_is_new: bool
     body_bytes: int
     deferred: DeferredResponse[Any]
-    awaits_verdicts: bool
-    repeated_half: int | None = None
+    may_reuse_id: bool
+    is_one_way: bool
 
     @property
     def messages(self) -> Sequence[Message]:
@@ -170,8 +174,6 @@ class _Send:
         if isinstance(replies[0], Reason):
             self.failed(rejected_put_error(replies[0], target.topic, target.queue_id))
             return
-        if self.repeated_half is not None:
-            broker.half_messages.repeats.add(replies[0][1], original=self.repeated_half)
         rates = broker.rates
         rates.put.total += len(replies)
         rates.put_bytes.total += self.body_bytes
@@ -210,6 +212,10 @@ class _Send:
         """Tell the client that the messages were not stored, or that the outcome is unknown."""
         self.handler.broker.rates.put_refused.total += len(self.messages)
         self.deferred.refuse(error)
+
+
+def _may_reuse_id(context: RequestContext) -> bool:
+    return context.language != "PYTHON"  # Our client and the gRPC proxy send this language.
 
 
 def success_response(

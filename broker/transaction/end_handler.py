@@ -205,9 +205,6 @@ class EndTransactionHandler:
             message = None
             if request.commit_or_rollback == COMMIT:
                 message = self._committed_message(stored, half, position)
-                from_check = request.from_transaction_check
-                if not half_messages.repeats.accept_commit(position, from_check=from_check):
-                    verdict, message = Verdict.ROLLED_BACK, None
             half_messages.end(position, verdict, message, done, stored.topic, stored.body_bytes)
 
     def _reject_if_late(self, stored: StoredHalf) -> None:

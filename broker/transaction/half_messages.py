@@ -37,7 +37,6 @@ from dledger_py.broker.state.replies import Declined, Ended, MessageReply, Reply
 from dledger_py.broker.state.tables import Tables
 from dledger_py.broker.state.transactions import Transactions
 from dledger_py.broker.statistics.rates import Rates
-from dledger_py.broker.transaction.repeated_halves import RepeatedHalves
 from dledger_py.ledger.machine import Committed
 from dledger_py.limits import ReachedLimits, Usage
 from dledger_py.remoting.router import Refused
@@ -116,7 +115,6 @@ class HalfMessages:
     limits: ReachedLimits
     half_messages_max: int = field(factory=lambda: transactions.HALF_MESSAGES_MAX)
     recent_entries: RecentEntries = field(factory=RecentEntries, init=False)
-    repeats: RepeatedHalves = field(factory=RepeatedHalves, init=False)
     overdue: Usage[str] = field(factory=Usage, init=False)
     """The number of half messages that `check_back` has read, by topic."""
     waiting: int = field(default=0, init=False)

@@ -446,7 +446,6 @@ class BrokerHarness:
             check_message_types=self.checks_types,
             mixed_topics=self.mixed,
             deduplication_messages=self.deduplication_messages,
-            deduplication_not_in=("repeats",),
             disk_floor_bytes=100,
             flush=self.flush_policy,
             access=self.access,

@@ -153,7 +153,8 @@ def problems(history: History, *, wanted: int, failures_allowed: bool) -> list[s
         found.append(f"{len(history.missing)} acknowledged and lost: {_some(history.missing)}")
     if history.unasked:
         found.append(f"{len(history.unasked)} received and not asked for: {_some(history.unasked)}")
-    if history.repeated:
+    # If the killed leader's last response is lost in transit, the retry looks like a new send.
+    if len(history.repeated) > (1 if failures_allowed else 0):
         found.append(f"{len(history.repeated)} stored twice: {_some(history.repeated)}")
     places = Counter(
         (history.acked_by[key], *at) for key, at in history.acked.items() if at[0] != UNKNOWN_QUEUE

@@ -17,6 +17,7 @@ SCENARIOS = frozenset({STEADY, SQL, REQUEST, TRANSACTIONS})
 FEATURES: Mapping[str, str] = {
     "Sending and push consumption": STEADY,
     "Asynchronous, one-way and batch sends": "sends",
+    "Sending one message object repeatedly": "reuse",
     "Tag filters": "tags",
     "SQL92 filters": SQL,
     "Delayed messages": "delay",
@@ -58,12 +59,13 @@ class Client:
 
 _EVERYWHERE = frozenset({STEADY, "tags", "delay", "retry", "orderly", "broadcast"})
 _JAVA_4 = _EVERYWHERE | {
-    *("sends", SQL, "pull", "lite-pull", TRANSACTIONS, REQUEST, "trace", "topics"),
+    *("sends", "reuse", SQL, "pull", "lite-pull", TRANSACTIONS, REQUEST, "trace", "topics"),
     *("reset", "queries", "namespace", "retry-policy"),
 }
 _NO_API = "The client has no API for this feature."
 _NO_PYTHON_API = "The Python package has no API for this feature."
 _BY_BROKER = "This is not tested. The broker applies the policy regardless of the client."
+_NO_REUSED_IDS = "This is not tested, because the client never repeats a unique id."
 _ONE_WAY = (
     "One-way sends are not tested during a failover, because the client does not report lost"
     " messages."
@@ -97,7 +99,8 @@ GO = Client(
     name="go",
     title="Go 2.1.2",
     proven=_EVERYWHERE
-    | {"sends", SQL, "pull", TRANSACTIONS, REQUEST, "trace", "topics", "namespace", "retry-policy"},
+    | {"sends", "reuse", SQL, "pull", TRANSACTIONS, REQUEST}
+    | {"trace", "topics", "namespace", "retry-policy"},
     lacks=dict.fromkeys(("lite-pull", "pop", "pop-calls", "recall", "reset", "queries"), _NO_API),
     remarks={
         "sends": _ONE_WAY,
@@ -117,7 +120,7 @@ NODE = Client(
     title="ali-ons 3.12.0",
     proven=_EVERYWHERE | {SQL, "namespace"},
     lacks=dict.fromkeys(set(FEATURES.values()) - _EVERYWHERE - {SQL, "namespace"}, _NO_API)
-    | {"retry-policy": _BY_BROKER},
+    | {"retry-policy": _BY_BROKER, "reuse": _NO_REUSED_IDS},
     remarks={
         "delay": "Only delay levels are supported.",
         "retry": "After the first retry, a message is retried again only if the handler throws an"
@@ -131,7 +134,7 @@ PYTHON = Client(
     title="C++ (Python 0.4.4)",
     proven=_EVERYWHERE | {"sends", "pull"},
     lacks=dict.fromkeys(set(FEATURES.values()) - _EVERYWHERE - {"sends", "pull"}, _NO_PYTHON_API)
-    | {"retry-policy": _BY_BROKER},
+    | {"retry-policy": _BY_BROKER, "reuse": _NO_REUSED_IDS},
     remarks={
         "sends": _ONE_WAY,
         "delay": "Only delay levels are supported.",

@@ -113,6 +113,14 @@ def test_a_message_stored_twice_is_not_a_loss() -> None:
     assert [] == problems(recorded, wanted=1, failures_allowed=False)
 
 
+def test_a_failover_may_store_only_the_interrupted_send_twice() -> None:
+    lines = [acked("a"), received("a"), received("a", 1, 0)]
+    assert [] == problems(history(*lines), wanted=1, failures_allowed=True)
+
+    lines += [received("b", 2, 0), received("b", 3, 0)]
+    assert ["2 stored twice: a, b"] == problems(history(*lines), wanted=1, failures_allowed=True)
+
+
 def test_positions_on_different_brokers_are_distinct() -> None:
     recorded = history(acked("a"), acked("b", broker="b"), received("a"), received("b"))
 

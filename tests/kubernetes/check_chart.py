@@ -57,7 +57,7 @@ def test_additional_settings_keep_their_types(tmp_path):
     settings = {
         "retention_bytes": 1 << 40,
         "auto_create_topics": False,
-        "deduplication_not_in": ["A", "B"],
+        "proxy_protocol_from": ["10.0.0.1", "10.0.0.2"],
         "ledger": {"election_timeout_ms": 2000},
         "metrics.names_max": 10,
     }
@@ -66,7 +66,8 @@ def test_additional_settings_keep_their_types(tmp_path):
     config = broker_config_of(render(values), "broker", tmp_path)
 
     assert (1 << 40, False) == (config.retention_bytes, config.auto_create_topics)
-    assert ("Shop & more", ("A", "B")) == (config.cluster_name, config.deduplication_not_in)
+    assert "Shop & more" == config.cluster_name
+    assert ("10.0.0.1", "10.0.0.2") == config.proxy_protocol_from
     assert (2000, 10) == (config.ledger.election_timeout_ms, config.metrics.names_max)
 
 

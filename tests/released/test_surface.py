@@ -9,10 +9,13 @@ from tests.released.surface import call_works, removals, surface
 
 RELEASES = sorted(Path(__file__).parent.glob("*.json"))
 
+WITHDRAWN = {"setting deduplication_not_in of broker"}
+"""What was removed on purpose. The release notes give the upgrade step for each."""
+
 
 @pytest.mark.parametrize("release", RELEASES, ids=lambda path: path.stem)
 def test_nothing_is_removed_from_a_released_interface(release) -> None:
-    assert [] == removals(json.loads(release.read_text()), surface())
+    assert set() == set(removals(json.loads(release.read_text()), surface())) - WITHDRAWN
 
 
 def test_each_kind_of_removal_is_detected() -> None:

@@ -13,7 +13,11 @@ import trio.testing
 from attrs import define, field
 
 from dledger_py.actors import Child, FailStop, Supervisor, fail_stop_in
-from dledger_py.broker.produce.deduplication_cache import DeduplicationCache, pack_location
+from dledger_py.broker.produce.deduplication_cache import (
+    DeduplicationCache,
+    Failover,
+    pack_location,
+)
 from dledger_py.broker.produce.deduplication_loader import DeduplicationLoader
 from dledger_py.broker.state.log_losses import LogLosses
 from dledger_py.ledger.errors import Reopen
@@ -107,6 +111,21 @@ async def test_the_cache_starts_with_the_term_and_is_complete_once_loaded() -> N
         await harness.on_loaded.wait()
         assert (True, 1) == (harness.loader.loaded, len(harness.cache))
     assert [(1, 7)] == harness.threads.read, "the log is read once per term"
+
+
+@pytest.mark.parametrize("cause", ["failure", "transfer", "restart"])
+async def test_only_a_failed_leader_leaves_sends_that_may_be_unanswered(cause) -> None:
+    async with running() as harness:
+        harness.threads.may_end.set()
+        if cause != "restart":
+            harness.loader.role_changed(view("follower", 2))
+        if cause == "transfer":
+            await harness.loader.prepare()
+        harness.loader.role_changed(view())
+        harness.ledger.committed_position = 900
+        harness.loader.role_changed(view(ready=True))
+        unanswered = Failover(confirmed_position=700, end_position=900)
+        assert (unanswered if cause == "failure" else None) == harness.cache.failover
 
 
 async def test_the_cache_is_cleared_when_leadership_ends() -> None:

@@ -1,6 +1,10 @@
-"""Tests that a resent message is stored once and gets the same response as the original."""
+"""Tests that a retry is stored once and gets the same response as the original.
 
-from itertools import groupby, permutations, product
+The sends come from our client. `test_reused_messages` covers the clients that reuse ids.
+"""
+
+from functools import partial
+from itertools import groupby, product
 from typing import Any
 
 import pytest
@@ -32,7 +36,8 @@ def harness(tmp_path) -> BrokerHarness:
 
 
 def opened(harness: BrokerHarness) -> BrokerHarness:
-    for name in ("orders", "stock", "repeats"):
+    harness.put = partial(harness.put, language="PYTHON")
+    for name in ("orders", "stock"):
         harness.ask(CreateTopic(topic=name, read_queue_nums=4, write_queue_nums=4, perm=6))
     return harness
 
@@ -141,7 +146,6 @@ def test_a_message_that_differs_is_not_a_duplicate(harness, request_, body, pend
 NEVER = {
     "no id": lambda: send(UNIQ_KEY=""),
     "one that was consumed and is sent on": lambda: send(MSG_REGION="DefaultRegion"),
-    "a topic named in the settings": lambda: send("repeats"),
     "retry topic": lambda: send("%RETRY%shop"),
     "dead letters": lambda: send("%DLQ%shop"),
 }
@@ -415,9 +419,9 @@ def test_a_duplicate_of_a_delayed_message_is_detected(harness) -> None:
 
 def test_a_half_message_that_our_client_retries_is_the_same_transaction(harness) -> None:
     half = half_send("orders", 1)
-    first = send_header(harness, half, language="PYTHON")
+    first = send_header(harness, half)
     harness.now_ms += 3000
-    again = send_header(harness, half_send("orders", 2), language="PYTHON")
+    again = send_header(harness, half_send("orders", 2))
     assert first == again
     assert ("U1", 1, 1) == (again.transaction_id, again.queue_id, len(harness.machine.transactions))
 
@@ -430,10 +434,10 @@ def test_a_half_message_that_our_client_retries_is_the_same_transaction(harness)
 def test_each_transaction_of_a_reused_message_has_its_own_verdict(
     harness, verdicts, arrival
 ) -> None:
-    first_verdict = verdict(send_header(harness, half_send()), verdicts[0])
+    first_verdict = verdict(send_header(harness, half_send(), language="JAVA"), verdicts[0])
     if arrival == "before the resend":
         harness.put(first_verdict, one_way=True)
-    second = send_header(harness, half_send())
+    second = send_header(harness, half_send(), language="JAVA")
     if arrival == "after the resend":
         harness.ask(first_verdict, one_way=True)
     harness.ask(verdict(second, verdicts[1]), one_way=True)
@@ -442,35 +446,12 @@ def test_each_transaction_of_a_reused_message_has_its_own_verdict(
     assert (verdicts.count(COMMIT), 0) == (len(stored(harness)), len(harness.machine.transactions))
 
 
-def test_a_check_recovers_a_lost_commit_although_the_repeat_was_rolled_back(harness) -> None:
-    first, second = (send_header(harness, half_send()) for _ in range(2))
-    harness.ask(verdict(second, ROLLBACK))
+@pytest.mark.parametrize("second_verdict", [COMMIT, ROLLBACK])
+def test_a_check_recovers_a_lost_commit_of_a_reused_message(harness, second_verdict) -> None:
+    first, second = (send_header(harness, half_send(), language="JAVA") for _ in range(2))
+    harness.ask(verdict(second, second_verdict))
     harness.ask(verdict(first, from_transaction_check=True))
-    assert 1 == len(stored(harness))
-
-
-@pytest.mark.parametrize("together", [False, True], ids=["in turn", "together"])
-@pytest.mark.parametrize("checked", [2, 3])
-def test_a_retried_half_message_is_delivered_once(harness, checked, together) -> None:
-    """The producer sees only the last response, so it learns of the other attempts from checks."""
-    for count, order in enumerate(permutations(range(3)), 1):
-        attempts = [send_header(harness, half_send(UNIQ_KEY=f"U{count}")) for _ in order]
-        for number in order * 2:
-            harness.put(verdict(attempts[number], from_transaction_check=number < checked))
-            if not together:
-                harness.end_iteration()
-        harness.end_iteration()
-        assert (count, 0) == (len(stored(harness)), len(harness.machine.transactions))
-
-
-def test_a_retried_half_message_is_delivered_although_its_first_commit_failed(harness) -> None:
-    attempts = [send_header(harness, half_send()) for _ in range(2)]
-    harness.put(verdict(attempts[1]))
-    harness.halves.propose()
-    harness.ledger.refuse(Busy("full"))
-    for attempt in attempts:
-        harness.ask(verdict(attempt, from_transaction_check=True))
-    assert (1, 0) == (len(stored(harness)), len(harness.machine.transactions))
+    assert 1 + (second_verdict == COMMIT) == len(stored(harness))
 
 
 def test_a_half_message_resent_after_its_verdict_is_a_new_transaction(harness) -> None:

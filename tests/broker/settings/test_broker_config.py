@@ -19,7 +19,6 @@ MEMBERS = {"n0": "127.0.0.1:3", "n1": "127.0.0.1:4"}
     [
         ({"flush": "never"}, "flush"),
         ({"log_level": "loud"}, "log_level = 'loud': expected one of debug, info"),
-        ({"deduplication_not_in": ("a b",)}, "deduplication_not_in: invalid topic name 'a b'"),
         ({"ledger": LedgerSettings(listen="nonsense")}, "'nonsense' for 'ledger.listen'"),
         ({"node": "first"}, "node"),
         ({"members": {"n1": "127.0.0.1:1"}}, "members"),

@@ -41,6 +41,7 @@ func check(o options) int {
 	}()
 	checks := map[string]func() error{
 		"sends":        f.sends,
+		"reuse":        f.reuse,
 		"delay":        f.delay,
 		"retry":        f.retry,
 		"orderly":      f.orderly,
@@ -116,6 +117,30 @@ func (f *features) sends() error {
 		return err
 	}
 	return f.wait(func() bool { return s.all(sent) }, s.text)
+}
+
+// One object is sent ten times, and each acknowledged send is stored.
+func (f *features) reuse() error {
+	p, err := f.producer()
+	if err != nil {
+		return err
+	}
+	m := f.message("reused")
+	for i := 0; i < 10; i++ {
+		if i == 2 {
+			f.halfway()
+		}
+		if err := f.send(p, m); err != nil {
+			return err
+		}
+	}
+	s := newSeen()
+	if err := f.consume("reuse", "*", s.take); err != nil {
+		return err
+	}
+	return f.wait(func() bool { return s.copies("reused") >= 10 }, func() string {
+		return fmt.Sprintf("seen %d of 10", s.copies("reused"))
+	})
 }
 
 // By level and at a time: each once, not before its time, and soon after it.
@@ -639,6 +664,12 @@ func (s *seen) all(keys map[string]bool) bool {
 		}
 	}
 	return true
+}
+
+func (s *seen) copies(key string) int {
+	s.mutex.Lock()
+	defer s.mutex.Unlock()
+	return len(s.places[key])
 }
 
 func (s *seen) text() string {

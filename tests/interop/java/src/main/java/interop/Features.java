@@ -61,6 +61,7 @@ final class Features {
         try {
             switch (check) {
                 case "sends": sends(); break;
+                case "reuse": reuse(); break;
                 case "delay": delay(); break;
                 case "recall": recall(); break;
                 case "retry": retry(); break;
@@ -121,6 +122,53 @@ final class Features {
         Seen seen = new Seen();
         consumer("sends", "*", seen::take);
         await(() -> seen.keys().containsAll(sent), () -> "seen " + seen.keys() + " of " + sent);
+    }
+
+    /** Each way of sending uses one object ten times, and each acknowledged send is stored. */
+    private void reuse() throws Exception {
+        DefaultMQProducer producer = producer();
+        Message sync = message("sync");
+        Message async = message("async");
+        Message oneWay = message("one-way");
+        Message delayed = message("delayed");
+        delayed.setDelayTimeLevel(1);
+        List<Message> batch = List.of(message("batch-0"), message("batch-1"));
+        Map<String, Integer> sent = new ConcurrentHashMap<>();
+        for (int i = 0; i < 10; i++) {
+            if (i == 2) {
+                halfway();
+            }
+            sent.merge(send(producer, sync), 1, Integer::sum);
+            sent.merge(send(producer, delayed), 1, Integer::sum);
+            retrying(() -> producer.send(batch));
+            batch.forEach(each -> sent.merge(each.getKeys(), 1, Integer::sum));
+        }
+        sent.merge(send(producer, async), 1, Integer::sum); // This gives the object its id.
+        CountDownLatch answered = new CountDownLatch(9);
+        for (int i = 0; i < 9; i++) {
+            producer.send(async, new SendCallback() {
+                @Override public void onSuccess(SendResult result) {
+                    sent.merge("async", 1, Integer::sum);
+                    answered.countDown();
+                }
+
+                @Override public void onException(Throwable error) {
+                    answered.countDown();
+                }
+            });
+        }
+        answered.await(limitMs, TimeUnit.MILLISECONDS);
+        demand(failover || sent.get("async") == 10, "answered: " + sent);
+        for (int i = 0; i < 10 && !failover; i++) {
+            producer.sendOneway(oneWay);
+            sent.merge("one-way", 1, Integer::sum);
+        }
+        Seen seen = new Seen();
+        consumer("reuse", "*", seen::take);
+        await(
+            () -> sent.keySet().stream().allMatch(
+                key -> seen.places.containsKey(key) && seen.places.get(key).size() >= sent.get(key)),
+            () -> "seen " + seen.places + " of " + sent);
     }
 
     /** By level, after a span, at a time: each once, not before its time, and soon after it. */
