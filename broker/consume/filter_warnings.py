@@ -9,7 +9,7 @@ import structlog
 from attrs import define, field
 
 from dledger_py.broker.consume_checks import is_by_tag
-from dledger_py.client.consume.tag_filters import FILTER_CHARS_MAX, tag_filter_advice
+from dledger_py.values.tag_filters import FILTER_CHARS_MAX, tag_filter_advice
 
 log = structlog.get_logger()
 
@@ -43,5 +43,5 @@ class FilterWarnings:
                 group=group,
                 topic=topic,
                 expression=expression[:FILTER_CHARS_MAX],
-                advice=f"The group skips all messages that this filter does not match. {advice}",
+                advice=advice,
             )

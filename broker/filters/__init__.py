@@ -3,7 +3,7 @@
     sql          compiles an expression and matches messages against it
     grammar      parses the text of an expression
     conditions   turns each part of an expression into a function
-    values       compares values as Java does
+    values       parses and compares values
 
 See also: `store.message_reader.matching` filters by tag, which does not require the properties.
 """

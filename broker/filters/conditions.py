@@ -1,9 +1,8 @@
 """Turns each part of a filter expression into a function of the message properties.
 
 A condition evaluates to True, False or None (null), and can be compared like any other value.
-Operands are evaluated from left to right until the result is known, so the remaining operands
-cannot raise errors. Expressions that RocketMQ rejects are also rejected here, and the error gives
-the line and column.
+Evaluation never fails, so one operand cannot hide the result of another. An invalid expression is
+rejected with its line and column.
 
 Invariants: Parts are immutable, so any thread may evaluate them. An expression is nested at most
 `DEPTH_MAX` levels deep, so evaluation cannot exhaust the stack. An expression has at most
@@ -21,13 +20,11 @@ from attrs import frozen
 
 from dledger_py.broker.filters.grammar import FilterError
 from dledger_py.broker.filters.values import (
-    INTEGER_MAX,
     LONG_MAX,
-    Integer,
-    Long,
-    compare,
-    compare_doubles,
-    parse_double,
+    are_equal,
+    as_number,
+    compare_numbers,
+    parse_boolean,
 )
 
 DEPTH_MAX: Final = 64  # Typical expressions are nested about five levels deep.
@@ -138,13 +135,13 @@ class ExpressionBuilder:
             raise _error(token, "leading zeros are not allowed in integers")
         if len(digits) > 19 or int(digits) > LONG_MAX:
             raise _error(token, "the integer does not fit in 64 bits")
-        number = int(digits)
-        return _literal(token, Integer(number) if number <= INTEGER_MAX else Long(number))
+        return _literal(token, int(digits))
 
     def decimal(self, children: list[Any]) -> Part:
         (token,) = children
         number = float(token)
-        if number in (0.0, float("inf")):
+        is_zero = not token.lower().partition("e")[0].strip("0.")
+        if number in (0.0, float("inf")) and not is_zero:
             size = "large" if number else "small"
             raise _error(token, f"the number is too {size} for a double")
         return _literal(token, number)
@@ -156,18 +153,15 @@ class ExpressionBuilder:
         return _literal(children[0], None, is_condition=True)
 
     def negative(self, children: list[Any]) -> Part:
-        """Negate a number. Any other operand, including a property, yields null."""
+        """Negate a number or a property. Anything that is not a number yields null."""
         token, part = children
         evaluate_operand = part.evaluate
-        if isinstance(part.value, bool | str | None):
-
-            def evaluate(properties: Properties) -> None:
-                # Evaluate the operand anyway, so that its errors propagate.
-                evaluate_operand(properties)
-
-            return _combine(token, evaluate, (part,))
-        value = type(part.value)(-part.value)
-        return _combine(token, lambda _: value, (part,), value=value)
+        return _combine(
+            token,
+            lambda properties: _negated(evaluate_operand(properties)),
+            (part,),
+            value=_negated(part.value),
+        )
 
     # --- logic -----------------------------------------------------------------------------------
 
@@ -202,7 +196,7 @@ class ExpressionBuilder:
         part, token, low, _, high = children
         at_least_low, at_most_high = _order(part, low, operator.ge), _order(part, high, operator.le)
         # `_order` has checked that literals are numbers.
-        if low.is_literal and high.is_literal and compare(low.value, high.value) > 0:
+        if low.is_literal and high.is_literal and low.value > high.value:
             raise _error(low, "the lower bound of BETWEEN is greater than the upper bound")
         evaluate = _junction((at_least_low, at_most_high), short_circuit_value=False)
         return _combine(token, evaluate, (part, low, high))
@@ -240,6 +234,11 @@ class ExpressionBuilder:
         return _combine(token, _search(part, kind.type, text, expected=False), (part,))
 
 
+def _negated(value: Any) -> float | None:
+    number = as_number(value)
+    return None if number is None else -number
+
+
 def _condition(part: Part) -> Part:
     """Return the part as a condition. **Raises** `FilterError` if it is a plain value."""
     if part.is_condition:
@@ -249,7 +248,7 @@ def _condition(part: Part) -> Part:
     name = part.name
 
     def evaluate(properties: Properties) -> bool | None:
-        return False if name in properties else None  # A property is a string, so it is never true.
+        return parse_boolean(properties[name]) if name in properties else None
 
     return Part(evaluate=evaluate, line=part.line, column=part.column, is_condition=True)
 
@@ -302,7 +301,7 @@ def _equality(left: Part, right: Part) -> Evaluate:
         a, b = evaluate_left(properties), evaluate_right(properties)
         if a is None:
             return True if b is None else None
-        return compare(a, b) == 0 if b is not None else False
+        return are_equal(a, b) if b is not None else False
 
     return evaluate
 
@@ -327,15 +326,8 @@ def _order(left: Part, right: Part, comparison: Comparison) -> Evaluate:
     evaluate_left, evaluate_right = left.evaluate, right.evaluate
 
     def evaluate(properties: Properties) -> bool | None:
-        a = evaluate_left(properties)
-        if a is None:
-            return None
-        b = evaluate_right(properties)
-        if b is None:
-            return None
-        if isinstance(a, str) and isinstance(b, str):
-            return comparison(compare_doubles(parse_double(a), parse_double(b)), 0)
-        return comparison(compare(a, b), 0)
+        a, b = as_number(evaluate_left(properties)), as_number(evaluate_right(properties))
+        return None if a is None or b is None else comparison(compare_numbers(a, b), 0)
 
     return evaluate
 
@@ -355,12 +347,9 @@ def _membership(part: Part, texts: Sequence[str], *, expected: bool) -> Evaluate
 def _search(part: Part, kind: str, text: str, *, expected: bool) -> Evaluate:
     """Build a CONTAINS, STARTSWITH or ENDSWITH condition.
 
-    The result is false if the value is null, the value is not a string, or the search string is
-    empty. This applies even with NOT.
+    The result is false if the value is null or not a string. This applies even with NOT.
     """
     evaluate_operand, needle, search = part.evaluate, _unquote(text), _STRING_OPERATORS[kind]
-    if not needle:
-        return lambda _: False
 
     def evaluate(properties: Properties) -> bool:
         value = evaluate_operand(properties)

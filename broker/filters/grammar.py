@@ -4,7 +4,8 @@ Invariants: Parsing takes time proportional to the length of the text, and does 
 nested parts. Keywords are case-insensitive and reserved everywhere. The entire text must be a
 single expression. In contrast, RocketMQ's parser stops at the end of the first expression and
 ignores the rest, so a mistake in the ignored text silently changes which messages a consumer
-receives.
+receives. For the same reason, NOT applies to the whole comparison after it, as in SQL, whereas
+RocketMQ applies it only to the first operand.
 
 The parser library is imported lazily, on first use, because the import takes longer than the rest
 of broker startup.
@@ -27,7 +28,9 @@ KEYWORDS: Final = frozenset(
 _GRAMMAR: Final = r"""
 start: or_
 ?or_: and_ (OR and_)*
-?and_: equality (AND equality)*
+?and_: negation (AND negation)*
+?negation: equality
+    | NOT negation -> not_
 ?equality: comparison
     | equality EQUAL comparison -> equal
     | equality UNEQUAL comparison -> unequal
@@ -44,7 +47,6 @@ start: or_
 ?unary: primary
     | "+" unary
     | MINUS unary -> negative
-    | NOT unary -> not_
 ?primary: "(" or_ ")"
     | NAME -> property
     | STRING -> string

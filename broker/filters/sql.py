@@ -14,7 +14,6 @@ from attrs import define, field, frozen
 
 from dledger_py.broker.filters.conditions import Evaluate, ExpressionBuilder, Properties
 from dledger_py.broker.filters.grammar import FilterError, read
-from dledger_py.broker.filters.values import Incomparable
 
 LENGTH_MAX: Final = 8_192  # In the worst case, parsing this many characters takes 0.1 s.
 CACHE_CHARACTERS_MAX: Final = 512 * 1024  # A filter uses up to 100 bytes per character.
@@ -32,15 +31,8 @@ class SqlFilter:
     _evaluate: Evaluate = field(eq=False, repr=False)
 
     def matches(self, properties: Properties) -> bool:
-        """Check whether the expression is true for a message with these properties.
-
-        Return False if the expression evaluates to null, or if evaluation fails. An error aborts
-        the entire expression, even inside OR and NOT.
-        """
-        try:
-            return self._evaluate(properties) is True
-        except Incomparable:
-            return False
+        """Check whether the expression is true, and not false or null, for these properties."""
+        return self._evaluate(properties) is True
 
 
 def compile_sql(text: str) -> SqlFilter:

@@ -7,7 +7,6 @@ from enum import Enum
 from attrs import evolve, frozen
 
 from dledger_py.client.bodies import checked_text
-from dledger_py.client.consume.advice import check_tag_filter
 from dledger_py.client.errors import (
     MalformedAnswer,
     NoRoute,
@@ -34,6 +33,7 @@ from dledger_py.remoting.commands.resets import OffsetsByQueue, ResetOffsets
 from dledger_py.remoting.wire.codes import ResponseCode
 from dledger_py.remoting.wire.inner_batches import INNER_BATCH, unwrap
 from dledger_py.remoting.wire.message import MalformedRecord, Record, decode_records
+from dledger_py.values.tag_filters import check_tag_filter
 
 PULL_CODES = (
     ResponseCode.SUCCESS,
@@ -128,7 +128,7 @@ class Puller:
     ) -> PullResult:
         """Read up to *max_messages* messages from *queue*, starting at *offset*."""
         if isinstance(tags, str) and (queue.topic, tags) != self._checked_filter:
-            check_tag_filter(queue.topic, checked_text("tag filter", tags))
+            check_tag_filter(checked_text("tag filter", tags))
             self._checked_filter = (queue.topic, tags)
         request = pull_request(
             queue, offset, group=group, max_messages=max_messages, selection=tags, wait_s=wait_s

@@ -7,7 +7,6 @@ from typing import Literal
 from attrs import evolve, field, frozen
 
 from dledger_py.client.bodies import checked_text
-from dledger_py.client.consume.advice import check_tag_filter
 from dledger_py.client.consume.pull_budget import PREFETCH_BYTES_MAX
 from dledger_py.client.messages import checked_name, checked_topic
 from dledger_py.remoting.commands.heartbeats import (
@@ -21,6 +20,7 @@ from dledger_py.remoting.commands.heartbeats import (
     tag_subscription,
 )
 from dledger_py.remoting.commands.topic_prefixes import RETRY_PREFIX
+from dledger_py.values.tag_filters import check_tag_filter
 
 GROUP_CHARACTERS_MAX = 120
 """The maximum length of a group name.
@@ -178,7 +178,7 @@ def parse_subscriptions(
             subscription_data = tag_subscription(
                 topic, checked_text("tag filter", selection or "*")
             )
-            check_tag_filter(topic, subscription_data.sub_string)
+            check_tag_filter(subscription_data.sub_string)
             by_topic[topic] = Subscription(
                 topic=topic,
                 expression=subscription_data.sub_string,

@@ -16,6 +16,7 @@ from attrs import frozen
 
 from dledger_py.client import Sql
 from dledger_py.values.durations import format_duration
+from dledger_py.values.tag_filters import literal_filter
 from dledger_py.worker.signatures import Argument, Function, Signature, read_signature
 
 
@@ -103,6 +104,6 @@ def subscriptions(handlers: Sequence[Handler]) -> dict[str, str | Sql]:
     for handler in handlers:
         tags.setdefault(handler.topic, set()).update(handler.tags)
     return {
-        handler.topic: handler.sql or " || ".join(sorted(tags[handler.topic])) or "*"
+        handler.topic: handler.sql or literal_filter(sorted(tags[handler.topic])) or "*"
         for handler in handlers
     }

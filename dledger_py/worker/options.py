@@ -7,6 +7,7 @@ from typing import Final
 
 from dledger_py.client import Sql
 from dledger_py.values.durations import parse_duration_s
+from dledger_py.values.tag_filters import check_tag_filter
 
 _NAME: Final = re.compile(r"[%|\w-]+", re.ASCII)
 
@@ -54,7 +55,8 @@ def parse_tags(tags: object) -> frozenset[str]:
     if isinstance(tags, Sql) or tags == "*":
         return frozenset()
     if isinstance(tags, str):
-        tags = tags.split("||")
+        check_tag_filter(tags)
+        tags = tags.rstrip().removesuffix("||").split("||")
     if not isinstance(tags, list | tuple) or not all(isinstance(tag, str) for tag in tags):
         raise TypeError(f"tags must be a str, a list of str or Sql(...), not {tags!r}")
     selected = frozenset(tag.strip() for tag in tags)

@@ -23,6 +23,7 @@ SUSPICIOUS = {
     '["paid", "shipped"]': JOINED,
     "(paid || shipped)": JOINED,
     '"paid"': "Write 'paid'",
+    "tag || " * 99 + "paid,shipped": "Separate tags",
     "paid && shipped": "only one tag",
     "paid and shipped": "only one tag",
     "paid*": "no wildcards",
@@ -36,30 +37,32 @@ SUSPICIOUS = {
 
 
 @pytest.mark.parametrize("expression", SUSPICIOUS)
-def test_a_suspicious_tag_filter_is_reported_immediately(caplog, expression) -> None:
-    parse_subscriptions({"Orders": expression})
+def test_a_suspicious_tag_filter_is_refused_with_its_remedies(expression) -> None:
+    with pytest.raises(ValueError, match="end the filter with") as raised:
+        parse_subscriptions({"Orders": expression})
 
-    (warning,) = caplog.messages
-    assert f"{expression!r} for topic 'Orders'" in warning
-    assert SUSPICIOUS[expression] in warning
+    assert SUSPICIOUS[expression] in str(raised.value)
+
+
+def test_a_filter_that_ends_with_the_separator_is_taken_literally() -> None:
+    subscriptions = parse_subscriptions({"Orders": "Smith, John || R&D ||"})
+
+    assert {"Smith, John", "R&D"} == subscriptions["Orders"].tags
 
 
 @pytest.mark.parametrize(
     "selection",
-    ["*", "", None, "paid", " a||b || order.paid-v2:eu ", "or", "tag || " * 99, Sql("a > 1")],
+    ["*", "", None, "paid", " a||b || order.paid-v2:eu ", "or", "tag || " * 99 + "a", Sql("a > 1")],
 )
-def test_an_ordinary_filter_is_not_reported(caplog, selection) -> None:
-    parse_subscriptions({"Orders": selection})
-
-    assert [] == caplog.messages
+def test_an_ordinary_filter_is_accepted(selection) -> None:
+    assert ["Orders"] == list(parse_subscriptions({"Orders": selection}))
 
 
-async def test_repeated_pulls_report_their_filter_once(caplog) -> None:
+async def test_every_pull_refuses_a_suspicious_filter() -> None:
     async with connected() as (_cluster, mq):
         for _ in range(2):
-            await mq.pull("t", 0, 0, tags="paid,shipped")
-
-    assert [True] == [JOINED in warning for warning in caplog.messages]
+            with pytest.raises(ValueError, match="Write 'paid "):
+                await mq.pull("t", 0, 0, tags="paid,shipped")
 
 
 @pytest.mark.parametrize(

@@ -15,8 +15,10 @@ import pytest
 
 from dledger_py.client import Client, Message, Sql, sync
 from dledger_py.client.bodies import decode_json
+from dledger_py.client.subscriptions import parse_subscriptions
 from dledger_py.worker import Retry, Worker
 from dledger_py.worker.groups import hold_time_s
+from dledger_py.worker.handlers import subscriptions
 from dledger_py.worker.signatures import decoder_for
 
 if TYPE_CHECKING:
@@ -95,7 +97,8 @@ def test_the_annotation_determines_the_decoded_body(annotation, expected):
         (good, {"attempts": "3"}, "attempts must be an int"),
         (good, {"backoff": [1, 86_400]}, "backoff must be between 0 and 43200"),
         (good, {"timeout_s": 0}, "timeout_s must be at least"),
-        (good, {"tags": "paid ||"}, "invalid tags"),
+        (good, {"tags": "|| paid"}, "invalid tags"),
+        (good, {"tags": "paid,shipped"}, "Write 'paid"),
         (good, {"from_": "start"}, "from_ must be"),
         (good, {"batch": 10}, "must be a list"),
         (plain, {"ordered": True, "timeout_s": 1}, "use async def"),
@@ -211,3 +214,11 @@ def test_a_delay_can_be_a_duration():
 @pytest.mark.parametrize("limits_s, hold_s", [((5, 60), 70), ((5, None), 43200), ((1e9,), 43200)])
 def test_leases_are_held_for_the_longest_time_limit(limits_s, hold_s):
     assert hold_s == hold_time_s([Mock(timeout_s=limit_s) for limit_s in limits_s])
+
+
+@pytest.mark.parametrize("tags", [["Smith, John"], "Smith, John ||"])
+def test_a_tag_with_a_comma_can_be_named(tags) -> None:
+    app = Worker()
+    app.handler("Orders", group="billing", tags=tags)(good)
+
+    assert {"Smith, John"} == parse_subscriptions(subscriptions(app.handlers))["Orders"].tags

@@ -19,6 +19,7 @@ from dledger_py.client.messages import as_datetime
 from dledger_py.client.subscriptions import Selection
 from dledger_py.client.transport.tasks import open_tasks
 from dledger_py.remoting.wire.codes import ResponseCode
+from dledger_py.values.tag_filters import check_tag_filter
 
 LONG_POLL_TIMEOUT_S: Final = 15.0
 """How long a broker suspends a pull while it waits for the next message."""
@@ -124,8 +125,10 @@ async def open_tail(
     is retried.
 
     **Raises** NoRoute if the topic does not exist, AccessDenied or TlsFailed if authentication
-    fails, or ResponseError if a broker rejects the filter.
+    fails, or ResponseError if a broker rejects the filter, or ValueError for a suspicious one.
     """
+    if isinstance(selection, str):
+        check_tag_filter(selection)
     queues = await available_queues(client, topic)
     starts = {queue: await _offset_at(client, queue, start) for queue in queues}
     ends = {queue: await _offset_at(client, queue, None) for queue in queues if to_the_end}

@@ -19,7 +19,7 @@ from dledger_py.cli.admin.command_group import (
     run_admin,
 )
 from dledger_py.cli.options.connection import run_client
-from dledger_py.cli.options.declarations import combined
+from dledger_py.cli.options.declarations import combined, usage_errors
 from dledger_py.cli.options.quantities import Integer
 from dledger_py.cli.options.timestamps import TIMESTAMP, as_timestamp, format_timestamp
 from dledger_py.cli.send import run_sender
@@ -35,6 +35,7 @@ from dledger_py.cli.terminal.output import (
 )
 from dledger_py.client import Client, Message, Receipt
 from dledger_py.client.bodies import checked_text
+from dledger_py.values.tag_filters import check_tag_filter
 
 BODY_SHOWN_CHARACTERS = 40
 BODY_CHARACTERS_MAX = 1000
@@ -255,6 +256,8 @@ def print_messages(
 
     The messages of the topic are listed queue by queue.
     """
+    with usage_errors("--subExpression"):
+        check_tag_filter(tags)
     matches: list[Message] = []
 
     async def read(client: Client) -> None:

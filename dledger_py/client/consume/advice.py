@@ -6,7 +6,6 @@ the consumer's behaviour.
 
 import anyio
 
-from dledger_py.client.consume.tag_filters import FILTER_CHARS_MAX, tag_filter_advice
 from dledger_py.client.logs import escaping_logger
 from dledger_py.client.transport.pending_call import Event
 from dledger_py.remoting.commands.gaps import OFFSET_GAP_MIN
@@ -24,18 +23,6 @@ Heartbeats and queue locks tolerate a delay of about 30 s.
 
 UNMATCHED_MAX = 1000
 """A warning is logged if a filter skips this many messages before matching any."""
-
-
-def check_tag_filter(topic: str, expression: str) -> None:
-    """Log a warning if a tag filter is probably a mistake."""
-    if advice := tag_filter_advice(expression):
-        logger.warning(
-            "the tag filter %r for topic %r may match nothing, and messages that do not match "
-            "are skipped. %s",
-            expression[:FILTER_CHARS_MAX],
-            topic,
-            advice,
-        )
 
 
 class StallDetector:

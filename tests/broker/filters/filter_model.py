@@ -5,36 +5,27 @@ operator followed by its operands.
 """
 
 import re
-import struct
 from typing import Any
 
 from attrs import frozen
 
 
-class Failure(Exception):
-    """An evaluation error, after which the filter does not match."""
-
-
 @frozen
 class Number:
-    """A literal of one of Java's types: "int", "long" or "double"."""
+    """An integer or a decimal number."""
 
-    kind: str
     value: Any
 
 
 def matches(tree: Any, properties: dict[str, str]) -> bool:
-    try:
-        return truth(tree, properties) is True
-    except Failure:
-        return False
+    return truth(tree, properties) is True
 
 
 def truth(tree: Any, properties: dict[str, str]) -> bool | None:
-    """Evaluate a tree as a condition. A bare property is never true."""
+    """Evaluate a tree as a condition. A bare property is true if it says so."""
     value = evaluate(tree, properties)
     if tree[0] == "property" and value is not None:
-        return False
+        return bool(value.lower() == "true")
     assert value is None or isinstance(value, bool), tree
     return value
 
@@ -46,8 +37,8 @@ def evaluate(tree: Any, properties: dict[str, str]) -> Any:
         case ("literal", value):
             return value
         case ("minus", inner):
-            value = evaluate(inner, properties)
-            return Number(value.kind, -value.value) if isinstance(value, Number) else None
+            value = read(evaluate(inner, properties))
+            return None if value is None else Number(-value)
         case ("not", inner):
             return inverted(truth(inner, properties))
         case ("and", left, right):
@@ -71,11 +62,7 @@ def evaluate(tree: Any, properties: dict[str, str]) -> Any:
         case ("<>", left, right):
             return inverted(equal(evaluate(left, properties), evaluate(right, properties)))
         case (">" | ">=" | "<" | "<=", left, right):
-            first = evaluate(left, properties)
-            if first is None:
-                return None
-            second = evaluate(right, properties)
-            return None if second is None else ordered(tree[0], first, second)
+            return ordered(tree[0], evaluate(left, properties), evaluate(right, properties))
         case ("between", value, low, high):
             return evaluate(("and", (">=", value, low), ("<=", value, high)), properties)
         case ("not between", value, low, high):
@@ -88,13 +75,13 @@ def evaluate(tree: Any, properties: dict[str, str]) -> Any:
         case ("is not null", inner):
             return evaluate(inner, properties) is not None
         case (kind, inner, text):
-            value = evaluate(inner, properties) if text else None
+            value = evaluate(inner, properties)
             if not isinstance(value, str):
                 return False
             found = {
                 "contains": text in value,
                 "startswith": value[: len(text)] == text,
-                "endswith": value[-len(text) :] == text,
+                "endswith": value[::-1][: len(text)] == text[::-1],
             }[kind.removeprefix("not ")]
             return found != kind.startswith("not ")
     raise AssertionError(tree)
@@ -117,53 +104,35 @@ def equal(left: Any, right: Any) -> bool | None:
         case str(), bool():
             return (left.lower() == "true") == right
         case bool(), str():
-            raise Failure
+            return left == (right.lower() == "true")
         case (bool(), _) | (_, bool()):
             return False
-        case str(), Number():
-            return sort_key(read(left, right.kind)) == sort_key(right.value)
-        case Number(), str():
-            return sort_key(read(right, left.kind)) == sort_key(left.value)
         case _:
-            return bool(float(left.value) == float(right.value))
+            return bool(ordered("<=", left, right) and ordered(">=", left, right))
 
 
-def ordered(sign: str, left: Any, right: Any) -> bool:
-    match left, right:
-        case str(), str():
-            keys = sort_key(read(left, "double")), sort_key(read(right, "double"))
-        case str(), _:
-            keys = sort_key(read(left, right.kind)), sort_key(right.value)
-        case _, str():
-            keys = sort_key(left.value), sort_key(read(right, left.kind))
-        case _:
-            keys = sort_key(left.value), sort_key(right.value)
-    a, b = keys
+def ordered(sign: str, left: Any, right: Any) -> bool | None:
+    if read(left) is None or read(right) is None:
+        return None
+    a, b = sort_key(read(left)), sort_key(read(right))
     return {">": a > b, ">=": a >= b, "<": a < b, "<=": a <= b}[sign]
 
 
-def read(text: str, kind: str) -> Any:
-    if kind == "double":
-        if re.fullmatch(r"[+-]?(\d+\.?\d*|\.\d+)([eE][+-]?\d+)?", text.strip(" \t"), re.ASCII):
-            return float(text)
-        if text.strip(" \t") == "NaN":
-            return float("nan")
-        raise Failure
-    size = 32 if kind == "int" else 64
-    if not re.fullmatch(r"[+-]?\d+", text, re.ASCII):
-        raise Failure
-    number = int(text)
-    if not -(2 ** (size - 1)) <= number < 2 ** (size - 1):
-        raise Failure
-    return number
+def read(value: Any) -> Any:
+    """Return a value as a number, or None if it is not one."""
+    if not isinstance(value, str):
+        return value.value if isinstance(value, Number) else None
+    text = value.strip(" \t")
+    if re.fullmatch(r"[+-]?\d+", text, re.ASCII):
+        return int(text)
+    if re.fullmatch(r"[+-]?(\d+\.?\d*|\.\d+)([eE][+-]?\d+)?|NaN", text, re.ASCII):
+        return float(text)
+    return None
 
 
-def sort_key(number: Any) -> int:
-    """Return a key that sorts doubles as Java does: NaN is last, and -0.0 is before 0.0."""
-    if number != number:
-        return 2**63
-    (bits,) = struct.unpack(">q", struct.pack(">d", float(number)))
-    return bits if bits >= 0 else -(bits & (2**63 - 1)) - 1
+def sort_key(number: Any) -> tuple[bool, Any]:
+    """Return a key that sorts NaN last, as Java does."""
+    return (True, 0) if number != number else (False, number)
 
 
 # --- text ---------------------------------------------------------------------------------------

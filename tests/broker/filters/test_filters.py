@@ -19,7 +19,6 @@ NOT_TRUE = [
     "a = 'X'",
     "A = 'x'",
     "a",
-    "t",
     "m",
     "NOT m",
     "NULL",
@@ -41,28 +40,23 @@ NOT_TRUE = [
     "m NOT CONTAINS 'x'",
     "m NOT STARTSWITH 'x'",
     "m NOT ENDSWITH 'x'",
-    "a CONTAINS ''",
     "a NOT CONTAINS ''",
     "5 CONTAINS '5'",
     "5 NOT CONTAINS '5'",
     "m IS NOT NULL",
     "a IS NULL",
     "m <> m2",
-    "d = 3",  # This is an error, because 3.5 is not an Integer.
-    "NOT (d = 3)",
-    "d = 3 OR TRUE",
-    "d > 3",
+    "d = 3",
     "a > 1",
+    "NOT (a > 1)",
     "a > 1.0",
-    "a > b",  # The values are not doubles.
-    "big > 5",  # The value does not fit the literal's type.
-    "TRUE = t",
-    "(a = 'x') = 'true'",
-    "NOT ((a = 'x') = 'true')",
+    "a > b",  # The values are not numbers.
     "(a = 'x') = 1",
-    "minus = zero",
-    "-(TRUE = t) IS NULL",  # The error occurs before the null test.
-    "NOT a = 'x'",  # NOT binds only to `a`, so a boolean is compared with a string.
+    "minus = zero",  # Two properties are equal only if they have the same text.
+    "minus < zero",
+    "NOT t",
+    "NOT a = 'x'",
+    "NOT m IS NULL",
     "-a = 1",
     "m AND TRUE",
     "a = 'x' AND m > 1",
@@ -76,15 +70,8 @@ def test_an_expression_is_true(text) -> None:
 
 
 @pytest.mark.parametrize("text", NOT_TRUE)
-def test_an_expression_is_false_or_null_or_an_error(text) -> None:
+def test_an_expression_is_false_or_null(text) -> None:
     assert not compile_sql(text).matches(PROPERTIES)
-
-
-def test_conditions_are_evaluated_left_to_right_with_short_circuiting() -> None:
-    assert compile_sql("a = 'x' OR d = 1").matches(PROPERTIES)
-    assert not compile_sql("d = 1 OR a = 'x'").matches(PROPERTIES)
-    assert compile_sql("NOT (a = 'y' AND d = 1)").matches(PROPERTIES)
-    assert not compile_sql("NOT (d = 1 AND a = 'y')").matches(PROPERTIES)
 
 
 REFUSED = {
@@ -125,13 +112,12 @@ REFUSED = {
     "a IN (1)": (1, 7, "unexpected token 1"),
     "a IN ()": (1, 7, "unexpected token )"),
     "'a' IN ('a')": (1, 1, "property"),
-    "NOT a IN ('x')": (1, 1, "property"),
+    "a = NOT b": (1, 5, "unexpected token NOT"),
     "a CONTAINS 1": (1, 12, "unexpected token 1"),
     "a CONTAINS b": (1, 12, "unexpected token b"),
     "a = 9223372036854775808": (1, 5, "64 bits"),
     "a = " + "9" * 5000: (1, 5, "64 bits"),
     "a = 007": (1, 5, "leading zero"),
-    "a = 0.0": (1, 5, "too small"),
     "a = 1e-400": (1, 5, "too small"),
     "a = 1e400": (1, 5, "too large"),
     "a = 'x'" + " " * LENGTH_MAX: (1, 1, "at most"),
@@ -241,7 +227,7 @@ def test_the_longest_property_is_compared_quickly() -> None:
             compile_sql(text).matches({"v": digits})
 
     assert compile_sql("v = 5").matches({"v": "0" * 30_000 + "5"})
-    assert not compile_sql("v > 5").matches({"v": "9" * 30_000})
+    assert compile_sql("v > 5").matches({"v": "9" * 30_000})
 
 
 @pytest.mark.parametrize(
@@ -300,11 +286,9 @@ TEXTS = st.sampled_from(
 )
 VALUES = TEXTS.filter(bool)  # Property values are never empty.
 NUMBERS = st.one_of(
-    st.integers(0, 9).map(lambda n: Number("int", n)),
-    st.sampled_from([2**31 - 1]).map(lambda n: Number("int", n)),
-    st.sampled_from([2**31, 2**63 - 1]).map(lambda n: Number("long", n)),
-    st.sampled_from([0.5, 3.5, 5.0, 1000.0, 1e300, 2.0**63]).map(lambda n: Number("double", n)),
-)
+    st.integers(0, 9),
+    st.sampled_from([2**31 - 1, 2**31, 2**63 - 1, 0.0, 0.5, 3.5, 5.0, 1000.0, 1e300, 2.0**63]),
+).map(Number)
 LITERALS = st.one_of(TEXTS, NUMBERS, st.booleans(), st.none()).map(lambda v: ("literal", v))
 OPERANDS = st.one_of(NAMES.map(lambda name: ("property", name)), LITERALS)
 
