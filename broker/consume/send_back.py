@@ -140,10 +140,6 @@ class SendBackHandler:
         group = broker.state.groups.get(request.group)
         if group is None:
             raise GroupNotFound(request.group, names.group_name_error(request.group) or "")
-        # A proxy uses these values to dead-letter a message before acknowledging it.
-        is_forwarded = request.delay_level < 0 and request.max_reconsume_times == 0
-        if group.retry_queues == 0 and not is_forwarded:
-            return Response()  # The consumer group has disabled retries.
         deferred = context.deferred()
         find_record(
             broker.log_reader,
@@ -183,9 +179,9 @@ class SendBackHandler:
         if self._repeated.is_repeated(request, deferred):
             return
         attempts_max = stated_attempts_max(request.max_reconsume_times, context)
-        is_rejected = request.delay_level < 0
+        is_last = request.delay_level < 0 or group.retry_queues == 0
         encoder = RetryEncoder(broker.state, broker.now_ms(), broker.store_host)
-        if is_retried(group, record.reconsume_times + 1, 0 if is_rejected else attempts_max):
+        if is_retried(group, record.reconsume_times + 1, 0 if is_last else attempts_max):
             topic = self._retry_topic(group)
             queue_id = random.randrange(min(group.retry_queues, topic.write_queues))
             message = self._retry(encoder, record, group, (topic.name, queue_id), request)

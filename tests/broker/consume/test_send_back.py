@@ -172,12 +172,11 @@ def test_a_lower_retry_limit_produces_dead_letters_sooner(harness) -> None:
     assert 1 == len(stored(harness, DEAD, 0))
 
 
-def test_a_group_without_retry_queues_gets_no_retries(harness) -> None:
+def test_a_group_without_retry_queues_gets_a_dead_letter_instead_of_a_retry(harness) -> None:
     group(harness, retryQueueNums=0)
-    messages = harness.machine.queues.messages_total
     answer = send_back(harness, consumed(harness))
 
-    assert (0, messages + 1) == (answer.code, harness.machine.queues.messages_total)
+    assert (0, 1) == (answer.code, len(stored(harness, DEAD, 0)))
 
 
 def test_all_queues_of_the_retry_topic_are_used(harness) -> None:
