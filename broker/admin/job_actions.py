@@ -25,7 +25,7 @@ from dledger_py.broker.retention.sizes import stored_messages
 from dledger_py.broker.state import names
 from dledger_py.broker.state.codec import encode_command
 from dledger_py.broker.state.commands.jobs import MarkDeadLetters
-from dledger_py.broker.state.feature_level import JOB_ACTIONS
+from dledger_py.broker.state.feature_level import EXPIRED_MARKS, JOB_ACTIONS
 from dledger_py.broker.state.replies import Completed, Declined, Done, Reason, Reply
 from dledger_py.broker.store.queue_scans import read_record
 from dledger_py.remoting.commands.job_actions import (
@@ -91,7 +91,9 @@ class JobActionHandler:
         if not broker.leadership.leads:
             return await relay_to_leader(broker, context, RELAY_S)
         broker.require_level(JOB_ACTIONS, "discarding dead letters")
-        if not names.is_dead_letter_topic(request.topic):
+        if request.topic == names.CHECKS_EXHAUSTED_TOPIC:
+            broker.require_level(EXPIRED_MARKS, "discarding expired transactions")
+        elif not names.is_dead_letter_topic(request.topic):
             raise InvalidParameter(f"topic {request.topic!r:.130} is not a dead-letter topic")
         first, end = broker.queues.bounds(*queue)
         end = end if request.end_offset is None else max(first, min(end, request.end_offset))

@@ -7,7 +7,6 @@ import unicodedata
 from collections.abc import Mapping
 from typing import Final
 
-from dledger_py.broker.state import names
 from dledger_py.broker.state.topics import QUEUES_MAX
 from dledger_py.runtime.group_layout import GROUP_COUNT_MAX
 
@@ -124,13 +123,6 @@ def check_identity(setting: str, name: str, *, example: str) -> None:
         "-" if character in FORBIDDEN_IN_NAMES else character for character in name
     )
     check_name(setting, sanitised_name, example=example, blanks=True)
-
-
-def check_topic(setting: str, topic: str) -> None:
-    """Raise ValueError if `topic` is not a valid topic name."""
-    error = names.topic_name_error(topic)
-    if error:
-        raise ValueError(f"{setting}: {error}")
 
 
 def _is_forbidden(character: str) -> bool:

@@ -1,6 +1,7 @@
 """Records which dead letters an operator has resent or discarded.
 
 A dead letter stays in its topic until retention removes it. A marked one does not count as dead.
+The table also marks the expired transactions that were resumed or discarded.
 
 Invariants: A mark is never undone. The table is bounded, and the dead-letter topics share it. A
 change that joins ranges is accepted even if the table is full.

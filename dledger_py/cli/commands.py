@@ -29,6 +29,7 @@ _ADMIN_MODULES: Final = (
     *("admin.dead_letters", "admin.job_actions", "admin.jobs", "admin.lite_topics"),
     *("admin.members", "admin.message_states", "admin.messages", "admin.offsets", "admin.quotas"),
     *("admin.repair", "admin.resize", "admin.retire", "admin.spread", "admin.topics"),
+    "admin.transactions",
 )
 
 COMMANDS: Final = {

@@ -29,7 +29,10 @@ ADMIN_SECTIONS: Final[Mapping[str, Sequence[str]]] = {
         *("blockedMessageGroups", "getBrokerLiteInfo", "getParentTopicInfo"),
         *("getLiteTopicInfo", "getLiteClientInfo", "getLiteGroupInfo"),
     ),
-    "Producers": ("producerConnection", "producer", "resumeTransaction"),
+    "Producers": (
+        *("producerConnection", "producer"),
+        *("expiredTransactions", "resumeTransaction", "discardTransactions"),
+    ),
     "Quotas": ("quota",),
     "Archive": ("unreadableChunks", "giveUpChunk"),
     "Messages": (

@@ -47,6 +47,8 @@ SPANNING = {
     "admin queryTrace -i {id_a}": "",
     "admin queryMsgTraceById -i {id_a}": "",
     "admin resumeTransaction -i 7F00000100000001000000000000000A": "",
+    "admin expiredTransactions": "no expired transactions",
+    "admin discardTransactions --all --dry-run": "would discard",
     "admin getBrokerLiteInfo": "broker-a",
     "admin getParentTopicInfo -p Rooms": "broker-a",
     "admin getLiteTopicInfo -p Rooms -l lobby": "",

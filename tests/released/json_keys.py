@@ -40,6 +40,8 @@ RECORD = Path(__file__).with_suffix(".txt")
 NOT_RUN = {
     "admin giveUpChunk": "It needs a damaged archive. test_lost_chunks reads its JSON.",
     "admin unreadableChunks": "It needs a damaged archive too.",
+    "admin discardTransactions": "It needs an expired transaction.",
+    "admin expiredTransactions": "It needs an expired transaction.",
     "admin resumeTransaction": "It needs a transaction whose check-backs have all failed.",
     "cluster kill-leader": "It needs a cluster of real processes.",
     "dev": "It runs until it is interrupted. The tests in tests/dev read its JSON.",

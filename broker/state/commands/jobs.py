@@ -9,7 +9,7 @@ from dledger_py.broker.state import names
 from dledger_py.broker.state.commands.offsets import ResetOffsets
 from dledger_py.broker.state.dead_letter_marks import QUEUE_RANGES_MAX
 from dledger_py.broker.state.effects import Effect, LimitReached, OffsetsReset
-from dledger_py.broker.state.feature_level import JOB_ACTIONS
+from dledger_py.broker.state.feature_level import EXPIRED_MARKS, JOB_ACTIONS
 from dledger_py.broker.state.pop_resets import reset_pops
 from dledger_py.broker.state.purges import PURGES_MAX, PurgeKey
 from dledger_py.broker.state.replies import Done, Reason, decline
@@ -99,7 +99,10 @@ class PurgeMessages:
 
 @frozen(kw_only=True)
 class MarkDeadLetters:
-    """Record that the dead letters at these offsets were resent or discarded."""
+    """Record that the dead letters at these offsets were resent or discarded.
+
+    From level 10, it also marks expired transactions as resumed or discarded.
+    """
 
     stamped_ms: int
     topic: str
@@ -109,7 +112,11 @@ class MarkDeadLetters:
 
     def apply(self, tables: Tables, position: int) -> Applied:
         queue = self.topic, self.queue_id
-        if not tables.feature_level.has(JOB_ACTIONS) or not names.is_dead_letter_topic(self.topic):
+        has_level = tables.feature_level.has
+        if not (
+            (names.is_dead_letter_topic(self.topic) and has_level(JOB_ACTIONS))
+            or (self.topic == names.CHECKS_EXHAUSTED_TOPIC and has_level(EXPIRED_MARKS))
+        ):
             return Applied(Done(changed=False))
         first, end = tables.first_readable_offset(*queue), tables.queues.next_offset(*queue)
 

@@ -65,7 +65,7 @@ class Discarded(Reply):
 
 @frozen(kw_only=True)
 class DiscardDeadLetters(Request[Discarded]):
-    """Discard a range of the offsets in a dead-letter queue. Code 59182."""
+    """Discard a range of the offsets of dead letters or expired transactions. Code 59182."""
 
     code = RequestCode.DISCARD_DEAD_LETTERS
     topic: str

@@ -11,6 +11,11 @@ UNKNOWN: Final = 0
 COMMIT: Final = 8
 ROLLBACK: Final = 12
 
+EXPIRED_TOPIC: Final = "TRANS_CHECK_MAX_TIME_TOPIC"
+
+EXPIRED_COUNT_KEY: Final = "transactionsExpiredKept"
+"""The runtime key for the number of expired transactions that wait for an operator."""
+
 NOT_PENDING: Final = "find prepared transaction message failed: none is pending at log position"
 """The prefix of the error remark for a transaction that is not pending. The rest of the remark
 gives the log position and the transaction's outcome, if known. The proxy matches this text.

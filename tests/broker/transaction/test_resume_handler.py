@@ -2,8 +2,11 @@
 
 import pytest
 
+from dledger_py.broker.retention.expired_transactions import count_expired
 from dledger_py.broker.state.codec import encode_command
+from dledger_py.broker.state.commands.jobs import MarkDeadLetters
 from dledger_py.broker.state.commands.resizes import RecordResize
+from dledger_py.broker.state.feature_level import EXPIRED_MARKS
 from dledger_py.broker.state.names import CHECKS_EXHAUSTED_TOPIC, HALF_TOPIC
 from dledger_py.broker.state.resizes import ResizeRow
 from dledger_py.broker.transaction.check_back import CheckTimes
@@ -27,8 +30,7 @@ async def expired(checker: CheckBackHarness) -> Record:
     prepared(checker.harness)
     for _ in range(3):
         await checker.after(73 * 3600)
-    (kept,) = stored(checker.harness, CHECKS_EXHAUSTED_TOPIC, 0)
-    return kept
+    return stored(checker.harness, CHECKS_EXHAUSTED_TOPIC, 0)[-1]
 
 
 def resume(checker: CheckBackHarness, message_id: str):
@@ -94,6 +96,32 @@ async def test_only_expired_half_messages_can_be_resumed(checker) -> None:
     assert pending == len(harness.machine.transactions)
 
 
+async def test_a_transaction_is_resumed_only_once(checker) -> None:
+    harness = checker.harness
+    kept = await expired(checker)
+    assert 1 == count_expired(harness.context)
+    for _ in range(2):
+        harness.put(ResumeCheck(msg_id=kept.offset_message_id))
+    harness.end_iteration()
+    resume(checker, kept.offset_message_id)
+
+    assert [29, 0, 29] == [answer.code for answer in harness.client.answers[-3:]]
+    assert (1, 0) == (len(harness.machine.transactions), count_expired(harness.context))
+
+
+async def test_nothing_is_marked_until_all_members_know_the_rule(checker) -> None:
+    harness = checker.harness
+    kept = await expired(checker)
+    harness.machine.feature_level.number = EXPIRED_MARKS - 1
+    mark = MarkDeadLetters(
+        stamped_ms=1, topic=CHECKS_EXHAUSTED_TOPIC, queue_id=0, ranges=((0, 1),), discard=True
+    )
+    harness.ledger.apply(encode_command(mark))
+
+    assert 0 == resume(checker, kept.offset_message_id).code
+    assert 1 == count_expired(harness.context)
+
+
 async def test_a_follower_forwards_a_resume_request(checker) -> None:
     checker.harness.leadership.leads = False
 
@@ -119,10 +147,10 @@ async def test_resuming_is_rejected_like_any_send(checker) -> None:
 
 async def test_resumed_half_messages_in_flight_count_as_pending(checker) -> None:
     harness = checker.harness
-    kept = await expired(checker)
+    copies = [await expired(checker) for _ in range(2)]
     harness.halves.half_messages_max = 1
-    harness.put(ResumeCheck(msg_id=kept.offset_message_id))
-    harness.put(ResumeCheck(msg_id=kept.offset_message_id))
+    for kept in copies:
+        harness.put(ResumeCheck(msg_id=kept.offset_message_id))
     harness.end_iteration()
 
     assert [14, 0] == [answer.code for answer in harness.client.answers[-2:]]
