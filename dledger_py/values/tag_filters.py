@@ -61,29 +61,32 @@ def tag_filter_advice(expression: str) -> str | None:
     return None
 
 
-def intended_conditions(expression: str) -> list[str]:
-    """Return SQL92 conditions for the messages that a suspicious filter was probably meant for.
+def intended_sql(expression: str) -> str | None:
+    """Return an SQL92 filter for the messages that a suspicious filter was probably meant for.
 
-    The list is empty if the filter looks correct. A condition may be invalid.
+    Return None if the filter looks correct. The result may be invalid.
     """
     if tag_filter_advice(expression) is None:
-        return []
+        return None
     if _SQL.search(expression):
-        return [expression]
-    conditions = []
+        return expression
+    tags: list[str] = []
+    conditions: list[str] = []
     for tag in filter(None, map(str.strip, expression.split("||"))):
         if negation := _NEGATION.match(tag):
             conditions.append(f"TAGS <> {_quoted(tag[negation.end() :].strip())}")
             continue
         for word in _words(_AND.sub(" ", tag)):
             if len(parts := _WILDCARD.split(word)) == 1:
-                conditions.append(f"TAGS = {_quoted(word)}")
+                tags.append(_quoted(word))
             else:
                 conditions.append(
                     f"TAGS STARTSWITH {_quoted(parts[0])} AND TAGS ENDSWITH {_quoted(parts[-1])} "
                     f"AND TAGS CONTAINS {_quoted(max(parts, key=len))}"
                 )
-    return conditions
+    if tags:
+        conditions.append(f"TAGS IN ({', '.join(tags)})")
+    return " OR ".join(conditions)
 
 
 def _words(tag: str) -> list[str]:

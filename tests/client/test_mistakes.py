@@ -2,10 +2,12 @@
 
 import pytest
 
+from dledger_py.broker.filters.sql import compile_sql
 from dledger_py.client import Sql
 from dledger_py.client.messages import checked_topic
 from dledger_py.client.produce.message_properties import render_properties
 from dledger_py.client.subscriptions import parse_subscriptions
+from dledger_py.values.tag_filters import intended_sql
 from tests.client.fake_broker import connected
 
 JOINED = "Write 'paid || shipped'"
@@ -42,6 +44,14 @@ def test_a_suspicious_tag_filter_is_refused_with_its_remedies(expression) -> Non
         parse_subscriptions({"Orders": expression})
 
     assert SUSPICIOUS[expression] in str(raised.value)
+
+
+@pytest.mark.parametrize("expression", [text for text in SUSPICIOUS if text != "!paid"])
+def test_the_intended_filter_selects_what_a_suspicious_one_names(expression) -> None:
+    intended = compile_sql(intended_sql(expression))
+
+    assert intended.matches({"TAGS": "paid", "amount": "19.99", "region": "eu"})
+    assert (expression in ("paid || *", " * ")) == intended.matches({"TAGS": "spam"})
 
 
 def test_a_filter_that_ends_with_the_separator_is_taken_literally() -> None:
