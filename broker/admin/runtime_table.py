@@ -20,6 +20,7 @@ from dledger_py.broker.leadership.preferred_leader import preferred_leader_of
 from dledger_py.broker.leadership.profile import profile_of
 from dledger_py.broker.monitoring.archive_monitor import room_warning
 from dledger_py.broker.pop.redelivery import Redelivery
+from dledger_py.broker.retention.expired_transactions import count_expired
 from dledger_py.broker.settings.agreement import CAUTIOUS_SETTINGS
 from dledger_py.broker.settings.live import FILE_NAME, ROCKETMQ_NAMES, LiveSettings
 from dledger_py.broker.sites.lag import LagMeter
@@ -30,6 +31,7 @@ from dledger_py.broker.store.oldest_message import OldestMessage
 from dledger_py.remoting.commands.definitions import SUPPORT_KEY
 from dledger_py.remoting.commands.json_bodies import encode_body
 from dledger_py.remoting.commands.resizes import PAUSED_KEY
+from dledger_py.remoting.commands.transactions import EXPIRED_COUNT_KEY
 from dledger_py.remoting.wire.codes import OUR_VERSION
 
 VERSION_TEXT: Final = {479: "V5_3_3"}[OUR_VERSION]
@@ -274,6 +276,7 @@ class RuntimeTable:
             "transactionsCommitted": str(rates.transactions_committed.total),
             "transactionsRolledBack": str(rates.transactions_rolled_back.total),
             "transactionsExpired": str(rates.transactions_expired.total),
+            EXPIRED_COUNT_KEY: str(count_expired(self.broker)),
             "transactionChecks": str(rates.transaction_checks.total),
         }
 

@@ -59,7 +59,8 @@ class Unfinished:
 
         The cut keeps nothing for the `abandoned` groups, except dead letters.
         """
-        if names.is_dead_letter_topic(topic) and topic not in with_rule:
+        has_marks = names.is_dead_letter_topic(topic) or topic == names.CHECKS_EXHAUSTED_TOPIC
+        if has_marks and topic not in with_rule:
             return self._dead_letters(topic)
         if names.is_retry_topic(topic):
             group = names.group_of_retry_topic(topic)

@@ -33,7 +33,6 @@ from dledger_py.broker.settings.rules import (
     check_identity,
     check_name,
     check_range,
-    check_topic,
 )
 from dledger_py.broker.state.names import is_system_topic
 from dledger_py.ledger.config import LedgerConfig, split_address
@@ -255,9 +254,6 @@ class BrokerConfig:
         doc="how long a stored message is remembered for deduplication, in s; 0 disables "
         "deduplication",
     )
-    deduplication_not_in: tuple[str, ...] = setting(
-        (), doc="the topics that are excluded from deduplication"
-    )
     auto_create_topics: bool = setting(True, doc="create a topic when a producer first sends to it")
     auto_create_groups: bool = setting(
         True,
@@ -411,8 +407,6 @@ class BrokerConfig:
         if not self.groups:
             check_name("broker_name", self.broker_name, example="broker-a")
         delay_levels.parse_levels(self.delay_levels)  # Raises ValueError if invalid.
-        for topic in self.deduplication_not_in:
-            check_topic("deduplication_not_in", topic)
         proxy_protocol.TrustedBalancers(self.proxy_protocol_from)  # Raises ValueError if invalid.
         check_level("log_level", self.log_level)
 

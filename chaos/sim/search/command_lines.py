@@ -123,6 +123,8 @@ NOT_DRAWN: dict[str, str] = {
     "access": "The cluster simulator changes users and policies, and this search has no users.",
     "admin giveUpChunk": "The cluster simulator gives up chunks, and this search damages none.",
     "admin quota": "The cluster simulator changes quotas, which only delay requests.",
+    "admin discardTransactions": "No transaction expires, because its producer keeps running.",
+    "admin expiredTransactions": "No transaction expires, because its producer keeps running.",
     "admin resumeTransaction": "No transaction expires, because its producer keeps running.",
     "admin sendMessage": "It calls the client's `send`, like the producers.",
     "admin updateBrokerConfig": "The cluster simulator changes settings.",

@@ -10,6 +10,7 @@ from collections.abc import Mapping, Sequence
 
 from attrs import evolve, frozen
 
+from dledger_py.admin.health.expired_transactions import expired_transaction_findings
 from dledger_py.admin.health.settings_health import differing_group_counts, settings_findings
 from dledger_py.admin.health.site_health import (
     StandbyHealth,
@@ -194,6 +195,7 @@ def evaluate_health(
     findings += _removed_notes(responsive_servers)
     findings += _paused_topics(members)
     findings += unread_topic_findings(members)
+    findings += expired_transaction_findings(members)
     worst_first = list(Severity)[::-1]
     return Health(
         name_servers=tuple(name_servers),

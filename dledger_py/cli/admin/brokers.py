@@ -1,4 +1,4 @@
-"""The `dledger admin` commands for broker settings, permissions and expired transactions."""
+"""The `dledger admin` commands for broker settings and permissions."""
 
 from collections.abc import Mapping
 from contextlib import suppress
@@ -194,27 +194,6 @@ def add_write_perm(as_json: bool, broker: str) -> None:
     """
     count = run_admin(Admin.add_write_perm, broker)
     _report_routing_change(as_json, broker, count, "sends are again routed to")
-
-
-@admin.command("resumeTransaction")
-@common_options
-@click.option(
-    "-i",
-    "--msgId",
-    "message_id",
-    required=True,
-    help="Offset message id of the expired message in TRANS_CHECK_MAX_TIME_TOPIC, as shown by "
-    "printMsg --json.",
-)
-def resume_transaction(as_json: bool, message_id: str) -> None:
-    """Recheck an expired transaction (not in mqadmin).
-
-    The broker asks the producer for the state of the transaction. Running the command twice creates
-    two half messages, and the producer may commit both.
-    """
-    address = run_admin(settings.resume_transaction, message_id)
-    text = f"{address} will check transaction {message_id} with its producer again"
-    print_result({"messageId": message_id, "broker": address}, text, as_json=as_json)
 
 
 def _report_routing_change(as_json: bool, broker: str, count: int, text: str) -> None:

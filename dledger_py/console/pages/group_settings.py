@@ -87,6 +87,6 @@ def _warnings(old: Settings, new: Settings) -> list[str]:
     when_disabled = {
         "consumeEnable": "The group's consumers stop receiving messages, so its lag grows.",
         "consumeBroadcastEnable": "Broadcasting consumers of the group stop receiving messages.",
-        "retryQueueNums": "Messages that fail are no longer retried, and may be discarded.",
+        "retryQueueNums": "Messages that fail become dead letters without a retry.",
     }
     return [warning for key, warning in when_disabled.items() if old[key] and not new[key]]
