@@ -163,6 +163,7 @@ REPLACEMENTS: Final = 9
 
 UNREAD_TOPICS: Final = 10
 """A topic's first reader skips nothing that has waited for it (see `unread_topics`)."""
+
 EXPIRED_MARKS: Final = 10
 """Expired transactions that were resumed or discarded are marked like dead letters."""
 

@@ -1,5 +1,7 @@
 """Tests that every reader, counter and stale request copes with the gap that follows a loss."""
 
+from functools import partial
+
 import pytest
 
 from dledger_py.broker.pop import keyed_selection
@@ -139,6 +141,7 @@ def test_the_handle_of_a_lost_message_does_not_acknowledge_another_message(tmp_p
 
 
 def test_a_resent_message_is_recognised_after_the_gap(harness):
+    harness.put = partial(harness.put, language="PYTHON")
     for _ in range(2):
         harness.send(b"e", properties="UNIQ_KEY\x01U1\x02")
 

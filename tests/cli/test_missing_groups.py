@@ -47,8 +47,6 @@ SPANNING = {
     "admin queryTrace -i {id_a}": "",
     "admin queryMsgTraceById -i {id_a}": "",
     "admin resumeTransaction -i 7F00000100000001000000000000000A": "",
-    "admin expiredTransactions": "no expired transactions",
-    "admin discardTransactions --all --dry-run": "would discard",
     "admin getBrokerLiteInfo": "broker-a",
     "admin getParentTopicInfo -p Rooms": "broker-a",
     "admin getLiteTopicInfo -p Rooms -l lobby": "",
@@ -87,6 +85,8 @@ SPANNING = {
 ANSWERED_BY_FOLLOWERS = {
     # These do not need a leader. Name servers list the topics of every registered group.
     "admin topicList": ("killed", "forgotten"),
+    "admin expiredTransactions": ("killed", "forgotten"),  # No group has their topic.
+    "admin discardTransactions --all --dry-run": ("killed", "forgotten"),
     "access users": ("killed", "forgotten", "cut off"),
     "access policies": ("killed", "forgotten", "cut off"),
     "events": ("killed", "forgotten", "cut off"),

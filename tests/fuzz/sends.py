@@ -136,6 +136,7 @@ def take_identities(harness: BrokerHarness) -> dict[int, int]:
     """Empty the deduplication cache, so that no input is a duplicate of an earlier input."""
     cache = harness.deduplication_cache
     cache.read_entry()
+    cache.reused.clear()
     identities, cache._tables[0] = cache._tables[0], {}
     return identities
 

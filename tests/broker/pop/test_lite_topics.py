@@ -1,5 +1,7 @@
 """Sending to lite topics, subscribing to them and popping from them."""
 
+from functools import partial
+
 import pytest
 
 from dledger_py.broker.pop import search
@@ -176,6 +178,7 @@ def test_the_limit_applies_only_to_new_lite_topics(harness):
 
 def test_a_resent_message_is_stored_once_in_each_lite_topic(tmp_path):
     harness = OrderingHarness(tmp_path, deduplication_messages=1000).populate().with_lite()
+    harness.put = partial(harness.put, language="PYTHON")
     for name in "aab":
         assert harness.send_with(PARENT, b"x", {LITE_TOPIC: name, "UNIQ_KEY": "U1"}).code == 0
     harness.subscribe("x", "a", "b")
