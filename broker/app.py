@@ -166,7 +166,7 @@ class Broker:
         self.move_guard = MoveGuard(context, ArchiveGuard(context), self.preferred_leader)
         self.pop_queues = PopQueues(context, components.pop_selection(context, self.redelivery))
         self.lite_clients = LiteClients(context.state, context.held_pops)
-        self.lite_cleanup = components.lite_cleanup(context)
+        self.lite_cleanup = components.lite_cleanup(context, losses.report)
         self.pop_owners = PopOwners(context)
         self.sharing = ClientSharing(context, ClientCalls(context))
         self.relayed = RelayedConnections(context, self.pop_owners)

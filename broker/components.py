@@ -10,7 +10,7 @@ from attrs import frozen
 
 from dledger_py.broker.context import BrokerContext
 from dledger_py.broker.delay.deliveries import Deliveries
-from dledger_py.broker.pop.lite_cleanup import LiteCleanup
+from dledger_py.broker.pop.lite_cleanup import LiteCleanup, ReportLosses
 from dledger_py.broker.pop.redelivery import Redelivery
 from dledger_py.broker.pop.selection import PopSelection
 from dledger_py.broker.produce.message_encoding import MessageEncoder
@@ -28,4 +28,4 @@ class Components:
     redelivery: type[Redelivery] = Redelivery
     check_back: type[CheckBack] = CheckBack
     retention: type[Retention] = Retention
-    lite_cleanup: Callable[[BrokerContext], LiteCleanup] = LiteCleanup
+    lite_cleanup: Callable[[BrokerContext, ReportLosses], LiteCleanup] = LiteCleanup

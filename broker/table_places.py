@@ -1,7 +1,6 @@
 """Finds the place of a stored record in the table of pops."""
 
 from dledger_py.broker.context import BrokerContext
-from dledger_py.broker.state import names
 from dledger_py.broker.state.pops import GroupQueue
 from dledger_py.remoting.commands.lite import lite_queue_name
 from dledger_py.remoting.wire import properties as props
@@ -17,7 +16,7 @@ def table_place(broker: BrokerContext, group: str, record: Record) -> tuple[Grou
         return (group, record.topic, record.queue_id), record.queue_offset
     name = record.property(props.LITE_TOPIC) or ""
     row = broker.state.lite_topics.get(record.topic, name)
-    index_offset = broker.queues.offset_of(names.LITE_INDEX, 0, record.physical_offset)
+    index_offset = broker.lite_index.index_offset_of(record.physical_offset)
     if row is None or index_offset is None or index_offset < row.queue_id:
         return None
     group_queue = (group, lite_queue_name(record.topic, name), row.queue_id)

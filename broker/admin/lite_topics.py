@@ -216,7 +216,9 @@ class LiteAdminHandler:
                 pull_offset=popped.next_offset if popped else offset,
                 last_timestamp=max(0, await self._stored_ms(row, offset - 1)),
             )
-            earliest_ms = await self._stored_ms(row, _first_stored(self.broker, row, offset))
+            earliest_ms = await self._stored_ms(
+                row, self.broker.lite_index.next_stored(row, offset)
+            )
         return wire.LiteGroupInfo(
             group=group,
             parent_topic=parent,
@@ -247,7 +249,7 @@ class LiteAdminHandler:
     async def _stored_ms(self, row: LiteTopic, offset: int) -> int:
         """Return the store time of a message, or -1 if there is no such message."""
         index_offset, stored_ms = self.broker.lite_index.index_offset(row, offset), None
-        if index_offset is not None:
+        if index_offset is not None and self.broker.lite_index.unit(index_offset):
             with suppress(MessagesTrimmed):
                 stored_ms = await self.broker.stored_times.of(LITE_INDEX, 0, index_offset)
         return -1 if stored_ms is None else stored_ms
@@ -276,7 +278,7 @@ class _Ranking:
             self._add(self.largest, row.next_offset - offset, name)
         if len(self.oldest) == self.length and -row.queue_id < self.oldest[0][0]:
             return 0  # Even the lite topic's first message is too recent.
-        first = _first_stored(self.broker, row, offset)
+        first = self.broker.lite_index.next_stored(row, offset)
         if (index_offset := self.broker.lite_index.index_offset(row, first)) is not None:
             self._add(self.oldest, -index_offset, name)
         return LOOKUP_STEPS
@@ -293,11 +295,6 @@ def checked_lite_name(name: str) -> str:
     if error := lite_name_error(name):
         raise InvalidParameter(error)
     return name
-
-
-def _first_stored(broker: BrokerContext, row: LiteTopic, offset: int) -> int:
-    """Return the first offset at or after `offset` that has not been trimmed."""
-    return max(offset, broker.lite_index.offset_at(row, broker.queues.min_offset(LITE_INDEX, 0)))
 
 
 def _expiration(topic: TopicConfig) -> int:

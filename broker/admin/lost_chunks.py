@@ -207,6 +207,8 @@ def _kind_of(topic: str) -> str:
         return "delayed"
     if topic == names.HALF_TOPIC:
         return "half"
+    if topic == names.LITE_INDEX:
+        return "lite"
     return "retry" if names.is_retry_topic(topic) else "ordinary"
 
 

@@ -18,7 +18,7 @@ Broker2Client.java.
 """
 
 from collections import defaultdict
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Mapping
 from typing import Any, Final
 
 from attrs import define, field
@@ -27,6 +27,7 @@ from dledger_py.access.permissions import PUB, UPDATE, on_topic
 from dledger_py.broker.admin.lite_topics import checked_lite_name
 from dledger_py.broker.context import BrokerContext
 from dledger_py.broker.errors import (
+    ArchiveUnavailable,
     InvalidParameter,
     MessagesTrimmed,
     NoLeader,
@@ -80,7 +81,10 @@ FinishCallback = Callable[["_Search"], None]
 
 
 LITE_TOPICS_PER_RESET_MAX: Final = 20_000
-"""The maximum number of lite topics in one reset, so that it ends before admin tools time out."""
+"""The maximum number of lite topics in one reset, so that it ends before admin tools time out.
+
+Skipping a backlog has no limit, because it may be the only way to free a full disk.
+"""
 
 LITE_MOVES_PER_ENTRY: Final = 200
 """The number of moves after which a batch is proposed. Applying them takes about 10 ms."""
@@ -450,7 +454,8 @@ def check_lite_reset(broker: BrokerContext, request: ResetOffsets) -> None:
         )
     if request.lite_topic is None:
         totals = state.lite_topics.parents.get(parent)
-        if totals is not None and totals.topics > LITE_TOPICS_PER_RESET_MAX:
+        is_skip = request.timestamp < 0
+        if totals is not None and totals.topics > LITE_TOPICS_PER_RESET_MAX and not is_skip:
             raise InvalidParameter(
                 f"topic {parent!r} has {totals.topics} lite topics, but one reset can move at most "
                 f"{LITE_TOPICS_PER_RESET_MAX}; reset individual lite topics"
@@ -459,7 +464,7 @@ def check_lite_reset(broker: BrokerContext, request: ResetOffsets) -> None:
     row = state.lite_topics.get(parent, checked_lite_name(request.lite_topic))
     if row is None:
         raise InvalidParameter(f"topic {parent!r} has no lite topic {request.lite_topic!r}")
-    first = broker.lite_index.offset_at(row, broker.queues.min_offset(LITE_INDEX, 0))
+    first = broker.lite_index.next_stored(row, 0)
     if request.offset not in (None, -1) and not first <= (request.offset or 0) <= row.next_offset:
         raise InvalidParameter(
             f"invalid offset {request.offset} for lite topic {request.lite_topic!r} "
@@ -489,9 +494,21 @@ class LiteReset:
         lite_topics, name = self.broker.state.lite_topics, self.request.lite_topic
         if name is None:
             self._buckets = lite_topics.rows.bucket_numbers()
-        elif row := lite_topics.get(self.request.topic, name):
-            self._add_move(name, row)
+        elif (row := lite_topics.get(self.request.topic, name)) and not self._add_moves(
+            {name: row}
+        ):
+            return
         self._scan()
+
+    def _add_moves(self, rows: Mapping[str, LiteTopic]) -> bool:
+        """Add the moves of some lite topics, or else refuse the request and return False."""
+        try:
+            for name, row in rows.items():
+                self._add_move(name, row)
+        except ArchiveUnavailable as error:
+            self.deferred.refuse(error)
+            return False
+        return True
 
     def _add_move(self, name: str, row: LiteTopic) -> None:
         request, target = self.request, self.request.offset
@@ -509,8 +526,8 @@ class LiteReset:
             if not self._buckets or len(self._moves) >= LITE_MOVES_PER_ENTRY:
                 self._propose()
                 return
-            for name, row in lite_topics.in_bucket(self.request.topic, self._buckets.pop()).items():
-                self._add_move(name, row)
+            if not self._add_moves(lite_topics.in_bucket(self.request.topic, self._buckets.pop())):
+                return
         self.broker.held_pops.call_soon(self._scan)
 
     def _propose(self) -> None:

@@ -101,22 +101,8 @@ class NewestOffsets:
 
     def survivors(self, run: Run, in_flight: Container[int]) -> Iterator[Run]:
         """Yield the parts of a run that stay. `in_flight` contains offsets of the run's queue."""
-        places = _places(run)
-        stays = [
-            self._stays(key, offset, in_flight)
-            for offset, key in enumerate(_keys(run, places), run.first_offset)
-        ]
-        end = 0
-        for is_kept, neighbours in groupby(stays):
-            first, end = end, end + len(list(neighbours))
-            if is_kept:
-                yield Run(
-                    queue_id=run.queue_id,
-                    first_offset=run.first_offset + first,
-                    units=run.units[UNIT.size * first : UNIT.size * end],
-                    records=run.records[places[first] : places[end]],
-                    stored_ms=run.stored_ms[first:end],
-                )
+        keys = enumerate(_keys(run, _places(run)), run.first_offset)
+        return kept_runs(run, [self._stays(key, offset, in_flight) for offset, key in keys])
 
     def _stays(self, key: bytes | None, offset: int, in_flight: Container[int]) -> bool:
         if key is None or self.by_key.get(key, 0) <= offset:
@@ -125,6 +111,21 @@ class NewestOffsets:
             self.postponed[key] = self.by_key[key]
             return True
         return False
+
+
+def kept_runs(run: Run, stays: Iterable[bool]) -> Iterator[Run]:
+    """Yield the parts of a run that stay, given whether each of its messages does."""
+    places, end = _places(run), 0
+    for is_kept, neighbours in groupby(stays):
+        first, end = end, end + len(list(neighbours))
+        if is_kept:
+            yield Run(
+                queue_id=run.queue_id,
+                first_offset=run.first_offset + first,
+                units=run.units[UNIT.size * first : UNIT.size * end],
+                records=run.records[places[first] : places[end]],
+                stored_ms=run.stored_ms[first:end],
+            )
 
 
 def _places(run: Run) -> list[int]:

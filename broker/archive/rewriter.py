@@ -14,18 +14,20 @@ from typing import Final, NamedTuple
 
 import structlog
 import trio
-from attrs import define, field
+from attrs import Factory, define, field
 
 from dledger_py.archive.chunk_format import CHUNK_BYTES_TARGET, ChunkBuilder, Run
 from dledger_py.archive.chunks import SCAN_BYTES, SCAN_MESSAGES
 from dledger_py.broker.archive.compaction import NewestOffsets, Progress, new_spans
 from dledger_py.broker.archive.errors import StoreFailed
+from dledger_py.broker.archive.lite_release import LiteRelease, Remainder
 from dledger_py.broker.archive.merging import Policy, choose_merge, choose_policy, next_group
 from dledger_py.broker.context import BrokerContext
 from dledger_py.broker.errors import ArchiveUnavailable
 from dledger_py.broker.state import archive as archive_table
 from dledger_py.broker.state.archive import Chunk, ChunkId, PlacedSpan, Span
 from dledger_py.broker.state.commands.archive import DropChunks, RecordChunk
+from dledger_py.broker.state.names import LITE_INDEX
 from dledger_py.broker.store.chunk_runs import run_of
 from dledger_py.ledger.errors import LedgerError
 
@@ -39,6 +41,10 @@ STEP_BYTES_MIN: Final = CHUNK_BYTES_TARGET // 32
 
 RETRY_INTERVAL_S: Final = 60.0
 """How long a topic or a chunk is left alone after a failure. The repair has time to fetch it."""
+
+
+_Survivors = NewestOffsets | Remainder
+"""Selects the messages that a rewritten chunk keeps."""
 
 
 class _Outdated(Exception):
@@ -83,6 +89,9 @@ class Rewriter:
     _settled: dict[str, tuple[int, Policy]] = field(factory=dict, init=False)
     """The size of each topic's chunks, and the policy, when there was last nothing to do."""
     _done_bytes: int = field(default=0, init=False)
+    _lite: LiteRelease = field(
+        default=Factory(lambda self: LiteRelease(self.broker), takes_self=True), init=False
+    )
 
     async def run(self) -> bool:
         """Do the next part of the work, and return whether to continue without a pause."""
@@ -150,6 +159,9 @@ class Rewriter:
     async def _step(self, topic: str) -> bool:
         """Read or replace at most one chunk's worth. Return whether the topic's turn is over."""
         archive = self.broker.state.archive
+        if topic == LITE_INDEX and topic not in self._compacted:
+            await self._release_lite_messages()
+            return False
         if self._compaction is None and topic not in self._compacted:
             self._compaction = self._plan_compaction(topic)
         if self._compaction is not None:
@@ -157,15 +169,27 @@ class Rewriter:
             return False
         policy = self._policy()
         if group := choose_merge(archive, topic, policy, self._unreadable):
-            # Each member needs room for a second copy, which must not cause a shortage.
-            disk = self.broker.disk
-            needed_bytes = disk.floor_bytes + sum(chunk.disk_bytes for chunk in group)
-            if any(room_bytes < needed_bytes for room_bytes in disk.rooms().values()):
+            if not self._has_room(sum(chunk.disk_bytes for chunk in group)):
                 return True
             await self._replace(group, None)
         elif topic not in self._compacted:  # A compaction may have left keys for the next one.
             self._settled[topic] = archive.size_bytes(topic), policy
         return not group
+
+    def _has_room(self, size_bytes: int) -> bool:
+        """Check that each member has room for a second copy, which must not cause a shortage."""
+        disk = self.broker.disk
+        return all(room >= disk.floor_bytes + size_bytes for room in disk.rooms().values())
+
+    async def _release_lite_messages(self) -> None:
+        """Remove the finished messages from one chunk of the lite index."""
+        if (remainder := await self._lite.next_remainder()) is None:
+            self._compacted.add(LITE_INDEX)
+        elif not remainder.offsets or (
+            remainder.chunk.id not in self._unreadable
+            and self._has_room(remainder.chunk.disk_bytes // 2)
+        ):
+            await self._replace([remainder.chunk], remainder)
 
     def _plan_compaction(self, topic: str) -> _Compaction | None:
         state, unreadable = self.broker.state, self._unreadable
@@ -205,7 +229,7 @@ class Rewriter:
         self._compaction = None
         self._compacted.add(compaction.topic)
 
-    async def _replace(self, group: Sequence[Chunk], newest: NewestOffsets | None) -> bool:
+    async def _replace(self, group: Sequence[Chunk], newest: _Survivors | None) -> bool:
         """Replace chunks with one that has neither their expired nor their superseded messages.
 
         Return False, without storing anything, if one of them has been dropped in the meantime.
@@ -213,6 +237,8 @@ class Rewriter:
         broker, table, topic = self.broker, self.broker.state.archive, group[0].topic
         builder = ChunkBuilder(topic)
         placed = [(span, chunk) for chunk in group for span in chunk.spans]
+        if isinstance(newest, Remainder) and not newest.offsets:
+            placed = []
         for span, chunk in sorted(placed, key=lambda item: item[0]):
             offset = table.expired_offset(topic, span.queue_id)
             while offset < span.next_offset and chunk.id in table:
@@ -235,6 +261,8 @@ class Rewriter:
                 command = DropChunks(
                     stamped_ms=broker.now_ms(), rules_version=table.rules_version, chunks=replaced
                 )
+            if isinstance(newest, Remainder) and not self._lite.is_current:
+                return False
             await broker.proposer.commit(command)
         if any(chunk_id in table for chunk_id in replaced):
             raise _Outdated("the topic's chunks have changed")
@@ -282,7 +310,7 @@ class Rewriter:
 def _copy(
     runs: Sequence[Run],
     builder: ChunkBuilder,
-    newest: NewestOffsets | None,
+    newest: _Survivors | None,
     in_flight: Container[int],
 ) -> None:
     for run in runs:

@@ -274,7 +274,9 @@ class _GroupCount:
                 or state.pops.get((group, lite_queue_name(parent, name), lite_topic.queue_id))
             ):
                 return 0
-            index_offset = self.broker.lite_index.index_offset(lite_topic, offset) or 0
+            index_offset = 0
+            with suppress(ArchiveUnavailable):
+                index_offset = self.broker.lite_index.index_offset(lite_topic, offset) or 0
             first = index_offset if first is None else min(first, index_offset)
             return lite_progress.LOOKUP_STEPS
 

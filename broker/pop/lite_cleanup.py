@@ -2,26 +2,33 @@
 
 The leader scans the tables in small steps, and proposes `CleanUpLiteTopics` for what has expired.
 
-Invariants: Ages are measured like those of retention (`GroupClock.age_limit_ms`), so one wrong
-clock cannot make anything expire. A subscription lapses only after the current leader has been
-available long enough for the client to renew it.
+Invariants: A lite topic that has unfinished messages in the archive is deleted only by its parent's
+expiration, and the loss is reported. Ages are measured like those of retention
+(`GroupClock.age_limit_ms`), so one wrong clock cannot make anything expire. A subscription lapses
+only after the current leader has been available long enough for the client to renew it.
 """
 
-from collections.abc import Iterable, Iterator
+from collections import Counter
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from typing import Any, Final
 
 import structlog
 import trio
-from attrs import define
+from attrs import define, field
 
 from dledger_py.actors import SupervisedTask
 from dledger_py.broker.context import BrokerContext
+from dledger_py.broker.errors import ArchiveUnavailable
+from dledger_py.broker.pop.lite_readers import LiteReaders, count_unread
 from dledger_py.broker.proposing.proposer import batched
+from dledger_py.broker.state.archive import ChunkId
 from dledger_py.broker.state.commands.lite import CleanUpLiteTopics
-from dledger_py.broker.state.lite_topics import split_row_key
+from dledger_py.broker.state.lite_topics import LiteTopic, linking_unit, split_row_key
 from dledger_py.broker.state.names import LITE_INDEX
+from dledger_py.broker.state.readers import lite_groups
 from dledger_py.broker.state.topics import TopicConfig
 from dledger_py.ledger.errors import LedgerError
+from dledger_py.monitoring.samples import Yielder
 from dledger_py.remoting.commands.attribute_names import LITE_EXPIRATION
 from dledger_py.remoting.commands.lite import QUEUE_NAME_PREFIX
 
@@ -48,6 +55,9 @@ BUCKETS_PER_STEP: Final = 32
 
 ROWS_PER_STEP: Final = 200
 
+ReportLosses = Callable[[Counter[tuple[str, str]]], None]
+"""Reports how many unconsumed messages were deleted, by parent and consumer group."""
+
 
 @define(eq=False)
 class LiteCleanup(SupervisedTask):
@@ -56,6 +66,9 @@ class LiteCleanup(SupervisedTask):
     """
 
     broker: BrokerContext
+    report_losses: ReportLosses
+    _checked_chunks: frozenset[ChunkId] = field(factory=frozenset, init=False)
+    """The chunks whose gaps contain no marks, because a complete scan has removed those."""
 
     async def work(self) -> None:
         while True:
@@ -88,25 +101,67 @@ class LiteCleanup(SupervisedTask):
         **Raises** `LedgerError` if a proposal fails.
         """
         lite_topics, deleted_count = self.broker.state.lite_topics, 0
-        for numbers in batched(lite_topics.rows.bucket_numbers(), BUCKETS_PER_STEP):
-            expired = tuple(self._expired_topics(numbers))
-            await self._commit(topics=expired)
-            deleted_count += len(expired)
+        losses = Counter[tuple[str, str]]()
+        try:
+            for numbers in batched(lite_topics.rows.bucket_numbers(), BUCKETS_PER_STEP):
+                expired = list(self._expired_topics(numbers))
+                losses.update(await self._delete(expired))
+                deleted_count += len(expired)
+        finally:
+            self.report_losses(losses)
         if deleted_count:
             log.info("lite.topics_deleted", count=deleted_count)
-        for numbers in batched(lite_topics.marks.bucket_numbers(), BUCKETS_PER_STEP):
-            first = self.broker.state.queues.min_offset(LITE_INDEX, 0)
-            marks = (
-                mark for number in numbers for mark in lite_topics.marks.bucket(number).items()
-            )
-            await self._commit(
-                marks=tuple(row_key for row_key, index_offset in marks if index_offset < first)
-            )
+        await self._drop_obsolete_marks()
         await self._drop_abandoned_pops()
 
-    def _expired_topics(self, bucket_numbers: Iterable[int]) -> Iterator[tuple[str, int]]:
-        """Yield the lite topics that are idle, completely trimmed, or have lost their parent."""
+    async def _delete(self, expired: Sequence[tuple[str, LiteTopic]]) -> Counter[tuple[str, str]]:
+        """Delete lite topics, and count the unconsumed messages that were deleted with them."""
+        state, unread, losses = self.broker.state, {}, Counter[tuple[str, str]]()
+        names = {totals.id: name for name, totals in state.lite_topics.parents.items()}
+        groups = lite_groups(state) if expired else {}
+        yielder = Yielder()
+        for row_key, row in expired:
+            parent = names.get(split_row_key(row_key)[0], "")
+            if parent in groups and state.lite_topics.rows.get(row_key) == row:
+                end = row.last_index_offset + 1
+                unread[row_key] = count_unread(self.broker, parent, groups[parent], row, end)
+            await yielder.step()
+        await self._commit(topics=tuple((key, row.last_index_offset) for key, row in expired))
+        for row_key, row in expired:
+            current = state.lite_topics.rows.get(row_key)
+            if row_key in unread and (current is None or current.queue_id != row.queue_id):
+                losses.update(unread[row_key])
+        return losses
+
+    async def _drop_obsolete_marks(self) -> None:
+        state, marks = self.broker.state, self.broker.state.lite_topics.marks
+        chunk_ids = frozenset(chunk.id for chunk in state.archive.of_topic(LITE_INDEX))
+        for numbers in batched(marks.bucket_numbers(), BUCKETS_PER_STEP):
+            first, obsolete = state.queues.min_offset(LITE_INDEX, 0), []
+            for key, target in (
+                mark for number in numbers for mark in marks.bucket(number).items()
+            ):
+                try:
+                    if target < first and self._is_obsolete(key, target, first):
+                        obsolete.append(key)
+                except ArchiveUnavailable:
+                    chunk_ids &= self._checked_chunks
+            await self._commit(marks=tuple(obsolete))
+        self._checked_chunks = chunk_ids
+
+    def _is_obsolete(self, key: str, target: int, first_in_log: int) -> bool:
+        """Check a mark or a link whose target has left the log. **Raises** `ArchiveUnavailable`."""
+        placed = self.broker.state.archive.find(LITE_INDEX, 0, target)
+        if placed is None or target < placed[0].first_offset:
+            return True
+        if (index_offset := linking_unit(key)) is not None:
+            return index_offset < first_in_log
+        return placed[1].id not in self._checked_chunks and not self.broker.lite_index.unit(target)
+
+    def _expired_topics(self, bucket_numbers: Iterable[int]) -> Iterator[tuple[str, LiteTopic]]:
+        """Yield the lite topics that are idle, have nothing left to deliver, or have no parent."""
         state = self.broker.state
+        readers = LiteReaders.of(self.broker) if LITE_INDEX in state.archive.topics() else None
         first_index_offset = state.queues.min_offset(LITE_INDEX, 0)
         cutoffs_ms = {
             totals.id: self._idle_cutoff_ms(parent)
@@ -115,9 +170,17 @@ class LiteCleanup(SupervisedTask):
         for number in bucket_numbers:
             for row_key, row in state.lite_topics.rows.bucket(number).items():
                 cutoff_ms = cutoffs_ms.get(split_row_key(row_key)[0])
-                is_trimmed = row.last_index_offset < first_index_offset
+                is_trimmed = row.last_index_offset < first_index_offset and not (
+                    readers is not None
+                    and self._may_be_archived(row)
+                    and readers.first_unfinished(row_key, row) < row.next_offset
+                )
                 if cutoff_ms is None or is_trimmed or row.last_stored_ms < cutoff_ms:
-                    yield row_key, row.last_index_offset
+                    yield row_key, row
+
+    def _may_be_archived(self, row: LiteTopic) -> bool:
+        first = self.broker.state.archive.first_offset(LITE_INDEX, 0)
+        return first is not None and first <= row.last_index_offset
 
     async def _drop_abandoned_pops(self) -> None:
         pops = self.broker.state.pops

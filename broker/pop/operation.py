@@ -39,7 +39,13 @@ from dledger_py.broker.pop.owners import PopOwners
 from dledger_py.broker.pop.queues import PopQueues
 from dledger_py.broker.pop.responses import PopResponse, build_response, empty_response
 from dledger_py.broker.pop.search import LEASE_REQUESTS_MAX, Search, SearchResult
-from dledger_py.broker.pop.selected import RECHECK_MS, QueueQuery, SelectedMessages, spans_of
+from dledger_py.broker.pop.selected import (
+    RECHECK_MS,
+    QueueQuery,
+    SelectedMessages,
+    index_of,
+    spans_of,
+)
 from dledger_py.broker.pop.selection import PopSelection
 from dledger_py.broker.pop.sequences import PopSequences
 from dledger_py.broker.pop.suspects import SuspectGate
@@ -500,7 +506,8 @@ class PopOperation:
             self.broker.cold_reads.read(self._read_records, self._on_read, self._fail, self._owner)
 
     def _located_again(self, part: SelectedMessages) -> SelectedMessages:
-        spans = spans_of(self.broker.queues, part.group_queue, part.lease_request.runs)
+        index = index_of(self.broker, part.group_queue[1])
+        spans = spans_of(index, part.group_queue, part.lease_request.runs)
         if sum(len(span.chosen) for span in spans) != part.count:
             raise MessagesTrimmed
         return evolve(part, spans=spans)

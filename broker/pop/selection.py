@@ -371,7 +371,7 @@ class PopSelection:
         offset, end = self._remaining(query)
         if offset >= end or index.range(topic, queue_id, offset, 1):
             return None
-        return skip_to(query, offset, index.min_offset(topic, queue_id))
+        return skip_to(query, offset, index.min_offset(topic, queue_id, offset))
 
     def _select_keyed(
         self, query: QueueQuery, queue: PopQueue | None, limit: int, bytes_max: int

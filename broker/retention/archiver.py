@@ -32,6 +32,7 @@ from dledger_py.archive.chunk_format import CHUNK_BYTES_TARGET
 from dledger_py.broker.archive.errors import StoreFailed
 from dledger_py.broker.context import BrokerContext
 from dledger_py.broker.errors import MessagesTrimmed
+from dledger_py.broker.retention import lite_messages
 from dledger_py.broker.retention.copier import ChunkTooLarge, Copier
 from dledger_py.broker.retention.rules import Cuts, TopicCut
 from dledger_py.broker.retention.unfinished import Unfinished
@@ -41,6 +42,7 @@ from dledger_py.broker.state.archive import Chunk, ChunkId
 from dledger_py.broker.state.commands.archive import first_pending_offset, lack_of_rows
 from dledger_py.broker.state.commands.log import QueueStart
 from dledger_py.broker.state.commands.trims import QueueTrim, TrimMessages, without_pending
+from dledger_py.broker.state.feature_level import LITE_ARCHIVE
 from dledger_py.broker.state.names import LITE_INDEX, is_retry_topic
 from dledger_py.broker.state.needs import Range
 from dledger_py.broker.state.replies import Declined
@@ -155,9 +157,12 @@ class Archiver:
             await yielder.step(5 * len(state.queues.by_topic.get(topic, ())))
         readers = await self.losses.find_readers() if parts else {}
         for batch in _batches(parts):
+            expired = (start for part in batch for start in part.command.expired)
+            lite_end = next((end for topic, _id, end in expired if topic == LITE_INDEX), 0)
+            lite_losses = await lite_messages.count_losses(self.broker, lite_end)
             # Otherwise a merge could upload a chunk in vain, or be counted as a loss.
             async with self.broker.archive.writing:
-                await self._commit(batch, readers, Losses())  # The next check retries the rest.
+                await self._commit(batch, readers, lite_losses)  # The next check retries the rest.
 
     # --- trimming --------------------------------------------------------------------------------
 
@@ -184,7 +189,8 @@ class Archiver:
                 if attempts[topic] >= ATTEMPTS_MAX:
                     raise TrimDelayed(reason)
                 # A topic without a chunk gets a second chance, because its plan costs nothing.
-                if topic != LITE_INDEX and (topic in copied or attempts[topic] > 1):
+                may_copy = topic != LITE_INDEX or self.broker.state.feature_level.has(LITE_ARCHIVE)
+                if may_copy and (topic in copied or attempts[topic] > 1):
                     contended.add(topic)
 
     async def _plan_step(
@@ -228,6 +234,10 @@ class Archiver:
                     state, topic, queue_id, (first, min(kept, end)), broker.now_ms()
                 )
                 ranges = joined([*pending, (kept, end)])
+                if topic == LITE_INDEX and ranges and topic not in contended:
+                    ranges = await lite_messages.unfinished_ranges(
+                        broker, ranges[0], STEP_BYTES_MAX
+                    )
                 archived = _fewer_ranges(ranges, max(1, RANGES_MAX // len(queue_ids)))
                 archived = state.queues.gaps(topic, queue_id).remove_from(archived)
                 queues.append(QueueTrim(topic, queue_id, first, end, archived))
@@ -286,12 +296,16 @@ class Archiver:
         self, cuts: Cuts, topics: Sequence[_TopicTrim], position: int, end: End
     ) -> _Conflicts:
         readers = await self.losses.find_readers()
-        lite_losses = await self.losses.count_lite(position)
+        keeps_lite = LITE_INDEX in cuts.by_topic or any(
+            topic.topic == LITE_INDEX and topic.chunk for topic in topics
+        )
+        lite_losses = Losses() if keeps_lite else await self.losses.count_lite(position)
         conflicts: _Conflicts = {}
         for batch in _batches(self._part(topic, cuts, end) for topic in topics):
             conflicts |= await self._commit(batch, readers, lite_losses)
         if conflicts or not end.index:
             return conflicts
+        await lite_messages.keep_links(self.broker)
         command = evolve(self._command(), index=end.index, position=end.position)
         return await self._commit([_Part(_NO_TOPIC, command)], readers, lite_losses)
 
@@ -377,7 +391,7 @@ class Archiver:
                 ends[queue] = max(ends.get(queue, 0), span.next_offset)
         unread = self.losses.find_unread(readers, ends)
         losses = self.losses.count_trimmed(readers, command.queues)
-        if any(queue.topic == LITE_INDEX for queue in command.queues):
+        if (LITE_INDEX, 0) in ends or any(queue.topic == LITE_INDEX for queue in command.queues):
             losses.update(lite_losses)
         self.losses.announce(losses, unread)
         if isinstance(reply := await self.broker.proposer.commit(command), Declined):

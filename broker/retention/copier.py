@@ -4,8 +4,9 @@ The log is read once, in windows that all queues share, and parts that contain n
 skipped. A worker thread reads each window. The records are verified and copied on the event loop in
 short slices, because a thread would hold the GIL for longer and at less predictable times.
 
-Invariants: With the compiled extension, no Python code runs per message. Between two yields, the
-copier processes more than the log has grown in the meantime, so it keeps up with any producer.
+Invariants: With the compiled extension, no Python code runs per message, except for lite messages.
+Between two yields, the copier processes more than the log has grown in the meantime, so it keeps up
+with any producer.
 """
 
 from bisect import bisect_right
@@ -24,10 +25,12 @@ from dledger_py.broker.context import BrokerContext
 from dledger_py.broker.errors import MessagesTrimmed
 from dledger_py.broker.formats import UNIT, UNIT_LOCATION
 from dledger_py.broker.state.commands.trims import QueueTrim
+from dledger_py.broker.state.names import LITE_INDEX
 from dledger_py.broker.state.needs import Range
 from dledger_py.broker.store.chunk_runs import run_of
 from dledger_py.broker.store.message_reader import MessageReader
-from dledger_py.broker.store.units import Units
+from dledger_py.broker.store.units import NO_QUEUE_OFFSET, Units
+from dledger_py.remoting.wire.message import patch_offsets
 
 SLICE_BYTES: Final = 256 * 1024
 """The size of the records that are copied without yielding. That takes about 0.5 ms."""
@@ -94,6 +97,10 @@ class _Cursor:
     queue_id: int
     ranges: deque[Range]
 
+    def __lt__(self, other: "_Cursor") -> bool:
+        """Order the cursors of the lite index and a parent, which can be at the same record."""
+        return self.topic < other.topic
+
 
 @define(eq=False)
 class Copier:
@@ -158,6 +165,8 @@ class Copier:
             count = max(1, bisect_right(list(accumulate(sizes)), SLICE_BYTES))
         units = units[: count * UNIT.size]
         records = window.records(units, first)
+        if cursor.topic == LITE_INDEX:
+            records = _without_queue_offsets(records, units)
         if cursor.topic not in self._builders:
             self._builders[cursor.topic] = ChunkBuilder(cursor.topic)
         self._builders[cursor.topic].add(run_of(cursor.queue_id, first, units, records))
@@ -185,3 +194,12 @@ class Copier:
             await trio.lowlevel.checkpoint()
             grown_bytes = self.broker.ledger.committed_position - before
             self._budget_bytes = max(SLICE_BYTES, 2 * grown_bytes)
+
+
+def _without_queue_offsets(records: bytes, units: bytes) -> bytes:
+    """Remove the index offsets from lite messages, because they look like those of the parent."""
+    patched, start = bytearray(records), 0
+    for position, size in UNIT_LOCATION.iter_unpack(units):
+        patch_offsets(patched, start, NO_QUEUE_OFFSET, position)
+        start += size
+    return bytes(patched)

@@ -52,7 +52,7 @@ from dledger_py.broker.retention.unread_losses import Losses, UnreadLosses
 from dledger_py.broker.retention.unread_topics import UnreadTopicSurvey
 from dledger_py.broker.state.commands.log import TrimLog
 from dledger_py.broker.state.commands.trims import QueueTrim
-from dledger_py.broker.state.feature_level import ARCHIVE
+from dledger_py.broker.state.feature_level import ARCHIVE, LITE_ARCHIVE
 from dledger_py.broker.state.names import LITE_INDEX
 from dledger_py.broker.state.replies import Declined
 from dledger_py.broker.store.entry_times import timestamp_after
@@ -70,8 +70,8 @@ LAGGING_MEMBER_BYTES_MAX: Final = 1 << 30
 """How far the log may grow beyond its retention limits to let a lagging member catch up."""
 
 LITE_MARGIN: Final = 0.25
-"""How far popped lite messages may hold the log beyond `retention_bytes`, as a share of it. Lite
-topics are read through an index of the log, so their messages cannot move to the archive.
+"""How far popped lite messages may hold the log beyond `retention_bytes`, as a share of it. This
+applies only without `keep_unfinished`, because they otherwise move to the archive.
 """
 
 QUEUES_MAX: Final = 100
@@ -327,12 +327,16 @@ class Retention(SupervisedTask):
 
     def _first_popped_lite_position(self) -> int | None:
         broker, limit_bytes = self.broker, self.broker.config.retention_bytes
+        if broker.keeps_unfinished and broker.state.feature_level.has(LITE_ARCHIVE):
+            return None
         now_ms, positions = broker.now_ms(), []
         for (_group, topic, queue_id), queue in broker.state.pops.queues():
             is_lite = topic.startswith(QUEUE_NAME_PREFIX)
             offset = queue.first_needed_offset(now_ms) if is_lite else None
-            if offset is not None and (unit := broker.lite_index.range(topic, queue_id, offset, 1)):
-                positions.append(broker.state.log_losses.in_log(unit.location()[0]))
+            if offset is not None and (
+                at := broker.lite_index.position_in_log(topic, queue_id, offset)
+            ):
+                positions.append(broker.state.log_losses.in_log(at))
         if not positions:
             return None
         lowest = broker.ledger.log.end_position - int(limit_bytes * (1 + LITE_MARGIN))

@@ -24,12 +24,14 @@ from attrs import define, evolve, field
 
 from dledger_py.broker.clients.current_readers import awaited_offsets, current_readers
 from dledger_py.broker.context import BrokerContext
+from dledger_py.broker.retention.lite_messages import backlogs_of_parents, queue_readers
 from dledger_py.broker.retention.rules import Cuts, Rules, TopicCut, ends_of, highest
 from dledger_py.broker.retention.sizes import stored_messages
 from dledger_py.broker.state import archive, names
 from dledger_py.broker.state.archive import Chunk, count_rows
 from dledger_py.broker.state.commands.trims import without_pending
-from dledger_py.broker.state.feature_level import UNFINISHED
+from dledger_py.broker.state.feature_level import LITE_ARCHIVE, UNFINISHED
+from dledger_py.broker.state.readers import is_lite_parent
 from dledger_py.broker.state.retention_rules import can_have_rule, rule_sources
 from dledger_py.broker.store.disk_monitor import Backlog
 from dledger_py.monitoring.samples import Yielder
@@ -59,6 +61,8 @@ class Unfinished:
 
         The cut keeps nothing for the `abandoned` groups, except dead letters.
         """
+        if topic == names.LITE_INDEX:  # `lite_messages` selects the unfinished ones.
+            return TopicCut() if self.broker.state.feature_level.has(LITE_ARCHIVE) else None
         has_marks = names.is_dead_letter_topic(topic) or topic == names.CHECKS_EXHAUSTED_TOPIC
         if has_marks and topic not in with_rule:
             return self._dead_letters(topic)
@@ -115,7 +119,9 @@ class Unfinished:
             if delayed_trim:
                 ends = await self.rules.offsets_at(topic, delayed_trim.position)
                 size_bytes += await self.rules.log_bytes(topic, cut.unneeded, ends)
-            if size_bytes:
+            if size_bytes and topic == names.LITE_INDEX:
+                backlogs += backlogs_of_parents(self.broker, size_bytes)
+            elif size_bytes:
                 backlogs.append(Backlog(size_bytes, topic, self._slowest_group(topic)))
             await self._yielder.step(len(chunks))
         return sorted(backlogs, reverse=True)
@@ -145,6 +151,8 @@ class Unfinished:
 
     def _readers(self, topic: str, with_rule: Container[str]) -> list[str]:
         """Return the readers of a topic that could have a rule, but has none."""
+        if is_lite_parent(self.broker.state, topic):
+            return queue_readers(self.broker, topic)
         config = self.broker.state.topics.get(topic)
         if config is None or topic in with_rule or not can_have_rule(config):
             return []
@@ -206,7 +214,7 @@ class Unfinished:
         if names.is_dead_letter_topic(topic):
             return topic.removeprefix(names.DEAD_LETTER_PREFIX)
         return min(
-            current_readers(self.broker, topic),
+            queue_readers(self.broker, topic),
             key=lambda group: (
                 sum(self.rules.until_consumed(topic, [group]).unneeded.values()),
                 group in self.broker.state.idle_groups.since_ms,  # Prefer a group that is in use.

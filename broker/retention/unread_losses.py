@@ -7,7 +7,6 @@ to the archive is not lost until it expires there.
 
 from collections import Counter, defaultdict
 from collections.abc import Iterable, Mapping, Sequence
-from functools import partial
 from typing import NamedTuple
 
 import structlog
@@ -15,14 +14,12 @@ from attrs import define
 
 from dledger_py.broker.clients.current_readers import current_groups, current_topics
 from dledger_py.broker.context import BrokerContext
-from dledger_py.broker.message_states import lite_progress
 from dledger_py.broker.monitoring.events import Events
+from dledger_py.broker.retention.lite_messages import count_losses
 from dledger_py.broker.retention.sizes import stored_messages
 from dledger_py.broker.state.commands.trims import QueueTrim
-from dledger_py.broker.state.lite_topics import LiteTopic
 from dledger_py.broker.state.names import LITE_INDEX, dead_letter_topic_name
 from dledger_py.broker.state.needs import Range, count_within
-from dledger_py.broker.state.readers import lite_groups
 from dledger_py.monitoring.samples import Yielder
 from dledger_py.remoting.commands.offset_ranges import joined, outside
 
@@ -129,29 +126,11 @@ class UnreadLosses:
 
     async def count_lite(self, position: int) -> Losses:
         """Count the messages that lite groups would lose if the log started at `position`."""
-        broker, state, losses = self.broker, self.broker.state, Losses()
-        first_stored = state.queues.min_offset(LITE_INDEX, 0)
-        if not state.lite_topics.count:
-            return losses
-        first_kept = broker.queues.first_at(LITE_INDEX, 0, state.log_losses.position_of(position))
-
-        def visit(parent: str, groups: Sequence[str], _name: str, row: LiteTopic) -> int:
-            if row.queue_id >= first_kept or row.last_index_offset < first_stored:
-                return 0
-            start = broker.lite_index.offset_at(row, first_stored)
-            end = broker.lite_index.offset_at(row, first_kept)
-            for group in groups:
-                unread = end - max(start, lite_progress.offset_in(state, group, parent, row))
-                if unread > 0:
-                    losses[parent, group] += unread
-            is_whole = row.queue_id >= first_stored and row.last_index_offset < first_kept
-            return len(groups) if is_whole else lite_progress.LOOKUP_STEPS
-
-        for parent, groups in lite_groups(state).items():
-            lagging = [group for group in groups if state.lite_topics.lag(group, parent)]
-            if lagging and first_kept > first_stored:
-                await lite_progress.scan_lite_topics(state, parent, partial(visit, parent, lagging))
-        return losses
+        broker = self.broker
+        if not broker.state.lite_topics.count:
+            return Losses()
+        position = broker.state.log_losses.position_of(position)
+        return await count_losses(broker, broker.queues.first_at(LITE_INDEX, 0, position))
 
     def announce(self, losses: Losses, unread: Iterable[Unread]) -> None:
         """Log what a command may delete, because a leader that fails cannot report the outcome."""

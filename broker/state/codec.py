@@ -35,6 +35,7 @@ from dledger_py.broker.state.commands.jobs import MarkDeadLetters, PurgeMessages
 from dledger_py.broker.state.commands.lite import (
     ChangeLiteSubscription,
     CleanUpLiteTopics,
+    KeepLiteLinks,
     ResetLiteOffsets,
 )
 from dledger_py.broker.state.commands.locks import LockQueues, UnlockQueues
@@ -180,6 +181,7 @@ COMMANDS: Final[Mapping[int, type[Command]]] = {
     92: RecordGroupUse,
     95: IfUnchanged,
     96: RecordBroadcasts,
+    98: KeepLiteLinks,
 }
 """The commands that are encoded as CBOR, keyed by tag. All of them have version 1."""
 

@@ -167,6 +167,9 @@ UNREAD_TOPICS: Final = 10
 EXPIRED_MARKS: Final = 10
 """Expired transactions that were resumed or discarded are marked like dead letters."""
 
+LITE_ARCHIVE: Final = 10
+"""Unfinished lite messages move to the archive (see `lite_topics`)."""
+
 HIGHEST: Final = 10
 """The highest level that this build supports."""
 

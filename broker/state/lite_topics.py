@@ -6,6 +6,9 @@ the previous unit of the same lite topic. The table holds the index offset of ea
 message, and a *mark* with the index offset of every 64th message. Any message can therefore be
 found by following at most 63 links (see `store.lite_index`).
 
+Unfinished messages move to the archive together with their units. A link from the log into the
+archive cannot be derived from the log, so the table keeps it until its unit is archived too.
+
 Pops treat a lite topic as a queue named `%LMQ%$<parent>$<name>`. The queue id is the index offset
 of the first message, so a lease request for an expired lite topic cannot apply to its successor.
 
@@ -36,6 +39,8 @@ from dledger_py.remoting.wire.message import MalformedRecord, properties_of
 
 MARK_INTERVAL: Final = 64
 """The number of messages per mark. This number is part of the snapshot format."""
+
+_LINK_PREFIX: Final = "$"
 
 
 class LiteTopic(Struct, array_like=True, frozen=True, gc=False):
@@ -70,6 +75,8 @@ class Parent:
     """The sum of the next offsets of the lite topics."""
     next_group_id: int = 0
     groups: dict[str, GroupProgress] = field(factory=dict)
+    released: int = 0
+    """The end of the index when the last lite group was deleted. No earlier message is awaited."""
 
     def offset(self, group: str, lite_topic: LiteTopic) -> int | None:
         """Return a consumer group's offset in one of this parent's lite topics."""
@@ -113,7 +120,9 @@ class LiteTopics:
     rows: PackedTable[LiteTopic] = field(factory=lambda: PackedTable(_ROW_DECODER))
     """The lite topics, keyed by `<parent id>$<name>`."""
     marks: PackedTable[int] = field(factory=lambda: PackedTable(_MARK_DECODER))
-    """The index offsets of the marked messages, keyed by `<queue id>$<offset>`."""
+    """The index offsets of the marked messages, keyed by `<queue id>$<offset>`, and the targets of
+    the links into the archive, keyed by `$<index offset>`.
+    """
 
     def get(self, parent: str, name: str, queue_id: int | None = None) -> LiteTopic | None:
         """Return a lite topic, or None if it does not exist or has a different queue id."""
@@ -140,6 +149,14 @@ class LiteTopics:
             return lite_topic.next_offset - 1, lite_topic.last_index_offset
         return marked, self.marks.get(f"{lite_topic.queue_id}${marked}")
 
+    def kept_link(self, index_offset: int) -> int | None:
+        """Return the index offset to which a unit links, if that link leads into the archive."""
+        return self.marks.get(f"{_LINK_PREFIX}{index_offset}")
+
+    def keep_link(self, index_offset: int, previous: int) -> None:
+        """Record a link that leads into the archive."""
+        self.marks.put(f"{_LINK_PREFIX}{index_offset}", previous)
+
     def offset(self, group: str, parent: str, name: str, queue_id: int | None = None) -> int | None:
         """Return the group's offset in a lite topic, or None if it has none."""
         row = self.get(parent, name, queue_id)
@@ -161,14 +178,20 @@ class LiteTopics:
         replies: Sequence[MessageReply],
         first_index_offset: int,
         stamped_ms: int,
+        archive_end: int,
     ) -> IndexLiteMessages:
-        """Append the stored messages to their lite topics, and create any that do not exist."""
+        """Append the stored messages to their lite topics, and create any that do not exist.
+
+        `archive_end` is the index offset after the last archived message, or 0.
+        """
         units, topics = [], {}
         for index_offset, message in enumerate(messages, first_index_offset):
             link = 0
             if not isinstance(replies[message.number], Reason):
                 link = self._append(message.parent, message.name, index_offset, stamped_ms)
                 topics[message.parent, message.name] = True
+                if index_offset - link < archive_end:
+                    self.keep_link(index_offset, index_offset - link)
             units.append(UNIT.pack(message.position, message.size, link))
         return IndexLiteMessages(first_index_offset, b"".join(units), tuple(topics))
 
@@ -243,11 +266,27 @@ class LiteTopics:
             for name, totals in sorted(self.parents.items())
         ]
 
+    def released_rows(self) -> list[tuple[str, int]]:
+        """Return sorted rows of (parent, `Parent.released`), except where that is 0."""
+        parents = sorted(self.parents.items())
+        return [(name, totals.released) for name, totals in parents if totals.released]
+
+    def restore_released(self, row: tuple[str, int]) -> None:
+        """Restore a row of `released_rows`. **Raises** `MalformedCommand` for an unknown parent."""
+        if row[0] not in self.parents:
+            raise MalformedCommand(f"topic {row[0]!r} has no lite topics to release")
+        self.parents[row[0]].released = row[1]
+
     def restore_parent(self, row: ParentRow) -> None:
         """Restore the totals of a parent from a snapshot."""
         groups = {name: GroupProgress(number, consumed) for name, number, consumed in row.groups}
         self.parents[row.name] = Parent(row.id, row.topics, row.messages, row.next_group_id, groups)
         self.count += row.topics
+
+
+def linking_unit(mark_key: str) -> int | None:
+    """Return the index offset in a key of `LiteTopics.marks`, if it is the key of a link."""
+    return int(mark_key[1:]) if mark_key.startswith(_LINK_PREFIX) else None
 
 
 def split_row_key(key: str) -> tuple[int, str]:

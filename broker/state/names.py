@@ -38,6 +38,9 @@ LITE_INDEX: Final = "$lite"
 a topic, and no topic can have this name.
 """
 
+ARCHIVED_LITE_TOPICS: Final = "$lite$archived"
+"""The name under which `rule_changes` records that archived lite messages may be needed again."""
+
 SYSTEM_TOPICS: Final = frozenset(
     {
         TEMPLATE_TOPIC,

@@ -25,7 +25,7 @@ def readers_of(tables: Tables, topic: str) -> list[str]:
         owner = names.group_of_retry_topic(topic)
         if owner in tables.groups and topic in topics_read_by(tables, owner):
             groups.append(owner)
-    elif _is_lite_parent(tables, topic):
+    elif is_lite_parent(tables, topic):
         groups += lite_groups(tables).get(topic, ())
     return list(dict.fromkeys(groups))
 
@@ -33,7 +33,7 @@ def readers_of(tables: Tables, topic: str) -> list[str]:
 def topics_read_by(tables: Tables, group: str) -> list[str]:
     """Return the topics that a consumer group reads, or would read if it were re-created."""
     topics = tables.subscribed_topics(group)
-    if _is_lite_parent(tables, parent := tables.groups.options(group).lite_parent):
+    if is_lite_parent(tables, parent := tables.groups.options(group).lite_parent):
         topics.append(parent)
     retry_topics = (
         names.retry_topic_name(group),
@@ -73,6 +73,7 @@ def lite_groups(tables: Tables) -> dict[str, list[str]]:
     return {parent: sorted(group_names) for parent, group_names in groups.items()}
 
 
-def _is_lite_parent(tables: Tables, topic: str) -> bool:
+def is_lite_parent(tables: Tables, topic: str) -> bool:
+    """Check whether a topic has the message type LITE."""
     config = tables.topics.get(topic)
     return config is not None and (MESSAGE_TYPE, "LITE") in config.attributes

@@ -345,7 +345,8 @@ def restore_expired_offset(tables: Tables, row: tuple[str, int, int]) -> None:
 
 def restore_chunk(tables: Tables, chunk: Chunk) -> None:
     archive = tables.archive
-    is_valid = chunk.is_well_formed() and chunk.topic in tables.topics
+    exists = chunk.topic in tables.topics or chunk.topic == LITE_INDEX
+    is_valid = chunk.is_well_formed() and exists
     if not is_valid or chunk.id > archive.highest_id or archive.overlapping(chunk):
         raise MalformedCommand(f"invalid chunk {tuple(chunk.id)} of topic {chunk.topic!r}")
     archive.add(chunk)

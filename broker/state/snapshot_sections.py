@@ -111,6 +111,7 @@ class SectionKind(IntEnum):
     GROUP_TAGS = 58
     IDLE_GROUPS = 59
     UNREAD_TOPICS = 60
+    LITE_RELEASES = 62
 
 
 @frozen(kw_only=True)
@@ -501,6 +502,12 @@ SECTIONS: Final[dict[SectionKind, Section]] = {
         lambda tables: tables.unread_topics.rows(),
         lambda tables, row: tables.unread_topics.restore(row),
         key=attrgetter("topic"),
+    ),
+    SectionKind.LITE_RELEASES: _table_section(
+        tuple[str, int],  # parent, index offset
+        lambda tables: tables.lite_topics.released_rows(),
+        lambda tables, row: tables.lite_topics.restore_released(row),
+        key=itemgetter(0),
     ),
 }
 """The definition of each kind of section, in the order in which the sections are written."""

@@ -150,7 +150,10 @@ class Tables:
         if not for_lite_topics:
             return applied
         first = self.queues.extend(names.LITE_INDEX, len(for_lite_topics), command.stamped_ms)
-        indexed = self.lite_topics.add(for_lite_topics, applied.reply, first, command.stamped_ms)
+        archive_end = self.archive.next_offset(names.LITE_INDEX, 0)
+        indexed = self.lite_topics.add(
+            for_lite_topics, applied.reply, first, command.stamped_ms, archive_end
+        )
         return Applied(applied.reply, [*applied.effects, indexed])
 
     def _begin_transactions(self, applied: Applied, stamped_ms: int) -> None:

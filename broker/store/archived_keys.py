@@ -22,6 +22,7 @@ from dledger_py.broker.errors import ArchiveUnavailable, SearchAborted
 from dledger_py.broker.formats import UNIT_LOCATION
 from dledger_py.broker.owners import BROKER
 from dledger_py.broker.state.archive import Chunk
+from dledger_py.broker.state.names import LITE_INDEX
 from dledger_py.broker.store.chunk_runs import key_hash
 from dledger_py.broker.store.cold_reads import wait_for_read
 from dledger_py.broker.store.stored_records import KeyQuery
@@ -55,12 +56,16 @@ class ArchivedKeySearch:
     _chunks: list[Chunk] = field(init=False)
     """The chunks that have not been searched, oldest first."""
     _candidates: list[_Candidate] = field(factory=list, init=False)
+    _last_position: int = field(default=-1, init=False)
+    """The position of the last result. A lite message may also be in a chunk of its parent."""
     _until_ms: int = field(init=False)
     _failure: ArchiveUnavailable | None = field(default=None, init=False)
 
     def __attrs_post_init__(self) -> None:
         table, query = self.broker.state.archive, self.query
         topics = [query.topic]
+        if query.topic in self.broker.state.lite_topics.parents:
+            topics.append(LITE_INDEX)
         if query.topic == ANY_TOPIC:
             prefixes = query.archive_prefixes
             topics = [
@@ -103,7 +108,9 @@ class ArchivedKeySearch:
             # Only a few searches run at a time, so this one must not wait for a bucket that hangs.
             left_s = (self._until_ms - self.broker.monotonic_ms()) / 1000
             with trio.move_on_after(max(0, left_s)) as timeout, self._postponing_failure():
+                position = candidates[-1].position
                 if (record := await self._read(candidates.pop())) is not None:
+                    self._last_position = position
                     return record
             if timeout.cancelled_caught:
                 raise SearchAborted
@@ -142,6 +149,8 @@ class ArchivedKeySearch:
         """Read the message if it still exists and has the key, rather than only the same hash."""
         await trio.lowlevel.checkpoint()
         broker, (position, topic, queue_id, offset) = self.broker, candidate
+        if position == self._last_position:
+            return None
         unit = broker.queues.range(topic, queue_id, offset, 1)
         if offset not in unit.offsets or unit.location()[0] != position:
             return None
@@ -152,7 +161,9 @@ class ArchivedKeySearch:
         else:
             read = partial(broker.reader.read, unit, (0,))
             record = bytes((await wait_for_read(read, broker.cold_reads, self.owner)).body)
-        return record if self.query.matches_record(decode_record(record)) else None
+        decoded = decode_record(record)
+        is_deleted = broker.state.deletions.deleted_after(decoded.topic, position)
+        return record if self.query.matches_record(decoded) and not is_deleted else None
 
     def _download(self, chunk: Chunk, candidate: _Candidate) -> bytes:
         """Read one record without the read-ahead that consumers get. This method blocks."""

@@ -19,8 +19,9 @@ from msgspec.structs import replace
 from dledger_py.broker.errors import ArchiveUnavailable
 from dledger_py.broker.state.archive import Chunk
 from dledger_py.broker.state.machine import ReplicatedState
+from dledger_py.broker.state.names import LITE_INDEX
 from dledger_py.broker.store.cold_reads import BucketReadNeeded, Read
-from dledger_py.broker.store.units import ChunkPart, Chunks, ChunkStore, Units
+from dledger_py.broker.store.units import NO_QUEUE_OFFSET, ChunkPart, Chunks, ChunkStore, Units
 from dledger_py.remoting.wire.message import decode_record
 
 CHUNKS_PER_LOOKUP_MAX: Final = 32
@@ -95,21 +96,31 @@ class ArchivedQueues:
                         return offset
         return None
 
+    def offset_of(self, topic: str, position: int) -> int | None:
+        """Return the offset of a topic's record at this log position, or None if there is none."""
+        for chunk in self.state.archive.at_position(position):
+            if chunk.topic == topic:
+                with self.store.open(chunk) as reader:
+                    if place := reader.index.find_position(position):
+                        return place[1]
+        return None
+
     def search_position(self, position: int) -> Read | None:
         """Return a read that finds the record at a log position, or None if no chunk can have it.
 
         The read returns the record or None. Pass a record to `is_readable` before using it.
         """
         chunks = self.state.archive.at_position(position)
+        chunks.sort(key=lambda chunk: chunk.topic == LITE_INDEX)  # These have no queue offsets.
         return partial(self._read_position, chunks, position) if chunks else None
 
     def is_readable(self, encoded_record: bytes) -> bool:
         """Check that a record from a chunk has not expired, and that its topic still exists."""
         record, state = decode_record(encoded_record), self.state
         expired_offset = state.archive.expired_offset(record.topic, record.queue_id)
-        return record.queue_offset >= expired_offset and not state.deletions.deleted_after(
-            record.topic, record.physical_offset
-        )
+        if NO_QUEUE_OFFSET < record.queue_offset < expired_offset:
+            return False
+        return not state.deletions.deleted_after(record.topic, record.physical_offset)
 
     def _read_position(
         self, chunks: Sequence[Chunk], position: int, *, nowait: bool

@@ -7,11 +7,12 @@ counts the messages, and the second pass indexes them. If a topic was deleted, o
 after its last deletion are included.
 
 The log is replayed on a temporary state machine, which determines the messages that each entry
-stored. Two things cannot be derived from the remaining log. First, the log does not show which
+stored. Three things cannot be derived from the remaining log. First, the log does not show which
 conditional puts were declined, so that information comes from the snapshot (see
 `state.declined_puts`). Second, the topic settings at the start of the log are unknown, so every
 queue of every topic is assumed to exist. This is safe because a leader checks that a queue exists
-before it proposes messages for it.
+before it proposes messages for it. Third, the links to archived lite messages come from the
+snapshot too (see `state.lite_topics`).
 """
 
 from collections import Counter
@@ -69,6 +70,8 @@ def rebuild_queues(
         match effect:
             case IndexMessages(topic, queue_id, _first_offset, units):
                 if (topic, queue_id) in next_offsets and not deletions[topic]:
+                    if topic == LITE_INDEX and topic in state.archive.topics():
+                        units = _with_kept_links(state, bases[topic, queue_id], units)
                     queues.index(topic, queue_id, bases[topic, queue_id], units)
                     bases[topic, queue_id] += len(units) // UNIT.size
             case DropQueues(topic):
@@ -76,6 +79,15 @@ def rebuild_queues(
     for topic, queue_id in next_offsets:
         queues.set_gaps(topic, queue_id, state.queues.gaps(topic, queue_id))
         queues.trim(topic, queue_id, state.queues.min_offset(topic, queue_id))
+
+
+def _with_kept_links(state: ReplicatedState, first_offset: int, units: bytes) -> bytes:
+    """Add the links to archived lite messages, which the replay has not seen."""
+    linked = []
+    for offset, (position, size, link) in enumerate(UNIT.iter_unpack(units), first_offset):
+        previous = None if link else state.lite_topics.kept_link(offset)
+        linked.append(UNIT.pack(position, size, link if previous is None else offset - previous))
+    return b"".join(linked)
 
 
 def _count(

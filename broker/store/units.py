@@ -21,9 +21,13 @@ from dledger_py.broker.errors import MessagesTrimmed
 from dledger_py.broker.formats import UNIT, UNIT_LOCATION
 from dledger_py.broker.state.archive import Chunk
 from dledger_py.broker.store.cold_reads import BucketReadNeeded, ColdReads
+from dledger_py.remoting.wire.message import patch_offsets
 
 GAP_BYTES_MAX: Final = 32 * 1024
 """Reading and discarding a gap of this size is cheaper than another system call."""
+
+NO_QUEUE_OFFSET: Final = -1
+"""The queue offset of a record in a chunk of the lite index. It has left its parent's queue."""
 
 
 class ChunkStore(Protocol):
@@ -56,6 +60,8 @@ class Chunks(NamedTuple):
     store: ChunkStore
     queue_id: int
     parts: Sequence[ChunkPart]
+    index_offsets: Sequence[int] = ()
+    """For a lite topic, the offset under which each unit is stored in the lite index."""
 
 
 class Units(Struct, frozen=True, gc=False):
@@ -109,9 +115,9 @@ class ArchivedRecords(NamedTuple):
 
     def stored_ms(self) -> int | None:
         """Return the store time of the first message. Only the chunk's index is read."""
-        store, queue_id, parts = self.chunks
+        store, queue_id, parts, index_offsets = self.chunks
         with store.open(parts[0].chunk) as reader:
-            return reader.index.stored_ms(queue_id, self.units.offsets[0])
+            return reader.index.stored_ms(queue_id, (index_offsets or self.units.offsets)[0])
 
     def read(self, numbers: Sequence[int], *, nowait: bool) -> bytes:
         """Return the concatenated records of the units at these ascending indexes.
@@ -120,13 +126,14 @@ class ArchivedRecords(NamedTuple):
 
         **Raises** `ArchiveUnavailable` if a chunk is missing, damaged or unreachable.
         """
-        store, _queue_id, parts = self.chunks
+        store, _queue_id, parts, index_offsets = self.chunks
+        read_chunk = self._read_lite_topic if index_offsets else self._read_chunk
         records: list[bytes] = []
         try:
             for chunk, first, end in parts:
                 if in_chunk := numbers[bisect_left(numbers, first) : bisect_left(numbers, end)]:
                     with store.open(chunk, nowait=nowait) as reader:
-                        records += self._read_chunk(reader, in_chunk, nowait)
+                        records += read_chunk(reader, in_chunk, nowait)
         except BlockingIOError:
             if any(part.chunk.in_bucket for part in parts):
                 raise BucketReadNeeded(store.cold_reads, chunk.id) from None
@@ -138,6 +145,16 @@ class ArchivedRecords(NamedTuple):
         if not self.units or self.units.location() != (position, length):
             raise MessagesTrimmed
         return bytearray(self.read((0,), nowait=nowait))
+
+    def _read_lite_topic(
+        self, reader: ChunkReader, numbers: Sequence[int], nowait: bool
+    ) -> Iterator[bytes]:
+        """Read records that lie between those of other lite topics, and fill in their offsets."""
+        for number in numbers:
+            place = reader.index.byte_range(0, self.chunks.index_offsets[number], 1, nowait=nowait)
+            record = bytearray(reader.read_range(*place, nowait=nowait))
+            patch_offsets(record, 0, self.units.offsets[number], self.units.location(number)[0])
+            yield bytes(record)
 
     def _read_chunk(
         self, reader: ChunkReader, numbers: Sequence[int], nowait: bool

@@ -91,6 +91,10 @@ class Journal:
         position = self.lite_positions.get(copy.offset_message_id)
         if position is not None and broker.state.lite_topics.get(*position[:3]) is None:
             return False
+        if position is not None and broker.lite_index.range(
+            lite_queue_name(*position[:2]), position.queue_id, position.offset, 1
+        ):
+            return True  # An unfinished lite message outlives its place in the parent's queue.
         key = copy.queue.topic, copy.queue.queue_id
         offset = copy.queue_offset
         return offset in broker.queues.range(*key, offset, 1).offsets

@@ -5,7 +5,7 @@ import pytest
 from chaos.sim.nodes.mix import Feature, Mix, Workload
 from chaos.sim.nodes.mutants import Mutant, hunt
 from chaos.sim.nodes.run import run
-from chaos.sim.nodes.sequence_mutants import LOST_QUEUES, MUTANTS
+from chaos.sim.nodes.sequence_mutants import LOST_QUEUES, MUTANTS, UNFINISHED_SEQUENCES
 
 TRIMMED_SEED = 6
 
@@ -19,6 +19,13 @@ def test_sequences_survive_trimming_expiry_and_a_rebuilt_index() -> None:
     assert result.leases > 50
     assert result.expirations
     assert result.trims
+
+
+def test_with_keep_unfinished_no_trim_loses_a_lite_message() -> None:
+    result = run(TRIMMED_SEED, 3, 10.0, LOST_QUEUES, mix=UNFINISHED_SEQUENCES)
+
+    assert not result.violation, result.event_log
+    assert Feature.UNFINISHED in result.exercised
 
 
 @pytest.mark.sampled(1)

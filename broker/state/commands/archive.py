@@ -15,7 +15,7 @@ from dledger_py.broker.state.archive import Chunk, ChunkId, count_rows
 from dledger_py.broker.state.commands.log import QueueStart, outdated_rules
 from dledger_py.broker.state.commands.pops import trim_pops
 from dledger_py.broker.state.effects import ChunksChanged, Effect, TrimQueues
-from dledger_py.broker.state.feature_level import ARCHIVE
+from dledger_py.broker.state.feature_level import ARCHIVE, LITE_ARCHIVE
 from dledger_py.broker.state.replies import Declined, Done, Reason
 from dledger_py.broker.state.tables import Tables
 from dledger_py.broker.state.timer_wheel import DELAY_TOPICS
@@ -49,7 +49,8 @@ class RecordChunk:
             return _below_level()
         if not chunk.is_well_formed() or len(set(self.replaces)) != len(self.replaces):
             return Declined(reason=Reason.INVALID_SETTING, detail="the chunk has invalid ranges")
-        if chunk.topic not in tables.topics:
+        is_lite = chunk.topic == names.LITE_INDEX and tables.feature_level.has(LITE_ARCHIVE)
+        if chunk.topic not in tables.topics and not is_lite:
             detail = f"topic {chunk.topic!r} does not exist"
             return Declined(reason=Reason.UNKNOWN_TOPIC, detail=detail)
         if conflict := self._conflict(tables):

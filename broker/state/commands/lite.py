@@ -1,4 +1,4 @@
-"""Commands that change subscriptions to lite topics, and delete expired lite topics.
+"""Commands that change subscriptions to lite topics, keep their links and delete expired ones.
 
 Messages are stored with `PutMessages`, and consumed with the commands in `pops`.
 """
@@ -14,7 +14,7 @@ from dledger_py.broker.state.effects import (
     LiteSubscriptionChanged,
     QueueFreed,
 )
-from dledger_py.broker.state.feature_level import LITE_TOPICS
+from dledger_py.broker.state.feature_level import LITE_ARCHIVE, LITE_TOPICS
 from dledger_py.broker.state.lite_subscriptions import (
     CLIENT_SUBSCRIPTIONS_MAX,
     SUBSCRIPTIONS_MAX,
@@ -24,7 +24,9 @@ from dledger_py.broker.state.lite_subscriptions import (
 from dledger_py.broker.state.lite_topics import split_row_key
 from dledger_py.broker.state.pop_resets import reset_pops
 from dledger_py.broker.state.pops import GroupQueue
+from dledger_py.broker.state.readers import lite_groups
 from dledger_py.broker.state.replies import Declined, Done, Reason, decline
+from dledger_py.broker.state.retention_rules import record_rule_change
 from dledger_py.broker.state.tables import Tables
 from dledger_py.ledger.machine import Applied
 from dledger_py.remoting.commands.lite import (
@@ -205,7 +207,7 @@ class CleanUpLiteTopics:
     topics: tuple[tuple[str, int], ...] = ()
     """The row key of each lite topic, and the index offset of its last message."""
     marks: tuple[str, ...] = ()
-    """The keys of marks whose messages have been trimmed."""
+    """The keys of marks whose messages have been deleted, and of links that are not needed."""
     subscriptions: tuple[tuple[str, str, int], ...] = ()
     """The consumer group, client id and renewal time of each subscription."""
     pops: tuple[tuple[str, str, int, int], ...] = ()
@@ -253,6 +255,22 @@ class CleanUpLiteTopics:
 
 
 @frozen(kw_only=True)
+class KeepLiteLinks:
+    """Record the links from the log into the archive, before the log loses their targets."""
+
+    stamped_ms: int
+    links: tuple[tuple[int, int], ...]
+    """The index offsets of each unit and of its predecessor."""
+
+    def apply(self, tables: Tables, position: int) -> Applied:
+        if not tables.feature_level.has(LITE_ARCHIVE):
+            return decline(Reason.FORBIDDEN, f"keeping links needs feature level {LITE_ARCHIVE}")
+        for index_offset, previous in self.links:
+            tables.lite_topics.keep_link(index_offset, previous)
+        return Applied(Done(changed=True))
+
+
+@frozen(kw_only=True)
 class ResetLiteOffsets:
     """Move a consumer group's offsets in some lite topics. Those that do not exist are ignored.
 
@@ -292,9 +310,36 @@ def reset_lite_offset(
     if (progress := tables.progress(key)) == offset:
         return []
     is_skip = offset > (progress or 0)
+    if offset < (progress or 0):
+        record_lite_rewind(tables, row.queue_id)
     reset_pops(tables, key, offset, stamped_ms, keeps_later=is_skip)
     tables.put_progress(key, queue.progress if (queue := tables.pops.get(key)) else offset)
     return [QueueFreed(*key)]
+
+
+def record_lite_rewind(tables: Tables, index_offset: int) -> None:
+    """Invalidate the planned deletions, because messages from this index offset on are needed."""
+    if tables.feature_level.has(LITE_ARCHIVE):
+        record_rule_change(tables, names.LITE_INDEX)
+        if index_offset < tables.archive.next_offset(names.LITE_INDEX, 0):
+            record_rule_change(tables, names.ARCHIVED_LITE_TOPICS)
+
+
+def bind_lite_group(tables: Tables, group: str, parent: str) -> None:
+    """Call this before a group's settings are stored. A new reader needs all stored messages."""
+    totals = tables.lite_topics.parents.get(parent)
+    if totals is not None and tables.groups.options(group).lite_parent != parent:
+        record_lite_rewind(tables, totals.id)
+
+
+def release_lite_messages(tables: Tables, group: str) -> None:
+    """Call this before a group is deleted. The last lite group releases its parent's messages."""
+    parent = tables.groups.options(group).lite_parent
+    totals = tables.lite_topics.parents.get(parent)
+    if totals is None or not tables.feature_level.has(LITE_ARCHIVE):
+        return
+    if lite_groups(tables).get(parent) == [group]:
+        totals.released = tables.queues.next_offset(names.LITE_INDEX, 0)
 
 
 def end_subscriptions(tables: Tables, clients: Iterable[LiteClient]) -> list[Effect]:

@@ -14,7 +14,12 @@ from dledger_py.broker.state.attributes import (
     topic_attributes,
 )
 from dledger_py.broker.state.change_times import GROUP, TOPIC
-from dledger_py.broker.state.commands.lite import drop_lite_parent, end_subscriptions
+from dledger_py.broker.state.commands.lite import (
+    bind_lite_group,
+    drop_lite_parent,
+    end_subscriptions,
+    release_lite_messages,
+)
 from dledger_py.broker.state.commands.unread_topics import release_without_readers
 from dledger_py.broker.state.deletions import Deletion
 from dledger_py.broker.state.effects import (
@@ -210,6 +215,7 @@ class PutGroup:
             return declined
         tables.record_change(GROUP, self.config.name, self.stamped_ms)
         existed = self.config.name in tables.groups
+        bind_lite_group(tables, self.config.name, self.config.options.lite_parent)
         changed = tables.groups.put((self.config,), self.stamped_ms)
         return Applied(
             Done(changed=bool(changed), created=() if existed else changed),
@@ -228,6 +234,7 @@ class DeleteGroup:
     def apply(self, tables: Tables, position: int) -> Applied:
         tables.record_change(GROUP, self.name, self.stamped_ms)
         read_topics = topics_read_by(tables, self.name) if self.name in tables.groups else []
+        release_lite_messages(tables, self.name)
         dropped = tables.groups.drop(self.name, self.stamped_ms)
         release_without_readers(tables, read_topics)
         # Running consumers may re-create the group, so they keep their locks and ordered leases.

@@ -1,6 +1,7 @@
 """Makes lite topics expire within a run, checks their state, and records what is deleted.
 
-- W14: A lite topic is deleted only if it is idle or all of its messages have been trimmed.
+- W14: A lite topic is deleted only if it is idle or all of its messages have been trimmed. With
+  `keep_unfinished`, a trim excuses no loss, so the trimmed messages must have been consumed.
 - W15: Every lite message in flight belongs to a lite topic that exists.
 - W16: In an exclusive consumer group, a lite topic has at most one subscriber.
 
@@ -28,6 +29,7 @@ from dledger_py.broker.pop import lite_cleanup
 from dledger_py.broker.pop.lite_cleanup import LiteCleanup
 from dledger_py.broker.state.commands.lite import CleanUpLiteTopics
 from dledger_py.broker.state.commands.log import TrimLog
+from dledger_py.broker.state.feature_level import LITE_ARCHIVE
 from dledger_py.broker.state.lite_topics import LiteTopic
 from dledger_py.broker.state.names import LITE_INDEX
 from dledger_py.broker.state.tables import Tables
@@ -46,6 +48,7 @@ class LiteChecks:
 
     recorder: Recorder
     fail: Callable[[Violation], None]
+    keeps_unfinished: bool
     _discards: set[Discarded] = field(factory=set)
     _keyed: dict[int, list[tuple[int, Enqueued]]] = field(factory=dict)
     """The offsets of the messages with message groups, by queue id."""
@@ -63,7 +66,9 @@ class LiteChecks:
 
         def record_and_trim(command: TrimLog, tables: Tables) -> Applied:
             if tables.topics.get(KEYED_TOPIC) is not None:  # A second broker group lacks it.
-                self._discard(None, tables.log_losses.position_of(command.position))
+                keyed = {sent.key for queue in self._keyed.values() for _offset, sent in queue}
+                for key in sorted(keyed) if self._is_kept(tables) else [None]:
+                    self._discard(key, tables.log_losses.position_of(command.position))
             # If another topic cannot be archived, queues are trimmed well before the log is.
             for topic, queue_id, first_offset in command.queues:
                 if topic == KEYED_TOPIC:
@@ -75,7 +80,8 @@ class LiteChecks:
             applied = clean_up(command, tables, at)
             for name in sorted(before.keys() - dict(_lite_topics(tables)).keys()):
                 self._check_expired(tables, name, before[name], command.stamped_ms)
-                self._discard(name, at)
+                if _is_idle(before[name], command.stamped_ms) or not self._is_kept(tables):
+                    self._discard(name, at)
             return applied
 
         return apply_patches(
@@ -100,10 +106,13 @@ class LiteChecks:
         with trio.move_on_after(3 * EXPIRATION_S):
             await self._expiring.wait()
 
+    def _is_kept(self, tables: Tables) -> bool:
+        return self.keeps_unfinished and tables.feature_level.has(LITE_ARCHIVE)
+
     def _check_expired(self, tables: Tables, name: str, row: LiteTopic, now_ms: int) -> None:
         idle_ms = now_ms - row.last_stored_ms
         is_trimmed = row.last_index_offset < tables.queues.min_offset(LITE_INDEX, 0)
-        if idle_ms < EXPIRATION_S * 1000 and not is_trimmed:
+        if not _is_idle(row, now_ms) and not is_trimmed:
             self.fail(Violation(f"W14: {name} was deleted {idle_ms} ms after its last message"))
 
     def _discard_keyed(self, queue_id: int, first_offset: int) -> None:
@@ -116,6 +125,10 @@ class LiteChecks:
         if event not in self._discards:
             self._discards.add(event)
             self.recorder.add(event)
+
+
+def _is_idle(row: LiteTopic, now_ms: int) -> bool:
+    return now_ms - row.last_stored_ms >= EXPIRATION_S * 1000
 
 
 def check_lite_state(tables: Tables) -> None:
@@ -133,14 +146,14 @@ def check_lite_state(tables: Tables) -> None:
 
 
 def lite_index_checksum(broker: BrokerContext) -> int:
-    """Return a checksum of the offsets and log positions of every lite topic's stored messages.
+    """Return a checksum of the offsets and log positions of every lite message in the log.
 
     The links are left out, because a rebuilt index has no links to trimmed messages.
     """
-    checksum = 0
+    checksum, first_in_log = 0, broker.state.queues.min_offset(LITE_INDEX, 0)
     for name, row in sorted(dict(_lite_topics(broker.state)).items()):
         topic = lite_queue_name(LITE_TOPIC, name)
-        first = broker.lite_index.min_offset(topic, row.queue_id)
+        first = broker.lite_index.offset_at(row, first_in_log)
         units = broker.lite_index.range(topic, row.queue_id, first, row.next_offset - first).data
         positions = [position for position, _size, _link in UNIT.iter_unpack(units)]
         checksum = crc32(f"{name} {first} {positions}".encode(), checksum)

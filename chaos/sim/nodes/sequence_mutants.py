@@ -11,6 +11,7 @@ from chaos.sim.nodes.plan import Fault
 from dledger_py.broker.formats import UNIT
 from dledger_py.broker.pop.keyed_selection import KeyedSelection
 from dledger_py.broker.pop.lite_cleanup import LiteCleanup
+from dledger_py.broker.pop.lite_readers import LiteReaders
 from dledger_py.broker.state import pop_rows
 from dledger_py.broker.state.commands.lite import ChangeLiteSubscription
 from dledger_py.broker.state.effects import Effect, IndexMessages
@@ -21,7 +22,7 @@ from dledger_py.broker.store import rebuild
 
 original_deliver, original_find = OrderedMessage.deliver, KeyedSelection._find_free_keys
 original_append, original_get = LiteTopics._append, LiteTopics.get
-original_replay = rebuild._replay
+original_replay, original_first_unfinished = rebuild._replay, LiteReaders.first_unfinished
 
 
 def deliver_without_blocking(
@@ -47,6 +48,11 @@ def get_any_queue_id(
 ) -> LiteTopic | None:
     """Treat a re-created lite topic as the one that expired."""
     return original_get(self, parent, name)
+
+
+def skip_first_unfinished(self: LiteReaders, row_key: str, row: LiteTopic) -> int:
+    """Treat one more message of each lite topic as consumed."""
+    return original_first_unfinished(self, row_key, row) + 1
 
 
 def replay_without_links(*args: Any) -> Iterator[Effect]:
@@ -79,6 +85,9 @@ SLOW_DISKS = tuple(
 """A plan that delays commits, so that several proposals are in flight together."""
 
 
+UNFINISHED_SEQUENCES = Mix.of(Workload.SEQUENCES, Feature.TRIMMING, Feature.UNFINISHED)
+
+
 def _mutant(name: str, *patches: Any, **options: Any) -> Mutant:
     defaults: dict[str, Any] = {"mix": Mix.of(Workload.SEQUENCES), "seconds": 5.0, "faults": ()}
     return Mutant(name=name, patches=patches, **(defaults | options))
@@ -107,6 +116,12 @@ MUTANTS = (
         faults=LOST_QUEUES,
         first_seed=10,
         seeds=80,  # About one seed in ten catches this mutant.
+        seconds=10.0,
+    ),
+    _mutant(
+        "a trim skips the first unfinished message of a lite topic",
+        (LiteReaders, "first_unfinished", skip_first_unfinished),
+        mix=UNFINISHED_SEQUENCES,
         seconds=10.0,
     ),
     _mutant(

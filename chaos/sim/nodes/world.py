@@ -311,7 +311,7 @@ class World:
     @contextmanager
     def patched(self) -> Iterator[LiteChecks]:
         """Scale the brokers down and observe them for the duration of the block."""
-        lite_checks = LiteChecks(self.recorder, self.fail)
+        lite_checks = LiteChecks(self.recorder, self.fail, Feature.UNFINISHED in self.mix)
         patches = (
             *scale.patches_of(self.mix, random_source(self.seed, "secrets")),
             *bad_jobs.limits_of(self.mix, random_source(self.seed, "limits")),

@@ -45,7 +45,7 @@ class UnreadableChunk:
     broker_name: str
     topic: str
     kind: str
-    """The kind of messages: `delayed`, `half`, `retry` or `ordinary`."""
+    """The kind of messages: `delayed`, `half`, `retry`, `lite` or `ordinary`."""
     messages: int
     size_bytes: int
     oldest_ms: int

@@ -64,6 +64,7 @@ def contents_of(tables: Tables) -> Primitives:
         pop_rows.deferred_rows(pops),
         pop_rows.purged_rows(pops),
         tables.lite_topics.parent_rows(),
+        tables.lite_topics.released_rows(),
         tables.lite_topics.rows.copy_buckets(),
         tables.lite_topics.marks.copy_buckets(),
         list(subscription_rows(tables.lite_subscriptions.by_client)),

@@ -23,6 +23,7 @@ from dledger_py.broker.state.commands.jobs import MarkDeadLetters, PurgeMessages
 from dledger_py.broker.state.commands.lite import (
     ChangeLiteSubscription,
     CleanUpLiteTopics,
+    KeepLiteLinks,
     ResetLiteOffsets,
 )
 from dledger_py.broker.state.commands.locks import LockQueues, UnlockQueues
@@ -305,6 +306,7 @@ EXAMPLES: dict[str, Command] = {
     "34-reset-lite-offsets": ResetLiteOffsets(
         stamped_ms=1_700_000_006_000, group="shop", parent="bills", offsets=(("a", 1),)
     ),
+    "98-keep-lite-links": KeepLiteLinks(stamped_ms=1_700_000_007_000, links=((70, 2),)),
     "25-create-user": users.CreateUser(
         stamped_ms=1_700_000_000_000, user=User(name="shop", encrypted_secret="AAAA")
     ),

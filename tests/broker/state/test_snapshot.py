@@ -18,6 +18,7 @@ from dledger_py.broker.state.codec import encode_command
 from dledger_py.broker.state.commands.delays import encode_move
 from dledger_py.broker.state.commands.pops import Pop, PopMessages
 from dledger_py.broker.state.commands.topics_and_groups import (
+    DeleteGroup,
     DeleteTopic,
     EnsureTopics,
     PutGroup,
@@ -208,6 +209,14 @@ def example(version: int = snapshot.VERSION) -> ReplicatedState:
         log += [
             encode_command(evolve(EXAMPLES["23-raise-feature-level"], level=10)),
             encode_command(EXAMPLES["96-record-broadcasts"]),
+            encode_command(EXAMPLES["98-keep-lite-links"]),
+        ]
+        bound = GroupConfig(name="gateway", attributes=(("lite.bind.topic", "bills"),))
+        log += [
+            encode_command(PutGroup(stamped_ms=1_700_000_008_000, config=bound)),
+            encode_command(
+                DeleteGroup(stamped_ms=1_700_000_009_000, name="gateway", clean_offsets=True)
+            ),
         ]
     return machine_of(log)
 
@@ -452,7 +461,7 @@ def test_every_field_of_the_state_is_in_the_snapshot() -> None:
         # `_indexes` is derived.
         OrderedQueue: {"attempt_id", "held", "by_key", "deferred", "_indexes"},
         LiteTopics: {"count", "parents", "rows", "marks"},
-        Parent: {"id", "topics", "messages", "next_group_id", "groups"},
+        Parent: {"id", "topics", "messages", "next_group_id", "groups", "released"},
         GroupProgress: {"id", "consumed"},
         PackedTable: {"_decoder", "_buckets", "_cached"},
         LiteSubscriptions: {"pairs", "by_client", "_by_topic"},

@@ -558,7 +558,7 @@ def trimmed_without_a_reader(case: Case) -> object:
     delivery = case.delivery
     return case.history.is_trimmed and (
         case.message.began_s < delivery.joined_s
-        or any(c.kind.is_lite or c.kind is Kind.BROADCAST for c in delivery.consumers)
+        or any(c.kind is Kind.BROADCAST for c in delivery.consumers)
         or any(delivery.commands("unsubscribeGroup", "deleteSubGroup"))
         or (any(delivery.commands("resetOffsetByTime")) and delivery.may_have_ended(inf))
     )
