@@ -139,11 +139,27 @@ def test_rocketmq_keys_are_accepted_and_unused_keys_are_reported():
         "rocketmqVersion": "V5_3_3",
         "exportTime": 1,
         "topicQueueMappingDetailMap": {},
-        "forbiddenTable": {"billing": {"Orders": 2}},
+        "forbiddenTable": {"billing": {"Orders": 0}},
         "subscriptionGroupTable": {"billing": settings | {"subscriptionDataSet": [{"topic": "T"}]}},
     }
 
     found = from_text(json.dumps(document))
 
     assert {"billing": settings} == found.groups
-    assert ["forbiddenTable", "subscriptionDataSet"] == [note.split()[2] for note in found.notes]
+    assert ["subscriptionDataSet"] == [note.split()[2] for note in found.notes]
+
+
+def with_block(groups):
+    document = {"subscriptionGroupTable": groups, "forbiddenTable": {"billing": {"Orders": 4}}}
+    return json.dumps(document)
+
+
+@pytest.mark.parametrize("name", ["billing", "shipping"])
+def test_a_group_that_is_forbidden_to_read_a_topic_is_refused(name):
+    with pytest.raises(DefinitionsError, match="line 1: group 'billing' is forbidden to read"):
+        from_text(with_block({name: {}}))
+
+
+def test_a_block_is_accepted_if_its_group_is_disabled():
+    found = from_text(with_block({"billing": {"consumeEnable": False}}))
+    assert (False, ()) == (found.groups["billing"]["consumeEnable"], found.notes)

@@ -155,6 +155,22 @@ def send_while_waiting(monkeypatch, site, name, *, wait_number=1):
     monkeypatch.setattr("anyio.sleep", sleep)
 
 
+async def test_prepare_refuses_a_group_that_is_forbidden_to_read_a_topic(tmp_path):
+    async def copy_with_block():  # Only Apache's brokers have such blocks.
+        view = await read_cluster(site.migration)
+        view = evolve(view, source=evolve(view.source, forbidden_groups=frozenset({"G"})))
+        await preparation.copy_definitions(view, (), site.reports.append)
+
+    async with open_site(tmp_path) as site:
+        with pytest.raises(MigrationRefused, match=r"forbidden to read .* copied: G"):
+            await copy_with_block()
+        assert "T" not in (await read_cluster(site.migration)).target.topics
+
+        await site.ask("old", CreateGroup(), GroupConfig(group_name="G", consume_enable=False))
+        await copy_with_block()
+        assert not (await read_cluster(site.migration)).target.groups["G"].consume_enable
+
+
 async def test_prepare_copies_definitions_and_offsets_but_moves_no_writes(tmp_path):
     async with open_site(tmp_path) as site:
         mode = RequestMode(topic="T", consumer_group="G", mode="POP")

@@ -266,12 +266,20 @@ def test_request_modes_are_read_and_unsupported_features_are_reported(store):
     mode = {"billing": {"mode": "POP", "popShareQueueNum": 2}}
     write(store, "messageRequestMode.json", messageRequestModeMap={"orders": mode, "gone": mode})
     write(store, "topicQueueMapping.json", topicQueueMappingTable={"orders": {}})
-    forbidden = {"billing": {"orders": 4}, "allowed": {"orders": 0}}
-    write(store, "subscriptionGroup.json", subscriptionGroupTable={}, forbiddenTable=forbidden)
     metadata = read_metadata(store)
     assert {("orders", "billing"): RequestMode("POP", 2)} == metadata.request_modes
     assert has_note(metadata, "Static topics", "'orders'")
-    assert has_note(metadata, "'billing' is forbidden", "'orders'")
+
+
+def test_a_group_that_is_forbidden_to_read_a_topic_is_imported_disabled(store):
+    groups = {name: {"groupName": name, "retryMaxTimes": 3} for name in ("billing", "allowed")}
+    forbidden = {"billing": {"orders": 4}, "undefined": {"orders": 4}, "allowed": {"orders": 0}}
+    write(store, "subscriptionGroup.json", subscriptionGroupTable=groups, forbiddenTable=forbidden)
+    metadata = read_metadata(store)
+    enabled = {name: group.consume_enable for name, group in metadata.groups.items()}
+    assert {"billing": False, "undefined": False, "allowed": True} == enabled
+    assert 3 == metadata.groups["billing"].retry_max_times
+    assert has_note(metadata, "'billing' is forbidden", "'orders'", "-g billing -s true")
     assert not has_note(metadata, "'allowed'")
 
 

@@ -41,9 +41,12 @@ _FORMAT_HINT: Final = "expected JSON in the format that dledger export writes"
 _COMMENT_KEY: Final = re.compile(r"//|#|\$|_*comment", re.IGNORECASE)
 """Matches keys that are commonly used as comments, because JSON has no comment syntax."""
 
+_BLOCKS_KEY: Final = "forbiddenTable"
+"""RocketMQ's table of the topics that each consumer group may not read."""
+
 _IGNORED_KEYS: Final = ("dataVersion", "mappingDataVersion", "rocketmqVersion", "exportTime")
 _UNSUPPORTED_KEYS: Final = (
-    *("forbiddenTable", "topicQueueMappingDetailMap", "topicQueueMappingInfoMap"),
+    *("topicQueueMappingDetailMap", "topicQueueMappingInfoMap"),
     *("subscriptionDataSet", "topicMessageType", "mappingDetail"),
 )
 """Keys in RocketMQ's exports that belong to unsupported features."""
@@ -164,10 +167,15 @@ class _Reader:
 
     def read(self, document: JsonObject) -> Definitions:
         kinds = {kind.table_key: kind for kind in (TOPIC, GROUP, USER)}
+        keys = list(self._known_keys(document, {**kinds, _BLOCKS_KEY: {}}, "the file"))
         tables = {
             key: self._table(kinds[key], document[key], document.lines[key])
-            for key in self._known_keys(document, kinds, "the file")
+            for key in keys
+            if key in kinds
         }
+        if _BLOCKS_KEY in keys:
+            groups = tables.get(GROUP.table_key, {})
+            self._check_blocks(document[_BLOCKS_KEY], document.lines[_BLOCKS_KEY], groups)
         if self._problems:
             messages = [f"line {line}: {text}" for line, text in sorted(self._problems)]
             if len(messages) > PROBLEMS_MAX:
@@ -184,6 +192,21 @@ class _Reader:
             users=tables.get(USER.table_key, {}),
             notes=tuple(self._notes.values()),
         )
+
+    def _check_blocks(self, table: Any, line: int, groups: Mapping[str, Settings]) -> None:
+        """Reject a block on reading a topic, unless the file disables the whole consumer group."""
+        if not isinstance(table, JsonObject):
+            self._wrong_type(line, _BLOCKS_KEY, table, "an object with one key per group")
+            return
+        for name, topics in table.items():
+            is_blocked = any(topics.values()) if isinstance(topics, JsonObject) else bool(topics)
+            if is_blocked and groups.get(name, {}).get("consumeEnable", True):
+                problem = (
+                    f"group {name[:SHOWN_MAX]!r} is forbidden to read certain topics, and such a "
+                    "block cannot be imported; set the group's consumeEnable to false, or deny "
+                    f"that access with a policy and remove the group from {_BLOCKS_KEY}"
+                )
+                self._problems.append((table.lines[name], problem))
 
     def _table(self, kind: DefinitionKind, table: Any, line: int) -> dict[str, Settings]:
         if not isinstance(table, JsonObject):

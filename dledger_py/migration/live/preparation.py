@@ -59,9 +59,11 @@ async def copy_definitions(view: ClusterView, ordered: Collection[str], report: 
     The `ordered` topics get the order flag on the target, so that later steps recognise them even
     if their consumers are offline.
 
-    **Raises** MigrationRefused if the target rejects a definition, or would refuse a client.
+    **Raises** MigrationRefused if the target rejects a definition, would refuse a client, or would
+    let a consumer group read a topic that is forbidden to it.
     """
     source, target = view.source, view.target
+    _check_blocked_groups(source)
     topics = [
         _copy_of_topic(config, view, topic in ordered, report)
         for topic, config in source.topics.items()
@@ -98,6 +100,21 @@ async def copy_definitions(view: ClusterView, ordered: Collection[str], report: 
         f"consumer groups: {len(source.groups)})."
     )
     _report_differences(source, target, report)
+
+
+def _check_blocked_groups(source: BrokerGroup) -> None:
+    """Refuse to give a consumer group a topic that it is forbidden to read.
+
+    Disabling the group on the target would stop its running consumers of other topics.
+    """
+    disabled = {name for name, config in source.groups.items() if not config.consume_enable}
+    if blocked := sorted(source.forbidden_groups - disabled):
+        raise MigrationRefused(
+            f"these consumer groups are forbidden to read certain topics on {source.name}, and "
+            f"such a block cannot be copied: {listing(blocked)}. Nothing was changed. On "
+            f"{source.name}, either disable each group with `updateSubGroup -s false`, or replace "
+            "its block with a policy and lift it with Apache's updateAndGetGroupReadForbidden"
+        )
 
 
 def _copy_of_topic(
@@ -184,11 +201,6 @@ def _report_differences(source: BrokerGroup, target: BrokerGroup, report: Report
         report(f"Note: SQL92 filters fail on {target.name} unless you set enablePropertyFilter.")
     if source.static_topics:
         report(f"Note: static topics are not migrated: {listing(sorted(source.static_topics))}.")
-    if source.forbidden_groups:
-        report(
-            "Note: the topics that these consumer groups are forbidden to read are not copied: "
-            f"{listing(sorted(source.forbidden_groups))}."
-        )
 
 
 def topic_attributes(

@@ -1,5 +1,6 @@
 """Combines the tables, request modes and users of Apache's store into one `Metadata` record."""
 
+import shlex
 from collections.abc import Collection, Iterable, Mapping, Sequence
 from pathlib import Path
 from typing import Final
@@ -147,9 +148,11 @@ def read_metadata(
         _add_missing_definitions(tables, queues, active_groups, broker_names)
     wanted = [name for name in tables.topics if not broker_names.is_internal(name)]
     topics = definitions.convert_topics((tables.topics[name] for name in wanted), queues, notes)
-    groups = definitions.convert_groups(tables.groups.values(), active_groups, notes)
+    disabled_groups = _disable_blocked_groups(tables, topics)
+    groups = definitions.convert_groups(
+        tables.groups.values(), active_groups | disabled_groups, notes
+    )
     request_modes = _read_request_modes(config / "messageRequestMode.json", topics, notes)
-    _note_blocked_groups(tables, topics)
     _note_static_topics(config / "topicQueueMapping.json", topics, notes)
     return Metadata(
         topics=topics,
@@ -269,14 +272,21 @@ def _read_request_modes(
     return modes
 
 
-def _note_blocked_groups(tables: ApacheTables, topics: Collection[str]) -> None:
+def _disable_blocked_groups(tables: ApacheTables, topics: Collection[str]) -> set[str]:
+    """Disable and return the groups that may not read a topic, because we have no such block."""
+    disabled = set()
     for group, bits_by_topic in sorted(tables.forbidden.items()):
         blocked = [name for name, bits in bits_by_topic.items() if bits & PERM_READ]
         if blocked := [name for name in blocked if name in topics]:
+            config = tables.groups.get(group) or wire_groups.GroupConfig(group_name=group)
+            tables.groups[group] = evolve(config, consume_enable=False)
+            disabled.add(group)
             tables.notes.append(
-                f"Consumer group {group!r} is forbidden to read {list_names(blocked)}, but will be "
-                "able to after the import. Disable the group, or deny access with a policy."
+                f"Consumer group {group!r} is forbidden to read {list_names(blocked)}, so it is "
+                "disabled for all topics. Deny its users that access with a policy, and then run: "
+                f"dledger admin updateSubGroup -g {shlex.quote(group)} -s true"
             )
+    return disabled
 
 
 def _note_static_topics(path: Path, topics: Collection[str], notes: list[str]) -> None:
