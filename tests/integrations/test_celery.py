@@ -360,8 +360,8 @@ def test_an_exchange_with_a_binding_is_not_deleted_as_unused(url):
 def test_ignored_routing_arguments_are_accepted_with_one_warning(url, caplog):
     with Connection(url) as connection:
         for _ in range(2):
-            Queue("dying", message_ttl=1)(connection).declare()
-    assert 1 == caplog.text.count("x-message-ttl of queue 'dying' is ignored")
+            Queue("short", max_length=1)(connection).declare()
+    assert 1 == caplog.text.count("x-max-length of queue 'short' is ignored")
 
 
 @contextmanager

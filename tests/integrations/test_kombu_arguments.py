@@ -196,6 +196,42 @@ def test_a_message_expires_without_a_consumer(
 
 
 @pytest.mark.parametrize("headers", [{}, TASK])
+@pytest.mark.parametrize("exchange", ["", "jobs"])
+def test_a_queue_without_a_dead_letter_exchange_discards_stale_messages(
+    rocketmq, process, pass_time, exchange, headers
+):
+    process(Queue("work", Exchange(exchange), "work", message_ttl=HOUR_S))
+    publisher = process()
+    publish(publisher, "work", "stale", exchange=exchange, headers=headers)
+    pass_time(HOUR_S + 60)
+    publish(publisher, "work", "fresh", exchange=exchange, headers=headers)
+    consumer = process()
+    assert "fresh" == get(consumer, "work").payload
+    assert consumer.basic_get("work") is None
+
+
+def test_the_ttl_of_a_queue_starts_at_the_eta_of_a_task(process, pass_time):
+    channel = process(Queue("work", message_ttl=HOUR_S))
+    eta = datetime.fromtimestamp(time.time() + 2 * HOUR_S, UTC)
+    publish(channel, "work", headers={**TASK, "eta": eta.isoformat()})
+    pass_time(2 * HOUR_S + 60)
+    assert "body" == get(channel, "work").payload
+
+
+@pytest.mark.parametrize("options", [{"exclusive": True}, {"auto_delete": True}])
+def test_a_temporary_queue_discards_stale_messages(process, pass_time, options):
+    news = Exchange("news", "fanout")
+    channel = process(
+        Queue("short", news, message_ttl=HOUR_S, **options),
+        Queue("long", news, message_ttl=2 * HOUR_S, **options),
+    )
+    publish(process(news), "", exchange="news")
+    pass_time(HOUR_S + 60)
+    assert "body" == get(channel, "long").payload
+    assert channel.basic_get("short") is None
+
+
+@pytest.mark.parametrize("headers", [{}, TASK])
 def test_a_purge_of_scheduled_messages_refuses_to_drop_future_dead_letters(
     rocketmq, process, headers
 ):
@@ -258,17 +294,29 @@ def test_a_message_that_expires_after_its_copy_was_recalled_is_republished(proce
     assert [("work", "expired", 1)] == deaths(letter)
 
 
-def test_a_resent_message_does_not_rely_on_its_recalled_copy(rocketmq, process, pass_time):
-    async def resend(letter):
-        async with connect_async(rocketmq.address) as mq:
-            await resend_dead_letter(mq, letter, "work-workers", "work")
+async def resend(rocketmq, letter):
+    async with connect_async(rocketmq.address) as mq:
+        await resend_dead_letter(mq, letter, "work-workers", "work")
 
+
+def test_a_resent_message_is_not_discarded_as_stale(rocketmq, process, pass_time):
+    channel = process(Queue("work", message_ttl=HOUR_S))
+    publish(channel, "work")
+    get(channel, "work").reject()
+    channel.close()
+    letter = rocketmq.assert_dead_letter("work-workers")
+    pass_time(2 * HOUR_S)
+    anyio.run(resend, rocketmq, letter)
+    assert "body" == get(process(), "work").payload
+
+
+def test_a_resent_message_does_not_rely_on_its_recalled_copy(rocketmq, process, pass_time):
     channel = process(dying("work"), DEAD)
     publish(channel, "work", expiration=HOUR_S)
     consumer, popped, _ = channel._popped[get(channel, "work").delivery_tag]
     consumer.reject(popped, "it has no attempts left")
     channel.close()
-    anyio.run(resend, rocketmq.assert_dead_letter("work-workers"))
+    anyio.run(resend, rocketmq, rocketmq.assert_dead_letter("work-workers"))
     pass_time(2 * HOUR_S)
     second = process()
     letter = block_until(lambda: second.basic_get("work") or second.basic_get("dead"))
@@ -373,7 +421,13 @@ def test_arguments_are_stored_as_bindings_until_their_owner_is_deleted(rocketmq,
 
 
 @pytest.mark.parametrize(
-    "entity", [dying("work", 1), dying("work", message_ttl=-1), with_alternate("first", 1)]
+    "entity",
+    [
+        dying("work", 1),
+        dying("work", message_ttl=-1),
+        Queue("work", message_ttl=0),
+        with_alternate("first", 1),
+    ],
 )
 def test_an_invalid_argument_is_refused(process, entity):
     with pytest.raises(ValueError, match="must be"):

@@ -24,6 +24,7 @@ TTL_MS_MAX: Final = 10 * 365 * 24 * 3600 * 1000
 _ALTERNATE: Final = "amq.alternate-exchange"  # AMQP reserves the prefix.
 _DEAD_LETTER: Final = "amq.x-dead-letter-exchange"
 _PRIORITY: Final = "amq.x-max-priority"
+_TTL: Final = "amq.x-message-ttl"
 
 
 @frozen
@@ -48,12 +49,34 @@ def parse_rule(queue: str, arguments: Mapping[str, Any]) -> DeadLetterRule | Non
         ) from None
 
 
+def parse_ttl(queue: str, arguments: Mapping[str, Any]) -> int | None:
+    """Return the TTL of a queue without a dead-letter exchange, in milliseconds.
+
+    **Raises** ValueError if it is invalid. A TTL of 0 would discard every message, because a
+    publisher cannot hand a message directly to a consumer.
+    """
+    ttl_ms = arguments.get("x-message-ttl")
+    if ttl_ms is None or (isinstance(ttl_ms, int) and 1 <= ttl_ms <= TTL_MS_MAX):
+        return ttl_ms
+    raise ValueError(
+        f"without a dead-letter exchange, the argument x-message-ttl of queue {queue!r} must be an"
+        f" integer from 1 to {TTL_MS_MAX}, got {ttl_ms!r}"
+    )
+
+
 def share_queue(
-    table: BindingTable, queue: str, rule: DeadLetterRule | None, max_priority: int | None
+    table: BindingTable,
+    queue: str,
+    rule: DeadLetterRule | None,
+    *,
+    max_priority: int | None,
+    ttl_ms: int | None,
 ) -> None:
     """Store a work queue's arguments. They are removed together with its bindings."""
     if rule is not None:
         table.bind(_record(_DEAD_LETTER, queue, json.dumps(astuple(rule)), queue=queue))
+    elif ttl_ms is not None:
+        table.bind(_record(_TTL, queue, str(ttl_ms), queue=queue))
     if max_priority:
         table.bind(_record(_PRIORITY, queue, str(max_priority), queue=queue))
 
@@ -87,6 +110,13 @@ def rule_of(table: BindingTable, queue: str) -> DeadLetterRule | None:
     if (text := _value(table, _DEAD_LETTER, queue)) is not None:
         with suppress(RecursionError, TypeError, ValueError):  # Anyone may write to the topic.
             return DeadLetterRule(*json.loads(text))
+    return None
+
+
+def ttl_of(table: BindingTable, queue: str) -> int | None:
+    """Return the TTL that a queue was given without a dead-letter exchange, in milliseconds."""
+    with suppress(ValueError):  # Anyone may write to the topic.
+        return parse_ttl(queue, {"x-message-ttl": int(_value(table, _TTL, queue) or "")})
     return None
 
 

@@ -21,10 +21,9 @@ from kombu.utils.uuid import uuid
 from dledger_py.client import ClientError, NoRoute
 from dledger_py.client.declared_topics import current_queues
 from dledger_py.client.sync import Message
-from dledger_py.client.worker_consumer import is_redelivered
+from dledger_py.client.worker_consumer import is_redelivered, was_resent
 from dledger_py.integrations.kombu import arguments as shared
 from dledger_py.integrations.kombu import dead_letters, formats, work_queues
-from dledger_py.integrations.kombu.arguments import DeadLetterRule
 from dledger_py.integrations.kombu.bindings import StoredBinding
 from dledger_py.integrations.kombu.formats import Payload
 from dledger_py.integrations.kombu.process_state import ProcessState, process_state
@@ -50,16 +49,12 @@ GET_WAIT_S: Final = 1.0
 """How long `basic_get` waits for a work queue, because a pop cannot report that it is empty."""
 
 _IGNORED_ARGUMENTS: Final = {
-    "x-message-ttl": "only a message's own expiration applies",
     "x-max-length": "the queue has no such limit",
     "x-max-length-bytes": "the queue has no such limit",
     "x-single-active-consumer": "all consumers receive messages at the same time",
     "x-delivery-limit": "the consumer group's retryMaxTimes applies",
 }
-"""RabbitMQ's arguments that decide what becomes of a message, and what happens instead.
-
-`x-message-ttl` does apply to a work queue that has a dead-letter exchange.
-"""
+"""RabbitMQ's arguments that decide what becomes of a message, and what happens instead."""
 
 _WARNINGS_MAX: Final = 1024
 """The number of warnings to remember, because a program may declare a queue for every message."""
@@ -154,18 +149,27 @@ class Channel(virtual.Channel):
         is_internal = name.endswith(".pidbox") or name.startswith("celeryev.")
         is_temporary = options.get("exclusive") or (auto_delete and is_generated) or is_internal
         rule = shared.parse_rule(name, arguments)
-        for argument in () if is_internal else arguments:  # Celery gives its own queues a TTL.
-            if argument != "x-message-ttl" or rule is None or is_temporary:
+        ttl_ms = None
+        if not is_internal:  # Celery's TTL for events is so short that it would need exact clocks.
+            ttl_ms = rule.ttl_ms if rule else shared.parse_ttl(name, arguments)
+            for argument in arguments:
                 _warn_if_ignored(name, argument)
         if is_temporary:
             temporary = self._process.declare(name, expires_ms and expires_ms / 1000)
             temporary.dead_letter_rule = rule or temporary.dead_letter_rule
+            temporary.ttl_ms = temporary.ttl_ms if ttl_ms is None else ttl_ms
             if is_generated:
                 temporary.bind(self._binding("", name))
             elif not is_internal:
                 self._bind_to_default_exchange(temporary, name)
         else:
-            self._declare_work_queue(name, auto_delete, arguments.get("x-max-priority"), rule)
+            declaration = Declaration(
+                auto_delete=auto_delete,
+                max_priority=arguments.get("x-max-priority"),
+                dead_letter_rule=rule,
+                ttl_ms=ttl_ms,
+            )
+            self._declare_work_queue(name, declaration)
         return queue_declare_ok_t(name, 0, 0)
 
     def _bind_to_default_exchange(self, temporary: TemporaryQueue, name: str) -> None:
@@ -175,9 +179,8 @@ class Channel(virtual.Channel):
             logger.warning("other processes cannot send to queue %r by its name: %s", name, error)
         self._process.bindings.bind(_default_binding(name))
 
-    def _declare_work_queue(
-        self, queue: str, auto_delete: bool, max_priority: int | None, rule: DeadLetterRule | None
-    ) -> None:
+    def _declare_work_queue(self, queue: str, declaration: Declaration) -> None:
+        max_priority, rule = declaration.max_priority, declaration.dead_letter_rule
         is_valid = isinstance(max_priority, int) and 0 <= max_priority <= PRIORITY_MAX
         if max_priority is not None and not is_valid:
             raise ValueError(
@@ -188,11 +191,15 @@ class Channel(virtual.Channel):
             self._process.bindings.bind(_default_binding(queue))
         elif queue not in self._declarations:  # An exclusive queue may have had this name.
             self._unbind_from_default_exchange(queue)
-        self._declarations[queue] = Declaration(
-            auto_delete=auto_delete, max_priority=max_priority, dead_letter_rule=rule
+        self._declarations[queue] = declaration
+        shared.share_queue(
+            self._process.bindings,
+            queue,
+            rule,
+            max_priority=max_priority,
+            ttl_ms=declaration.ttl_ms,
         )
-        shared.share_queue(self._process.bindings, queue, rule, max_priority)
-        if not auto_delete:  # An auto-delete queue may still become temporary, and needs no topic.
+        if not declaration.auto_delete:  # Otherwise it may become temporary, and needs no topic.
             self._publisher.prepare_topic(queue)
 
     def _unbind_from_default_exchange(self, name: str) -> None:
@@ -214,7 +221,9 @@ class Channel(virtual.Channel):
         declaration = self._declarations.get(queue)
         if binding.exchange_type == "fanout" and declaration and declaration.auto_delete:
             del self._declarations[queue]
-            self._process.declare(queue, None).dead_letter_rule = declaration.dead_letter_rule
+            converted = self._process.declare(queue, None)
+            converted.dead_letter_rule = declaration.dead_letter_rule
+            converted.ttl_ms = declaration.ttl_ms
         if (temporary := self._process.temporary_queue(queue)) is not None:
             temporary.bind(binding)
             stored = StoredBinding(exchange=exchange, exchange_type=binding.exchange_type)
@@ -413,7 +422,7 @@ class Channel(virtual.Channel):
         """Return the next message of *source* as a Kombu message, or None."""
         if isinstance(source, TemporaryQueue):
             while (payload := source.take()) is not None:
-                if formats.is_expired(payload):
+                if formats.is_expired(payload) or formats.is_stale(payload):
                     self._drop_pulled(queue, payload, dead_letters.EXPIRED)
                 elif (message := self._as_message(payload)) is not None:
                     self._pulled[message.delivery_tag] = (source, payload, queue)
@@ -421,7 +430,8 @@ class Channel(virtual.Channel):
             return None
         while (taken := source.take(self.qos.prefetch_count)) is not None:
             popped, payload = taken
-            if formats.is_expired(payload) or dead_letters.is_due(payload):
+            is_stale = formats.is_stale(payload) and not was_resent(popped)
+            if is_stale or formats.is_expired(payload) or dead_letters.is_due(payload):
                 self._expire(queue, source, popped, payload)
                 continue
             self._publisher.recall(dead_letters.recall_handles(payload))

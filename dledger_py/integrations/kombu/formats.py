@@ -29,6 +29,7 @@ HASH_CHARACTERS: Final = 16
 
 _GROUP_SUFFIX: Final = "-workers"
 _EXPIRES_AT: Final = "dledger_expires_at"
+_STALE_AT: Final = "dledger_stale_at"
 _GENERATED_NAME: Final = re.compile(r"(amq\.gen-)?[0-9a-f]{8}(-[0-9a-f]{4}){3}-[0-9a-f]{12}")
 
 
@@ -118,6 +119,19 @@ def is_expired(payload: Payload) -> bool:
     """Check whether the time that `start_expiry` recorded has passed."""
     expires_at = payload.get(_EXPIRES_AT)
     return isinstance(expires_at, float) and expires_at < time.time()
+
+
+def with_queue_ttl(payload: Payload, ttl_ms: int | None, arrival: datetime | None) -> Payload:
+    """Return the payload for a queue with this `x-message-ttl`. By default, it arrives now."""
+    if ttl_ms is None:
+        return payload
+    return payload | {_STALE_AT: (arrival.timestamp() if arrival else time.time()) + ttl_ms / 1000}
+
+
+def is_stale(payload: Payload) -> bool:
+    """Check whether the time that `with_queue_ttl` recorded has passed."""
+    stale_at = payload.get(_STALE_AT)
+    return isinstance(stale_at, float) and stale_at < time.time()
 
 
 def encode(payload: Payload) -> bytes:

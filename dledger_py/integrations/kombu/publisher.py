@@ -56,6 +56,7 @@ class Declaration:
     auto_delete: bool
     max_priority: int | None
     dead_letter_rule: DeadLetterRule | None
+    ttl_ms: int | None
 
 
 @frozen(kw_only=True)
@@ -239,6 +240,9 @@ class Publisher:
             topic, priority = self.prepare_topic(queue), self._priority(queue, target, message)
             if (exchange := self.dead_letter_exchange(queue)) is not None:
                 message, handles = exchange.schedule(message, due)
+            if (exchange is None or exchange.rule.ttl_ms is None) and (ttl_ms := self._ttl(queue)):
+                arrival = work_queues.arrival_time(message, due)
+                message = formats.with_queue_ttl(message, ttl_ms, arrival)
             try:
                 receipt = work_queues.publish(process.client, topic, message, priority, due)
             except (Refused, ValueError):  # After any other error, the message may need its copy.
@@ -252,6 +256,11 @@ class Publisher:
             return min(level, target.max_priority)
         # Kombu's default is 0, which would put all messages of an ordinary topic in one queue.
         return level if level or shared.has_priorities(self._process.bindings, queue) else None
+
+    def _ttl(self, queue: str) -> int | None:
+        declaration = self._declarations.get(queue)
+        ttl_ms = declaration.ttl_ms if declaration else None
+        return ttl_ms or shared.ttl_of(self._process.bindings, queue)
 
     def dead_letter_exchange(self, queue: str) -> DeadLetterExchange | None:
         """Return a queue's dead-letter exchange, without waiting for the bindings."""

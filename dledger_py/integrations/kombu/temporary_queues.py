@@ -115,6 +115,7 @@ class TemporaryQueue:
     expires_s: float
     timeout_s: float
     dead_letter_rule: DeadLetterRule | None = None
+    ttl_ms: int | None = None
     _used_at: float = field(factory=time.monotonic, init=False)
     _bound_at: dict[Binding, datetime] = field(factory=dict, init=False)
     _positions: dict[tuple[Binding, str], _Position] = field(factory=dict, init=False)
@@ -182,7 +183,7 @@ class TemporaryQueue:
 
     def add(self, payload: Payload) -> None:
         """Add a message that was published in this process."""
-        self._buffer.append(payload)
+        self._buffer.append(formats.with_queue_ttl(payload, self.ttl_ms, None))
         self._notify()
 
     def put_back(self, payload: Payload) -> None:
@@ -332,7 +333,7 @@ class TemporaryQueue:
                 continue
             routing_key = payload["properties"]["delivery_info"]["routing_key"]
             if key_matches(binding.exchange_type, binding.key, routing_key):
-                payloads.append(payload)
+                payloads.append(formats.with_queue_ttl(payload, self.ttl_ms, message.stored_at))
         with self._lock:
             if position.offset == offset:
                 position.offset = result.next_offset
