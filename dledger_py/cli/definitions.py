@@ -17,7 +17,7 @@ from dledger_py.admin.retention import Shortening
 from dledger_py.admin.wording import listing
 from dledger_py.cli.admin.command_group import CLUSTER, common_options, run_admin
 from dledger_py.cli.terminal.confirmation import FORCE, confirm_changes
-from dledger_py.cli.terminal.exits import UNREACHABLE, fail
+from dledger_py.cli.terminal.exits import FAILED, UNREACHABLE, fail
 from dledger_py.cli.terminal.output import hint, print_json, print_result, print_table, say
 from dledger_py.cli.terminal.progress import progress_reporter
 from dledger_py.client import AccessDenied
@@ -127,6 +127,8 @@ def import_definitions(
     else:
         say("all definitions already exist with these settings")
     _warn(plan)
+    if plan.missing_users:
+        raise click.exceptions.Exit(FAILED)
 
 
 def _warn_about_extension(file: Path) -> None:

@@ -159,10 +159,10 @@ async def test_a_grpc_consumer_can_dead_letter_a_message_but_not_fill_the_log(tm
         assert [pb.OK, pb.TOO_MANY_REQUESTS] == [(await forward(client, handle)).code for _ in "12"]
 
 
-async def test_an_import_names_the_users_that_a_cluster_lacks():
+async def test_an_import_fails_and_names_the_users_that_a_cluster_lacks():
     async with open_cluster() as cluster:
         text = '{"userQuotaTable": {"shop": {"sendBytesPerSecond": 1}}}'
         invoke = partial(CliRunner().invoke, import_definitions, ["-", "-n", cluster.address], text)
         result = await trio.to_thread.run_sync(invoke)
-    assert 0 == result.exit_code
+    assert 1 == result.exit_code
     assert "the users do not exist: shop" in " ".join(result.output.split())
