@@ -152,13 +152,63 @@ def test_an_outdated_or_incomplete_member_leaves_its_group_to_others(dledger, ma
 
 
 @pytest.mark.parametrize("options", [(), ("--accept-data-loss",)])
-def test_a_rescue_names_and_protects_the_other_groups(dledger, machine, tmp_path, options):
+def test_a_rescue_protects_the_other_groups(dledger, machine, tmp_path, options):
     machine("data", "n0", GROUPS)
 
-    ended = dledger("log", "rescue", str(tmp_path / "data"), *options)
+    ended = dledger("log", "rescue", str(tmp_path / "data"), "--group=broker-a", *options)
 
-    assert "subdirectories broker-b, broker-c; rescue each" in ended.err
+    assert 0 == ended.code
+    assert options or ended.out.endswith(" --group broker-a\n")
     assert "keep the subdirectories and files that are named after other broker" in ended.out
+
+
+@pytest.mark.parametrize("line", ["backup data to", "rescue data --accept-data-loss", "dump data"])
+def test_a_command_for_one_group_is_refused_unless_the_group_is_named(
+    dledger, machine, tmp_path, monkeypatch, line
+):
+    machine("data", "n0", GROUPS)
+    monkeypatch.chdir(tmp_path)
+
+    for options in ((), ("--group=brokr-b",)):
+        ended = dledger("log", *line.split(), *options)
+
+        assert (1, "") == (ended.code, ended.out)
+        assert "broker-a, broker-b, broker-c" in ended.err
+    assert not (tmp_path / "to").exists()
+    assert 5 == log_extent(RealFiles(), "data").last_index
+
+
+def test_the_named_group_is_backed_up(dledger, machine, tmp_path):
+    machine("data", "n0", GROUPS)
+    paths = (str(tmp_path / "data"), str(tmp_path / "backup"))
+
+    ended = dledger("log", "backup", *paths, "--group=broker-c", "--json")
+
+    assert "broker-c" == json.loads(ended.out)["identity"]["group"]
+
+
+@pytest.mark.parametrize("file", ["00000000000000000000.log", "hard-state"])
+def test_verifying_a_data_directory_covers_every_group(dledger, machine, tmp_path, file):
+    machine("data", "n0", GROUPS)
+    data = tmp_path / "data"
+    assert 0 == dledger("log", "verify", str(data)).code
+    (data / "broker-b" / file).write_bytes(b"?" * 2 * HEADER_BLOCK_BYTES)
+
+    ended = dledger("log", "verify", str(data))
+    report = json.loads(dledger("log", "verify", str(data), "--json").out)
+
+    assert (1, f"DAMAGED: {data}/broker-b") == (ended.code, ended.out.splitlines()[-1])
+    assert [False, False, True] == [group["sound"] for group in (report, *report["otherGroups"])]
+
+
+def test_settings_that_lack_a_stored_group_make_no_backup(dledger, machine, tmp_path):
+    arguments = ("machine", "backup", machine("data", "n0", GROUPS, count=2), str(tmp_path / "to"))
+
+    ended = dledger(*arguments)
+
+    assert 1 == ended.code
+    assert "has broker-c, which" in ended.err
+    assert 0 == dledger(*arguments, "--without=broker-c").code
 
 
 def test_the_first_group_is_handled_apart_from_the_groups_inside_it(dledger, machine, tmp_path):
@@ -166,10 +216,7 @@ def test_the_first_group_is_handled_apart_from_the_groups_inside_it(dledger, mac
     data, to = tmp_path / "data", str(tmp_path / "backup")
     restore = ("log", "restore", to, str(data), "--member=n0", "--members=n0")
 
-    for arguments in (("verify", str(data)), ("backup", str(data), to)):
-        ended = dledger("log", *arguments)
-        assert 0 == ended.code
-        assert "not those in the subdirectories broker-b, broker-c" in ended.err
+    assert 0 == dledger("log", "backup", str(data), to, "--group=broker-a").code
     assert "is not empty" in dledger(*restore).err
     for path in data.iterdir():
         if path.is_file():
@@ -184,7 +231,7 @@ def test_the_first_group_is_handled_apart_from_the_groups_inside_it(dledger, mac
 def test_a_restore_names_the_members_that_it_omits(dledger, machine, tmp_path, members, omitted):
     machine("data", "n0", GROUPS)
     to = str(tmp_path / "backup")
-    dledger("log", "backup", str(tmp_path / "data"), to)
+    dledger("log", "backup", str(tmp_path / "data"), to, "--group=broker-a")
 
     options = ("--member=n0", f"--members={members}", "--json")
     ended = dledger("log", "restore", to, str(tmp_path / "new"), *options)

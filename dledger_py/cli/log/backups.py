@@ -19,6 +19,7 @@ from typing import TYPE_CHECKING, Any, Self
 import click
 from attrs import asdict, evolve, frozen
 
+from dledger_py.cli.log.group_directories import directory_of_group, group_option
 from dledger_py.cli.options.declarations import JSON_WITHOUT_PROGRESS
 from dledger_py.cli.options.quantities import Duration
 from dledger_py.cli.terminal.exits import FAILED, UNREACHABLE, USAGE, fail
@@ -76,21 +77,27 @@ config_option = click.option(
     help="Include entries that are not known to be committed. Use this on a stopped member to "
     "recover a lost broker group.",
 )
+@group_option
 @JSON_WITHOUT_PROGRESS
-def backup(directory: str, to: str, patience_s: float, whole_log: bool, as_json: bool) -> None:
+def backup(
+    directory: str, to: str, patience_s: float, whole_log: bool, group: str | None, as_json: bool
+) -> None:
     """Back up a member's log and archive from the data directory DIR to TO.
 
     The member may be running or stopped. The backup covers the entries that were on the member's
     disk when the command started. TO must be a new or empty directory.
 
     Objects in a bucket are not copied. The command shows the time until which they are kept.
+
+    A backup has one broker group. To back up all groups, use `dledger machine backup`.
     """
+    advice = f"back up all of them with `{program()} machine backup`, or name one with --group"
+    directory = directory_of_group(directory, group, advice)
     with reported_errors(directory):
         copy = take_backup(directory, to, patience_s, whole_log=whole_log, as_json=as_json)
     document = copy.report(to, as_json=as_json)
     if as_json:
         print_json(document)
-    mention_other_groups(directory)
     if copy.damage:
         fail("\n  ".join((f"{to} is incomplete: {copy.damage[0]}", *copy.damage[1:])), FAILED)
 
@@ -157,19 +164,6 @@ def take_backup(
     damage = _incompleteness(result.missing_chunks) + (archive.problems if archive.missing else ())
     source = backup_source(RealFiles(), to, result.manifest)
     return TakenBackup(result=result, archive=archive, source=source, damage=damage)
-
-
-def mention_other_groups(directory: str, advice: str = "") -> None:
-    """Warn if the directory contains those of other broker groups, which a command left out."""
-    from dledger_py.storage import RealFiles
-    from dledger_py.storage.nested_groups import nested_groups
-
-    if names := nested_groups(RealFiles(), directory):
-        advice = advice or f"`{program()} machine backup` backs up all groups"
-        print_warning(
-            f"this covers only one broker group, not those in the subdirectories {', '.join(names)}"
-            f"; {advice}"
-        )
 
 
 def verify_backup(directory: str, config: Path | None = None, *, as_json: bool) -> dict[str, Any]:

@@ -17,11 +17,15 @@ from attrs import asdict
 from dledger_py.cli.log.backups import (
     backup,
     config_option,
-    mention_other_groups,
     restore,
     source_document,
     verify_backup,
     without_trailing_slash,
+)
+from dledger_py.cli.log.group_directories import (
+    directory_of_group,
+    group_option,
+    nested_directories,
 )
 from dledger_py.cli.log.rescue import rescue
 from dledger_py.cli.options.declarations import JSON, JSON_LINES
@@ -67,20 +71,41 @@ def verify(directory: str, config: Path | None, as_json: bool) -> None:
     The command changes nothing. A data directory is "sound" if the member can start from it and its
     archive is intact. A torn tail, which is an incomplete write left by a crash, does not count as
     damage. A backup is sound if it is complete and unmodified, and the bucket has the objects that
-    it needs.
+    it needs. If a data directory has several broker groups, all of them are verified.
 
     The exit code is 0 if DIR is sound, 1 if it is damaged, and 3 if it contains no log.
     """
     from dledger_py.backup.backup import is_backup
-    from dledger_py.backup.inspection import inspect, inspect_archive
-    from dledger_py.ledger.repair.log_source import directory_source
     from dledger_py.storage import RealFiles
 
     if is_backup(RealFiles(), directory):
         document = verify_backup(directory, config, as_json=as_json)
-        if as_json:
-            print_json(document)
-        raise click.exceptions.Exit(DONE if document["sound"] else FAILED)
+    else:
+        document = _verify_groups(directory, as_json=as_json)
+    if as_json:
+        print_json(document)
+    raise click.exceptions.Exit(DONE if document["sound"] else FAILED)
+
+
+def _verify_groups(directory: str, *, as_json: bool) -> dict[str, Any]:
+    """Verify a data directory and those inside it. The document's `sound` covers all of them."""
+    document = _verify_directory(directory, as_json=as_json)
+    nested = nested_directories(directory).values()
+    others = [_verify_directory(path, as_json=as_json) for path in nested]
+    if not others:
+        return document
+    damaged = [group["directory"] for group in (document, *others) if not group["sound"]]
+    if damaged and not as_json:
+        say(f"DAMAGED: {', '.join(damaged)}", style="bold red")
+    return document | {"sound": not damaged, "otherGroups": others}
+
+
+def _verify_directory(directory: str, *, as_json: bool) -> dict[str, Any]:
+    """Verify one broker group, and print the result unless `as_json`. Return the JSON document."""
+    from dledger_py.backup.inspection import inspect, inspect_archive
+    from dledger_py.ledger.repair.log_source import directory_source
+    from dledger_py.storage import RealFiles
+
     with _reported_errors(directory), progress_reporter(as_json=as_json) as progress:
         inspection = inspect(RealFiles(), without_trailing_slash(directory), progress)
         archive_damage = inspect_archive(RealFiles(), inspection.directory, progress)
@@ -91,17 +116,14 @@ def verify(directory: str, config: Path | None, as_json: bool) -> None:
         described = source_document(source)
         if limitation := source.limitation(inspection.identity.member):
             hint(limitation)
-    if as_json:
-        archive = {"sound": is_sound, "archiveDamage": list(archive_damage)}
-        print_json(_as_document(inspection) | archive | described)
-    else:
+    if not as_json:
         _print_inspection(inspection)
         for line in archive_damage:
             say(f"DAMAGED: {line}", style="bold red")
         if archive_damage:
             say("  This does not prevent a start. The member fetches these files from the others.")
-    mention_other_groups(directory)
-    raise click.exceptions.Exit(DONE if is_sound else FAILED)
+    archive = {"sound": is_sound, "archiveDamage": list(archive_damage)}
+    return _as_document(inspection) | archive | described
 
 
 @log.command()
@@ -125,9 +147,16 @@ def verify(directory: str, config: Path | None, as_json: bool) -> None:
     show_default=True,
     help="Number of payload bytes to show for each entry.",
 )
+@group_option
 @JSON_LINES
 def dump(
-    directory: str, first: int, last: int | None, limit: int, preview_bytes: int, as_json: bool
+    directory: str,
+    first: int,
+    last: int | None,
+    limit: int,
+    preview_bytes: int,
+    group: str | None,
+    as_json: bool,
 ) -> None:
     """Show the log entries of a stopped member or a backup.
 
@@ -136,6 +165,7 @@ def dump(
     from dledger_py.backup.inspection import dump as read_entries
     from dledger_py.storage import Corrupt, RealFiles
 
+    directory = directory_of_group(directory, group)
     with _reported_errors(directory):
         entries = read_entries(
             RealFiles(), without_trailing_slash(directory), first, preview_bytes=preview_bytes

@@ -10,12 +10,12 @@ from typing import TYPE_CHECKING, Any
 import click
 
 from dledger_py.cli.log.backups import (
-    mention_other_groups,
     print_warning,
     reported_errors,
     source_document,
     without_trailing_slash,
 )
+from dledger_py.cli.log.group_directories import directory_of_group, group_option
 from dledger_py.cli.options.declarations import JSON_WITHOUT_PROGRESS
 from dledger_py.cli.terminal.exits import fail
 from dledger_py.cli.terminal.output import print_json, print_table, program, say
@@ -33,8 +33,11 @@ if TYPE_CHECKING:
     is_flag=True,
     help="Perform the rescue. Without this option, nothing is changed.",
 )
+@group_option
 @JSON_WITHOUT_PROGRESS
-def rescue(directories: tuple[str, ...], accept_data_loss: bool, as_json: bool) -> None:
+def rescue(
+    directories: tuple[str, ...], accept_data_loss: bool, group: str | None, as_json: bool
+) -> None:
     """Recover a broker group from one stopped member.
 
     Use this when a majority of the group is permanently lost, and name all surviving directories.
@@ -48,10 +51,11 @@ def rescue(directories: tuple[str, ...], accept_data_loss: bool, as_json: bool) 
     from dledger_py.storage import RealFiles
 
     local, reported = [], []
-    for directory in directories:
-        if Path(directory).is_file():
-            reported += read_report(Path(directory))
+    for path in directories:
+        if Path(path).is_file():
+            reported += read_report(Path(path))
             continue
+        directory = directory_of_group(path, group, "use --group for each one that needs a rescue")
         with reported_errors(directory), progress_reporter(as_json=as_json) as progress:
             local.append(log_extent(RealFiles(), without_trailing_slash(directory), progress))
     identities = {log.identity for log in local}
@@ -65,12 +69,11 @@ def rescue(directories: tuple[str, ...], accept_data_loss: bool, as_json: bool) 
     best = best_extent(extents)
     extents.sort(key=lambda log: (log is best, log.last_term, log.last_index), reverse=True)
     print_warning(best.source.limitation(best.identity.member))
-    for log in local:
-        mention_other_groups(log.directory, f"rescue each one in {log.directory} that needs it")
+    selection = "" if group is None else f" --group {best.identity.group}"
     place = "" if best in local else f" on the machine of {best.identity.member}"
     advice = (
         f"Nothing was changed. To perform the rescue, run{place}: {program()} log rescue "
-        f"--accept-data-loss {best.directory}"
+        f"--accept-data-loss {best.directory}{selection}"
     )
     if not accept_data_loss:
         _show_extents(extents, advice, as_json=as_json)

@@ -16,6 +16,7 @@ from typing import TYPE_CHECKING, Any, Final
 import click
 
 from dledger_py.cli.log import backups
+from dledger_py.cli.log.group_directories import nested_directories
 from dledger_py.cli.options.broker_settings import load_broker_config, machine_config_option
 from dledger_py.cli.options.declarations import JSON_WITHOUT_PROGRESS, combined
 from dledger_py.cli.terminal.exits import FAILED, USAGE, fail
@@ -49,6 +50,13 @@ def backup(root: Path, config_file: Path, without: Collection[str], as_json: boo
     """
     machine = load_broker_config(config_file)
     names = _group_names(machine, without)
+    stored = nested_directories(str(machine.data_dir))
+    if unlisted := [name for name in stored if name not in {*names, *without}]:
+        fail(
+            f"{machine.data_dir} has {', '.join(unlisted)}, which {config_file} does not run, so "
+            "nothing was backed up; use the broker's own settings, or leave out a removed group "
+            "with --without NAME"
+        )
     wanted = _missing(root, names)
     if not wanted:
         fail(f"{root} already has a backup of every broker group; choose a new directory")
