@@ -155,6 +155,7 @@ class SiteHandler:
             directory_id=f"{ledger.members.own.directory_id:x}",
             roster=roster_of(ledger.members),
             knows_of_removal=broker.watch.removal_index > summary.commit,
+            has_caught_up=broker.has_caught_up(),
         )
 
 

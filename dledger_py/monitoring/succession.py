@@ -186,6 +186,26 @@ class Succession:
             f"{self.site!r}"
         )
 
+    def membership_doubt(self, other_site: Mapping[str, SiteStatus | None]) -> str | None:
+        """Return the reason why the site may have been removed without its knowledge, or None.
+
+        A member that was down cannot know what happened meanwhile. Its configuration is confirmed
+        by a member that has reached a leader since it started, or by the other site's leader or
+        majority. `other_site` has each member of that site, with its status if it has responded.
+        """
+        statuses = self.candidates.values()
+        if not statuses or any(status.state not in ("standby", "joining") for status in statuses):
+            return None  # The site has been active, or its promotion has already been accepted.
+        if any(status.has_reached_leader for status in statuses):
+            return None
+        witnesses = {node: status for node, status in other_site.items() if status}
+        if is_majority(witnesses, other_site) or any(s.leads for s in witnesses.values()):
+            return None
+        return (
+            f"no member at the site {self.site!r} has reached a leader since it started, so "
+            f"{', '.join(sorted(self.candidates))} may have been removed or replaced meanwhile"
+        )
+
     def voters_after(self, chosen: SiteStatus) -> Collection[str]:
         """Return the voters after a promotion. The chosen log may list others than `voters`."""
         return chosen.voters or self.voters

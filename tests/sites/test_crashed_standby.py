@@ -75,7 +75,7 @@ async def test_the_users_at_the_end_of_the_log_decide_who_may_promote(tmp_path, 
             for request in (GetSiteStatus(), PromoteSite(dry_run=False)):
                 with pytest.raises(ClientError, match=r"access denied|still loading user"):
                     await other.ask(group.address_of("n1"), request)
-        await admin("ops").promote_site(group, "west", accept_data_loss=True)
+        await admin("ops").promote_site(group, "west", accept_data_loss=True, force=True)
         await wait_until(lambda: sites.routed("west") == {0: "n1"})
         await sites.admin.delete_user("ops")
         assert [user.name for user in sites.context("n1").users] == ["shop"]

@@ -36,7 +36,8 @@ async def test_a_dry_run_changes_nothing_and_a_repetition_does_nothing(tmp_path)
     async with two_sites(tmp_path) as sites:
         await lose_main(sites)
         ledger = sites.context("n1").ledger
-        assert (await sites.admin.promote_site(await sites.status(), "west")).state == "standby"
+        preview = await sites.admin.promote_site(await sites.status(), "west", force=True)
+        assert preview.state == "standby"
         assert epoch_of(ledger.view.term) == 0
         assert (await sites.promote()).state != "active"
         assert (await sites.promote()).state == "active"

@@ -50,7 +50,7 @@ async def start_registered(sites, name, *name_servers):
 async def promote(*name_servers):
     admin = Admin(name_servers)
     (group,) = await admin.site_status()
-    return await admin.promote_site(group, "west", accept_data_loss=True)
+    return await admin.promote_site(group, "west", accept_data_loss=True, force=True)
 
 
 async def assert_refused(sites, *name_servers):
@@ -65,6 +65,33 @@ async def test_the_operator_reaches_a_member_that_knows_of_the_removal(tmp_path)
         empty = await start_name_server(sites, tmp_path / "empty")
         await start_registered(sites, "n1", empty)
         await promote(empty, sites.addresses["west"])
+        assert "n2" == await sites.leader()
+
+
+async def test_a_member_that_cannot_know_of_its_removal_is_promoted_only_by_force(tmp_path, run):
+    async with replaced_standby(tmp_path) as sites:
+        await sites.stop("n0", "n2")
+        empty = await start_name_server(sites, tmp_path / "empty")
+        await start_registered(sites, "n1", empty)
+
+        for option in ("--dry-run", "--accept-data-loss"):
+            _, errors = await run(empty, "promote", "west", option, code=1)
+            assert "n1 may have been removed or replaced" in errors
+        (group,) = await Admin(empty).site_status()
+        assert "n1 may have been removed" in group.promotion_objection("west")
+        assert not epoch_of(sites.context("n1").ledger.view.term)
+
+        await run(empty, "promote", "west", "--accept-data-loss", "--force")
+        assert "n1" == await sites.leader()
+
+
+async def test_a_member_that_ran_until_the_disaster_needs_no_force(tmp_path):
+    async with replaced_standby(tmp_path) as sites:
+        await wait_until(sites.context("n2").has_caught_up)
+        await sites.stop("n0")
+
+        await sites.promote(force=False)
+
         assert "n2" == await sites.leader()
 
 

@@ -141,7 +141,7 @@ class TwoSites:
             retry_on=AssertionError,  # A ledger is reopening.
         )
 
-    async def promote(self, site: str = "west"):
+    async def promote(self, site: str = "west", *, force: bool = True):
         """Promote a site, waiting for its members to register both before and afterwards."""
         running = self._running.keys() & (self.main if site == "main" else self.west)
 
@@ -154,7 +154,7 @@ class TwoSites:
             return is_name_taken or self.routed(at).get(0) in running
 
         group = await wait_until(found, f"a member of {site} to respond", interval_s=0.05)
-        promotion = await self.admin.promote_site(group, site, accept_data_loss=True)
+        promotion = await self.admin.promote_site(group, site, accept_data_loss=True, force=force)
         await wait_until(lambda: any(map(has_heard, self.name_servers)), "the new routes")
         return promotion
 

@@ -95,7 +95,7 @@ class SiteOperator:
 
     async def promote(self) -> SiteStatus | None:
         """Promote the target site. Return what the command reports, or None if it fails."""
-        promote_site = partial(self.admin.promote_site, accept_data_loss=True)
+        promote_site = partial(self.admin.promote_site, accept_data_loss=True, force=True)
         return await self._command("promote", promote_site, self.target)
 
     async def switch(self, site: str) -> bool:

@@ -274,5 +274,6 @@ def promote(side: Side, site: str) -> Stages:
         suppress(Refused, ClientError),
         patch.object(promotion, "request_statuses", request_statuses),
     ):
-        complete(SiteAdmin.promote_site(admin, site_status(side), site, accept_data_loss=True))
+        group = site_status(side)
+        complete(SiteAdmin.promote_site(admin, group, site, accept_data_loss=True, force=True))
     return (*stages[1:], *run(stages[-1])) if stages[-1] != side else ()

@@ -252,7 +252,13 @@ class GroupSites:
     def promotion_objection(self, site: str) -> str | None:
         """Return the reason why *site* could not be promoted once the other is lost, or None."""
         succession = self._succession(site)
-        return succession.promotion_objection(_newest(succession.candidates.values()))
+        objection = succession.promotion_objection(_newest(succession.candidates.values()))
+        return objection or self.membership_doubt(site)
+
+    def membership_doubt(self, site: str) -> str | None:
+        """Return the reason why a promotion of *site* must be forced, or None."""
+        others = {m.node: self.statuses.get(m.node) for m in self.members if m.site != site}
+        return self._succession(site).membership_doubt(others)
 
     def readiness_at(self, site: str) -> dict[str, bool]:
         """Return the members that count in a promotion of *site*, and whether each is ready.

@@ -114,7 +114,7 @@ class SiteAdmin(MemberAdmin):
         return await self._wait_for_leader(group, site)
 
     async def promote_site(
-        self, group: GroupSites, site: str, *, accept_data_loss: bool = False
+        self, group: GroupSites, site: str, *, accept_data_loss: bool = False, force: bool = False
     ) -> Promotion:
         """Make *site* active without the other site, and wait until it has a leader.
 
@@ -124,6 +124,8 @@ class SiteAdmin(MemberAdmin):
 
         **Raises** ResponseError if *site* can reach a leader at the other site, or if most of its
         own members are down. Nothing has then been stopped, unless the error says otherwise.
+        **Raises** Refused, unless *force* is true, if nothing confirms that its members have not
+        been removed while they were down.
         """
         coordinator = max(group.responding_at(site), key=lambda status: status.has_log)
         address = group.address_of(coordinator.node)
@@ -136,6 +138,11 @@ class SiteAdmin(MemberAdmin):
             PromoteSite(dry_run=True, highest_term=group.highest_term, roster=roster)
         )
         is_active = chosen.state == "active"
+        if not (is_active or force) and (doubt := group.membership_doubt(site)):
+            raise Refused(
+                f"{doubt}; promoting them apart from their successors would split the broker group",
+                hint="if these are the site's present members, repeat the promotion with --force",
+            )
         highest_term = max(group.highest_term, chosen.term)
         term = chosen.term if is_active else promotion_term(site, highest_term)
         if not accept_data_loss:

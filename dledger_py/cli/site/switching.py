@@ -139,8 +139,19 @@ def switch(as_json: bool, broker_name: str | None, name: str) -> None:
 @click.option(
     "--accept-data-loss", is_flag=True, help="Confirm that the writes which SITE lacks are lost."
 )
+@click.option(
+    "--force",
+    is_flag=True,
+    help="Promote members that have not reached a leader since they started. This confirms that "
+    "they were not removed while they were down.",
+)
 def promote(
-    as_json: bool, broker_name: str | None, name: str, dry_run: bool, accept_data_loss: bool
+    as_json: bool,
+    broker_name: str | None,
+    name: str,
+    dry_run: bool,
+    accept_data_loss: bool,
+    force: bool,
 ) -> None:
     """Make SITE active although the other site is gone.
 
@@ -155,7 +166,7 @@ def promote(
         )
 
     async def change(admin: Admin, group: GroupSites) -> _Outcome:
-        chosen = await admin.promote_site(group, name, accept_data_loss=not dry_run)
+        chosen = await admin.promote_site(group, name, accept_data_loss=not dry_run, force=force)
         return _promotion_outcome(group, chosen, dry_run=dry_run)
 
     _change_groups(broker_name, change, as_json=as_json)

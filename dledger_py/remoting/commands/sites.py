@@ -190,6 +190,13 @@ class SiteStatus:
     """The configuration in the member's log. Release 0.9 omits it."""
     knows_of_removal: bool = False
     """Whether the member has learned that it was removed after its log ends."""
+    has_caught_up: bool = False
+    """Whether it has caught up with a leader since it started. Release 0.11 omits this."""
+
+    @property
+    def has_reached_leader(self) -> bool:
+        """Whether a leader has treated it as a member since it started."""
+        return self.has_caught_up or (self.lag is not None and self.lag.messages is not None)
 
     @property
     def address(self) -> str:
