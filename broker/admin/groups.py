@@ -3,15 +3,16 @@
 Source: docs/internals/protocol/admin.md; AdminBrokerProcessor.java.
 """
 
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from typing import Any, Final
 
 from attrs import define, evolve
 
 from dledger_py.access.permissions import CREATE_GROUP, GET, SUB, UPDATE_GROUP, on_group, on_topic
 from dledger_py.broker.admin.dry_run import dry_run_groups, errors_prefixed_with
+from dledger_py.broker.admin.edits import find_edit
 from dledger_py.broker.admin.quota_changes import authorise, propose_authorised
-from dledger_py.broker.admin.versions import if_unchanged
+from dledger_py.broker.admin.versions import if_unchanged, put_if_unchanged
 from dledger_py.broker.clients.client_table import ConsumerGroup
 from dledger_py.broker.clients.group_creation import recreate_group
 from dledger_py.broker.consume import retry_topics as retry_topics
@@ -22,10 +23,12 @@ from dledger_py.broker.state import names
 from dledger_py.broker.state.attributes import (
     QUOTA_ATTRIBUTES,
     Attributes,
+    Change,
     InvalidAttributes,
     apply_changes,
 )
 from dledger_py.broker.state.change_times import GROUP
+from dledger_py.broker.state.commands import Command
 from dledger_py.broker.state.commands import topics_and_groups as commands
 from dledger_py.broker.state.commands.offsets import ResetOffsets
 from dledger_py.broker.state.feature_level import LITE_TOPICS, QUOTAS
@@ -73,8 +76,9 @@ class GroupHandler:
         broker = self.broker
         if not broker.leadership.leads:
             return broker.leadership.relay(context)
-        put = self._put_command(decode_body(GroupConfig, context.frame.body), context)
-        puts = if_unchanged(broker.state, (GROUP, put.config.name), request.ledger_version, [put])
+        version, base = request.ledger_version, request.ledger_base
+        put = self._put_command(decode_body(GroupConfig, context.frame.body), base, context)
+        puts = put_if_unchanged(broker.state, (GROUP, put.config.name), version, put, base)
         return propose_authorised(broker, puts, context)
 
     @handles(CreateGroups)
@@ -94,17 +98,23 @@ class GroupHandler:
             raise InvalidParameter(
                 f"the request has {len(configs)} groups, but the limit is {GROUPS_PER_REQUEST_MAX}"
             )
-        puts = []
+        puts, bases = [], body.ledger_bases or {}
         for config in configs:
             with errors_prefixed_with("group", config.group_name):
-                puts.append(self._put_command(config, context))
+                puts.append(self._put_command(config, bases.get(config.group_name), context))
         if body.check_only:
             authorise(broker, puts, context)
             dry_run_groups(broker.state, puts, body.created_before or 0)
             return Response()
-        return propose_authorised(broker, puts, context)
+        changes: list[Command] = []
+        for put in puts:
+            name = put.config.name
+            changes += put_if_unchanged(broker.state, (GROUP, name), None, put, bases.get(name))
+        return propose_authorised(broker, changes, context)
 
-    def _put_command(self, wire_config: GroupConfig, context: RequestContext) -> commands.PutGroup:
+    def _put_command(
+        self, wire_config: GroupConfig, base: str | None, context: RequestContext
+    ) -> commands.PutGroup:
         """Validate and authorise a group's settings, and return the command that stores them.
 
         **Raises** InvalidParameter or Refused if the settings are invalid.
@@ -117,9 +127,13 @@ class GroupHandler:
         existing = self.broker.state.groups.get(config.name)
         actions = CREATE_GROUP if existing is None else UPDATE_GROUP
         self.broker.guard.require(context, on_group(config.name, actions))
-        attributes = self._updated_attributes(
-            existing.attributes if existing else (), config.attributes
-        )
+        current = None if existing is None else group_on_wire(existing)
+        if edit := find_edit(self.broker.state, (GROUP, config.name), base, current):
+            changes = edit.attribute_changes(_attribute_changes(config.attributes, edit.base))
+            config = group_from_wire(edit.settings(wire_config))
+        else:
+            changes = _attribute_changes(config.attributes, current)
+        attributes = self._updated_attributes(existing.attributes if existing else (), changes)
         parent = group_options(attributes).lite_parent
         if parent and (existing is None or parent != existing.options.lite_parent):
             # A lite group's lag reveals how many messages its parent has.
@@ -128,19 +142,11 @@ class GroupHandler:
             stamped_ms=self.broker.now_ms(), config=evolve(config, attributes=attributes)
         )
 
-    def _updated_attributes(self, current: Attributes, requested: Attributes) -> Attributes:
+    def _updated_attributes(self, current: Attributes, changes: Sequence[Change]) -> Attributes:
         """Apply the requested changes to a group's attributes. Other attributes are kept.
-
-        A key starts with `+` to set the attribute, or with `-` to remove it. A key without a sign
-        also sets the attribute, because tools send back the settings that they have read.
 
         **Raises** Refused if a change is invalid.
         """
-        changes = [
-            (key[1:], None) if key.startswith("-") else (key.removeprefix("+"), value)
-            for key, value in requested
-            if (key, value) not in current
-        ]
         try:
             attributes = apply_changes(current, changes, GROUP_ATTRIBUTES)
         except InvalidAttributes as error:
@@ -208,6 +214,19 @@ class GroupHandler:
             groups = Groups(groups.data_version, page_of(groups, request.group_seq))
         table = group_table_on_wire(groups, self.broker.ledger.view.term)
         return Response(GroupTableReply(total_group_num=total), body=encode_body(table))
+
+
+def _attribute_changes(requested: Attributes, read: GroupConfig | None) -> tuple[Change, ...]:
+    """Convert a request's attributes to changes of the settings that the tool has `read`.
+
+    A key starts with `+` to set the attribute, or with `-` to remove it. A key without a sign also
+    sets the attribute, unless the tool merely sends it back.
+    """
+    return tuple(
+        (key[1:], None) if key.startswith("-") else (key.removeprefix("+"), value)
+        for key, value in requested
+        if read is None or read.attributes.get(key) != value
+    )
 
 
 def reset_commands_for_deleted_group(

@@ -7,12 +7,14 @@ from attrs import define, evolve
 
 from dledger_py.access.users import check_name
 from dledger_py.broker.admin.quota_changes import propose_authorised
+from dledger_py.broker.admin.versions import put_if_unchanged
 from dledger_py.broker.admin.whole_group import combine_responses
 from dledger_py.broker.context import BrokerContext
 from dledger_py.broker.errors import InvalidParameter
 from dledger_py.broker.request_checks import known_group, known_topic
 from dledger_py.broker.state import names
 from dledger_py.broker.state.attributes import Attributes, Change, apply_changes
+from dledger_py.broker.state.change_times import GROUP, TOPIC
 from dledger_py.broker.state.commands.topics_and_groups import PutGroup, PutTopic
 from dledger_py.broker.state.commands.users import PutUserQuota
 from dledger_py.broker.state.feature_level import QUOTAS
@@ -48,14 +50,15 @@ class QuotaHandler:
         if not broker.leadership.leads:
             return broker.leadership.relay(context)
         broker.require_level(QUOTAS, "setting a quota")
-        command: PutTopic | PutGroup | PutUserQuota
+        if request.kind == "user":
+            return propose_authorised(broker, [self._user_command(request, context)], context)
+        put: PutTopic | PutGroup
         if request.kind == "topic":
-            command = self._topic_command(request)
-        elif request.kind == "group":
-            command = self._group_command(request)
+            subject, put = (TOPIC, request.name), self._topic_command(request)
         else:
-            command = self._user_command(request, context)
-        return propose_authorised(broker, [command], context)
+            subject, put = (GROUP, request.name), self._group_command(request)
+        puts = put_if_unchanged(broker.state, subject, request.ledger_version, put, base=None)
+        return propose_authorised(broker, puts, context)
 
     @handles(GetQuotas)
     async def get_quotas(self, request: GetQuotas, context: RequestContext) -> Response[None]:

@@ -9,8 +9,9 @@ from typing import Any, Final
 from attrs import define
 
 from dledger_py.broker.admin.dry_run import dry_run_topics, errors_prefixed_with
+from dledger_py.broker.admin.edits import find_edit
 from dledger_py.broker.admin.quota_changes import authorise, propose_authorised
-from dledger_py.broker.admin.versions import if_unchanged
+from dledger_py.broker.admin.versions import if_unchanged, put_if_unchanged
 from dledger_py.broker.consume import retry_topics as retry_topics
 from dledger_py.broker.context import BrokerContext
 from dledger_py.broker.errors import InvalidParameter, NotSupported
@@ -24,6 +25,7 @@ from dledger_py.broker.state.attributes import (
     parse_changes,
 )
 from dledger_py.broker.state.change_times import TOPIC
+from dledger_py.broker.state.commands import Command
 from dledger_py.broker.state.commands import topics_and_groups as commands
 from dledger_py.broker.state.feature_level import (
     ARCHIVE,
@@ -85,22 +87,21 @@ class TopicHandler:
         broker = self.broker
         if not broker.leadership.leads:
             return broker.leadership.relay(context)
-        self._reject_system_topic(request.topic)
-        self.missed_deletions.check_creation(request.topic)
-        command = commands.PutTopic(
-            stamped_ms=broker.now_ms(),
-            name=request.topic,
-            read_queues=request.read_queue_nums,
-            write_queues=request.write_queue_nums,
+        config = TopicConfig(
+            topic_name=request.topic,
+            read_queue_nums=request.read_queue_nums,
+            write_queue_nums=request.write_queue_nums,
             perm=request.perm,
-            filter_type=request.topic_filter_type,
-            sys_flag=request.topic_sys_flag,
+            topic_filter_type=request.topic_filter_type,
+            topic_sys_flag=request.topic_sys_flag,
             order=request.order or self._keeps_order(request, context),
-            attribute_changes=self._parse_attributes(request.attributes),
         )
+        version, base = request.ledger_version, request.ledger_base
         if request.ledger_everywhere:
-            return self._create_everywhere(command, request.ledger_version, context)
-        puts = if_unchanged(broker.state, (TOPIC, request.topic), request.ledger_version, [command])
+            put = self._put_command(config, request.attributes, None)
+            return self._create_everywhere(put, version, context)
+        put = self._put_command(config, request.attributes, base)
+        puts = put_if_unchanged(broker.state, (TOPIC, put.name), version, put, base)
         return propose_authorised(broker, puts, context)
 
     def _create_everywhere(
@@ -136,29 +137,43 @@ class TopicHandler:
             raise InvalidParameter(
                 f"the request has {len(configs)} topics, but the limit is {TOPICS_PER_REQUEST_MAX}"
             )
-        puts = []
+        puts, bases = [], body.ledger_bases or {}
         for config in configs:
             with errors_prefixed_with("topic", config.topic_name):
-                puts.append(self._put_command(config))
+                attributes = _format_attributes(config.attributes)
+                puts.append(self._put_command(config, attributes, bases.get(config.topic_name)))
         if body.check_only:
             authorise(broker, puts, context)
             dry_run_topics(broker.state, puts, body.created_before or 0)
             return Response()
-        return propose_authorised(broker, puts, context)
+        changes: list[Command] = []
+        for put in puts:
+            subject = (TOPIC, put.name)
+            changes += put_if_unchanged(broker.state, subject, None, put, bases.get(put.name))
+        return propose_authorised(broker, changes, context)
 
-    def _put_command(self, config: TopicConfig) -> commands.PutTopic:
-        self._reject_system_topic(config.topic_name)
-        self.missed_deletions.check_creation(config.topic_name)
+    def _put_command(
+        self, config: TopicConfig, attributes: str, base: str | None
+    ) -> commands.PutTopic:
+        """Return the command that stores these settings and changes these attributes."""
+        state, name = self.broker.state, config.topic_name
+        self._reject_system_topic(name)
+        self.missed_deletions.check_creation(name)
+        changes = self._parse_attributes(attributes)
+        existing = state.topics.get(name)
+        current = None if existing is None else topic_on_wire(existing)
+        if edit := find_edit(state, (TOPIC, name), base, current):
+            config, changes = edit.settings(config), edit.attribute_changes(changes)
         return commands.PutTopic(
             stamped_ms=self.broker.now_ms(),
-            name=config.topic_name,
+            name=name,
             read_queues=config.read_queue_nums,
             write_queues=config.write_queue_nums,
             perm=config.perm,
             filter_type=config.topic_filter_type,
             sys_flag=config.topic_sys_flag,
             order=config.order,
-            attribute_changes=self._parse_attributes(_format_attributes(config.attributes)),
+            attribute_changes=changes,
         )
 
     def _keeps_order(self, request: CreateTopic, context: RequestContext) -> bool:

@@ -5,8 +5,11 @@ See also: `state.commands.versions` checks the version when the request is appli
 
 from collections.abc import Sequence
 
+from attrs import evolve
+
 from dledger_py.broker.errors import IllegalOperation
 from dledger_py.broker.state.commands import Command
+from dledger_py.broker.state.commands.topics_and_groups import PutGroup, PutTopic
 from dledger_py.broker.state.commands.versions import IfUnchanged, Subject, version_conflict
 from dledger_py.broker.state.feature_level import VERSIONS
 from dledger_py.broker.state.tables import Tables
@@ -26,3 +29,18 @@ def if_unchanged(
     if conflict := version_conflict(state, subject, version):
         raise IllegalOperation(conflict)
     return [IfUnchanged(subject=subject, version=version, command=command) for command in commands]
+
+
+def put_if_unchanged(
+    state: Tables, subject: Subject, version: int | None, put: PutTopic | PutGroup, base: str | None
+) -> Sequence[Command]:
+    """Like `if_unchanged`, for a command that stores settings.
+
+    If the request has a `base`, the command was derived from the applied settings and would undo a
+    change that is in flight. It then depends on the current version, even if the request has none.
+    """
+    if version is None and base is not None:
+        version = state.change_times.get(*subject) or 0
+    if put.stamped_ms == version:  # Two changes within a millisecond need different versions.
+        put = evolve(put, stamped_ms=put.stamped_ms + 1)
+    return if_unchanged(state, subject, version, [put])

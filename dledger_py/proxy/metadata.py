@@ -28,6 +28,7 @@ from dledger_py.remoting.commands.queue_lists import queue_counts
 from dledger_py.remoting.commands.routes import QueueData, TopicRoute
 from dledger_py.remoting.commands.settings_text import decode_settings
 from dledger_py.remoting.commands.topics import PERM_READ, PERM_WRITE, GetTopic, TopicConfig
+from dledger_py.remoting.commands.versions import NO_BASE
 from dledger_py.remoting.wire.codes import ResponseCode
 
 MIXED: Final = "MIXED"
@@ -196,7 +197,10 @@ class Metadata:
         for broker, config in configs.items():
             if config is None and (await self._settings.get(broker)).creates_groups:
                 sender = self._brokers.as_server()
-                await self._brokers.call(sender, broker, CreateGroup(), encode_body(ordered))
+                request, body = CreateGroup(ledger_base=NO_BASE), encode_body(ordered)
+                # The request is refused if another one has created the group meanwhile.
+                accept = (ResponseCode.SUCCESS, ResponseCode.ILLEGAL_OPERATION)
+                await self._brokers.call(sender, broker, request, body, accept=accept)
         for broker_or_any in (*brokers, None):
             self._groups.discard((name, broker_or_any))
 

@@ -325,6 +325,8 @@ class FakeBroker:
             raise self.refuse
         if hasattr(request, "ledger_version"):  # Ignore it, as Apache's brokers do.
             request = evolve(request, ledger_version=None)
+        if hasattr(request, "ledger_base"):
+            request = evolve(request, ledger_base=None)
         self.changes.append(request)
         return Response()
 

@@ -107,18 +107,20 @@ async def apply(
 
     A disabled user stays disabled. It is safe to retry the call after a failure.
     """
-    disabled = {user.name for user in await admin.users(cluster=cluster) if not user.enabled}
+    users = await admin.users(cluster=cluster)
     existing_entries: defaultdict[str, list[PolicyEntry]] = defaultdict(list)
     for entry in await admin.policies(cluster=cluster):
         existing_entries[entry.user].append(entry)
     for account in accounts:
         name = account.name
+        records = [user for user in users if user.name == name]
         await admin.create_user(
             name,
             account.secret_key,
             super_user=account.super_user,
-            enabled=name not in disabled,
+            enabled=all(user.enabled for user in records),
             cluster=cluster,
+            based_on=records,
         )
         await admin.set_entries(account.entries, cluster=cluster)
         imported_keys = {(imported.default, imported.resource) for imported in account.entries}

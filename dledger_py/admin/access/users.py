@@ -7,7 +7,7 @@ must be signed with the cluster key (see `Admin.with_cluster_key`).
 """
 
 from collections import defaultdict
-from collections.abc import Awaitable, Callable, Iterable, Sequence
+from collections.abc import Awaitable, Callable, Collection, Iterable, Sequence
 from typing import Final, TypeVar
 
 from attrs import frozen
@@ -106,19 +106,29 @@ class AccessAdmin(Requester):
         super_user: bool = False,
         enabled: bool = True,
         cluster: str | None = None,
+        based_on: Collection[User] | None = None,
     ) -> tuple[str, ...]:
         """Create a user, and return the names of the broker groups that applied the change.
 
         If the user already exists, its secret key, type and status are replaced, and its policies
-        are kept.
+        are kept. *based_on* has the user's records from `users`, if the other arguments depend on
+        them. A simultaneous change is then not undone: a value that they all have is not written
+        again, and if there are none, an existing user makes the call fail.
 
         **Raises** PartlyChanged if only some broker groups confirmed the change.
         """
         body = _user_body(name, secret_key, super_user, enabled)
+        update_body = _user_body(
+            name,
+            secret_key,
+            None if {user.super_user for user in based_on or ()} == {super_user} else super_user,
+            None if {user.enabled for user in based_on or ()} == {enabled} else enabled,
+        )
+        is_new = based_on is not None and not based_on
 
         async def change(group: GroupEndpoint) -> None:
-            update = UpdateUser(username=name)
-            if not await group.try_request(update, ResponseCode.USER_NOT_EXIST, body=body):
+            update, none_code = UpdateUser(username=name), ResponseCode.USER_NOT_EXIST
+            if is_new or not await group.try_request(update, none_code, body=update_body):
                 await group.ask(CreateUser(username=name), body)
 
         return tuple(await change_all(await all_groups(self, cluster), change))

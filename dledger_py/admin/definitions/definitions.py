@@ -36,6 +36,7 @@ from dledger_py.admin.requests.requester import (
     ask_for,
     decode_response,
     map_concurrently,
+    version_retries,
 )
 from dledger_py.client.errors import AccessDenied, ResponseError
 from dledger_py.remoting.commands.access import ListUsers, UserInfo
@@ -62,6 +63,7 @@ from dledger_py.remoting.commands.topics import (
     TopicConfig,
     TopicConfigs,
 )
+from dledger_py.remoting.commands.versions import encode_base
 from dledger_py.remoting.wire.codes import ResponseCode as Code
 from dledger_py.runtime.progress import SILENT, ProgressReporter
 
@@ -325,9 +327,10 @@ async def check_topic_update(
 
 
 async def apply(admin: Admin, import_plan: Plan, progress: ProgressReporter = SILENT) -> None:
-    """Apply the planned changes.
+    """Apply the planned changes. Settings that others have changed since the planning are kept.
 
-    **Raises** ClientError if a request fails. Some changes may have been applied in that case.
+    **Raises** ClientError if a request fails, for example because the plan changes one of those
+    settings too. Some changes may have been applied in that case.
     """
     progress.begin("importing", sum(map(len, import_plan.changes.values())), "definitions")
     try:
@@ -341,29 +344,37 @@ async def apply(admin: Admin, import_plan: Plan, progress: ProgressReporter = SI
             # Rules are shortened last, so that retries never depend on a rule that is yet to come.
             ordered = sorted(changes, key=lambda item: item.may_delete and bool(item.rules()[0]))
             for batch in _batches(ordered, TOPIC):
-                await _put_topics(admin, address, _topics(batch))
+                await _put_topics(admin, address, batch)
                 progress.advance(len(batch))
             for batch in _batches(changes, GROUP):
-                await _put_groups(admin, address, _groups(batch))
+                await _put_groups(admin, address, batch)
                 progress.advance(len(batch))
     except ResponseError as error:
         error.hint = "other changes may have been applied; use --dry-run to list the remaining ones"
         raise
 
 
-async def _put_topics(admin: Admin, address: str, configs: tuple[TopicConfig, ...]) -> None:
-    if await _try_batch(admin, address, CreateTopics(), TopicConfigs(topic_config_list=configs)):
+async def _put_topics(admin: Admin, address: str, changes: Sequence[Change]) -> None:
+    configs, bases = _topics(changes), _bases(changes)
+    body = TopicConfigs(topic_config_list=configs, ledger_bases=bases)
+    if await _try_batch(admin, address, CreateTopics(), body):
         return
     for config in configs:
         request = topic_request(config, format_attributes(config.attributes))
         await admin.ask(address, evolve(request, default_topic="TBW102"))
 
 
-async def _put_groups(admin: Admin, address: str, configs: tuple[GroupConfig, ...]) -> None:
-    if await _try_batch(admin, address, CreateGroups(), GroupConfigs(group_config_list=configs)):
+async def _put_groups(admin: Admin, address: str, changes: Sequence[Change]) -> None:
+    configs, bases = _groups(changes), _bases(changes)
+    body = GroupConfigs(group_config_list=configs, ledger_bases=bases)
+    if await _try_batch(admin, address, CreateGroups(), body):
         return
     for config in configs:
         await admin.ask(address, CreateGroup(), encode_body(config))
+
+
+def _bases(changes: Sequence[Change]) -> dict[str, str]:
+    return {change.name: encode_base(change.old) for change in changes}
 
 
 async def _try_batch(
@@ -371,7 +382,7 @@ async def _try_batch(
 ) -> bool:
     """Send a batch. Return False if the broker does not support batches, as in RocketMQ 4."""
     try:
-        await admin.ask(address, request, encode_body(body))
+        await version_retries().run(lambda: admin.ask(address, request, encode_body(body)))
     except ResponseError as error:
         # Our brokers use the same code to reject an unsupported setting within the batch.
         is_unknown_request = (error.remark or "").strip().startswith("request type ")

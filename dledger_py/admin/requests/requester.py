@@ -57,7 +57,7 @@ from dledger_py.remoting.commands.operations import GetFeatureLevel
 from dledger_py.remoting.commands.queue_lists import listed_hosts, queue_counts
 from dledger_py.remoting.commands.routes import BrokerData, ClusterInfo, TopicRoute
 from dledger_py.remoting.commands.routing import GetClusterInfo, GetRoute
-from dledger_py.remoting.commands.versions import UNKNOWN_VERSION, reported_version
+from dledger_py.remoting.commands.versions import UNKNOWN_VERSION, is_overtaken, reported_version
 from dledger_py.remoting.wire.codes import ResponseCode
 from dledger_py.remoting.wire.message import MalformedRecord
 from dledger_py.remoting.wire.schema import Request
@@ -137,7 +137,28 @@ async def change_concurrently(
 
     A refusal implies no effect, so unless all of them refuse, the error gets a hint.
     """
-    results, failures = await try_concurrently(keys, change)
+    return _all_changed(*await try_concurrently(keys, change))
+
+
+async def edit_concurrently(
+    keys: Sequence[str], edit: Callable[[str], Awaitable[ResultT]]
+) -> tuple[ResultT, ...]:
+    """Like `change_concurrently`, for requests with a `ledger_base`.
+
+    The first broker group decides between two changes of the same setting, so that they do not each
+    succeed in some of the groups.
+    """
+    results, failures = await try_concurrently(keys[:1], edit)
+    for error in failures.values():
+        if isinstance(error, ResponseError) and is_overtaken(error.remark):
+            raise error
+    other_results, other_failures = await try_concurrently(keys[1:], edit)
+    return _all_changed(results | other_results, failures | other_failures)
+
+
+def _all_changed(
+    results: Mapping[str, ResultT], failures: Mapping[str, ClientError]
+) -> tuple[ResultT, ...]:
     if not failures:
         return tuple(results.values())
     error, *others = failures.values()
@@ -612,6 +633,16 @@ async def ask_each_for(
     return await map_concurrently(addresses, lambda at: ask_for(requester, at, request, kind))
 
 
+def version_retries() -> Retries[ResponseError]:
+    """Return the retries of a request that is refused because its subject has a newer version."""
+    return Retries(
+        ResponseError,
+        when=lambda error: reported_version(error.remark) is not None,
+        retries_max=VERSION_CONFLICTS_MAX,
+        pause_s=0,
+    )
+
+
 # Any: a request of any class, which may have the field `ledger_version`.
 async def _send_with_version(request: Any, send: Callable[[Any], Awaitable[ResultT]]) -> ResultT:
     """Send a request, and repeat it with the version that each refusal reports.
@@ -624,12 +655,7 @@ async def _send_with_version(request: Any, send: Callable[[Any], Awaitable[Resul
     """
     if not hasattr(request, "ledger_version") or request.ledger_version is not None:
         return await send(request)
-    retries = Retries(
-        ResponseError,
-        when=lambda error: reported_version(error.remark) is not None,
-        retries_max=VERSION_CONFLICTS_MAX,
-        pause_s=0,
-    )
+    retries = version_retries()
 
     async def attempt() -> ResultT:
         refusal = retries.last_error

@@ -90,8 +90,8 @@ def init(
         raise click.UsageError(
             "--key-file is required; pass the file named in the servers' access.key_file setting"
         )
-    _check_existing_user(target, name, replace=replace)
-    store = partial(target.run, target.admin.create_user, name, super_user=True)
+    records = _check_existing_user(target, name, replace=replace)
+    store = partial(target.run, target.admin.create_user, name, super_user=True, based_on=records)
     groups = _set_secret(store, name, save, from_stdin=secret_stdin, as_json=as_json)
     hint(f"{name} is a Super user (in {', '.join(groups)})")
 
@@ -124,9 +124,8 @@ def add_user(
     existing_users = _check_existing_user(target, name, replace=replace)
     super_user |= {user.super_user for user in existing_users} == {True}
     enabled = all(user.enabled for user in existing_users)
-    store = partial(
-        target.run, target.admin.create_user, name, super_user=super_user, enabled=enabled
-    )
+    create = partial(target.admin.create_user, based_on=existing_users)
+    store = partial(target.run, create, name, super_user=super_user, enabled=enabled)
     groups = _set_secret(store, name, save, from_stdin=secret_stdin, as_json=as_json)
     hint(f"{name} is a {'Super' if super_user else 'Normal'} user (in {', '.join(groups)})")
 

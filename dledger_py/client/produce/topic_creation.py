@@ -16,6 +16,12 @@ from dledger_py.remoting.commands.json_bodies import decode_body
 from dledger_py.remoting.commands.queue_lists import QUEUES_MAX
 from dledger_py.remoting.commands.routes import BrokerData
 from dledger_py.remoting.commands.topics import CreateTopic, GetTopic, TopicConfig
+from dledger_py.remoting.commands.versions import (
+    NO_BASE,
+    encode_base,
+    is_overtaken,
+    reported_version,
+)
 from dledger_py.remoting.wire.codes import ResponseCode
 from dledger_py.retries import Retries
 
@@ -55,6 +61,7 @@ async def create_topic(
         write_queue_nums=queues,
         perm=READ_AND_WRITE,
         attributes=_attributes(message_type, lowest_priority) if message_type else "",
+        ledger_base=NO_BASE,
     )
     created_on: set[str] = set()
 
@@ -88,8 +95,10 @@ async def _create_in_groups(services: Services, request: CreateTopic, created_on
         except ClientError as error:
             if isinstance(error, ResponseError) and error.code == ResponseCode.TOPIC_NOT_EXIST:
                 return False
-            failures[group.broker_name] = error
-            continue
+            # Otherwise, another request has created the topic there, and its settings are kept.
+            if not (isinstance(error, ResponseError) and is_overtaken(error.remark)):
+                failures[group.broker_name] = error
+                continue
         created_on.add(group.broker_name)
         if is_first:
             created_on.update(await services.routes.listed_groups(request.topic))
@@ -165,6 +174,7 @@ async def _extend_on(
         topic_sys_flag=config.topic_sys_flag,
         order=config.order,
         attributes=attributes,
+        ledger_base=encode_base(config),
     )
     await _create_on(services, group, request)
     if queues > config.write_queue_nums:
@@ -191,6 +201,8 @@ async def _create_on(services: Services, group: BrokerData, request: CreateTopic
     try:
         await connection.call(request, timeout_s=retry.ATTEMPT_TIMEOUT_S)
     except ResponseError as error:
+        if is_overtaken(error.remark) or reported_version(error.remark) is not None:
+            error.retryable = True  # The next attempt starts from the other request's settings.
         essential, _, optional = (request.attributes or "").partition(",")
         if not optional or error.code not in _UNSUPPORTED_ATTRIBUTE_CODES:
             raise

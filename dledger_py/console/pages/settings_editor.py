@@ -17,6 +17,7 @@ from dledger_py.client.errors import ClientError
 from dledger_py.console.checks import Rejected
 from dledger_py.console.formats import reason
 from dledger_py.console.page_request import PageRequest
+from dledger_py.console.pages.edited_fields import is_edited, shown_values
 from dledger_py.console.pages.forms import Field, Form
 from dledger_py.console.settings import Setting, common_text, describe_value
 
@@ -32,10 +33,12 @@ class SettingsEditor:
 
     @property
     def form(self) -> Form:
+        fields = [field_for(setting, self.stored.by_broker) for setting in self.table]
+        shown = shown_values(self.ctx, {field.name: field.initial for field in fields})
         return Form(
             title=f"Settings of {self.stored.name}",
-            fields=[field_for(setting, self.stored.by_broker) for setting in self.table],
-            hidden=[("name", self.stored.name)],
+            fields=fields,
+            hidden=[("name", self.stored.name), *shown],
             back=self.back,
         )
 
@@ -82,8 +85,7 @@ class SettingsEditor:
             setting
             for setting in self.table
             if setting.key in self.ctx.fields
-            and self.ctx.text(setting.key, "")
-            != (common_text(setting, self.stored.by_broker) or "")
+            and is_edited(self.ctx, setting.key, common_text(setting, self.stored.by_broker) or "")
         ]
 
     def _new_settings(self, edited: Sequence[Setting]) -> dict[str, Settings]:

@@ -22,6 +22,7 @@ from dledger_py.console import summaries
 from dledger_py.console.checks import Rejected
 from dledger_py.console.formats import counted, link
 from dledger_py.console.page_request import PageRequest
+from dledger_py.console.pages.edited_fields import is_edited, shown_values
 from dledger_py.console.pages.errors import describe
 from dledger_py.console.pages.forms import Field, Fields, Form, confirm, wants_preview
 
@@ -92,14 +93,14 @@ async def create(ctx: PageRequest) -> Response:
     cluster = await _cluster(ctx)
     try:
         account = Account(user=await _new_user(ctx, cluster), cluster=cluster, differs_in=())
-        return await _store_with_new_secret(ctx, "create_user", account)
+        return await _store_with_new_secret(ctx, "create_user", account, based_on=())
     except (Rejected, ClientError, ValueError) as error:
         return _creation_form(cluster).show(ctx, error)
 
 
 async def settings_form(ctx: PageRequest) -> Response:
     account = await requested_account(ctx)
-    form, old = _settings_form(account), account.user
+    form, old = _settings_form(ctx, account), account.user
     if not wants_preview(ctx):
         return form.show(ctx)
     try:
@@ -123,15 +124,18 @@ async def settings_form(ctx: PageRequest) -> Response:
 async def save(ctx: PageRequest) -> Response:
     account = await requested_account(ctx)
     try:
-        new = _changed_user(ctx, account)
+        old, new = account.user, _changed_user(ctx, account)
+        repairs = bool(account.differs_in)  # Only then is an unchanged value written too.
+        super_user = new.super_user if repairs or new.super_user != old.super_user else None
+        enabled = new.enabled if repairs or new.enabled != old.enabled else None
         with ctx.audit_change(
             "change_user", subject=new.name, super_user=new.super_user, enabled=new.enabled
         ):
             await ctx.viewer.admin.update_user(
-                new.name, super_user=new.super_user, enabled=new.enabled, cluster=account.cluster
+                new.name, super_user=super_user, enabled=enabled, cluster=account.cluster
             )
     except (Rejected, ClientError) as error:
-        return _settings_form(account).show(ctx, error)
+        return _settings_form(ctx, account).show(ctx, error)
     return ctx.redirect(account.address, "The user was saved.")
 
 
@@ -156,7 +160,8 @@ async def replace_secret(ctx: PageRequest) -> Response:
     account = await requested_account(ctx)
     if obstacle := _lockout(ctx, account, "replace your own secret"):
         raise Rejected(obstacle, 409)
-    return await _store_with_new_secret(ctx, "replace_secret", account)
+    based_on = None if account.differs_in else [account.user]
+    return await _store_with_new_secret(ctx, "replace_secret", account, based_on)
 
 
 async def preview_deletion(ctx: PageRequest) -> Response:
@@ -226,10 +231,14 @@ async def _new_user(ctx: PageRequest, cluster: str) -> User:
 
 
 def _changed_user(ctx: PageRequest, account: Account) -> User:
+    values = _field_values(account.user)
+    for name, choices in (("type", _TYPES), ("status", _STATUSES)):
+        if is_edited(ctx, name, values[name]):
+            values[name] = ctx.choice(name, list(choices))
     new = User(
         name=account.user.name,
-        super_user=ctx.choice("type", list(_TYPES)) == "super",
-        enabled=ctx.choice("status", list(_STATUSES)) == "enabled",
+        super_user=values["type"] == "super",
+        enabled=values["status"] == "enabled",
     )
     if new == account.user and not account.differs_in:
         raise Rejected("These are the current settings, so there is nothing to change.")
@@ -247,7 +256,9 @@ def _lockout(ctx: PageRequest, account: Account, action: str) -> str:
     )
 
 
-async def _store_with_new_secret(ctx: PageRequest, action: str, account: Account) -> Response:
+async def _store_with_new_secret(
+    ctx: PageRequest, action: str, account: Account, based_on: Sequence[User] | None
+) -> Response:
     """Store a user with a new secret. Show the secret unless it has certainly not been stored."""
     new, secret = account.user, secrets.token_hex(SECRET_BYTES)
     status, problem = 200, ""
@@ -259,6 +270,7 @@ async def _store_with_new_secret(ctx: PageRequest, action: str, account: Account
                 super_user=new.super_user,
                 enabled=new.enabled,
                 cluster=account.cluster,
+                based_on=based_on,
             )
     except Indefinite as error:
         status, problem = describe(ctx, error)
@@ -277,15 +289,21 @@ def _creation_form(cluster: str) -> Form:
     )
 
 
-def _settings_form(account: Account) -> Form:
-    user_type = "super" if account.user.super_user else "normal"
-    status = "enabled" if account.user.enabled else "disabled"
+def _field_values(user: User) -> dict[str, str]:
+    return {
+        "type": "super" if user.super_user else "normal",
+        "status": "enabled" if user.enabled else "disabled",
+    }
+
+
+def _settings_form(ctx: PageRequest, account: Account) -> Form:
+    values = _field_values(account.user)
     return Form(
         title=f"Settings of {account.user.name}",
         fields=[
-            Field(name="type", label="Type", choices=_TYPES, initial=user_type),
-            Field(name="status", label="Status", choices=_STATUSES, initial=status),
+            Field(name="type", label="Type", choices=_TYPES, initial=values["type"]),
+            Field(name="status", label="Status", choices=_STATUSES, initial=values["status"]),
         ],
-        hidden=account.fields,
+        hidden=[*account.fields, *shown_values(ctx, values)],
         back=account.address,
     )

@@ -53,6 +53,7 @@ class CreateGroup(Request[None]):
 
     code = RequestCode.UPDATE_AND_CREATE_SUBSCRIPTIONGROUP
     ledger_version: int | None = None  # Extension: see `versions`.
+    ledger_base: str | None = None  # Extension: see `versions`.
 
 
 @frozen(kw_only=True)
@@ -72,6 +73,8 @@ class GroupConfigs:
     """
     created_before: Int32 | None = None
     """In a dry run, the number of groups that the import's earlier batches would create."""
+    ledger_bases: Mapping[str, str] | None = None
+    """The `ledger_base` of each group, by name. This is an extension (see `versions`)."""
 
 
 @frozen(kw_only=True)

@@ -48,6 +48,7 @@ class SetQuota(Request[None]):
     direction: str
     messages_per_second: int | None = None
     bytes_per_second: int | None = None
+    ledger_version: int | None = None  # See `versions`. A user's quota needs none.
 
 
 @frozen(kw_only=True)

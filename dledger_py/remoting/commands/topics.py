@@ -74,6 +74,7 @@ class CreateTopic(Request[None]):
     force: bool = False
     ledger_everywhere: bool | None = None  # Extension: create it in all groups, unless it exists.
     ledger_version: int | None = None  # Extension: see `versions`.
+    ledger_base: str | None = None  # Extension: see `versions`.
 
 
 @frozen(kw_only=True)
@@ -96,6 +97,8 @@ class TopicConfigs:
     """
     created_before: Int32 | None = None
     """In a dry run, the number of topics that the import's earlier batches would create."""
+    ledger_bases: Mapping[str, str] | None = None
+    """The `ledger_base` of each topic, by name. This is an extension (see `versions`)."""
 
 
 @frozen(kw_only=True)
