@@ -15,6 +15,7 @@ import msgspec
 from attrs import asdict, define, evolve, field, frozen
 from attrs.filters import exclude
 
+from dledger_py.admin import names
 from dledger_py.admin.admin import Admin
 from dledger_py.admin.messages.lookups import messages_in
 from dledger_py.admin.messages.task_calls import TASK_START, is_of_task, task_call
@@ -115,8 +116,9 @@ async def list_jobs(
     with the page's `cursor`. A page can be short or empty although more follow. *task* selects the
     jobs of a Django or Celery task by its full name, which is their tag.
 
-    **Raises** ValueError if *state*, *limit* or *cursor* is invalid, and ResponseError if a broker
-    cannot list jobs, like RocketMQ's and releases before 0.10.0.
+    **Raises** ValueError if *state*, *limit* or *cursor* is invalid, UnknownName if *group* or
+    *topic* does not exist, and ResponseError if a broker cannot list jobs, like RocketMQ's and
+    releases before 0.10.0.
     """
     key = state.key if isinstance(state, MessageState) else state
     if key not in [listed.key for listed in LISTED_STATES]:
@@ -145,6 +147,10 @@ async def list_jobs(
                 jobs.append(_as_job(row, first.broker))
         else:
             break
+    if not jobs and cursor is None:
+        await names.require(admin, names.Kind.CONSUMER_GROUP, group)
+        if topic is not None:
+            await names.require(admin, names.Kind.TOPIC, topic)
     remaining = {source.broker: source.remaining for source in sources}
     has_more = any(rest is not None for rest in remaining.values())
     return JobPage(

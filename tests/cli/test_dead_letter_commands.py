@@ -7,6 +7,7 @@ from dledger_py.client.sync import connect
 
 def test_dead_letters_are_listed_and_resent(rocketmq, dledger):
     group = ("-n", rocketmq.address, "-g", "returns")
+    dledger("admin", "updateSubGroup", *group)
     assert (
         "consumer group returns has no dead letters\n"
         == dledger("admin", "deadLetters", *group).out

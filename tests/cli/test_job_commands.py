@@ -44,10 +44,11 @@ def test_pages_of_scheduled_jobs_are_in_time_order(run, client):
     assert sorted(hours) == [int(job["preview"]) for job in jobs]
     assert "--cursor" in run("admin jobs -g mail scheduled --limit 2").err
     assert "Topic:           Reminders" in run(f"admin showJob -g mail {jobs[0]['id']}").out
+    run("admin updateTopic -t Other")
     assert "no scheduled jobs in topic Other" in run("admin jobs -g mail scheduled -t Other").out
     assert "invalid cursor" in run("admin jobs -g mail dead --cursor x", code=2).err
     assert "invalid job id" in run("admin showJob -g mail x", code=2).err
-    assert "does not exist" in run("admin jobs -g mall dead").err
+    assert "does not exist" in run("admin jobs -g mall dead", code=1).err
 
 
 @pytest.mark.parametrize("kind", ["consumer", "pop_consumer"])

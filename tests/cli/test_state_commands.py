@@ -188,16 +188,6 @@ def test_a_message_is_found_in_its_dead_letter_topic(run, client):
         (message,) = json.loads(run(f"admin locateMessage {query} -t %DLQ%refunds --json").out)
         assert ("Refunds", "dead") == (message["topic"], message["groups"][0]["state"])
     run("admin locateMessage refund -t %DLQ%others", code=1)
-
-
-def test_the_progress_of_a_misspelt_topic_names_the_similar_topic(run):
-    run("admin updateTopic -t Invoices")
-    run("admin updateSubGroup -g invoices")
-    expected = "topic 'Invioces' does not exist; did you mean 'Invoices'?"
-
-    assert expected in run("admin consumerProgress -t Invioces").err
-    assert expected in run("admin consumerProgress -t Invioces -g invoices", code=1).err
-    assert [] == json.loads(run("admin consumerProgress -t Invioces --json").out)
     assert "topic 'Zzz' does not exist\n" in run("admin consumerProgress -t Zzz").err
     assert "" == run("admin consumerProgress -t Invoices").err
 

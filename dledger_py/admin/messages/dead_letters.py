@@ -32,6 +32,7 @@ from typing import Final
 import anyio
 from attrs import define, field, frozen
 
+from dledger_py.admin import names
 from dledger_py.admin.admin import Admin
 from dledger_py.admin.messages import lookups, queue_browser
 from dledger_py.admin.messages.task_calls import is_of_task
@@ -165,7 +166,8 @@ class Resender:
     """Resends dead letters that have not been resent or discarded, and marks them as resent.
 
     An instance serves one command. After an error, repeating the command sends only the remaining
-    dead letters. See `resend_dead_letter` for `to` and the errors.
+    dead letters. See `resend_dead_letter` for `to` and the errors. In addition, the methods raise
+    UnknownName if the topic `to` does not exist, and `resend_all` does if the group does not.
     """
 
     admin: Admin
@@ -179,6 +181,7 @@ class Resender:
     dry_run: bool = field(default=False, kw_only=True)
     _searched: set[Queue] = field(factory=set, init=False)
     """The queues in which the search for unmarked copies has ended."""
+    _is_target_checked: bool = field(default=False, init=False)
 
     async def resend_all(self, on_total: Callable[[int], object], task: str | None = None) -> int:
         """Resend the current dead letters, with one block of them in memory at a time.
@@ -186,6 +189,7 @@ class Resender:
         *on_total* first receives their number. Return how many others were not read, because they
         are marked as resent. With *task*, all are read and counted, but only that task's are sent.
         """
+        await self._check_target()
         wanted: dict[Queue, Ranges] = {}
         total = listed = 0
         for queue, stored, marks in await _queues(self.client, self.group):
@@ -195,6 +199,8 @@ class Resender:
             gaps = await queue_browser.gaps_of(self.admin, queue)
             total += sum(gaps.count(*offsets) for offsets in wanted[queue])
             listed += sum(gaps.count(*offsets) for offsets in outside(marks.discarded, stored))
+        if not wanted:
+            await names.require(self.admin, names.Kind.CONSUMER_GROUP, self.group)
         on_total(total)
         for queue, ranges in wanted.items():
             block: list[Message] = []
@@ -210,8 +216,15 @@ class Resender:
 
     async def resend(self, letters: Iterable[Message]) -> None:
         """Resend these dead letters."""
+        await self._check_target()
         for (queue, _number), block in groupby(letters, _block_of):
             await self._resend_block(queue, {letter.queue_offset: letter for letter in block})
+
+    async def _check_target(self) -> None:
+        """Keep a send from creating a misspelt topic, in which nobody would read the copies."""
+        if self.to is not None and not self._is_target_checked:
+            await names.require(self.admin, names.Kind.TOPIC, self.to)
+            self._is_target_checked = True
 
     async def _resend_block(self, queue: Queue, block: dict[int, Message]) -> None:
         client, group, again = self.client, self.group, self.again

@@ -11,6 +11,7 @@ from attrs import frozen
 
 from dledger_py.admin import Admin
 from dledger_py.cli.admin.command_group import new_admin
+from dledger_py.cli.admin.misspellings import suggesting_names
 from dledger_py.cli.options.connection import name_servers_option
 from dledger_py.cli.options.declarations import usage_errors
 from dledger_py.cli.terminal.output import Field, as_document, print_json, print_records, printable
@@ -62,7 +63,7 @@ def with_target(command: Callable[..., None]) -> Callable[..., None]:
         admin = new_admin(key_file)
         target = AccessTarget(admin=admin, cluster=cluster, has_cluster_key=bool(key_file))
         with usage_errors():
-            command(target, **options)
+            suggesting_names(command, lambda: admin)(target, **options)
 
     return run
 

@@ -5,9 +5,10 @@ from pathlib import Path
 from typing import Any, Final
 
 import click
+import trio
 
 from dledger_py.access.policies import ACTIONS, parse_acl, parse_resource, parse_word
-from dledger_py.admin import PolicyEntry, UnknownName
+from dledger_py.admin import PolicyEntry, UnknownName, names
 from dledger_py.admin.access import plain_acl
 from dledger_py.admin.access.users import as_acls, entries_for
 from dledger_py.cli.access.command_group import (
@@ -81,13 +82,32 @@ def allow(target: AccessTarget, **options: Any) -> None:
 
 @access.command()
 @_entry_options
-def deny(target: AccessTarget, **options: Any) -> None:
+@click.option(
+    "--force", is_flag=True, help="Accept a name that does not exist, but resembles one that does."
+)
+def deny(target: AccessTarget, force: bool, **options: Any) -> None:
     """Deny USER permission to perform actions on resources.
 
     This replaces the user's existing entries for these resources. The most specific entry takes
     precedence, so you can use this command to make an exception to a broader entry.
     """
+    if not force:
+        for resource in options["resources"]:
+            _check_spelling(target, parse_resource(resource))
     _set_entries(target, allows=False, **options)
+
+
+def _check_spelling(target: AccessTarget, resource: str) -> None:
+    """Exit if a denial looks misspelt, because it would leave the real resource open."""
+    resource_type, _, name = resource.partition(":")
+    kind = {"Topic": names.Kind.TOPIC, "Group": names.Kind.CONSUMER_GROUP}.get(resource_type)
+    if kind is None or name.endswith("*"):
+        return
+    if similar := trio.run(names.alternatives, target.admin, kind, name):
+        fail(
+            f"{kind} {name!r} does not exist; {names.did_you_mean(similar)} Nothing was changed. "
+            "If the name is right, add --force"
+        )
 
 
 @access.command()

@@ -4,7 +4,7 @@ from typing import Final
 
 import click
 
-from dledger_py.admin import Admin, ChunkLoss
+from dledger_py.admin import Admin, ChunkLoss, names
 from dledger_py.cli.admin.command_group import admin, common_options, run_admin
 from dledger_py.cli.options.timestamps import format_timestamp
 from dledger_py.cli.terminal.confirmation import NO_CONFIRMATION, confirm
@@ -58,6 +58,8 @@ def unreadable_chunks(as_json: bool, broker_name: str | None, chunk: str | None)
         loss = run_admin(Admin.examine_chunk, broker_name, chunk)
         _print_loss(loss, as_json=as_json)
         return
+    if broker_name is not None:
+        run_admin(names.require, names.Kind.BROKER_GROUP, broker_name)
     found = run_admin(Admin.unreadable_chunks)
     chunks = [row for row in found if broker_name in (None, row.broker_name)]
     print_records(chunks, CHUNK, as_json=as_json)

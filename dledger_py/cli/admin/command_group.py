@@ -15,6 +15,7 @@ import trio
 from dledger_py.admin import Admin, GroupsMissing
 from dledger_py.admin.definitions.units import plain_attribute_changes
 from dledger_py.admin.requests.requester import absent_groups, preferred_address
+from dledger_py.cli.admin.misspellings import suggesting_names
 from dledger_py.cli.options.connection import (
     given_key_file,
     name_servers_option,
@@ -50,9 +51,10 @@ def admin() -> None:
 def common_options(command: Callable[..., None]) -> Callable[..., None]:
     """Add the -n and --json options, which are common to all admin commands.
 
-    The command also names the broker groups that it could not reach, and then fails.
+    The command also names the broker groups that it could not reach, and then fails. If it
+    fails with a misspelt name, it suggests similar ones.
     """
-    return name_servers_option(JSON(naming_missing_groups(command)))
+    return name_servers_option(JSON(naming_missing_groups(suggesting_names(command, new_admin))))
 
 
 def run_admin(

@@ -8,7 +8,7 @@ from typing import Final
 
 import click
 
-from dledger_py.admin import groups
+from dledger_py.admin import names
 from dledger_py.admin.messages import dead_letters as letters
 from dledger_py.admin.messages.dead_letters import Resend
 from dledger_py.admin.messages.task_calls import task_call
@@ -69,7 +69,7 @@ def dead_letters(as_json: bool, group: str, body: bool) -> None:
     report_missing_hosts(DEAD_LETTER_PREFIX + group)
     run_client(read)
     if not (documents or rows):
-        warn_if_unknown(group)
+        run_admin(names.require, names.Kind.CONSUMER_GROUP, group)
     if as_json:
         print_json(documents)
     elif rows:
@@ -120,8 +120,8 @@ def _as_row(dead_letter: Message, *, is_resent: bool, in_full: bool) -> tuple[ob
 @click.option("--all", "resend_all", is_flag=True, help="Resend all current dead letters.")
 @click.option(
     "--to",
-    help="Topic to send to. By default, the messages are redelivered only to this consumer group. "
-    "For a lite group, specify its parent topic.",
+    help="Existing topic to send to. By default, the messages are redelivered only to this "
+    "consumer group. For a lite group, specify its parent topic.",
 )
 @click.option("--again", is_flag=True, help="Also resend those that have been resent before.")
 @DRY_RUN
@@ -171,6 +171,8 @@ def resend_dead_letters(
             async for message in letters.dead_letters(client, group, candidates)
             if message.queue_offset in offsets or _job_id(message) in jobs
         ]
+        if not messages:
+            await names.require(requester, names.Kind.CONSUMER_GROUP, group)
         _check_selection(group, messages, offsets, jobs)
         begin(len(messages))
         await resender.resend(messages)
@@ -180,8 +182,6 @@ def resend_dead_letters(
         run_client(send)
     if as_json:
         print_json(documents)
-    if not counts.total():
-        warn_if_unknown(group)
     if count := counts["resent"]:
         hint(f"{count:,} skipped because they were resent before; --again sends them once more")
     if not as_json:
@@ -220,15 +220,6 @@ def _resend_as_json(result: Resend) -> dict[str, object]:
         "topic": receipt and receipt.topic,
         "messageId": receipt and receipt.message_id,
     }
-
-
-def warn_if_unknown(group: str) -> None:
-    """Warn if the consumer group does not exist, in case its name is misspelt.
-
-    This is only a warning, because the group may simply not have had any consumers yet.
-    """
-    if not run_admin(groups.is_known, group):
-        hint(qualified(f"consumer group {group!r} does not exist"))
 
 
 def _reason_text(message: Message, length_max: int | None) -> str:

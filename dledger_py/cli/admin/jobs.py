@@ -10,7 +10,6 @@ from dledger_py.admin.messages.lookups import body_bytes
 from dledger_py.admin.messages.task_calls import task_call
 from dledger_py.admin.requests.missing_groups import qualified
 from dledger_py.cli.admin.command_group import GROUP, TASK, admin, common_options, run_admin
-from dledger_py.cli.admin.dead_letters import warn_if_unknown
 from dledger_py.cli.admin.messages import BODY_SHOWN_CHARACTERS, body_text
 from dledger_py.cli.options.declarations import usage_errors
 from dledger_py.cli.options.quantities import Integer
@@ -49,8 +48,6 @@ def list_jobs(
     """
     with usage_errors():
         page = run_admin(jobs.list_jobs, group, state, topic=topic, task=task, **paging)
-    if not page.jobs:
-        warn_if_unknown(group)
     if as_json:
         print_json(
             {

@@ -163,6 +163,13 @@ def _change(
         return await survey(admin, cluster, processes), change
 
     layout, change = run_admin(prepare)
+    unknown = change.leaving - layout.by_node.keys()
+    if unknown and not (new or layout.leaderless):  # The plan explains those cases.
+        fail(
+            f"there is no machine {min(unknown)}; the machines are {listing(layout.by_node)}. If "
+            "an interrupted command has removed it, run `dledger machine remove ADDRESS` to delete "
+            "any data that is left there, or `dledger machine balance` if it is gone"
+        )
     _perform(layout, planning.plan(layout, change), as_json=as_json, dry_run=dry_run)
     if dry_run or not change.leaving:
         return
