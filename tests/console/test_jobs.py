@@ -132,7 +132,7 @@ async def test_jobs_are_listed_in_pages_and_shown_as_text(monkeypatch):
         assert f"scheduled-2 {MARKUP}".encode() == download.body
         letter = await follow(visitor, opened["dead"])
         assert (1, [DEAD]) == (letter.text.count("in add_jobs"), links(letter, "Dead letters"))
-        assert "Dead 0 " in (await visitor.get(f"{DEAD}&topic=Other")).text
+        assert "does not exist" in (await visitor.get(f"{DEAD}&topic=Other")).text
 
         for path, status in [
             (f"{DEAD}&cursor=x", 400),

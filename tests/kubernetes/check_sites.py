@@ -120,7 +120,7 @@ def test_two_releases_switch_and_promote_and_neither_blocks_the_others_upgrade(c
 
         west.scale(broker=0, namesrv=0)
         main.helm("upgrade")  # It is a standby without a leader.
-        main.run("dledger site promote main --accept-data-loss")
+        main.run("dledger site promote main --accept-data-loss --force")
         main.helm("upgrade", "--wait")  # It is active, and the other site is down.
         consumed = main.run("dledger consume Orders --from=first --stored")
         assert ["first", "second"] == sorted(consumed.split())
