@@ -42,7 +42,7 @@ async def store(folder, modules):
         await cluster.stop("n0")
         await cluster.start("n1")
         group = await wait_for(cluster, "n1", lambda status: status.state == "standby")
-        await cluster.admin().promote_site(group, "west", accept_data_loss=True)
+        await cluster.admin().promote_site(group, "west", accept_data_loss=True, force=True)
         await mq.send(TOPIC, b"after the gap")
         await cluster.start("n0")
         await wait_for(cluster, "n0", lambda status: status.state == "superseded")
