@@ -24,7 +24,7 @@ See also: several modules contain functions that take an `Admin`. They handle in
 """
 
 import logging
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from typing import Any
 
 from attrs import evolve, frozen
@@ -47,6 +47,7 @@ from dledger_py.admin.requests.requester import (
     ask_for_optional,
     change_concurrently,
     decode_response,
+    edit_concurrently,
     groups_of,
     map_concurrently,
     preferred_address,
@@ -75,6 +76,7 @@ from dledger_py.remoting.commands.statistics import (
 )
 from dledger_py.remoting.commands.topic_prefixes import RETRY_PREFIX
 from dledger_py.remoting.commands.topics import CreateTopic, DeleteTopic, GetTopic, TopicConfig
+from dledger_py.remoting.commands.versions import encode_base
 from dledger_py.remoting.wire.codes import ResponseCode
 from dledger_py.remoting.wire.schema import Request
 
@@ -173,6 +175,7 @@ class Admin(SiteAdmin, QuotaAdmin, ChunkAdmin, SubscriptionAdmin):
         perm: int | None = None,
         order: bool | None = None,
         attributes: str = "",
+        based_on: Mapping[str, TopicConfig] | None = None,
     ) -> tuple[str, ...]:
         """Create or update a topic, and return the addresses of the brokers that were contacted.
 
@@ -183,11 +186,16 @@ class Admin(SiteAdmin, QuotaAdmin, ChunkAdmin, SubscriptionAdmin):
         new topic is unordered and has 8 read queues, 8 write queues and permission 6 (read and
         write). *attributes* has the form `+key=value,-key`.
 
+        A simultaneous change of other settings is kept, and one of the same setting makes the call
+        fail. *based_on* has the settings by address, if the caller has already read them.
+
         Unlike `retention.set_rule`, this method does not check what a shorter rule deletes.
         """
         addresses = await self.masters(cluster, broker_address)
         configs = await map_concurrently(addresses, lambda at: self.topic_config(at, topic))
         current = dict(zip(addresses, configs, strict=True))
+        if based_on is not None:
+            current = {address: based_on.get(address) for address in addresses}
 
         async def change(address: str) -> None:
             config = with_settings(
@@ -197,13 +205,13 @@ class Admin(SiteAdmin, QuotaAdmin, ChunkAdmin, SubscriptionAdmin):
                 perm=perm,
                 order=order,
             )
-            request = topic_request(config, attributes)
-            await self.ask(address, evolve(request, default_topic="TBW102"))
+            request, base = topic_request(config, attributes), encode_base(current[address])
+            await self.ask(address, evolve(request, default_topic="TBW102", ledger_base=base))
 
         # A group that has deleted the topic must be able to refuse before an update elsewhere
         # supersedes that deletion.
-        await change_concurrently([at for at in addresses if current[at] is None], change)
-        await change_concurrently([at for at in addresses if current[at] is not None], change)
+        await edit_concurrently([at for at in addresses if current[at] is None], change)
+        await edit_concurrently([at for at in addresses if current[at] is not None], change)
         return addresses
 
     async def update_topic_perm(
@@ -225,9 +233,10 @@ class Admin(SiteAdmin, QuotaAdmin, ChunkAdmin, SubscriptionAdmin):
 
         async def change(address: str) -> None:
             config = await ask_for(self, address, GetTopic(topic=topic), TopicConfig)
-            await self.ask(address, topic_request(evolve(config, perm=perm)))
+            request = topic_request(evolve(config, perm=perm))
+            await self.ask(address, evolve(request, ledger_base=encode_base(config)))
 
-        await change_concurrently(addresses, change)
+        await edit_concurrently(addresses, change)
         return addresses
 
     async def delete_topic(self, topic: str, *, cluster: str | None = None) -> tuple[str, ...]:

@@ -24,6 +24,7 @@ from dledger_py.admin.requests.requester import (
     ask_for,
     ask_for_optional,
     change_concurrently,
+    edit_concurrently,
     leader_of,
     map_concurrently,
     preferred_address,
@@ -54,6 +55,7 @@ from dledger_py.remoting.commands.statistics import (
     ProducerTable,
 )
 from dledger_py.remoting.commands.topics import DeleteTopic
+from dledger_py.remoting.commands.versions import encode_base
 from dledger_py.remoting.wire.codes import ResponseCode
 
 logger = logging.getLogger(__name__)
@@ -161,14 +163,16 @@ async def create_or_update(
     if attributes:
         changes = {**changes, "attributes": attribute_changes(attributes)}
     addresses = await admin.masters(cluster, broker_address)
+    configs = await map_concurrently(addresses, lambda at: _settings_at(admin, at, group))
 
     async def update_at(address: str) -> bool:
-        existing = await _settings_at(admin, address, group)
+        existing = configs[addresses.index(address)]
         config = existing or GroupConfig(group_name=group)
-        await admin.ask(address, CreateGroup(), encode_body(evolve(config, **changes)))
+        request = CreateGroup(ledger_base=encode_base(existing))
+        await admin.ask(address, request, encode_body(evolve(config, **changes)))
         return existing is None
 
-    return dict(zip(addresses, await change_concurrently(addresses, update_at), strict=True))
+    return dict(zip(addresses, await edit_concurrently(addresses, update_at), strict=True))
 
 
 async def replace_attributes(admin: Admin, group: str, values: Mapping[str, str]) -> None:
@@ -185,7 +189,8 @@ async def replace_attributes(admin: Admin, group: str, values: Mapping[str, str]
         }
         if changes and entry.broker_name in brokers:
             body = encode_body(evolve(entry.config, attributes=changes))
-            await admin.ask(leader_of(brokers[entry.broker_name]), CreateGroup(), body)
+            request = CreateGroup(ledger_base=encode_base(entry.config))
+            await admin.ask(leader_of(brokers[entry.broker_name]), request, body)
 
 
 def attribute_changes(text: str) -> dict[str, str]:

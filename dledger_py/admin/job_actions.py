@@ -12,7 +12,7 @@ from contextlib import suppress
 
 from attrs import evolve, frozen
 
-from dledger_py.admin import jobs, message_states
+from dledger_py.admin import jobs, message_states, names
 from dledger_py.admin.admin import Admin
 from dledger_py.admin.messages.queue_browser import address_of
 from dledger_py.admin.messages.task_calls import has_row
@@ -225,6 +225,7 @@ async def discard_all_dead_letters(
         hosts = {broker.broker_name for broker in writable(await admin.topic_hosts(topic))}
         route = await admin.topic_route(topic)
     except NoRoute:
+        await names.require(admin, names.Kind.CONSUMER_GROUP, group)
         return Discard(dead=0, resent=0, end_offsets={})
     queues = [
         (host.broker_name, queue_id)

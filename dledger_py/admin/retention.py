@@ -22,6 +22,7 @@ from dledger_py.client.errors import NoRoute, Refused, ResponseError
 from dledger_py.remoting.commands.json_bodies import encode_body
 from dledger_py.remoting.commands.retention_rules import RetentionRule, parse_rule
 from dledger_py.remoting.commands.topic_storage import GetTopicStorage, OtherChanges, TopicStorage
+from dledger_py.remoting.commands.topics import TopicConfig
 from dledger_py.remoting.wire.codes import ResponseCode
 from dledger_py.values.sizes import format_size
 
@@ -99,7 +100,7 @@ class TopicUpdate:
 
     attributes: Mapping[str, str]
     """The attribute changes for each broker address, as `+key=value,-key`."""
-    existing: frozenset[str]
+    existing: Mapping[str, TopicConfig]
     """The addresses of the brokers that already have the topic."""
     shortenings: tuple[Shortening, ...]
 
@@ -160,19 +161,20 @@ async def preview_update(
 
     **Raises** ValueError if *rule* is invalid.
     """
-    texts, changes = {}, {}
+    texts, changes, existing = {}, {}, {}
     for address in addresses:
         config = await admin.topic_config(address, topic)
         old = config.attributes if config else {}
         new = old if rule is None else with_rule(old, parse_retention(rule))
         texts[address] = ",".join(filter(None, (attributes, changes_between(old, new))))
         if config is not None:
+            existing[address] = config
             with suppress(ValueError):  # The broker rejects the malformed update.
                 new = with_changes(new, attributes)
             before, after = {"attributes": old}, {"attributes": new}
             changes[address] = [definitions.Change(kind=TOPIC, name=topic, old=before, new=after)]
     shortenings = await preview_plan(admin, definitions.Plan(changes=changes))
-    return TopicUpdate(attributes=texts, existing=frozenset(changes), shortenings=shortenings)
+    return TopicUpdate(attributes=texts, existing=existing, shortenings=shortenings)
 
 
 async def preview_plan(admin: Admin, plan: definitions.Plan) -> tuple[Shortening, ...]:

@@ -86,7 +86,7 @@ COMMANDS: dict[str, tuple[str, ...]] = {
     "sites": (
         "site switch {site}",
         "site switch {site} -b {broker}",
-        "site promote {site} --accept-data-loss",
+        "site promote {site} --accept-data-loss --force",
         "site rejoin {site} --accept-data-loss",
     ),
 }

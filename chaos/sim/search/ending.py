@@ -167,9 +167,8 @@ async def _repair_sites(stage: Stage) -> None:
             return
         for broker in sorted(leaderless):
             for site in dict.fromkeys(command.words[2] for command in reversed(changes)):
-                if (
-                    await stage.run(f"site promote {site} -b {broker} --accept-data-loss")
-                ).succeeded:
+                line = f"site promote {site} -b {broker} --accept-data-loss --force"
+                if (await stage.run(line)).succeeded:
                     break
         for broker, site in sorted(superseded):
             await stage.run(f"site rejoin {site} -b {broker} --accept-data-loss")

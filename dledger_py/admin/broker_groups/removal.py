@@ -34,10 +34,11 @@ async def preview(
     absent |= names & {conflict.broker_name for conflict in info.name_conflicts or ()}
     if running := sorted(names & info.broker_addr_table.keys()):
         raise Refused(f"broker group {running[0]!r} is running; stop all its members first")
-    if (unknown := sorted(names - absent)) and not is_repeated:
+    removed = set(info.removed_groups or ()) if is_repeated else set()
+    if unknown := sorted(names - absent - removed):
         raise UnknownName(
-            f"broker group {unknown[0]!r} is not listed as absent; to finish an interrupted "
-            "removal, add --force"
+            f"broker group {unknown[0]!r} is not listed as absent",
+            hint="" if is_repeated else "to finish an interrupted removal, add --force",
         )
     if others := sorted(absent - names):
         raise Refused(

@@ -12,6 +12,7 @@ from dledger_py.admin.consumers import message_groups
 from dledger_py.admin.consumers.unread_queues import unread_lagging_queues
 from dledger_py.admin.definitions.retry_policies import format_policy, parse_policy
 from dledger_py.admin.definitions.units import describe_attributes
+from dledger_py.admin.names import Kind, require
 from dledger_py.admin.requests.config_tables import read_groups
 from dledger_py.cli.admin.command_group import (
     ATTRIBUTES,
@@ -29,7 +30,7 @@ from dledger_py.cli.admin.message_states import (
     state_cells,
     warn_if_incomplete,
 )
-from dledger_py.cli.admin.topics import similar_name, warn_about_unread, warn_if_missing
+from dledger_py.cli.admin.topics import similar_name, warn_about_unread
 from dledger_py.cli.options.declarations import Decorator, Parsed, usage_errors
 from dledger_py.cli.options.quantities import Integer
 from dledger_py.cli.options.timestamps import format_timestamp
@@ -284,15 +285,10 @@ def consumer_progress(
         return tuple(results)
 
     async def request(admin: Admin) -> list[tuple[GroupProgress, MessageCounts | None]]:
-        try:
-            entries = await fetch_progress(admin)
-        except UnknownName:
-            if topic:
-                await warn_if_missing(admin, topic)
-            raise
+        entries = await fetch_progress(admin)
         queues = [queue for entry in entries for queue in entry.queues]
         if topic and not queues:
-            await warn_if_missing(admin, topic)
+            await require(admin, Kind.TOPIC, topic)
         warn_about_unread(await unread_lagging_queues(admin, queues))
         return [
             (entry, await message_states.counts(admin, entry.group, topic=topic, cluster=cluster))

@@ -16,7 +16,6 @@ from dledger_py.cli.admin.command_group import (
     common_options,
     run_admin,
 )
-from dledger_py.cli.admin.dead_letters import warn_if_unknown
 from dledger_py.cli.admin.offsets import warn_about_retries
 from dledger_py.cli.terminal.confirmation import DRY_RUN, NO_CONFIRMATION, confirm_deletion
 from dledger_py.cli.terminal.output import print_result
@@ -141,8 +140,6 @@ def discard_dead_letters(
     document = {"dead": result.dead, "resent": result.resent, "dryRun": dry_run}
     text = f"{'would discard' if dry_run else 'discarded'} {_describe_discard(result, group)}"
     print_result(document, text, as_json=as_json)
-    if not result.end_offsets:
-        warn_if_unknown(group)
 
 
 def _describe_discard(discard: Discard, group: str) -> str:

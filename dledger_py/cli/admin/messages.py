@@ -5,7 +5,7 @@ from typing import Any
 
 import click
 
-from dledger_py.admin import Admin, UnknownName
+from dledger_py.admin import Admin, UnknownName, names
 from dledger_py.admin.messages import lookups
 from dledger_py.admin.messages.lookups import Track
 from dledger_py.admin.messages.task_calls import task_call
@@ -15,6 +15,7 @@ from dledger_py.cli.admin.command_group import (
     TOPIC,
     admin,
     common_options,
+    new_admin,
     report_missing_hosts,
     run_admin,
 )
@@ -35,6 +36,7 @@ from dledger_py.cli.terminal.output import (
 )
 from dledger_py.client import Client, Message, Receipt
 from dledger_py.client.bodies import checked_text
+from dledger_py.client.messages import checked_topic
 from dledger_py.values.tag_filters import check_tag_filter
 
 BODY_SHOWN_CHARACTERS = 40
@@ -224,6 +226,7 @@ def send_message(
 
     async def send(client: Client) -> Receipt:
         content = stdin_bytes if body is None else checked_text("body", body).encode()
+        await names.require(new_admin(), names.Kind.TOPIC, checked_topic(topic))
         return await client.send(topic, content, tag=tag, keys=keys.split(), queue=queue_id)
 
     receipt = run_sender(send)

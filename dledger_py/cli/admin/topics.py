@@ -26,8 +26,8 @@ from dledger_py.admin.definitions.units import (
 )
 from dledger_py.admin.queues import resizing
 from dledger_py.admin.queues.key_moves import KeyMove
-from dledger_py.admin.requests.missing_groups import missing_so_far, qualified
-from dledger_py.admin.requests.requester import change_concurrently
+from dledger_py.admin.requests.missing_groups import missing_so_far
+from dledger_py.admin.requests.requester import edit_concurrently
 from dledger_py.admin.retention import TopicRetention, TopicUpdate
 from dledger_py.cli.admin.command_group import (
     ATTRIBUTES,
@@ -54,7 +54,7 @@ from dledger_py.cli.terminal.output import (
     print_table,
     say,
 )
-from dledger_py.client.errors import ClientError, NoRoute
+from dledger_py.client.errors import ClientError
 from dledger_py.remoting.commands.json_bodies import plain
 from dledger_py.remoting.commands.message_states import MessageCounts
 from dledger_py.remoting.commands.routes import BrokerData
@@ -251,6 +251,7 @@ def update_topic(
             perm=perm,
             order=settings["order"],
             attributes=update.attributes[address],
+            based_on=update.existing,
         )
 
     async def request(admin: Admin) -> tuple[UnreadQueues, ...]:
@@ -267,7 +268,7 @@ def update_topic(
             )
         for exists in (False, True):  # See `Admin.update_topic` for the order.
             selected = [address for address in addresses if (address in update.existing) == exists]
-            await change_concurrently(selected, lambda address: change(admin, address))
+            await edit_concurrently(selected, lambda address: change(admin, address))
         return await _unread_after_update(admin, topic, settings)
 
     _check_rule(settings["rule"], settings["attributes"])
@@ -306,18 +307,6 @@ def _report_update(topic: str, update: TopicUpdate, changes: list[str], *, dry_r
     if dry_run:
         messages = _deletions(update)["deletedMessages"]
         say(f"This was a dry run. Nothing was changed (messages to delete: {messages:,}).")
-
-
-async def warn_if_missing(admin: Admin, topic: str) -> None:
-    """Tell the user if a topic does not exist, and name a similar one."""
-    try:
-        await admin.topic_route(topic)
-    except NoRoute:
-        similar = await _similar_topic(admin, topic)
-        suggestion = "" if similar is None else f"; did you mean {similar!r}?"
-        hint(qualified(f"topic {topic!r} does not exist{suggestion}"))
-    except ClientError:  # The command itself may not need the permission to read the route.
-        pass
 
 
 async def _similar_topic(admin: Admin, topic: str) -> str | None:

@@ -11,6 +11,7 @@ from dledger_py.client.errors import ClientError
 from dledger_py.console.checks import Rejected
 from dledger_py.console.formats import link
 from dledger_py.console.page_request import PageRequest
+from dledger_py.console.pages.edited_fields import is_edited
 from dledger_py.console.pages.errors import describe
 from dledger_py.console.pages.forms import wants_preview
 from dledger_py.console.pages.settings_editor import SettingsEditor
@@ -65,6 +66,7 @@ async def change_attributes(ctx: PageRequest) -> Response:
     typed = {key: ctx.text(key, "") for key in ATTRIBUTE_HINTS}
     try:
         values = typed | {key: str(ctx.number(key)) for key in COUNT_ATTRIBUTES if typed[key]}
+        values = {key: value for key, value in values.items() if is_edited(ctx, key)}
         with ctx.audit_change("change_group_attributes", group=group, attributes=values):
             await groups.replace_attributes(admin, group, values)
     except (Rejected, ClientError) as error:
