@@ -19,6 +19,7 @@ See also: `copying` transfers files, `repair` fetches missing ones, `garbage` de
 and `membership` keeps them on a majority when the voters change.
 """
 
+import errno
 from collections import Counter
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
@@ -41,7 +42,7 @@ from dledger_py.archive.s3_store import open_bucket
 from dledger_py.broker.archive.bucket import Bucket, object_name
 from dledger_py.broker.archive.claims import Claims
 from dledger_py.broker.archive.copying import distribute
-from dledger_py.broker.archive.errors import StoreFailed
+from dledger_py.broker.archive.errors import NoRoom, StoreFailed
 from dledger_py.broker.archive.health import ArchiveHealth
 from dledger_py.broker.archive.open_chunks import OpenChunks, file_name
 from dledger_py.broker.archive.read_ahead import ReadAhead
@@ -194,10 +195,13 @@ class MemberArchive:
         assert not isinstance(writer, StoreFailed)
         return writer
 
-    async def store_all(self, chunks: Sequence[tuple[BuiltChunk, bool]]) -> list[int | StoreFailed]:
+    async def store_all(
+        self, chunks: Sequence[tuple[BuiltChunk, bool]], *, reserve_share: float = COPIES_SHARE
+    ) -> list[int | StoreFailed]:
         """Like `store`, for pairs of a chunk and whether it is local. This is faster for many.
 
-        Return each chunk's writer or failure. **Raises** StoreFailed if no chunk has been stored.
+        `reserve_share` is the share of the floor that must stay free. Return each chunk's writer or
+        failure. **Raises** StoreFailed if no chunk has been stored.
         """
         if not chunks:
             return []
@@ -212,10 +216,11 @@ class MemberArchive:
         try:
             await self.load()
             # The disk comes first, because its failure would waste all uploads.
-            await self.run_on_disk(self._write, files, size_bytes)
+            await self.run_on_disk(self._write, files, size_bytes, reserve_share)
         except OSError as error:
             self.health.failed("store", str(error))
-            raise StoreFailed(f"cannot store a chunk: {error}") from error
+            kind = NoRoom if error.errno == errno.ENOSPC else StoreFailed
+            raise kind(f"cannot store a chunk: {error}") from error
         self.held.update(files)
         writer, failures = await self._upload([chunk for chunk, local in chunks if not local])
         names = [name for name in files if parse_name(name) not in failures]
@@ -309,8 +314,8 @@ class MemberArchive:
             failures[chunk.summary.chunk_id] = next(iter(failures.values()))
         return writer, failures
 
-    def _write(self, files: dict[str, list[bytes]], size_bytes: int) -> None:
-        self.folder.create(size_bytes, int(self._broker.disk.floor_bytes * COPIES_SHARE))
+    def _write(self, files: dict[str, list[bytes]], size_bytes: int, reserve_share: float) -> None:
+        self.folder.create(size_bytes, int(self._broker.disk.floor_bytes * reserve_share))
         for name, parts in files.items():
             self.folder.write(name, parts)
 

@@ -177,9 +177,11 @@ class Rewriter:
         return not group
 
     def _has_room(self, size_bytes: int) -> bool:
-        """Check that each member has room for a second copy, which must not cause a shortage."""
+        """Check that a second copy causes no shortage, either here or on a majority."""
         disk = self.broker.disk
-        return all(room >= disk.floor_bytes + size_bytes for room in disk.rooms().values())
+        if (own := disk.own_space()) is None:
+            return True
+        return min(own.room_bytes, disk.majority_room_bytes()) >= disk.floor_bytes + size_bytes
 
     async def _release_lite_messages(self) -> None:
         """Remove the finished messages from one chunk of the lite index."""

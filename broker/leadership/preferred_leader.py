@@ -6,7 +6,7 @@ settings do (see `ledger.membership.moves`). Leadership is transferred once the 
 have held for a waiting period:
 
 - This member is the leader, and another member is preferred.
-- The preferred member is a voter, is connected, and has a correct clock.
+- The preferred member is a voter, is connected, and has a correct clock and room on its disk.
 - The preferred member's log is close to the commit index.
 
 The waiting period is short in a new group, and is `FAILURE_PAUSE_S` after the preferred member has
@@ -16,11 +16,11 @@ makes transfers to that member increasingly rare. The period is reset once the p
 been the leader for `BACKOFF_RESET_S`. (DLedger has no back-off, so it repeatedly transfers
 leadership to a faulty preferred member; see DLedger's issue 287.)
 
-A member with a nearly full disk rejects leadership, and the leader cannot know this in advance. The
-failed transfer blocks writes for an election timeout, which is why the waiting periods are long.
+A failed transfer blocks writes for an election timeout, which is why the waiting periods are long.
 
-A change of preference resets the back-off. A leader whose replacement is ready hands over to any
-voter that meets the conditions, with a back-off of its own.
+A change of preference resets the back-off. A leader whose replacement is ready, or whose disk is
+full while a majority has room, hands over to any voter that meets the conditions, with a back-off
+of its own.
 
 `HandoverPolicy` makes the decisions and reads no clock. `PreferredLeader` observes the group and
 performs the transfer.
@@ -159,12 +159,13 @@ def preferred_leader_of(broker: BrokerContext) -> str:
 
 @define(eq=False)
 class PreferredLeader(SupervisedTask):
-    """Transfers leadership to the preferred member, and away from one that is being replaced."""
+    """Transfers leadership to the preferred member, and away from one that cannot keep it."""
 
     broker: BrokerContext
     clocks: ClockMonitor
     policy: HandoverPolicy = field(factory=lambda: HandoverPolicy(""), init=False)
     _is_leaving: bool = field(default=False, init=False)
+    _lacks_room: bool = field(default=False, init=False)
     _changed: trio.Event = field(factory=trio.Event, init=False)
 
     def leave(self) -> None:
@@ -179,12 +180,24 @@ class PreferredLeader(SupervisedTask):
         self._changed.set()
 
     async def work(self) -> None:
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(self._watch_disk)
+            await self._hand_over_when_due()
+
+    async def _hand_over_when_due(self) -> None:
         while True:
             self._changed = trio.Event()
             if (successor := self._due_successor()) is not None:
                 await self._hand_over(successor)
             with trio.move_on_after(CHECK_INTERVAL_S if self._candidates() else inf):
                 await self._changed.wait()
+
+    async def _watch_disk(self) -> None:
+        disk = self.broker.disk
+        while True:
+            await disk.wait_short()
+            if disk.low_on_space:
+                self.group_changed()
 
     async def _hand_over(self, successor: str) -> None:
         group = self.broker.config.broker_name
@@ -207,8 +220,10 @@ class PreferredLeader(SupervisedTask):
         broker, view = self.broker, self.broker.view()
         preferred = preferred_leader_of(broker)
         self._is_leaving &= broker.config.node in broker.ledger.members.moves.values()
-        if preferred != self.policy.preferred:
+        lacks_room = broker.disk.low_on_space and not broker.disk.refuses_sends
+        if preferred != self.policy.preferred or (lacks_room and not self._lacks_room):
             self.policy = HandoverPolicy(preferred)
+        self._lacks_room = lacks_room
         ready = list(filter(self._can_take_over, self._candidates()))
         leads = view.role == "leader" and view.ready
         observation = Observation(leader=view.leader, leads=leads, can_take_over=bool(ready))
@@ -222,10 +237,11 @@ class PreferredLeader(SupervisedTask):
         if broker.view().role != "leader":
             return []
         voters = sorted(broker.ledger.members.voters, key=lambda voter: voter != preferred)
+        must_leave = self._is_leaving or self._lacks_room
         return [
             voter
             for voter in voters
-            if voter != broker.config.node and (self._is_leaving or voter == preferred)
+            if voter != broker.config.node and (must_leave or voter == preferred)
         ]
 
     def _can_take_over(self, voter: str) -> bool:
@@ -235,5 +251,6 @@ class PreferredLeader(SupervisedTask):
         return (
             statistics is not None
             and not self.clocks.is_wrong(voter)
+            and self.broker.disk.has_room(voter)
             and can_take_over(statistics, voter, silence_ticks_max=silence_ticks_max)
         )

@@ -22,6 +22,7 @@ from dledger_py.broker.state.commands.settings import RecordMemberFiles
 from dledger_py.broker.state.errors import MalformedCommand
 from dledger_py.broker.state.feature_level import FIRST, SETTINGS
 from dledger_py.broker.state.recorded_settings import MemberFiles
+from dledger_py.broker.store.disk_monitor import Space
 from dledger_py.client.errors import ClientError, ResponseError
 from dledger_py.client.transport.connection import Connection
 from dledger_py.ledger.errors import LedgerError
@@ -77,7 +78,7 @@ class SettingsSurvey(SupervisedTask):
             self._wakeup = trio.Event()
             if not broker.leadership.leads:
                 settings.surveyed, settings.is_survey_late, retries = {}, False, 0
-                broker.disk.set_other_rooms({})
+                broker.disk.stop_leading()
                 settings.refresh()
                 await self._wakeup.wait()
                 continue
@@ -88,7 +89,9 @@ class SettingsSurvey(SupervisedTask):
             settings.is_survey_late = retries > RETRIES_MAX
             if 0 < retries <= RETRIES_MAX:
                 interval_s = RETRY_INTERVAL_S
-            elif have_all_responded and is_recorded and broker.disk.used_share() < QUIET_SHARE_MAX:
+            elif (
+                have_all_responded and is_recorded and broker.disk.highest_share() < QUIET_SHARE_MAX
+            ):
                 # The recorded values change only when a member restarts, which starts a round.
                 interval_s = QUIET_INTERVAL_S
             else:
@@ -100,18 +103,18 @@ class SettingsSurvey(SupervisedTask):
         """Query the connected members, and return whether all other members have responded."""
         broker = self.broker
         responses: dict[str, MemberFiles] = {}
-        rooms: dict[str, int] = {}
+        spaces: dict[str, Space] = {}
 
         async def query(node: str, address: str) -> None:
             try:
                 async with broker.dialer.open_as_server(address, node) as connection:
-                    files, room_bytes = await _request_files(connection, node)
+                    files, space = await _request_files(connection, node)
             except (ClientError, InvalidParameter, MalformedBody, MalformedCommand) as error:
                 log.debug("settings.not_surveyed", member=node, reason=str(error))
             else:
                 responses[files.node] = files
-                if room_bytes is not None:
-                    rooms[files.node] = room_bytes
+                if space is not None:
+                    spaces[files.node] = space
 
         with trio.move_on_after(TIMEOUT_S):
             async with trio.open_nursery() as nursery:
@@ -121,7 +124,8 @@ class SettingsSurvey(SupervisedTask):
         names = broker.ledger.members.names
         known = {**broker.settings.surveyed, **responses}
         broker.settings.surveyed = {node: known[node] for node in names if node in known}
-        broker.disk.set_other_rooms(rooms)
+        down = [node for node in broker.other_members() if not broker.ledger.is_connected_to(node)]
+        broker.disk.set_other_spaces(spaces, down=down)
         broker.settings.refresh()
         return responses.keys() >= {*names} - {broker.config.node}
 
@@ -148,7 +152,7 @@ class SettingsSurvey(SupervisedTask):
         return True
 
 
-async def _request_files(connection: Connection, node: str) -> tuple[MemberFiles, int | None]:
+async def _request_files(connection: Connection, node: str) -> tuple[MemberFiles, Space | None]:
     try:
         reply = await connection.call(GetMemberFiles())
     except ResponseError as error:
@@ -157,4 +161,6 @@ async def _request_files(connection: Connection, node: str) -> tuple[MemberFiles
         # An earlier release shows only the values that apply.
         shown = await connection.call(GetBrokerConfig())
         return files_from_shown_settings(node, decode_settings(shown.body)), None
-    return MEMBER_FILES.from_primitives(cbor.decode(reply.body)), reply.header.room_bytes
+    room_bytes, used_bytes = reply.header.room_bytes, reply.header.used_bytes or 0
+    space = None if room_bytes is None else Space(room_bytes, used_bytes)
+    return MEMBER_FILES.from_primitives(cbor.decode(reply.body)), space

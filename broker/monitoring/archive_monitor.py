@@ -1,37 +1,25 @@
 """Reports the state of a member's archive as metrics and events."""
 
-from typing import Final
+from collections import Counter
+from operator import itemgetter
 
 from attrs import define, field
 
 from dledger_py.broker.context import BrokerContext
 from dledger_py.broker.monitoring.events import Events
 from dledger_py.broker.state.archive import WARNING_SHARE
-from dledger_py.broker.store.disk_monitor import NAMED_BACKLOGS_MAX
+from dledger_py.monitoring.disk_space import RECOVERY_SHARE
 from dledger_py.monitoring.samples import Samples
 
-RECOVERY_SHARE: Final = WARNING_SHARE - 0.1
-"""The share below which a warning ends. Trims and merges make it fluctuate."""
 
-
-def room_warning(broker: BrokerContext) -> str:
-    """Describe the lack of room for unfinished messages. The text is empty if there is enough."""
-    if not broker.archive.health.lacks_room or not broker.disk.backlogs:
+def table_warning(broker: BrokerContext) -> str:
+    """Name what fills the archive's table. The text is empty if the table has enough room."""
+    share, holders = broker.state.archive.used_share, broker.disk.describe_holders()
+    if share < WARNING_SHARE or not holders:
         return ""
-    rooms = broker.disk.rooms()
-    disk = f"the disk space of {min(rooms, key=rooms.__getitem__)}"
-    if broker.config.group_count > 1:
-        disk += " together with the other broker groups"
-    share, place = max(
-        (broker.disk.used_share(), disk),
-        (broker.state.archive.used_share, "its archive table"),
-    )
-    effect = (
-        "refuses sends" if broker.disk.refuses_sends else "will refuse sends if it keeps growing"
-    )
     return (
-        f"{broker.config.broker_name} uses {share:.0%} of {place}, and {effect}; "
-        f"{broker.disk.describe_backlogs()}"
+        f"{broker.config.broker_name} uses {share:.0%} of its archive table, and will refuse sends "
+        f"if it keeps growing{holders}; consume or purge backlogs, or discard dead letters"
     )
 
 
@@ -52,7 +40,7 @@ class ArchiveMonitor:
         report = self.events.report
         if not self.broker.leadership.leads:
             health.trimming_delay = None
-            self.broker.disk.backlogs, health.lacks_room = (), False
+            self.broker.disk.holdings, health.lacks_room = None, False
         failure, delay = health.failure(), health.trimming_delay
         if failure is not None and not self._is_failing:
             report("archive.store_failed", node, f"the archive of {node} is failing: {failure}")
@@ -74,15 +62,22 @@ class ArchiveMonitor:
 
     def _check_room(self) -> None:
         broker, health, node = self.broker, self.broker.archive.health, self.broker.config.node
-        share = 0.0
-        if broker.disk.backlogs:
-            share = max(broker.disk.used_share(), broker.state.archive.used_share)
-        if share >= WARNING_SHARE and not health.lacks_room:
+        if not broker.leadership.leads:
+            return
+        places = {f"the disk of {name}": share for name, share in broker.disk.used_shares().items()}
+        places["the archive table"] = (
+            broker.state.archive.used_share if table_warning(broker) else 0
+        )
+        place, share = max(places.items(), key=itemgetter(1))
+        if share >= WARNING_SHARE and broker.disk.holdings and not health.lacks_room:
             health.lacks_room = True
-            self.events.report("retention.room_running_out", node, room_warning(broker))
-        elif share < RECOVERY_SHARE and health.lacks_room:
+            text = (
+                f"{place} is {share:.0%} full{broker.disk.describe_holders()}; see dledger health"
+            )
+            self.events.report("retention.room_running_out", node, text)
+        elif not broker.disk.holdings and health.lacks_room:
             health.lacks_room = False
-            self.events.report("retention.room_recovered", node, "no backlog lacks room")
+            self.events.report("retention.room_recovered", node, "all members have enough room")
 
     def _check_table(self) -> None:
         node, share = self.broker.config.node, self.broker.state.archive.used_share
@@ -128,11 +123,14 @@ class ArchiveMonitor:
             "1 if the log cannot be trimmed until its messages have been archived.",
             health.trimming_delay is not None,
         )
-        backlogs = self.broker.disk.backlogs if health.lacks_room else ()
-        for size_bytes, topic, group in backlogs[:NAMED_BACKLOGS_MAX]:
+        holdings, at_risk = self.broker.disk.holdings, Counter[tuple[str, str]]()
+        for holder in holdings.holders if holdings and health.lacks_room else ():
+            if holder.kind != "rule":
+                at_risk[holder.topic, next(iter(holder.groups), "")] += holder.size_bytes
+        for (topic, group), size_bytes in at_risk.items():
             gauge(
                 "dledger_unfinished_at_risk_bytes",
-                "The largest old backlogs, while the room for them is running out.",
+                "The largest backlogs, while the room for them is running out.",
                 size_bytes,
                 topic=topic,
                 consumer_group=group,

@@ -120,8 +120,11 @@ def collect_storage(
         "dledger_disk_floor_bytes", "The value of the disk_floor_bytes setting.", disk.floor_bytes
     )
     out.gauge(
-        "dledger_disk_low", "1 if sends are rejected because disk space is low.", disk.low_on_space
+        "dledger_disk_used_ratio",
+        "How full the file system is, counting all programs' files. At 1, only the floor is free.",
+        disk.used_shares().get(broker.config.node, 0.0),
     )
+    out.gauge("dledger_disk_low", "1 if the free space is below the floor.", disk.low_on_space)
 
 
 def collect_requests(out: Samples, broker: BrokerContext, ledger: LedgerStatistics) -> None:

@@ -14,6 +14,8 @@ Invariants:
   failed upload affects only its own topic, and the step is planned again for those that remain.
 - A change costs a topic at most one chunk per step. The next chunk has the topic's whole range, so
   it depends on no rule and no consumer.
+- A step that frees at least twice what it copies may use the space that is reserved for consumers,
+  and segments from which nothing is copied never wait for space.
 
 See also: `rules` evaluates the rules, `copier` reads the log, and `docs/decisions/archive.md` gives
 the reasons.
@@ -29,7 +31,7 @@ import structlog
 from attrs import define, evolve, field, frozen
 
 from dledger_py.archive.chunk_format import CHUNK_BYTES_TARGET
-from dledger_py.broker.archive.errors import StoreFailed
+from dledger_py.broker.archive.errors import NoRoom, StoreFailed
 from dledger_py.broker.context import BrokerContext
 from dledger_py.broker.errors import MessagesTrimmed
 from dledger_py.broker.retention import lite_messages
@@ -46,6 +48,7 @@ from dledger_py.broker.state.feature_level import LITE_ARCHIVE
 from dledger_py.broker.state.names import LITE_INDEX, is_retry_topic
 from dledger_py.broker.state.needs import Range
 from dledger_py.broker.state.replies import Declined
+from dledger_py.monitoring.disk_space import COPIES_SHARE, LEADER_SHARE
 from dledger_py.monitoring.samples import Yielder
 from dledger_py.remoting.commands.offset_ranges import joined
 from dledger_py.storage.formats import EMPTY, End
@@ -135,6 +138,9 @@ class Archiver:
         while True:
             try:
                 position = await self._trim_step(trim_point)
+            except NoRoom:  # A smaller step would only use up space without freeing a segment.
+                await self._trim_uncopied(trim_point)
+                raise
             except StoreFailed:
                 self._halvings = min(self._halvings + 1, HALVINGS_MAX)
                 if recorded_chunks == self._recorded_chunks:
@@ -165,6 +171,31 @@ class Archiver:
                 await self._commit(batch, readers, lite_losses)  # The next check retries the rest.
 
     # --- trimming --------------------------------------------------------------------------------
+
+    async def _trim_uncopied(self, trim_point: End) -> None:
+        """Trim the segments before the first message that must be copied."""
+        cuts = await self.unfinished.cuts_for_trim()
+        _topics, first_copied = await self._plan(cuts, trim_point.position, ())
+        if ends := [
+            end for end in self.broker.ledger.log.boundaries if end.position <= first_copied
+        ]:
+            await self._trim_step(ends[-1])
+
+    async def _reserve_share(self, cuts: Cuts, position: int) -> float:
+        """Return the share of the floor that a step which ends here must leave free."""
+        entry_log, disk = self.broker.ledger.log, self.broker.disk
+        if disk.free_bytes > disk.floor_bytes + 2 * STEP_BYTES_MAX:
+            return COPIES_SHARE
+        # Nothing is freed before the end of a segment, which may take several steps.
+        end = next(
+            (at.position for at in entry_log.boundaries if at.position >= position), position
+        )
+        topics, _first_copied = await self._plan(cuts, end, ())
+        sizes, copied_bytes = self.unfinished.rules.sizes, 0
+        for queue in (queue for topic in topics for queue in topic.queues):
+            for within in queue.archived:
+                copied_bytes += await sizes.size_bytes(queue.topic, queue.queue_id, within)
+        return LEADER_SHARE if 2 * copied_bytes <= end - entry_log.start.position else COPIES_SHARE
 
     async def _trim_step(self, trim_point: End) -> int:
         """Repeat a step until all topics have been trimmed, and return the position of its end."""
@@ -267,6 +298,7 @@ class Archiver:
         rows = len({queue.topic for queue in copied}) + len(copied)
         if declined := lack_of_rows(broker.state, rows):
             raise TableFull(declined.detail, rows)
+        reserve_share = await self._reserve_share(cuts, position)
         builders = await Copier(broker).copy(copied)
         archived = [topic for topic in topics if topic.topic in builders]
         async with broker.archive.writing:
@@ -278,7 +310,8 @@ class Archiver:
                 [
                     (content, topic.pending_only or not broker.archive.has_bucket)
                     for topic, content in zip(archived, built, strict=True)
-                ]
+                ],
+                reserve_share=reserve_share,
             )
             chunks = {
                 topic.topic: Chunk.of(content.summary, writer, pending_only=topic.pending_only)

@@ -10,8 +10,8 @@ queue. From feature level 6, `archiver` first copies the messages that must stay
 Invariants:
 
 - At most `LAGGING_MEMBER_BYTES_MAX` of extra log is kept for a lagging voter or learner. Beyond
-  that, the leader logs a warning and trims the log anyway. When the member reconnects, it receives
-  a copy of the log and the state.
+  that, or if a majority has less than twice `disk_floor_bytes` free, the leader logs a warning and
+  trims the log anyway. When the member reconnects, it receives a copy of the log and the state.
 - A check starts as soon as a segment can be deleted for the size limit. The log therefore exceeds
   `retention_bytes` by at most one segment, plus what is written until the trim is complete.
 - Delayed, half and popped messages are retained until they have been delivered, resolved or
@@ -46,6 +46,7 @@ from dledger_py.broker.context import BrokerContext
 from dledger_py.broker.delay.deliveries import Deliveries
 from dledger_py.broker.pop.redelivery import Redelivery
 from dledger_py.broker.retention.archiver import Archiver, TableFull, TrimDelayed
+from dledger_py.broker.retention.holders import Holders
 from dledger_py.broker.retention.rules import Rules
 from dledger_py.broker.retention.unfinished import Unfinished
 from dledger_py.broker.retention.unread_losses import Losses, UnreadLosses
@@ -138,6 +139,7 @@ class Retention(SupervisedTask):
     rules: Rules = field(init=False)
     unfinished: Unfinished = field(init=False)
     rewriter: Rewriter = field(init=False)
+    holders: Holders = field(init=False)
     _archiver: Archiver = field(init=False)
     _unread_topics: UnreadTopicSurvey = field(init=False)
     due_position: float = field(default=inf, init=False)
@@ -155,12 +157,14 @@ class Retention(SupervisedTask):
         self.rules = Rules(self.broker)
         self.unfinished = Unfinished(self.broker, self.rules)
         self.rewriter = Rewriter(self.broker)
+        self.holders = Holders(self.broker, self.unfinished)
         self._archiver = Archiver(self.broker, self.unfinished, self.losses)
         self._unread_topics = UnreadTopicSurvey(self.broker)
 
     async def work(self) -> None:
         async with trio.open_nursery() as nursery:
             nursery.start_soon(self._rewrite_after_checks)
+            nursery.start_soon(self.holders.run)
             await self._check_repeatedly()
 
     async def _check_repeatedly(self) -> None:
@@ -232,7 +236,6 @@ class Retention(SupervisedTask):
     ) -> End | None:
         """Enforce the topics' rules, and trim the log at the latest boundary that is allowed."""
         async with self._checking:
-            trim_point = None
             try:
                 if self._has_archive:
                     await record_all_use(self.broker)
@@ -244,13 +247,11 @@ class Retention(SupervisedTask):
             except (StoreFailed, TrimDelayed) as error:
                 log.warning("retention.put_off", reason=str(error))
                 self._set_delay(error)
-                self.broker.disk.backlogs = await self.unfinished.backlogs(delayed_trim=trim_point)
                 return None
             except LedgerError as error:
                 log.info("retention.put_off", reason=str(error))  # The next check tries again.
                 return None
             self._set_delay(None)
-            self.broker.disk.backlogs = await self.unfinished.backlogs(delayed_trim=None)
             if trim_point is not None:
                 self._trimmed_position = max(self._trimmed_position, trim_point.position)
                 log.info("retention.trimmed", index=trim_point.index, position=trim_point.position)
@@ -358,7 +359,9 @@ class Retention(SupervisedTask):
         name, needed_index = self.broker.ledger.furthest_behind()
         if needed_index >= trim_point.index:
             return trim_point
-        if trim_point.position - entry_log.start.position > LAGGING_MEMBER_BYTES_MAX:
+        disk, kept_bytes = self.broker.disk, trim_point.position - entry_log.start.position
+        is_short = disk.own_space() is not None and disk.majority_room_bytes() < disk.floor_bytes
+        if is_short or kept_bytes > LAGGING_MEMBER_BYTES_MAX:
             log.warning("retention.passed_a_member", member=name, needs_from=needed_index + 1)
             return trim_point
         log.info("retention.waits_for_a_member", member=name, needs_from=needed_index + 1)

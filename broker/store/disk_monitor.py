@@ -3,40 +3,50 @@
 The thresholds are expressed in bytes of free space, because a fixed percentage
 would reserve too much on a large disk and too little on a small one.
 
-- Below twice `disk_floor_bytes`, the leader gives up abandoned backlogs (`retention.unfinished`).
-- Below `disk_floor_bytes`, the member rejects sends with an explanatory remark. It still serves
-  reads, offset commits, retries and administrative changes, so that consumers can catch up.
+A member's *room* is its free space above `disk_floor_bytes`. The leader also knows the other
+members' room, and goes by the room that a majority of the voters has, so a minority's full disks
+stop nobody.
+
+- Below twice the floor, the leader gives up backlogs for `abandoned_after_s`, if that is set.
+- Below the floor, it rejects sends with an explanatory remark. It still serves reads, offset
+  commits, retries and administrative changes, so that consumers can catch up.
 - Consuming also writes to the log, so it has limits too. Below `COPIES_SHARE` of the floor, no
-  retry, delayed message or chunk is copied, and below `POPS_SHARE`, nothing is popped. The group
-  thus keeps a leader, without which an operator could not purge anything.
-- Below half the floor, the member also gives up leadership and does not stand for election.
+  retry or delayed message is copied, and below `POPS_SHARE`, nothing is popped. The group thus
+  keeps a leader, without which an operator could not purge anything.
+
+A member's own disk decides whether it leads. Below the floor, it hands over to a voter that has
+room (`leadership.preferred_leader`). Below `LEADER_SHARE` of the floor, it gives up leadership in
+any case, and does not stand for election.
 
 The member recovers automatically once the free space exceeds the threshold by a small margin. If
 the disk fills up anyway, the member stops at the first failed write.
 
 The monitor also measures how fast the disk has been filling, over at most the last hour.
-
-A member's *room* is its free space above its floor. The leader also knows the other members' room.
-It rejects sends if backlogs have used up a voter's room, because they cannot be consumed once a
-majority has stopped. A follower's disk that something else has filled affects only that follower.
 """
 
-import shutil
 from collections import deque
 from collections.abc import Mapping, Sequence
-from contextlib import suppress
 from math import inf
 from typing import Final, NamedTuple
 
 import structlog
+import trio
 from attrs import define, field
 
 from dledger_py.broker.errors import DiskLow
 from dledger_py.broker.settings.live import LiveSettings
 from dledger_py.broker.state.archive import Archive
 from dledger_py.ledger.ledger import Ledger
+from dledger_py.monitoring.disk_space import COPIES_SHARE as COPIES_SHARE
+from dledger_py.monitoring.disk_space import (
+    LEADER_SHARE,
+    RECOVERY_SHARE,
+    Holdings,
+    of_majority,
+    used_share,
+)
+from dledger_py.monitoring.disk_space import POPS_SHARE as POPS_SHARE
 from dledger_py.storage import FileSystem
-from dledger_py.values.sizes import format_size
 
 log = structlog.get_logger()
 
@@ -47,21 +57,15 @@ SAMPLE_INTERVAL_S: Final = 10
 SAMPLES_MAX: Final = 360  # One hour
 SAMPLES_MIN: Final = 12  # A shorter trend mostly shows the files that a member creates at startup.
 
-COPIES_SHARE: Final = 5 / 8  # With the defaults, a whole chunk fits between this and the floor.
-POPS_SHARE: Final = 9 / 16
-
 CHECKS_PER_FLOOR: Final = 64
 """How often the space is checked while the log grows by the floor, so that no burst can skip it."""
 
-NAMED_BACKLOGS_MAX: Final = 5
 
+class Space(NamedTuple):
+    """A member's report on its file system."""
 
-class Backlog(NamedTuple):
-    """The disk space that a topic's unfinished messages hold, and the group furthest behind."""
-
-    size_bytes: int
-    topic: str
-    group: str
+    room_bytes: int
+    used_bytes: int
 
 
 def growth_per_s(free_bytes: Sequence[int]) -> float | None:
@@ -85,21 +89,23 @@ class DiskMonitor:
     files: FileSystem
     ledger: Ledger
     archive: Archive
-    backlogs: Sequence[Backlog] = ()
-    """The backlogs that the leader found in its last retention check, largest first."""
+    holdings: Holdings | None = None
+    """What holds the space, if this member is the leader and has measured it during a shortage."""
     free_bytes: int = 0
     """The free space at the last check, which determines `low_on_space` and `electable`."""
+    used_bytes: int = 0
+    """The size of all programs' files on the file system, at the last check."""
     low_on_space: bool = False
     electable: bool = True
     refuses_sends: bool = False
-    filled_voters: Sequence[str] = ()
-    """The voters that have no room, but would have some without the backlogs."""
     due_position: float = inf
     """Call `update_refusal` when the log has reached this position."""
-    _other_capacities: Mapping[str, int] = field(factory=dict)
-    """For each member that responded to the last survey, the `used_bytes` that end its room."""
-    _lowest_room_bytes: int = 0
-    """The least room of this member and `filled_voters`."""
+    _others: Mapping[str, Space | None] = field(factory=dict)
+    """The space that each other member would have if the group stored nothing. It is None if the
+    member is down. Only the leader knows this.
+    """
+    _majority_room_bytes: int = 0
+    _shortage: trio.Event = field(factory=trio.Event)
     _checks: int = 0
     _samples: deque[int] = field(factory=lambda: deque(maxlen=SAMPLES_MAX))
 
@@ -109,91 +115,118 @@ class DiskMonitor:
         return self.settings.config.disk_floor_bytes
 
     def is_below(self, share: float) -> bool:
-        """Check whether a disk that causes sends to be rejected is below a share of the floor."""
-        return self.refuses_sends and self._lowest_room_bytes < (share - 1) * self.floor_bytes
+        """Check whether no majority of the voters has this share of the floor free."""
+        return self.refuses_sends and self._majority_room_bytes < (share - 1) * self.floor_bytes
 
     def admit(self, *, is_retry: bool = False) -> None:
-        """Check that messages may be stored. **Raises** `DiskLow` if a disk is nearly full.
+        """Check that messages may be stored. **Raises** `DiskLow` if the disks are nearly full.
 
         Retries and dead letters are accepted for longer, because a consumer that cannot return a
         failed message cannot finish its backlog.
         """
         if not self.refuses_sends or (is_retry and not self.is_below(COPIES_SHARE)):
             return
-        if self.low_on_space:
-            reason = (
-                f"the broker's disk is nearly full ({self.free_bytes >> 20} MiB free, more than "
-                f"{(self.floor_bytes + self._recovery_bytes) >> 20} MiB required)"
-            )
-        else:
-            reason = f"the broker's disk is nearly full on {', '.join(self.filled_voters)}"
-        if self.backlogs and self.settings.config.access.enforces:  # They may be another team's.
-            reason += "; `dledger health` names the backlogs that hold the room"
-        elif self.backlogs:
-            reason += f"; {self.describe_backlogs()}"
-        raise DiskLow(reason)
+        free_mib = max(0, self._majority_room_bytes + self.floor_bytes) >> 20
+        required_mib = (self.floor_bytes + self._recovery_bytes) >> 20
+        reason = (
+            f"the broker's disk is nearly full ({free_mib} MiB free, more than {required_mib} MiB "
+            "required on a majority of the members)"
+        )
+        # With access control, the holders may be another team's.
+        holders = "" if self.settings.config.access.enforces else self.describe_holders()
+        raise DiskLow(f"{reason}{holders}; `dledger health` says how to make room")
 
-    def describe_backlogs(self) -> str:
-        """Name the largest backlogs, and say how to free their room."""
-        largest = ", ".join(
-            f"{format_size(size_bytes)} of {topic} for {group}"
-            for size_bytes, topic, group in self.backlogs[:NAMED_BACKLOGS_MAX]
-        )
-        return (
-            f"it keeps {largest}; consume or purge backlogs, discard dead letters, unsubscribe "
-            "unused groups, or add space"
-        )
+    def describe_holders(self) -> str:
+        """Return a clause that names the largest holders, or an empty string."""
+        holders = self.holdings.holders if self.holdings else ()
+        return "; it keeps " + ", ".join(holder.describe() for holder in holders) if holders else ""
+
+    async def wait_short(self) -> None:
+        """Wait for the next check that finds a disk or the archive's table filling."""
+        await self._shortage.wait()
 
     def growth_per_s(self) -> float | None:
         """Return how fast the disk fills, in bytes per second, or None if that is not known yet."""
         return growth_per_s(list(self._samples))
 
-    def used_bytes(self) -> int:
+    def stored_bytes(self) -> int:
         """Return the size of the log and of the archive's files."""
         return self.ledger.committed_position - self.ledger.first_position + self.archive.disk_bytes
 
-    def own_room_bytes(self) -> int | None:
-        """Return this member's room, or None before the first check."""
-        return self.free_bytes - self.floor_bytes if self._checks else None
+    def own_space(self) -> Space | None:
+        """Return this member's space, or None before the first check."""
+        return Space(self.free_bytes - self.floor_bytes, self.used_bytes) if self._checks else None
 
-    def set_other_rooms(self, rooms: Mapping[str, int]) -> None:
-        """Store the room that the other members have just reported."""
-        self._other_capacities = {node: self.used_bytes() + room for node, room in rooms.items()}
+    def set_other_spaces(self, spaces: Mapping[str, Space], *, down: Sequence[str] = ()) -> None:
+        """Store the latest reports. A member that has not responded keeps its previous one."""
+        stored_bytes = self.stored_bytes()
+        reported = {
+            node: Space(space.room_bytes + stored_bytes, space.used_bytes - stored_bytes)
+            for node, space in spaces.items()
+        }
+        names = self.ledger.members.names
+        known = {node: space for node, space in self._others.items() if space and node in names}
+        self._others = {**known, **dict.fromkeys(down), **reported}
 
-    def rooms(self) -> dict[str, int]:
-        """Return each known member's room, allowing for what was stored since its report."""
-        rooms = {node: size - self.used_bytes() for node, size in self._other_capacities.items()}
-        if (own_bytes := self.own_room_bytes()) is not None:
-            rooms[self.settings.config.node] = own_bytes
-        return rooms
+    def stop_leading(self) -> None:
+        """Forget what only the leader keeps up to date."""
+        self._others, self.holdings = {}, None
+
+    def spaces(self) -> dict[str, Space]:
+        """Return each known member's space, allowing for what was stored since its report."""
+        stored_bytes = self.stored_bytes()
+        spaces = {
+            node: Space(space.room_bytes - stored_bytes, max(0, space.used_bytes + stored_bytes))
+            for node, space in self._others.items()
+            if space is not None
+        }
+        if (own := self.own_space()) is not None:
+            spaces[self.settings.config.node] = own
+        return spaces
+
+    def majority_room_bytes(self) -> int:
+        """Return the room that a majority of the voters has.
+
+        A voter that is down has none. One that has not reported yet is assumed to be like this one.
+        """
+        own_bytes = self.free_bytes - self.floor_bytes
+        if not self._others:
+            return own_bytes
+        spaces, voters = self.spaces(), self.ledger.members.voters
+        running = (node for node in voters if node in spaces or node not in self._others)
+        rooms = [spaces[node].room_bytes if node in spaces else own_bytes for node in running]
+        return of_majority(rooms or [own_bytes], len(voters))
+
+    def has_room(self, node: str) -> bool:
+        """Check whether another member could lead, as far as its disk is known."""
+        if (space := self.spaces().get(node)) is None:
+            return not self.low_on_space
+        return space.room_bytes >= self._recovery_bytes
 
     def bytes_to_free(self, *, available_bytes: int) -> int:
         """Return how much of `available_bytes` is worth deleting to make room.
 
-        Each member should have twice the floor free. Less than that is worth a deletion only if it
+        A majority should have twice the floor free. Less than that is worth a deletion only if it
         ends the rejection of sends.
         """
-        amounts = [0]
-        for room_bytes in self.rooms().values():
-            if room_bytes + available_bytes >= self.floor_bytes:
-                amounts.append(self.floor_bytes - room_bytes)
-            elif room_bytes < self._recovery_bytes <= room_bytes + available_bytes:
-                amounts.append(available_bytes)
-        return max(amounts)
+        if not self._checks:
+            return 0
+        room_bytes = self.majority_room_bytes()
+        if room_bytes + available_bytes >= self.floor_bytes:
+            return max(0, self.floor_bytes - room_bytes)
+        ends_refusal = room_bytes < self._recovery_bytes <= room_bytes + available_bytes
+        return available_bytes if ends_refusal else 0
 
-    def used_share(self) -> float:
-        """Return how much of the space before the first threshold is used on the fullest disk.
+    def used_shares(self) -> dict[str, float]:
+        """Return how full the disk of each known member is."""
+        return {
+            node: used_share(used_bytes=space.used_bytes, room_bytes=space.room_bytes)
+            for node, space in self.spaces().items()
+        }
 
-        With `group_count`, it includes the other groups, or many small ones would warn too late.
-        """
-        config, used_bytes, others_bytes = self.settings.config, self.used_bytes(), 0
-        if config.group_count > 1:
-            with suppress(OSError):
-                rest_bytes = max(0, shutil.disk_usage(config.data_dir).used - used_bytes)
-                others_bytes = min(rest_bytes, (config.group_count - 1) * used_bytes)
-        used_bytes += others_bytes
-        left_bytes = max(0, min(self.rooms().values(), default=inf) - self.floor_bytes)
-        return used_bytes / max(1, used_bytes + left_bytes)
+    def highest_share(self) -> float:
+        """Return how full the fullest known disk is."""
+        return max(self.used_shares().values(), default=0.0)
 
     def check(self) -> None:
         """Check the free space and update the state. Call this about once per second.
@@ -204,7 +237,17 @@ class DiskMonitor:
         if self._checks % SAMPLE_INTERVAL_S == 0:
             self._samples.append(self.free_bytes)
         self._checks += 1
-        electable = self.free_bytes >= self.floor_bytes * (0.5 if self.electable else POPS_SHARE)
+        self.used_bytes = self.files.usage(str(self.settings.config.data_dir)).used_bytes
+        if (
+            self.low_on_space
+            or max(self.highest_share(), self.archive.used_share) >= RECOVERY_SHARE
+        ):
+            self._shortage.set()
+            self._shortage = trio.Event()
+        else:
+            self.holdings = None
+        share = LEADER_SHARE if self.electable else POPS_SHARE
+        electable = self.free_bytes >= self.floor_bytes * share
         if electable != self.electable:
             self.electable = electable
             self.ledger.set_electable(electable)
@@ -216,10 +259,8 @@ class DiskMonitor:
         step_bytes = floor_bytes // CHECKS_PER_FLOOR
         self.due_position = self.ledger.committed_position + step_bytes if step_bytes else inf
         low_on_space = free_bytes - floor_bytes < (self._recovery_bytes if self.low_on_space else 0)
-        filled = self._rooms_of_filled_voters()
-        self.filled_voters = sorted(filled)
-        self._lowest_room_bytes = min([free_bytes - floor_bytes, *filled.values()])
-        self.refuses_sends = low_on_space or bool(filled)
+        room_bytes = self._majority_room_bytes = self.majority_room_bytes()
+        self.refuses_sends = room_bytes < (self._recovery_bytes if self.refuses_sends else 0)
         if low_on_space != self.low_on_space:
             self.low_on_space = low_on_space
             if low_on_space:
@@ -230,11 +271,3 @@ class DiskMonitor:
     @property
     def _recovery_bytes(self) -> int:
         return self.floor_bytes * RECOVERY_PERCENT // 100
-
-    def _rooms_of_filled_voters(self) -> dict[str, int]:
-        backlog_bytes = sum(backlog.size_bytes for backlog in self.backlogs)
-        return {
-            node: room_bytes
-            for node, room_bytes in self.rooms().items()
-            if room_bytes < 0 < room_bytes + backlog_bytes and node in self.ledger.members.voters
-        }

@@ -20,7 +20,7 @@ from collections.abc import Callable, Iterable
 
 from attrs import define, field
 
-from dledger_py.storage.files import DirectoryInUse
+from dledger_py.storage.files import DirectoryInUse, Usage
 from dledger_py.storage.formats import SECTOR_BYTES
 
 FREE_BYTES = 1 << 40
@@ -207,6 +207,9 @@ class FaultyFiles:
         if self.capacity_bytes is None:
             return FREE_BYTES
         return max(0, self.capacity_bytes - self.used_bytes)
+
+    def usage(self, directory: str) -> Usage:
+        return Usage(self.used_bytes)
 
     def inode(self, path: str) -> int:
         return 0  # A copy cannot be recognised, as in an image of a disk.

@@ -109,15 +109,15 @@ groups:
 
       - alert: DledgerDiskFilling
         expr: |
-          min without (instance, node_id) (label_replace(
-            dledger_disk_free_bytes < 4 * dledger_disk_floor_bytes,
+          max without (instance, node_id) (label_replace(
+            dledger_disk_used_ratio >= 0.7,
             "host", "$1", "instance", "(.+?)(?::[0-9]+)?"
           ))
         for: 1m
         labels: {severity: warning}
         annotations:
-          summary: "{{ $labels.member }} on {{ $labels.host }} has {{ $value | humanize1024 }}B of disk space left"
-          description: Add disk space, or reduce retention_hours, retention_bytes or the topics' retention rules.
+          summary: "The disk of {{ $labels.member }} on {{ $labels.host }} is {{ $value | humanizePercentage }} full"
+          description: Run 'dledger health', which names what holds the space and the commands that free it.
 
       - alert: DledgerDiskFull
         expr: |
@@ -127,8 +127,8 @@ groups:
           ))
         labels: {severity: critical}
         annotations:
-          summary: "{{ $labels.member }} on {{ $labels.host }} has too little disk space to accept messages"
-          description: Add disk space, or reduce retention_hours, retention_bytes or the topics' retention rules.
+          summary: "The disk of {{ $labels.member }} on {{ $labels.host }} is full"
+          description: Sends are refused if a majority of the voters is full. Run 'dledger health', and follow its advice.
 
       - alert: DledgerArchiveFailing
         expr: dledger_archive_failing == 1
@@ -158,8 +158,8 @@ groups:
         expr: max by (job, namespace, cluster, node_id, topic, consumer_group) (dledger_unfinished_at_risk_bytes) > 0
         labels: {severity: warning}
         annotations:
-          summary: "{{ $labels.node_id }} is running out of room for what {{ $labels.consumer_group }} has not finished in {{ $labels.topic }}"
-          description: Consume or purge the messages, unsubscribe the group if it is unused, or add disk space.
+          summary: "{{ $labels.node_id }} is running out of room for the unfinished messages of {{ $labels.topic }}"
+          description: Run 'dledger health', which names the consumer groups and the commands that free the space.
 
       - alert: DledgerChunksMissing
         expr: dledger_archive_missing_chunks > 0 unless dledger_standby_missing_chunks

@@ -9,6 +9,7 @@ from attrs import frozen
 from dledger_py.admin import GroupHealth, Health, MemberState, RaftState, Severity, UnknownName
 from dledger_py.admin.machines.layout import Machine, machines_of
 from dledger_py.admin.records import raft_states
+from dledger_py.monitoring.disk_space import WARNING_SHARE, used_share
 
 
 @frozen(kw_only=True)
@@ -20,25 +21,33 @@ class Disk:
     free_bytes: int | None
     log_bytes: int | None
     is_full: bool
-    """Whether the free space is below the floor at which the member rejects sends."""
+    """Whether the free space is below the floor."""
     is_measuring: bool
     """Whether the member started too recently to know the trend."""
     full_in_s: float | None
     """The time until the disk is full at its recent rate. It is infinite if there is no growth."""
 
+    @property
+    def is_filling(self) -> bool:
+        """Whether `health` warns about this disk."""
+        return (self.used_share or 0) >= WARNING_SHARE
+
     @classmethod
     def of(cls, member: MemberState) -> "Disk":
         free, growth = member.index("diskFreeBytes"), member.index("diskGrowthBytesPerSecond")
         first, end = member.index("commitLogMinOffset"), member.index("commitLogMaxOffset")
-        full_in_s = used_share = None
+        used, full_in_s, share = member.index("diskUsedBytes"), None, None
+        room = max(0, (free or 0) - (member.index("diskFloorBytes") or 0))
         if free is not None and growth is not None:
-            room = max(0, free - (member.index("diskFloorBytes") or 0))
             full_in_s = room / growth if growth else inf
-        with suppress(KeyError, ValueError):
-            used_share = float(member.runtime["commitLogDiskRatio"])
+        if used is not None:
+            share = used_share(used_bytes=used, room_bytes=room)
+        else:  # RocketMQ and earlier releases report only the share of the whole disk.
+            with suppress(KeyError, ValueError):
+                share = float(member.runtime["commitLogDiskRatio"])
         return cls(
             member=member,
-            used_share=used_share,
+            used_share=share,
             free_bytes=free,
             log_bytes=None if first is None or end is None else end - first,
             is_full=member.runtime.get("diskRefusesSends") == "true",

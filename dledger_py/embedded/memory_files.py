@@ -6,6 +6,8 @@ from typing import Final
 
 from attrs import define, field, frozen
 
+from dledger_py.storage.files import Usage
+
 CAPACITY_BYTES: Final = 1 << 30
 """The capacity per member. Near this limit, the member rejects sends as if its disk were full."""
 
@@ -82,7 +84,10 @@ class MemoryFiles:
         pass
 
     def free_bytes(self, directory: str) -> int:
-        return max(0, CAPACITY_BYTES - sum(map(len, tuple(self._files.values()))))
+        return max(0, CAPACITY_BYTES - self.usage(directory).used_bytes)
+
+    def usage(self, directory: str) -> Usage:
+        return Usage(sum(map(len, tuple(self._files.values()))))
 
     def inode(self, path: str) -> int:
         return 0  # A copy cannot be recognised, as in an image of a disk.

@@ -9,6 +9,8 @@ A broker group is healthy if all of the following are true:
 - Every name server routes producers to the leader.
 
 This module does no I/O.
+
+See also: `admin.health.disk_health` evaluates the disks, which /readyz ignores.
 """
 
 from collections.abc import Mapping, Sequence
@@ -69,8 +71,6 @@ class MemberReport:
     lag: int = 0
     """The number of committed entries that the member does not have yet."""
     disk_low: bool = False
-    disk_free_bytes: int = 0
-    disk_floor_bytes: int = 0
     clock_skew_ms: int = 0
     """How far the member's wall clock is ahead of the group time, or 0 if the skew is tolerable."""
     missing_chunks: int = 0
@@ -81,10 +81,8 @@ class MemberReport:
     """The reason why the member's archive is failing or delays trimming, or empty."""
     archive_table_percent: int = 0
     """How full the archive's table is, or 0 if it has enough room."""
-    filled_voters: str = ""
-    """The voters because of whose full disks this leader rejects sends."""
     room_warning: str = ""
-    """The leader's warning that unfinished messages may be deleted, or empty."""
+    """The leader's warning that backlogs are filling the archive's table, or empty."""
     belongs_in_routes: bool = True
     is_new: bool = False
     """Whether the member's log is empty."""
@@ -106,7 +104,6 @@ def evaluate_group(members: Sequence[MemberReport], routes: Routes) -> tuple[Fin
     voters = voting_members(members)
     findings = [_check_quorum_and_leader(members[0].broker_name, voters, leader)]
     findings += [_check_member(member, leader, is_voter=member in voters) for member in members]
-    findings += [_check_disk(member, leader) for member in members]
     findings += [_check_clock(member) for member in members]
     findings += [_check_archive(member, is_voter=member in voters) for member in members]
     if leader is not None:
@@ -146,7 +143,7 @@ def _check_quorum_and_leader(
     if leader is None:
         reason = "its members are holding an election or cannot reach each other"
         if all(voter.disk_low for voter in voters if voter.is_active):
-            reason = "its disks are nearly full; add space, or lower diskFloorBytes"
+            reason = "its disks are nearly full"
         return Finding(
             severity=Severity.UNAVAILABLE,
             about="leader",
@@ -194,21 +191,6 @@ def _check_member(
     is_degraded = is_voter or is_standby or member.is_of_other_group
     severity = Severity.DEGRADED if is_degraded else Severity.NOTE
     return _member_finding(member, severity, "member", f"{subject}{kind} {text}")
-
-
-def _check_disk(member: MemberReport, leader: MemberReport | None) -> Finding | None:
-    if not member.disk_low:
-        return None
-    free_bytes, floor_bytes = member.disk_free_bytes, member.disk_floor_bytes
-    consequence = (
-        "it rejects messages" if member is leader else "it would reject messages as the leader"
-    )
-    text = (
-        f"{member.node} of {member.broker_name} has {free_bytes >> 20} MiB of disk space "
-        f"left and must keep {floor_bytes >> 20} MiB free, so {consequence}"
-    )
-    severity = Severity.UNAVAILABLE if member is leader else Severity.DEGRADED
-    return _member_finding(member, severity, "disk", text)
 
 
 def _check_clock(member: MemberReport) -> Finding | None:
@@ -259,7 +241,7 @@ def _check_room(leader: MemberReport) -> Finding | None:
     if not leader.room_warning:
         return None
     return Finding(
-        severity=Severity.UNAVAILABLE if leader.filled_voters else Severity.DEGRADED,
+        severity=Severity.DEGRADED,
         about="disk",
         text=leader.room_warning,
         broker_name=leader.broker_name,

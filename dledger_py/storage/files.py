@@ -16,14 +16,23 @@ import errno
 import fcntl
 import os
 import shutil
+import socket
 import threading
 from contextlib import closing
-from typing import Protocol
+from typing import NamedTuple, Protocol
 
 from dledger_py.runtime import system
 
 _DIRECTORY_LOCK = threading.RLock()
 """Keeps a thread from creating or using a directory while another thread is creating it."""
+
+
+class Usage(NamedTuple):
+    """The size of all files on a file system, whichever program wrote them."""
+
+    used_bytes: int
+    disk_id: str = ""
+    """The same text for all directories on this file system, or empty if it is not shared."""
 
 
 class DirectoryInUse(Exception):
@@ -110,6 +119,10 @@ class FileSystem(Protocol):
         """Return the free space on the directory's file system. **Raises** OSError on failure."""
         ...
 
+    def usage(self, directory: str) -> Usage:
+        """Return the usage of the directory's file system. **Raises** OSError on failure."""
+        ...
+
     def inode(self, path: str) -> int:
         """Return a number that a file keeps when it is renamed, but that a copy does not get."""
         ...
@@ -173,6 +186,10 @@ class RealFiles:
 
     def free_bytes(self, directory: str) -> int:
         return shutil.disk_usage(directory).free
+
+    def usage(self, directory: str) -> Usage:
+        disk_id = f"{socket.gethostname()}:{os.stat(directory).st_dev:x}"
+        return Usage(shutil.disk_usage(directory).used, disk_id)
 
     def inode(self, path: str) -> int:
         return os.stat(path).st_ino

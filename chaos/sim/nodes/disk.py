@@ -7,6 +7,7 @@ from collections.abc import Callable
 from attrs import define, field, frozen
 
 from chaos.doubles.fault_injection import FaultyFile, FaultyFiles, FaultyLock
+from dledger_py.storage.files import Usage
 
 
 @define(eq=False)
@@ -70,6 +71,10 @@ class ProcessFiles:
     def free_bytes(self, directory: str) -> int:
         self._check_alive()
         return self._disk.free_bytes(directory)
+
+    def usage(self, directory: str) -> Usage:
+        self._check_alive()
+        return self._disk.usage(directory)
 
     def inode(self, path: str) -> int:
         return self._disk.inode(path)
