@@ -3,9 +3,9 @@
 Each member stores its data on a separate small disk, which the scenario fills under load. There are
 two stages:
 
-- Low: less than `disk_floor_bytes` is free. The leader rejects sends with an explanation, but reads
-  and offset commits continue. The condition appears in the broker status and in the log. If free
-  space falls below half of `disk_floor_bytes`, the leader steps down.
+- Low: less than `disk_floor_bytes` is free, which appears in the broker status and in the log. If
+  that applies to all members, the leader rejects sends with an explanation, but reads and offset
+  commits continue. Otherwise sends continue too, and a leader with such a disk hands over.
 - Full: no space is free. The member's next write fails, and the member exits with code 70. The
   member must not have acknowledged anything that it could not store. The scenario frees the space
   and restarts the member.
@@ -112,7 +112,7 @@ class _Scenario:
             self.disks[node].fill_until(FLOOR_BYTES * 3 // 4)
         for node in victims:
             await self._wait_status(node, "diskRefusesSends", "true", logged="disk.ran_low")
-        if leader in victims:
+        if case == "all":
             reason = await self._wait_for_rejection()
             await self._check_consumers_continue()
             self.load.say(f"{case}: sends are rejected and consumers continue: {reason}")
@@ -120,8 +120,6 @@ class _Scenario:
             await self.load.wait_for_sends()
             self.load.say(f"{case}: sends continue while {', '.join(victims)} is low on disk")
         if case == "leader":
-            self.load.fault("lower on disk", leader)
-            self.disks[leader].fill_until(FLOOR_BYTES // 4)
             successor = await self.cluster.wait_leader(other_than=leader)
             await self.load.wait_for_sends()
             self.load.say(f"{case}: {leader} handed over to {successor}, and sends continue")

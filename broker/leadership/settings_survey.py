@@ -116,16 +116,19 @@ class SettingsSurvey(SupervisedTask):
                 if space is not None:
                     spaces[files.node] = space
 
+        others = broker.other_members()
+        connected = list(filter(broker.ledger.is_connected_to, others))
         with trio.move_on_after(TIMEOUT_S):
             async with trio.open_nursery() as nursery:
-                for node in filter(broker.ledger.is_connected_to, broker.other_members()):
+                for node in connected:
                     if address := broker.client_address_of(node):
                         nursery.start_soon(query, node, address)
         names = broker.ledger.members.names
         known = {**broker.settings.surveyed, **responses}
         broker.settings.surveyed = {node: known[node] for node in names if node in known}
-        down = [node for node in broker.other_members() if not broker.ledger.is_connected_to(node)]
-        broker.disk.set_other_spaces(spaces, down=down)
+        broker.disk.set_other_spaces(
+            spaces, down=[node for node in others if node not in connected]
+        )
         broker.settings.refresh()
         return responses.keys() >= {*names} - {broker.config.node}
 

@@ -7,6 +7,7 @@ from attrs import define, field
 
 from dledger_py.broker.context import BrokerContext
 from dledger_py.broker.monitoring.events import Events
+from dledger_py.broker.state import names
 from dledger_py.broker.state.archive import WARNING_SHARE
 from dledger_py.monitoring.disk_space import RECOVERY_SHARE
 from dledger_py.monitoring.samples import Samples
@@ -125,8 +126,11 @@ class ArchiveMonitor:
         )
         holdings, at_risk = self.broker.disk.holdings, Counter[tuple[str, str]]()
         for holder in holdings.holders if holdings and health.lacks_room else ():
+            group = next(iter(holder.groups), "")
+            if holder.kind == "dead letters":
+                group = holder.topic.removeprefix(names.DEAD_LETTER_PREFIX)
             if holder.kind != "rule":
-                at_risk[holder.topic, next(iter(holder.groups), "")] += holder.size_bytes
+                at_risk[holder.topic, group] += holder.size_bytes
         for (topic, group), size_bytes in at_risk.items():
             gauge(
                 "dledger_unfinished_at_risk_bytes",

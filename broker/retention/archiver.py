@@ -134,12 +134,20 @@ class Archiver:
 
     async def trim(self, trim_point: End) -> None:
         """Trim the log up to an applied entry. **Raises** `StoreFailed` and `TrimDelayed`."""
+        try:
+            await self._trim_in_steps(trim_point)
+        except NoRoom:  # One segment may fit. Less would use up space without freeing any.
+            for end in self.broker.ledger.log.boundaries:
+                if end.position < trim_point.position:
+                    await self._trim_in_steps(end)
+            await self._trim_in_steps(trim_point)
+
+    async def _trim_in_steps(self, trim_point: End) -> None:
         recorded_chunks = self._recorded_chunks
         while True:
             try:
                 position = await self._trim_step(trim_point)
-            except NoRoom:  # A smaller step would only use up space without freeing a segment.
-                await self._trim_uncopied(trim_point)
+            except NoRoom:
                 raise
             except StoreFailed:
                 self._halvings = min(self._halvings + 1, HALVINGS_MAX)
@@ -172,24 +180,14 @@ class Archiver:
 
     # --- trimming --------------------------------------------------------------------------------
 
-    async def _trim_uncopied(self, trim_point: End) -> None:
-        """Trim the segments before the first message that must be copied."""
-        cuts = await self.unfinished.cuts_for_trim()
-        _topics, first_copied = await self._plan(cuts, trim_point.position, ())
-        if ends := [
-            end for end in self.broker.ledger.log.boundaries if end.position <= first_copied
-        ]:
-            await self._trim_step(ends[-1])
-
     async def _reserve_share(self, cuts: Cuts, position: int) -> float:
         """Return the share of the floor that a step which ends here must leave free."""
         entry_log, disk = self.broker.ledger.log, self.broker.disk
         if disk.free_bytes > disk.floor_bytes + 2 * STEP_BYTES_MAX:
             return COPIES_SHARE
         # Nothing is freed before the end of a segment, which may take several steps.
-        end = next(
-            (at.position for at in entry_log.boundaries if at.position >= position), position
-        )
+        ends = (boundary.position for boundary in entry_log.boundaries)
+        end = next((end for end in ends if end >= position), position)
         topics, _first_copied = await self._plan(cuts, end, ())
         sizes, copied_bytes = self.unfinished.rules.sizes, 0
         for queue in (queue for topic in topics for queue in topic.queues):

@@ -15,9 +15,11 @@ from dledger_py.broker.clients.current_readers import current_readers
 from dledger_py.broker.context import BrokerContext
 from dledger_py.broker.retention.rules import TopicCut
 from dledger_py.broker.retention.scheduled import Scheduled
+from dledger_py.broker.retention.sizes import stored_messages
 from dledger_py.broker.retention.unfinished import Unfinished
 from dledger_py.broker.state import names
 from dledger_py.broker.state.commands.trims import without_pending
+from dledger_py.broker.state.readers import lite_groups
 from dledger_py.broker.state.retention_rules import rule_sources
 from dledger_py.broker.state.timer_wheel import DELAY_TOPICS
 from dledger_py.monitoring.disk_space import Holder, Holdings
@@ -72,7 +74,8 @@ class Holders:
         sizes, released_bytes = dict[str, _Size](), 0
         for topic in sorted(state.queues.by_topic):
             cut = cuts.by_topic.get(topic) or TopicCut(unneeded=state.queues.ends(topic))
-            sizes[topic] = size = await self._size(topic, cut, position)
+            size = await self._size(topic, cut, position)
+            sizes[topic] = self._unread_lite_part(size) if topic == names.LITE_INDEX else size
             chunks = state.archive.of_topic(topic)
             archived_bytes = sum(chunk.disk_bytes for chunk in chunks)
             released_bytes += archived_bytes - (size.total_bytes - size.log_bytes)
@@ -85,6 +88,7 @@ class Holders:
                 sum(size.total_bytes for size in delayed), sum(size.log_bytes for size in delayed)
             )
         )
+        holders += self._of_lite_parents(sizes.pop(names.LITE_INDEX, _Size(0, 0)))
         for topic in sorted(sizes, key=sizes.__getitem__, reverse=True)[:HOLDERS_MAX]:
             if sizes[topic].total_bytes:
                 holders.append(await self._of_topic(topic, sizes[topic], position))
@@ -146,11 +150,45 @@ class Holders:
                 behind.append(group)
         if names.is_dead_letter_topic(topic) and rule is None:
             return evolve(holder, kind="dead letters", groups=tuple(behind))
-        if topic in names.SYSTEM_TOPICS or topic not in state.topics:
+        if topic == names.CHECKS_EXHAUSTED_TOPIC:
+            return evolve(holder, kind="transactions")
+        if topic in names.BROKER_ONLY_TOPICS:
             return evolve(holder, kind="internal")
         return evolve(
             holder, groups=tuple(behind or readers), kind="backlog" if readers else "unread"
         )
+
+    def _lite_lags(self) -> dict[str, tuple[int, str]]:
+        """Return each parent's highest lag, and its lite group, which is empty if it has none."""
+        lite_topics, groups = self.broker.state.lite_topics, lite_groups(self.broker.state)
+        return {
+            parent: max((lite_topics.lag(name, parent), name) for name in groups.get(parent, [""]))
+            for parent in lite_topics.parents
+        }
+
+    def _unread_lite_part(self, size: _Size) -> _Size:
+        """Estimate from the lags what a trim would keep, because the index has no single cut."""
+        first, end = self.broker.queues.bounds(names.LITE_INDEX, 0)
+        stored = stored_messages(self.broker, names.LITE_INDEX, 0, (first, end))
+        lag = min(stored, sum(lag for lag, _group in self._lite_lags().values()))
+        log_bytes = size.log_bytes * lag // max(1, stored)
+        return _Size(size.total_bytes - size.log_bytes + log_bytes, log_bytes)
+
+    def _of_lite_parents(self, size: _Size) -> list[Holder]:
+        """Divide the space of the lite messages between the parents, in proportion to the lags."""
+        lags = self._lite_lags()
+        total = sum(lag for lag, _group in lags.values())
+        return [
+            Holder(
+                kind="backlog" if group else "unread",
+                size_bytes=size.total_bytes * lag // total,
+                log_bytes=size.log_bytes * lag // total,
+                topic=parent,
+                groups=(group,) if group else (),
+            )
+            for parent, (lag, group) in lags.items()
+            if lag and size.total_bytes
+        ]
 
     async def _of_delayed(self, size: _Size) -> list[Holder]:
         if size.total_bytes <= SCHEDULED_SHARE_MIN * self.broker.disk.stored_bytes():

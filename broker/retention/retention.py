@@ -279,6 +279,7 @@ class Retention(SupervisedTask):
             self.broker.archive.health.trimming_delay = str(cause)
         elif self._is_delayed:
             self.broker.archive.health.trimming_delay = None
+            self.broker.archive.health.succeeded("store")  # After a purge, no chunk is needed.
         self._is_delayed = cause is not None
         self.rewriter.needed_rows = cause.needed_rows if isinstance(cause, TableFull) else 0
 

@@ -41,7 +41,7 @@ class Holder:
     """Messages of one topic that stay on the disk until they are finished or given up."""
 
     kind: str
-    """`backlog`, `unread`, `dead letters`, `scheduled`, `rule` or `internal`."""
+    """`backlog`, `unread`, `dead letters`, `transactions`, `scheduled`, `rule` or `internal`."""
     size_bytes: int
     log_bytes: int = 0
     """The part of `size_bytes` that is in the log. The rest is in the archive."""
@@ -60,6 +60,7 @@ class Holder:
             "backlog": f"{size} of {topic} for {' and '.join(self.groups)}",
             "unread": f"{size} of {topic}, which no group reads",
             "dead letters": f"{size} of dead letters in {topic}",
+            "transactions": f"{size} of expired transactions",
             "scheduled": f"{size} of scheduled messages for {topic}",
             "rule": f"{size} of {topic} under its retention rule",
         }.get(self.kind, f"{size} of {topic}")

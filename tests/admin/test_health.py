@@ -107,18 +107,6 @@ CASES: dict[str, tuple[Health, Severity, list[str]]] = {
         Severity.UNAVAILABLE,
         ["broker-a has lost its quorum: 2 of 5 voters are active, but 3 are needed"],
     ),
-    "a full disk": (
-        judged(
-            member(0, diskRefusesSends="true", diskFreeBytes="1048576", diskFloorBytes="2097152"),
-            member(1),
-            member(2),
-        ),
-        Severity.UNAVAILABLE,
-        [
-            "n0 of broker-a has 1 MiB of disk space left and must keep 2 MiB free,"
-            " so it rejects messages",
-        ],
-    ),
     "problems with the archive": (
         judged(
             member(0, archiveTrimmingDelay="the bucket is unreachable"),

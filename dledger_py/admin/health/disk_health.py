@@ -188,7 +188,7 @@ def _steps(
     if not is_minor and leader is not None and holdings is not None:
         is_stuck = is_refusing and bool(leader.runtime.get("archiveTrimmingDelay"))
         yield from _free_messages(disk, holdings, is_stuck=is_stuck)
-    elif not is_minor:
+    elif not is_minor and (leader is None or "diskHoldings" in leader.runtime):
         yield "run this command again in a few seconds, when a leader has measured the messages"
     if is_blocking and holdings is not None and not is_foreign and _is_too_small(disk, holdings):
         floor_bytes = _rounded(disk.free_bytes // 4)
@@ -279,6 +279,8 @@ def _release(holder: Holder, needed_bytes: int) -> str:
         group = topic.removeprefix(DEAD_LETTER_PREFIX)
         commands = [_command("discardDeadLetters", "-g", group, "--all"), *purges]
         return f"discard {what}: {' and '.join(commands)}"
+    if holder.kind == "transactions":
+        return f"discard {what}: {_command('discardTransactions', '--all')}"
     if holder.kind == "scheduled" and holder.groups:
         purge = _command("purgeQueue", "-g", holder.groups[0], "-t", topic, "--scheduled")
         return f"drop {what}, together with the backlog of {holder.groups[0]}: {purge}"

@@ -157,7 +157,7 @@ async def open_site(folder, monkeypatch, size=1, **settings):
     monkeypatch.setattr(garbage, "CHECK_INTERVAL_S", 0.01)
     monkeypatch.setattr(garbage, "FILE_GRACE_S", 0)
     monkeypatch.setattr(preferred_leader, "INITIAL_PAUSE_S", 0)
-    settings = {"disk_floor_bytes": FLOOR_BYTES, "keep_unfinished": True} | settings
+    settings = {"disk_floor_bytes": FLOOR_BYTES} | settings
     with structlog.testing.capture_logs():  # Log lines would be mixed with a command's output.
         async with trio.open_nursery() as nursery:
             config = NamesrvConfig(listen=name_server_address(), data_dir=folder)

@@ -150,7 +150,7 @@ async def test_finished_segments_are_trimmed_although_a_later_backlog_cannot_be_
             await site.settle()
 
             await wait_until(lambda: session.leader.broker.context.ledger.first_position)
-            assert session.state.first_readable_offset("Jobs", 0) <= 6
+            assert 0 < session.state.first_readable_offset("Jobs", 0) <= 6
             assert session.state.queues.next_offset("Jobs", 0) == 6 + count
 
 

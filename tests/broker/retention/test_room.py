@@ -1,5 +1,6 @@
 """Tests that a filling disk costs only abandoned backlogs, and otherwise refuses sends."""
 
+from functools import partial
 from unittest.mock import AsyncMock
 
 import pytest
@@ -14,17 +15,17 @@ from dledger_py.broker.state.commands.idle_groups import RecordGroupUse
 from dledger_py.broker.state.commands.jobs import PurgeMessages
 from dledger_py.broker.state.commands.losses import note_loss
 from dledger_py.broker.state.commands.offsets import CommitOffsets, ResetOffsets, Unsubscribe
-from dledger_py.broker.store.disk_monitor import DiskMonitor
+from dledger_py.broker.store.disk_monitor import DiskMonitor, Space
 from dledger_py.client import ResponseError, connect
 from dledger_py.embedded import open_cluster
 from dledger_py.storage.files import RealFiles
+from tests.broker.retention import backlogs
 from tests.broker.retention.backlogs import (
     FLOOR_BYTES,
     JOB_BYTES,
     abandon_a_job,
     archive_jobs,
     check_only_on_request,
-    open_session,
     push_out,
 )
 from tests.broker.running_brokers import send
@@ -34,6 +35,8 @@ from tests.polling import wait_until
 DAY_MS = 86_400_000
 SHORT = 2 * FLOOR_BYTES - 100
 FULL = FLOOR_BYTES - 100
+
+open_session = partial(backlogs.open_session, abandoned_after_s=7 * 86_400)
 
 
 @pytest.fixture(autouse=True)
@@ -47,8 +50,10 @@ def check_with(monkeypatch):
 
     async def check(session, free_bytes):
         monkeypatch.setattr(RealFiles, "free_bytes", lambda *_args: free_bytes)
-        session.leader.broker.context.disk.check()
+        disk = session.leader.broker.context.disk
+        disk.check()
         await session.check()
+        disk.holdings = await session.leader.broker.retention.holders.measure()
 
     return check
 
@@ -145,7 +150,7 @@ async def test_what_a_failing_archive_could_not_take_stays(tmp_path, check_with,
     ],
     ids=["consume", "purge", "unsubscribe"],
 )
-async def test_a_followers_full_disk_refuses_sends_until_the_backlog_is_finished(
+async def test_a_full_disk_in_a_group_of_two_refuses_sends_until_the_backlog_is_finished(
     tmp_path, monkeypatch, command
 ):
     async with open_session(tmp_path, 2) as session:
@@ -154,22 +159,24 @@ async def test_a_followers_full_disk_refuses_sends_until_the_backlog_is_finished
         (follower,) = broker.context.other_members()
         capacity_bytes = session.state.archive.disk_bytes - 100
 
-        def room_bytes(disk):
+        def space(disk):
+            used_bytes = session.state.archive.disk_bytes
             is_follower = disk.settings.config.node == follower
-            return capacity_bytes - session.state.archive.disk_bytes if is_follower else 1 << 40
+            return Space(2 * (capacity_bytes - used_bytes) if is_follower else 1 << 40, used_bytes)
 
         async def check():
             await session.check()
             await broker.settings_survey._query_members()
+            broker.context.disk.holdings = await broker.retention.holders.measure()
             broker.context.disk.check()
             broker.monitor._archive.check()
 
-        monkeypatch.setattr(DiskMonitor, "own_room_bytes", room_bytes)
+        monkeypatch.setattr(DiskMonitor, "own_space", space)
         await check()
-        with pytest.raises(ResponseError, match=f"full on {follower}.* of Jobs for workers"):
+        with pytest.raises(ResponseError, match=r"nearly full.* of Jobs for workers"):
             await session.send("Jobs", [4])
         (warning,) = (event.text for event in broker.monitor.events.all() if "room" in event.key)
-        assert f"100% of the disk space of {follower}" in warning
+        assert f"the disk of {follower} is 100% full" in warning
         at_risk = (await scrape(broker.monitor)).values(
             "dledger_unfinished_at_risk_bytes", topic="Jobs", consumer_group="workers"
         )
@@ -239,21 +246,18 @@ async def test_a_consumer_that_finds_nothing_between_two_checks_counts_as_use():
             assert not idle
 
 
-@pytest.mark.parametrize(("filled", "severity"), [({}, "DEGRADED"), ({"n1": -1}, "UNAVAILABLE")])
-async def test_health_names_the_backlogs_that_fill_a_disk(monkeypatch, filled, severity):
+async def test_health_names_the_backlogs_that_fill_the_archive_table(monkeypatch):
     async with open_cluster() as cluster, connect(cluster.address) as mq:
         await abandon_a_job(cluster, mq)
         broker = (await cluster.group.wait_leader()).broker
         await cluster.clock.advance(days=4)
-        monkeypatch.setattr(DiskMonitor, "used_share", lambda _disk: 0.8)
-        monkeypatch.setattr(DiskMonitor, "_rooms_of_filled_voters", lambda _disk: filled)
-        broker.context.disk.check()
-        broker.monitor._archive.check()
+        monkeypatch.setattr(archive.Archive, "used_share", 0.8)
+        broker.context.disk.holdings = await broker.retention.holders.measure()
 
         findings = (await Admin(cluster.address).health()).findings
 
     (finding,) = (finding for finding in findings if "of Jobs for workers" in finding.text)
-    assert finding.severity.name == severity
+    assert finding.severity.name == "DEGRADED"
 
 
 async def test_only_an_abandoned_backlog_makes_room_in_the_archive_table(tmp_path, monkeypatch):

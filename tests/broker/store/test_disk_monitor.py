@@ -6,7 +6,8 @@ import pytest
 from attrs import evolve
 
 from dledger_py.broker.errors import PERMANENT_FIELD
-from dledger_py.broker.store.disk_monitor import Backlog
+from dledger_py.broker.store.disk_monitor import Space
+from dledger_py.monitoring.disk_space import Holder, Holdings
 from dledger_py.remoting.commands.offsets import UpdateConsumerOffset
 from dledger_py.remoting.commands.pull import CARRIES_SUBSCRIPTION, PullMessage
 from dledger_py.remoting.commands.send import SendMessage
@@ -38,22 +39,6 @@ def test_sends_are_rejected_with_the_free_space_figures_when_the_disk_is_low(har
     assert "disk is nearly full" in answer.remark
     assert PERMANENT_FIELD in answer.fields
     assert 1 == harness.machine.queues.next_offset("orders", 0)
-
-
-@pytest.mark.parametrize(("sizes_on_disk", "share"), [(1, 0.5), (4, 0.8), (1000, 0.9)])
-def test_the_used_share_includes_the_other_groups_on_the_disk(
-    harness, monkeypatch, sizes_on_disk, share
-) -> None:
-    disk, used_bytes = harness.disk, 1000
-    monkeypatch.setattr(type(disk), "used_bytes", lambda _disk: used_bytes)
-    with_free(harness, used_bytes + 2 * disk.floor_bytes)
-    usage = SimpleNamespace(used=sizes_on_disk * used_bytes)
-    monkeypatch.setattr("shutil.disk_usage", lambda _path: usage)
-    assert disk.used_share() == 0.5
-
-    disk.settings.config = evolve(disk.settings.config, group_count=9, group_number=0)
-
-    assert disk.used_share() == pytest.approx(share)
 
 
 def test_consumers_continue_when_disk_space_is_low(harness) -> None:
@@ -123,23 +108,35 @@ def test_a_failed_message_can_be_returned_while_sends_are_rejected(harness, free
 
 
 @pytest.mark.parametrize(
-    ("node", "room_bytes", "code"), [("n1", -10, 14), ("n1", 0, 0), ("n1", -60, 0), ("n7", -10, 0)]
+    ("own_room_bytes", "rooms", "down", "code"),
+    [
+        (900, {"n1": -10, "n2": 0}, (), 0),
+        (900, {"n1": -10, "n2": -10}, (), 14),
+        (900, {"n1": -10}, ("n2",), 14),
+        (900, {"n1": -10}, (), 0),
+        (900, {"n1": 0, "n7": -10}, ("n2",), 0),
+        (-10, {"n1": 0, "n2": 0}, (), 0),
+        (-10, {"n1": 0, "n7": 0}, (), 14),
+    ],
+    ids=["one", "two", "one down", "one unknown", "learner", "leader", "leader and unknown"],
 )
-def test_another_disk_rejects_sends_only_if_backlogs_have_filled_a_voter(
-    harness, node, room_bytes, code
+def test_sends_are_rejected_only_if_no_majority_of_the_voters_has_room(
+    harness, own_room_bytes, rooms, down, code
 ) -> None:
-    members = SimpleNamespace(voters=("n0", "n1"))
+    members = SimpleNamespace(voters=("n0", "n1", "n2"), names=("n0", "n1", "n2", "n7"))
     harness.disk.ledger = SimpleNamespace(members=members, committed_position=0, first_position=0)
-    harness.disk.backlogs = [Backlog(50, "orders", "shop")]
-    harness.disk.set_other_rooms({node: room_bytes})
+    with_free(harness, 1000)
+    harness.disk.set_other_spaces({node: Space(room, 0) for node, room in rooms.items()}, down=down)
+    harness.disk.set_other_spaces({}, down=down)  # A missed response changes nothing.
 
-    assert code == with_free(harness, 1000).ask(SEND, b"x").code
+    assert code == with_free(harness, 100 + own_room_bytes).ask(SEND, b"x").code
 
 
 @pytest.mark.parametrize(("enforces", "is_named"), [(False, True), (True, False)])
 def test_a_rejection_does_not_name_another_teams_backlog(harness, enforces, is_named) -> None:
     disk = with_free(harness, 99).disk
-    disk.backlogs = [Backlog(50, "salaries", "payroll")]
+    holder = Holder(kind="backlog", size_bytes=50, topic="salaries", groups=("payroll",))
+    disk.holdings = Holdings(holders=(holder,))
     config = SimpleNamespace(disk_floor_bytes=100, access=SimpleNamespace(enforces=enforces))
     disk.settings = SimpleNamespace(config=config)
 

@@ -31,7 +31,7 @@ VALUES = {
     "dledger_name_servers_registered": (1, 2),
     "dledger_name_servers": (2, 2),
     "dledger_disk_free_bytes": (0, 100),
-    "dledger_disk_floor_bytes": (1, 1),
+    "dledger_disk_used_ratio": (1, 0),
     "dledger_disk_low": (1, 0),
     "dledger_archive_failing": (1, 0),
     "dledger_archive_trimming_delayed": (1, 0),
