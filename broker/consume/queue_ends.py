@@ -6,6 +6,8 @@ With one, they may stay on a follower for good, so the follower leaves these pul
 - A pull that reaches the end and does not wait. It would miss the messages that have just been
   acknowledged.
 - A pull past the end. Its consumer would wait, and skip every message below its offset.
+
+A follower whose disk is full also forwards the pulls from the archive, because it may lack chunks.
 """
 
 from dledger_py.access.forwarding import FORWARDED_BY
@@ -18,9 +20,11 @@ from dledger_py.remoting.router import RequestContext
 
 def needs_leader(broker: BrokerContext, request: PullMessage, context: RequestContext) -> bool:
     """Check whether a follower must forward a pull."""
+    queues, offset = broker.state.queues, request.queue_offset
+    if broker.disk.low_on_space and offset < queues.min_offset(request.topic, request.queue_id):
+        return FORWARDED_BY not in context.frame.fields and broker.view().leader is not None
     if not stands_in_for_leader(broker, context):
         return False
-    queues, offset = broker.state.queues, request.queue_offset
     end = queues.next_offset(request.topic, request.queue_id)
     if request.sys_flag & MAY_SUSPEND and request.suspend_timeout_millis > 0:
         return offset > end and not waits_for_gap(broker.state, offset)

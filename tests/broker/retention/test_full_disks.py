@@ -6,8 +6,9 @@ import pytest
 
 from dledger_py.client import ResponseError
 from dledger_py.console.cluster_status import Disk
+from tests.broker.retention.sessions import Session
 from tests.broker.retention.small_disks import BODY, SEGMENT_BYTES, open_site
-from tests.broker.running_brokers import send
+from tests.broker.running_brokers import dial, pull, send
 from tests.monitoring.scraping import scrape
 from tests.polling import wait_until
 
@@ -186,6 +187,22 @@ async def test_only_a_majority_of_full_disks_stops_producers_and_consumers(tmp_p
             assert (await site.health()).output.startswith("unavailable")
             with pytest.raises(ResponseError, match="nearly full"):
                 await session.send("Jobs", [0])
+
+
+async def test_a_follower_without_room_for_chunks_still_serves_their_messages(
+    tmp_path, monkeypatch
+):
+    async with open_site(tmp_path, monkeypatch, 3, retention_bytes=1) as site:
+        await send_job(site, 10)
+        follower = (await site.group.wait_followers())[0]
+        site.disks[follower.node].fill_until(0.2)
+        await site.measure()
+        await (await site.group.wait_leader()).broker.retention.check()
+        await wait_until(lambda: follower.broker.context.archive.health.missing)
+
+        async with dial(follower) as client:
+            assert (await pull(client, "Jobs")).body
+            assert await Session(follower, client).pop("Jobs")
 
 
 async def test_a_leader_with_a_full_disk_hands_over_without_refusing(tmp_path, monkeypatch):
