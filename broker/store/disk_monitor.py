@@ -98,6 +98,8 @@ class DiskMonitor:
     low_on_space: bool = False
     electable: bool = True
     refuses_sends: bool = False
+    stopped_full: Sequence[str] = ()
+    """The members that are down, and had no room when this leader last heard from them."""
     due_position: float = inf
     """Call `update_refusal` when the log has reached this position."""
     _others: Mapping[str, Space | None] = field(factory=dict)
@@ -159,6 +161,8 @@ class DiskMonitor:
 
     def set_other_spaces(self, spaces: Mapping[str, Space], *, down: Sequence[str] = ()) -> None:
         """Store the latest reports. A member that has not responded keeps its previous one."""
+        full = {node for node, space in self.spaces().items() if space.room_bytes < 0}
+        self.stopped_full = sorted(full.union(self.stopped_full).intersection(down))
         stored_bytes = self.stored_bytes()
         reported = {
             node: Space(space.room_bytes + stored_bytes, space.used_bytes - stored_bytes)
@@ -170,7 +174,7 @@ class DiskMonitor:
 
     def stop_leading(self) -> None:
         """Forget what only the leader keeps up to date."""
-        self._others, self.holdings = {}, None
+        self._others, self.stopped_full, self.holdings = {}, (), None
 
     def spaces(self) -> dict[str, Space]:
         """Return each known member's space, allowing for what was stored since its report."""

@@ -33,6 +33,8 @@ from dledger_py.values.sizes import format_size
 MINOR_SHARE: Final = 0.1
 """Nobody is asked to delete something that is less than this share of what holds the space."""
 
+FOREIGN_SHARE_MIN: Final = 0.2  # The indexes of small messages take almost this much.
+
 AMPLE_BYTES: Final = 10 << 30
 """With this much room, a disk that mostly other programs use is only worth a note. Otherwise no
 cluster on a workstation would count as healthy.
@@ -72,6 +74,11 @@ class _Disk:
         return max(0, self.used_bytes - self.brokers_bytes)
 
     @property
+    def has_foreign_files(self) -> bool:
+        """Whether other programs' files are worth naming. The broker's indexes count as such."""
+        return self.foreign_bytes > FOREIGN_SHARE_MIN * self.used_bytes
+
+    @property
     def excess_bytes(self) -> int:
         """What must be freed to end the warning, with a margin."""
         return int(self.used_bytes - RECOVERY_SHARE * (self.used_bytes + self.room_bytes))
@@ -100,14 +107,22 @@ def disk_findings(
     if pressing := [disk for disk in filling if not disk.is_ample]:
         disk = deciding if deciding in pressing else max(pressing, key=lambda disk: disk.share)
         steps = list(_steps(disk, leader, decides=disk is deciding, is_refusing=is_refusing))
-        steps += [
-            _remove_other_files(other)
-            for other in pressing
-            if other is not disk and other.foreign_bytes > 2 * disk.foreign_bytes + other.own_bytes
-        ]
+        others = (other for other in pressing if other is not disk and other.has_foreign_files)
+        steps += map(_remove_other_files, others)
         texts = (f"to make room in {disk.member.broker_name}, {step}" for step in steps)
         findings += [_finding(disk.member, Severity.NOTE, text) for text in texts]
-    return findings
+    stopped = leader.runtime.get("diskStoppedMembers", "").split(",") if leader else ()
+    return findings + [_restart(m) for m in members if m.failure and m.node and m.node in stopped]
+
+
+def _restart(member: MemberState) -> Finding:
+    replace = _command("replaceMember", "-b", member.broker_name, "-m", member.node)
+    text = (
+        f"{member.node} of {member.broker_name} stopped with a full disk; free or add space and "
+        "start it, or, once the log fits and the other voters are healthy, empty its data "
+        f"directory, start it, and run {replace}"
+    )
+    return _finding(member, Severity.NOTE, text)
 
 
 def _has_warning(disk: _Disk) -> bool:
@@ -180,7 +195,7 @@ def _steps(
             f"{_change(name, 'diskFloorBytes', floor_bytes)}"
         )
     is_foreign = disk.foreign_bytes >= max(disk.excess_bytes, disk.brokers_bytes)
-    if is_foreign or disk.foreign_bytes > 2 * MINOR_SHARE * disk.used_bytes:
+    if disk.has_foreign_files:
         yield _remove_other_files(disk)
     # Messages are not given up for another program's files while a majority has room.
     is_minor = disk.brokers_bytes < MINOR_SHARE * disk.used_bytes or (is_foreign and not decides)

@@ -144,7 +144,7 @@ async def open_bucket_broker(folder, monkeypatch):
     monkeypatch.setattr(retention, "CHECK_INTERVAL_S", 1e9)
     monkeypatch.setattr(snapshotter, "CHECK_INTERVAL_S", 0.01)
     monkeypatch.setattr(Retention, "watch_size", lambda self: None)
-    async with brokers(folder, 1, retention_bytes=SEGMENT_BYTES) as group:
+    async with brokers(folder, 1, retention_bytes=SEGMENT_BYTES, keep_unfinished=False) as group:
         bucket = Bucket()
         group.ledger_settings["segment_size_bytes"] = SEGMENT_BYTES
         group.environments["n0"] = Environment(bucket=bucket)

@@ -210,6 +210,9 @@ class Member:
             config=SimpleNamespace(broker_name="broker-a", node="n1", preferred_leader="n0"),
             view=lambda: self.view,
             leadership=SimpleNamespace(hand_over=self._transfer),
+            disk=SimpleNamespace(
+                low_on_space=False, has_room=lambda _node: True, wait_short=trio.sleep_forever
+            ),
             ledger=SimpleNamespace(
                 config=SimpleNamespace(election_timeout_ms=500, tick_ms=10),
                 statistics=figures,

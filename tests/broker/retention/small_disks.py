@@ -16,16 +16,15 @@ from dledger_py.admin import Admin
 from dledger_py.broker.archive import garbage
 from dledger_py.broker.environment import Environment
 from dledger_py.broker.leadership import preferred_leader
-from dledger_py.broker.retention import retention
 from dledger_py.cli.main import cli
 from dledger_py.client import ResponseError
-from dledger_py.ledger.persistence import snapshotter
 from dledger_py.namesrv.app import NameServer
 from dledger_py.namesrv.config import NamesrvConfig
 from dledger_py.storage.files import RealFiles, Usage
 from tests.addresses import name_server_address
+from tests.broker.retention.backlogs import check_only_on_request
 from tests.broker.retention.sessions import Session
-from tests.broker.running_brokers import BrokerGroup, brokers, dial, send
+from tests.broker.running_brokers import BrokerGroup, brokers, dial, first_position, send
 from tests.polling import wait_until
 
 DISK_BYTES = 8_000_000
@@ -97,10 +96,11 @@ class Site:
         leader = await self.group.wait_leader()
         await wait_until(self._is_routed)
         await self.measure()
-        trimmed = await leader.broker.retention.check()
-        await leader.broker.retention.check()
+        for _ in range(2):  # The second check expires what the first one has archived in vain.
+            await leader.broker.retention.check()
+        position = leader.broker.retention._trimmed_position
         for context in (member.broker.context for member in self.running()):
-            await wait_until(partial(_has_deleted, context, trimmed.position if trimmed else 0))
+            await wait_until(partial(_has_deleted, context, position))
         await self.measure()
 
     async def _is_routed(self):
@@ -146,14 +146,12 @@ class Site:
 
 
 def _has_deleted(context, position):
-    return context.ledger.first_position >= position and not context.archive.dropped_s
+    return first_position(context.config.data_dir) >= position and not context.archive.dropped_s
 
 
 @asynccontextmanager
 async def open_site(folder, monkeypatch, size=1, **settings):
-    monkeypatch.setattr(retention, "CHECK_INTERVAL_S", 1e9)
-    monkeypatch.setattr(retention.Retention, "watch_size", lambda self: None)
-    monkeypatch.setattr(snapshotter, "CHECK_INTERVAL_S", 0.01)
+    check_only_on_request(monkeypatch)
     monkeypatch.setattr(garbage, "CHECK_INTERVAL_S", 0.01)
     monkeypatch.setattr(garbage, "FILE_GRACE_S", 0)
     monkeypatch.setattr(preferred_leader, "INITIAL_PAUSE_S", 0)

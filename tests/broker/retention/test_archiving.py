@@ -55,9 +55,9 @@ def while_storing(monkeypatch, action):
     """Run `action` once, between the planning of a trim and its command."""
     store_all = MemberArchive.store_all
 
-    async def store_and_act(self, chunks):
+    async def store_and_act(self, chunks, **options):
         monkeypatch.setattr(MemberArchive, "store_all", store_all)
-        writers = await store_all(self, chunks)
+        writers = await store_all(self, chunks, **options)
         await action()
         return writers
 

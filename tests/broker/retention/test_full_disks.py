@@ -224,8 +224,14 @@ async def test_a_leader_with_a_full_disk_hands_over_without_refusing(tmp_path, m
 
 async def test_a_stopped_member_does_not_fill_the_others_disks(tmp_path, monkeypatch):
     async with open_site(tmp_path, monkeypatch, 3, retention_bytes=SEGMENT_BYTES) as site:
-        await site.group.stop((await site.group.wait_followers())[0].node)
+        node = (await site.group.wait_followers())[0].node
+        site.disks[node].fill_until(0.1)
+        await site.measure()
+        await site.group.stop(node)
         await fill_with(site, "finished")
 
         await site.measure()
+        assert (
+            f"{node} of broker-a stopped with a full" in (await site.run("dledger health")).output
+        )
         assert await (await site.group.wait_leader()).broker.retention.check()

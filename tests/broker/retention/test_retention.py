@@ -123,7 +123,7 @@ class FakeDependencies:
         broker = SimpleNamespace(
             config=config,
             keeps_unfinished=False,
-            disk=SimpleNamespace(),
+            disk=SimpleNamespace(own_space=lambda: None),
             settings=SimpleNamespace(limit=lambda name: getattr(config, name)),
             ledger=SimpleNamespace(
                 log=self.log, furthest_behind=lambda: self.behind, applied_index=99

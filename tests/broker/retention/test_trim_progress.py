@@ -34,10 +34,10 @@ def before_each(monkeypatch, owner, method, action, when=lambda *arguments: True
     """Run `action` with the numbers 1, 2, … before the calls of a method."""
     original, numbers = getattr(owner, method), count(1)
 
-    async def act_and_call(self, *arguments):
+    async def act_and_call(self, *arguments, **options):
         if when(*arguments):
             await action(next(numbers))
-        return await original(self, *arguments)
+        return await original(self, *arguments, **options)
 
     monkeypatch.setattr(owner, method, act_and_call)
 
