@@ -36,7 +36,6 @@ log = structlog.get_logger()
 INTERVAL_S: Final = 5.0  # Half the interval between retention checks.
 QUIET_INTERVAL_S: Final = 20.0
 """The interval while nothing depends on the next round."""
-QUIET_SHARE_MAX: Final = 0.5  # The warning about room starts at a share of 0.7.
 RETRY_INTERVAL_S: Final = 0.1  # Members start one by one, so the first rounds may miss some.
 RETRIES_MAX: Final = 20
 TIMEOUT_S: Final = 2.0
@@ -50,6 +49,7 @@ class SettingsSurvey(SupervisedTask):
 
     broker: BrokerContext
     _wakeup: trio.Event = field(factory=trio.Event, init=False)
+    _is_quiet: bool = field(default=False, init=False)
 
     def run_soon(self) -> None:
         """Start the next round immediately."""
@@ -71,11 +71,23 @@ class SettingsSurvey(SupervisedTask):
         self.run_soon()
 
     async def work(self) -> None:
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(self._watch_disk)
+            await self._survey_repeatedly()
+
+    async def _watch_disk(self) -> None:
+        """End a quiet interval early, because whatever fills this disk may fill the others too."""
+        while True:
+            await self.broker.disk.wait_short()
+            if self._is_quiet:
+                self.run_soon()
+
+    async def _survey_repeatedly(self) -> None:
         broker, settings = self.broker, self.broker.settings
         self.members_changed()
         retries = 0
         while True:
-            self._wakeup = trio.Event()
+            self._wakeup, self._is_quiet = trio.Event(), False
             if not broker.leadership.leads:
                 settings.surveyed, settings.is_survey_late, retries = {}, False, 0
                 broker.disk.stop_leading()
@@ -89,11 +101,9 @@ class SettingsSurvey(SupervisedTask):
             settings.is_survey_late = retries > RETRIES_MAX
             if 0 < retries <= RETRIES_MAX:
                 interval_s = RETRY_INTERVAL_S
-            elif (
-                have_all_responded and is_recorded and broker.disk.highest_share() < QUIET_SHARE_MAX
-            ):
+            elif have_all_responded and is_recorded and not broker.disk.is_short:
                 # The recorded values change only when a member restarts, which starts a round.
-                interval_s = QUIET_INTERVAL_S
+                interval_s, self._is_quiet = QUIET_INTERVAL_S, True
             else:
                 interval_s = INTERVAL_S
             with trio.move_on_after(interval_s):

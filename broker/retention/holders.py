@@ -75,7 +75,9 @@ class Holders:
         for topic in sorted(state.queues.by_topic):
             cut = cuts.by_topic.get(topic) or TopicCut(unneeded=state.queues.ends(topic))
             size = await self._size(topic, cut, position)
-            sizes[topic] = self._unread_lite_part(size) if topic == names.LITE_INDEX else size
+            sizes[topic] = size = (
+                self._unread_lite_part(size) if topic == names.LITE_INDEX else size
+            )
             chunks = state.archive.of_topic(topic)
             archived_bytes = sum(chunk.disk_bytes for chunk in chunks)
             released_bytes += archived_bytes - (size.total_bytes - size.log_bytes)
@@ -168,11 +170,15 @@ class Holders:
 
     def _unread_lite_part(self, size: _Size) -> _Size:
         """Estimate from the lags what a trim would keep, because the index has no single cut."""
-        first, end = self.broker.queues.bounds(names.LITE_INDEX, 0)
-        stored = stored_messages(self.broker, names.LITE_INDEX, 0, (first, end))
-        lag = min(stored, sum(lag for lag, _group in self._lite_lags().values()))
-        log_bytes = size.log_bytes * lag // max(1, stored)
-        return _Size(size.total_bytes - size.log_bytes + log_bytes, log_bytes)
+        broker, lag = self.broker, sum(lag for lag, _group in self._lite_lags().values())
+        first, end = broker.queues.log_bounds(names.LITE_INDEX, 0)
+        archived = stored_messages(broker, names.LITE_INDEX, 0, (0, first))
+        logged = stored_messages(broker, names.LITE_INDEX, 0, (first, end))
+        archived_bytes = (
+            (size.total_bytes - size.log_bytes) * min(lag, archived) // max(1, archived)
+        )
+        log_bytes = size.log_bytes * min(max(0, lag - archived), logged) // max(1, logged)
+        return _Size(archived_bytes + log_bytes, log_bytes)
 
     def _of_lite_parents(self, size: _Size) -> list[Holder]:
         """Divide the space of the lite messages between the parents, in proportion to the lags."""

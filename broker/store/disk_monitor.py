@@ -95,6 +95,8 @@ class DiskMonitor:
     """The free space at the last check, which determines `low_on_space` and `electable`."""
     used_bytes: int = 0
     """The size of all programs' files on the file system, at the last check."""
+    is_short: bool = False
+    """Whether a disk or the archive's table is filling, so that the leader must watch them."""
     low_on_space: bool = False
     electable: bool = True
     refuses_sends: bool = False
@@ -144,7 +146,7 @@ class DiskMonitor:
         return "; it keeps " + ", ".join(holder.describe() for holder in holders) if holders else ""
 
     async def wait_short(self) -> None:
-        """Wait for the next check that finds a disk or the archive's table filling."""
+        """Wait for the next check that finds `is_short`."""
         await self._shortage.wait()
 
     def growth_per_s(self) -> float | None:
@@ -242,16 +244,15 @@ class DiskMonitor:
             self._samples.append(self.free_bytes)
         self._checks += 1
         self.used_bytes = self.files.usage(str(self.settings.config.data_dir)).used_bytes
-        if (
-            self.low_on_space
-            or max(self.highest_share(), self.archive.used_share) >= RECOVERY_SHARE
-        ):
+        share = max(self.highest_share(), self.archive.used_share)
+        self.is_short = share >= RECOVERY_SHARE or self.free_bytes < 2 * self.floor_bytes
+        if self.is_short:
             self._shortage.set()
             self._shortage = trio.Event()
         else:
             self.holdings = None
-        share = LEADER_SHARE if self.electable else POPS_SHARE
-        electable = self.free_bytes >= self.floor_bytes * share
+        floor_share = LEADER_SHARE if self.electable else POPS_SHARE
+        electable = self.free_bytes >= self.floor_bytes * floor_share
         if electable != self.electable:
             self.electable = electable
             self.ledger.set_electable(electable)

@@ -21,7 +21,7 @@ def directory(tmp_path: Path) -> Path:
 
 
 @pytest.mark.usefixtures("sends_between_faults")
-async def test_a_leader_with_a_full_disk_rejects_writes_steps_down_exits_and_rejoins(
+async def test_a_leader_with_a_full_disk_hands_over_exits_and_rejoins(
     directory: Path,
 ) -> None:
     log_lines: list[str] = []
@@ -31,10 +31,10 @@ async def test_a_leader_with_a_full_disk_rejects_writes_steps_down_exits_and_rej
     )
 
     assert () == verdict.findings
-    assert ["low on disk", "lower on disk", "given space", "full", "given space"] == [
+    assert ["low on disk", "given space", "full", "given space"] == [
         gap.what for gap in verdict.gaps
     ]
-    assert any("disk is nearly full" in line for line in log_lines)
+    assert any("handed over" in line for line in log_lines)
     assert any("exited with code 70" in line for line in log_lines)
 
 

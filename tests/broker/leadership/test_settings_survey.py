@@ -25,7 +25,8 @@ def quiet_leader():
     broker.dialer.open_as_server.return_value = nullcontext()
     broker.settings.surveyed = broker.state.settings.members = FILES
     broker.settings.agreement.return_value = Mock(members=FILES, to_carry_over=tuple)
-    broker.disk.highest_share.return_value = 0.49
+    broker.disk.is_short = False
+    broker.disk.wait_short = trio.sleep_forever
     broker.proposer.commit = AsyncMock(side_effect=LedgerError("there is no quorum"))
     return broker
 
@@ -38,7 +39,7 @@ def quiet_leader():
         ({"dialer.open_as_server.side_effect": ClientError("it is starting")}, INTERVAL_S),
         ({"state.feature_level.has.return_value": False}, INTERVAL_S),
         ({"state.settings.members": {}}, INTERVAL_S),
-        ({"disk.highest_share.return_value": 0.5}, INTERVAL_S),
+        ({"disk.is_short": True}, INTERVAL_S),
     ],
     ids=["quiet", "member down", "no response", "low feature level", "not recorded", "disk fills"],
 )
