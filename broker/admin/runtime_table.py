@@ -18,7 +18,7 @@ from dledger_py.broker.context import BrokerContext
 from dledger_py.broker.leadership.move_guard import is_probed
 from dledger_py.broker.leadership.preferred_leader import preferred_leader_of
 from dledger_py.broker.leadership.profile import profile_of
-from dledger_py.broker.monitoring.archive_monitor import room_warning
+from dledger_py.broker.monitoring.archive_monitor import table_warning
 from dledger_py.broker.pop.redelivery import Redelivery
 from dledger_py.broker.retention.expired_transactions import count_expired
 from dledger_py.broker.settings.agreement import CAUTIOUS_SETTINGS
@@ -236,13 +236,20 @@ class RuntimeTable:
 
     def _disk(self) -> dict[str, str]:
         """Return the state of the disk. RocketMQ does not have these keys."""
-        disk, growth = self.broker.disk, self.broker.disk.growth_per_s()
+        broker, disk, growth = self.broker, self.broker.disk, self.broker.disk.growth_per_s()
+        directory = str(broker.config.data_dir)
+        holdings = disk.holdings if broker.leadership.leads else None
         return {
+            "diskDirectory": directory,
+            "diskId": broker.environment.files.usage(directory).disk_id,
+            "diskUsedBytes": str(disk.used_bytes),
             "diskFreeBytes": str(disk.free_bytes),
             "diskFloorBytes": str(disk.floor_bytes),
             "diskGrowthBytesPerSecond": "" if growth is None else str(round(growth)),
             "diskRefusesSends": str(disk.low_on_space).lower(),
-            "diskFilledVoters": ", ".join(disk.filled_voters),
+            "groupRefusesSends": str(disk.refuses_sends).lower(),
+            "diskStoppedMembers": ",".join(disk.stopped_full),
+            "diskHoldings": encode_body(holdings).decode() if holdings else "",
             "diskLetsLead": str(disk.electable).lower(),
         }
 
@@ -255,7 +262,7 @@ class RuntimeTable:
             "archiveUnreadableChunks": ", ".join(map(str, health.unreadable(CHUNKS_MAX))),
             "archiveFailure": health.failure() or "",
             "archiveTrimmingDelay": health.trimming_delay or "",
-            "archiveRoomWarning": room_warning(self.broker),
+            "archiveRoomWarning": table_warning(self.broker),
             "archiveTableUsedPercent": str(round(100 * share)),
             "archiveTableIsFilling": str(share >= WARNING_SHARE).lower(),
         }

@@ -36,7 +36,6 @@ from dledger_py.broker.state.lite_topics import LiteTopic
 from dledger_py.broker.state.names import LITE_INDEX
 from dledger_py.broker.state.needs import Range
 from dledger_py.broker.state.readers import lite_groups
-from dledger_py.broker.store.disk_monitor import Backlog
 from dledger_py.monitoring.samples import Yielder
 from dledger_py.remoting.commands.offset_ranges import Ranges, joined
 
@@ -135,18 +134,3 @@ async def count_losses(broker: BrokerContext, first_kept: int) -> Counter[tuple[
         if lagging := [group for group in groups if state.lite_topics.lag(group, parent)]:
             await lite_progress.scan_lite_topics(state, parent, partial(visit, parent, lagging))
     return losses
-
-
-def backlogs_of_parents(broker: BrokerContext, size_bytes: int) -> list[Backlog]:
-    """Divide the space that lite messages hold between the parents, in proportion to their lag."""
-    lite_topics, groups = broker.state.lite_topics, lite_groups(broker.state)
-    slowest = {
-        parent: max((lite_topics.lag(group, parent), group) for group in groups.get(parent, [""]))
-        for parent in lite_topics.parents
-    }
-    total = sum(lag for lag, _group in slowest.values())
-    return [
-        Backlog(size_bytes * lag // total, parent, group)
-        for parent, (lag, group) in slowest.items()
-        if lag
-    ]

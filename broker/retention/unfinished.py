@@ -24,7 +24,7 @@ from attrs import define, evolve, field
 
 from dledger_py.broker.clients.current_readers import awaited_offsets, current_readers
 from dledger_py.broker.context import BrokerContext
-from dledger_py.broker.retention.lite_messages import backlogs_of_parents, queue_readers
+from dledger_py.broker.retention.lite_messages import queue_readers
 from dledger_py.broker.retention.rules import Cuts, Rules, TopicCut, ends_of, highest
 from dledger_py.broker.retention.sizes import stored_messages
 from dledger_py.broker.state import archive, names
@@ -33,10 +33,8 @@ from dledger_py.broker.state.commands.trims import without_pending
 from dledger_py.broker.state.feature_level import LITE_ARCHIVE, UNFINISHED
 from dledger_py.broker.state.readers import is_lite_parent
 from dledger_py.broker.state.retention_rules import can_have_rule, rule_sources
-from dledger_py.broker.store.disk_monitor import Backlog
 from dledger_py.monitoring.samples import Yielder
 from dledger_py.remoting.commands.offset_ranges import outside
-from dledger_py.storage.formats import End
 
 SETTLING_MS: Final = 20_000
 """How long the members may take to delete a chunk's file and report their room again."""
@@ -103,28 +101,6 @@ class Unfinished:
                 unneeded = highest(kept[topic].unneeded, ends_of(chunks))
                 kept[topic] = evolve(kept[topic], unneeded=unneeded)
         return evolve(cuts, by_topic={**cuts.by_topic, **kept})
-
-    async def backlogs(self, delayed_trim: End | None) -> list[Backlog]:
-        """Return the backlogs that would free disk space if they were finished, largest first.
-
-        They are in the archive, or in the part of the log that the archive has failed to take.
-        """
-        if not self.broker.keeps_unfinished:
-            return []
-        state, backlogs = self.broker.state, []
-        topics = state.queues.by_topic if delayed_trim else state.archive.topics()
-        for topic, cut in (await self._cuts_of(topics)).items():
-            chunks = state.archive.of_topic(topic)
-            size_bytes = sum(chunk.disk_bytes for chunk in chunks if not cut.releases(chunk))
-            if delayed_trim:
-                ends = await self.rules.offsets_at(topic, delayed_trim.position)
-                size_bytes += await self.rules.log_bytes(topic, cut.unneeded, ends)
-            if size_bytes and topic == names.LITE_INDEX:
-                backlogs += backlogs_of_parents(self.broker, size_bytes)
-            elif size_bytes:
-                backlogs.append(Backlog(size_bytes, topic, self._slowest_group(topic)))
-            await self._yielder.step(len(chunks))
-        return sorted(backlogs, reverse=True)
 
     def _dead_letters(self, topic: str) -> TopicCut:
         """Keep each queue from the first letter that is not marked, or that a reader needs."""
@@ -209,18 +185,6 @@ class Unfinished:
             ]
             for topic, chunks in spare.items()
         }
-
-    def _slowest_group(self, topic: str) -> str:
-        if names.is_dead_letter_topic(topic):
-            return topic.removeprefix(names.DEAD_LETTER_PREFIX)
-        return min(
-            queue_readers(self.broker, topic),
-            key=lambda group: (
-                sum(self.rules.until_consumed(topic, [group]).unneeded.values()),
-                group in self.broker.state.idle_groups.since_ms,  # Prefer a group that is in use.
-            ),
-            default="",
-        )
 
 
 def abandoned_groups(broker: BrokerContext) -> set[str]:

@@ -54,6 +54,7 @@ from dledger_py.remoting.wire.message import pack_host
 from dledger_py.remoting.wire.schema import Request, decode, encode, reply_type
 from dledger_py.runtime.host import RealHost
 from dledger_py.storage import RealFiles
+from dledger_py.storage.files import Usage
 
 STORE_HOST = pack_host("10.0.0.1", 10911)
 CLUSTER, BROKER = "DefaultCluster", "broker-a"
@@ -274,6 +275,9 @@ class Disk(RealFiles):
 
     def free_bytes(self, directory: str) -> int:
         return self.available_bytes()
+
+    def usage(self, directory: str) -> Usage:
+        return Usage(0)
 
 
 @define(eq=False)

@@ -10,6 +10,7 @@ from collections.abc import Mapping, Sequence
 
 from attrs import evolve, frozen
 
+from dledger_py.admin.health.disk_health import disk_findings
 from dledger_py.admin.health.expired_transactions import expired_transaction_findings
 from dledger_py.admin.health.settings_health import differing_group_counts, settings_findings
 from dledger_py.admin.health.site_health import (
@@ -170,7 +171,7 @@ def evaluate_health(
     sites_by_group = {own.broker_name: own for own in sites}
     groups = [
         _with_stable_address(
-            _evaluate_group(name, group, responsive_servers, sites_by_group.get(name)),
+            _evaluate_group(name, group, responsive_servers, sites_by_group.get(name), members),
             group,
             responsive_servers,
             stable,
@@ -209,6 +210,7 @@ def _evaluate_group(
     members: Sequence[MemberState],
     name_servers: Sequence[NameServerState],
     sites: GroupSites | None,
+    cluster: Sequence[MemberState],
 ) -> GroupHealth:
     leader = leader_among(members) or _master_among(members)
     own = of_routed_group(members)
@@ -219,6 +221,7 @@ def _evaluate_group(
     ready_voters = [voter for voter in voters if voter.is_active and voter.lag <= LAG_ENTRIES_MAX]
     active = [member for member in members if member.belongs_in_routes]
     findings = (*evaluate_group(reports, routes), *settings_findings(members))
+    findings += tuple(disk_findings(members, leader, cluster))
     rejections = [member.rejection for member in members if member.rejection and leader is None]
     if rejections:
         reason = "rejects credentials that other broker groups accept"
@@ -357,9 +360,6 @@ def _member_report(
         is_of_other_group=is_of_other_group,
         lag=_lag(member, leader),
         disk_low=member.runtime.get("diskRefusesSends") == "true",
-        filled_voters=member.runtime.get("diskFilledVoters", ""),
-        disk_free_bytes=member.index("diskFreeBytes") or 0,
-        disk_floor_bytes=member.index("diskFloorBytes") or 0,
         clock_skew_ms=int(member.runtime["clockSkewMs"]) if wrong_clock else 0,
         missing_chunks=lag.missing_chunks if lag else member.index("archiveMissingChunks") or 0,
         damaged_chunks=member.index("archiveDamagedChunks") or 0,

@@ -151,7 +151,6 @@ async def test_a_size_limit_keeps_the_newest_bytes_and_matches_its_preview(sessi
         log_bytes=10 * size,
         archive_messages=20,
         archive_bytes=20 * size,
-        keeps_unfinished=True,
     )
 
     for kept, deleted, unread in ((20, 10, 6), (5, 15, 15)):

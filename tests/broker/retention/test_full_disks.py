@@ -6,6 +6,9 @@ import pytest
 
 from dledger_py.client import ResponseError
 from dledger_py.console.cluster_status import Disk
+from dledger_py.remoting.commands.groups import CreateGroup, GroupConfig
+from dledger_py.remoting.commands.json_bodies import encode_body
+from dledger_py.remoting.wire import properties as props
 from tests.broker.retention.sessions import Session
 from tests.broker.retention.small_disks import BODY, SEGMENT_BYTES, open_site
 from tests.broker.running_brokers import dial, pull, send
@@ -235,3 +238,14 @@ async def test_a_stopped_member_does_not_fill_the_others_disks(tmp_path, monkeyp
             f"{node} of broker-a stopped with a full" in (await site.run("dledger health")).output
         )
         assert await (await site.group.wait_leader()).broker.retention.check()
+
+
+async def test_the_advice_frees_a_lite_backlog(tmp_path, monkeypatch):
+    async with open_site(tmp_path, monkeypatch) as site, site.session() as session:
+        await session.put_topic("Chat", "+message.type=LITE")
+        group = GroupConfig(group_name="sessions", attributes={"+lite.bind.topic": "Chat"})
+        await session.client.call(CreateGroup(), encode_body(group))
+        await site.fill("Chat", properties=props.encode({props.LITE_TOPIC: "a"}))
+
+        assert await site.follow_advice() == ["purgeQueue", LIMIT]
+        await send_job(site)

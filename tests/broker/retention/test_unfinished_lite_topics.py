@@ -139,6 +139,11 @@ async def open_session(folder):
         yield session
 
 
+async def holders_of(session):
+    holdings = await session.leader.broker.retention.holders.measure()
+    return [(holder.topic, holder.groups) for holder in holdings.holders]
+
+
 async def test_by_default_a_subscriber_that_is_away_for_days_loses_nothing():
     async with open_cluster() as cluster, connect(cluster.address) as mq:
         await mq.create_topic("Sessions", message_type="LITE")
@@ -321,7 +326,7 @@ async def test_an_ordinary_reader_keeps_the_parents_queues(tmp_path):
         await push_out(session)
 
         assert await session.read(PARENT) == [1, 2, 3]
-        assert [backlog[1:] for backlog in session.context.disk.backlogs] == [(PARENT, "audit")]
+        assert await holders_of(session) == [(PARENT, ("audit",))]
 
 
 @pytest.mark.parametrize("reader_offset", [None, 0])
@@ -354,7 +359,7 @@ async def test_deleting_the_parent_or_its_last_group_releases_the_messages(tmp_p
     async with open_session(tmp_path) as session:
         await session.send_lite("a", range(3))
         await push_out(session)
-        assert [backlog[1:] for backlog in session.context.disk.backlogs] == [(PARENT, LITE_GROUP)]
+        assert await holders_of(session) == [(PARENT, (LITE_GROUP,))]
 
         await session.context.proposer.commit(command)
         await session.put_topic(PARENT, "+message.type=LITE")
