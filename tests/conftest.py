@@ -30,7 +30,7 @@ from dledger_py.cluster.ports import PortReservations
 from dledger_py.cluster.servers import ServerProcess
 from dledger_py.runtime import freezes
 from dledger_py.runtime.process import freeze_heap
-from dledger_py.storage.files import RealFile, RealFiles
+from dledger_py.storage.files import RealFile, RealFiles, Usage
 from tests import log_lines
 from tests.budget import plugin as budget
 from tests.forked_servers import ForkServer
@@ -158,6 +158,14 @@ def _frozen_leftovers() -> Iterator[None]:
     yield
     gc.collect()
     gc.freeze()
+
+
+@pytest.fixture(scope="session", autouse=True)
+def _empty_disk() -> Iterator[None]:
+    """Hide this machine's other files from brokers in this process, or `health` may name them."""
+    with pytest.MonkeyPatch.context() as patches:
+        patches.setattr("dledger_py.storage.files.RealFiles.usage", lambda _self, _path: Usage(0))
+        yield
 
 
 @pytest.fixture(scope="session", autouse=True)

@@ -13,6 +13,7 @@ from attrs import Factory, define, evolve, field
 
 from dledger_py.broker.clients.current_readers import current_readers
 from dledger_py.broker.context import BrokerContext
+from dledger_py.broker.retention.lite_messages import queue_readers
 from dledger_py.broker.retention.rules import TopicCut
 from dledger_py.broker.retention.scheduled import Scheduled
 from dledger_py.broker.retention.sizes import stored_messages
@@ -136,7 +137,7 @@ class Holders:
         )
         if names.is_retry_topic(topic):
             return self._as_retries(holder, next(iter(rule_sources(state, topic)), topic))
-        rule, readers = state.retention_rule(topic), current_readers(broker, topic)
+        rule, readers = state.retention_rule(topic), queue_readers(broker, topic)
         if rule is not None and not (rule.until_consumed and readers):
             stored_bytes = await self.unfinished.rules.log_bytes(
                 topic, {}, state.queues.ends(topic)
