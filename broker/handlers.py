@@ -25,6 +25,7 @@ from dledger_py.broker.admin.resizes import ResizeHandler
 from dledger_py.broker.admin.runtime_table import RuntimeTable
 from dledger_py.broker.admin.settings import SettingsHandler
 from dledger_py.broker.admin.topics import TopicHandler
+from dledger_py.broker.admin.unfinished_work import UnfinishedWorkHandler
 from dledger_py.broker.admin.unsubscribing import UnsubscribeHandler
 from dledger_py.broker.admin.unsupported import with_unsupported_routes
 from dledger_py.broker.admin.users import UserHandler
@@ -134,6 +135,7 @@ def request_handlers(
                 ClosingHandler(broker),
                 BlockedGroupHandler(broker),
                 MessageStateHandler(broker, counter),
+                UnfinishedWorkHandler(broker, counter),
                 ResizeHandler(broker, counter),
                 JobListHandler(broker, counter),
                 ResetHandler(broker),

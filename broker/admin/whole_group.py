@@ -50,6 +50,7 @@ SEARCH_CODES: Final = (
     RequestCode.LIST_JOBS,
     RequestCode.GET_JOB,
     RequestCode.GET_TOPIC_STORAGE,
+    RequestCode.GET_UNFINISHED_WORK,
     RequestCode.GET_LITE_GROUP_INFO,
 )
 

@@ -185,6 +185,26 @@ class _GroupSettings:
         return f"{self.on_groups}; Update on the cluster (for a system group)"
 
 
+@frozen
+class _Affected:
+    """A clause that lets whoever may change something count the work that the change affects."""
+
+    def permissions_for(self, frame: Frame, cluster: str) -> Iterator[Permission]:
+        actions = GET + CREATE + UPDATE + DELETE
+        if group := frame.fields.get("consumerGroup"):
+            yield on_group(group, actions)
+        elif topic := frame.fields.get("topic"):
+            yield on_topic(topic, actions)
+        else:
+            yield f"Cluster:{cluster}", GET + UPDATE
+
+    def __str__(self) -> str:
+        return (
+            "Get, Create, Update or Delete on the group or, without a group, on the topic. Without "
+            "either, Get or Update on the cluster"
+        )
+
+
 def _topic(actions: Actions, field: str = "topic", *, optional: bool = False) -> Clause:
     return _Named(on_topic, actions, field, optional)
 
@@ -422,6 +442,7 @@ RULES: Final[dict[int, tuple[Clause, ...]]] = {
     Code.GET_BLOCKED_MESSAGE_GROUPS: (_topic(LOOK_UP), _group(GET)),
     Code.GET_TOPIC_STORAGE: (_topic(GET),),
     Code.GET_MESSAGE_COUNTS: (_counted,),
+    Code.GET_UNFINISHED_WORK: (_Affected(),),
     Code.GET_RECORD_STATES: (_topic(LOOK_UP), _group(GET)),
     Code.LIST_JOBS: (_group(GET),),
     Code.GET_JOB: (_group(GET),),

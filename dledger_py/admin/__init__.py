@@ -5,6 +5,7 @@ See also: docs/internals/admin-commands.md, which explains how to add an admin c
 
 from dledger_py.admin.access.users import PolicyEntry, User
 from dledger_py.admin.admin import Admin
+from dledger_py.admin.costs.check import NeedsForce
 from dledger_py.admin.health.health import Finding, GroupHealth, Health, Severity
 from dledger_py.admin.health.site_health import StandbyHealth
 from dledger_py.admin.records import (
@@ -41,6 +42,7 @@ __all__ = [
     "MemberState",
     "MembersOutOfReach",
     "NameServerState",
+    "NeedsForce",
     "PartlyChanged",
     "PolicyEntry",
     "Promotion",

@@ -15,6 +15,7 @@ Invariants:
 - Methods raise the same exceptions as the client. `Unreachable` and `ResponseError` mean that the
   outcome of the request is known, and `Indefinite` means that it is unknown.
 - A method that spans broker groups never omits one silently. See `missing_groups`.
+- A method that would drop, strand or reorder unfinished work needs `force=True`. See `costs.check`.
 
 The class works under Trio and asyncio, and uses the same request codes as RocketMQ's mqadmin.
 
@@ -32,6 +33,7 @@ from attrs import evolve, frozen
 from dledger_py.admin.access.quotas import QuotaAdmin
 from dledger_py.admin.broker_groups.lost_chunks import ChunkAdmin
 from dledger_py.admin.consumers.subscriptions import SubscriptionAdmin, connected_consumers
+from dledger_py.admin.costs.check import require_harmless
 from dledger_py.admin.records import (
     GroupProgress,
     QueueLag,
@@ -176,6 +178,7 @@ class Admin(SiteAdmin, QuotaAdmin, ChunkAdmin, SubscriptionAdmin):
         order: bool | None = None,
         attributes: str = "",
         based_on: Mapping[str, TopicConfig] | None = None,
+        force: bool = False,
     ) -> tuple[str, ...]:
         """Create or update a topic, and return the addresses of the brokers that were contacted.
 
@@ -189,13 +192,17 @@ class Admin(SiteAdmin, QuotaAdmin, ChunkAdmin, SubscriptionAdmin):
         A simultaneous change of other settings is kept, and one of the same setting makes the call
         fail. *based_on* has the settings by address, if the caller has already read them.
 
-        Unlike `retention.set_rule`, this method does not check what a shorter rule deletes.
+        **Raises** NeedsForce if the change would delete, strand or reorder messages, unless *force*
+        is true.
         """
         addresses = await self.masters(cluster, broker_address)
         configs = await map_concurrently(addresses, lambda at: self.topic_config(at, topic))
         current = dict(zip(addresses, configs, strict=True))
         if based_on is not None:
             current = {address: based_on.get(address) for address in addresses}
+        if not force:
+            queues = {"read_queue_nums": read_queues, "write_queue_nums": write_queues}
+            await self._check_update(topic, current, attributes, **queues, perm=perm)
 
         async def change(address: str) -> None:
             config = with_settings(
@@ -221,15 +228,19 @@ class Admin(SiteAdmin, QuotaAdmin, ChunkAdmin, SubscriptionAdmin):
         *,
         cluster: str | None = None,
         broker_address: str | None = None,
+        force: bool = False,
     ) -> tuple[str, ...]:
         """Change only the permission of a topic, and return the contacted brokers' addresses.
 
-        *perm* is 0 for no access, 2 for write, 4 for read, or 6 for read and write. *cluster* and
-        *broker_address* have the same meaning as in `update_topic`.
+        *perm* is 0 for no access, 2 for write, 4 for read, or 6 for read and write. *cluster*,
+        *broker_address* and *force* have the same meaning as in `update_topic`.
 
         **Raises** ResponseError with code TOPIC_NOT_EXIST (17) if the topic does not exist.
         """
         addresses = await self.masters(cluster, broker_address, topic=topic)
+        if not force:
+            current = await topic_configs(self, addresses, topic)
+            await self._check_update(topic, current, "", perm=perm)
 
         async def change(address: str) -> None:
             config = await ask_for(self, address, GetTopic(topic=topic), TopicConfig)
@@ -239,23 +250,41 @@ class Admin(SiteAdmin, QuotaAdmin, ChunkAdmin, SubscriptionAdmin):
         await edit_concurrently(addresses, change)
         return addresses
 
-    async def delete_topic(self, topic: str, *, cluster: str | None = None) -> tuple[str, ...]:
+    async def delete_topic(
+        self, topic: str, *, cluster: str | None = None, force: bool = False
+    ) -> tuple[str, ...]:
         """Delete a topic from the brokers of a cluster, and then from every name server.
 
         Return the addresses of the brokers that hosted the topic. If the topic did not exist, the
         result is empty and no error is raised. If a name server fails, a warning is logged.
+
+        **Raises** NeedsForce if the topic has unfinished work, unless *force* is true.
         """
+        from dledger_py.admin.costs import plans  # That module builds on this class.
+
         cluster = cluster or await self.only_cluster()
         addresses = await self.masters(cluster, None, topic=topic)
-        configs = await map_concurrently(
-            addresses, lambda address: self.topic_config(address, topic)
-        )
+        hosts = await topic_configs(self, addresses, topic)
+        if not force:
+            require_harmless(await plans.of_topic_deletion(self, cluster, hosts, topic))
         await change_concurrently(addresses, lambda at: self.ask(at, DeleteTopic(topic=topic)))
         try:
             await self.ask_every_name_server(DeleteTopicRoute(topic=topic, cluster_name=cluster))
         except ClientError as error:  # The brokers decide whether a topic exists.
             logger.warning("topic %r was deleted, but its route may remain: %s", topic, error)
-        return tuple(broker for broker, config in zip(addresses, configs, strict=True) if config)
+        return tuple(hosts)
+
+    async def _check_update(
+        self,
+        topic: str,
+        current: Mapping[str, TopicConfig | None],
+        attributes: str,
+        **settings: int | None,
+    ) -> None:
+        from dledger_py.admin.costs import plans  # That module builds on this class.
+
+        plan = plans.topic_plan(topic, current, dict.fromkeys(current, attributes), **settings)
+        require_harmless(await plans.of_plan(self, plan))
 
     # -- groups ------------------------------------------------------------------------------------
 
@@ -349,6 +378,14 @@ class Admin(SiteAdmin, QuotaAdmin, ChunkAdmin, SubscriptionAdmin):
             return await self.topic_readers(topic)
         except (NoRoute, GroupsMissing):  # It was deleted, or its groups have been reported.
             return ()
+
+
+async def topic_configs(
+    admin: Admin, addresses: Sequence[str], topic: str
+) -> dict[str, TopicConfig]:
+    """Return a topic's settings at those of the brokers that have it, by address."""
+    configs = await map_concurrently(addresses, lambda at: admin.topic_config(at, topic))
+    return {at: config for at, config in zip(addresses, configs, strict=True) if config}
 
 
 async def place_everywhere(

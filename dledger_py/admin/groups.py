@@ -2,7 +2,8 @@
 
 Each broker group stores a consumer group's settings separately. These functions therefore act on
 all broker groups, or on all broker groups in the specified cluster. An update changes only the
-specified settings.
+specified settings. A change that would drop, strand or reorder unfinished work raises `NeedsForce`,
+unless *force* is true.
 """
 
 import logging
@@ -12,7 +13,10 @@ from typing import Any
 from attrs import evolve, frozen
 
 from dledger_py.admin.admin import Admin
+from dledger_py.admin.consumers.reset_preview import NO_OFFSET, costs_of_clone, costs_of_reset
 from dledger_py.admin.consumers.subscriptions import connected_consumers
+from dledger_py.admin.costs import unfinished
+from dledger_py.admin.costs.check import Consequence, require_harmless
 from dledger_py.admin.records import UnknownName
 from dledger_py.admin.requests.config_tables import read_group_names
 from dledger_py.admin.requests.missing_groups import (
@@ -37,7 +41,7 @@ from dledger_py.remoting.commands.groups import (
     GetGroup,
     GroupConfig,
 )
-from dledger_py.remoting.commands.json_bodies import MalformedBody, encode_body, parse
+from dledger_py.remoting.commands.json_bodies import MalformedBody, encode_body, parse, plain
 from dledger_py.remoting.commands.lite_admin import GetLiteGroupInfo, LiteGroupInfo
 from dledger_py.remoting.commands.operations import (
     GetAllProducers,
@@ -66,7 +70,6 @@ CLIENT_RESPONSE_TIMEOUT_S = 12.0
 The broker itself waits ten seconds for the client's response.
 """
 
-NO_OFFSET = -1
 END_OF_QUEUE_MS = -1
 
 
@@ -125,6 +128,7 @@ async def update(
     attributes: str = "",
     cluster: str | None = None,
     broker_address: str | None = None,
+    force: bool = False,
 ) -> tuple[str, ...]:
     """Call `create_or_update`, and return only the addresses of the brokers."""
     return tuple(
@@ -135,6 +139,7 @@ async def update(
             attributes=attributes,
             cluster=cluster,
             broker_address=broker_address,
+            force=force,
         )
     )
 
@@ -147,6 +152,7 @@ async def create_or_update(
     attributes: str = "",
     cluster: str | None = None,
     broker_address: str | None = None,
+    force: bool = False,
 ) -> dict[str, bool]:
     """Create or update a consumer group.
 
@@ -164,6 +170,8 @@ async def create_or_update(
         changes = {**changes, "attributes": attribute_changes(attributes)}
     addresses = await admin.masters(cluster, broker_address)
     configs = await map_concurrently(addresses, lambda at: _settings_at(admin, at, group))
+    if not force:
+        require_harmless(await preview_update(admin, addresses, group, changes))
 
     async def update_at(address: str) -> bool:
         existing = configs[addresses.index(address)]
@@ -175,11 +183,48 @@ async def create_or_update(
     return dict(zip(addresses, await edit_concurrently(addresses, update_at), strict=True))
 
 
-async def replace_attributes(admin: Admin, group: str, values: Mapping[str, str]) -> None:
+async def preview_update(
+    admin: Admin, addresses: Sequence[str], group: str, changes: Mapping[str, Any]
+) -> list[Consequence]:
+    """Return the consequences of changing fields of `GroupConfig` at these brokers.
+
+    The field `attributes` holds changes, as `attribute_changes` returns them.
+    """
+    if not changes.get("attributes") and "consume_message_orderly" not in changes:
+        return []
+    configs = await map_concurrently(addresses, lambda at: _settings_at(admin, at, group))
+    updates = {}
+    for address, old in zip(addresses, configs, strict=True):
+        if old is not None:
+            attributes = dict(old.attributes)
+            for key, value in changes.get("attributes", {}).items():
+                if key.startswith("-"):
+                    attributes.pop(key[1:], None)
+                else:
+                    attributes[key.removeprefix("+")] = value
+            new = evolve(old, **{**changes, "attributes": attributes})
+            updates[address] = plain(old), plain(new)
+    return await unfinished.of_group_changes(admin, group, updates)
+
+
+async def preview_attributes(
+    admin: Admin, group: str, values: Mapping[str, str]
+) -> list[Consequence]:
+    """Return the consequences of `replace_attributes`."""
+    addresses = [leader_of(broker) for broker in writable(await admin.broker_groups())]
+    changes = {f"+{key}" if value else f"-{key}": value for key, value in values.items()}
+    return await preview_update(admin, addresses, group, {"attributes": changes})
+
+
+async def replace_attributes(
+    admin: Admin, group: str, values: Mapping[str, str], *, force: bool = False
+) -> None:
     """Set attributes in every broker group that has the consumer group. An empty value removes one.
 
     **Raises** UnknownName if the consumer group does not exist.
     """
+    if not force:
+        require_harmless(await preview_attributes(admin, group, values))
     brokers = {broker.broker_name: broker for broker in writable(await admin.broker_groups())}
     for entry in await settings(admin, group):
         changes = {
@@ -218,28 +263,36 @@ async def delete(
     clean: bool = False,
     cluster: str | None = None,
     broker_address: str | None = None,
+    dry_run: bool = False,
+    force: bool = False,
 ) -> tuple[str, ...]:
     """Delete a consumer group, and return the addresses of the brokers that stored its data.
 
     If *clean* is true, also delete the group's offsets, retry topic and dead letters. If the group
     did not exist, the result is empty and no error is raised. If the user may delete the group but
-    not its dead letters, they are kept, and a warning is logged.
+    not its dead letters, they are kept, and a warning is logged. With *dry_run*, nothing is
+    changed.
     """
     request = DeleteGroup(group_name=group, clean_offset=clean)
     addresses = await admin.masters(cluster, broker_address)
     had_data = await map_concurrently(
         addresses, lambda address: _has_data(admin, address, group, with_leftovers=clean)
     )
+    hosts = tuple(address for address, found in zip(addresses, had_data, strict=True) if found)
+    if dry_run:
+        return hosts
+    if not force:
+        require_harmless(await unfinished.of_group_deletion(admin, hosts, group, clean=clean))
     await admin.tell_masters(request, cluster, broker_address)
     for topic in (f"%RETRY%{group}", f"%DLQ%{group}") if clean else ():
         try:
             if broker_address is None:
-                await admin.delete_topic(topic, cluster=cluster)
+                await admin.delete_topic(topic, cluster=cluster, force=True)
             else:
                 await admin.tell_masters(DeleteTopic(topic=topic), None, broker_address)
         except AccessDenied as error:
             logger.warning("group %r was deleted, but not topic %r: %s", group, topic, error)
-    return tuple(address for address, existed in zip(addresses, had_data, strict=True) if existed)
+    return hosts
 
 
 async def consumers(admin: Admin, group: str, *, cluster: str | None = None) -> ConsumerConnections:
@@ -340,6 +393,7 @@ async def reset(
     offset: int = NO_OFFSET,
     broker_name: str | None = None,
     lite_topic: str | None = None,
+    force: bool = False,
 ) -> tuple[NewOffset, ...]:
     """Reset a consumer group's offsets, and return the new offsets.
 
@@ -352,6 +406,19 @@ async def reset(
     **Raises** NoRoute if *broker_name* does not host the topic, or ResponseError if a broker
     rejects the reset.
     """
+    if not force:
+        require_harmless(
+            await costs_of_reset(
+                admin,
+                group,
+                topic,
+                at_ms,
+                queue_id=queue_id,
+                offset=offset,
+                broker_name=broker_name,
+                lite_topic=lite_topic,
+            )
+        )
     request = ResetOffsets(
         group=group,
         topic=topic,
@@ -392,12 +459,16 @@ async def _hosts_of_lite_topic(
     return hosts
 
 
-async def clone(admin: Admin, source: str, destination: str, topic: str, *, offline: bool) -> None:
+async def clone(
+    admin: Admin, source: str, destination: str, topic: str, *, offline: bool, force: bool = False
+) -> None:
     """Copy a topic's offsets from the consumer group *source* to the group *destination*.
 
     If *source* has connected consumers that do not subscribe to the topic, the topic is skipped.
     Set *offline* to copy the offsets anyway.
     """
+    if not force:
+        require_harmless(await costs_of_clone(admin, source, destination, topic))
     request = CloneOffsets(src_group=source, dest_group=destination, topic=topic, offline=offline)
     addresses = [leader_of(broker) for broker in writable(await admin.topic_hosts(topic))]
     await change_concurrently(addresses, lambda address: admin.ask(address, request))

@@ -7,22 +7,20 @@ See also: docs/guide/features/retention.md explains the rules.
 
 from collections import Counter
 from collections.abc import Container, Iterable, Mapping, Sequence
-from contextlib import suppress
 from typing import Final
 
 from attrs import evolve, frozen
 
 from dledger_py.admin.admin import Admin
+from dledger_py.admin.costs.check import NeedsForce, needing_consent
 from dledger_py.admin.definitions import definitions, stored_settings
-from dledger_py.admin.definitions.definition_files import TOPIC
 from dledger_py.admin.definitions.units import format_retention, parse_retention
 from dledger_py.admin.groups import attribute_changes
 from dledger_py.admin.requests.requester import decode_response, map_concurrently
-from dledger_py.client.errors import NoRoute, Refused, ResponseError
+from dledger_py.client.errors import NoRoute, ResponseError
 from dledger_py.remoting.commands.json_bodies import encode_body
 from dledger_py.remoting.commands.retention_rules import RetentionRule, parse_rule
 from dledger_py.remoting.commands.topic_storage import GetTopicStorage, OtherChanges, TopicStorage
-from dledger_py.remoting.commands.topics import TopicConfig
 from dledger_py.remoting.wire.codes import ResponseCode
 from dledger_py.values.sizes import format_size
 
@@ -70,6 +68,11 @@ class Shortening:
     is_complete: bool = True
     """False if a broker of release 0.8.0 responded, because it does not count retries."""
 
+    @property
+    def needs_consent(self) -> bool:
+        """Whether any message would be deleted."""
+        return bool(self.messages)
+
     def __str__(self) -> str:
         if self.is_complete:
             return self._describe()
@@ -94,22 +97,11 @@ class Shortening:
         return f"{text} Not yet consumed: {', '.join(counts)}." if counts else text
 
 
-@frozen(kw_only=True)
-class TopicUpdate:
-    """The arguments and the consequences of an `Admin.update_topic` call."""
-
-    attributes: Mapping[str, str]
-    """The attribute changes for each broker address, as `+key=value,-key`."""
-    existing: Mapping[str, TopicConfig]
-    """The addresses of the brokers that already have the topic."""
-    shortenings: tuple[Shortening, ...]
-
-
-class WouldDelete(Refused):
+class WouldDelete(NeedsForce):
     """Raised when a new rule would delete messages. Nothing was changed."""
 
     def __init__(self, shortenings: Sequence[Shortening]) -> None:
-        super().__init__(" ".join(map(str, shortenings)) + " Pass force=True to accept this.")
+        super().__init__(shortenings)
         self.shortenings = tuple(shortenings)
 
 
@@ -140,9 +132,7 @@ async def set_rule(
     """
     plan = await _plan_rule(admin, topic, rule)
     await definitions.check(admin, plan)
-    if not force and (
-        losses := [item for item in await preview_plan(admin, plan) if item.messages]
-    ):
+    if not force and (losses := needing_consent(await preview_plan(admin, plan))):
         raise WouldDelete(losses)
     await definitions.apply(admin, plan)
 
@@ -152,29 +142,6 @@ async def preview_rule(
 ) -> tuple[Shortening, ...]:
     """Return what `set_rule` would delete. The result is empty if the rule is not shorter."""
     return await preview_plan(admin, await _plan_rule(admin, topic, rule))
-
-
-async def preview_update(
-    admin: Admin, addresses: Iterable[str], topic: str, *, attributes: str, rule: str | None
-) -> TopicUpdate:
-    """Combine attribute changes with an optional new rule, and preview them on these brokers.
-
-    **Raises** ValueError if *rule* is invalid.
-    """
-    texts, changes, existing = {}, {}, {}
-    for address in addresses:
-        config = await admin.topic_config(address, topic)
-        old = config.attributes if config else {}
-        new = old if rule is None else with_rule(old, parse_retention(rule))
-        texts[address] = ",".join(filter(None, (attributes, changes_between(old, new))))
-        if config is not None:
-            existing[address] = config
-            with suppress(ValueError):  # The broker rejects the malformed update.
-                new = with_changes(new, attributes)
-            before, after = {"attributes": old}, {"attributes": new}
-            changes[address] = [definitions.Change(kind=TOPIC, name=topic, old=before, new=after)]
-    shortenings = await preview_plan(admin, definitions.Plan(changes=changes))
-    return TopicUpdate(attributes=texts, existing=existing, shortenings=shortenings)
 
 
 async def preview_plan(admin: Admin, plan: definitions.Plan) -> tuple[Shortening, ...]:
@@ -237,6 +204,13 @@ def with_rule(attributes: Mapping[str, str], rule: RetentionRule | None) -> dict
     values = (rule or RetentionRule()).attributes()
     others = {key: value for key, value in attributes.items() if key not in values}
     return others | {key: value for key, value in values.items() if (key, value) not in _UNSET}
+
+
+def changes_for(attributes: Mapping[str, str], rule: str | None) -> str:
+    """Return the changes that give a topic a new *rule*. **Raises** ValueError if it is invalid."""
+    if rule is None:
+        return ""
+    return changes_between(attributes, with_rule(attributes, parse_retention(rule)))
 
 
 def with_changes(attributes: Mapping[str, str], changes: str) -> dict[str, str]:

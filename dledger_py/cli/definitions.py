@@ -2,18 +2,16 @@
 
 import json
 import sys
-from collections.abc import Sequence
 from pathlib import Path
 from typing import Any, Final
 
 import click
 
-from dledger_py.admin import Admin, retention
+from dledger_py.admin import Admin
+from dledger_py.admin.costs import plans
 from dledger_py.admin.definitions import definition_files, definitions
 from dledger_py.admin.definitions.definitions import Change, Plan
 from dledger_py.admin.definitions.units import format_attribute
-from dledger_py.admin.queues import resizing
-from dledger_py.admin.retention import Shortening
 from dledger_py.admin.wording import listing
 from dledger_py.cli.admin.command_group import CLUSTER, common_options, run_admin
 from dledger_py.cli.terminal.confirmation import FORCE, confirm_changes
@@ -25,9 +23,6 @@ from dledger_py.readers.text_files import NotText, decode_text, read_file
 
 STDIO_PATH: Final = Path("-")
 """The file name that means standard input or standard output, as in most programs."""
-
-READ_QUEUES: Final = "readQueueNums"
-WRITE_QUEUES: Final = "writeQueueNums"
 
 NAMES_MAX: Final = 5
 """The maximum number of names to list in a message, so that it fits on one or two lines."""
@@ -85,11 +80,10 @@ def import_definitions(
     Topics, consumer groups and settings that are not in FILE are left unchanged. If any part of
     FILE is rejected, nothing is changed. If FILE is -, standard input is read.
 
-    If a retention rule in FILE would delete messages, or if keys would move to other queues, the
-    command asks for confirmation.
+    If the changes would delete, strand or reorder messages, the command asks for confirmation.
     """
 
-    async def prepare(admin: Admin) -> tuple[Plan, Sequence[Shortening]]:
+    async def prepare(admin: Admin) -> Plan:
         plan = await definitions.plan(admin, file_definitions, cluster, progress)
         try:
             await definitions.check(admin, plan)
@@ -97,19 +91,18 @@ def import_definitions(
             if not dry_run:
                 raise
             hint(f"this user is not permitted to make these changes: {error}")
-        return plan, await retention.preview_plan(admin, plan)
+        return plan
 
     try:
         is_piped, limit = file == STDIO_PATH, definition_files.FILE_BYTES_MAX
         content = sys.stdin.buffer.read() if is_piped else read_file(file, limit)
         file_definitions = definition_files.from_text(decode_text(content))
         with progress_reporter(as_json=as_json) as progress:
-            plan, shortenings = run_admin(prepare)
+            plan = run_admin(prepare)
     except (NotText, definition_files.DefinitionsError) as error:
         _warn_about_extension(file)
         raise click.UsageError(f"{file}: {error}\nNothing was changed.") from error
-    moves = run_admin(resizing.preview_plan, plan)
-    confirm_changes(shortenings=shortenings, moves=moves, ask=not (force or dry_run))
+    confirm_changes(run_admin(plans.of_plan, plan), ask=not (force or dry_run))
     if not dry_run:
         with progress_reporter(as_json=as_json) as progress:
             run_admin(definitions.apply, plan, progress)
@@ -173,25 +166,7 @@ def _row(change: dict[str, Any], broker_groups: int) -> tuple[str, ...]:
 
 
 def _warn(plan: Plan) -> None:
-    """Report the changes that may be mistakes, and the definitions that are skipped."""
-    shrunk_topics: dict[str, None] = {}
-    unread_topics: dict[str, None] = {}
-    for change in (change for changes in plan.changes.values() for change in changes):
-        if change.old and change.new.get(READ_QUEUES, 0) < change.old.get(READ_QUEUES, 0):
-            shrunk_topics[change.name] = None
-        elif change.new.get(READ_QUEUES, 0) < change.new.get(WRITE_QUEUES, 0):
-            unread_topics[change.name] = None
-    if shrunk_topics:
-        hint(
-            f"{READ_QUEUES} is reduced, so consumers will stop reading the highest-numbered "
-            f"queues of these topics: {listing(shrunk_topics, NAMES_MAX)}"
-        )
-    if unread_topics:
-        hint(
-            f"{WRITE_QUEUES} is higher than {READ_QUEUES}, so consumers will not receive some "
-            f"messages in these topics: {listing(unread_topics, NAMES_MAX)}. Set both to the same "
-            "value; the default is 8"
-        )
+    """Report the definitions that are skipped, in whole or in part."""
     if plan.uneven_topics:
         hint(
             "these topics keep queues or permissions that differ between broker groups: "

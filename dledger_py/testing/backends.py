@@ -81,6 +81,7 @@ class Backend(ABC):
             read_queues=queues,
             write_queues=queues,
             attributes=",".join(map("=".join, changes.items())),
+            force=True,  # The test has asked for exactly this topic.
         )
 
     async def create_group(
@@ -100,7 +101,7 @@ class Backend(ABC):
         parent = None if lite_parent is None else checked_topic(lite_parent)
         changes = _attribute_changes({LITE_PARENT: parent, **(attributes or {})})
         admin = Admin(self.address, TIMEOUT_S)
-        await groups.update(admin, checked_group(group), {"attributes": changes})
+        await groups.update(admin, checked_group(group), {"attributes": changes}, force=True)
 
     async def abandon_transaction(
         self,

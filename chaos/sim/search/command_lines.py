@@ -1,15 +1,21 @@
 """The `dledger` commands that stories draw, and the reasons for leaving others out."""
 
+
+def _with_and_without_force(line: str) -> tuple[str, str]:
+    """Without --force, the command must either refuse or leave all unfinished work intact."""
+    return f"{line} --force", line
+
+
 COMMANDS: dict[str, tuple[str, ...]] = {
     "offsets": (
         "admin resetOffsetByTime -g {group} -t {topic} -s 0",
-        "admin resetOffsetByTime -g {group} -t {topic} -s @{past}",
+        *_with_and_without_force("admin resetOffsetByTime -g {group} -t {topic} -s @{past}"),
         "admin resetOffsetByTime -g {group} -t {topic} -s 0 -b {broker}",
-        "admin skipAccumulatedMessage -g {group} -t {topic}",
-        "admin cloneGroupOffset -s {other_group} -d {group} -t {topic}",
+        *_with_and_without_force("admin skipAccumulatedMessage -g {group} -t {topic}"),
+        *_with_and_without_force("admin cloneGroupOffset -s {other_group} -d {group} -t {topic}"),
     ),
     "purges": (
-        "admin purgeQueue -g {group} -t {topic} --force",
+        *_with_and_without_force("admin purgeQueue -g {group} -t {topic}"),
         "admin purgeQueue -g {group} -t {topic} --scheduled --force",
     ),
     "jobs": (
@@ -26,9 +32,9 @@ COMMANDS: dict[str, tuple[str, ...]] = {
         "admin discardDeadLetters -g {group} --all --force",
     ),
     "departures": (
-        "admin deleteSubGroup -g {group}",
-        "admin deleteSubGroup -g {group} -r true",
-        "admin unsubscribeGroup -g {group} -t {topic}",
+        *_with_and_without_force("admin deleteSubGroup -g {group}"),
+        *_with_and_without_force("admin deleteSubGroup -g {group} -r true"),
+        *_with_and_without_force("admin unsubscribeGroup -g {group} -t {topic}"),
     ),
     "settings": (
         "admin updateSubGroup -g {group} -r {small}",
@@ -37,22 +43,28 @@ COMMANDS: dict[str, tuple[str, ...]] = {
         "admin repairDefinitions --force",
     ),
     "deletions": (
-        "admin deleteTopic -t {topic} --force",
+        *_with_and_without_force("admin deleteTopic -t {topic}"),
         "admin updateTopic -t {topic} -w 2 -r 4{attributes} --force",
     ),
     "topics": (
-        "admin updateTopic -t {topic} -w {small} -r 4{attributes} --force",
-        "admin updateTopic -t {topic} -w {small} -r {small} -b {broker}{attributes} --force",
+        *_with_and_without_force("admin updateTopic -t {topic} -w {small} -r 4{attributes}"),
+        *_with_and_without_force(
+            "admin updateTopic -t {topic} -w {small} -r {small} -b {broker}{attributes}"
+        ),
         "admin updateTopic -t {topic} -o true{attributes} --force",
-        "admin updateTopicPerm -t {topic} -p {perm} -b {broker} --force",
+        *_with_and_without_force("admin updateTopicPerm -t {topic} -p {perm} -b {broker}"),
     ),
     "placement": (
-        "admin spreadTopics --all --force",
-        "admin deleteTopic -t {topic} --force",
+        *_with_and_without_force("admin spreadTopics --all"),
+        *_with_and_without_force("admin deleteTopic -t {topic}"),
         "admin updateTopic -t {topic} -w 2 -r 2 -b {broker}{attributes} --force",
         "admin removeBrokerGroup -b {broker} --force",
     ),
-    "imports": ("export FILE", "import FILE --force", "import {definitions} --force"),
+    "imports": (
+        "export FILE",
+        "import FILE --force",
+        *_with_and_without_force("import {definitions}"),
+    ),
     "resizes": (
         "admin resizeTopic -t {topic} -w {small} --timeout 10s {waiting}",
         "admin resizeTopic -t {topic} -w 1 --timeout 10s {waiting}",
@@ -62,10 +74,10 @@ COMMANDS: dict[str, tuple[str, ...]] = {
     ),
     "closures": ("admin wipeWritePerm -b {broker}", "admin addWritePerm -b {broker}"),
     "retirements": (
-        "admin retireBrokerGroup -b {broker} {waiting}",
-        "admin retireBrokerGroup -b {broker} {waiting}",
+        "admin retireBrokerGroup -b {broker} {waiting} --force",
+        *_with_and_without_force("admin retireBrokerGroup -b {broker} {waiting}"),
         "admin retireBrokerGroup -b {broker} --remove {waiting}",
-        "admin retireBrokerGroup -b {broker} --reopen",
+        *_with_and_without_force("admin retireBrokerGroup -b {broker} --reopen"),
         "admin spreadTopics -t {topic} -b {broker} --force",
     ),
     "members": (
@@ -114,7 +126,7 @@ OCCASIONS = {
 """The servers whose failure is the usual reason for a command."""
 
 WITHOUT_DRY_RUN = {
-    *("deleteSubGroup", "updateSubGroup", "export", "wipeWritePerm", "addWritePerm"),
+    *("updateSubGroup", "export", "wipeWritePerm", "addWritePerm"),
     *("transferLeader", "addMember", "removeMember", "replaceMember", "switch", "rejoin"),
 }
 

@@ -1,17 +1,19 @@
 """Removes a broker group that will not return from the other groups' and name servers' records."""
 
-from collections.abc import Sequence
+from collections.abc import Mapping
 from typing import Final
 
 from dledger_py.admin.admin import Admin
+from dledger_py.admin.costs.check import Consequence, Cost
 from dledger_py.admin.definitions.definitions import INTERNAL_TOPIC_PREFIXES
 from dledger_py.admin.queues import resizing
-from dledger_py.admin.queues.key_moves import KeyMove
+from dledger_py.admin.queues.resizing import NewSettings
 from dledger_py.admin.records import UnknownName
 from dledger_py.admin.requests.addresses import expand_names
 from dledger_py.admin.requests.all_groups import GroupEndpoint, change_all
 from dledger_py.admin.requests.missing_groups import partial_results
 from dledger_py.admin.requests.requester import map_concurrently, try_concurrently
+from dledger_py.admin.wording import listing
 from dledger_py.client.errors import Refused
 from dledger_py.client.transport.route_tables import DEFAULT_TOPIC
 from dledger_py.remoting.commands.peers import RemoveBrokerGroup
@@ -21,10 +23,8 @@ from dledger_py.remoting.wire.codes import ResponseCode
 PREVIEWED_TOPICS_MAX: Final = 20  # Each preview takes several requests. Ordered topics come first.
 
 
-async def preview(
-    admin: Admin, names: frozenset[str], *, is_repeated: bool
-) -> tuple[tuple[KeyMove, ...], Sequence[str]]:
-    """Return how a removal moves the keys of some topics, and the other topics whose keys move.
+async def preview(admin: Admin, names: frozenset[str], *, is_repeated: bool) -> list[Consequence]:
+    """Return the consequences of removing stopped broker groups.
 
     **Raises** Refused if one of them is running, or if another group is down. Unless the removal
     *is_repeated*, a name that is not listed as absent raises UnknownName.
@@ -51,19 +51,24 @@ async def preview(
     routes = dict(zip(topics, await map_concurrently(topics, admin.topic_route), strict=True))
     moved = [topic for topic in topics if names & queue_counts(routes[topic]).keys()]
     moved.sort(key=lambda topic: not routes[topic].order_topic_conf)
-    return await preview_topics(admin, names, moved)
+    stranded = Cost(
+        f"Removing {', '.join(sorted(names))} strands any unfinished work that is stored there. It "
+        "cannot be counted, because no member is running."
+    )
+    return [stranded, *await preview_topics(admin, {t: dict.fromkeys(names) for t in moved})]
 
 
-async def preview_topics(
-    admin: Admin, names: frozenset[str], moved: Sequence[str]
-) -> tuple[tuple[KeyMove, ...], Sequence[str]]:
-    """Return how the first of these topics change without the groups, and the other topics."""
-
-    async def effect(topic: str) -> KeyMove | None:
-        return await resizing.preview(admin, topic, dict.fromkeys(names))
-
-    moves = await map_concurrently(moved[:PREVIEWED_TOPICS_MAX], effect)
-    return tuple(filter(None, moves)), moved[PREVIEWED_TOPICS_MAX:]
+async def preview_topics(admin: Admin, changes: Mapping[str, NewSettings]) -> list[Consequence]:
+    """Return how the keys of the first of these topics move, and name the other topics."""
+    topics = list(changes)
+    moves = await map_concurrently(
+        topics[:PREVIEWED_TOPICS_MAX], lambda topic: resizing.preview(admin, topic, changes[topic])
+    )
+    consequences: list[Consequence] = [move for move in moves if move]
+    if others := topics[PREVIEWED_TOPICS_MAX:]:
+        text = f"The keys also move in {listing(others)}, which were not checked for order."
+        consequences.append(Cost(text))
+    return consequences
 
 
 async def remove(

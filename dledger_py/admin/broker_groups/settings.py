@@ -4,6 +4,8 @@ from collections.abc import AsyncIterator, Mapping, Sequence
 from contextlib import asynccontextmanager
 
 from dledger_py.admin.admin import Admin
+from dledger_py.admin.costs import unfinished
+from dledger_py.admin.costs.check import Consequence, require_harmless
 from dledger_py.admin.messages.lookups import locate_message
 from dledger_py.admin.records import UnknownName
 from dledger_py.admin.requests.missing_groups import NO_LEADER, partial_results, report_missing
@@ -15,6 +17,7 @@ from dledger_py.admin.requests.requester import (
     preferred_address,
     writable,
 )
+from dledger_py.client.errors import AccessDenied
 from dledger_py.remoting.commands.operations import GetBrokerConfig, UpdateBrokerConfig
 from dledger_py.remoting.commands.settings_text import decode_settings, encode_settings
 from dledger_py.remoting.commands.transactions import ResumeCheck
@@ -40,6 +43,7 @@ async def update(
     *,
     cluster: str | None = None,
     broker_address: str | None = None,
+    force: bool = False,
 ) -> tuple[str, ...]:
     """Change settings on all members of one or more broker groups.
 
@@ -47,12 +51,36 @@ async def update(
     *cluster*. Return the addresses of the brokers to which the change was sent.
 
     **Raises** ResponseError if the change was not committed, or if a member failed to save it.
+    **Raises** NeedsForce if it exposes unfinished work to the log's limits, unless *force* is true.
     """
+    if not force:
+        require_harmless(
+            await preview_update(admin, changes, cluster=cluster, broker_address=broker_address)
+        )
     request, body = UpdateBrokerConfig(), encode_settings(changes)
     needs_leader = set(changes) != {"diskFloorBytes"}  # A floor that is too high deposes leaders.
     async with _leaders(admin, cluster, broker_address, needs_leader=needs_leader) as addresses:
         await change_concurrently(addresses, lambda address: admin.ask(address, request, body))
         return tuple(addresses)
+
+
+async def preview_update(
+    admin: Admin,
+    changes: Mapping[str, str],
+    *,
+    cluster: str | None = None,
+    broker_address: str | None = None,
+) -> list[Consequence]:
+    """Return the consequences of `update`."""
+    changes = {key.strip(): value.strip() for key, value in changes.items()}
+    if changes.keys().isdisjoint(("keepUnfinished", *unfinished.LOG_LIMITS)):
+        return []
+    try:
+        current = dict(await read_settings(admin, cluster=cluster, broker_address=broker_address))
+    except AccessDenied:  # The user may change the settings, but not see them. Assume the worst.
+        async with _leaders(admin, cluster, broker_address) as addresses:
+            current = {address: {} for address in addresses}
+    return await unfinished.of_broker_settings(admin, current, changes)
 
 
 @asynccontextmanager

@@ -1,19 +1,33 @@
 """Computes the effect of `groups.reset` and `groups.clone` without changing any offsets."""
 
-from attrs import frozen
+from collections.abc import Iterable, Mapping
+from typing import Final
+
+from attrs import evolve, frozen
 
 from dledger_py.admin.admin import Admin
-from dledger_py.admin.groups import NO_OFFSET, any_settings
+from dledger_py.admin.costs import unfinished
+from dledger_py.admin.costs.check import Consequence, Cost, or_unknown
 from dledger_py.admin.records import UnknownName
-from dledger_py.admin.requests.requester import ask_for, map_concurrently, preferred_address
+from dledger_py.admin.requests.requester import (
+    ask_for,
+    ask_for_optional,
+    map_concurrently,
+    preferred_address,
+)
 from dledger_py.client.errors import Refused
 from dledger_py.remoting.commands import lite_admin
 from dledger_py.remoting.commands.gaps import NO_END, NO_GAPS, Gaps, Range
+from dledger_py.remoting.commands.groups import GetGroup, GroupConfig
 from dledger_py.remoting.commands.lite_admin import ALL_LITE_TOPICS
 from dledger_py.remoting.commands.offsets import GetMinOffset, SearchOffset
 from dledger_py.remoting.commands.operations import GetConsumeStats
 from dledger_py.remoting.commands.statistics import ConsumeStats, QueueProgress
+from dledger_py.remoting.commands.unfinished_work import UnfinishedWork
+from dledger_py.remoting.wire.codes import ResponseCode
 from dledger_py.values.times import MARKER_MAX
+
+NO_OFFSET: Final = -1
 
 
 @frozen(kw_only=True)
@@ -78,12 +92,7 @@ async def preview_reset(
         if not any(moves):
             raise UnknownName(f"lite topic {lite_topic!r} does not exist")
         return tuple(filter(None, moves))
-    hosts = {entry.broker_name for entry in await any_settings(admin, group)}
-    if lacking := sorted(addresses.keys() - hosts):
-        raise UnknownName(
-            f"consumer group {group!r} does not exist in {', '.join(lacking)}; "
-            "create it there with updateSubGroup"
-        )
+    await _check_group(admin, addresses, group)
 
     async def move(queue: tuple[str, int]) -> OffsetMove:
         (broker, number), end = queue, progress[queue].broker_offset
@@ -119,6 +128,85 @@ async def preview_clone(
         _move(*queue, old[queue], new[queue].consumer_offset)
         for queue in sorted(old.keys() & new.keys())
     )
+
+
+async def costs_of_reset(
+    admin: Admin,
+    group: str,
+    topic: str,
+    at_ms: int,
+    *,
+    queue_id: int = -1,
+    offset: int = NO_OFFSET,
+    broker_name: str | None = None,
+    lite_topic: str | None = None,
+) -> list[Consequence]:
+    """Return what a reset skips. The arguments and errors are those of `preview_reset`."""
+    if offset == NO_OFFSET and 0 <= at_ms <= MARKER_MAX:  # This is the oldest message.
+        return []
+    change = f"Resetting {group} in {topic}"
+
+    async def count() -> list[Cost]:
+        moves = await preview_reset(
+            admin,
+            group,
+            topic,
+            at_ms,
+            queue_id=queue_id,
+            offset=offset,
+            broker_name=broker_name,
+            lite_topic=lite_topic,
+        )
+        costs = _skips(change, moves)
+        is_purge = at_ms < 0 and queue_id < 0 and lite_topic is None
+        if not is_purge and all(move.is_known for move in moves):
+            return costs
+        addresses = [*map(preferred_address, await admin.topic_hosts(topic, broker_name))]
+        work = await unfinished.count_work(admin, addresses, group=group, topic=topic)
+        if not is_purge:
+            return costs + unfinished.costs_of(change, "may skip", evolve(work, scheduled=0))
+        if work.pop_retries:
+            retries = unfinished.counted(work.pop_retries, "failed message")
+            costs.append(Cost(f"{change} drops {retries} that pop consumers would retry."))
+        return costs + unfinished.costs_of(
+            change, "drops", UnfinishedWork(is_complete=work.is_complete)
+        )
+
+    return await or_unknown(change, count())
+
+
+async def costs_of_clone(
+    admin: Admin, source: str, destination: str, topic: str
+) -> list[Consequence]:
+    """Return what a copy of offsets skips. The errors are those of `preview_clone`."""
+    change = f"Copying the offsets of {source} in {topic} to {destination}"
+
+    async def count() -> list[Cost]:
+        return _skips(change, await preview_clone(admin, source, destination, topic))
+
+    return await or_unknown(change, count())
+
+
+def _skips(change: str, moves: Iterable[OffsetMove]) -> list[Cost]:
+    count = sum(move.skipped for move in moves)
+    return (
+        [Cost(f"{change} skips {unfinished.counted(count, 'unfinished message')}.")]
+        if count
+        else []
+    )
+
+
+async def _check_group(admin: Admin, addresses: Mapping[str, str], group: str) -> None:
+    """**Raises** UnknownName unless each of these broker groups has the consumer group."""
+    request, none_code = GetGroup(group=group), ResponseCode.SUBSCRIPTION_GROUP_NOT_EXIST
+    configs = await map_concurrently(
+        addresses.values(), lambda at: ask_for_optional(admin, at, request, GroupConfig, none_code)
+    )
+    if lacking := [name for name, config in zip(addresses, configs, strict=True) if not config]:
+        raise UnknownName(
+            f"consumer group {group!r} does not exist in {', '.join(sorted(lacking))}; "
+            "create it there with updateSubGroup"
+        )
 
 
 async def _progress(

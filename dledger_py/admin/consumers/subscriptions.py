@@ -2,6 +2,8 @@
 
 from attrs import evolve, frozen
 
+from dledger_py.admin.costs.check import require_harmless
+from dledger_py.admin.costs.unfinished import of_unsubscribing
 from dledger_py.admin.requests.requester import (
     Requester,
     ask_each_for,
@@ -31,7 +33,13 @@ class SubscriptionAdmin(Requester):
         return tuple(sorted({group for readers in lists for group in readers.group_list}))
 
     async def unsubscribe(
-        self, group: str, topic: str, *, cluster: str | None = None, dry_run: bool = False
+        self,
+        group: str,
+        topic: str,
+        *,
+        cluster: str | None = None,
+        dry_run: bool = False,
+        force: bool = False,
     ) -> int | None:
         """Unsubscribe a consumer group from one topic, in every broker group of the cluster.
 
@@ -40,11 +48,14 @@ class SubscriptionAdmin(Requester):
         is changed. The call can safely be repeated after an error.
 
         **Raises** ResponseError if running consumers of the group still subscribe to the topic.
+        **Raises** NeedsForce if the group has unfinished work in the topic, unless *force* is true.
         """
         addresses = await self.masters(cluster, None)
         request = UnsubscribeGroup(consumer_group=group, topic=topic)
         check = evolve(request, check_only=True)  # If any broker group refuses, none is changed.
         replies = await map_concurrently(addresses, lambda address: self.ask(address, check))
+        if not (dry_run or force):
+            require_harmless(await of_unsubscribing(self, addresses, group, topic))
         if not dry_run:
             await change_concurrently(addresses, lambda address: self.ask(address, request))
         counts = [

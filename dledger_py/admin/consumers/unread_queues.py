@@ -7,7 +7,7 @@ count is increased again.
 
 from collections.abc import Iterable, Mapping
 
-from attrs import evolve, frozen
+from attrs import frozen
 
 from dledger_py.admin.admin import Admin
 from dledger_py.admin.records import QueueLag
@@ -43,49 +43,50 @@ class UnreadQueues:
         return self.write_queues > self.read_queues
 
 
-async def unread_queues(
-    admin: Admin, topic: str, *, read_queues: int | None = None
-) -> tuple[UnreadQueues, ...]:
+async def unread_queues(admin: Admin, topic: str) -> tuple[UnreadQueues, ...]:
     """Return each broker group's unread queues that contain or still receive messages.
-
-    A message is counted if at least one of the topic's consumer groups has not consumed it, or if
-    the topic has no consumer group. With *read_queues*, the result predicts the effect of changing
-    the number of read queues to that value.
 
     **Raises** NoRoute if the topic does not exist.
     """
-    brokers = await admin.topic_hosts(topic)
 
     async def query(broker: BrokerData) -> UnreadQueues:
         address = preferred_address(broker)
         config = await ask_for(admin, address, GetTopic(topic=topic), TopicConfig)
-        if read_queues is not None:
-            config = evolve(config, read_queue_nums=read_queues)
-        stats = await ask_for(admin, address, GetTopicStats(topic=topic), TopicStats)
-        offsets_by_queue = {
-            queue.queue_id: offsets
-            for queue, offsets in stats.offset_table.items()
-            if queue.queue_id >= config.read_queue_nums and offsets.max_offset > offsets.min_offset
-        }
-        readers = await ask_for(admin, address, QueryTopicGroups(topic=topic), GroupList)
-        groups = readers.group_list if offsets_by_queue else ()
-        waiting = {
-            queue_id: 0 if groups else offsets.count_from(0)
-            for queue_id, offsets in offsets_by_queue.items()
-        }
-        for group in groups:
-            request = GetConsumeStats(consumer_group=group, topic=topic)
-            consumed = await ask_for(admin, address, request, ConsumeStats)
-            for queue, progress in consumed.offset_table.items():
-                if queue.queue_id in offsets_by_queue:
-                    first = offsets_by_queue[queue.queue_id].min_offset
-                    expired = max(0, progress.distance_to(first))
-                    remaining = progress.distance_to(progress.broker_offset) - expired
-                    waiting[queue.queue_id] = max(remaining, waiting[queue.queue_id])
+        waiting = await unread_at(admin, address, topic, config.read_queue_nums)
         return _unread(broker.broker_name, config, waiting)
 
-    results = await map_concurrently(brokers, query)
+    results = await map_concurrently(await admin.topic_hosts(topic), query)
     return tuple(unread for unread in results if unread.messages or unread.has_unread_write_queues)
+
+
+async def unread_at(admin: Admin, address: str, topic: str, read_queues: int) -> dict[int, int]:
+    """Count the waiting messages in each of a broker's queues beyond the first *read_queues*.
+
+    A message is counted if at least one of the topic's consumer groups has not consumed it, or if
+    the topic has no consumer group.
+    """
+    stats = await ask_for(admin, address, GetTopicStats(topic=topic), TopicStats)
+    offsets_by_queue = {
+        queue.queue_id: offsets
+        for queue, offsets in stats.offset_table.items()
+        if queue.queue_id >= read_queues and offsets.max_offset > offsets.min_offset
+    }
+    readers = await ask_for(admin, address, QueryTopicGroups(topic=topic), GroupList)
+    groups = readers.group_list if offsets_by_queue else ()
+    waiting = {
+        queue_id: 0 if groups else offsets.count_from(0)
+        for queue_id, offsets in offsets_by_queue.items()
+    }
+    for group in groups:
+        request = GetConsumeStats(consumer_group=group, topic=topic)
+        consumed = await ask_for(admin, address, request, ConsumeStats)
+        for queue, progress in consumed.offset_table.items():
+            if queue.queue_id in offsets_by_queue:
+                first = offsets_by_queue[queue.queue_id].min_offset
+                expired = max(0, progress.distance_to(first))
+                remaining = progress.distance_to(progress.broker_offset) - expired
+                waiting[queue.queue_id] = max(remaining, waiting[queue.queue_id])
+    return waiting
 
 
 async def unread_lagging_queues(

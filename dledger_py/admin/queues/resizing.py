@@ -13,10 +13,10 @@ from typing import Final
 
 from attrs import define, evolve, field
 
-from dledger_py.admin.admin import Admin, new_topic_config
+from dledger_py.admin.admin import Admin
 from dledger_py.admin.broker_groups.settings import read_settings
 from dledger_py.admin.definitions.definition_files import TOPIC, Settings
-from dledger_py.admin.definitions.definitions import INTERNAL_TOPIC_PREFIXES, Change, Plan
+from dledger_py.admin.definitions.definitions import INTERNAL_TOPIC_PREFIXES, Plan
 from dledger_py.admin.messages.queue_browser import read_before
 from dledger_py.admin.queues import ordering
 from dledger_py.admin.queues.key_moves import Backlog, KeyMove
@@ -30,7 +30,6 @@ from dledger_py.admin.requests.requester import ask_for, map_concurrently, prefe
 from dledger_py.client import Queue
 from dledger_py.client.errors import ClientError, NoRoute
 from dledger_py.remoting.commands.gaps import Gaps
-from dledger_py.remoting.commands.json_bodies import plain
 from dledger_py.remoting.commands.operations import GetConsumeStats, GetTopicStats, QueryTopicGroups
 from dledger_py.remoting.commands.queue_lists import is_ordered, queue_counts
 from dledger_py.remoting.commands.routes import BrokerData, TopicRoute
@@ -94,27 +93,6 @@ async def preview_plan(admin: Admin, plan: Plan) -> tuple[KeyMove, ...]:
     return await _preview_by_address(admin, by_topic)
 
 
-async def preview_update(
-    admin: Admin,
-    addresses: Iterable[str],
-    topic: str,
-    *,
-    write_queues: int | None = None,
-    perm: int | None = None,
-) -> tuple[KeyMove, ...]:
-    """Return the effect of an `Admin.update_topic` call on the brokers at these addresses."""
-    given = {"writeQueueNums": write_queues, "perm": perm}
-    updates = {key: value for key, value in given.items() if value is not None}
-    return await _preview_updates(admin, addresses, topic, updates, plain(new_topic_config(topic)))
-
-
-async def preview_perm(
-    admin: Admin, addresses: Iterable[str], topic: str, perm: int
-) -> tuple[KeyMove, ...]:
-    """Return the effect of an `Admin.update_topic_perm` call, which never creates the topic."""
-    return await _preview_updates(admin, addresses, topic, {"perm": perm}, None)
-
-
 async def preview_removal(admin: Admin, cluster: str, topic: str) -> tuple[KeyMove, ...]:
     """Return the effect of deleting a topic from a cluster, including its groups that are down."""
     info = await admin.cluster_routes()
@@ -141,20 +119,6 @@ async def shared_ordered_topics(admin: Admin, group: BrokerData) -> list[str]:
         for topic, queues in zip(topics, lists, strict=True)
         if group.broker_name in queues and len(queues) > 1
     ]
-
-
-async def _preview_updates(
-    admin: Admin, addresses: Iterable[str], topic: str, updates: Settings, initial: Settings | None
-) -> tuple[KeyMove, ...]:
-    """Preview new values of some settings. A broker that lacks the topic starts from *initial*."""
-    changes = {}
-    for address in addresses:
-        with suppress(ClientError):  # The update will fail there too, and report the error.
-            old = plain(await admin.topic_config(address, topic))
-            if settings := old or initial:
-                new = {**settings, **updates}
-                changes[address] = [Change(kind=TOPIC, name=topic, old=old, new=new)]
-    return await preview_plan(admin, Plan(changes=changes))
 
 
 async def _preview_by_address(

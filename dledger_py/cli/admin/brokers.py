@@ -6,9 +6,11 @@ from contextlib import suppress
 import click
 
 from dledger_py.admin import Admin
+from dledger_py.admin.admin import topic_configs
 from dledger_py.admin.broker_groups import settings
+from dledger_py.admin.costs import plans
+from dledger_py.admin.costs.check import Consequence
 from dledger_py.admin.queues import resizing
-from dledger_py.admin.queues.key_moves import KeyMove
 from dledger_py.admin.wording import listing
 from dledger_py.cli.admin.command_group import (
     TOPIC,
@@ -17,7 +19,6 @@ from dledger_py.cli.admin.command_group import (
     run_admin,
     target_options,
 )
-from dledger_py.cli.admin.topics import hosts_among
 from dledger_py.cli.options.declarations import usage_errors
 from dledger_py.cli.terminal.confirmation import DRY_RUN, FORCE, confirm_changes
 from dledger_py.cli.terminal.exits import fail
@@ -63,14 +64,16 @@ def broker_config(as_json: bool, broker: str | None, cluster: str | None) -> Non
     help="New value, such as true, 10GiB or 7d. An empty value restores the value from the "
     "configuration file.",
 )
+@FORCE
 def update_broker_config(
-    as_json: bool, broker: str | None, cluster: str | None, key: str, value: str
+    as_json: bool, broker: str | None, cluster: str | None, key: str, value: str, force: bool
 ) -> None:
     """Change a setting on running brokers.
 
     The change applies to all members of a broker group, including those that are down or are added
     later. It needs a majority of the members, but a change of diskFloorBytes needs all of them. If
-    the change fails, the command prints the reason and exits with code 1.
+    the change fails, the command prints the reason and exits with code 1. It asks for confirmation
+    if the change lets the log's limits delete unfinished work, or delete it sooner.
     """
     if "\n" in key + value or "=" in key:
         raise click.UsageError(
@@ -78,7 +81,12 @@ def update_broker_config(
         )
 
     value, description = _plain_setting(key, value)
-    addresses = run_admin(settings.update, {key: value}, cluster=cluster, broker_address=broker)
+    changes = {key: value}
+    costs = run_admin(settings.preview_update, changes, cluster=cluster, broker_address=broker)
+    confirm_changes(costs, ask=not force)
+    addresses = run_admin(
+        settings.update, changes, cluster=cluster, broker_address=broker, force=True
+    )
     print_result(
         {"key": key, "value": value, "brokers": addresses},
         *(f"update broker config success, {address}" for address in addresses),
@@ -122,24 +130,26 @@ def update_topic_perm(
 ) -> None:
     """Change only the permission of a topic.
 
-    If keys would move to other broker groups, the command asks for confirmation.
+    The command asks for confirmation if unfinished messages would become unreadable, or if keys
+    would move to other broker groups.
     """
 
-    async def preview(admin: Admin) -> tuple[KeyMove, ...]:
-        targets = await admin.masters(cluster, broker, topic=topic)
-        return await resizing.preview_perm(admin, targets, topic, int(perm))
+    async def preview(admin: Admin) -> tuple[tuple[str, ...], list[Consequence]]:
+        hosts = await topic_configs(admin, await admin.masters(cluster, broker, topic=topic), topic)
+        plan = plans.topic_plan(topic, hosts, {}, perm=int(perm))
+        return tuple(hosts), await plans.of_plan(admin, plan)
 
-    async def change(admin: Admin) -> tuple[str, ...]:
-        if dry_run:
-            return await hosts_among(
-                admin, await admin.masters(cluster, broker, topic=topic), topic
-            )
-        return await admin.update_topic_perm(
-            topic, int(perm), cluster=cluster, broker_address=broker
+    addresses, consequences = run_admin(preview)
+    confirm_changes(consequences, ask=not (force or dry_run))
+    if not dry_run:
+        addresses = run_admin(
+            Admin.update_topic_perm,
+            topic,
+            int(perm),
+            cluster=cluster,
+            broker_address=broker,
+            force=True,
         )
-
-    confirm_changes(moves=run_admin(preview), ask=not (force or dry_run))
-    addresses = run_admin(change)
     if not addresses:
         fail(f"topic {topic!r} does not exist")
     if dry_run:

@@ -2,14 +2,24 @@
 
 import json
 import re
+from collections.abc import Collection
 from contextlib import suppress
+from functools import partial
 from typing import Any
 
 import click
 
-from dledger_py.admin import Admin, GroupProgress, UnknownName, groups, message_states
+from dledger_py.admin import (
+    Admin,
+    GroupProgress,
+    UnknownName,
+    groups,
+    message_states,
+    partial_results,
+)
 from dledger_py.admin.consumers import message_groups
 from dledger_py.admin.consumers.unread_queues import unread_lagging_queues
+from dledger_py.admin.costs import unfinished
 from dledger_py.admin.definitions.retry_policies import format_policy, parse_policy
 from dledger_py.admin.definitions.units import describe_attributes
 from dledger_py.admin.names import Kind, require
@@ -30,10 +40,12 @@ from dledger_py.cli.admin.message_states import (
     state_cells,
     warn_if_incomplete,
 )
-from dledger_py.cli.admin.topics import similar_name, warn_about_unread
+from dledger_py.cli.admin.new_names import confirm_new_name
+from dledger_py.cli.admin.topics import warn_about_unread
 from dledger_py.cli.options.declarations import Decorator, Parsed, usage_errors
 from dledger_py.cli.options.quantities import Integer
 from dledger_py.cli.options.timestamps import format_timestamp
+from dledger_py.cli.terminal.confirmation import DRY_RUN, FORCE, confirm_changes
 from dledger_py.cli.terminal.output import (
     Field,
     as_document,
@@ -100,34 +112,40 @@ def _setting(short: str, long: str, kind: Any, help_text: str) -> Decorator:
     default="",
     help="Attributes to set or remove, as +key=value,-key. For example, +lite.bind.topic=Sessions.",
 )
+@FORCE
 def update_group(
     as_json: bool,
     broker: str | None,
     cluster: str | None,
     group: str,
     attributes: str,
+    force: bool,
     **options: Any,
 ) -> None:
     """Create or update a consumer group.
 
-    Settings that you do not specify keep their current values.
+    Settings that you do not specify keep their current values. The command asks for confirmation if
+    the change would strand or reorder messages, or if the name of a new group looks like a
+    misspelling of another one.
     """
     changes = {name: value for name, value in options.items() if value is not None}
 
     with usage_errors("--attributes"):
-        groups.attribute_changes(attributes)
+        fields = {**changes, "attributes": groups.attribute_changes(attributes)}
+    addresses = run_admin(Admin.masters, cluster, broker)
+    others = run_admin(_comparable_groups, addresses[0], group)
+    similar = confirm_new_name("consumer group", group, others, ask=not force)
+    confirm_changes(run_admin(groups.preview_update, addresses, group, fields), ask=not force)
     created_by_address = run_admin(
-        lambda admin: groups.create_or_update(
-            admin, group, changes, attributes=attributes, cluster=cluster, broker_address=broker
-        )
+        groups.create_or_update,
+        group,
+        changes,
+        attributes=attributes,
+        cluster=cluster,
+        broker_address=broker,
+        force=True,
     )
     is_new, described = all(created_by_address.values()), _describe(changes, attributes)
-    similar = None
-    if is_new:
-        address = next(iter(created_by_address))
-        similar = run_admin(_similar_group, address, group)
-    if similar is not None:
-        hint(f"consumer group {group!r} did not exist; did you mean {similar!r}?")
     if as_json:
         details = {"created": is_new, "similarGroup": similar, "changes": described}
         print_json({"group": group, "brokers": list(created_by_address), **details})
@@ -139,11 +157,13 @@ def update_group(
     say(f"{verb} {group}{': ' if described else ''}{'; '.join(described)}.")
 
 
-async def _similar_group(admin: Admin, address: str, group: str) -> str | None:
+async def _comparable_groups(admin: Admin, address: str, group: str) -> Collection[str]:
+    """Return the consumer groups that may have been meant, or none if this one exists."""
     try:
-        return similar_name(group, await read_groups(admin, address))
+        with partial_results():  # The command has already reported the missing broker groups.
+            return () if await groups.is_known(admin, group) else await read_groups(admin, address)
     except ClientError:  # A user may be allowed to create a group, but not to list the others.
-        return None
+        return ()
 
 
 def _describe(changes: dict[str, Any], attributes: str) -> list[str]:
@@ -168,15 +188,33 @@ def _describe(changes: dict[str, Any], attributes: str) -> list[str]:
     default=False,
     help="Whether to also delete the group's offsets, retries and dead letters (true or false).",
 )
+@DRY_RUN
+@FORCE
 def delete_group(
-    as_json: bool, broker: str | None, cluster: str | None, group: str, clean: bool
+    as_json: bool,
+    broker: str | None,
+    cluster: str | None,
+    group: str,
+    clean: bool,
+    dry_run: bool,
+    force: bool,
 ) -> None:
     """Delete a consumer group.
 
-    If the group has running consumers, their next heartbeat will recreate it.
+    The command asks for confirmation if the group has unfinished work. If the group has running
+    consumers, their next heartbeat will recreate it.
     """
-    addresses = run_admin(groups.delete, group, clean=clean, cluster=cluster, broker_address=broker)
-    lines = [f"delete subscription group from {address} success." for address in addresses]
+    delete = partial(groups.delete, clean=clean, cluster=cluster, broker_address=broker, force=True)
+    addresses = run_admin(delete, group, dry_run=True)
+    costs = run_admin(unfinished.of_group_deletion, addresses, group, clean=clean)
+    confirm_changes(costs, ask=not (force or dry_run))
+    if dry_run:
+        lines = [
+            f"Would delete {group} from {address}. Nothing was changed." for address in addresses
+        ]
+    else:
+        addresses = run_admin(delete, group)
+        lines = [f"delete subscription group from {address} success." for address in addresses]
     print_result({"group": group, "brokers": addresses}, *lines, as_json=as_json)
     if not addresses:
         scope = f"on {broker}" if broker else f"in {cluster or 'the cluster'}"
@@ -189,13 +227,15 @@ def delete_group(
 @TOPIC
 @click.option("-c", "--clusterName", "cluster", help="Cluster name, if there are several.")
 @click.option("--dry-run", is_flag=True, help="Only count the messages that would be released.")
+@FORCE
 def unsubscribe_group(
-    as_json: bool, group: str, topic: str, cluster: str | None, dry_run: bool
+    as_json: bool, group: str, topic: str, cluster: str | None, dry_run: bool, force: bool
 ) -> None:
     """Unsubscribe a consumer group from one topic.
 
     The group loses its offsets and pop retries in the topic, and retention stops waiting for it.
-    Its running consumers must not subscribe to the topic.
+    Its running consumers must not subscribe to the topic. The command asks for confirmation if the
+    group has unfinished work in the topic.
     """
 
     async def is_only_reader(admin: Admin) -> bool:
@@ -203,7 +243,14 @@ def unsubscribe_group(
             return set(await admin.topic_readers(topic, cluster=cluster)) <= {group}
         return False
 
-    count = run_admin(Admin.unsubscribe, group, topic, cluster=cluster, dry_run=dry_run)
+    unsubscribe = partial(Admin.unsubscribe, cluster=cluster, force=True)
+    count = run_admin(unsubscribe, group, topic, dry_run=True)
+    if count is not None:
+        addresses = run_admin(Admin.masters, cluster, None)
+        costs = run_admin(unfinished.of_unsubscribing, addresses, group, topic)
+        confirm_changes(costs, ask=not (force or dry_run))
+    if not dry_run:
+        count = run_admin(unsubscribe, group, topic)
     if count is None:
         raise UnknownName(f"consumer group {group!r} is not subscribed to topic {topic!r}")
     if as_json:

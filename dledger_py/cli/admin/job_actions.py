@@ -5,7 +5,9 @@ from typing import Final
 import click
 
 from dledger_py.admin import job_actions
+from dledger_py.admin.costs.check import Cost
 from dledger_py.admin.job_actions import Discard, Purge
+from dledger_py.admin.requests.missing_groups import missing_so_far
 from dledger_py.cli.admin.command_group import (
     DEAD_LETTER_ID,
     GROUP,
@@ -17,7 +19,7 @@ from dledger_py.cli.admin.command_group import (
     run_admin,
 )
 from dledger_py.cli.admin.offsets import warn_about_retries
-from dledger_py.cli.terminal.confirmation import DRY_RUN, NO_CONFIRMATION, confirm_deletion
+from dledger_py.cli.terminal.confirmation import DRY_RUN, NO_CONFIRMATION, confirm_changes
 from dledger_py.cli.terminal.output import print_result
 from dledger_py.remoting.commands.job_ids import JobId
 
@@ -81,7 +83,9 @@ def purge_queue(
         return run_admin(job_actions.purge, group, topic, scheduled=scheduled, dry_run=dry_run)
 
     if not (dry_run or force):
-        confirm_deletion(f"this would drop {_describe_purge(purge(dry_run=True))}")
+        planned = purge(dry_run=True)
+        if planned.total != 0 or not planned.is_count_complete or missing_so_far():
+            confirm_changes([Cost(f"this would drop {_describe_purge(planned)}")], ask=True)
     result = purge(dry_run=dry_run)
     keys = ("ready", "in_flight", "retrying", "blocked", "scheduled")
     counts = result.counts and {key: getattr(result.counts, key) for key in keys}
@@ -135,7 +139,7 @@ def discard_dead_letters(
 
     preview = discard(None, dry_run=True) if job is None and not (dry_run or force) else None
     if preview is not None and preview.dead + preview.resent:
-        confirm_deletion(f"this would discard {_describe_discard(preview, group)}")
+        confirm_changes([Cost(f"this would discard {_describe_discard(preview, group)}")], ask=True)
     result = discard(preview, dry_run=dry_run)
     document = {"dead": result.dead, "resent": result.resent, "dryRun": dry_run}
     text = f"{'would discard' if dry_run else 'discarded'} {_describe_discard(result, group)}"

@@ -12,6 +12,7 @@ from dledger_py.admin.consumers.reset_preview import OffsetMove
 from dledger_py.cli.admin.command_group import TOPIC, admin, common_options, run_admin
 from dledger_py.cli.options.quantities import Integer
 from dledger_py.cli.options.timestamps import TIMESTAMP
+from dledger_py.cli.terminal.confirmation import FORCE, confirm_changes
 from dledger_py.cli.terminal.output import (
     Field,
     hint,
@@ -65,17 +66,21 @@ MOVE_FIELDS: Final = (
 )
 @click.option("-l", "--liteTopic", "lite_topic", help="Reset a lite group in only this lite topic.")
 @DRY_RUN
-def reset_offset(as_json: bool, group: str, topic: str, dry_run: bool, **options: Any) -> None:
+@FORCE
+def reset_offset(
+    as_json: bool, group: str, topic: str, dry_run: bool, force: bool, **options: Any
+) -> None:
     """Reset the offsets of a consumer group.
 
-    The group resumes consuming from a given time, or from a given offset in one queue.
+    The group resumes consuming from a given time, or from a given offset in one queue. The command
+    asks for confirmation if that skips unfinished messages.
     """
     target = {name: value for name, value in options.items() if value is not None}
     if ("at_ms" in target) == ("offset" in target):
         raise click.UsageError("specify either a time with -s or an offset with -o")
     if "offset" in target and not target.keys() & {"queue_id", "lite_topic"}:
         raise click.UsageError("-o requires a queue; specify it with -q")
-    _reset(group, topic, target, as_json=as_json, dry_run=dry_run)
+    _reset(group, topic, target, as_json=as_json, dry_run=dry_run, force=force)
 
 
 @admin.command("skipAccumulatedMessage")
@@ -83,15 +88,19 @@ def reset_offset(as_json: bool, group: str, topic: str, dry_run: bool, **options
 @GROUP
 @TOPIC
 @DRY_RUN
-def skip(as_json: bool, group: str, topic: str, dry_run: bool) -> None:
+@FORCE
+def skip(as_json: bool, group: str, topic: str, dry_run: bool, force: bool) -> None:
     """Skip a consumer group's backlog in a topic.
 
-    The retries of pop consumers are dropped too. To drop all retries, use purgeQueue.
+    The retries of pop consumers are dropped too. To drop all retries, use purgeQueue. The command
+    asks for confirmation if there is anything to skip.
     """
-    _reset(group, topic, {}, as_json=as_json, dry_run=dry_run)
+    _reset(group, topic, {}, as_json=as_json, dry_run=dry_run, force=force)
 
 
-def _reset(group: str, topic: str, target: dict[str, Any], *, as_json: bool, dry_run: bool) -> None:
+def _reset(
+    group: str, topic: str, target: dict[str, Any], *, as_json: bool, dry_run: bool, force: bool
+) -> None:
     """Reset the offsets. `target` holds the keyword arguments of `groups.reset`."""
     target = {"at_ms": groups.END_OF_QUEUE_MS} | target
     change = f"{group} in {topic} to {_describe(target)}{_describe_scope(target)}"
@@ -102,16 +111,15 @@ def _reset(group: str, topic: str, target: dict[str, Any], *, as_json: bool, dry
 
     if dry_run:
         _show_moves(run_admin(preview), f"reset {change}", as_json=as_json)
-    else:
-        offsets = run_admin(groups.reset, group, topic, **target)
+    costs = run_admin(reset_preview.costs_of_reset, group, topic, **target)
+    confirm_changes(costs, ask=not (force or dry_run))
+    if not dry_run:
+        offsets = run_admin(groups.reset, group, topic, **target, force=True)
         empty = set() if as_json else run_admin(_empty_levels, topic)
         listed = [new for new in offsets if (new.broker_name, new.queue_id) not in empty]
         print_records(listed, NEW_OFFSET_FIELDS, as_json=as_json)
         hint_at_empty_levels(len(offsets) - len(listed))
         hint(f"reset {change}")
-    is_skip = target["at_ms"] < 0 and not target.keys() & {"queue_id", "offset"}
-    if is_skip and dry_run:
-        hint("from feature level 8, the retries of pop consumers would be dropped too")
     warn_about_retries(group, topic, "a reset")
 
 
@@ -196,28 +204,40 @@ def _show_moves(moves: tuple[OffsetMove, ...], change: str, *, as_json: bool) ->
     help="Whether to copy the offsets even if no consumer is online.",
 )
 @DRY_RUN
+@FORCE
 def clone_offsets(
-    as_json: bool, source: str, destination: str, topic: str, offline: bool, dry_run: bool
+    as_json: bool,
+    source: str,
+    destination: str,
+    topic: str,
+    offline: bool,
+    dry_run: bool,
+    force: bool,
 ) -> None:
-    """Copy a topic's offsets to another consumer group."""
+    """Copy a topic's offsets to another consumer group.
 
-    async def request(admin: Admin) -> tuple[OffsetMove, ...]:
+    The command asks for confirmation if that group would skip unfinished messages.
+    """
+
+    async def prepare(admin: Admin) -> tuple[OffsetMove, ...]:
         progress = await admin.consumer_progress(source, topic=topic)
         if not any(Gaps(queue.gaps).rank(queue.consumer_offset) for queue in progress.queues):
             raise UnknownName(
                 f"consumer group {source!r} has not consumed any messages from topic {topic!r}"
             )
+        await groups.any_settings(admin, destination)  # This raises for an unknown group.
         if dry_run:
-            await groups.any_settings(admin, destination)  # This raises for an unknown group.
             return await reset_preview.preview_clone(admin, source, destination, topic)
-        await groups.clone(admin, source, destination, topic, offline=offline)
         return ()
 
-    moves = run_admin(request)
+    moves = run_admin(prepare)
+    costs = run_admin(reset_preview.costs_of_clone, source, destination, topic)
+    confirm_changes(costs, ask=not (force or dry_run))
     if dry_run:
         change = f"copy the offsets of {source} in {topic} to {destination}"
         _show_moves(moves, change, as_json=as_json)
     else:
+        run_admin(groups.clone, source, destination, topic, offline=offline, force=True)
         document = {"srcGroup": source, "destGroup": destination, "topic": topic}
         text = f"copied the offsets of {source} in topic {topic} to {destination}"
         print_result(document, text, as_json=as_json)

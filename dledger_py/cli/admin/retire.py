@@ -11,7 +11,7 @@ from dledger_py.admin import Admin
 from dledger_py.admin.broker_groups import removal, retirement
 from dledger_py.admin.broker_groups.backlog import Remainder
 from dledger_py.admin.broker_groups.retirement import Group
-from dledger_py.admin.queues.key_moves import REPEATED_SENDS
+from dledger_py.admin.costs.check import Consequence, Cost
 from dledger_py.admin.wording import listing
 from dledger_py.cli.admin.command_group import admin, common_options, run_admin
 from dledger_py.cli.options.quantities import Duration
@@ -19,6 +19,7 @@ from dledger_py.cli.terminal.confirmation import DRY_RUN, FORCE, confirm_changes
 from dledger_py.cli.terminal.exits import fail
 from dledger_py.cli.terminal.output import hint, print_json, print_result, say
 from dledger_py.cli.terminal.remainders import print_remainders
+from dledger_py.remoting.commands.json_bodies import plain
 from dledger_py.remoting.commands.peers import Stage
 
 NEXT_STEPS: Final = {
@@ -59,7 +60,7 @@ NEXT_STEPS: Final = {
 @click.option(
     "--force",
     is_flag=True,
-    help="Move keys without asking, and delete the data of members that missed the removal.",
+    help="Do not ask for confirmation, and delete the data of members that missed the removal.",
 )
 def retire_broker_group(
     as_json: bool,
@@ -87,8 +88,7 @@ def retire_broker_group(
         blocking: Sequence[Remainder] = ()
         state, kept = "retired", {}
         if reopen:
-            hint(f"keys move back to {name}, so new messages may be consumed before older ones")
-            hint(REPEATED_SENDS)
+            confirm_changes(await _preview_reopening(group), ask=not (force or dry_run))
             if not dry_run:
                 await group.set_stage(Stage.OPEN)
             state = "open"
@@ -101,6 +101,11 @@ def retire_broker_group(
                 if not any(unused in (r.kind, r.topic, r.group) for r in left):
                     hint(f"nothing that is left matches --abandon {unused}")
             state = "draining" if blocking else "empty"
+            if remove and left and not blocking:
+                cost = Cost(
+                    f"Removing {name} drops what it still holds: {listing(map(str, left))}."
+                )
+                confirm_changes([cost], ask=not (force or dry_run))
             if remove and not (blocking or dry_run):
                 await group.set_stage(Stage.RETIRED, holdings.drained, holdings.messages_total)
             elif not dry_run:
@@ -129,16 +134,26 @@ def retire_broker_group(
 async def _close(group: Group, route_wait_s: float, *, dry_run: bool, force: bool) -> None:
     """Move the group's keys, and make it reject sends once producers have had time to notice."""
     topics = await retirement.check(group)
-    moves, others = await removal.preview_topics(group.admin, frozenset({group.name}), topics)
-    if others:
-        hint(f"besides the topics below, keys also move in {listing(others)}")
-    confirm_changes(moves=moves, ask=not (force or dry_run))
+    moves = await removal.preview_topics(group.admin, {t: {group.name: None} for t in topics})
+    confirm_changes(moves, ask=not (force or dry_run))
     if group.stage < Stage.SEALED and not dry_run:
         if group.stage is Stage.OPEN:
             await retirement.start(group)
         hint(f"{group.name} is closed; waiting {route_wait_s:g} s for producers to notice")
         await trio.sleep(route_wait_s)
         await group.set_stage(Stage.SEALED)
+
+
+async def _preview_reopening(group: Group) -> list[Consequence]:
+    """Return how the keys move back to a broker group."""
+    if group.stage is Stage.OPEN:
+        return []
+    own = await group.read()
+    writable = {
+        topic: plain(config) for topic, config in own.topics.items() if own.is_writable(topic)
+    }
+    changes = {topic: {group.name: settings} for topic, settings in writable.items()}
+    return await removal.preview_topics(group.admin, changes)
 
 
 def _show(headline: str, blocking: Sequence[Remainder], left: Sequence[Remainder]) -> None:
@@ -169,13 +184,12 @@ def remove_broker_group(
 
     Its keys move to the other groups, and tools stop reporting it as missing. No data is deleted.
     If the group is started again, it rejoins the cluster, and the keys move back. An empty group
-    may take over its name.
+    may take over its name. The command always asks for confirmation, because it cannot count the
+    group's unfinished work.
     """
     names = frozenset(brokers)
-    moves, others = run_admin(removal.preview, names, is_repeated=force)
-    if others:
-        hint(f"besides the topics below, keys also move in {listing(others)}")
-    confirm_changes(moves=moves, ask=not (force or dry_run))
+    consequences = run_admin(removal.preview, names, is_repeated=force)
+    confirm_changes(consequences, ask=not (force or dry_run))
     recorded = () if dry_run else run_admin(removal.remove, names)
     removed = ", ".join(sorted(names))
     if dry_run:

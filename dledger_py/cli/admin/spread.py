@@ -55,7 +55,7 @@ def spread_topics(
     spread, moves = run_admin(prepare)
     for warning in spread.warnings:
         hint(warning)
-    confirm_changes(moves=moves, ask=not (force or dry_run))
+    confirm_changes(moves, ask=not (force or dry_run))
     if spread.broadcast:
         hint(
             f"the new queues of {listing(sorted(spread.broadcast))} accept sends only after "

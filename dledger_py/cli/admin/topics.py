@@ -1,11 +1,11 @@
 """The `dledger admin` commands for topics, with the same names and options as in mqadmin."""
 
-import difflib
-from collections.abc import Iterable
+from collections.abc import Iterable, Mapping, Sequence
 from contextlib import suppress
 from typing import Any, Final
 
 import click
+from attrs import frozen
 
 from dledger_py.admin import (
     Admin,
@@ -16,19 +16,19 @@ from dledger_py.admin import (
     partial_results,
     retention,
 )
-from dledger_py.admin.admin import place_everywhere
+from dledger_py.admin.admin import place_everywhere, topic_configs
 from dledger_py.admin.consumers.unread_queues import UnreadQueues, unread_queues
+from dledger_py.admin.costs import plans
+from dledger_py.admin.costs.check import Consequence
 from dledger_py.admin.definitions import definitions
 from dledger_py.admin.definitions.units import (
     describe_attributes,
     format_retention,
     parse_retention,
 )
-from dledger_py.admin.queues import resizing
-from dledger_py.admin.queues.key_moves import KeyMove
 from dledger_py.admin.requests.missing_groups import missing_so_far
 from dledger_py.admin.requests.requester import edit_concurrently
-from dledger_py.admin.retention import TopicRetention, TopicUpdate
+from dledger_py.admin.retention import Shortening, TopicRetention
 from dledger_py.cli.admin.command_group import (
     ATTRIBUTES,
     CLUSTER,
@@ -40,6 +40,7 @@ from dledger_py.cli.admin.command_group import (
     target_options,
 )
 from dledger_py.cli.admin.message_states import warn_if_incomplete
+from dledger_py.cli.admin.new_names import confirm_new_name
 from dledger_py.cli.options.declarations import usage_errors
 from dledger_py.cli.options.quantities import Integer
 from dledger_py.cli.options.timestamps import format_timestamp
@@ -58,13 +59,22 @@ from dledger_py.client.errors import ClientError
 from dledger_py.remoting.commands.json_bodies import plain
 from dledger_py.remoting.commands.message_states import MessageCounts
 from dledger_py.remoting.commands.routes import BrokerData
+from dledger_py.remoting.commands.topics import TopicConfig
 from dledger_py.values.sizes import format_size
 
 QUEUES: Final = Integer(0, 65_536)
 """The range of queue counts that a broker accepts. RocketMQ's brokers have no upper limit."""
 
-SIMILARITY_MIN: Final = 0.75
-"""The similarity from which a new name may be a misspelling of an existing one."""
+
+@frozen(kw_only=True)
+class TopicUpdate:
+    """The arguments and the consequences of `updateTopic`."""
+
+    attributes: Mapping[str, str]
+    """The attribute changes for each broker address, as `+key=value,-key`."""
+    existing: Mapping[str, TopicConfig]
+    """The topic's settings at the brokers that already have it, by address."""
+    consequences: Sequence[Consequence]
 
 
 @admin.command("topicList")
@@ -227,21 +237,33 @@ def update_topic(
 ) -> None:
     """Create or update a topic.
 
-    Unlike in mqadmin, settings that you do not specify keep their current values. If a new
-    retention rule would delete messages, or if keys would move to other queues, the command asks
-    for confirmation.
+    Unlike in mqadmin, settings that you do not specify keep their current values. The command asks
+    for confirmation if the change would delete, strand or reorder messages, or if the name of a
+    new topic looks like a misspelling of another one.
     """
     perm = None if settings["perm"] is None else int(settings["perm"])
     queues = {"read_queues": settings["read"], "write_queues": settings["write"]}
 
     async def prepare(admin: Admin) -> TopicUpdate:
         addresses = await admin.masters(cluster, broker)
-        return await retention.preview_update(
-            admin, addresses, topic, attributes=settings["attributes"], rule=settings["rule"]
+        existing = await topic_configs(admin, addresses, topic)
+        attributes = {}
+        for address in addresses:
+            old = existing[address].attributes if address in existing else {}
+            texts = settings["attributes"], retention.changes_for(old, settings["rule"])
+            attributes[address] = ",".join(filter(None, texts))
+        if dry_run:
+            await definitions.check_topic_update(admin, topic, attributes, **queues)
+        plan = plans.topic_plan(
+            topic,
+            {address: existing.get(address) for address in addresses},
+            attributes,
+            read_queue_nums=settings["read"],
+            write_queue_nums=settings["write"],
+            perm=perm,
         )
-
-    async def check(admin: Admin) -> None:
-        await definitions.check_topic_update(admin, topic, update.attributes, **queues)
+        consequences = await plans.of_plan(admin, plan)
+        return TopicUpdate(attributes=attributes, existing=existing, consequences=consequences)
 
     async def change(admin: Admin, address: str) -> None:
         await admin.update_topic(
@@ -252,6 +274,7 @@ def update_topic(
             order=settings["order"],
             attributes=update.attributes[address],
             based_on=update.existing,
+            force=True,
         )
 
     async def request(admin: Admin) -> tuple[UnreadQueues, ...]:
@@ -274,18 +297,11 @@ def update_topic(
     _check_rule(settings["rule"], settings["attributes"])
     update = run_admin(prepare)
     addresses = list(update.attributes)
-    if dry_run:
-        run_admin(check)
-    moves = run_admin(
-        resizing.preview_update, addresses, topic, write_queues=settings["write"], perm=perm
-    )
-    confirm_changes(shortenings=update.shortenings, moves=moves, ask=not (force or dry_run))
-    similar = None if update.existing else run_admin(_similar_topic, topic)
+    others = () if update.existing else run_admin(_comparable_topics, topic)
+    similar = confirm_new_name("topic", topic, others, ask=not (force or dry_run))
+    confirm_changes(update.consequences, ask=not (force or dry_run))
     if not dry_run:
         warn_about_unread(run_admin(request))
-    if similar is not None:
-        undo = "" if dry_run else f" To undo this, run deleteTopic -t {topic}"
-        hint(f"topic {topic!r} did not exist; did you mean {similar!r}?{undo}")
     changes = _describe(settings)
     if as_json:
         document = _deletions(update) if dry_run else {"brokers": addresses}
@@ -309,23 +325,16 @@ def _report_update(topic: str, update: TopicUpdate, changes: list[str], *, dry_r
         say(f"This was a dry run. Nothing was changed (messages to delete: {messages:,}).")
 
 
-async def _similar_topic(admin: Admin, topic: str) -> str | None:
-    """Return the existing topic whose name is most like this one, if any is close."""
+async def _comparable_topics(admin: Admin, topic: str) -> list[str]:
+    """Return the existing topics that may have been meant instead of this one."""
     if missing_so_far():  # The name may be right, and the topic in a missing broker group.
-        return None
+        return []
     try:
         with partial_results():  # A suggestion need not be complete.
             topics = await admin.topic_list()
     except ClientError:  # A user may be allowed to create a topic, but not to list the others.
-        return None
-    return similar_name(topic, (name for name in topics if name[0] != "%"))
-
-
-def similar_name(name: str, existing: Iterable[str]) -> str | None:
-    """Return the other name that is most like this one, if any is close."""
-    others = {other.casefold(): other for other in existing if other != name}
-    matches = difflib.get_close_matches(name.casefold(), others, n=1, cutoff=SIMILARITY_MIN)
-    return others[matches[0]] if matches else None
+        return []
+    return [name for name in topics if name.startswith("%") == topic.startswith("%")]
 
 
 def _describe(settings: dict[str, Any]) -> list[str]:
@@ -351,9 +360,10 @@ def _check_rule(rule: str | None, attributes: str) -> None:
 
 
 def _deletions(update: TopicUpdate) -> dict[str, Any]:
+    shortenings = [item for item in update.consequences if isinstance(item, Shortening)]
     return {
-        "deletedMessages": sum(shortening.messages for shortening in update.shortenings),
-        "deletedBytes": sum(shortening.size_bytes for shortening in update.shortenings),
+        "deletedMessages": sum(shortening.messages for shortening in shortenings),
+        "deletedBytes": sum(shortening.size_bytes for shortening in shortenings),
     }
 
 
@@ -368,20 +378,19 @@ def delete_topic(
 ) -> None:
     """Delete a topic from the brokers and name servers.
 
-    If the topic remains in another cluster, so that keys move there, the command asks for
-    confirmation.
+    The command asks for confirmation if the topic has unfinished work, or if it remains in another
+    cluster, so that keys move there.
     """
 
-    async def preview(admin: Admin) -> tuple[KeyMove, ...]:
-        return await resizing.preview_removal(admin, cluster or await admin.only_cluster(), topic)
+    async def preview(admin: Admin) -> tuple[tuple[str, ...], list[Consequence]]:
+        name = cluster or await admin.only_cluster()
+        hosts = await topic_configs(admin, await admin.masters(name, None, topic=topic), topic)
+        return tuple(hosts), await plans.of_topic_deletion(admin, name, hosts, topic)
 
-    async def delete(admin: Admin) -> tuple[str, ...]:
-        if dry_run:
-            return await hosts_among(admin, await admin.masters(cluster, None, topic=topic), topic)
-        return await admin.delete_topic(topic, cluster=cluster)
-
-    confirm_changes(moves=run_admin(preview), ask=not (force or dry_run))
-    addresses = run_admin(delete)
+    addresses, consequences = run_admin(preview)
+    confirm_changes(consequences, ask=not (force or dry_run))
+    if not dry_run:
+        addresses = run_admin(Admin.delete_topic, topic, cluster=cluster, force=True)
     if (missing := " and ".join(sorted(missing_so_far()))) and not dry_run:
         hint(
             f"{topic} may return with {missing}; when that is available, repeat the command. "
@@ -401,11 +410,6 @@ def delete_topic(
         say(f"deleted topic {topic} only from {', '.join(addresses)}")
     else:
         say(f"delete topic [{topic}]{origin} success.")
-
-
-async def hosts_among(admin: Admin, addresses: Iterable[str], topic: str) -> tuple[str, ...]:
-    """Return the addresses of the brokers that have a topic."""
-    return tuple([address for address in addresses if await admin.topic_config(address, topic)])
 
 
 async def _unread_after_update(

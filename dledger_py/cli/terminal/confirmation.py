@@ -1,4 +1,4 @@
-"""Warns about changes that delete messages or move keys, and asks for confirmation."""
+"""Shows what a change would cost, and asks for confirmation. See `admin.costs.check`."""
 
 import sys
 from collections.abc import Sequence
@@ -6,15 +6,14 @@ from typing import Final
 
 import click
 
-from dledger_py.admin.queues.key_moves import KeyMove
-from dledger_py.admin.retention import Shortening
+from dledger_py.admin.costs.check import Consequence, needing_consent
 from dledger_py.cli.terminal.exits import fail
 from dledger_py.cli.terminal.output import hint
 
 FORCE: Final = click.option(
     "--force",
     is_flag=True,
-    help="Do not ask for confirmation if the change deletes messages or moves keys.",
+    help="Do not ask for confirmation if the change drops, strands or reorders messages.",
 )
 NO_CONFIRMATION: Final = click.option("--force", is_flag=True, help="Do not ask for confirmation.")
 DRY_RUN: Final = click.option(
@@ -22,27 +21,12 @@ DRY_RUN: Final = click.option(
 )
 
 
-def confirm_changes(
-    *, shortenings: Sequence[Shortening] = (), moves: Sequence[KeyMove] = (), ask: bool
-) -> None:
-    """Show the consequences of a change. With *ask*, exit unless the operator accepts them.
-
-    Without a terminal, a change may move keys, but it may not delete messages.
-    """
-    for consequence in (*shortenings, *moves):
+def confirm_changes(consequences: Sequence[Consequence], *, ask: bool) -> None:
+    """Show the consequences of a change. With *ask*, exit unless the operator accepts its costs."""
+    for consequence in consequences:
         hint(str(consequence))
-    if not ask:
-        return
-    if any(shortening.messages for shortening in shortenings):
-        confirm("Delete these messages permanently?", purpose="delete these messages")
-    if any(move.needs_consent for move in moves):
-        confirm_on_terminal("Move these keys?")
-
-
-def confirm_deletion(consequence: str) -> None:
-    """Show which messages a command drops, and exit unless the operator accepts that."""
-    hint(consequence)
-    confirm("Drop these messages?", purpose="drop these messages")
+    if ask and needing_consent(consequences):
+        confirm("Make this change anyway?", purpose="accept this")
 
 
 def confirm(question: str, *, purpose: str) -> None:
@@ -54,7 +38,10 @@ def confirm(question: str, *, purpose: str) -> None:
 
 
 def confirm_on_terminal(question: str) -> None:
-    """Exit if the operator disagrees. Without a terminal, continue without asking."""
+    """Exit if the operator disagrees. Without a terminal, continue without asking.
+
+    This is only for a step that puts no message at risk, such as a pause.
+    """
     # A script that redirects standard error must not wait for an answer to a hidden question.
     if sys.stdin.isatty() and sys.stderr.isatty() and not click.confirm(question, err=True):
         fail("nothing was changed")

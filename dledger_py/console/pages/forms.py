@@ -9,6 +9,7 @@ from collections.abc import Mapping, Sequence
 from attrs import Factory, frozen
 from starlette.responses import Response
 
+from dledger_py.admin.costs.check import Consequence, needing_consent
 from dledger_py.console.formats import link
 from dledger_py.console.page_request import PageRequest
 from dledger_py.console.pages.errors import describe
@@ -73,6 +74,12 @@ class Form:
             fields=[*fields, *extra_fields],
             back=link(ctx.request.scope["path"], **query),
         )
+
+
+def effects_and_warnings(consequences: Sequence[Consequence]) -> tuple[list[str], list[str]]:
+    """Describe the consequences of a change. Those that need the user's consent are warnings."""
+    costs = needing_consent(consequences)
+    return [str(item) for item in consequences if item not in costs], [*map(str, costs)]
 
 
 def wants_preview(ctx: PageRequest) -> bool:

@@ -5,6 +5,7 @@ from typing import Final
 from starlette.responses import Response
 
 from dledger_py.admin import groups
+from dledger_py.admin.costs import plans
 from dledger_py.admin.definitions import stored_settings
 from dledger_py.admin.definitions.definition_files import Settings
 from dledger_py.client.errors import ClientError
@@ -13,7 +14,7 @@ from dledger_py.console.formats import link
 from dledger_py.console.page_request import PageRequest
 from dledger_py.console.pages.edited_fields import is_edited
 from dledger_py.console.pages.errors import describe
-from dledger_py.console.pages.forms import wants_preview
+from dledger_py.console.pages.forms import confirm, wants_preview
 from dledger_py.console.pages.settings_editor import SettingsEditor
 from dledger_py.console.settings import GROUP_SETTINGS
 from dledger_py.remoting.commands import attribute_names as keys
@@ -38,6 +39,7 @@ async def form(ctx: PageRequest) -> Response:
         return editor.form.show(ctx)
     try:
         new = await editor.validate()
+        costs = await plans.of_plan(ctx.viewer.admin, editor.stored.plan(new))
     except (Rejected, ClientError) as error:
         return editor.form.show(ctx, error)
     warnings = [
@@ -45,7 +47,7 @@ async def form(ctx: PageRequest) -> Response:
         for broker, old in editor.stored.by_broker.items()
         for warning in _warnings(old, new[broker])
     ]
-    return editor.preview([], list(dict.fromkeys(warnings)))
+    return editor.preview([], [*map(str, costs), *dict.fromkeys(warnings)])
 
 
 async def save(ctx: PageRequest) -> Response:
@@ -67,8 +69,21 @@ async def change_attributes(ctx: PageRequest) -> Response:
     try:
         values = typed | {key: str(ctx.number(key)) for key in COUNT_ATTRIBUTES if typed[key]}
         values = {key: value for key, value in values.items() if is_edited(ctx, key)}
+        if "confirmed" not in ctx.fields and (
+            costs := await groups.preview_attributes(admin, group, values)
+        ):
+            shown = [item for item in ctx.fields.items() if item[0].startswith("was.")]
+            return confirm(
+                ctx,
+                title=f"Change the attributes of {group}",
+                effects=["The attributes are saved in every broker group."],
+                warnings=[*map(str, costs)],
+                button="Save attributes",
+                fields=[("group", group), *typed.items(), *shown, ("confirmed", "yes")],
+                back=link("/group/attributes", group=group),
+            )
         with ctx.audit_change("change_group_attributes", group=group, attributes=values):
-            await groups.replace_attributes(admin, group, values)
+            await groups.replace_attributes(admin, group, values, force=True)
     except (Rejected, ClientError) as error:
         status, problem = describe(ctx, error)
         return ctx.show(

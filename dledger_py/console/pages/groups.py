@@ -4,8 +4,10 @@ import trio
 from starlette.responses import Response
 
 from dledger_py.admin import Admin, UnknownName, groups
+from dledger_py.admin.costs import unfinished
 from dledger_py.admin.definitions import stored_settings
 from dledger_py.admin.requests.missing_groups import missing_so_far
+from dledger_py.admin.requests.requester import preferred_address
 from dledger_py.console import summaries
 from dledger_py.console.formats import counted, link
 from dledger_py.console.history import largest_first
@@ -60,6 +62,8 @@ async def group(ctx: PageRequest) -> Response:
 async def preview_unsubscribing(ctx: PageRequest) -> Response:
     group, topic = ctx.text("group"), ctx.text("topic")
     count = await _unsubscribe(ctx.viewer.admin, group, topic, dry_run=True)
+    addresses = [*map(preferred_address, await ctx.viewer.admin.broker_groups())]
+    costs = await unfinished.of_unsubscribing(ctx.viewer.admin, addresses, group, topic)
     return confirm(
         ctx,
         title=f"Unsubscribe {group} from {topic}",
@@ -67,7 +71,10 @@ async def preview_unsubscribing(ctx: PageRequest) -> Response:
             f"{group} loses its offsets and pop retries in {topic}.",
             f"Retention stops waiting for {counted(count, 'message')} that it has not consumed.",
         ],
-        warnings=["If a consumer subscribes to the topic again, it starts as a new group does."],
+        warnings=[
+            *map(str, costs),
+            "If a consumer subscribes to the topic again, it starts as a new group does.",
+        ],
         button="Unsubscribe",
         fields=[("group", group), ("topic", topic)],
         back=link("/group", name=group),
@@ -85,5 +92,7 @@ async def _unsubscribe(admin: Admin, group: str, topic: str, *, dry_run: bool) -
     """Unsubscribe the group in every cluster, because its page shows them all."""
     count = 0
     for cluster in (await admin.cluster_routes()).cluster_addr_table:
-        count += await admin.unsubscribe(group, topic, cluster=cluster, dry_run=dry_run) or 0
+        count += (
+            await admin.unsubscribe(group, topic, cluster=cluster, dry_run=dry_run, force=True) or 0
+        )
     return count

@@ -7,7 +7,7 @@ from attrs import frozen
 from starlette.responses import Response
 
 from dledger_py.admin import groups
-from dledger_py.admin.consumers.reset_preview import OffsetMove, preview_reset
+from dledger_py.admin.consumers.reset_preview import OffsetMove, costs_of_reset, preview_reset
 from dledger_py.client.errors import AccessDenied, ClientError
 from dledger_py.console import summaries
 from dledger_py.console.checks import Rejected
@@ -32,12 +32,13 @@ async def preview(ctx: PageRequest) -> Response:
     reader, group, topic = ctx.viewer.reader, ctx.text("group"), ctx.text("topic")
     await groups.any_settings(reader, group)  # This raises if the group does not exist.
     moves: tuple[OffsetMove, ...] = ()
-    target, problem = None, ""
+    target, problem, warning = None, "", ""
     if "to" in ctx.fields:
         try:
             target = _target(ctx)
+            warning = " ".join(map(str, await costs_of_reset(reader, group, topic, target.at_ms)))
             if topic == await summaries.lite_parent(reader, group):
-                return _confirm_lite_reset(ctx, group, topic, target)
+                return _confirm_lite_reset(ctx, group, topic, target, warning)
             moves = await preview_reset(reader, group, topic, target.at_ms)
         except Rejected as error:
             problem = str(error)
@@ -50,6 +51,7 @@ async def preview(ctx: PageRequest) -> Response:
         page=ctx.slice([move for move in moves if not move.is_empty_level]),
         problem=problem,
         target=target,
+        warning=warning,
     )
 
 
@@ -57,7 +59,9 @@ async def reset(ctx: PageRequest) -> Response:
     group, topic, target = ctx.text("group"), ctx.text("topic"), _target(ctx)
     with ctx.audit_change("reset_offsets", group=group, topic=topic, at_ms=target.at_ms):
         try:
-            new_offsets = await groups.reset(ctx.viewer.admin, group, topic, at_ms=target.at_ms)
+            new_offsets = await groups.reset(
+                ctx.viewer.admin, group, topic, at_ms=target.at_ms, force=True
+            )
         except ClientError as error:
             if not isinstance(error, AccessDenied):
                 error.add_note(
@@ -71,7 +75,9 @@ async def reset(ctx: PageRequest) -> Response:
     return ctx.redirect(link("/group", name=group), notice)
 
 
-def _confirm_lite_reset(ctx: PageRequest, group: str, topic: str, target: Target) -> Response:
+def _confirm_lite_reset(
+    ctx: PageRequest, group: str, topic: str, target: Target, warning: str
+) -> Response:
     return ctx.show(
         "confirm",
         title=f"Reset offsets in {topic}",
@@ -81,7 +87,7 @@ def _confirm_lite_reset(ctx: PageRequest, group: str, topic: str, target: Target
             "consumed.",
         ],
         obstacle="",
-        warning="",
+        warning=warning,
         is_dangerous=True,
         button="Reset offsets",
         fields=[("group", group), ("topic", topic), *target.fields],

@@ -1,6 +1,5 @@
 """The pages that create, edit and delete topics. Each change has a preview."""
 
-from collections.abc import Mapping
 from contextlib import suppress
 from typing import Final
 
@@ -8,18 +7,17 @@ import trio
 from starlette.responses import Response
 
 from dledger_py.admin import retention
-from dledger_py.admin.consumers import unread_queues
+from dledger_py.admin.costs import plans, unfinished
 from dledger_py.admin.definitions import definitions, stored_settings
 from dledger_py.admin.definitions.definition_files import Settings
 from dledger_py.admin.definitions.stored_settings import StoredSettings
-from dledger_py.admin.queues import resizing
 from dledger_py.admin.requests.missing_groups import describe_missing, missing_so_far
-from dledger_py.client.errors import AccessDenied, ClientError, NoRoute
-from dledger_py.console import states, storage, summaries
+from dledger_py.client.errors import ClientError, NoRoute
+from dledger_py.console import storage, summaries
 from dledger_py.console.checks import Rejected
 from dledger_py.console.formats import counted, link
 from dledger_py.console.page_request import PageRequest
-from dledger_py.console.pages.forms import Field, Form, confirm, wants_preview
+from dledger_py.console.pages.forms import Field, Form, confirm, effects_and_warnings, wants_preview
 from dledger_py.console.pages.settings_editor import SettingsEditor, apply_plan, field_for
 from dledger_py.console.settings import (
     READ_QUEUES,
@@ -34,7 +32,6 @@ from dledger_py.remoting.commands.topic_prefixes import DEAD_LETTER_PREFIX, RETR
 from dledger_py.remoting.commands.topics import PERM_READ, PERM_WRITE, TopicConfig
 
 ROUTE_TIMEOUT_S: Final = 3.0  # Brokers report a new topic to the name servers immediately.
-LISTED_GROUPS_MAX: Final = 20  # The preview of a deletion queries the lag of each listed group.
 
 
 async def creation_form(ctx: PageRequest) -> Response:
@@ -47,7 +44,8 @@ async def creation_form(ctx: PageRequest) -> Response:
     except (Rejected, ClientError) as error:
         return form.show(ctx, error)
     values = summarise(await _table(ctx), new)
-    notes, warnings = await _key_moves(ctx, stored.name, new)
+    consequences = await plans.of_plan(ctx.viewer.reader, stored.plan(new))
+    notes, warnings = effects_and_warnings(consequences)
     return form.preview(
         ctx,
         title=f"Create the topic {stored.name}",
@@ -56,7 +54,7 @@ async def creation_form(ctx: PageRequest) -> Response:
             *(f"{label}: {value}" for label, value in values.items()),
             *notes,
         ],
-        warnings=[*warnings, *_unread_write_queues(new)],
+        warnings=warnings,
         button="Create topic",
     )
 
@@ -82,14 +80,12 @@ async def settings_form(ctx: PageRequest) -> Response:
         return editor.form.show(ctx)
     try:
         new = await editor.validate()
-        shortenings = await retention.preview_plan(ctx.viewer.admin, editor.stored.plan(new))
+        consequences = await plans.of_plan(ctx.viewer.admin, editor.stored.plan(new))
     except (Rejected, ClientError) as error:
         return editor.form.show(ctx, error)
     old = editor.stored.by_broker
-    effects, warnings = await _key_moves(ctx, editor.stored.name, new)
+    effects, warnings = effects_and_warnings(consequences)
     warnings += [text for broker in old for text in _warnings(old[broker], new[broker])]
-    for shortening in shortenings:
-        (warnings if shortening.messages else effects).append(str(shortening))
     removed = [
         f"{_queue_range(new[broker][READ_QUEUES.key], old[broker][READ_QUEUES.key])} on {broker}"
         for broker in old
@@ -97,12 +93,6 @@ async def settings_form(ctx: PageRequest) -> Response:
     ]
     if removed:
         effects.append(f"Consumers stop reading {', '.join(removed)}.")
-        read_queues = min(settings[READ_QUEUES.key] for settings in new.values())
-        if stranded := await _stranded_messages(ctx, editor.stored.name, read_queues):
-            warnings.append(stranded)
-        else:
-            effects.append("At the moment, no unconsumed message is waiting in those queues.")
-    warnings += _unread_write_queues(new)
     return editor.preview(list(dict.fromkeys(effects)), list(dict.fromkeys(warnings)))
 
 
@@ -115,9 +105,9 @@ async def preview_deletion(ctx: PageRequest) -> Response:
     reader, stored = ctx.viewer.reader, await _existing_topic(ctx)
     name = stored.name
     summary = await summaries.topic_summary(reader, name)
-    groups = await reader.topic_readers(name)
     noun = "dead letter" if name.startswith(DEAD_LETTER_PREFIX) else "message"
     addresses = [stored.addresses[broker] for broker in stored.by_broker]
+    costs = await unfinished.of_topic_deletion(reader, addresses, name)
     storages = await retention.preview_deletion(reader, addresses, name)
     messages = sum(item.log_messages + item.archive_messages for item in storages)
     effects = [
@@ -125,13 +115,6 @@ async def preview_deletion(ctx: PageRequest) -> Response:
         f"{counted(messages if storages else summary.messages, noun)} "
         f"in {counted(len(summary.queues), 'queue')}."
     ]
-    for row in await summaries.group_rows(reader, groups[:LISTED_GROUPS_MAX], name):
-        backlog = "any messages"
-        if isinstance(row, summaries.GroupSummary):
-            backlog = counted(row.unfinished, "message")
-        effects.append(f"{row.name} loses its offsets, and {backlog} that it has not consumed.")
-    if others := len(groups[LISTED_GROUPS_MAX:]):
-        effects.append(f"The same applies to {counted(others, 'other consumer group')}.")
     retries = [retry for item in storages for retry in (item.deleted_retries or {}).values()]
     if count := sum(retry.messages for retry in retries):
         effects.append(
@@ -139,18 +122,18 @@ async def preview_deletion(ctx: PageRequest) -> Response:
             "rule was keeping."
         )
     if not name.startswith((DEAD_LETTER_PREFIX, RETRY_PREFIX)):
-        if scheduled := await states.scheduled(reader, name):
-            effects.append(f"{counted(scheduled, 'scheduled message')} will never be delivered.")
         effects += [
-            "Its delayed messages and pending retries are discarded, and its open transactions "
-            "are rolled back. Its dead letters are kept.",
+            "Its consumer groups lose their offsets in it. Its dead letters are kept.",
             "If topics are created automatically, the next send creates the topic again.",
         ]
     return confirm(
         ctx,
         title=f"Delete the topic {name}",
         effects=effects,
-        warnings=["The messages become unreachable, even if you create the topic again."],
+        warnings=[
+            *map(str, costs),
+            "The messages become unreachable, even if you create the topic again.",
+        ],
         obstacle=_deletion_obstacle(name),
         button="Delete topic",
         fields=[("name", name)],
@@ -166,7 +149,7 @@ async def delete(ctx: PageRequest) -> Response:
     with ctx.audit_change("delete_topic", topic=stored.name):
         for cluster, brokers in clusters.items():
             if not stored.by_broker.keys().isdisjoint(brokers):
-                await admin.delete_topic(stored.name, cluster=cluster)
+                await admin.delete_topic(stored.name, cluster=cluster, force=True)
     return ctx.redirect("/topics", f"The topic {stored.name} was deleted.")
 
 
@@ -232,29 +215,6 @@ async def _editor(ctx: PageRequest) -> SettingsEditor:
     return SettingsEditor(ctx=ctx, table=table, stored=stored, back=back)
 
 
-async def _stranded_messages(ctx: PageRequest, topic: str, read_queues: int) -> str:
-    """Describe the unconsumed messages in the queues that would no longer be read, if any."""
-    consequence = "unreachable for consumers until you raise the number of read queues again."
-    try:
-        unread = await unread_queues.unread_queues(
-            ctx.viewer.reader, topic, read_queues=read_queues
-        )
-    except AccessDenied:
-        return f"You are not permitted to count the messages that become {consequence}"
-    waiting = sum(queues.waiting for queues in unread)
-    return f"{counted(waiting, 'unconsumed message')} will be {consequence}" if waiting else ""
-
-
-async def _key_moves(
-    ctx: PageRequest, topic: str, new: Mapping[str, Settings]
-) -> tuple[list[str], list[str]]:
-    """Return the effects and the warnings that describe which keys move."""
-    move = await resizing.preview(ctx.viewer.reader, topic, new)
-    if move is None:
-        return [], []
-    return ([], [str(move)]) if move.needs_consent else ([str(move)], [])
-
-
 def _warnings(old: Settings, new: Settings) -> list[str]:
     warnings = []
     lost_permissions = old["perm"] & ~new["perm"]
@@ -265,15 +225,6 @@ def _warnings(old: Settings, new: Settings) -> list[str]:
     if old["attributes"].get(MESSAGE_TYPE) != new["attributes"].get(MESSAGE_TYPE):
         warnings.append("Sends may be rejected if their messages do not have the new type.")
     return warnings
-
-
-def _unread_write_queues(new: Mapping[str, Settings]) -> list[str]:
-    counts = {(settings[READ_QUEUES.key], settings[WRITE_QUEUES.key]) for settings in new.values()}
-    return [
-        f"Producers will send to {_queue_range(read, write)}, which no consumer reads."
-        for read, write in sorted(counts)
-        if write > read
-    ]
 
 
 def _queue_range(first: int, end: int) -> str:

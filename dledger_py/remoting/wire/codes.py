@@ -174,6 +174,7 @@ class RequestCode(IntEnum):
     STEP_RESIZE = 59225  # extension: from admin tools to brokers
     GET_RESIZE = 59226  # extension: from admin tools to brokers
     REPORT_FAILURE = 59230  # extension: from pop consumers to brokers
+    GET_UNFINISHED_WORK = 59238  # extension: from admin tools to brokers
     POP_MESSAGE = 200050
     ACK_MESSAGE = 200051
     PEEK_MESSAGE = 200052
