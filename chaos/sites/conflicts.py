@@ -79,7 +79,7 @@ class Conflicts:
         for key, value in self._expected.items():
             if value == NEWER:
                 await self.client.send(COMPACTED_TOPIC, value, keys=[key], queue=0)
-        await admin.delete_topic(DELETED_TOPIC)
+        await admin.delete_topic(DELETED_TOPIC, force=True)
 
     async def findings(self) -> list[str]:
         """Check the new site after the resend."""

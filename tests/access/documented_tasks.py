@@ -146,7 +146,7 @@ async def trace(scene):
 
 
 async def delete_topic(scene):
-    assert "route may remain" not in await scene.run("admin deleteTopic -t {t}")
+    assert "route may remain" not in await scene.run("admin deleteTopic -t {t} --force")
     assert scene.topic not in await scene.admin.topic_list()
 
 
@@ -222,7 +222,7 @@ async def reset_in_console(scene, visitor):
 
 async def unsubscribe(scene):
     await groups.reset(scene.admin, scene.group, scene.topic, at_ms=0)
-    await commands("admin unsubscribeGroup -g {g} -t {t}", shows="unsubscribed")(scene)
+    await commands("admin unsubscribeGroup -g {g} -t {t} --force", shows="unsubscribed")(scene)
 
 
 @in_console

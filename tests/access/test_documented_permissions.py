@@ -253,11 +253,11 @@ async def test_the_commands_on_the_teams_page_set_up_a_team(admin):
     await run(delegation)
     await wait_for_policies(admin)
     await commands(
-        "admin updateTopic -t {t} -r 2 -w 2 --retention forever",
+        "admin updateTopic -t {t} -r 2 -w 2 --retention forever --force",
         "admin updateSubGroup -g {g} -r 3",
-        "admin resetOffsetByTime -g {g} -t {t} -s now",
-        "admin deleteSubGroup -g {g} -r true",
-        "admin deleteTopic -t {t}",
+        "admin resetOffsetByTime -g {g} -t {t} -s now --force",
+        "admin deleteSubGroup -g {g} -r true --force",
+        "admin deleteTopic -t {t} --force",
     )(scene)
     assert not {scene.topic, f"%DLQ%{scene.group}"} & set(await admin.topic_list())
 
@@ -293,7 +293,7 @@ async def test_a_deletion_that_is_partly_denied_reports_what_remains(admin, monk
     assert await groups.delete(team, scene.group, clean=True)
     assert f"was deleted, but not topic '%DLQ%{scene.group}'" in caplog.text
     monkeypatch.setattr(guard, "alternative_permission", lambda *_: None)  # As in release 0.8.0.
-    assert await team.delete_topic(scene.topic)
+    assert await team.delete_topic(scene.topic, force=True)
     assert "was deleted, but its route may remain" in caplog.text
 
 

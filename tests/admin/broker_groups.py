@@ -33,6 +33,7 @@ class Groups:
                 read_queues=queues,
                 write_queues=queues,
                 **settings,
+                force=True,
             )
 
     async def config(self, name, topic):

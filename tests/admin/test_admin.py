@@ -126,7 +126,7 @@ async def test_a_deleted_topic_is_removed_from_brokers_and_name_servers(tmp_path
     async with fake_cluster(tmp_path) as fake:
         admin = Admin(fake.name_server)
 
-        await admin.delete_topic("Orders", cluster="DefaultCluster")
+        await admin.delete_topic("Orders", cluster="DefaultCluster", force=True)
         with pytest.raises(NoRoute):
             await admin.topic_route("Orders")
 
@@ -191,7 +191,7 @@ async def test_a_change_that_misses_a_name_server_reports_where_it_applied(
 
         with pytest.raises(Unreachable, match=applied):
             await admin.wipe_write_perm("broker-a")
-        await admin.delete_topic("Orders")
+        await admin.delete_topic("Orders", force=True)
         with pytest.raises(Unreachable) as caught:
             await Admin(DOWN_1).wipe_write_perm("broker-a")
 
@@ -201,7 +201,7 @@ async def test_a_change_that_misses_a_name_server_reports_where_it_applied(
 
 async def test_dead_letters_are_deleted_although_a_name_server_is_down(tmp_path: Path) -> None:
     async with fake_cluster(tmp_path) as fake:
-        await delete_group(Admin(f"{DOWN_1};{fake.name_server}"), "billing", clean=True)
+        await delete_group(Admin(f"{DOWN_1};{fake.name_server}"), "billing", clean=True, force=True)
 
     assert DeleteTopic(topic="%DLQ%billing") in fake.broker.changes
 

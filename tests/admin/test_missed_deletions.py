@@ -95,7 +95,7 @@ async def test_deleting_a_topic_during_an_outage_asks_for_a_repetition(tmp_path)
         await site.wait_listed("T", "a:4;b:4")
         await site.stop("b")
 
-        result = await site.run("deleteTopic -c DefaultCluster -t T", 3)
+        result = await site.run("deleteTopic -c DefaultCluster -t T --force", 3)
 
         assert "T may return with b; when that is available, repeat" in result.stderr
         assert "cannot be re-created" in result.stderr

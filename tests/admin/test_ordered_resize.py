@@ -150,7 +150,7 @@ async def test_a_stopped_consumer_group_blocks_a_resize_only_until_its_deadline(
         assert "billing (stopped) in a; T is open with a:4" in failed.stderr
         assert "publishing" not in failed.stderr
         await site.client.send("T", b"x", group="key")
-        assert "resizeTopic -t T" in (await site.run("spreadTopics -t T")).stderr
+        assert "resizeTopic -t T" in (await site.run("spreadTopics -t T --force")).stderr
         await site.wait_listed("T", "a:4;b:4")
 
 
@@ -483,9 +483,7 @@ async def test_a_dead_letter_is_popped_after_its_group_has_left_the_list(tmp_pat
             (await anext(consumer)).reject()
             await wait_drained(site.admin)
         await (await resizer_for(site.admin, None, add=["b"], remove=["a"])).run()
-        (move,) = await resizing.preview_update(
-            site.admin, [site.addresses["b"]], "T", write_queues=6
-        )
+        move = await resizing.preview(site.admin, "T", {"b": {"writeQueueNums": 6, "perm": 6}})
         assert () == move.unknown, "a preview does not sample unreadable queues"
 
         await site.run("resendDeadLetters -g jobs --all")

@@ -28,10 +28,8 @@ async def send_keys(site, topic="T"):
 
 
 async def move_of(site, topic="T"):
-    (move,) = await resizing.preview_update(
-        site.admin, [site.addresses["a"]], topic, write_queues=6
-    )
-    return move
+    perm = (await site.config("a", topic)).perm
+    return await resizing.preview(site.admin, topic, {"a": {"writeQueueNums": 6, "perm": perm}})
 
 
 async def test_each_command_asks_on_a_terminal_and_obeys_the_answer(tmp_path, terminal):
@@ -52,7 +50,7 @@ async def test_each_command_asks_on_a_terminal_and_obeys_the_answer(tmp_path, te
         }.items():
             refused = await site.run(line, 1, text="n\n")
             assert f"from a:4 + b:4 to {after}" in refused.stderr
-            assert "Move these keys?" in refused.stderr
+            assert "Make this change anyway?" in refused.stderr
             dry_run = await site.run(f"{line} --dry-run")
             assert (True, False) == (after in dry_run.stderr, "?" in dry_run.stderr)
             assert before == [await site.config(name, "T") for name in "ab"]
@@ -63,13 +61,14 @@ async def test_each_command_asks_on_a_terminal_and_obeys_the_answer(tmp_path, te
         assert 4 == (await site.config("b", "T")).perm
 
 
-async def test_a_script_gets_the_warning_on_standard_error_only(tmp_path):
+async def test_a_script_needs_force_and_gets_the_warning_on_standard_error(tmp_path):
     async with open_groups(tmp_path) as site:
         await site.create("T", "a")
         await send_keys(site)
         alias = site.addresses["b"].replace("127.0.0.1", "localhost")
 
-        result = await site.run(f"updateTopic -b {alias} -t T -r 4 -w 4")
+        await site.run(f"updateTopic -b {alias} -t T -r 4 -w 4", 1)
+        result = await site.run(f"updateTopic -b {alias} -t T -r 4 -w 4 --force")
 
         assert "from a:4 to a:4 + b:4 moves 50%" in result.stderr
         assert "its messages have message groups" in result.stderr
@@ -109,7 +108,7 @@ async def test_idempotency_keys_get_no_all_clear_for_a_move_between_groups(tmp_p
 
         for result in (spread, retired):
             assert "messages have idempotency keys" in result.stderr
-            assert "Move these keys?" in result.stderr
+            assert "Make this change anyway?" in result.stderr
 
 
 async def test_a_change_of_a_read_only_topic_is_compared_with_its_backlog(tmp_path):
@@ -166,12 +165,12 @@ async def test_the_consumers_of_another_kind_of_broker_are_asked(report, expecte
     assert expected == await ordering.consumes_in_order(requester, "", "G", GroupList())
 
 
-async def test_a_change_without_a_name_server_says_so_and_succeeds(tmp_path):
+async def test_a_change_without_a_name_server_says_so_and_can_be_forced(tmp_path):
     async with open_groups(tmp_path) as site:
         await site.create("T", "a")
         site.admin = Admin(f"127.0.0.1:{site.groups['a'].ports.reserve_any()}")
 
-        result = await site.run("updateTopic -b {a} -t T -w 2")
+        result = await site.run("updateTopic -b {a} -t T -w 2 --force")
 
         assert "may move its keys to other queues. Its current queues are unknown" in result.stderr
 
@@ -196,9 +195,9 @@ async def test_a_change_says_that_one_of_the_broker_groups_is_unreachable(tmp_pa
         await site.stop("b")
         await site.wait_listed("T", "a:4;b:4")
 
-        result = await site.run("updateTopic -b {a} -t T -w 6")
+        result = await site.run("updateTopic -b {a} -t T -w 6 -r 6", 1)
 
         assert "from a:4 + b:4 to a:6 + b:4" in result.stderr
         assert "backlog is unknown: broker group b is not registered" in result.stderr
-        result = await site.run("updateTopic -b {a} -t OnlyB")
+        result = await site.run("updateTopic -b {a} -t OnlyB", 1)
         assert "queues are unknown: broker group b is not registered" in result.stderr

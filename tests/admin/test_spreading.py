@@ -49,7 +49,7 @@ async def test_a_topic_is_spread_with_what_its_consumers_need(tmp_path):
 
         planned = await site.run("spreadTopics -t T --dry-run --json")
         assert None is await site.config("b", "T")
-        done = await site.run("spreadTopics -t T --json")
+        done = await site.run("spreadTopics -t T --json --force")
 
         document = json.loads(done.stdout)
         mode = {"brokerName": "b", "kind": "pop mode", "name": "T@billing"}

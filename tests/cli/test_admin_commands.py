@@ -271,7 +271,16 @@ def test_update_topic_keeps_settings_that_are_not_specified(
     dledger: Any, fake: FakeCluster, topic: str, given: tuple[str, ...], queues: tuple[int, int]
 ) -> None:
     ended = dledger(
-        "admin", "updateTopic", "-b", fake.broker_address, "-t", topic, "-a", "+k=v", *given
+        "admin",
+        "updateTopic",
+        "-b",
+        fake.broker_address,
+        "-t",
+        topic,
+        "-a",
+        "+k=v",
+        "--force",
+        *given,
     )
 
     assert 0 == ended.code, ended.err
@@ -285,6 +294,12 @@ WAITING = (
     " readQueueNums is 1."
     " To deliver them, run updateTopic -r 2"
 )
+
+
+def about_unread_queues(result: Any) -> list[str]:
+    return [line for line in result.err.splitlines() if "which no consumer reads" in line]
+
+
 WRITTEN = (
     "producers are sending to queue 1 of Orders on broker-a, which no consumer reads. To stop"
     " this, run updateTopic -w 1"
@@ -294,7 +309,10 @@ WRITTEN = (
 @pytest.mark.parametrize(
     "command, warnings",
     [
-        (("updateTopic", "-c", "DefaultCluster", "-t", "Orders", "-r", "1"), [WAITING, WRITTEN]),
+        (
+            ("updateTopic", "-c", "DefaultCluster", "-t", "Orders", "-r", "1", "--force"),
+            [WAITING, WRITTEN],
+        ),
         (("updateTopic", "-c", "DefaultCluster", "-t", "Orders", "-p", "6"), []),
         (("topicStatus", "-t", "Orders"), [WAITING, WRITTEN]),
         (("consumerProgress", "-g", "billing"), [WAITING, WRITTEN]),
@@ -310,13 +328,13 @@ def test_messages_that_no_consumer_reads_are_reported(
     fine = dledger("admin", *command, "-n", fake.name_server)
 
     assert (0, 0) == (ended.code, fine.code)
-    assert [f"dledger: {line}" for line in warnings] == ended.err.splitlines()
-    assert "" == fine.err
+    assert [f"dledger: {line}" for line in warnings] == about_unread_queues(ended)
+    assert [] == about_unread_queues(fine)
 
 
 def test_delete_topic(dledger: Any, fake: FakeCluster) -> None:
     ended = dledger(
-        "admin", "deleteTopic", "-n", fake.name_server, "-c", "DefaultCluster", "-t", "Orders"
+        "admin", "deleteTopic", "-n", fake.name_server, "-cDefaultCluster", "-tOrders", "--force"
     )
 
     assert ended.code == 0

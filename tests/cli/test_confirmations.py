@@ -18,7 +18,7 @@ from dledger_py.cli.admin.new_names import is_misspelling
 from dledger_py.client import connect
 from dledger_py.embedded import Options, ThreadedCluster
 from dledger_py.remoting.wire import properties as props
-from tests.admin.two_groups import without_broker_b
+from tests.admin.two_groups import SECRET, USER, without_broker_b
 from tests.polling import wait_until
 
 NUMBERS = count()
@@ -308,9 +308,11 @@ def test_a_count_that_runs_out_of_time_is_not_taken_for_zero(run, shop, monkeypa
 
 
 @pytest.mark.usefixtures("_no_log_lines")
-def test_a_broker_group_that_is_down_is_not_taken_for_empty(dledger, tmp_path):
+def test_a_broker_group_that_is_down_is_not_taken_for_empty(dledger, tmp_path, monkeypatch):
+    monkeypatch.setenv("DLEDGER_ACCESS_KEY", USER)
+    monkeypatch.setenv("DLEDGER_SECRET_KEY", SECRET)
     with without_broker_b(tmp_path, "killed") as scene:
-        options = "-n", scene.address, "--key-file", str(tmp_path / "key")
+        options = "-n", scene.address
         for line in ("deleteTopic -t Spare", "deleteSubGroup -g spare"):
             result = dledger("admin", *line.split(), *options)
             assert result.code == 1, result.err

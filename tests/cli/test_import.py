@@ -32,7 +32,7 @@ def test_old_and_new_values_are_shown_and_other_settings_are_kept(run_import, dl
 
     would = run_import("--dry-run", topics=topics, groups=groups)
     assert before == dledger("export").out
-    did = run_import(topics=topics, groups=groups)
+    did = run_import("--force", topics=topics, groups=groups)
     again = run_import(topics=topics, groups=groups)
 
     for ended in (would, did):
@@ -40,7 +40,7 @@ def test_old_and_new_values_are_shown_and_other_settings_are_kept(run_import, dl
             "topic Invoices changed readQueueNums 8 -> 2, reserve.time (not set) -> -1",
             "group billing changed consumeEnable true -> false",
         ] == [" ".join(line.split()) for line in ended.out.splitlines()[1:]]
-        assert "stop reading the highest-numbered queues of these topics: Invoices" in ended.err
+        assert "Invoices strands the messages that are sent to 6 queues" in ended.err
         assert "brokers manage them: TBW102" in ended.err
     assert "all definitions already exist" in again.out
     expected = json.loads(before)
@@ -90,10 +90,11 @@ def test_a_part_of_a_retry_policy_can_be_changed(run_import, dledger):
     assert policy == groups["billing"]["groupRetryPolicy"]
 
 
-def test_writable_queues_that_are_not_readable_cause_a_warning(run_import):
+def test_writable_queues_that_are_not_readable_need_force(run_import):
     ended = run_import(topics={"Refunds": {"readQueueNums": 4}})
 
-    assert "will not receive some messages in these topics: Refunds" in ended.err
+    assert 1 == ended.code
+    assert "Refunds strands the messages that are sent to 4 queues" in ended.err
 
 
 @pytest.mark.parametrize("topics", [{"Refunds": None}, {"comments": 8}])

@@ -2,6 +2,7 @@
 
 import json
 import time
+from functools import partial
 
 import pytest
 import trio
@@ -22,7 +23,7 @@ def test_a_misspelt_topic_is_reported_as_new_and_the_similar_topic_is_named(run)
     run("admin updateTopic -t Orders")
 
     preview = json.loads(run("admin updateTopic -t Ordres --dry-run --json").out)
-    created = run("admin updateTopic -t Ordres --retention 30D")
+    created = run("admin updateTopic -t Ordres --retention 30D --force")
     updated = run("admin updateTopic -t Ordres --retention 90m -a '+quota.bytes.per.second=10 MB'")
 
     assert (True, "Orders") == (preview["created"], preview["similarTopic"])
@@ -37,7 +38,7 @@ def test_a_consumer_groups_settings_are_printed_as_they_were_understood(run):
     run("admin updateSubGroup -g payments")
     options = "-r 5k -p '10s, 1m' --attributes +quota.bytes.per.second=10MB"
 
-    result = run(f"admin updateSubGroup -g paymnets {options}")
+    result = run(f"admin updateSubGroup -g paymnets {options} --force")
 
     assert (
         "Created the new consumer group paymnets: retryMaxTimes = 5000; groupRetryPolicy = "
@@ -86,7 +87,7 @@ def create_topic(cluster):
 
     yield create
     for topic in topics:
-        trio.run(Admin(cluster.address, 30).delete_topic, topic)
+        trio.run(partial(Admin(cluster.address, 30).delete_topic, topic, force=True))
 
 
 def moves(run, line):
@@ -98,7 +99,7 @@ def check_previews(run, cases):
     """Check each preview, that it changes nothing, and that the reset then agrees with it."""
     for line, expected in cases:
         assert [expected] == moves(run, line) == moves(run, line), line
-        (row,) = json.loads(run(f"admin {line} --json").out)
+        (row,) = json.loads(run(f"admin {line} --json --force").out)
         assert expected[1] in (None, row["offset"]), line
 
 

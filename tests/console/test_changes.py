@@ -55,7 +55,7 @@ async def test_a_topic_is_created_edited_and_deleted_after_previews(log):
                 await client.send("Jobs", b"job", queue=queue)
         page = await preview(visitor, "/topic/settings", name="Jobs", readQueueNums=4, perm=6)
         assert "stop reading queues 4 to 7 on broker-a" in page.text
-        assert "2 unconsumed messages will be unreachable" in page.text
+        assert "strands 2 unconsumed messages" in page.text
         await admin.update_topic("Jobs", perm=4, attributes="+lite.topic.expiration=5")
         await confirm(visitor, "/topic/settings", page)
         await change(visitor, "/topic/settings", name="Jobs", **{"lite.topic.expiration": ""})
@@ -63,7 +63,7 @@ async def test_a_topic_is_created_edited_and_deleted_after_previews(log):
         assert (4, 8, 4) == (config.read_queue_nums, config.write_queue_nums, config.perm)
         assert {"message.type": "FIFO"} == config.attributes
 
-        await admin.update_topic("Jobs", write_queues=4)
+        await admin.update_topic("Jobs", write_queues=4, force=True)
         assert "broker-a / 7 Not read 1" in (await visitor.get("/topic?name=Jobs")).text
 
         assert "system topic" in (await visitor.get("/topic/delete?name=TBW102")).text

@@ -91,7 +91,7 @@ async def test_the_offsets_of_a_group_that_has_consumed_nothing_are_not_cloned()
 
         assert "copied" not in await run(admin, clone, exit_code=1)
         await client.commit_offset("idle", "Orders", 0, receipt.queue_offset + 1)
-        assert "copied the offsets" in await run(admin, clone)
+        assert "copied the offsets" in await run(admin, f"{clone} --force")
 
 
 async def test_an_offset_is_not_reported_as_the_number_of_messages_ahead():

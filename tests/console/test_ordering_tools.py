@@ -80,7 +80,7 @@ async def test_pages_and_commands_show_lag_subscribers_and_blocked_groups():
             ("getLiteTopicInfo -p Sessions -l s1", f"agents {MARKUP}"),
             (f"getLiteClientInfo -g agents -c {MARKUP}", "Topic s1"),
             ("getLiteGroupInfo -g agents", "s1 2"),
-            ("resetOffsetByTime -g agents -t Sessions -l s1 -o 1", "broker-a -1 1"),
+            ("resetOffsetByTime -g agents -t Sessions -l s1 -o 1 --force", "broker-a -1 1"),
             ("getLiteGroupInfo -g agents -l s1", "broker-a 2 1 1"),
         ):
             assert text in await run(admin, line)

@@ -48,7 +48,7 @@ async def test_only_levels_with_messages_are_listed_with_the_application_s_numbe
             await visitor.get("/group?name=billing"),
             await visitor.get("/group/reset?group=billing&topic=Jobs&to=end"),
         ]
-        skipped = await table(admin, "skipAccumulatedMessage -g billing -t Jobs")
+        skipped = await table(admin, "skipAccumulatedMessage -g billing -t Jobs --force")
 
     assert ["-5", "0"] == last_cells(status, "broker") == last_cells(preview, "broker")
     assert ["-5", "0"] == last_cells(progress, "Jobs")[:2]

@@ -100,7 +100,7 @@ def test_a_terminal_is_asked_for_confirmation(monkeypatch, capsys, agrees):
         topic="T", old=None, new=None, messages=1200, size_bytes=3 << 20, unread={"billing": 7}
     )
 
-    confirmation.confirm_changes(shortenings=[loss], ask=True)
+    confirmation.confirm_changes([loss], ask=True)
 
     assert "1,200 messages (3 MiB). Not yet consumed: 7 by billing." in capsys.readouterr().err
     assert ([] if agrees else ["nothing was changed"]) == exits

@@ -52,7 +52,7 @@ async def test_every_page_shows_the_states_that_the_brokers_report(monkeypatch):
         for path in ("/groups", "/topic?name=Orders"):
             assert re.search(r"\d 3 0 1 0 1 1 \d+ second", (await visitor.get(path)).text)
         text = (await visitor.get("/topic/delete?name=Orders")).text
-        assert "and 4 messages that it has not consumed. 1 scheduled message will" in text
+        assert "4 unfinished messages of billing (3 ready, 1 retrying) and 1 scheduled" in text
         first = receipts[0].queue_offset
         dead = f"billing Dead 1 failed attempt Last error: {MARKUP}"
         for path, pattern in [

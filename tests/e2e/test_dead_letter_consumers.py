@@ -51,7 +51,7 @@ async def test_a_retry_survives_the_deletion_of_the_original_topic(rocketmq, kin
     async with open_shop(rocketmq) as (mq, admin):
         async with audited(mq, kind) as message:
             message.nack(retry_after=3600)
-        await admin.delete_topic("Orders")
+        await admin.delete_topic("Orders", force=True)
         await rocketmq.clock.advance(hours=2)
 
         async with audited(mq, next_kind) as message:
@@ -61,7 +61,7 @@ async def test_a_retry_survives_the_deletion_of_the_original_topic(rocketmq, kin
 async def test_a_forwarded_dead_letter_survives_the_deletion_of_the_original_topic(rocketmq):
     async with open_shop(rocketmq) as (mq, admin):
         await mq.send("Repairs", b"bad", properties={"RETRY_TOPIC": "Orders"}, delay=3600)
-        await admin.delete_topic("Orders")
+        await admin.delete_topic("Orders", force=True)
         await rocketmq.clock.advance(hours=2)
 
         async with audited(mq, "consumer", "Repairs") as message:

@@ -130,7 +130,7 @@ async def test_a_dead_letter_is_not_resent_to_a_group_that_was_unsubscribed(tmp_
                 await mq.send("T", b"bad")
                 async with getattr(mq, kind)("shop", "T", from_="first") as messages:
                     (await anext(messages)).reject()
-            await site.run("unsubscribeGroup -g shop -t T")
+            await site.run("unsubscribeGroup -g shop -t T --force")
 
             refused = await site.run("resendDeadLetters -g shop --all", 1)
             assert "has been unsubscribed" in str(refused.exception)

@@ -100,7 +100,7 @@ async def _store_jobs(mq, admin):
     await job_actions.discard_dead_letter(admin, "billing", discarded.id)
     await job_actions.purge(admin, "billing", "Purged", scheduled=True)
     await mq.send("Purged", "after the purge", delay=timedelta(days=1))
-    await admin.unsubscribe("billing", "Left")
+    await admin.unsubscribe("billing", "Left", force=True)
 
 
 async def _jobs(admin, state):

@@ -175,7 +175,7 @@ async def delete_a_topic(mq, admin):
     for n in range(3):
         await mq.send("KeptDeleted", b"d%d" % n)
     await mq.send("KeptDeleted", b"too late", delay=timedelta(minutes=30))
-    await admin.delete_topic("KeptDeleted")
+    await admin.delete_topic("KeptDeleted", force=True)
 
 
 async def fill(folder, *, kill):

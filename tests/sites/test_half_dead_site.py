@@ -71,7 +71,7 @@ async def test_tools_work_with_the_name_servers_of_both_sites(tmp_path, name_ser
         assert ["broker-a"] == [group.broker_name for group in await admin.topic_hosts(TOPIC)]
         assert await admin.wipe_write_perm("broker-a")
         assert await admin.add_write_perm("broker-a")
-        assert await admin.delete_topic(TOPIC)
+        assert await admin.delete_topic(TOPIC, force=True)
         assert TOPIC not in await admin.topic_list()
 
 
@@ -84,6 +84,6 @@ async def test_a_broker_queries_the_name_server_that_has_the_route(tmp_path):
 
         for table in tables:  # Either may be the one that the broker queries first.
             route = table.topic_route(TOPIC)
-            table.delete_topic(TOPIC)
+            table.delete_topic(TOPIC, force=True)
             assert b"broker-a" in await registrar.query_name_servers(GetRoute(topic=TOPIC))
             table.register_topic(TOPIC, route.queue_datas)

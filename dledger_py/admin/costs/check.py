@@ -15,6 +15,7 @@ from attrs import frozen
 
 from dledger_py.admin.requests.missing_groups import describe_missing, missing_so_far
 from dledger_py.client.errors import Indefinite, Refused, ResponseError
+from dledger_py.remoting.wire.codes import ResponseCode
 
 
 class Consequence(Protocol):
@@ -65,13 +66,15 @@ def require_harmless(consequences: Iterable[Consequence]) -> None:
 async def or_unknown(change: str, count: Awaitable[Sequence[Consequence]]) -> list[Consequence]:
     """Return the consequences of a *change*, and a cost for whatever could not be counted.
 
-    *change* is the subject of a sentence, such as `Deleting topic Orders`. Only a failure to
-    connect is raised, because the change itself would fail in the same way.
+    *change* is the subject of a sentence, such as `Deleting topic Orders`. An invalid change and a
+    failure to connect are raised, because the change itself would fail in the same way.
     """
     reasons, consequences = list[str](), list[Consequence]()
     try:
         consequences += await count
     except (ResponseError, Indefinite) as error:
+        if isinstance(error, ResponseError) and error.code == ResponseCode.INVALID_PARAMETER:
+            raise
         reasons.append(str(error.args[0]))
     if missing := missing_so_far():
         reasons.append(describe_missing(missing))

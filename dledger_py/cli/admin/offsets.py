@@ -1,7 +1,7 @@
 """The `dledger admin` commands that move or copy a consumer group's offsets."""
 
 from collections import Counter
-from contextlib import suppress
+from contextlib import nullcontext, suppress
 from typing import Any, Final
 
 import click
@@ -111,8 +111,10 @@ def _reset(
 
     if dry_run:
         _show_moves(run_admin(preview), f"reset {change}", as_json=as_json)
-    costs = run_admin(reset_preview.costs_of_reset, group, topic, **target)
-    confirm_changes(costs, ask=not (force or dry_run))
+    # Apache's brokers can reset a queue for which they report no progress.
+    with suppress(UnknownName) if force else nullcontext():
+        costs = run_admin(reset_preview.costs_of_reset, group, topic, **target)
+        confirm_changes(costs, ask=not (force or dry_run))
     if not dry_run:
         offsets = run_admin(groups.reset, group, topic, **target, force=True)
         empty = set() if as_json else run_admin(_empty_levels, topic)
@@ -225,7 +227,8 @@ def clone_offsets(
             raise UnknownName(
                 f"consumer group {source!r} has not consumed any messages from topic {topic!r}"
             )
-        await groups.any_settings(admin, destination)  # This raises for an unknown group.
+        if dry_run or not force:
+            await groups.any_settings(admin, destination)  # This raises for an unknown group.
         if dry_run:
             return await reset_preview.preview_clone(admin, source, destination, topic)
         return ()

@@ -21,6 +21,7 @@ from dledger_py.cli.terminal.output import hint, print_json, print_result, say
 from dledger_py.cli.terminal.remainders import print_remainders
 from dledger_py.remoting.commands.json_bodies import plain
 from dledger_py.remoting.commands.peers import Stage
+from dledger_py.remoting.commands.queue_lists import is_ordered
 
 NEXT_STEPS: Final = {
     "open": "Topics that were created in the meantime may need spreadTopics.",
@@ -149,10 +150,11 @@ async def _preview_reopening(group: Group) -> list[Consequence]:
     if group.stage is Stage.OPEN:
         return []
     own = await group.read()
-    writable = {
-        topic: plain(config) for topic, config in own.topics.items() if own.is_writable(topic)
+    changes = {
+        topic: {group.name: plain(config)}
+        for topic, config in own.topics.items()
+        if own.is_writable(topic) and not is_ordered(config)  # Only a resize returns those.
     }
-    changes = {topic: {group.name: settings} for topic, settings in writable.items()}
     return await removal.preview_topics(group.admin, changes)
 
 

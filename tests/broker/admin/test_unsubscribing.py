@@ -202,7 +202,7 @@ async def test_every_broker_group_is_changed_unless_one_of_them_refuses(tmp_path
         assert [[GROUP], [GROUP]] == [readers_of(state, TOPIC) for state in states]
         await wait_until(lambda: table.consumer_group(GROUP) is None)
 
-        assert 2 == await admin.unsubscribe(GROUP, TOPIC)
+        assert 2 == await admin.unsubscribe(GROUP, TOPIC, force=True)
         assert [[], []] == [readers_of(state, TOPIC) for state in states]
 
 

@@ -17,7 +17,16 @@ from tests.polling import PATIENCE_S, wait_until
 async def create(cluster, how):
     client = await cluster.client()
     if how == "updateTopic":
-        arguments = ["admin", "updateTopic", "-n", cluster.address, "-t", "orders", "-r4", "-w4"]
+        arguments = [
+            "admin",
+            "updateTopic",
+            "-n",
+            cluster.address,
+            "-torders",
+            "-r4",
+            "-w4",
+            "--force",
+        ]
         result = await trio.to_thread.run_sync(CliRunner().invoke, cli, arguments)
         assert "Created the new topic" in result.output
     else:

@@ -283,8 +283,8 @@ async def test_a_removal_shows_its_effect_and_needs_all_other_groups(tmp_path, m
             with pytest.raises(ClientError, match=error):
                 await preview(name)
 
-        (move,), others = await preview(B, C)
+        _stranded, move, others = await preview(B, C)
         assert ("orders", {A: 4, B: 4, C: 4}, {A: 4}) == (move.topic, move.before, move.after)
-        assert ["another"] == others
+        assert "also move in another" in str(others)
         assert (A,) == await removal.remove(cluster.admin, frozenset((B, C)))
         assert {A: 4} == cluster.queue_list("orders")

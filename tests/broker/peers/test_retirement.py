@@ -74,7 +74,8 @@ async def test_keys_leave_a_retiring_group_until_it_is_reopened(tmp_path):
             assert A == (await client.send("T", b"x", idempotency_key=key * 2)).broker
         assert {A: 4} == cluster.queue_list("ordered")
 
-        await retire(cluster, "--reopen")
+        await retire(cluster, "--reopen", code=1)
+        await retire(cluster, "--reopen --force")
         assert [A, B] == cluster.writable("T")
         assert [{A: 4, B: 4}, {A: 4}] == [cluster.queue_list(topic) for topic in ("T", "ordered")]
         await send_to_b(cluster, "T")
@@ -83,7 +84,7 @@ async def test_keys_leave_a_retiring_group_until_it_is_reopened(tmp_path):
 async def test_health_shows_a_retirement_and_add_write_perm_does_not_end_it(tmp_path):
     async with open_cluster(tmp_path) as cluster:
         await cluster.create_topic("T")
-        await retire(cluster)
+        await retire(cluster, "--force")
 
         with pytest.raises(ResponseError, match=f"retireBrokerGroup -b {B} --reopen"):
             await cluster.admin.add_write_perm(B)
@@ -124,7 +125,7 @@ async def test_a_retirement_names_the_resize_that_it_must_wait_for(tmp_path):
 async def test_simultaneous_retirements_leave_a_group_open(tmp_path, monkeypatch):
     async def preview_while_the_other_group_closes(admin, *_):
         await (await retirement.find(admin, A)).set_stage(Stage.RETIRING)
-        return (), ()
+        return []
 
     monkeypatch.setattr(removal, "preview_topics", preview_while_the_other_group_closes)
     async with open_cluster(tmp_path) as cluster:
@@ -198,7 +199,7 @@ async def test_everything_that_a_group_holds_is_listed_and_blocks_its_removal(tm
         await Groups(cluster.admin).run("spreadTopics --all --force")
         await cluster.admin.update_topic_perm("rooms", 4, cluster="DefaultCluster")
 
-        await retire(cluster)
+        await retire(cluster, "--force")
         await send_to_b(cluster, "%RETRY%billing")  # A sealed group still accepts these.
         await send_to_b(cluster, "%RETRY%billing", reconsume_times=99)
         left = rows(await retire(cluster, "--remove", code=1))
@@ -261,7 +262,7 @@ async def test_consumers_get_no_queues_of_drained_topics(tmp_path):
         await (await retirement.find(cluster.admin, B)).set_stage(Stage.RETIRING)
         for _ in range(2):  # Outdated routes still work, and the fast path caches the topic.
             await client.send("unread", b"x", queue=Queue("unread", B, 0))
-        await retire(cluster)
+        await retire(cluster, "--force")
         assert ["unread", "delayed", "dead"] == read_at_b()
         with pytest.raises(Refused):
             await client.send("unread", b"x", queue=Queue("unread", B, 0))
@@ -269,7 +270,7 @@ async def test_consumers_get_no_queues_of_drained_topics(tmp_path):
             await send_to_b(cluster, "unread")
 
         await client.commit_offset("billing", "drained", 0, 0, broker=B)
-        await retire(cluster)
+        await retire(cluster, "--force")
         assert list(topics) == read_at_b()
 
 
@@ -318,7 +319,7 @@ async def test_a_message_that_follows_the_inspection_prevents_the_removal(tmp_pa
 async def test_a_group_that_is_down_is_not_empty(tmp_path, monkeypatch):
     monkeypatch.setattr(retirement, "POLLS_MAX", 1)
     async with open_cluster(tmp_path) as cluster:
-        await retire(cluster)
+        await retire(cluster, "--force")
         await cluster.stop(B)
 
         assert "what it holds is unknown" in await retire(cluster, "--remove --force", code=1)
@@ -351,8 +352,9 @@ async def test_a_removed_group_stays_forgotten(tmp_path, killed_after):
         dead = min({*voters} - {leader})
         await processes.stop(dead)
 
-        await retire(cluster)
+        await retire(cluster, "--force")
         assert [("lag", "T", "")] == list(rows(await retire(cluster, "--remove", code=1)))
+        await retire(cluster, "--remove --abandon T", code=1)
         for name in processes.nodes:
             with pytest.raises(ResponseError, match="keeps its data"):
                 await discard(processes, name)
@@ -365,7 +367,7 @@ async def test_a_removed_group_stays_forgotten(tmp_path, killed_after):
             states = [processes[name].context.state for name in processes.nodes]
             await wait_until(lambda: all(s.closure.stage == Stage.RETIRED for s in states))
             await discard(processes, leader)
-        report = await retire(cluster, "--remove --abandon T")
+        report = await retire(cluster, "--remove --abandon T --force")
 
         def have_no_data():
             return all(processes[name].monitor.is_waiting() for name in processes.nodes)

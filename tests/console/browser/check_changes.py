@@ -80,7 +80,7 @@ def test_a_topic_is_created_changed_and_deleted(tab, portal, cluster):
     tab.click("Settings", "Read only on broker-b")
     tab.inspect("topic-settings")
     tab.fill(readQueueNums="4")
-    tab.click("Preview", "1 unconsumed message will be unreachable")
+    tab.click("Preview", "strands 1 unconsumed message")
     tab.inspect("topic-settings-preview")
     tab.click("Cancel", "Lite topic expiration")
     tab.fill(writeQueueNums="4")

@@ -7,5 +7,5 @@
 20.544 Dledger line='admin deleteTopic -t Sessions --force' insists=True
 23.302 Send name=m24 key=k2 count=4 every_s=4
 31.91 Send name=m26 topic=Sessions producer=p2 key=k2,k1,k3, count=3
-34.624 Dledger line='admin skipAccumulatedMessage -g audit -t %DLQ%billing' late_at=1 repeats=1
+34.624 Dledger line='admin skipAccumulatedMessage -g audit -t %DLQ%billing --force' late_at=1 repeats=1
 41.27 Consume name=c34 group=audit kind=ordered-push topics=%DLQ%billing concurrency=4 attempts=2 work_s=6 fails=some failure=reject

@@ -5,4 +5,4 @@
 2 Consume name=c kind=keyed-pop
 3 Dledger line='admin resizeTopic -t Orders --remove broker-a --route-wait 8s'
 15 Dledger line='admin resetOffsetByTime -g billing -t Orders -s 0' previews=True
-17 Dledger line='admin skipAccumulatedMessage -g billing -t Orders' previews=True
+17 Dledger line='admin skipAccumulatedMessage -g billing -t Orders --force' previews=True

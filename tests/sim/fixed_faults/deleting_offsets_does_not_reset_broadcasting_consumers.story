@@ -4,4 +4,4 @@
 1 Consume name=listener kind=broadcast
 4 Send name=m count=2
 6 Consume name=visitor for_s=0.5
-9 Dledger line='admin deleteSubGroup -g billing -r true'
+9 Dledger line='admin deleteSubGroup -g billing -r true --force'

@@ -4,5 +4,5 @@
 3 Consume name=c1 kind=ordered-push
 4 Send name=m count=8
 12 Dledger line='site switch west'
-13 Dledger line='admin deleteSubGroup -g billing -r true' interrupts=True
+13 Dledger line='admin deleteSubGroup -g billing -r true --force' interrupts=True
 50 Send name=n key=k1

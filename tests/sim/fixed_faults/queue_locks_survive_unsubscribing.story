@@ -5,6 +5,6 @@
 3 Consume name=c1 kind=ordered-push work_s=15
 4 Send name=m key=k1
 6 Dledger line='site switch west'
-7 Dledger line='admin unsubscribeGroup -g billing -t Orders' interrupts=True
+7 Dledger line='admin unsubscribeGroup -g billing -t Orders --force' interrupts=True
 8 Consume name=c0 kind=ordered-push
 20 Send name=n key=k1

@@ -4,4 +4,4 @@
 1 Consume name=c
 2 Send name=m count=4
 3 Dledger line='admin resizeTopic -t Orders -w 1 --timeout 10s --route-wait 8s'
-15 Dledger line='admin deleteSubGroup -g billing -r true' interrupts=True
+15 Dledger line='admin deleteSubGroup -g billing -r true --force' interrupts=True
