@@ -81,7 +81,7 @@ async def test_one_more_topic_or_group_costs_the_same_among_many(monkeypatch):
             async with mq.consumer(f"{name}-reader", name, from_="first") as messages:
                 (await anext(messages)).ack()
             await call(DeleteGroup(group_name=name, clean_offset=True))
-            await admin.delete_topic(name)
+            await admin.delete_topic(name, force=True)
 
         async def least_work(prefix):
             """Return the lowest line count of each function, and the shortest duration."""

@@ -13,12 +13,13 @@ from attrs import frozen
 
 from dledger_py.admin import Admin, NeedsForce, groups, message_states
 from dledger_py.admin.broker_groups import settings
+from dledger_py.admin.costs import unfinished
 from dledger_py.broker.admin import unfinished_work
 from dledger_py.cli.admin.new_names import is_misspelling
 from dledger_py.client import connect
 from dledger_py.embedded import Options, ThreadedCluster
 from dledger_py.remoting.wire import properties as props
-from tests.admin.two_groups import SECRET, USER, without_broker_b
+from tests.admin.two_groups import SECRET, USER, open_two_groups, without_broker_b
 from tests.polling import wait_until
 
 NUMBERS = count()
@@ -355,3 +356,15 @@ def test_a_slip_is_a_misspelling(name, other):
 )
 def test_numbered_and_parallel_names_are_not_misspellings(name, other):
     assert not is_misspelling(name, other)
+
+
+@pytest.mark.usefixtures("_no_log_lines")
+async def test_a_user_who_may_delete_a_group_may_count_its_work(tmp_path):
+    async with open_two_groups(tmp_path) as scene:
+        await scene.admin.allow("ann", ["Group:spare"], ["Delete"])
+        ann = Admin(scene.address, 30, access_key="ann", secret_key=SECRET)
+        addresses = scene.addresses.values()
+
+        assert [] == await unfinished.of_group_deletion(ann, addresses, "spare", clean=True)
+        (cost,) = await unfinished.of_group_deletion(ann, addresses, "billing", clean=True)
+        assert "could not be counted" in str(cost)

@@ -220,3 +220,20 @@ async def test_users_and_policies_are_managed_without_leaks_or_lockouts(tmp_path
         assert "private" in (await ada.get("/messages?q=k")).text
         assert 303 == (await change(ada, "/topic/delete", name="Orders")).status
         await root.wait_for("/topics", "no application topics")
+
+
+async def test_attributes_that_strand_a_backlog_are_saved_only_after_a_confirmation():
+    async with open_orders() as (visitor, admin):
+        await groups.update(admin, "idle", {})
+        await groups.reset(admin, "idle", "Orders", at_ms=0)
+        async with connect(admin.name_servers, timeout_s=30) as client:
+            await client.send("Orders", b"order")
+
+        async def attributes():
+            return (await groups.settings(admin, "idle"))[0].config.attributes
+
+        page = await visitor.submit("/group/attributes?group=idle", **{"lite.bind.topic": "Rooms"})
+        assert "Changing lite.bind.topic of idle strands" in page.text
+        assert {} == await attributes()
+        await confirm(visitor, "/group/attributes", page)
+        assert {"lite.bind.topic": "Rooms"} == await attributes()

@@ -84,6 +84,6 @@ async def test_a_broker_queries_the_name_server_that_has_the_route(tmp_path):
 
         for table in tables:  # Either may be the one that the broker queries first.
             route = table.topic_route(TOPIC)
-            table.delete_topic(TOPIC, force=True)
+            table.delete_topic(TOPIC)
             assert b"broker-a" in await registrar.query_name_servers(GetRoute(topic=TOPIC))
             table.register_topic(TOPIC, route.queue_datas)

@@ -41,7 +41,7 @@ async def prepare(cluster):
     await cluster.wait_leaders()
     admin = cluster.admin()
     await admin.create_user("root", KEYS["secret_key"], super_user=True)
-    await admin.update_topic("Orders", read_queues=1, write_queues=1)
+    await admin.update_topic("Orders", read_queues=1, write_queues=1, force=True)
     await groups.update(admin, "billing", {})
 
 
@@ -65,7 +65,7 @@ def test_a_topic_is_created_changed_and_deleted(tab, portal, cluster):
         async with connect(cluster.namesrv_address, timeout_s=30, **KEYS) as client:
             await client.send("Refunds", order(1), queue=7)
         address = (await cluster.admin().masters(None, None))[1]
-        await cluster.admin().update_topic("Refunds", broker_address=address, perm=4)
+        await cluster.admin().update_topic("Refunds", broker_address=address, perm=4, force=True)
 
     tab.open("/topics", "Orders")
     tab.click("Create a topic", "Read queues")

@@ -7,6 +7,7 @@ import time
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 from datetime import UTC, datetime, timedelta
+from functools import partial
 from importlib import import_module
 from types import SimpleNamespace
 
@@ -353,7 +354,7 @@ def test_a_task_whose_message_is_lost_gets_another(shop, loss):
     if loss == "purge":
         shop.purge()
     else:
-        anyio.run(Admin(shop.rocketmq.address).delete_topic, TOPIC)
+        anyio.run(partial(Admin(shop.rocketmq.address).delete_topic, TOPIC, force=True))
     shop.sweep(100)
     assert ["lost"] == shop.run_all()
 

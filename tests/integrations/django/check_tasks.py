@@ -2,6 +2,7 @@
 
 import sys
 from datetime import UTC, datetime, timedelta
+from functools import partial
 from importlib import import_module
 from zoneinfo import ZoneInfo
 
@@ -341,7 +342,7 @@ def test_a_deleted_topic_is_created_again_with_its_levels(jobs, work, rocketmq, 
     jobs.record.enqueue("before")
     with work() as worker:
         worker.wait_idle()
-        anyio.run(Admin(rocketmq.address).delete_topic, "tasks-default")
+        anyio.run(partial(Admin(rocketmq.address).delete_topic, "tasks-default", force=True))
         jobs.record.using(**options).enqueue("after")
         block_until(lambda: ["before", "after"] == jobs.calls)
     assert {(201, "PRIORITY")} == shapes(rocketmq.address, "tasks-default")
