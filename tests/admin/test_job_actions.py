@@ -205,7 +205,7 @@ async def test_a_message_that_fails_after_its_purge_is_not_retried(shop):
 async def test_skipping_the_backlog_drops_the_failed_messages_in_the_wheel(shop, monkeypatch):
     await in_wheel(shop, monkeypatch)
 
-    await groups.reset(shop.admin, shop.name, shop.name)
+    await groups.reset(shop.admin, shop.name, shop.name, force=True)
 
     await shop.advance(2 * HOUR_S)
     assert {} == await shop.counts()
@@ -424,7 +424,7 @@ async def test_below_level_8_a_purge_is_refused_and_a_resend_finds_earlier_copie
         with pytest.raises(ResponseError, match="feature level 8"):
             await job_actions.purge(shop.admin, shop.name, shop.name)
         assert ([""] * 3, ["resent"] * 3) == (await shop.resend(), await shop.resend())
-        assert await groups.reset(shop.admin, shop.name, shop.name)
+        assert await groups.reset(shop.admin, shop.name, shop.name, force=True)
 
 
 async def test_a_push_consumer_drops_what_it_had_prefetched_before_a_purge(shop, caplog):

@@ -91,7 +91,7 @@ def test_a_dry_run_counts_what_a_pop_group_has_finished_and_mentions_retries(run
         2
     ]
     assert {"ready": 1} == counts(run, "jobs")
-    run(f"admin {advice}")
+    run(f"admin {advice} --force")
     assert {} == counts(run, "jobs")
 
 
@@ -149,7 +149,7 @@ def test_the_summary_of_a_reset_names_the_part_of_the_topic_that_it_affects(run,
     client.send("Chats", b"x", lite_topic="ada")
 
     for options, scope in [
-        ("-g chats -l ada", "lite topic ada"),
+        ("-g chats -l ada --force", "lite topic ada"),
         ("-g archive -q 0 -b broker-a --dry-run", "queue 0 of broker group broker-a"),
     ]:
         summary = run(f"admin resetOffsetByTime -t Chats -s -1 {options}").err
@@ -204,7 +204,7 @@ def test_a_topic_that_the_consumers_have_left_is_shown_until_it_is_released(run,
         listing = run("admin consumerProgress -t Old")
         assert "movers 1 CLUSTERING 0.00 3" in " ".join(listing.out.split())
         assert "run unsubscribeGroup -g movers -t Old" in listing.err
-        for options in ("--dry-run", ""):
+        for options in ("--dry-run", "--force"):
             result = run(f"admin unsubscribeGroup -g movers -t Old {options}")
             assert "movers from Old, leaving 3 unconsumed messages" in result.out
             assert "no other consumer group reads Old" in result.err
@@ -221,4 +221,5 @@ def test_a_stopped_group_is_not_advised_to_unsubscribe_but_can_release_messages(
     client.send("Shared", b"x")
 
     assert "unsubscribeGroup" not in run("admin consumerProgress -t Shared").err
-    assert "releasing 1 unconsumed" in run("admin unsubscribeGroup -g resting -t Shared").out
+    result = run("admin unsubscribeGroup -g resting -t Shared --force")
+    assert "releasing 1 unconsumed" in result.out

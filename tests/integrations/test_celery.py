@@ -13,6 +13,7 @@ import time
 import traceback
 from contextlib import contextmanager, suppress
 from datetime import UTC, datetime, timedelta
+from functools import partial
 from importlib.util import find_spec
 from pathlib import Path
 from urllib.parse import quote
@@ -543,7 +544,7 @@ def test_a_binding_is_stored_again_after_its_record_is_gone(address):
         owner.bind(binding)
         mq.send("kept-bindings", b"[not a binding", tag="bound", queue=0)
         assert ([binding], 2) == (owner.current("work"), len(stored(mq, "kept-bindings")))
-        anyio.run(Admin(address).delete_topic, "kept-bindings")
+        anyio.run(partial(Admin(address).delete_topic, "kept-bindings", force=True))
         block_until(
             lambda: (
                 owner.current("work")
@@ -789,7 +790,7 @@ def test_a_deleted_priority_queue_is_created_again_with_its_levels(url, address)
     with Connection(url) as connection, Connection(url) as other:
         publish = connection.Producer().publish
         publish("before", routing_key="deleted", priority=1, declare=[queue])
-        anyio.run(Admin(address).delete_topic, "deleted")
+        anyio.run(partial(Admin(address).delete_topic, "deleted", force=True))
         with pytest.raises(ChannelError, match="NOT_FOUND"):
             other.default_channel.queue_declare("deleted", passive=True)
         assert 0 == connection.default_channel.queue_declare("deleted", passive=True).message_count
@@ -802,7 +803,7 @@ def test_a_temporary_queue_continues_after_its_broker_has_restarted_empty(url, a
     with Connection(url) as connection:
         connection.Producer().publish("unheard", exchange=exchange, declare=[exchange])
         Queue("earlier", exchange, exclusive=True)(connection).declare()
-        anyio.run(Admin(address).delete_topic, "restarted-exchange")
+        anyio.run(partial(Admin(address).delete_topic, "restarted-exchange", force=True))
         queue = Queue("listener", exchange, exclusive=True)(connection)
         queue.declare()
         connection.Producer().publish("before", exchange=exchange)

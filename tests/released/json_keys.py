@@ -151,10 +151,10 @@ async def messages(shell, folder):
         await run("admin consumerProgress")
         await run("admin updateSubGroup", "-g audit")
         for dry_run in ("--dry-run", ""):
-            await run("admin cloneGroupOffset", f"-s billing -d audit -t Orders {dry_run}")
+            await run("admin cloneGroupOffset", f"-s billing -d audit -t Orders --force {dry_run}")
             await run("admin resetOffsetByTime", f"-g audit -t Orders -s 0 {dry_run}")
-            await run("admin skipAccumulatedMessage", f"-g audit -t Orders {dry_run}")
-        await run("admin unsubscribeGroup", "-g audit -t Orders")
+            await run("admin skipAccumulatedMessage", f"-g audit -t Orders --force {dry_run}")
+        await run("admin unsubscribeGroup", "-g audit -t Orders --force")
 
 
 async def jobs(shell, folder):
@@ -241,9 +241,9 @@ async def definitions(shell, folder):
         await run("admin quota clear", "-t Orders")
         await run("export")
         await run("export", f"{folder}/definitions.json")
-        await run("admin deleteSubGroup", "-g billing")
+        await run("admin deleteSubGroup", "-g billing --force")
         await run("import", f"{folder}/definitions.json --dry-run")
-        await run("admin deleteTopic", "-t Orders")
+        await run("admin deleteTopic", "-t Orders --force")
 
 
 async def broker_groups(shell, folder):

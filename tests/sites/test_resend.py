@@ -139,13 +139,13 @@ async def test_changes_to_topics_are_respected(tmp_path, run, file):
     topics = [(name, "") for name in names] + [("kv", COMPACTED)]
     async with promoted(tmp_path, *topics) as (sites, _new):
         admin = sites.admin
-        await admin.delete_topic("deleted")
-        await admin.delete_topic("recreated")
+        await admin.delete_topic("deleted", force=True)
+        await admin.delete_topic("recreated", force=True)
         await admin.update_topic("recreated")
-        await admin.update_topic("read-only", perm=4)
-        await admin.update_topic("typed", attributes="+message.type=LITE")
+        await admin.update_topic("read-only", perm=4, force=True)
+        await admin.update_topic("typed", attributes="+message.type=LITE", force=True)
         for topic in ("smaller", "kv"):
-            await admin.update_topic(topic, read_queues=1, write_queues=1)
+            await admin.update_topic(topic, read_queues=1, write_queues=1, force=True)
         lines = [line(b"x", {"KEYS": "k"}, topic=t, queueId=3) for t in (*names, "kv", "only-old")]
         write(file, *lines, END)
         result, err = await run(sites, "resend", file, code=1)
@@ -345,7 +345,7 @@ async def test_idempotency_keys_apply_before_and_after_a_resend(tmp_path, run, f
         return line(body, {props.IDEMPOTENCY_KEY: key}, **fields)
 
     async with two_sites(tmp_path) as sites:
-        await sites.admin.update_topic("T", read_queues=1, write_queues=1)
+        await sites.admin.update_topic("T", read_queues=1, write_queues=1, force=True)
         async with connect(sites.admin.name_servers) as client:
             await client.send("T", b"shared", idempotency_key="shared")
         async with only_at(sites):

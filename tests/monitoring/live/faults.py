@@ -195,17 +195,19 @@ class Faults:
         await self._wait_event("retention.room_running_out", leader)
         self.disks[leader].remove_ballast()
         await self._wait_event("retention.room_recovered", leader)
-        await settings.update(admin, dict.fromkeys(changes, ""), cluster="DefaultCluster")
+        await settings.update(
+            admin, dict.fromkeys(changes, ""), cluster="DefaultCluster", force=True
+        )
 
     async def messages_expired_unread(self) -> None:
         admin = self.cluster.admin()
         for _ in range(3):
             await self.mq.send("Letters", random.randbytes(SEGMENT_BYTES // 2))
-        await settings.update(admin, {"retentionBytes": "1"}, cluster="DefaultCluster")
+        await settings.update(admin, {"retentionBytes": "1"}, cluster="DefaultCluster", force=True)
         await self.prometheus.fires("MessagesExpiredUnread", consumer_group="post", topic="Letters")
         await self._wait_event("retention.deleted_unread", "post")
         await settings.update(admin, {"retentionBytes": "0"}, cluster="DefaultCluster")
-        await groups.delete(admin, "post", clean=True, cluster="DefaultCluster")
+        await groups.delete(admin, "post", clean=True, cluster="DefaultCluster", force=True)
 
     async def archive_failing(self) -> None:
         admin, leader = self.cluster.admin(), await self.cluster.wait_leader()
@@ -217,7 +219,7 @@ class Faults:
         await admin.update_topic("History", attributes="+reserve.mode=forever")
         for _ in range(5):
             await self.mq.send("History", random.randbytes(SEGMENT_BYTES // 2))
-        await settings.update(admin, {"retentionBytes": "1"}, cluster="DefaultCluster")
+        await settings.update(admin, {"retentionBytes": "1"}, cluster="DefaultCluster", force=True)
         await self.prometheus.fires("ArchiveFailing", member=leader)
         await self.prometheus.fires("TrimmingDelayed", node_id="broker-a")
         await self._wait_event("archive.trimming_delayed", leader)
@@ -247,8 +249,8 @@ class Faults:
             await self.prometheus.fires("ChunksMissing", member=leader)
         await self._wait_event("archive.damage_found", leader)
         admin = self.cluster.admin()
-        await admin.delete_topic("History")
-        await groups.delete(admin, "historian", clean=True, cluster="DefaultCluster")
+        await admin.delete_topic("History", force=True)
+        await groups.delete(admin, "historian", clean=True, cluster="DefaultCluster", force=True)
 
     async def archive_table_filling(self) -> None:
         admin, forever = self.cluster.admin(), "+reserve.mode=forever"
@@ -257,10 +259,10 @@ class Faults:
             await self.mq.send("Wide", b"x", queue=queue)
         for _ in range(5):
             await self.mq.send("Wide", random.randbytes(SEGMENT_BYTES // 2))
-        await settings.update(admin, {"retentionBytes": "1"}, cluster="DefaultCluster")
+        await settings.update(admin, {"retentionBytes": "1"}, cluster="DefaultCluster", force=True)
         await self.prometheus.fires("ArchiveTableFilling", node_id="broker-a")
         await settings.update(admin, {"retentionBytes": "0"}, cluster="DefaultCluster")
-        await admin.delete_topic("Wide")
+        await admin.delete_topic("Wide", force=True)
 
     def _archive(self, node: str) -> Path:
         return self.cluster.layout.data_path(node) / "archive"

@@ -87,9 +87,12 @@ def purged(case: Case) -> object:
 def skipped_by_a_reset(case: Case) -> object:
     """by resetting or copying the group's offsets"""
     since_s = max(case.began_s, case.message.due_s)
-    return case.has_command("skipAccumulatedMessage", "cloneGroupOffset", since_s=since_s) or any(
-        reset.time_s >= case.message.due_s - 1
-        for reset in case.commands("resetOffsetByTime", since_s=since_s)
+    resets = "skipAccumulatedMessage", "cloneGroupOffset", "resetOffsetByTime"
+    return any(
+        reset.name != "resetOffsetByTime" or reset.time_s >= case.message.due_s - 1
+        for reset in case.commands(*resets, since_s=since_s)
+        # A scheduled message that becomes due during the command arrives after the count.
+        if reset.may_cost(case.message) or case.message.due_s + 1 >= reset.began_s
     )
 
 
@@ -192,7 +195,8 @@ def resent(case: Case) -> object:
 @excuse(*SKIPS, Rule.OVERLAP, page="guide/operations/topics-and-groups")
 def topic_deleted(case: Case) -> object:
     """Deleting a topic removes its messages"""
-    return case.has_command("deleteTopic", since_s=case.message.began_s)
+    deletions = case.commands("deleteTopic", since_s=case.message.began_s)
+    return any(deletion.may_cost(case.message) for deletion in deletions)
 
 
 @excuse(
@@ -221,6 +225,7 @@ def group_forgotten(case: Case) -> object:
         ):
             until_s = case.history.effect_until_s(command)
             has_run = any(run.began_s <= until_s for run in case.delivery.runs)
+            drops &= command.may_cost(case.message)
             if case.rule not in SKIPS or (drops and (has_run or source != case.message.topic)):
                 return True
     return False
@@ -260,7 +265,7 @@ def read_queues_removed(case: Case) -> object:
     return any(
         int(command.option("-r") or 1) <= case.message.queue_id and command.began_s > SET_UP_S
         for command in changes
-        if command.name == "import" or command.option("-r")
+        if (command.name == "import" or command.option("-r")) and command.may_cost(case.message)
     )
 
 
@@ -294,7 +299,7 @@ def owed_after_a_topic_was_drained(case: Case) -> object:
 
 
 @excuse(Rule.ORDER, Rule.OVERLAP, Rule.MOVE, page="guide/operations/topics-and-groups")
-def keys_moved_with_a_warning(case: Case) -> object:
+def keys_moved_with_consent(case: Case) -> object:
     """The `dledger` commands and the console warn about such a change"""
     changes = case.commands(*QUEUE_COMMANDS, since_s=case.routed_s)
     return case.has_moved_key and (
@@ -302,7 +307,9 @@ def keys_moved_with_a_warning(case: Case) -> object:
         or any(
             case.rule is Rule.MOVE  # These two move keys, but must keep their order.
             if command.name in ("resizeTopic", "deleteTopic")
+            # Without --force, a command moves keys only if it has found no sign of them.
             else _KEYS_MOVE.search(command.warnings)
+            and ("--force" in command.words or "No ordered consumer was found" in command.warnings)
             for command in changes
         )
     )

@@ -248,13 +248,23 @@ class Command(Span):
         return self.exit_code == 0 and "--dry-run" not in self.words
 
     @property
+    def lacks_force(self) -> bool:
+        """Whether it changed nothing because it would have cost unfinished work."""
+        return self.exit_code == 1 and "to accept this, run the command again" in self.warnings
+
+    def may_cost(self, message: Message) -> bool:
+        """Check whether it was forced, or may have counted the work before a message arrived."""
+        is_counted = message.outcome == "stored" and message.ended_s < self.began_s
+        return "--force" in self.words or not is_counted
+
+    @property
     def may_have_effect(self) -> bool:
         """False if it was refused. A command that first pauses or closes something is not."""
         is_refused = self.exit_code in (1, 2) and "--route-wait" not in self.words
         is_refused &= not (self.words[0] == "site" and self.output.count("brokerName") > 1)
         is_refused &= not re.search("may have been applied|repaired [1-9]", self.warnings)
         is_refused &= self.name != "deleteTopic"  # It still removes a stale route.
-        return not is_refused and "--dry-run" not in self.words
+        return not (is_refused or self.lacks_force) and "--dry-run" not in self.words
 
     # Any: the JSON document of any command.
     @cached_property

@@ -462,7 +462,7 @@ class Model:
     def previews_are_true(self) -> Iterator[Case]:
         """A command is not refused directly after its dry run has succeeded."""
         for command in self.history.commands:
-            if command.preview is not None and command.exit_code == 1:
+            if command.preview is not None and command.exit_code == 1 and not command.lacks_force:
                 text = f"{command} failed after its dry run: {command.warnings.splitlines()[-1:]}"
                 yield Case.about(Rule.READY, self.history, command, text, command.preview.began_s)
 
