@@ -145,7 +145,7 @@ class _Survey:
 
     def _dead_letters(self, topic: str) -> int:
         state = self.broker.state
-        ends = state.queues.ends(topic) if names.is_dead_letter_topic(topic) else {}
+        ends = state.queues.ends(topic) if names.waits_for_operator(topic) else {}
         return sum(
             stored_messages(self.broker, topic, queue_id, part)
             for queue_id, end in ends.items()

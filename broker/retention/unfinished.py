@@ -61,8 +61,7 @@ class Unfinished:
         """
         if topic == names.LITE_INDEX:  # `lite_messages` selects the unfinished ones.
             return TopicCut() if self.broker.state.feature_level.has(LITE_ARCHIVE) else None
-        has_marks = names.is_dead_letter_topic(topic) or topic == names.CHECKS_EXHAUSTED_TOPIC
-        if has_marks and topic not in with_rule:
+        if names.waits_for_operator(topic) and topic not in with_rule:
             return self._dead_letters(topic)
         if names.is_retry_topic(topic):
             group = names.group_of_retry_topic(topic)

@@ -108,6 +108,11 @@ def producers_may_send(topic: str) -> bool:
     return topic not in BROKER_ONLY_TOPICS
 
 
+def waits_for_operator(topic: str) -> bool:
+    """Check whether a topic has dead letters or expired transactions, which an operator marks."""
+    return is_dead_letter_topic(topic) or topic == CHECKS_EXHAUSTED_TOPIC
+
+
 def is_retry_topic(topic: str) -> bool:
     """Check whether the topic is the retry topic of a consumer group."""
     return topic.startswith(RETRY_PREFIX)
