@@ -170,6 +170,9 @@ EXPIRED_MARKS: Final = 10
 LITE_ARCHIVE: Final = 10
 """Unfinished lite messages move to the archive (see `lite_topics`)."""
 
+FILTERS_IN_FORCE: Final = 10
+"""`RecordTags` also records SQL92 filters, and which kind of consumer had a topic first."""
+
 HIGHEST: Final = 10
 """The highest level that this build supports."""
 
