@@ -7,9 +7,7 @@ when its connection closes (Go clients never unregister), or when it has sent no
 minutes.
 
 A consumer group's subscriptions come from the most recent heartbeat, whichever consumer sent it.
-Consumers with different subscriptions therefore overwrite each other's subscriptions, and the group
-misses messages. The `subscriptions` module detects such differences. It also decides which
-consumers are active if the group has several kinds. The heartbeats of the others do not count.
+The `subscriptions` module keeps each consumer's own subscriptions, which apply if they differ.
 
 Two clients can have the same id, for example in containers with the same address and process id.
 Both are then assigned the same queues, and their messages are consumed twice. A client that has
@@ -29,14 +27,12 @@ from attrs import define, field, frozen
 
 from dledger_py.broker.clients.subscriptions import (
     Consumer,
-    ConsumerKind,
     Disagreement,
     Subscriptions,
     normalise_expression,
 )
 from dledger_py.broker.indexed_dict import IndexedDict
 from dledger_py.broker.state import names
-from dledger_py.broker.state.request_modes import RequestModes
 from dledger_py.limits import ReachedLimits, Usage
 from dledger_py.remoting.commands.heartbeats import (
     ConsumeFromWhere,
@@ -134,8 +130,6 @@ class HeartbeatChanges:
     changed: list["ConsumerGroup"] = field(factory=list)
     """The consumer groups whose consumers or subscriptions changed."""
     id_conflicts: list[ClientIdConflict] = field(factory=list)
-    disagreements: list[Disagreement] = field(factory=list)
-    """The persistent subscription conflicts that have not been reported yet."""
     mixed: list["ConsumerGroup"] = field(factory=list)
     """The groups that have just come to have both broadcasting and clustering consumers."""
     limit_error: str = ""
@@ -237,6 +231,18 @@ class ConsumerGroup:
         others = (other for clients in self._others.values() for other in clients)
         return next((other.client_id for other in others if other.connection is connection), None)
 
+    def sender_of(self, connection: Connection, address: str | None) -> Consumer | None:
+        """Return the consumer that has sent a request, if its heartbeat has arrived.
+
+        `address` is the client's own address if a proxy or a member has forwarded the request.
+        """
+        if address is None:
+            client_id = self.consumer_id_on(connection)
+        else:
+            clients = self.clients.values()
+            client_id = next((c.client_id for c in clients if c.address == address), None)
+        return None if client_id is None else self.consumer_subscriptions.of(client_id)
+
     def make_current(self, client: ConnectedClient) -> bool:
         """Make `client` the current connection for its id. Return False if it already was."""
         client_id = client.client_id
@@ -315,12 +321,10 @@ class ConsumerGroup:
             self._others[client_id] = others
         return False
 
-    def apply_heartbeat(
-        self, client_id: str, consumer: Consumer, data: ConsumerData, now_ms: int
-    ) -> bool:
+    def apply_heartbeat(self, client_id: str, consumer: Consumer, data: ConsumerData) -> bool:
         """Update the group from a heartbeat, and return True if its consumers must rebalance."""
-        has_changed = self.consumer_subscriptions.record(client_id, consumer, now_ms)
-        if not self.consumer_subscriptions.is_active(consumer):
+        has_changed = self.consumer_subscriptions.record(client_id, consumer)
+        if not self.consumer_subscriptions.describes_group(consumer):
             return has_changed
         self.consume_type = data.consume_type
         self.message_model = data.message_model
@@ -417,15 +421,13 @@ class ClientTable:
             if group.make_current(entry):
                 self._recount(group)
             self._bytes.add(group.owner, -group.size)
-            has_changed = group.apply_heartbeat(client.client_id, consumer, data, now_ms)
+            has_changed = group.apply_heartbeat(client.client_id, consumer, data)
             if has_changed or existing_client is None:
                 changes.changed.append(group)
             if group.is_mixed and not was_mixed:
                 changes.mixed.append(group)
             group.owner = client.owner
             self._bytes.add(group.owner, group.size)
-            if group.consumer_subscriptions.should_report(now_ms):
-                changes.disagreements += group.disagreements
             if not consumer.is_broadcasting:
                 changes.id_conflicts += _id_conflicts(group, entry)
         if error := self._record_producers(heartbeat, client, now_ms):
@@ -619,17 +621,6 @@ class ClientTable:
         """Return a group's subscriptions by topic. It has none unless a consumer is connected."""
         group = self._consumers.get(name)
         return group.subscriptions if group else {}
-
-    def pushed_topics(self, name: str, modes: RequestModes) -> set[str]:
-        """Return the topics that a group's push consumers pull, along with its retry topic."""
-        group = self._consumers.get(name)
-        return {
-            topic
-            for consumer in (group.consumer_subscriptions.clustering() if group else ())
-            if consumer.kind is ConsumerKind.PUSH and consumer.reads_retries
-            for topic in consumer.filters
-            if not modes.is_pop(topic, name)
-        }
 
     def producers(self, group: str) -> tuple[ConnectedClient, ...]:
         """Return the connected producers of a producer group."""

@@ -19,7 +19,7 @@ def notify_consumers(broker: BrokerContext, groups: Iterable[ConsumerGroup]) -> 
         record_use(broker, group)
         broker.tags_in_force.update((group.name,))
         for topic in group.subscriptions:
-            if group.consumer_subscriptions.differing_expressions(topic):
+            if group.consumer_subscriptions.differ_in(topic):
                 broker.held_pops.wake_unblocked(group.name, topic, ANY_QUEUE)  # To report new tags.
         settings = broker.state.groups.get(group.name)
         if group.message_model is MessageModel.BROADCASTING or (

@@ -1,27 +1,22 @@
 """Describes each consumer of a group, and detects differences between their subscriptions.
 
-Consumers of different kinds can meet in a group, usually during a deployment. Those with the
-highest `Consumer.precedence` are *active*: they divide the queues, and their heartbeats describe
-the group. Pop consumers also receive nothing from a topic that push consumers read.
-
-All consumers in a group must subscribe to the same topics with the same expressions, because they
-share the queues and the broker filters according to the latest heartbeat. Otherwise, the group
-loses messages. Subscriptions differ briefly during any deployment that changes them, so a
-difference is reported only after it has lasted for `REPORT_DELAY_MS`. Different tags lose nothing
-if every consumer returns the others' messages (see `PopQueues.group_tags`). Neither do different
-topics if every consumer uses a proxy, which pops from all queues for each of them.
+Consumers of different kinds, topics and filters can meet in a group, usually during a deployment.
+The heartbeats of those with the highest `Consumer.precedence` describe the group. The module
+`active_consumers` decides which of them receive messages, and `tags_in_force` decides which
+messages they must leave to each other.
 
 This module does no I/O. Its only state is the `Subscriptions` of each `ConsumerGroup`.
 
 See also: docs/decisions/worker-consumers.md.
 """
 
-from collections.abc import Iterable, Mapping
+from collections.abc import Collection, Mapping
 from enum import Enum, auto
 from typing import Final, Self
 
 from attrs import define, field, frozen
 
+from dledger_py.broker.clients.filter_terms import tags_of, terms_of
 from dledger_py.broker.state.names import is_retry_topic, retry_topic_name
 from dledger_py.remoting.commands.heartbeats import (
     SQL_EXPRESSION,
@@ -30,12 +25,6 @@ from dledger_py.remoting.commands.heartbeats import (
     ConsumeType,
     MessageModel,
 )
-
-REPORT_DELAY_MS: Final = 60_000
-"""How long a difference must persist before it is reported.
-
-This is two heartbeat intervals, which is enough time to replace a consumer.
-"""
 
 TOPIC_BYTES: Final = 200  # Memory per topic and expression, excluding their characters.
 
@@ -46,7 +35,7 @@ TopicFilters = Mapping[str, str]
 """A consumer's normalised expression for each topic."""
 
 TopicTag = tuple[str, str]
-"""(topic, tag). The tag `*` stands for all."""
+"""(topic, term), where `filter_terms` defines the terms."""
 
 
 class ConsumerKind(Enum):
@@ -55,7 +44,7 @@ class ConsumerKind(Enum):
     PUSH = auto()
     """It pulls from its share of the queues. Java's pops instead if the request mode says so."""
     PULL = auto()
-    """It pulls from queues that it may choose, so its subscriptions need not match the group's."""
+    """It pulls from its share of the queues, or from queues that it chooses without subscribing."""
     POP = auto()
     """It pops from all queues."""
     GRPC = auto()
@@ -70,7 +59,9 @@ class Consumer:
     is_broadcasting: bool
     """Whether it keeps its own offsets, and so receives no messages on behalf of the group."""
     filters: TopicFilters
-    """It omits retry topics, which clients add by themselves, and is empty for a pull consumer."""
+    """It omits retry topics, which clients add by themselves."""
+    sql_topics: frozenset[str]
+    """The topics whose filters are SQL92 expressions."""
     reads_retries: bool
     """Whether it lists the group's retry topic, as push consumers do."""
     returns_other_tags: bool
@@ -88,11 +79,20 @@ class Consumer:
             filters={
                 item.topic: normalise_expression(item.expression_type, item.sub_string)
                 for item in subscriptions
-                if kind is not ConsumerKind.PULL and not is_retry_topic(item.topic)
+                if not is_retry_topic(item.topic)
             },
+            sql_topics=frozenset(
+                item.topic for item in subscriptions if item.expression_type == SQL_EXPRESSION
+            ),
             reads_retries=any(item.topic == retry_topic for item in subscriptions),
             returns_other_tags=bool(data.returns_other_tags),
         )
+
+    def terms(self, topic: str) -> frozenset[str]:
+        """Return the terms of the filter for a topic. There are none without a subscription."""
+        if topic not in self.filters:
+            return frozenset()
+        return terms_of(self.filters[topic], is_sql=topic in self.sql_topics)
 
     @property
     def pops(self) -> bool:
@@ -134,33 +134,33 @@ class Subscriptions:
 
     size: int = 0
     """The approximate memory used, in bytes."""
-    has_waiting_pops: bool = False
-    """Whether the group has pop consumers that are not active. Every pop reads this."""
+    distinct: list[Consumer] = field(factory=list)
+    """Each different consumer once, in the order of arrival. There are usually only one or two."""
+    has_both_kinds: bool = False
+    """Whether some clustering consumers pop and others do not. Every pop reads this."""
+    are_alike: bool = True
+    """Whether all consumers were equal at the latest heartbeat. Every pull reads this.
+
+    A departure does not change it, because the group keeps that consumer's subscriptions until the
+    next heartbeat.
+    """
     _consumers: dict[str, Consumer] = field(factory=dict)
     """The consumers by client id. Equal consumers share one object."""
-    _distinct: list[Consumer] = field(factory=list)
-    """Each of those objects once. There are usually only one or two."""
     _highest_precedence: int = 0
-    _differ_since_ms: int | None = None
-    _reported: bool = False
 
-    def record(self, client_id: str, consumer: Consumer, now_ms: int) -> bool:
+    def record(self, client_id: str, consumer: Consumer) -> bool:
         """Record a consumer's heartbeat, and return whether it differs from its previous one."""
-        if self._consumers.get(client_id) == consumer:
-            return False
-        if consumer in self._distinct:
-            consumer = self._distinct[self._distinct.index(consumer)]
-        else:
-            self._reported = False  # No earlier report has covered such a consumer.
-        self._consumers[client_id] = consumer
-        self._summarise()
-        if self._differ_since_ms is None and self._has_differences():
-            self._differ_since_ms = now_ms
-        return True
+        if has_changed := self._consumers.get(client_id) != consumer:
+            if consumer in self.distinct:
+                consumer = self.distinct[self.distinct.index(consumer)]
+            self._consumers[client_id] = consumer
+            self._summarise()
+        self.are_alike = len(self.distinct) == 1
+        return has_changed
 
     def growth(self, consumer: Consumer) -> int:
         """Return the most that `record` would add to `size`."""
-        return 0 if consumer in self._distinct else consumer.size
+        return 0 if consumer in self.distinct else consumer.size
 
     def leave(self, client_id: str) -> None:
         """Remove a consumer."""
@@ -169,22 +169,25 @@ class Subscriptions:
 
     def _summarise(self) -> None:
         """Update everything that is derived from `_consumers`."""
-        self._distinct = list({id(item): item for item in self._consumers.values()}.values())
-        self.size = sum(consumer.size for consumer in self._distinct)
-        self._highest_precedence = max((item.precedence for item in self._distinct), default=0)
-        self.has_waiting_pops = any(c.pops and not self.is_active(c) for c in self._distinct)
-        if not self._has_differences():
-            self._differ_since_ms, self._reported = None, False
+        self.distinct = list({id(item): item for item in self._consumers.values()}.values())
+        self.size = sum(consumer.size for consumer in self.distinct)
+        self._highest_precedence = max((item.precedence for item in self.distinct), default=0)
+        self.has_both_kinds = len({consumer.pops for consumer in self.clustering()}) > 1
+
+    def of(self, client_id: str) -> Consumer | None:
+        """Return the consumer with this id, if there is one."""
+        return self._consumers.get(client_id)
+
+    def ids_of(self, consumers: Collection[Consumer]) -> list[str]:
+        """Return the sorted ids of the clients that these elements of `distinct` describe."""
+        objects = set(map(id, consumers))
+        return sorted(key for key, consumer in self._consumers.items() if id(consumer) in objects)
 
     # --- kinds of consumer -----------------------------------------------------------------------
 
-    def is_active(self, consumer: Consumer) -> bool:
+    def describes_group(self, consumer: Consumer) -> bool:
         """Check whether no consumer of the group has precedence over this one."""
         return consumer.precedence >= self._highest_precedence
-
-    def active_ids(self) -> list[str]:
-        """Return the sorted ids of the consumers that divide the queues."""
-        return sorted(key for key, consumer in self._consumers.items() if self.is_active(consumer))
 
     def broadcasting_ids(self) -> set[str]:
         """Return the ids of the broadcasting consumers."""
@@ -193,85 +196,75 @@ class Subscriptions:
     @property
     def is_mixed(self) -> bool:
         """Whether the group has both broadcasting and clustering consumers."""
-        return 0 < len(self.clustering()) < len(self._distinct)
+        return 0 < len(self.clustering()) < len(self.distinct)
 
     def clustering(self) -> list[Consumer]:
         """Return the distinct consumers that share the group's offsets."""
-        return [consumer for consumer in self._distinct if not consumer.is_broadcasting]
+        return [consumer for consumer in self.distinct if not consumer.is_broadcasting]
 
     # --- filters ---------------------------------------------------------------------------------
 
     def has(self, topic: str, expression: str) -> bool:
-        """Check whether an active consumer subscribes to a topic with a normalised expression."""
-        active = filter(self.is_active, self._distinct)
-        return any(consumer.filters.get(topic) == expression for consumer in active)
+        """Check whether a consumer that describes the group has this normalised expression."""
+        consumers = filter(self.describes_group, self.distinct)
+        return any(consumer.filters.get(topic) == expression for consumer in consumers)
 
     def includes(self, topic: str) -> bool:
         """Check whether any clustering consumer subscribes to `topic`."""
         return any(topic in consumer.filters for consumer in self.clustering())
 
-    def differing_expressions(self, topic: str) -> set[str]:
-        """Return the clustering consumers' expressions for `topic`, unless all consumers agree."""
-        if self._differ_since_ms is None:
-            return set()
-        return {item.filters[topic] for item in self.clustering() if topic in item.filters}
+    def terms(self, topic: str) -> frozenset[str]:
+        """Return the terms of all clustering consumers' filters for a topic."""
+        return frozenset().union(*(consumer.terms(topic) for consumer in self.clustering()))
+
+    def differ_in(self, topic: str) -> bool:
+        """Check whether the clustering consumers of a topic have different filters for it."""
+        if self.are_alike:
+            return False
+        return len({c.filters[topic] for c in self.clustering() if topic in c.filters}) > 1
 
     def tags_to_record(self) -> set[TopicTag]:
-        """Return all consumers' tags in the topics of those that return other tags."""
+        """Return the terms that must outlast their subscribers.
+
+        A group whose consumers agree records nothing, so that it can restart with another filter
+        without a delay. The exception is consumers that return other tags, because they need not
+        wait.
+        """
         consumers = self.clustering()
-        topics = {topic for item in consumers if item.returns_other_tags for topic in item.filters}
         return {
-            (topic, tag)
-            for consumer in consumers
-            for topic in topics & consumer.filters.keys()
-            for tag in tags_of(consumer.filters[topic]) or ("*",)
+            (topic, term)
+            for topic in {topic for consumer in consumers for topic in consumer.filters}
+            if self.differ_in(topic)
+            or any(c.returns_other_tags and topic in c.filters for c in consumers)
+            for term in self.terms(topic)
         }
 
     # --- differences -----------------------------------------------------------------------------
 
-    def should_report(self, now_ms: int) -> bool:
-        """Check whether a difference has lasted long enough to be reported.
-
-        This returns True only once for each difference.
-        """
-        since_ms = self._differ_since_ms
-        if self._reported or since_ms is None or now_ms - since_ms < REPORT_DELAY_MS:
-            return False
-        self._reported = True
-        return True
-
     def disagreements(self, group: str) -> tuple[Disagreement, ...]:
-        """Return the topics whose different subscriptions can lose messages, sorted by name."""
-        if not self._has_differences():
+        """Return the topics whose different subscriptions can make queues wait, sorted by name."""
+        if self.are_alike:
             return ()
-        topics = sorted({topic for consumer in self._distinct for topic in consumer.filters})
-        compared = filter(_is_compared, self._distinct)
-        skips_tags = not all(consumer.returns_other_tags for consumer in compared)
+        consumers = [consumer for consumer in self.clustering() if consumer.filters]
+        topics = sorted({topic for consumer in consumers for topic in consumer.filters})
+        may_wait = not all(consumer.returns_other_tags for consumer in consumers)
         return tuple(
             Disagreement(group=group, topic=topic, expressions=expressions)
             for topic in topics
-            if len(expressions := self._ids_by_expression(topic)) > 1
-            and (skips_tags or NOT_SUBSCRIBED in expressions)
+            if may_wait and len(expressions := self._ids_by_expression(topic, consumers)) > 1
         )
 
-    def _ids_by_expression(self, topic: str) -> dict[str, tuple[str, ...]]:
-        clients: dict[str, list[str]] = {}
-        for client_id, consumer in sorted(self._consumers.items()):
-            if _is_compared(consumer):
+    def _ids_by_expression(
+        self, topic: str, consumers: Collection[Consumer]
+    ) -> dict[str, tuple[str, ...]]:
+        by_expression: dict[str, list[Consumer]] = {}
+        for consumer in consumers:
+            if topic in consumer.filters or not consumer.pops:  # Pops share no queues or retries.
                 expression = consumer.filters.get(topic, NOT_SUBSCRIBED)
-                clients.setdefault(expression, []).append(client_id)
-        subscribers = (consumer for consumer in self._distinct if topic in consumer.filters)
-        if all(consumer.kind is ConsumerKind.GRPC for consumer in subscribers):
-            clients.pop(NOT_SUBSCRIBED, None)  # The subscribers share no queues with the others.
-        return {expression: tuple(ids) for expression, ids in sorted(clients.items())}
-
-    def _has_differences(self) -> bool:
-        filters = [consumer.filters for consumer in self._distinct if _is_compared(consumer)]
-        return any(other != filters[0] for other in filters[1:])
-
-
-def _is_compared(consumer: Consumer) -> bool:
-    return consumer.kind is not ConsumerKind.PULL
+                by_expression.setdefault(expression, []).append(consumer)
+        if all(consumer.pops for consumer in consumers if topic in consumer.filters):
+            by_expression.pop(NOT_SUBSCRIBED, None)
+        return {text: tuple(self.ids_of(found)) for text, found in sorted(by_expression.items())}
 
 
 def normalise_expression(expression_type: str, expression: str) -> str:
@@ -280,9 +273,3 @@ def normalise_expression(expression_type: str, expression: str) -> str:
         kind = "" if expression_type == SQL_EXPRESSION else f"{expression_type}: "
         return f"{kind}{expression}"
     return " || ".join(sorted(tags_of(expression))) or "*"
-
-
-def tags_of(expression: str) -> Iterable[str]:
-    """Return the tags in a tag expression, or none if it matches all messages."""
-    tags = {tag.strip() for tag in expression.split("||")} - {""}
-    return () if "*" in tags else tags

@@ -1,5 +1,8 @@
 """Decides which tags a consumer group must not skip, and records them in the log.
 
+SQL92 filters are recorded like tags (see `filter_terms`), and so is the kind of consumer that had a
+topic first (see `active_consumers`).
+
 The leader writes when a tag gets its first subscriber, when it loses its last one, and when it has
 expired. A group whose consumers stay connected causes no writes. Each change is reported to the
 other broker groups, which may never see the subscriber.
@@ -7,17 +10,19 @@ other broker groups, which may never see the subscriber.
 See also: docs/decisions/worker-consumers.md.
 """
 
-from collections.abc import Callable, Iterable, Iterator, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping, Set
 from typing import Final
 
 from attrs import define, field
 
+from dledger_py.broker.clients.active_consumers import first_kinds
 from dledger_py.broker.clients.client_table import RECONNECT_GRACE_MS, ClientTable
-from dledger_py.broker.clients.subscriptions import tags_of
+from dledger_py.broker.clients.filter_terms import SQL_LENGTH_MAX, SQL_PREFIX, is_tag, is_term
+from dledger_py.broker.clients.subscriptions import Consumer, TopicTag
 from dledger_py.broker.proposing.proposer import Proposer
 from dledger_py.broker.state.codec import encode_command
 from dledger_py.broker.state.commands.tags import RecordTags
-from dledger_py.broker.state.feature_level import GROUP_TAGS
+from dledger_py.broker.state.feature_level import FILTERS_IN_FORCE, GROUP_TAGS
 from dledger_py.broker.state.group_tags import REMOVED, SUBSCRIBED, TagRow
 from dledger_py.broker.state.tables import Tables
 from dledger_py.limits import ReachedLimits
@@ -25,14 +30,14 @@ from dledger_py.limits import ReachedLimits
 IN_FORCE_MS: Final = 300_000
 """How long a group's tags stay in force after their last subscriber was seen.
 
-This is enough for a restart. A removed tag can block an ordered message's successors for this long.
+This is enough for a restart. A removed tag can make a queue wait for this long.
 """
 
 EXTENSION_MS_MIN: Final = 10_000
 """A tag from another broker group is recorded again only if that extends it by this much."""
 
 TAG_LENGTH_MAX: Final = 255  # Longer tags are not recorded, which bounds the size of the table.
-ROWS_PER_ENTRY_MAX: Final = 500  # With maximum-length names, a full entry is below 1 MB.
+ROWS_PER_ENTRY_MAX: Final = 200  # With maximum-length names, a full entry is below 1 MB.
 
 
 @define(eq=False)
@@ -50,15 +55,37 @@ class TagsInForce:
 
     def of(self, group: str, topic: str, now_ms: int) -> dict[str, int]:
         """Return until when each tag is in force. That time may have passed."""
+        entries = self.entries(group, topic, now_ms)
+        return {entry: until_ms for entry, until_ms in entries.items() if is_tag(entry)}
+
+    def terms(self, group: str, topic: str, *, asker: Consumer | None = None) -> Set[str]:
+        """Return the terms of all filters that are in force for a topic.
+
+        If `asker` is the group's only consumer, its request replaces its heartbeat.
+        """
+        terms = self._recorded_terms(group, topic)
+        consumers = self._clients.consumer_group(group)
+        if consumers is None or (asker is not None and len(consumers.clients) == 1):
+            return terms
+        return terms | consumers.consumer_subscriptions.terms(topic)
+
+    def _recorded_terms(self, group: str, topic: str) -> Set[str]:
+        if not self._state.group_tags.of(group, topic):
+            return frozenset()
+        now_ms = self._now_ms()
+        entries = self.entries(group, topic, now_ms)
+        return {entry for entry, until in entries.items() if until > now_ms and is_term(entry)}
+
+    def entries(self, group: str, topic: str, now_ms: int) -> dict[str, int]:
+        """Like `of`, but include the entries that are not tags."""
         latest_ms = now_ms + IN_FORCE_MS
         tags = {
             tag: min(max(until_ms, self._grace_end_ms), latest_ms)
             for tag, until_ms in self._state.group_tags.of(group, topic).items()
         }
-        if (consumers := self._clients.consumer_group(group)) is not None:
-            for expression in consumers.consumer_subscriptions.differing_expressions(topic):
-                # Another consumer's SQL92 expression becomes a tag that no message has.
-                tags |= dict.fromkeys(tags_of(expression) or ("*",), latest_ms)
+        consumers = self._clients.consumer_group(group)
+        if consumers is not None and consumers.consumer_subscriptions.differ_in(topic):
+            tags |= dict.fromkeys(sorted(consumers.consumer_subscriptions.terms(topic)), latest_ms)
         return tags
 
     def role_changed(self) -> None:
@@ -77,7 +104,7 @@ class TagsInForce:
     def keep(self, group: str, topic: str, tags: Mapping[str, int]) -> None:
         """Record the tags of another broker group, which it has reported or a pop has carried."""
         now_ms = self._now_ms()
-        known = self.of(group, topic, now_ms)
+        known = self.entries(group, topic, now_ms)
         rows = (
             TagRow(group, topic, tag, min(until_ms, now_ms + IN_FORCE_MS))
             for tag, until_ms in tags.items()
@@ -89,8 +116,7 @@ class TagsInForce:
 
     def _changes(self, group: str) -> Iterator[TagRow]:
         now_ms, recorded = self._now_ms(), self._state.group_tags
-        consumers = self._clients.consumer_group(group)
-        subscribed = consumers.consumer_subscriptions.tags_to_record() if consumers else set()
+        subscribed = self._subscribed(group)
         for topic, tag in sorted(subscribed):
             if recorded.of(group, topic).get(tag) != SUBSCRIBED:
                 yield TagRow(group, topic, tag, SUBSCRIBED)
@@ -101,6 +127,15 @@ class TagsInForce:
                 yield row._replace(until_ms=now_ms + IN_FORCE_MS)
             elif max(row.until_ms, self._grace_end_ms) <= now_ms:
                 yield row._replace(until_ms=REMOVED)
+
+    def _subscribed(self, group: str) -> set[TopicTag]:
+        """Return the entries that the connected consumers keep in force."""
+        if (consumers := self._clients.consumer_group(group)) is None:
+            return set()
+        entries = consumers.consumer_subscriptions.tags_to_record()
+        if self._state.feature_level.has(FILTERS_IN_FORCE):
+            return entries | first_kinds(self._state, consumers).items()
+        return {(topic, entry) for topic, entry in entries if is_tag(entry)}
 
     def _propose(self, rows: Iterator[TagRow]) -> None:
         if not self._leads() or not self._state.feature_level.has(GROUP_TAGS):
@@ -120,8 +155,9 @@ class TagsInForce:
                 self._proposer.submit(encode_command(command), on_recorded, lambda _error: None)
 
     def _fits(self, row: TagRow) -> bool:
-        length = max(len(row.tag), len(row.topic))
-        if length <= TAG_LENGTH_MAX and self._state.group_tags.has_room(row):
+        length_max = TAG_LENGTH_MAX if is_tag(row.tag) else len(SQL_PREFIX) + SQL_LENGTH_MAX
+        is_short = len(row.tag) <= length_max and len(row.topic) <= TAG_LENGTH_MAX
+        if is_short and self._state.group_tags.has_room(row):
             return True
         self._limits.record("group_tags", f"group {row.group}")
         return False

@@ -18,6 +18,7 @@ from typing import Any, Final
 
 from attrs import define
 
+from dledger_py.broker.clients.active_consumers import sharing_ids
 from dledger_py.broker.consume.topic_queues import TopicQueues
 from dledger_py.broker.context import BrokerContext
 from dledger_py.broker.errors import NotPermitted
@@ -114,7 +115,11 @@ class AssignmentHandler:
         if query.message_model is MessageModel.BROADCASTING:
             return queues
         group = self.broker.client_table.consumer_group(query.consumer_group)
-        consumers = group.consumer_subscriptions.active_ids() if group is not None else []
+        asker = group and group.consumer_subscriptions.of(query.client_id)
+        if group is None or asker is None:
+            return None
+        if not (consumers := sharing_ids(self.broker.state, group, asker)):
+            return ()
         if query.client_id not in consumers:
             return None
         strategy = _STRATEGIES.get(query.strategy_name)

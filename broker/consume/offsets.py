@@ -12,7 +12,9 @@ from collections.abc import Callable
 from attrs import define
 
 from dledger_py.access.permissions import SUB, on_group, on_topic
+from dledger_py.broker.clients.active_consumers import pushed_topics
 from dledger_py.broker.clients.group_creation import ensure_group
+from dledger_py.broker.consume.own_subscriptions import is_behind_another_service
 from dledger_py.broker.consume.rewinds import is_outdated_commit
 from dledger_py.broker.context import BrokerContext
 from dledger_py.broker.errors import GroupNotFound, NoLeader, OffsetNotFound
@@ -73,6 +75,8 @@ class OffsetHandler:
         if not by_consumer:
             check_not_unsubscribed(broker.state, request.consumer_group, request.topic)
         if is_outdated_commit(broker, context, key, request.commit_offset, by_consumer=by_consumer):
+            return Response()
+        if by_consumer and is_behind_another_service(broker, key, request.commit_offset):
             return Response()
         if is_new_group:
             if name_error := group_name_error(request.consumer_group):
@@ -159,11 +163,12 @@ class OffsetHandler:
 
     def _receives_pop_retries(self, request: QueryConsumerOffset) -> bool:
         """Check whether a query is from a push consumer, for which `stranded_retries` works."""
-        state, group = self.broker.state, request.consumer_group
+        state = self.broker.state
+        group = self.broker.client_table.consumer_group(request.consumer_group)
         return (
             request.set_zero_if_not_found is not False
             and state.feature_level.has(MODE_CHANGES)
-            and request.topic in self.broker.client_table.pushed_topics(group, state.request_modes)
+            and request.topic in pushed_topics(state, group)
         )
 
     def _starts_at_end(self, name: str) -> bool:

@@ -9,6 +9,9 @@ Filtering by tag requires only the index. For an SQL92 expression, each pull rea
 limited range of records, and `nextBeginOffset` points past the records that did not match. A
 suspended pull evaluates its expression on new messages, and keeps waiting if none of them match.
 
+If a group's consumers differ, a pull reads the records and stops at the first one that is reserved
+for another consumer (see `own_subscriptions`). It is then suspended as if the queue ended there.
+
 Some topics, such as retry topics, contain messages from other topics. When access control is
 enabled, these topics are read without the filter. Permissions are checked for each record before
 the filter is applied, so that a filter cannot reveal anything about messages that the user may not
@@ -45,7 +48,14 @@ from dledger_py.broker.clients.group_creation import ensure_group
 from dledger_py.broker.consume import rewinds
 from dledger_py.broker.consume.broadcasters import is_broadcaster, reset_for
 from dledger_py.broker.consume.long_polls import HOLD_MS_MAX, HeldPull
+from dledger_py.broker.consume.own_subscriptions import (
+    check_may_broadcast,
+    is_behind_another_service,
+    may_differ,
+    own_subscription,
+)
 from dledger_py.broker.consume.queue_ends import needs_leader, waits_for_gap
+from dledger_py.broker.consume.reserved_messages import RESERVED_RECHECK_MS, Reserved
 from dledger_py.broker.consume.retry_filters import own_retries_filter
 from dledger_py.broker.consume_checks import (
     MessageFilter,
@@ -58,7 +68,6 @@ from dledger_py.broker.context import BrokerContext
 from dledger_py.broker.errors import (
     ExpressionUnreadable,
     FilterMissing,
-    NotPermitted,
     SubscriptionMissing,
     SubscriptionOutdated,
 )
@@ -132,7 +141,6 @@ class _Pull:
     wait. `offset` is the offset to read from. It starts as the requested offset, and advances past
     messages that are filtered out while the pull is suspended. `access_context` is the request's
     context if permissions must be checked for each message. `user` is charged for the messages.
-    `language` is the client's language.
     """
 
     request: PullMessage
@@ -142,7 +150,7 @@ class _Pull:
     offset: int
     access_context: RequestContext | None
     user: str
-    language: str
+    context: RequestContext
 
     @property
     def owner(self) -> str:
@@ -169,7 +177,7 @@ class PullHandler:
             # No consumer group can have this name, so it has no settings, offsets or quota.
             request.consumer_group = f"(readers of {request.topic})"
             request.sys_flag &= ~COMMITS_OFFSET
-        message_filter = self._validate(request)
+        message_filter = self._validate(request, context)
         if message_filter is not None:
             broker.filter_warnings.check(
                 request.consumer_group, request.topic, request.expression_type, request.subscription
@@ -198,6 +206,7 @@ class PullHandler:
             and not rewinds.is_outdated_commit(
                 broker, context, key, request.commit_offset, by_consumer=True
             )
+            and not is_behind_another_service(broker, key, request.commit_offset)
         ):
             broker.offset_commits.add(*key, request.commit_offset)
         pull = self._start(request, message_filter, context)
@@ -228,7 +237,7 @@ class PullHandler:
             request.queue_offset,
             context if is_checked else None,
             self.broker.quotas.user_of(context),
-            context.language,
+            context,
         )
 
     def _rerun(self, held_pull: _Pull, offset: int, connection: Connection) -> None:
@@ -239,7 +248,7 @@ class PullHandler:
         broker = self.broker
         request, deferred = held_pull.request, held_pull.deferred
         try:
-            message_filter = self._validate(request)
+            message_filter = self._validate(request, held_pull.context)
         except Refused as error:  # The topic was deleted, or its queue count was reduced.
             deferred.refuse(error)
             return
@@ -252,7 +261,7 @@ class PullHandler:
             offset,
             held_pull.access_context,
             held_pull.user,
-            held_pull.language,
+            held_pull.context,
         )
         reset = reset_for(broker, request, connection) if broker.state.resets.count else None
         queue = (request.consumer_group, request.topic, request.queue_id)
@@ -281,7 +290,7 @@ class PullHandler:
     def _run_after_wait(self, pull: _Pull) -> None:
         """Continue a pull that had to wait, unless it has become invalid meanwhile."""
         try:
-            self._validate(pull.request)
+            self._validate(pull.request, pull.context)
             self._run(pull)
         except Refused as error:
             pull.deferred.refuse(error)
@@ -385,7 +394,11 @@ class PullHandler:
             self._run_out_of_range(pull, first, end)
             return
         limit = max(1, min(request.max_msg_nums, MESSAGES_MAX))
-        reads, group = broker.quotas.reads, request.consumer_group
+        reads, group, reserved = broker.quotas.reads, request.consumer_group, None
+        if may_differ(broker, group) or topic.startswith(RETRY_PREFIX):
+            own = own_subscription(broker, request, pull.context)
+            pull, reserved = evolve(pull, message_filter=own.message_filter), own.reserved
+            message_filter = None if pull.access_context or reserved else own.message_filter
         if not (limit := reads.allowance(group, pull.user, limit)):
             reads.wait(group, pull.user, pull.deferred, partial(self._run_after_wait, pull))
             return
@@ -415,7 +428,7 @@ class PullHandler:
             def on_read(result: FetchedRecords) -> None:
                 elapsed_ms = broker.monotonic_ms() - started_ms
                 broker.rates.longest_read_ms = max(broker.rates.longest_read_ms, elapsed_ms)
-                self._respond(pull, result)
+                self._respond(pull, result, reserved)
 
             threads_for(error, broker.cold_reads).submit(
                 lambda: read(nowait=False),
@@ -425,7 +438,7 @@ class PullHandler:
                 chunk_of(error),
             )
             return
-        self._respond(pull, result)
+        self._respond(pull, result, reserved)
 
     def _on_read_failed(self, pull: _Pull, units: Units, error: Exception) -> None:
         """Read again if the messages were archived or rewritten during the read."""
@@ -457,13 +470,16 @@ class PullHandler:
             nowait=nowait,
         )
 
-    def _respond(self, pull: _Pull, result: FetchedRecords) -> None:
+    def _respond(self, pull: _Pull, result: FetchedRecords, reserved: Reserved | None) -> None:
         request, rates = pull.request, self.broker.rates
-        if pull.access_context is not None:
+        if pull.access_context is not None or reserved is not None:
             try:
-                result = self._filter_by_permission(pull, pull.access_context, result)
+                result = self._filter_records(pull, result, reserved)
             except Refused as error:
                 pull.deferred.refuse(error)
+                return
+            if reserved is not None and result.next_offset == pull.offset:
+                self._hold_or_respond_empty(pull, is_blocked=True)
                 return
         if not result.body:  # The filter had to read the records, and none of them matched.
             self._respond_empty(pull, RETRY, NO_MATCH, result.next_offset)
@@ -493,33 +509,42 @@ class PullHandler:
         (`checkReconsumeTimes`). Their queue would be blocked while that member is down.
         """
         broker, group = self.broker, pull.request.consumer_group
-        if pull.language == "GO" and broker.state.locks.consumes_in_order(group, broker.now_ms()):
+        if pull.context.language == "GO" and broker.state.locks.consumes_in_order(
+            group, broker.now_ms()
+        ):
             return with_store_host(result.body, broker.store_host)
         return result.body
 
-    def _filter_by_permission(
-        self, pull: _Pull, context: RequestContext, result: FetchedRecords
+    def _filter_records(
+        self, pull: _Pull, result: FetchedRecords, reserved: Reserved | None
     ) -> FetchedRecords:
         """Return the messages that match the filter and that the user is allowed to consume.
 
         Other messages are skipped, except for the consumer group's own retries. A skipped retry
-        would be lost, because the group has no other way to receive it.
+        would be lost, because the group has no other way to receive it. The result ends before the
+        first reserved message.
 
         **Raises** `RetryWithheld` if the first message is a retry that the user may not read.
         Errors from the access check propagate.
         """
         broker, request = self.broker, pull.request
         actions = LOOK_UP if request.without_group else SUB
-        access = MessageAccess.of(broker, context, request.topic, actions)
+        context = pull.access_context
+        access = context and MessageAccess.of(broker, context, request.topic, actions)
         until_ms = broker.monotonic_ms() + FILTERING_MS_MAX
         is_own_topic = is_retry_topic_of(request.topic, request.consumer_group)
-        retry_filter = own_retries_filter(broker.state, request.consumer_group, request.topic)
+        retry_filter: MessageFilter = pull.message_filter
+        if reserved is None:
+            retry_filter = own_retries_filter(broker.state, request.consumer_group, request.topic)
         parts: list[bytes | bytearray] = []
         end, next_offset = 0, pull.offset
         for record in decode_records(result.body):
             start, end = end, end + record.size
             missing_permission = access.missing(record) if access else None
             properties = props.decode(record.properties)
+            is_visible = missing_permission is None or is_own_topic
+            if reserved is not None and is_visible and reserved.includes_record(record):
+                break
             if missing_permission is None:
                 if matches(pull.message_filter, properties):
                     parts.append(result.body[start:end])
@@ -573,7 +598,8 @@ class PullHandler:
         else:
             self._run_or_refuse(pull)
 
-    def _hold_or_respond_empty(self, pull: _Pull) -> HeldPull | None:
+    def _hold_or_respond_empty(self, pull: _Pull, *, is_blocked: bool = False) -> HeldPull | None:
+        """Suspend a pull if it may wait. `is_blocked` says that it is at a reserved message."""
         broker = self.broker
         request, connection = pull.request, pull.hold_connection
         owner = pull.owner
@@ -597,7 +623,8 @@ class PullHandler:
         if _CLOSE_CALLBACK_KEY not in connection.attributes:
             connection.attributes[_CLOSE_CALLBACK_KEY] = True
             connection.on_close(lambda: broker.long_polls.drop(connection.id))
-        wait_ms = max(0, min(request.suspend_timeout_millis, HOLD_MS_MAX))
+        wait_ms_max = RESERVED_RECHECK_MS if is_blocked else HOLD_MS_MAX
+        wait_ms = max(0, min(request.suspend_timeout_millis, wait_ms_max))
         held_pull = HeldPull(
             topic=request.topic,
             queue_id=request.queue_id,
@@ -609,7 +636,9 @@ class PullHandler:
             group=request.consumer_group,
         )
         message_filter = None if pull.access_context else pull.message_filter
-        if isinstance(message_filter, SqlFilter):
+        if is_blocked:
+            held_pull.tag_codes = frozenset()  # A new message would not help.
+        elif isinstance(message_filter, SqlFilter):
             self._filter_while_held(held_pull, pull, message_filter, connection)
         else:
             held_pull.tag_codes = message_filter
@@ -628,6 +657,8 @@ class PullHandler:
 
         def should_resume() -> bool:
             nonlocal offset
+            if may_differ(self.broker, held_pull.group):
+                return True  # The scan could pass a reserved message.
             try:
                 units = queues.range(topic, queue_id, offset, SCANNED_MAX)
                 result = self._select(units, message_filter, 1, nowait=True)
@@ -655,7 +686,7 @@ class PullHandler:
 
     # --- admission -----------------------------------------------------------------------------
 
-    def _validate(self, request: PullMessage) -> MessageFilter:
+    def _validate(self, request: PullMessage, context: RequestContext) -> MessageFilter:
         """Validate the request, in the same order as RocketMQ, and return its filter.
 
         **Raises** `Refused` if the consumer group, topic, queue or subscription cannot be used.
@@ -667,6 +698,8 @@ class PullHandler:
         if group is None:
             ensure_group(self.broker, request.consumer_group)
         check_readable(self.broker.state, request.topic, request.queue_id, verb="pulling")
+        if may_differ(self.broker, request.consumer_group):
+            return own_subscription(self.broker, request, context).message_filter
         if request.topic.startswith(RETRY_PREFIX) and (
             retry_filter := own_retries_filter(
                 self.broker.state, request.consumer_group, request.topic
@@ -685,14 +718,8 @@ def _registered_filter(
     group = clients.subscriber(request.consumer_group)
     if group is None:
         raise SubscriptionMissing(request.consumer_group, request.topic)
-    if (
-        group.message_model is MessageModel.BROADCASTING
-        and settings is not None
-        and not settings.consume_broadcast_enable
-    ):
-        raise NotPermitted(
-            f"broadcast consumption is disabled for consumer group {request.consumer_group}"
-        )
+    if group.message_model is MessageModel.BROADCASTING:
+        check_may_broadcast(settings)
     subscription = group.subscriptions.get(request.topic)
     if subscription is None:
         raise SubscriptionMissing(request.consumer_group, request.topic)

@@ -6,6 +6,9 @@ reads. Ordered retries that pop consumers have returned move too. Unordered ones
 until `pop.redelivery` stores them again, and the other retries overtake them. A retry whose
 original topic does not exist becomes a dead letter, because no pop could receive it.
 
+If none of a group's push consumers subscribes to a retry's topic, the retry also moves to that
+topic's pop retry topic. It would otherwise block the others, and it returns when its consumer does.
+
 Invariants: The group's offset passes a retry only after its copy is stored, so a leader change can
 duplicate a retry but cannot lose it. A move does not count as an attempt.
 """
@@ -19,6 +22,11 @@ import trio
 from attrs import define, evolve, field
 
 from dledger_py.actors import SupervisedTask
+from dledger_py.broker.clients.active_consumers import (
+    pushed_topics,
+    retried_topics,
+    waiting_push_consumers,
+)
 from dledger_py.broker.clients.client_table import ConsumerGroup
 from dledger_py.broker.consume.retry_filters import own_retries_filter
 from dledger_py.broker.consume.retry_messages import RetryEncoder
@@ -96,12 +104,30 @@ class StrandedRetries(SupervisedTask):
         config = state.groups.get(name)
         if config is None or config.options.lite_parent or names.is_system_group(name):
             return []
+        pushed = pushed_topics(state, group)
+        unread = [names.pop_retry_topic_name(name, topic) for topic in sorted(pushed)]
+        if (kept := self._topics_for_push_consumers(group)) is not None:
+            is_stranded = bool(retried_topics(state, name, group) - kept)
+        else:
+            consumers = group.consumer_subscriptions.clustering()
+            is_stranded = any(consumer.pops and consumer.filters for consumer in consumers)
+        return [*unread, names.retry_topic_name(name)] if is_stranded else unread
+
+    def _topics_for_push_consumers(self, group: ConsumerGroup) -> set[str] | None:
+        """Return the topics of the active readers of push retries, or None if there are none."""
+        waiting = waiting_push_consumers(self.broker.state, group)
         consumers = group.consumer_subscriptions.clustering()
-        if any(consumer.reads_retries for consumer in consumers):
-            pushed = self.broker.client_table.pushed_topics(name, state.request_modes)
-            return [names.pop_retry_topic_name(name, topic) for topic in sorted(pushed)]
-        is_popped = any(consumer.pops and consumer.filters for consumer in consumers)
-        return [names.retry_topic_name(name)] if is_popped else []
+        readers = [c for c in consumers if c.reads_retries and c not in waiting]
+        if any(not reader.filters for reader in readers):  # It reads only retries, of any topic.
+            return retried_topics(self.broker.state, group.name, group)
+        return {topic for reader in readers for topic in reader.filters} if readers else None
+
+    def _is_left_to_push_consumers(self, name: str, original: str) -> bool:
+        """Check whether a push retry of the topic `original` has to stay where it is."""
+        group = self.broker.client_table.consumer_group(name)
+        if group is None or (kept := self._topics_for_push_consumers(group)) is None:
+            return False
+        return original not in retried_topics(self.broker.state, name, group) - kept
 
     def _offset(self, group_queue: GroupQueue) -> int:
         state = self.broker.state
@@ -171,6 +197,8 @@ class StrandedRetries(SupervisedTask):
                 continue
             target_name = push_retries  # The push consumers' heartbeats create it.
             if topic == push_retries:
+                if self._is_left_to_push_consumers(group, consumed_topic(properties)):
+                    return copies, record.queue_offset
                 target_name, commands = self._plan_for_pops(group, consumed_topic(properties))
                 for command in commands:
                     await self.broker.proposer.commit(command)

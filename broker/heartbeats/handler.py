@@ -23,6 +23,7 @@ import structlog
 from attrs import define, evolve
 
 from dledger_py.access.forwarding import BORN_HOST, FORWARDED_BY
+from dledger_py.broker.clients.active_consumers import sharing_ids
 from dledger_py.broker.clients.client_table import (
     CLOSE_CALLBACK_KEY,
     ConnectedClient,
@@ -46,6 +47,7 @@ from dledger_py.broker.request_checks import client_host
 from dledger_py.broker.state import names
 from dledger_py.broker.state.names import DERIVED_TOPIC_LENGTH_MAX
 from dledger_py.remoting.commands.clients import (
+    POPS_ARE_ACTIVE_ID,
     CheckClientConfig,
     CheckClientRequestBody,
     ConsumerIds,
@@ -260,7 +262,11 @@ class HeartbeatHandler:
         group = self.broker.client_table.consumer_group(request.consumer_group)
         if group is None:
             raise Refused(f"no consumer for this group, {request.consumer_group}")
-        client_ids = tuple(group.consumer_subscriptions.active_ids())
+        asker = None
+        if not group.consumer_subscriptions.are_alike:
+            asker = group.sender_of(context.connection, context.frame.fields.get(BORN_HOST))
+        # Clients keep their queues if the list is empty.
+        client_ids = tuple(sharing_ids(self.broker.state, group, asker)) or (POPS_ARE_ACTIVE_ID,)
         return Response(body=encode_body(ConsumerIds(consumer_id_list=client_ids)))
 
     # --- called by other components ---------------------------------------------------------------
@@ -353,18 +359,6 @@ def _log_problems(changes: HeartbeatChanges) -> None:
             broadcasting=sorted(group.broadcasting_ids)[:LOGGED_IDS_MAX],
             advice="the group also has clustering consumers; give the broadcasting consumers a "
             "group of their own",
-        )
-    for disagreement in changes.disagreements:
-        log.warning(
-            "group.subscriptions_differ",
-            group=disagreement.group,
-            topic=disagreement.topic,
-            subscriptions={
-                expression or "(not subscribed)": [*ids[:LOGGED_IDS_MAX]]
-                for expression, ids in disagreement.expressions.items()
-            },
-            advice="the consumer group will miss messages; give all its consumers the same "
-            "subscriptions",
         )
 
 

@@ -9,6 +9,7 @@ A key that already has its share of admitted messages is deferred, so that a lon
 fill the queue's places. When such a key has no admitted messages left, the selection refills it.
 
 A key whose first message has another consumer's tag is admitted, but is not free for this pop.
+The look-ahead stops at a reserved message (see `consume.reserved_messages`).
 
 Invariants: The look-ahead never passes a message unless the filter excludes the message or its key
 is deferred. At the limits below, a queue delivers only the keys that it has already admitted.
@@ -109,6 +110,8 @@ class KeyedSelection:
 
     def __attrs_post_init__(self) -> None:
         self._next_offset = self.first_offset
+        if self.query.left_offsets:
+            self._blocked_ms.append(self.broker.now_ms() + RECHECK_MS)
         if self.proposed:
             self._reserved = self._reserved.union(*(part.keys for part in self.proposed))
             self._blocked_ms.append(self.broker.now_ms() + RECHECK_MS)
@@ -176,7 +179,11 @@ class KeyedSelection:
         room = self._keys_max
         for offset in offsets:
             first = held[offset]
-            if offset in others or not (room or first.is_suspect):
+            if (
+                offset in others
+                or offset in self.query.left_offsets
+                or not (room or first.is_suspect)
+            ):
                 continue
             assert first.key is not None
             if self._runs_elsewhere(first.key):
@@ -266,6 +273,7 @@ class KeyedSelection:
         )
         for refill in self._refills:
             is_free = refill.key not in by_key and not self._runs_elsewhere(refill.key)
+            is_free &= self.query.left_offsets.isdisjoint(refill.offsets[:1])
             if refill.offsets and is_free and len(self._free) < self._keys_max:
                 self._free[refill.key] = list(refill.offsets[: self.limit])
 
@@ -287,6 +295,8 @@ class KeyedSelection:
                 self._passed.setdefault(key, offset)
                 scan.pass_over(properties)
             elif matches(self.query.message_filter, properties):
+                if self.query.reserved and self.query.reserved.includes(properties):
+                    break
                 if key not in self._free and len(self._free) >= self._keys_max:
                     break
                 self._admitted.append((offset, key))
@@ -313,7 +323,10 @@ class KeyedSelection:
 
     def _selected(self, bytes_max: int) -> SelectedMessages:
         query, index = self.query, self.broker.queues
-        rounds = zip_longest(*self._free.values())
+        free: Iterable[Iterable[int]] = self._free.values()
+        if left := query.left_offsets:
+            free = [takewhile(lambda offset: offset not in left, offsets) for offsets in free]
+        rounds = zip_longest(*free)
         turns = (offset for offsets in rounds for offset in offsets if offset is not None)
         leading, are_missing = leading_offsets(
             index, query.group_queue, list(islice(turns, self.limit)), bytes_max

@@ -28,6 +28,7 @@ from attrs import asdict, define, evolve, field
 
 from dledger_py.access.forwarding import FORWARDED_BY
 from dledger_py.broker.consume.long_polls import HeldPull
+from dledger_py.broker.consume.reserved_messages import Reserved
 from dledger_py.broker.consume_checks import MessageFilter
 from dledger_py.broker.context import BrokerContext
 from dledger_py.broker.errors import ArchiveUnavailable, GroupNotFound, MessagesTrimmed
@@ -127,6 +128,8 @@ class PopOperation:
     """Whether the pop has found a suspect that must be alone."""
     _group_tags: frozenset[str] = field(default=frozenset(), init=False)
     """The tags from `PopQueues.group_tags` when the search started."""
+    _reserved: Reserved | None = field(default=None, init=False)
+    """The result of `PopQueues.reserved` when the search started."""
     _stamped_ms: int = field(default=0, init=False)
     _results: Sequence[PopResponse] = field(default=(), init=False)
     _pops: Sequence[PopHandle] = field(default=(), init=False)
@@ -159,7 +162,10 @@ class PopOperation:
                 self.until_ms = self.broker.monotonic_ms()  # As in `wait`, report them promptly.
             return self._withhold(SUPERSEDED_RECHECK_MS)
         tags = frozenset(self.queues.group_tags(request))
-        has_new_filter = tags != self._group_tags  # A tag has been added or has expired.
+        reserved = self.queues.reserved(request, self.context)
+        # A filter may have been added or may have expired.
+        has_new_filter = tags != self._group_tags or reserved != self._reserved
+        self._reserved = reserved
         if has_new_filter and not self._revalidate():
             return True
         if self.state is not PopState.PAUSED or deaths_max != self._deaths_max or has_new_filter:
@@ -202,7 +208,8 @@ class PopOperation:
 
     def _may_leave_other_tags(self) -> bool:
         filters_retries = self.message_filter is not None and not self.request.order
-        return bool(self._search.blocked_ms and (self._group_tags or filters_retries))
+        may_leave = self._group_tags or self._reserved or filters_retries
+        return bool(self._search.blocked_ms and may_leave)
 
     def _is_forwarded(self) -> bool:
         return FORWARDED_BY in self.context.frame.fields
@@ -227,6 +234,8 @@ class PopOperation:
         if self._group_tags:
             others = self.queues.other_tags(self.request)
             queries = (query._replace(other_tags=others) for query in queries)
+        if self._reserved is not None:
+            queries = (query._replace(reserved=self._reserved) for query in queries)
         if self._loaded is None:
             return queries
         (group_queue, reader), self._loaded = self._loaded, None
@@ -575,6 +584,8 @@ class PopOperation:
         """Validate the request again. If it has become invalid, fail the pop and return False."""
         try:
             requested_filter = self.queues.validate(self.request)
+            if self._reserved is not None:
+                requested_filter = self._reserved.wanted_by_anyone
             self.message_filter = filter_for_pop(
                 self.broker, self.context, self.request, requested_filter
             )

@@ -9,10 +9,13 @@ from typing import Final
 import structlog
 from attrs import define, field
 
+from dledger_py.access.forwarding import BORN_HOST
+from dledger_py.broker.clients.active_consumers import pushed_topics
 from dledger_py.broker.clients.client_table import RECONNECT_GRACE_MS
+from dledger_py.broker.clients.filter_terms import is_tag, tags_of, terms_of
 from dledger_py.broker.clients.group_creation import ensure_group, exists_or_can_be_created
-from dledger_py.broker.clients.subscriptions import tags_of
 from dledger_py.broker.consume.long_polls import ANY_QUEUE
+from dledger_py.broker.consume.reserved_messages import Reserved, reserved_by_filters
 from dledger_py.broker.consume.retry_filters import own_retries_filter
 from dledger_py.broker.consume_checks import (
     MessageFilter,
@@ -26,6 +29,7 @@ from dledger_py.broker.errors import (
     GroupNotFound,
     InvalidParameter,
 )
+from dledger_py.broker.filters.sql import SqlFilter
 from dledger_py.broker.pop.invisible_time import check_invisible_time
 from dledger_py.broker.pop.other_tags import OtherTags
 from dledger_py.broker.pop.retry_queues import FIRST_PRIORITY, SUSPECTS
@@ -45,6 +49,7 @@ from dledger_py.remoting.commands.pop import (
     PopMessage,
     parse_group_tags,
 )
+from dledger_py.remoting.router import RequestContext
 from dledger_py.remoting.wire.schema import Malformed
 
 log = structlog.get_logger()
@@ -129,7 +134,34 @@ class PopQueues:
         known = self.broker.tags_in_force.of(request.consumer_group, request.topic, now_ms)
         for tag, until_ms in known.items():
             tags[tag] = max(until_ms, tags.get(tag, 0))
-        return {tag: until for tag, until in tags.items() if until > now_ms and tag not in own_tags}
+        return {
+            tag: until_ms
+            for tag, until_ms in tags.items()
+            if until_ms > now_ms and tag not in own_tags and is_tag(tag)
+        }
+
+    def reserved(self, request: PopMessage, context: RequestContext) -> Reserved | None:
+        """Return the messages at which a pop must wait, or None if there can be none.
+
+        They do not include those with the `group_tags`, which the pop can set aside or return.
+        """
+        if request.exp in (None, "", "*"):
+            return None
+        name, topic, broker = request.consumer_group, request.topic, self.broker
+        is_sql = not is_by_tag(request.exp_type)
+        own_terms = terms_of(request.exp or "", is_sql=is_sql)
+        if (in_force := broker.tags_in_force.terms(name, topic)) <= own_terms:
+            return None
+        group = broker.client_table.consumer_group(name)
+        if group is not None and len(group.clients) == 1:
+            asker = group.sender_of(context.connection, context.frame.fields.get(BORN_HOST))
+            in_force = broker.tags_in_force.terms(name, topic, asker=asker)
+        own_filter = filter_of(request.exp_type, request.exp)
+        return reserved_by_filters(
+            own_terms.union(self.group_tags(request)),
+            own_filter if isinstance(own_filter, SqlFilter) else None,
+            in_force,
+        )
 
     def other_tags(self, request: PopMessage) -> OtherTags:
         """Return `group_tags` in the form that a search needs."""
@@ -153,19 +185,9 @@ class PopQueues:
         consumers, which follow the request mode of any one broker group.
         """
         group = self.broker.client_table.consumer_group(request.consumer_group)
-        if group is None or not group.consumer_subscriptions.has_waiting_pops:
+        if group is None or not group.consumer_subscriptions.has_both_kinds:
             return False
-        modes = self.broker.state.request_modes
-        if request.topic not in self.broker.client_table.pushed_topics(group.name, modes):
-            return False
-        if self._is_new_warning("waiting", group.name, request.topic):
-            log.warning(
-                "group.pop_consumers_waiting",
-                group=group.name,
-                topic=request.topic,
-                advice="workers and pop consumers receive nothing until the push consumers stop",
-            )
-        return True
+        return request.topic in pushed_topics(self.broker.state, group)
 
     def has_new_tags(self, request: PopMessage) -> bool:
         """Check whether the group has a tag in force that the pop's consumer does not know."""

@@ -4,8 +4,9 @@ See also: `queues` determines the order of the queues, `selection` examines a si
 `operation` acts on the result.
 """
 
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from enum import Enum, auto
+from operator import or_
 from typing import Final
 
 from attrs import define, evolve, field
@@ -34,6 +35,9 @@ LEASE_REQUESTS_MAX: Final = 1_024
 A pop reaches this limit only when it skips trimmed or non-matching messages in many queues. A topic
 can have 65,536 queues, which is too many for one log entry.
 """
+
+LEFT_OFFSETS_MAX: Final = 64
+"""How many reserved messages a keyed pop may find in one queue before the whole queue waits."""
 
 SEARCH_MS_MAX: Final = 10
 """How long a pop may search before it yields to the event loop. A search takes this long only with
@@ -162,10 +166,15 @@ class Search:
         part = self.selection.select(query, limit, BYTES_MAX - self._bytes)
         if isinstance(part, QueueBlocked):
             return self._handover(query) or part
-        if query.other_tags and not query.ordered and part and part.count:
-            return set_aside(self.selection, query, part, limit, BYTES_MAX - self._bytes)
         if query.retry_tags and query.message_filter is None and part and part.count:
             return self._filter_retries(query, part)
+        if query.reserved and part and part.count:
+            part = self._with_records(query, part)
+            records = decode_records(part.read(self.selection.broker.reader, nowait=True))
+            if offsets := [r.queue_offset for r in records if query.reserved.includes_record(r)]:
+                return self._leave_reserved(query, part, offsets, limit)
+        elif query.other_tags and not query.ordered and part and part.count:
+            return set_aside(self.selection, query, part, limit, BYTES_MAX - self._bytes)
         if not (query.ordered and part and part.count) or part.keys:
             return part
         if (running := self.selection.running_keys(query)) is None:
@@ -177,6 +186,18 @@ class Search:
                 return self._select(query, count) if count else blocked
         return part
 
+    def _leave_reserved(
+        self, query: QueueQuery, part: SelectedMessages, offsets: Sequence[int], limit: int
+    ) -> SelectedMessages | QueueBlocked | None:
+        """Select again, because `part` includes reserved messages at these offsets."""
+        if part.keys:
+            if len(query.left_offsets) < LEFT_OFFSETS_MAX:
+                left_offsets = query.left_offsets.union(offsets)
+                return self._select(query._replace(left_offsets=left_offsets), limit)
+        elif count := part.offsets.index(offsets[0]):
+            return self._select(query, count)
+        return self.selection.wait_at_reserved(query.group_queue)
+
     def _filter_retries(
         self, query: QueueQuery, part: SelectedMessages
     ) -> SelectedMessages | QueueBlocked | None:
@@ -187,15 +208,18 @@ class Search:
         if all(are_own):
             return part
         body = self._with_records(query, part).read(self.selection.broker.reader, nowait=True)
+        records, reserved = decode_records(body), query.reserved
+        are_reserved = [bool(reserved and reserved.includes_record(record)) for record in records]
         are_wanted = [
-            is_own or was_tried(record)
-            for is_own, record in zip(are_own, decode_records(body), strict=True)
+            is_own or (was_tried(record) and not is_reserved)
+            for is_own, is_reserved, record in zip(are_own, are_reserved, records, strict=True)
         ]
         if all(are_wanted):
             return part
         if count := are_wanted.index(False):
             return self._select(query, count)
-        return pass_leading(self.selection, query, part, are_wanted)
+        are_needed = [*map(or_, are_wanted, are_reserved)]
+        return pass_leading(self.selection, query, part, are_needed)
 
     def _handover(self, query: QueueQuery) -> SelectedMessages | None:
         part, broker = self.selection.unblock(query), self.selection.broker

@@ -8,6 +8,7 @@ from typing import Final, NamedTuple, Protocol
 
 from attrs import define, field, frozen
 
+from dledger_py.broker.consume.reserved_messages import Reserved
 from dledger_py.broker.consume_checks import MessageFilter
 from dledger_py.broker.context import BrokerContext
 from dledger_py.broker.pop.other_tags import OtherTags
@@ -64,6 +65,10 @@ class QueueQuery(NamedTuple):
     other_tags: OtherTags | None = None
     retry_tags: OtherTags | None = None
     """Replaces `other_tags` in a retry queue if the consumer cannot return such messages."""
+    reserved: Reserved | None = None
+    """The messages at which the pop must wait. `message_filter` does not reject them."""
+    left_offsets: frozenset[int] = frozenset()
+    """The reserved messages that a keyed pop has found among the admitted ones."""
 
 
 class Span(NamedTuple):

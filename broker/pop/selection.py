@@ -22,6 +22,7 @@ from typing import Final
 
 from attrs import define, evolve, field
 
+from dledger_py.broker.consume.reserved_messages import RESERVED_RECHECK_MS
 from dledger_py.broker.context import BrokerContext
 from dledger_py.broker.filters.sql import SqlFilter
 from dledger_py.broker.pop.handovers import handover, needs_early_move, needs_handover
@@ -87,6 +88,8 @@ class PopSelection:
     _cursors: dict[GroupQueue, Cursor] = field(factory=dict, init=False)
     _proposals: dict[tuple[str, str], list[SelectedMessages]] = field(factory=dict, init=False)
     """The lease requests in flight, by group and topic, even if their cursor has been dropped."""
+    _awaited: set[GroupQueue] = field(factory=set, init=False)
+    """The queues in which a pop waits for another consumer to take a reserved message."""
 
     def select(
         self, query: QueueQuery, limit: int, bytes_max: int
@@ -248,6 +251,13 @@ class PopSelection:
         scanned_to = cursor.scan_start(offset, query.message_filter)
         return skip_to(query, offset, scanned_to) if offset < scanned_to else None
 
+    def wait_at_reserved(self, group_queue: GroupQueue) -> QueueBlocked:
+        """Arrange to wake a queue's pops when one of them has made progress."""
+        if len(self._awaited) >= CURSORS_MAX:
+            self._awaited.clear()
+        self._awaited.add(group_queue)
+        return QueueBlocked(self.broker.now_ms() + RESERVED_RECHECK_MS)
+
     def mark_proposed(self, part: SelectedMessages) -> Cursor:
         """Record that these messages have been proposed. Return the cursor for `mark_completed`."""
         cursor = self._cursor(part.group_queue)
@@ -268,6 +278,9 @@ class PopSelection:
             del self._cursors[part.group_queue]
         if isinstance(part.lease_request, KeyedLeaseRequest) and not cursor.proposed:
             # Other pops may have skipped the keys of the lease requests while they were in flight.
+            self.broker.held_pops.wake_unblocked(*part.group_queue)
+        elif part.group_queue in self._awaited:
+            self._awaited.remove(part.group_queue)
             self.broker.held_pops.wake_unblocked(*part.group_queue)
 
     def forget(self) -> None:

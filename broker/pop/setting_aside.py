@@ -98,17 +98,17 @@ def set_aside(
 
 
 def pass_leading(
-    selection: PopSelection, query: QueueQuery, part: SelectedMessages, are_wanted: Sequence[bool]
+    selection: PopSelection, query: QueueQuery, part: SelectedMessages, are_needed: Sequence[bool]
 ) -> SelectedMessages | QueueBlocked:
     """Pass the unwanted messages at the start of `part`, and lease none.
 
-    They are set aside again if their tag is in force, and are skipped otherwise.
+    They are set aside again if their tag is in force, and are skipped if no consumer needs them.
     """
     tags, (span,) = query.retry_tags, part.spans
     assert tags is not None
     next_offset = None
-    for index, is_wanted in zip(span.chosen, are_wanted, strict=True):
-        if is_wanted or tags.absence_ms(span.units, index) is not None:
+    for index, is_needed in zip(span.chosen, are_needed, strict=True):
+        if is_needed or tags.absence_ms(span.units, index) is not None:
             break
         next_offset = span.units.offsets[index] + 1
     if next_offset is not None:

@@ -5,6 +5,7 @@ uses pop mode, as gRPC consumers do, the broker stores the message in the group'
 instead.
 """
 
+from dledger_py.broker.clients.active_consumers import pushed_topics
 from dledger_py.broker.clients.current_readers import current_topics
 from dledger_py.broker.context import BrokerContext
 from dledger_py.broker.errors import InvalidParameter
@@ -84,4 +85,4 @@ def _uses_pop(broker: BrokerContext, group: GroupConfig, topic: str, *, was_popp
     if (online := clients.consumer_group(group.name)) is None:
         return was_popped
     has_pops = any(consumer.pops for consumer in online.consumer_subscriptions.clustering())
-    return has_pops and topic not in clients.pushed_topics(group.name, modes)
+    return has_pops and topic not in pushed_topics(broker.state, online)

@@ -160,7 +160,7 @@ MUTANTS = {
         """,
     ),
     "the tag of an absent consumer is forgotten": (
-        (TagsInForce, "of", lambda *_args: {}),
+        (TagsInForce, "entries", lambda *_args: {}),
         "count",
         """
         0 Layout

@@ -116,7 +116,7 @@ class _Author:
         self.now_s += self.pick(0, 3, 12)
         if self.random.random() < 0.85:
             self._add_steady_traffic()
-        if seed % 3 == 0 and len(self.filters) > 1 and all(k.is_python_pop for k in self.kinds):
+        if seed % 3 == 0 and len(self.filters) > 1:
             self.now_s += TAG_EXPIRY_S
         if not self._running("billing") and self.pick(True, False):
             # Otherwise, the ending starts consumers before it resends the dead letters.
@@ -204,7 +204,7 @@ class _Author:
         if self.pick(True, True, False, moves_keys):
             kinds = [kind for kind in kinds if kind.is_ordered]
         self.filters = self.pick(*[[""]] * 4, ["a"], ["a", "b"], ["a", "b"], ["a", "a,b", ""])
-        if len(self.filters) > 1 and self.pick(True, True, False):
+        if len(self.filters) > 1 and self.pick(True, False, False):
             kinds = [kind for kind in kinds if kind.is_python_pop]
         self.kinds = self.some(kinds, 1, 2, 2, 3)
         # Most kinds pop, so a uniform choice would rarely have both protocols.
@@ -352,7 +352,7 @@ class _Author:
         special = {LITE_GROUP: lite, PERIODIC_GROUP: Kind.PERIODIC}
         kind = special.get(group) or self.varied(f"kind of {group}", self.kinds)
         topics = self.groups[group]
-        if not running and self.sometimes("changes of topics"):
+        if self.sometimes("changes of topics"):
             topics = self.some(topics, 1)
         has_limit = kind.is_worker or kind.pulls
         fails = self.pick("first", "some", "all") * self.sometimes("failures", 0.75)
@@ -368,7 +368,7 @@ class _Author:
             name=f"c{len(self.steps)}",
             group=group,
             kind=kind,
-            topics=running[0].topics if running else ",".join(sorted(topics)),
+            topics=",".join(sorted(topics)),
             tags="" if group in special else self.varied(f"filter of {group}", self.filters),
             uses_sql=group not in special and self.sometimes("SQL filters", 0.1),
             for_s=self.pick(0.5, 3.0, 8.0, 25.0, inf, inf, inf),

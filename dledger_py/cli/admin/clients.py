@@ -128,16 +128,15 @@ def list_producers(as_json: bool, broker: str) -> None:
 
 
 def _warn_about_differences(group: str, connections: ConsumerConnections) -> None:
-    """Warn if a group's consumers have different subscriptions, because messages can be lost."""
+    """Warn if a group's consumers have different subscriptions, because queues can then wait."""
     for topic, expressions in sorted((connections.subscription_differences or {}).items()):
         details = "; ".join(
             f"{', '.join(ids)}: {repr(expression) if expression else 'not subscribed'}"
             for expression, ids in sorted(expressions.items())
         )
         hint(
-            f"consumers in group {group} have different subscriptions to {topic}, so the group "
-            "will lose messages from that topic until all its consumers use the same "
-            f"subscription. {details}"
+            f"consumers in group {group} have different subscriptions to {topic}, so its queues "
+            f"can wait until all consumers use the same subscription. {details}"
         )
 
 

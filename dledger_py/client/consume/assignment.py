@@ -57,6 +57,7 @@ from dledger_py.client.transport.route_tables import TopicRoute
 from dledger_py.client.transport.routes import RouteCache
 from dledger_py.client.transport.tasks import Starter
 from dledger_py.remoting.commands.clients import (
+    POPS_ARE_ACTIVE_ID,
     CheckClientConfig,
     CheckClientRequestBody,
     ConsumerIds,
@@ -148,6 +149,8 @@ class QueueAssignment:
         """The consumers in the last assignment, keyed by topic."""
         self._known_queues: dict[str, tuple[Queue, ...]] = {}
         """The queues that the last rebalance divided among the consumers, keyed by topic."""
+        self._is_waiting = False
+        """Whether the brokers have left the queues to the group's pop consumers."""
         self._locks: QueueLocks | None = None
         self._handover: Handover | None = None
         client_id = services.membership.client_id
@@ -405,6 +408,10 @@ class QueueAssignment:
         share: tuple[Queue, ...] | None = route.read_queues
         if not self._options.broadcast:
             members = await self._members(route)
+            if POPS_ARE_ACTIVE_ID in members:
+                self._wait_for_pop_consumers(route.topic)
+                return False
+            self._is_waiting = False
             if self._handover is not None:
                 await self._handover.update_members(subscription.topic, route.read_queues, members)
             share = allocate_evenly(route.read_queues, members, self._services.membership.client_id)
@@ -429,6 +436,16 @@ class QueueAssignment:
                 self._assign(queue, subscription)
         return is_complete
 
+    def _wait_for_pop_consumers(self, topic: str) -> None:
+        if not self._is_waiting:
+            logger.warning(
+                "consumer group %s: this consumer receives nothing until the group's workers and "
+                "pop consumers have stopped, because they were there first",
+                self.group,
+            )
+        self._is_waiting = True
+        self._revoke(sorted(queue for queue in self._readers if queue.topic == topic))
+
     async def _members(self, route: TopicRoute) -> tuple[str, ...]:
         """Return the client ids of the group's consumers.
 
@@ -436,6 +453,8 @@ class QueueAssignment:
         method queries the other brokers for any missing consumers.
         """
         first_address, first_members = await self._first_consumer_list(route)
+        if POPS_ARE_ACTIVE_ID in first_members:
+            return first_members
         members = set(first_members)
         missing_members = self._known_members.get(route.topic, set()) - members
         missing_members.discard(self._services.membership.client_id)  # It must register itself.

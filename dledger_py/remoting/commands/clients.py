@@ -69,6 +69,13 @@ class GetConsumerIds(Request[None]):
     consumer_group: str
 
 
+WAITING_CONSUMERS_KEY = "waitingConsumers"
+"""The key in a leader's statistics that says why consumers may wait, with one reason per line."""
+
+POPS_ARE_ACTIVE_ID = "waiting-for-pop-consumers"
+"""The only id in the list of a push consumer that must leave its queues to pop consumers."""
+
+
 @frozen(kw_only=True)
 class ConsumerIds:
     consumer_id_list: tuple[str, ...] = ()

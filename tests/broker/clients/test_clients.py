@@ -359,43 +359,22 @@ def differences(harness: BrokerHarness) -> dict[str, dict[str, list[str]]]:
 
 
 def test_consumers_with_different_subscriptions_are_reported(harness) -> None:
-    first, other = harness.connect(), harness.connect()
-    with capture_logs() as logs:
-        for _ in range(5):
-            harness.beat("shop", "orders", "B || A", client_id="c1", by=first)
-            harness.beat("shop", "orders", "C", client_id="c2", by=other)
-            harness.ticks_ms += 30_000
+    harness.beat("shop", "orders", "B || A", client_id="c1", by=harness.connect())
+    harness.beat("shop", "orders", "C", client_id="c2", by=harness.connect())
 
     assert {"orders": {"A || B": ["c1"], "C": ["c2"]}} == differences(harness)
-    (line,) = logged(logs, "group.subscriptions_differ")
-    assert {"A || B": ["c1"], "C": ["c2"]} == line["subscriptions"]
-    assert ("shop", "orders") == (line["group"], line["topic"])
 
 
 def test_tags_may_differ_while_every_consumer_returns_the_others_tags(harness) -> None:
-    connections = {name: harness.connect() for name in ("c1", "c2", "old")}
+    for tag in "AB":
+        subscription = Subscription(topic="orders", expression=tag, tags={tag})
+        data = pop_consumer_data("shop", {"orders": subscription}, 1)
+        body = encode_heartbeat(HeartbeatData(client_id=tag, consumer_data_set=(data,)))
+        harness.ask(Heartbeat(), body, by=harness.connect())
+    assert {} == differences(harness)
 
-    def warnings(**tags: str) -> int:
-        with capture_logs() as logs:
-            for _ in range(5):
-                for name, tag in tags.items():
-                    subscription = Subscription(topic="orders", expression=tag, tags={tag})
-                    data = pop_consumer_data("shop", {"orders": subscription}, 1)
-                    if name == "old":
-                        data = ConsumerData(
-                            group_name="shop",
-                            consume_type=data.consume_type,
-                            subscription_data_set=data.subscription_data_set,
-                        )
-                    body = encode_heartbeat(
-                        HeartbeatData(client_id=name, consumer_data_set=(data,))
-                    )
-                    harness.ask(Heartbeat(), body, by=connections[name])
-                harness.ticks_ms += 30_000
-        return len(logged(logs, "group.subscriptions_differ"))
-
-    assert (0, {}) == (warnings(c1="A", c2="B"), differences(harness))
-    assert 1 == warnings(c1="A", c2="B", old="A")
+    harness.beat("shop", "orders", "A", client_id="push", by=harness.connect())
+    assert {"orders": {"A": ["A", "push"], "B": ["B"]}} == differences(harness)
 
 
 def test_a_topic_that_only_some_consumers_subscribe_to_is_reported(harness) -> None:
@@ -422,31 +401,7 @@ def test_grpc_consumers_may_have_different_topics_but_not_different_tags(harness
 
     join("c3", "orders", "B")
     harness.beat("shop", "bills", "A", client_id="push", by=harness.connect())
-    assert {
-        "orders": {"A": ["c1"], "B": ["c3"]},
-        "bills": {"A": ["c2", "push"], "": ["c1", "c3"]},
-    } == differences(harness)
-
-
-def test_a_rolling_deployment_that_changes_a_subscription_is_not_logged(harness) -> None:
-    """The consumers are replaced one at a time within a minute."""
-    members = {name: harness.connect() for name in ("c1", "c2")}
-    with capture_logs() as logs:
-        for name, connection in members.items():
-            harness.beat("shop", "orders", "A", client_id=name, by=connection)
-        for name in list(members):
-            members.pop(name).close()
-            members[f"{name}-new"] = harness.connect()
-            for client_name, connection in members.items():
-                tag = "B" if "new" in client_name else "A"
-                harness.beat("shop", "orders", tag, client_id=client_name, by=connection, version=2)
-            harness.ticks_ms += 30_000
-        harness.ticks_ms += 60_000
-        for name, connection in members.items():
-            harness.beat("shop", "orders", "B", client_id=name, by=connection, version=2)
-
-    assert [] == logged(logs, "group.subscriptions_differ")
-    assert {} == differences(harness)
+    assert {"orders": {"A": ["c1"], "B": ["c3"]}} == differences(harness)
 
 
 def test_equivalent_subscriptions_with_different_spellings_are_equal() -> None:

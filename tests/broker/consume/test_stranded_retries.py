@@ -169,14 +169,17 @@ async def test_push_consumers_continue_after_a_popped_message_that_waits_for_its
         assert 1 == cluster.leader(A).state.pops.get(("g", "T", 0)).in_flight
 
 
-@pytest.mark.parametrize("kinds", [("consumer", "pop_consumer"), ("pop_consumer", "consumer")])
-async def test_retries_move_to_the_push_consumers_while_both_kinds_are_connected(tmp_path, kinds):
+@pytest.mark.parametrize(
+    "kinds, unread",
+    [(("consumer", "pop_consumer"), "%RETRY%g+T"), (("pop_consumer", "consumer"), "%RETRY%g")],
+)
+async def test_retries_move_to_the_kind_of_consumer_that_was_first(tmp_path, kinds, unread):
     async with open_with_topic(tmp_path) as cluster:
         broker, clients = cluster.leader(A), [await cluster.client() for _ in kinds]
         async with getattr(clients[0], kinds[0])("g", "T"), getattr(clients[1], kinds[1])("g", "T"):
             group = broker.client_table.consumer_group("g")
             assert 2 == len(group.clients)
-            assert ["%RETRY%g+T"] == stranded_retries.StrandedRetries(broker)._unread_topics(group)
+            assert [unread] == stranded_retries.StrandedRetries(broker)._unread_topics(group)
 
 
 @pytest.mark.parametrize("ordered", [False, True])
@@ -208,7 +211,24 @@ async def test_messages_that_were_set_aside_reach_a_returning_push_consumer(tmp_
                 await pushing.send("T", b"b", tag="b")
                 await wait_until(lambda: state.queues.next_offset("%RETRY%g+T", 0))
 
-                async with pushing.consumer("g", {"T": "a || b"}) as messages:
-                    message = await anext(messages)
+            async with pushing.consumer("g", {"T": "a || b"}) as messages:
+                message = await anext(messages)
 
         assert (b"b", 1) == (message.body, message.delivery_attempt)
+
+
+@pytest.mark.parametrize("kind", ["consumer", "pop_consumer"])
+async def test_the_retry_of_an_absent_service_waits_for_it_and_blocks_no_other(tmp_path, kind):
+    async with open_with_topic(tmp_path) as cluster:
+        await cluster.create_topic("Other", A, queues=1)
+        client, other_client = await cluster.client(), await cluster.client()
+        async with client.consumer("g", ["Other", "T"], from_="first") as messages:
+            for topic in ("Other", "T"):
+                await client.send(topic, topic)
+                (await receive(messages, 1))[0].nack(retry_after=1)
+                await receive(messages, 1)  # The retry stays unfinished.
+
+        async with client.consumer("g", "T") as messages:
+            assert b"T" == (await receive(messages, 1))[0].body
+        async with getattr(other_client, kind)("g", "Other") as messages:
+            assert b"Other" == (await receive(messages, 1))[0].body

@@ -259,14 +259,14 @@ def test_the_retries_of_such_a_client_pass_a_waiting_backlog(harness, absent_ms,
 
 
 @pytest.mark.parametrize("is_in_force", [False, True])
-def test_a_failed_message_reaches_such_a_client_whatever_its_tag(harness, is_in_force) -> None:
+def test_such_a_client_gets_a_retry_that_no_other_wants(harness, is_in_force) -> None:
     if is_in_force:
         visit(harness, "b")
     send(harness, "b")
     harness.change(*harness.pop(exp="b").handles, 1, retry=True)
     harness.advance(1)
 
-    assert [b"b0"] == harness.pop(exp="a").bodies
+    assert ([] if is_in_force else [b"b0"]) == harness.pop(exp="a").bodies
 
 
 def test_a_waiting_pop_skips_a_backlog_once_its_tag_has_expired(harness) -> None:

@@ -231,6 +231,7 @@ def test_a_filtered_pop_returns_matches_and_skips_the_rest(harness, how) -> None
 
 
 def test_skipped_messages_are_recorded_when_the_wait_ends(harness) -> None:
+    harness.beat(GROUP, "orders", "b", version=2)
     poll = waiting(harness, exp="b")
     for _ in range(5):
         before = harness.ledger.entries

@@ -1,7 +1,6 @@
 """Tests a group that has both push and pop consumers, whose tags may differ."""
 
 import pytest
-from structlog.testing import capture_logs
 
 from dledger_py.access.forwarding import BORN_HOST
 from dledger_py.client.sync import connect
@@ -145,13 +144,10 @@ def test_pop_consumers_take_over_when_the_last_push_consumer_leaves(tmp_path, jo
     join(harness, "*")
     harness.send(b"a")
 
-    with capture_logs() as logs:
-        for connection in connections:
-            assert [] == harness.pop(order=order).bodies
-            connection.close()
+    for connection in connections:
+        assert [] == harness.pop(order=order).bodies
+        connection.close()
     assert [b"a"] == harness.pop(order=order).bodies
-    warnings = [entry for entry in logs if entry["event"] == "group.pop_consumers_waiting"]
-    assert [(GROUP, "orders")] == [(entry["group"], entry["topic"]) for entry in warnings]
 
 
 def test_pops_continue_beside_a_consumer_that_chooses_its_queues(tmp_path) -> None:

@@ -6,7 +6,7 @@ Invariant: Each entry quotes the sentence of the manual that allows it, and a te
 from __future__ import annotations
 
 import re
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from itertools import combinations
 from math import inf
 
@@ -21,11 +21,15 @@ from chaos.sim.search.model.history import (
     PERIODIC_GROUP,
     RARE_PERIOD_S,
     SETTLING_S,
+    Consumer,
     Kind,
 )
 
 SET_UP_S = 2.4
 """Until this time, commands only create the topics."""
+
+IN_FORCE_S = 290
+"""A recorded filter surely stays in force for this long."""
 
 SKIPS = (Rule.LOSS, Rule.ORDER)
 """A message that the group skips is also overtaken."""
@@ -583,39 +587,44 @@ def recalled(case: Case) -> object:
     return case.message.recall
 
 
-@excuse(*SKIPS, page="guide/operations/topics-and-groups")
-def skipped_by_another_filter(case: Case) -> object:
-    """that consumer skips any message that does not match its own subscription"""
+@excuse(*SKIPS, page="reference/consuming")
+def wanted_by_no_filter_in_force(case: Case) -> object:
+    """A message that no filter in force accepts is skipped."""
     message, consumers = case.message, case.delivery.consumers
+    periods = sorted(
+        period for c in consumers if c.accepts(message) for period in _periods_in_force(case, c)
+    )
     for consumer in consumers:
         if not consumer.accepts(message) and consumer.overlaps(message.began_s, case.ended_s):
-            seen_s = max(consumer.began_s, message.began_s)
-            is_in_force = any(
-                other.accepts(message)
-                and other.shares_tags
-                and case.history.subscribed_s(other, message.topic) + 2 < seen_s
-                for other in consumers
-            )
-            if not (consumer.shares_tags and is_in_force):
+            covered_s = max(consumer.began_s, message.began_s)
+            for began_s, ended_s in periods:
+                covered_s = max(covered_s, ended_s) if began_s <= covered_s else covered_s
+            if covered_s < min(consumer.ended_s, case.ended_s):
                 return True
     return False
 
 
-@excuse(*SKIPS, page="decisions/worker-consumers")
-def tag_expired(case: Case) -> object:
-    """A tag that is not in force is skipped."""
-    owners = [c for c in case.delivery.consumers if c.accepts(case.message)]
-    return not case.delivery.failures() and any(
-        expired_s < case.ended_s
-        and not any(c.overlaps(owner.ended_s + 1, expired_s) for c in owners)
-        for owner in owners
-        for expired_s in [owner.ended_s + 290]
-    )
+def _periods_in_force(case: Case, owner: Consumer) -> Iterator[tuple[float, float]]:
+    """Yield the periods in which a consumer's filter is surely in force for the message's topic."""
+    history, topic = case.history, case.message.topic
+    subscribed_s = history.subscribed_s(owner, topic)
+    if owner.shares_tags:
+        yield subscribed_s + 2, owner.ended_s + IN_FORCE_S
+        return
+    # A fault can disconnect the consumer, and only a recorded filter outlasts that.
+    left_s = history.leaves_s(owner)
+    faults = [f.began_s for f in history.faults if f.ended_s + RECOVERY_S > owner.began_s]
+    yield subscribed_s, min([left_s, *faults])
+    for other in case.delivery.consumers:
+        met_s = max(subscribed_s, history.subscribed_s(other, topic))
+        parted_s = min([left_s, history.leaves_s(other), *faults])
+        if other.tags != owner.tags and met_s + 2 < parted_s:
+            yield met_s, parted_s + IN_FORCE_S
 
 
-@excuse(*SKIPS, page="reference/pop")
+@excuse(*SKIPS, page="reference/consuming")
 def tag_known_only_to_an_unreachable_broker_group(case: Case) -> object:
-    """It skips a tag that only unreachable broker groups know"""
+    """It cannot apply a filter that only unreachable broker groups know"""
     message, consumers = case.message, case.delivery.consumers
     owners = [c for c in consumers if c.accepts(message) and c.began_s < message.due_s]
     if not owners or all(consumer.accepts(message) for consumer in consumers):
@@ -820,11 +829,37 @@ def reading_forbidden(case: Case) -> object:
     )
 
 
-@excuse(Rule.STALL, page="decisions/worker-consumers")
-def blocked_by_another_tag(case: Case) -> object:
-    """In order per queue, a message with an absent tag blocks its queue"""
-    consumers = case.delivery.consumers
-    return len({c.tags for c in consumers}) > 1 and any(c.kind.is_ordered for c in consumers)
+@excuse(Rule.STALL, page="reference/consuming")
+def reserved_for_another_filter(case: Case) -> object:
+    """the queue waits at that message until a consumer that wants it has taken it"""
+    consumers = [c for c in case.delivery.consumers if c.began_s < case.ended_s]
+    may_wait = any(c.kind.is_ordered or not c.shares_tags for c in consumers)
+    return may_wait and len({c.tags for c in consumers}) > 1
+
+
+@excuse(Rule.STALL, page="reference/consuming")
+def assigned_to_a_consumer_of_other_topics(case: Case) -> object:
+    """a queue waits while it is assigned to a consumer without its topic"""
+    consumers = [c for c in _consumers_of_group(case) if c.overlaps(case.began_s, case.ended_s)]
+    return any(
+        one.topics != other.topics and {*one.topics} & {*other.topics}
+        for one, other in combinations(consumers, 2)
+        if one.kind.pulls or other.kind.pulls
+    )
+
+
+@excuse(Rule.STALL, page="reference/consuming")
+def behind_the_retry_of_another_topic(case: Case) -> object:
+    """a consumer waits at another topic's retry until that retry is finished"""
+    consumers = [c for c in _consumers_of_group(case) if c.began_s < case.ended_s]
+    is_retry = case.delivery.runs[0].began_s < case.ended_s
+    pulls = any(consumer.kind.pulls for consumer in consumers)
+    return is_retry and pulls and len({consumer.topics for consumer in consumers}) > 1
+
+
+def _consumers_of_group(case: Case) -> list[Consumer]:
+    consumers = (c for c in case.history.consumers if c.group == case.delivery.group)
+    return [consumer for consumer in consumers if consumer.kind is not Kind.BROADCAST]
 
 
 # ---- accidents
@@ -1047,11 +1082,6 @@ AVOIDED = (
         "Half or more of the voters of a broker group lose their disks.",
         "reference/guarantees",
         "It can be lost only if a majority of the voters lose their disks.",
-    ),
-    (
-        "Consumers that run in one group at the same time subscribe to different topics.",
-        "guide/operations/topics-and-groups",
-        "All consumers in a group must subscribe to the same topics",
     ),
     (
         "Push or gRPC consumers read their own group's dead letters.",

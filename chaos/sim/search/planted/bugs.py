@@ -193,7 +193,7 @@ BUGS = (
                 "self._propose(",
             ),
             (
-                TagsInForce.of,
+                TagsInForce.entries,
                 ".items()",
                 ".items() if (self, group, topic, tag) in bug.memory or not bug()",
             ),
