@@ -115,7 +115,7 @@ class AssignmentHandler:
         if query.message_model is MessageModel.BROADCASTING:
             return queues
         group = self.broker.client_table.consumer_group(query.consumer_group)
-        asker = group and group.consumer_subscriptions.of(query.client_id)
+        asker = group.consumer_subscriptions.of(query.client_id) if group else None
         if group is None or asker is None:
             return None
         if not (consumers := sharing_ids(self.broker.state, group, asker)):

@@ -67,7 +67,8 @@ def own_subscription(
     """Return what a pull may read. **Raises** `Refused` if its filter is invalid."""
     name, topic = request.consumer_group, request.topic
     group = broker.client_table.consumer_group(name)
-    puller = group and group.sender_of(context.connection, context.frame.fields.get(BORN_HOST))
+    address = context.frame.fields.get(BORN_HOST)
+    puller = group.sender_of(context.connection, address) if group else None
     if group is not None and puller in waiting_push_consumers(broker.state, group):
         return WAITING
     if names.is_retry_topic(topic):
