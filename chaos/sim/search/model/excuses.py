@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import re
 from collections.abc import Callable, Iterator
-from itertools import combinations
+from itertools import combinations, product
 from math import inf
 
 from attrs import evolve, frozen
@@ -712,6 +712,21 @@ def kind_of_consumer_changed(case: Case) -> object:
         if is_ordered and (are_mixed or (case.rule is Rule.ATTEMPT and one.kind != other.kind)):
             return True
     return False
+
+
+@excuse(*REPEATS, Rule.OVERLAP, page="reference/consuming")
+def topic_taken_back_by_pop_consumers(case: Case) -> object:
+    """So do pop consumers that take a topic back."""
+    pushes = [consumer for consumer in case.delivery.consumers if consumer.kind.pulls]
+    pops = [consumer for consumer in case.delivery.consumers if not consumer.kind.pulls]
+    has_pushed = any(run.consumer in pushes for run in case.delivery.runs)
+    return has_pushed and any(
+        first.overlaps(push.began_s, push.ended_s)
+        and case.history.leaves_s(first) < returning.joined_s
+        and returning.began_s < case.ended_s
+        and any(other.overlaps(returning.began_s, returning.joined_s) for other in pushes)
+        for first, returning, push in product(pops, pops, pushes)
+    )
 
 
 @excuse(Rule.OVERLAP, page="reference/pop")
