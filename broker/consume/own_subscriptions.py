@@ -88,10 +88,11 @@ def own_subscription(
         return WAITING
     if puller is not None and puller.is_broadcasting:
         return OwnSubscription(message_filter)
+    asker = None if address else puller  # Clients behind a balancer can share an address.
     reserved = reserved_by_filters(
         terms_of(expression, is_sql=is_sql),
         message_filter if isinstance(message_filter, SqlFilter) else None,
-        broker.tags_in_force.terms(name, topic, asker=puller),
+        broker.tags_in_force.terms(name, topic, asker=asker),
     )
     return OwnSubscription(message_filter, reserved)
 

@@ -153,8 +153,8 @@ class PopQueues:
         if (in_force := broker.tags_in_force.terms(name, topic)) <= own_terms:
             return None
         group = broker.client_table.consumer_group(name)
-        if group is not None and len(group.clients) == 1:
-            asker = group.sender_of(context.connection, context.frame.fields.get(BORN_HOST))
+        if group is not None and len(group.clients) == 1 and BORN_HOST not in context.frame.fields:
+            asker = group.sender_of(context.connection, None)  # An address could be shared.
             in_force = broker.tags_in_force.terms(name, topic, asker=asker)
         own_filter = filter_of(request.exp_type, request.exp)
         return reserved_by_filters(

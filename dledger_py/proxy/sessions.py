@@ -163,20 +163,26 @@ class Sessions:
     def add_subscription(
         self, caller: Caller, group: str, subscription: SubscriptionData, now_ms: int
     ) -> None:
-        """Record a topic that a consumer reads. The Rust client's settings list no topics."""
+        """Record the filter with which a consumer reads a topic, unless it is already known.
+
+        The Rust client's settings list no topics, and other clients report a change only minutes
+        later. A broker would keep the previous filter's messages for this consumer until then.
+        """
         session = self.get(caller)
         if session is None or session.consumer is None or session.consumer.group_name != group:
             return
-        topics = session.subscribed_topics
-        if subscription.topic in topics or len(topics) >= TOPICS_MAX:
+        known = {entry.topic: entry for entry in session.consumer.subscription_data_set}
+        old = known.get(subscription.topic)
+        if old is None and len(known) >= TOPICS_MAX:
             return
-        growth = _SETTINGS_MEMORY_FACTOR * (len(subscription.topic) + len(subscription.sub_string))
+        if old is not None and _filter_of(old) == _filter_of(subscription):
+            return
+        growth = _size_bytes(subscription) - (_size_bytes(old) if old else 0)
         if self._usage.has_room(SESSIONS_BYTES_MAX, session.caller.owner, growth):
             self._usage.add(session.caller.owner, growth)
             session.size_bytes += growth
-            subscription = evolve(subscription, sub_version=now_ms)
-            subscriptions = (*session.consumer.subscription_data_set, subscription)
-            session.consumer = evolve(session.consumer, subscription_data_set=subscriptions)
+            known[subscription.topic] = evolve(subscription, sub_version=now_ms)
+            session.consumer = evolve(session.consumer, subscription_data_set=(*known.values(),))
             self._notify_changed()
 
     def close(self, session: Session) -> bool:
@@ -195,6 +201,14 @@ class Sessions:
     def _notify_changed(self) -> None:
         self.changed.set()
         self.changed = trio.Event()
+
+
+def _filter_of(subscription: SubscriptionData) -> tuple[str, str]:
+    return subscription.expression_type, subscription.sub_string
+
+
+def _size_bytes(subscription: SubscriptionData) -> int:
+    return _SETTINGS_MEMORY_FACTOR * (len(subscription.topic) + len(subscription.sub_string))
 
 
 def _unknown_type_error(client_type: int) -> ProxyError:

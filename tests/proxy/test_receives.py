@@ -25,7 +25,7 @@ from tests.proxy.consumers import (
     send,
     wait_held,
 )
-from tests.proxy.harness import open_site
+from tests.proxy.harness import open_site, subscribing
 
 
 @pytest.fixture
@@ -315,3 +315,13 @@ async def test_pop_has_a_longer_timeout_than_idempotent_requests(site, client, m
     await expect(client, [(b"a", 1)])
 
     assert timeouts_s["FOUND"] >= 10
+
+
+async def test_a_consumer_that_changes_its_filter_does_not_wait_for_its_old_one(site, client):
+    table = (await site.broker()).client_table
+    await client.telemetry(subscribing(GROUP["name"], TOPIC["name"]))
+    await site.group.wait_until(lambda: table.consumer_group(GROUP["name"]))
+    for tag in ("unwanted", "wanted"):
+        await send(client, tag.encode(), tag=tag)
+
+    await expect(client, [(b"wanted", 1)], filter_expression={"expression": "wanted"})

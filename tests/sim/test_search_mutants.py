@@ -11,6 +11,7 @@ from chaos.sim.search.planted.planting import planted
 from chaos.sim.search.run import run
 from chaos.sim.search.story import Story
 from dledger_py.broker.clients.tags_in_force import TagsInForce
+from dledger_py.broker.consume import own_subscriptions
 from dledger_py.broker.consume.stranded_retries import StrandedRetries
 from dledger_py.broker.pop import handovers, selection
 from dledger_py.broker.settings.config import BrokerConfig
@@ -157,6 +158,17 @@ MUTANTS = {
         0 Dledger line='admin addMember -m n5 -a 10.0.0.6:10912 -b broker-a --site west'
         9 Outage target=broker-a/n0 for_s=30
         15 Dledger line='site promote west --accept-data-loss'
+        """,
+    ),
+    "a push consumer skips what another one wants": (
+        (own_subscriptions, "reserved_by_filters", lambda *_args: None),
+        "count",
+        """
+        0 Layout
+        0 Send name=first tag=a
+        1 Consume name=old kind=push tags=a
+        1 Consume name=new kind=push tags=a,b
+        8 Send name=later tag=b,b,a count=9
         """,
     ),
     "the tag of an absent consumer is forgotten": (

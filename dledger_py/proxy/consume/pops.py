@@ -137,14 +137,13 @@ class PopSender:
         return True
 
     async def _prepare_group(self, poll: Poll, broker: str) -> GroupConfig:
-        """Return the group's settings, and allow for a topic that the client has not declared."""
+        """Return the group's settings, and allow for a filter that the client has not declared."""
         proxy, group = self.proxy, poll.consumer_group
         session = proxy.sessions.get(poll.caller)
         topics = session.subscribed_topics if session else set()
         config = await proxy.metadata.group_for_pop(group, broker, topics | {poll.topic})
-        if poll.topic not in topics:
-            now_ms = proxy.brokers.clocks.now_ms()
-            proxy.sessions.add_subscription(poll.caller, group, poll.subscription, now_ms)
+        now_ms = proxy.brokers.clocks.now_ms()
+        proxy.sessions.add_subscription(poll.caller, group, poll.subscription, now_ms)
         return config
 
     async def _attempt(self, poll: Poll, broker: str, request: Pop) -> list[Delivery]:
