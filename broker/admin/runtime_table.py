@@ -14,6 +14,7 @@ from attrs import define, field
 
 from dledger_py import __version__
 from dledger_py.broker.archive.open_chunks import file_name
+from dledger_py.broker.consume.waiting_reasons import waiting_reasons
 from dledger_py.broker.context import BrokerContext
 from dledger_py.broker.leadership.move_guard import is_probed
 from dledger_py.broker.leadership.preferred_leader import preferred_leader_of
@@ -28,6 +29,7 @@ from dledger_py.broker.state.archive import WARNING_SHARE
 from dledger_py.broker.state.feature_level import REPLACEMENTS, SETTINGS
 from dledger_py.broker.state.names import SCHEDULE_TOPIC, TIMER_TOPIC
 from dledger_py.broker.store.oldest_message import OldestMessage
+from dledger_py.remoting.commands.clients import WAITING_CONSUMERS_KEY
 from dledger_py.remoting.commands.definitions import SUPPORT_KEY
 from dledger_py.remoting.commands.json_bodies import encode_body
 from dledger_py.remoting.commands.resizes import PAUSED_KEY
@@ -77,6 +79,7 @@ class RuntimeTable:
             "dledgerVersion": __version__,
             SUPPORT_KEY: "true",
             PAUSED_KEY: ",".join(sorted(broker.state.resizes.paused)[:PAUSED_TOPICS_MAX]),
+            WAITING_CONSUMERS_KEY: "\n".join(waiting_reasons(broker)),
             "hasGrpcClients": str(has_grpc_clients).lower(),
             "brokerActive": "true",
             "bootTimestamp": str(self._started_ms),

@@ -45,7 +45,7 @@ class Finding:
     severity: Severity
     about: str
     """The kind of problem: name server, group, route, leader, quorum, member, disk, clock, archive,
-    settings, definitions, topic or stable address.
+    settings, definitions, topic, consumers or stable address.
     """
     text: str
     broker_name: str = ""

@@ -10,6 +10,7 @@ from collections.abc import Mapping, Sequence
 
 from attrs import evolve, frozen
 
+from dledger_py.admin.health.consumer_health import waiting_consumers
 from dledger_py.admin.health.disk_health import disk_findings
 from dledger_py.admin.health.expired_transactions import expired_transaction_findings
 from dledger_py.admin.health.settings_health import differing_group_counts, settings_findings
@@ -197,6 +198,7 @@ def evaluate_health(
     findings += _paused_topics(members)
     findings += unread_topic_findings(members)
     findings += expired_transaction_findings(members)
+    findings += waiting_consumers(members)
     worst_first = list(Severity)[::-1]
     return Health(
         name_servers=tuple(name_servers),
