@@ -5,8 +5,11 @@ them all. No tag contains `||`, so that sequence marks the other entries of the 
 """
 
 from collections.abc import Iterable
+from functools import lru_cache
 from hashlib import blake2b
 from typing import Final
+
+from dledger_py.values.tag_filters import intended_sql
 
 ALL: Final = "*"
 """The term that matches every message."""
@@ -20,12 +23,24 @@ SQL_LENGTH_MAX: Final = 1_000  # This bounds the size of the table.
 
 def terms_of(expression: str, *, is_sql: bool) -> frozenset[str]:
     """Return the terms of a filter. It matches a message if any of them does."""
+    if not is_sql and intended_terms(expression):  # Clients take `*` literally in a list of tags.
+        return frozenset(map(str.strip, expression.split("||"))) - {"", ALL}
     if not is_sql:
         return frozenset(tags_of(expression) or (ALL,))
     if len(expression) <= SQL_LENGTH_MAX:
         return frozenset((SQL_PREFIX + expression,))
     digest = blake2b(expression.encode(errors="replace"), digest_size=16).hexdigest()
     return frozenset((DIGEST_PREFIX + digest,))
+
+
+@lru_cache(maxsize=1024)  # Every filtered pop calls this.
+def intended_terms(expression: str) -> frozenset[str]:
+    """Return the terms that a tag filter such as `paid,shipped` was probably meant to have.
+
+    They are in force for its consumer, which therefore waits at their messages.
+    """
+    sql = intended_sql(expression)
+    return frozenset() if sql is None else frozenset((SQL_PREFIX + sql,))
 
 
 def tags_of(expression: str) -> Iterable[str]:

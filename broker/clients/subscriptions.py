@@ -16,7 +16,7 @@ from typing import Final, Self
 
 from attrs import define, field, frozen
 
-from dledger_py.broker.clients.filter_terms import tags_of, terms_of
+from dledger_py.broker.clients.filter_terms import intended_terms, tags_of, terms_of
 from dledger_py.broker.state.names import is_retry_topic, retry_topic_name
 from dledger_py.remoting.commands.heartbeats import (
     SQL_EXPRESSION,
@@ -25,6 +25,7 @@ from dledger_py.remoting.commands.heartbeats import (
     ConsumeType,
     MessageModel,
 )
+from dledger_py.values.tag_filters import literal_filter
 
 TOPIC_BYTES: Final = 200  # Memory per topic and expression, excluding their characters.
 
@@ -138,6 +139,8 @@ class Subscriptions:
     """Each different consumer once, in the order of arrival. There are usually only one or two."""
     has_both_kinds: bool = False
     """Whether some clustering consumers pop and others do not. Every pop reads this."""
+    has_suspicious_filter: bool = False
+    """Whether a clustering consumer has `suspicious_filters`. Every pull reads this."""
     are_alike: bool = True
     """Whether all consumers were equal at the latest heartbeat. Every pull reads this.
 
@@ -173,6 +176,16 @@ class Subscriptions:
         self.size = sum(consumer.size for consumer in self.distinct)
         self._highest_precedence = max((item.precedence for item in self.distinct), default=0)
         self.has_both_kinds = len({consumer.pops for consumer in self.clustering()}) > 1
+        self.has_suspicious_filter = bool(self.suspicious_filters())
+
+    def suspicious_filters(self) -> set[tuple[str, str]]:
+        """Return the topic and expression of each tag filter that is probably a mistake."""
+        return {
+            (topic, expression)
+            for consumer in self.clustering()
+            for topic, expression in consumer.filters.items()
+            if topic not in consumer.sql_topics and intended_terms(expression)
+        }
 
     def of(self, client_id: str) -> Consumer | None:
         """Return the consumer with this id, if there is one."""
@@ -272,4 +285,6 @@ def normalise_expression(expression_type: str, expression: str) -> str:
     if expression_type not in ("", TAG_EXPRESSION):
         kind = "" if expression_type == SQL_EXPRESSION else f"{expression_type}: "
         return f"{kind}{expression}"
-    return " || ".join(sorted(tags_of(expression))) or "*"
+    if intended_terms(expression):
+        return expression
+    return literal_filter(sorted(tags_of(expression))) or "*"

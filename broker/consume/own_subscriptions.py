@@ -17,7 +17,7 @@ from attrs import frozen
 
 from dledger_py.access.forwarding import BORN_HOST
 from dledger_py.broker.clients.active_consumers import retried_topics, waiting_push_consumers
-from dledger_py.broker.clients.filter_terms import terms_of
+from dledger_py.broker.clients.filter_terms import intended_terms, terms_of
 from dledger_py.broker.clients.subscriptions import Consumer
 from dledger_py.broker.consume.reserved_messages import (
     Reserved,
@@ -58,6 +58,8 @@ def may_differ(broker: BrokerContext, name: str) -> bool:
     group = broker.client_table.consumer_group(name)
     if group is not None and not group.consumer_subscriptions.are_alike:
         return True
+    if group is not None and group.consumer_subscriptions.has_suspicious_filter:
+        return True
     return name in broker.state.group_tags.by_group
 
 
@@ -89,10 +91,11 @@ def own_subscription(
     if puller is not None and puller.is_broadcasting:
         return OwnSubscription(message_filter)
     asker = None if address else puller  # Clients behind a balancer can share an address.
+    intended = frozenset[str]() if is_sql else intended_terms(expression)
     reserved = reserved_by_filters(
         terms_of(expression, is_sql=is_sql),
         message_filter if isinstance(message_filter, SqlFilter) else None,
-        broker.tags_in_force.terms(name, topic, asker=asker),
+        broker.tags_in_force.terms(name, topic, asker=asker) | intended,
     )
     return OwnSubscription(message_filter, reserved)
 

@@ -13,6 +13,7 @@ from dledger_py.broker.clients.filter_terms import ALL, describe_term, is_tag
 from dledger_py.broker.clients.tags_in_force import IN_FORCE_MS
 from dledger_py.broker.consume.own_subscriptions import may_differ
 from dledger_py.broker.context import BrokerContext
+from dledger_py.values.tag_filters import tag_filter_advice
 
 REASONS_MAX: Final = 50
 REASONS_PER_GROUP_MAX: Final = 5
@@ -34,6 +35,12 @@ def waiting_reasons(broker: BrokerContext) -> list[str]:
 
 
 def _reasons(broker: BrokerContext, group: ConsumerGroup) -> Iterator[str]:
+    for topic, expression in sorted(group.consumer_subscriptions.suspicious_filters()):
+        yield (
+            f"has the tag filter {_quoted([expression])} for topic {topic}, so a queue waits at "
+            f"each message that it was probably meant to select. {tag_filter_advice(expression)}. "
+            "If the tags really look like this, end the filter with '||'"
+        )
     for topic, kind in sorted(first_kinds(broker.state, group).items()):
         kinds = ["push consumers", "workers and pop consumers"]
         active, waiting = reversed(kinds) if kind == POPS_FIRST else kinds

@@ -12,7 +12,7 @@ from attrs import define, field
 from dledger_py.access.forwarding import BORN_HOST
 from dledger_py.broker.clients.active_consumers import pushed_topics
 from dledger_py.broker.clients.client_table import RECONNECT_GRACE_MS
-from dledger_py.broker.clients.filter_terms import is_tag, tags_of, terms_of
+from dledger_py.broker.clients.filter_terms import intended_terms, is_tag, tags_of, terms_of
 from dledger_py.broker.clients.group_creation import ensure_group, exists_or_can_be_created
 from dledger_py.broker.consume.long_polls import ANY_QUEUE
 from dledger_py.broker.consume.reserved_messages import Reserved, reserved_by_filters
@@ -150,7 +150,8 @@ class PopQueues:
         name, topic, broker = request.consumer_group, request.topic, self.broker
         is_sql = not is_by_tag(request.exp_type)
         own_terms = terms_of(request.exp or "", is_sql=is_sql)
-        if (in_force := broker.tags_in_force.terms(name, topic)) <= own_terms:
+        intended = frozenset[str]() if is_sql else intended_terms(request.exp or "")
+        if (in_force := broker.tags_in_force.terms(name, topic)) <= own_terms and not intended:
             return None
         group = broker.client_table.consumer_group(name)
         if group is not None and len(group.clients) == 1 and BORN_HOST not in context.frame.fields:
@@ -160,7 +161,7 @@ class PopQueues:
         return reserved_by_filters(
             own_terms.union(self.group_tags(request)),
             own_filter if isinstance(own_filter, SqlFilter) else None,
-            in_force,
+            in_force | intended,
         )
 
     def other_tags(self, request: PopMessage) -> OtherTags:

@@ -405,7 +405,7 @@ def test_grpc_consumers_may_have_different_topics_but_not_different_tags(harness
 
 
 def test_equivalent_subscriptions_with_different_spellings_are_equal() -> None:
-    pairs = [("TAG", "A||B", "B || A ||A"), ("TAG", "", "*"), ("", "A", "A"), ("TAG", "*", "A||*")]
+    pairs = [("TAG", "A||B", "B || A ||A"), ("TAG", "", "*"), ("", "A", "A"), ("TAG", "A", "A||")]
     for kind, first, other in pairs:
         assert normalise_expression(kind, first) == normalise_expression("TAG", other)
     assert normalise_expression("SQL92", "a = 1") != normalise_expression("SQL92", "a = 2")

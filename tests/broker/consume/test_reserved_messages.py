@@ -160,6 +160,35 @@ def let_time_pass(harness, ms: int) -> None:
     harness.end_iteration()
 
 
+# --- suspicious filters ---
+
+
+@pytest.mark.parametrize("kind", PULLS + POPS)
+@pytest.mark.parametrize("mistake", ["paid,shipped", "pa*", "shipped || *", "!spam"])
+def test_a_queue_waits_at_what_a_suspicious_filter_was_meant_to_select(
+    harness, kind, mistake
+) -> None:
+    wrong = Consumer(harness, kind, mistake)
+    send(harness, "paid", "spam", "paid")
+
+    assert [] == wrong.receive()
+    (reason,) = waiting_reasons(harness.context)
+    assert "end the filter with '||'" in reason
+
+    wrong.expression = "paid"
+    wrong.beat()
+    assert ["paid", "paid"] == wrong.receive()
+
+
+@pytest.mark.parametrize("kind", PULLS + POPS)
+@pytest.mark.parametrize(("expression", "other"), [("a,b ||", "a"), ("a,b", "spam")])
+def test_a_tag_with_a_comma_can_be_selected(harness, kind, expression, other) -> None:
+    consumer = Consumer(harness, kind, expression)
+    send(harness, other, "a,b")
+
+    assert ["a,b"] == consumer.receive()
+
+
 # --- different filters ---
 
 
