@@ -103,6 +103,8 @@ async def cluster(tmp_path, nursery, monkeypatch):
     nursery.start_soon(NewGroupChecks(context).work)
     await cluster.advance(2.5)
     cluster.here.create_topic(TOPIC, "")
+    cluster.here.beat("earlier", TOPIC)  # A topic's first reader skips nothing in any case.
+    await cluster.advance(2)
     return cluster
 
 

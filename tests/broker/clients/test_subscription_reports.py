@@ -169,6 +169,7 @@ async def test_only_a_heartbeat_after_an_operator_has_ended_a_subscription_count
 
 
 async def test_the_history_ends_at_the_time_of_the_heartbeat(harness):
+    harness.beat("earlier", TOPIC)  # A topic's first reader has no history to skip.
     for _ in range(5):
         harness.send_with(TOPIC, b"x", {})
         harness.now_ms += 1_000
