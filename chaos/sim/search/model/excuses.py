@@ -564,11 +564,16 @@ def resent_beside_a_push_consumer(case: Case) -> object:
 
 
 @excuse(*SKIPS, page="guide/features/retention")
-def trimmed_without_a_reader(case: Case) -> object:
-    """still apply to [lite topics](lite-topics.md), and to topics that no group reads"""
+def trimmed_when_finished(case: Case) -> object:
+    """delete only finished messages"""
     delivery = case.delivery
+    has_earlier_reader = any(
+        case.message.topic in consumer.topics and consumer.began_s < delivery.joined_s
+        for consumer in case.history.consumers
+        if consumer not in delivery.consumers
+    )
     return case.history.is_trimmed and (
-        case.message.began_s < delivery.joined_s
+        (case.message.began_s < delivery.joined_s and has_earlier_reader)
         or any(c.kind is Kind.BROADCAST for c in delivery.consumers)
         or any(delivery.commands("unsubscribeGroup", "deleteSubGroup"))
         or (any(delivery.commands("resetOffsetByTime")) and delivery.may_have_ended(inf))
