@@ -1,5 +1,5 @@
 # One group of three brokers, and two name servers: see docs/guide/operations/kubernetes.md.
-# `make manifest` generates this file from deploy/helm/dledger (digest ee5fb592ceca).
+# `make manifest` generates this file from deploy/helm/dledger (digest f33b16cafb8c).
 apiVersion: v1
 kind: Namespace
 metadata: {name: dledger}
