@@ -206,8 +206,14 @@ OTHERS: Final[tuple[tuple[int, Row], ...]] = (
 VALID: Final[Mapping[int, dict[str, str | None]]] = {
     222: {"liteTopic": None},
     11: {"sysFlag": "4", "subscription": "*", "maxMsgNums": "32"},
-    17: {"perm": "6", "readQueueNums": "4", "writeQueueNums": "4", "ledgerVersion": None},
-    200: {"ledgerVersion": None},
+    17: {
+        "perm": "6",
+        "readQueueNums": "4",
+        "writeQueueNums": "4",
+        "ledgerVersion": None,
+        "ledgerBase": None,
+    },
+    200: {"ledgerVersion": None, "ledgerBase": None},
 }
 """Overrides for requests that would be rejected for an unrelated reason with `DEFAULTS`."""
 

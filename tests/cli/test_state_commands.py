@@ -188,7 +188,7 @@ def test_a_message_is_found_in_its_dead_letter_topic(run, client):
         (message,) = json.loads(run(f"admin locateMessage {query} -t %DLQ%refunds --json").out)
         assert ("Refunds", "dead") == (message["topic"], message["groups"][0]["state"])
     run("admin locateMessage refund -t %DLQ%others", code=1)
-    assert "topic 'Zzz' does not exist\n" in run("admin consumerProgress -t Zzz").err
+    assert "topic 'Zzz' does not exist\n" in run("admin consumerProgress -t Zzz", code=1).err
     assert "" == run("admin consumerProgress -t Invoices").err
 
 

@@ -196,7 +196,9 @@ async def test_retention_counts_only_the_unconsumed_messages_of_a_lite_group(bro
     events = Events(broker.context)
     retention = Retention(broker.context, None, None, UnreadLosses(broker.context, events))
     monkeypatch.setattr(Proposer, "commit", AsyncMock())
-    monkeypatch.setattr(type(broker.context.ledger), "log", SimpleNamespace(boundaries=()))
+    entry_log = SimpleNamespace(boundaries=(), start=SimpleNamespace(position=0))
+    monkeypatch.setattr(type(broker.context.ledger), "log", entry_log)
+    monkeypatch.setattr(type(broker.context), "keeps_unfinished", False)
     position, _size, _link = UNIT.unpack(broker.context.queues.range(LITE_INDEX, 0, 4, 1).data)
 
     await retention._trim(SimpleNamespace(index=1, position=position))
@@ -216,7 +218,9 @@ def test_a_popped_lite_message_holds_the_log_within_a_margin(
     position, _size, _link = UNIT.unpack(context.queues.range(LITE_INDEX, 0, 0, 1).data)
     entry_log = SimpleNamespace(end_position=position + log_bytes)
     monkeypatch.setattr(type(context.ledger), "log", entry_log)
-    monkeypatch.setattr(type(context), "config", evolve(context.config, retention_bytes=10_000))
+    config = evolve(context.config, retention_bytes=10_000)
+    monkeypatch.setattr(type(context), "config", config)
+    monkeypatch.setattr(type(context), "keeps_unfinished", False)
 
     needed = Retention(context, None, None, None)._first_needed_position()
 

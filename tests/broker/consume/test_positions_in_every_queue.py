@@ -91,6 +91,12 @@ def scene(tmp_path):
     return scene
 
 
+@pytest.fixture
+def earlier_reader(scene):
+    """A topic's first reader skips nothing, so only a later one can choose where it starts."""
+    scene.join("earlier").close()
+
+
 def test_a_group_that_received_nothing_starts_at_the_first_archived_message(scene):
     scene.join().close()
     scene.restore_own_snapshot()
@@ -153,6 +159,7 @@ def test_a_group_from_an_older_release_has_a_position_in_its_other_queues(scene)
     assert in_queue(1, offsets) == scene.popped()
 
 
+@pytest.mark.usefixtures("earlier_reader")
 def test_added_queues_are_read_from_the_start_and_hidden_ones_keep_their_history(scene):
     scene.fill(3)
     scene.create_topic(TOPIC, "", queues=2)
@@ -199,6 +206,7 @@ def test_a_retry_topic_is_read_from_the_start(scene):
     assert 0 == scene.start(0, topic="%RETRY%workers")
 
 
+@pytest.mark.usefixtures("earlier_reader")
 def test_a_new_push_group_skips_only_what_preceded_its_subscription(scene):
     scene.fill(0)
     scene.fill(1, 3)
@@ -212,6 +220,7 @@ def test_a_new_push_group_skips_only_what_preceded_its_subscription(scene):
 
 
 @pytest.mark.parametrize(("init_mode", "first"), [(FROM_LAST, 4), (FROM_FIRST, 0)])
+@pytest.mark.usefixtures("earlier_reader")
 def test_a_new_pop_group_chooses_how_much_history_it_reads(scene, init_mode, first):
     scene.fill(0)
     scene.fill(1)
@@ -229,6 +238,7 @@ def test_a_new_pop_group_chooses_how_much_history_it_reads(scene, init_mode, fir
         {"consume_type": ConsumeType.CONSUME_ACTIVELY},
     ],
 )
+@pytest.mark.usefixtures("earlier_reader")
 def test_the_first_pull_records_the_start_that_a_consumer_has_chosen(scene, settings):
     scene.fill(0)
     scene.fill(1)
@@ -240,6 +250,7 @@ def test_the_first_pull_records_the_start_that_a_consumer_has_chosen(scene, sett
     assert [2, None] == [scene.start(0), scene.start(1)]
 
 
+@pytest.mark.usefixtures("earlier_reader")
 def test_a_consumer_that_looks_up_the_end_too_late_is_moved_back(scene):
     scene.fill(0)
     scene.join(consume_type=ConsumeType.CONSUME_ACTIVELY)
@@ -251,6 +262,7 @@ def test_a_consumer_that_looks_up_the_end_too_late_is_moved_back(scene):
     assert ResponseCode.PULL_NOT_FOUND == scene.answer(pull(10)).code
 
 
+@pytest.mark.usefixtures("earlier_reader")
 def test_a_follower_forwards_only_the_first_pull(scene):
     scene.fill(0)
     scene.join()
@@ -326,6 +338,7 @@ def test_tools_and_broadcasting_consumers_do_not_subscribe(scene):
 
 
 @pytest.mark.parametrize("archived_before", [0, 5])
+@pytest.mark.usefixtures("earlier_reader")
 def test_a_group_whose_subscription_was_lost_receives_everything_after_the_gap(
     scene, archived_before
 ):
@@ -487,6 +500,7 @@ def test_an_apache_consumer_may_not_commit_before_its_heartbeat_after_a_loss(sce
 
 
 @pytest.mark.parametrize(("offset", "expected"), [(0, None), (10, 5)])
+@pytest.mark.usefixtures("earlier_reader")
 def test_a_loss_does_not_change_what_a_consumer_may_choose(scene, offset, expected):
     scene.fill(0)
     consumer = scene.join()
@@ -532,6 +546,7 @@ def test_a_copy_of_offsets_cancels_a_pending_reset(scene):
     assert moved_to(scene, scene.connect(), 4) is None
 
 
+@pytest.mark.usefixtures("earlier_reader")
 def test_a_broadcasting_consumer_does_not_choose_where_its_group_starts(scene):
     history = scene.fill(0)
     scene.join(consume_from_where=ConsumeFromWhere.CONSUME_FROM_TIMESTAMP).close()
