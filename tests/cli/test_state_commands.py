@@ -189,6 +189,7 @@ def test_a_message_is_found_in_its_dead_letter_topic(run, client):
         assert ("Refunds", "dead") == (message["topic"], message["groups"][0]["state"])
     run("admin locateMessage refund -t %DLQ%others", code=1)
     assert "topic 'Zzz' does not exist\n" in run("admin consumerProgress -t Zzz", code=1).err
+    run("admin updateTopic -t Invoices")
     assert "" == run("admin consumerProgress -t Invoices").err
 
 

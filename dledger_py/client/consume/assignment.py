@@ -301,10 +301,7 @@ class QueueAssignment:
                         tasks.start_soon(find_end, queue)
 
     async def _fetch_routes(self) -> None:
-        """Fetch the routes of the subscribed topics to find out which brokers need heartbeats.
-
-        If a topic does not exist yet, the heartbeat is sent after the topic has been created.
-        """
+        """Fetch the routes of the subscribed topics to find out which brokers need heartbeats."""
         for topic in self._subscriptions:
             if topic.startswith(RETRY_PREFIX):
                 continue  # The first heartbeat creates the retry topic.
@@ -316,6 +313,8 @@ class QueueAssignment:
                 logger.warning(
                     "consumer group %s is waiting for topic %r: %s", self.group, topic, error
                 )
+                if isinstance(error, NoRoute):
+                    await self._services.routes.add_creating_brokers()
 
     async def _check_expressions(self) -> bool:
         """Have the brokers validate the SQL filters, and return False if one is rejected.

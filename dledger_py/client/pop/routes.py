@@ -2,6 +2,7 @@
 
 import logging
 from collections.abc import Callable, Mapping
+from contextlib import suppress
 
 import anyio
 from attrs import define, field
@@ -41,10 +42,14 @@ class PopRoutes:
     _missing_topics: set[str] = field(factory=set, init=False)
 
     async def register(self) -> None:
-        """Send the first heartbeats to the brokers of the topics that exist."""
+        """Send the first heartbeats to the brokers that have a topic, or would create it."""
         with anyio.move_on_after(SUBSCRIBE_TIMEOUT_S):
             for topic in self.subscriptions:
                 await self._find(topic)
+            if self._missing_topics:
+                with suppress(ClientClosed):  # `run` reports this.
+                    await self.services.routes.add_creating_brokers()
+                    await self.services.membership.heartbeat(group=self.group)
 
     async def run(self) -> None:
         """Report each broker group of each topic once, until cancelled."""

@@ -158,6 +158,13 @@ class RouteCache:
         except ClientError:
             pass
 
+    async def add_creating_brokers(self) -> None:
+        """Add the brokers that create topics to `addresses`, so that they receive heartbeats.
+
+        A consumer can then subscribe to a topic that does not exist yet. **Raises** ClientClosed.
+        """
+        await self.try_refresh(DEFAULT_TOPIC, None)
+
     async def poll(self, topic: str) -> TopicRoute:
         """Look up a route that has not failed, and so casts no doubt on the name server."""
         return await self._newer_route(topic, self._routes.get(topic), publish=False)
