@@ -248,6 +248,7 @@ class RuntimeTable:
             "diskUsedBytes": str(disk.used_bytes),
             "diskFreeBytes": str(disk.free_bytes),
             "diskFloorBytes": str(disk.floor_bytes),
+            "diskConfiguredFloorBytes": str(broker.settings.start.disk_floor_bytes),
             "diskGrowthBytesPerSecond": "" if growth is None else str(round(growth)),
             "diskRefusesSends": str(disk.low_on_space).lower(),
             "groupRefusesSends": str(disk.refuses_sends).lower(),

@@ -48,7 +48,7 @@ from dledger_py.broker.state.feature_level import LITE_ARCHIVE
 from dledger_py.broker.state.names import LITE_INDEX, is_retry_topic
 from dledger_py.broker.state.needs import Range
 from dledger_py.broker.state.replies import Declined
-from dledger_py.monitoring.disk_space import COPIES_SHARE, LEADER_SHARE
+from dledger_py.monitoring.disk_space import COPIES_SHARE, TRIM_SHARE
 from dledger_py.monitoring.samples import Yielder
 from dledger_py.remoting.commands.offset_ranges import joined
 from dledger_py.storage.formats import EMPTY, End
@@ -193,7 +193,7 @@ class Archiver:
         for queue in (queue for topic in topics for queue in topic.queues):
             for within in queue.archived:
                 copied_bytes += await sizes.size_bytes(queue.topic, queue.queue_id, within)
-        return LEADER_SHARE if 2 * copied_bytes <= end - entry_log.start.position else COPIES_SHARE
+        return TRIM_SHARE if 2 * copied_bytes <= end - entry_log.start.position else COPIES_SHARE
 
     async def _trim_step(self, trim_point: End) -> int:
         """Repeat a step until all topics have been trimmed, and return the position of its end."""

@@ -60,12 +60,34 @@ SAMPLES_MIN: Final = 12  # A shorter trend mostly shows the files that a member 
 CHECKS_PER_FLOOR: Final = 64
 """How often the space is checked while the log grows by the floor, so that no burst can skip it."""
 
+WRITE_FACTOR_MAX: Final = 32
+"""How many times faster than the log a disk can plausibly fill on every member. Members and broker
+groups can share a disk, and chunks are written before they are recorded.
+"""
+
 
 class Space(NamedTuple):
     """A member's report on its file system."""
 
     room_bytes: int
     used_bytes: int
+
+
+class _Usage(NamedTuple):
+    """What the leader itself had stored, committed and free at some time."""
+
+    stored_bytes: int
+    position: int
+    free_bytes: int
+
+    def growth_since(self, earlier: "_Usage") -> int:
+        """Estimate how much of another member's disk has been filled since then.
+
+        A faster loss of the leader's own space comes from another program, so it is not shared.
+        """
+        lost_bytes = earlier.free_bytes - self.free_bytes
+        plausible_bytes = WRITE_FACTOR_MAX * (self.position - earlier.position)
+        return max(self.stored_bytes - earlier.stored_bytes, min(lost_bytes, plausible_bytes))
 
 
 def growth_per_s(free_bytes: Sequence[int]) -> float | None:
@@ -104,8 +126,8 @@ class DiskMonitor:
     """The members that are down, and had no room when this leader last heard from them."""
     due_position: float = inf
     """Call `update_refusal` when the log has reached this position."""
-    _others: Mapping[str, Space | None] = field(factory=dict)
-    """The space that each other member would have if the group stored nothing. It is None if the
+    _others: Mapping[str, tuple[Space, _Usage] | None] = field(factory=dict)
+    """Each other member's last report, with this member's usage at that time. It is None if the
     member is down. Only the leader knows this.
     """
     _majority_room_bytes: int = 0
@@ -165,13 +187,9 @@ class DiskMonitor:
         """Store the latest reports. A member that has not responded keeps its previous one."""
         full = {node for node, space in self.spaces().items() if space.room_bytes < 0}
         self.stopped_full = sorted(full.union(self.stopped_full).intersection(down))
-        stored_bytes = self.stored_bytes()
-        reported = {
-            node: Space(space.room_bytes + stored_bytes, space.used_bytes - stored_bytes)
-            for node, space in spaces.items()
-        }
+        reported = {node: (space, self._usage()) for node, space in spaces.items()}
         names = self.ledger.members.names
-        known = {node: space for node, space in self._others.items() if space and node in names}
+        known = {node: report for node, report in self._others.items() if report and node in names}
         self._others = {**known, **dict.fromkeys(down), **reported}
 
     def stop_leading(self) -> None:
@@ -180,12 +198,12 @@ class DiskMonitor:
 
     def spaces(self) -> dict[str, Space]:
         """Return each known member's space, allowing for what was stored since its report."""
-        stored_bytes = self.stored_bytes()
-        spaces = {
-            node: Space(space.room_bytes - stored_bytes, max(0, space.used_bytes + stored_bytes))
-            for node, space in self._others.items()
-            if space is not None
-        }
+        usage, spaces = self._usage(), {}
+        for node, report in self._others.items():
+            if report is not None:
+                (room_bytes, used_bytes), then = report
+                growth_bytes = usage.growth_since(then)
+                spaces[node] = Space(room_bytes - growth_bytes, max(0, used_bytes + growth_bytes))
         if (own := self.own_space()) is not None:
             spaces[self.settings.config.node] = own
         return spaces
@@ -272,6 +290,9 @@ class DiskMonitor:
                 log.warning("disk.ran_low", free_bytes=free_bytes, floor_bytes=floor_bytes)
             else:
                 log.info("disk.recovered", free_bytes=free_bytes, floor_bytes=floor_bytes)
+
+    def _usage(self) -> _Usage:
+        return _Usage(self.stored_bytes(), self.ledger.committed_position, self.free_bytes)
 
     @property
     def _recovery_bytes(self) -> int:

@@ -22,6 +22,9 @@ POPS_SHARE: Final = 9 / 16
 LEADER_SHARE: Final = 1 / 2
 """These three are shares of `disk_floor_bytes`, below which copying, popping and leading stop."""
 
+TRIM_SHARE: Final = (POPS_SHARE + LEADER_SHARE) / 2
+"""What a trim that frees more than it copies leaves free. It needs a leader to be committed."""
+
 
 def used_share(*, used_bytes: int, room_bytes: int) -> float:
     """Return how full a file system is. At 1, only the floor is free, and sends are refused.

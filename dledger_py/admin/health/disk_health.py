@@ -84,6 +84,13 @@ class _Disk:
         return int(self.used_bytes - RECOVERY_SHARE * (self.used_bytes + self.room_bytes))
 
     @property
+    def has_needlessly_low_floor(self) -> bool:
+        """Whether the floor has been lowered, and restoring it would cause no warning."""
+        configured_bytes = self.member.index("diskConfiguredFloorBytes") or 0
+        restored = evolve(self, floor_bytes=configured_bytes)
+        return self.floor_bytes < configured_bytes and restored.share < WARNING_SHARE
+
+    @property
     def is_ample(self) -> bool:
         return self.room_bytes > AMPLE_BYTES and self.foreign_bytes > self.brokers_bytes
 
@@ -111,8 +118,17 @@ def disk_findings(
         steps += map(_remove_other_files, others)
         texts = (f"to make room in {disk.member.broker_name}, {step}" for step in steps)
         findings += [_finding(disk.member, Severity.NOTE, text) for text in texts]
+    elif disks and all(disk.has_needlessly_low_floor for disk in disks):
+        findings.append(_restore_floor(disks[0].member))
     stopped = leader.runtime.get("diskStoppedMembers", "").split(",") if leader else ()
     return findings + [_restart(m) for m in members if m.failure and m.node and m.node in stopped]
+
+
+def _restore_floor(member: MemberState) -> Finding:
+    name = member.broker_name
+    restore = _command("updateBrokerConfig", "-b", name, "-k", "diskFloorBytes", "-v", "")
+    text = f"{name} has room for its configured floor of free disk space again: {restore}"
+    return _finding(member, Severity.NOTE, text)
 
 
 def _restart(member: MemberState) -> Finding:
@@ -187,8 +203,7 @@ def _steps(
 ) -> Iterator[str]:
     """Yield the advice for a disk, in the order in which to follow it."""
     name, is_blocking = disk.member.broker_name, decides and is_refusing
-    lowers_floor = is_blocking and disk.free_bytes < POPS_SHARE * disk.floor_bytes
-    if lowers_floor:
+    if is_blocking and disk.free_bytes < POPS_SHARE * disk.floor_bytes:
         floor_bytes = _rounded(int(disk.free_bytes * LOWERED_FLOOR_FACTOR))
         yield (
             "first lower the floor, so that it has a leader and consumers can continue: "
@@ -204,16 +219,13 @@ def _steps(
         is_stuck = is_refusing and bool(leader.runtime.get("archiveTrimmingDelay"))
         yield from _free_messages(disk, holdings, is_stuck=is_stuck)
     elif not is_minor and (leader is None or "diskHoldings" in leader.runtime):
-        yield "run this command again in a few seconds, when a leader has measured the messages"
+        yield "run `dledger health` again in a few seconds, when a leader has measured the messages"
     if is_blocking and holdings is not None and not is_foreign and _is_too_small(disk, holdings):
         floor_bytes = _rounded(disk.free_bytes // 4)
         yield (
             "enlarge its disks, or lower the floor, which is too high for them: "
             f"{_change(name, 'diskFloorBytes', floor_bytes)}"
         )
-    elif lowers_floor:
-        restore = _change(name, "diskFloorBytes", disk.floor_bytes)
-        yield f"restore the floor once there is room for it: {restore}"
 
 
 def _holdings_of(leader: MemberState | None) -> Holdings | None:

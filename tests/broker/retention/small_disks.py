@@ -31,7 +31,7 @@ DISK_BYTES = 8_000_000
 FLOOR_BYTES = 1_000_000
 SEGMENT_BYTES = 250_000
 BODY = bytes(50_000)
-ROUNDS_MAX = 3
+ROUNDS_MAX = 4
 """How often an operator may have to run `health`."""
 
 
@@ -130,15 +130,14 @@ class Site:
         """Run the commands that `health` prints until it is content, and return their names."""
         followed = []
         for _ in range(ROUNDS_MAX):
-            if (report := await self.health()).exit_code == 0:
+            lines = re.findall("`(dledger admin .*?)`", (report := await self.health()).output)
+            if report.exit_code == 0 and not lines:
                 return followed
-            for line in re.findall("`(dledger admin .*?)`", report.output):
+            for line in lines:
                 is_setting = "updateBrokerConfig" in line
                 result = await self.run(line if is_setting else f"{line} --force")
                 assert result.exit_code == 0, (line, result.output)
                 followed.append(line.split()[6 if is_setting else 2])
-                if "no leader" in report.output:
-                    break  # The last step waits until there is room.
                 await self.settle()
         report = await self.health()
         assert report.exit_code == 0, (followed, report.output)

@@ -104,7 +104,7 @@ async def test_the_advice_frees_the_archive(tmp_path, monkeypatch, holder):
     [
         (0.6, ["purgeQueue", LIMIT]),
         (0.54, [FLOOR, "purgeQueue", LIMIT, FLOOR]),
-        (0.2, [FLOOR, "purgeQueue", LIMIT]),
+        (0.2, [FLOOR, "purgeQueue", LIMIT, FLOOR]),
     ],
     ids=["no copies", "no pops", "no leader"],
 )

@@ -132,6 +132,20 @@ def test_sends_are_rejected_only_if_no_majority_of_the_voters_has_room(
     assert code == with_free(harness, 100 + own_room_bytes).ask(SEND, b"x").code
 
 
+@pytest.mark.parametrize(("appended_bytes", "code"), [(300, 14), (1, 0)], ids=["shared", "foreign"])
+def test_the_others_are_assumed_to_lose_the_space_that_the_log_can_explain(
+    harness, appended_bytes, code
+) -> None:
+    members = SimpleNamespace(voters=("n0", "n1", "n2"), names=("n0", "n1", "n2"))
+    ledger = SimpleNamespace(members=members, committed_position=0, first_position=0)
+    harness.disk.ledger = ledger
+    with_free(harness, 990)
+    harness.disk.set_other_spaces(dict.fromkeys(("n1", "n2"), Space(890, 0)))
+    ledger.committed_position = appended_bytes
+
+    assert code == with_free(harness, 90).ask(SEND, b"x").code
+
+
 @pytest.mark.parametrize(("enforces", "is_named"), [(False, True), (True, False)])
 def test_a_rejection_does_not_name_another_teams_backlog(harness, enforces, is_named) -> None:
     disk = with_free(harness, 99).disk
