@@ -89,7 +89,8 @@ def test_dead_letters_are_listed_resent_and_discarded_by_task(run, client):
     assert ["größe(1)", "größe(0)"] == re.findall(r"\w+\(\d\)", table)
     assert "remind(1)" in run("admin deadLetters -g tasks").out
     assert "full name 'remind'" in run("admin jobs -g tasks dead --task remind").out
-    assert "0 sent" in run(f"{resend} ''").out
+    for line in (f"{resend} ''", f"{resend} shop.remnid", f"{discard} shop.remnid"):
+        assert "has no dead letter of task" in run(line, 1).err
     assert "either" in run(f"{discard} shop.remind --all", 2).err
     assert "--force" in run(f"{discard} shop.remind", 1).err
     assert "discarded 2 dead" in run(f"{discard} shop.remind --force").out

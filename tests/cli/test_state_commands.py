@@ -207,9 +207,7 @@ def test_a_topic_that_the_consumers_have_left_is_shown_until_it_is_released(run,
         assert "run unsubscribeGroup -g movers -t Old" in listing.err
         for options in ("--dry-run", "--force"):
             result = run(f"admin unsubscribeGroup -g movers -t Old {options}")
-            assert "movers from Old, leaving 3 unconsumed messages" in result.out
-            assert "no other consumer group reads Old" in result.err
-            assert "immediately if they are already beyond" in " ".join(result.err.split())
+            assert "movers from Old, releasing 3 unconsumed messages" in result.out
         assert "movers" not in run("admin consumerProgress -t Old").out
         assert "not subscribed" in run("admin unsubscribeGroup -g movers -t Old", code=1).err
 

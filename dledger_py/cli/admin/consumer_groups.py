@@ -238,11 +238,6 @@ def unsubscribe_group(
     group has unfinished work in the topic.
     """
 
-    async def is_only_reader(admin: Admin) -> bool:
-        with suppress(ClientError):  # This only qualifies the result.
-            return set(await admin.topic_readers(topic, cluster=cluster)) <= {group}
-        return False
-
     unsubscribe = partial(Admin.unsubscribe, cluster=cluster, force=True)
     count = run_admin(unsubscribe, group, topic, dry_run=True)
     if count is not None:
@@ -257,14 +252,7 @@ def unsubscribe_group(
         print_json({"group": group, "topic": topic, "releasedMessages": count, "dryRun": dry_run})
         return
     verb, noun = "would unsubscribe" if dry_run else "unsubscribed", "message" + "s" * (count != 1)
-    if run_admin(is_only_reader):
-        say(f"{verb} {group} from {topic}, leaving {count:,} unconsumed {noun}")
-        hint(
-            f"no other consumer group reads {topic}, so its messages are deleted at the limit of "
-            "age or size, and immediately if they are already beyond it"
-        )
-    else:
-        say(f"{verb} {group} from {topic}, releasing {count:,} unconsumed {noun}")
+    say(f"{verb} {group} from {topic}, releasing {count:,} unconsumed {noun}")
 
 
 @admin.command("getConsumerConfig")

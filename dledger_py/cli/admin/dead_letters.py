@@ -8,7 +8,7 @@ from typing import Final
 
 import click
 
-from dledger_py.admin import names
+from dledger_py.admin import UnknownName, names
 from dledger_py.admin.messages import dead_letters as letters
 from dledger_py.admin.messages.dead_letters import Resend
 from dledger_py.admin.messages.task_calls import task_call
@@ -180,6 +180,8 @@ def resend_dead_letters(
     report_missing_hosts(DEAD_LETTER_PREFIX + group)
     with progress_reporter(as_json=as_json) as progress:
         run_client(send)
+    if task is not None and not counts.total():
+        raise UnknownName(qualified(f"consumer group {group} has no dead letter of task {task!r}"))
     if as_json:
         print_json(documents)
     if count := counts["resent"]:

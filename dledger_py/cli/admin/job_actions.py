@@ -4,10 +4,10 @@ from typing import Final
 
 import click
 
-from dledger_py.admin import job_actions
+from dledger_py.admin import UnknownName, job_actions
 from dledger_py.admin.costs.check import Cost
 from dledger_py.admin.job_actions import Discard, Purge
-from dledger_py.admin.requests.missing_groups import missing_so_far
+from dledger_py.admin.requests.missing_groups import missing_so_far, qualified
 from dledger_py.cli.admin.command_group import (
     DEAD_LETTER_ID,
     GROUP,
@@ -141,6 +141,8 @@ def discard_dead_letters(
     if preview is not None and preview.dead + preview.resent:
         confirm_changes([Cost(f"this would discard {_describe_discard(preview, group)}")], ask=True)
     result = discard(preview, dry_run=dry_run)
+    if task is not None and not result.dead + result.resent:
+        raise UnknownName(qualified(f"consumer group {group} has no dead letter of task {task!r}"))
     document = {"dead": result.dead, "resent": result.resent, "dryRun": dry_run}
     text = f"{'would discard' if dry_run else 'discarded'} {_describe_discard(result, group)}"
     print_result(document, text, as_json=as_json)
