@@ -101,7 +101,7 @@ CODES_WITHOUT_RULE = {
     Code.MARK_RESENT: {("Topic:{topic}", LOOKS_UP), ("Group:{group}", "Sub Update")},
     Code.GET_DEAD_LETTER_MARKS: {("Topic:{topic}", LOOKS_UP)},
     Code.GET_RECORD_STATES: {("Topic:{topic}", LOOKS_UP), ("Group:{group}", "Get")},
-    Code.GET_UNFINISHED_WORK: {("Group:{group}", "Get Create Update Delete")},
+    Code.GET_UNFINISHED_WORK: {("Group:{group}", "Create Delete Get Update")},
     Code.GET_TOPIC_STORAGE: {("Topic:{topic}", "Get")},
     Code.POP_LITE_MESSAGE: CONSUMES,
     Code.GET_BROKER_LITE_INFO: READS,
