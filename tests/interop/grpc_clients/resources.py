@@ -47,4 +47,4 @@ class Resources:
         }
         if self.retries is not None:
             settings |= {"retry_max_times": self.retries, "group_retry_policy": RETRY_POLICY}
-        await update_group(admin, name, settings, cluster=CLUSTER)
+        await update_group(admin, name, settings, cluster=CLUSTER, force=True)
