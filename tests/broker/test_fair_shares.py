@@ -190,7 +190,8 @@ def test_a_user_cannot_use_up_the_memory_for_subscriptions(broker, monkeypatch, 
     assert sum(group.size for group in broker.table.consumer_groups()) <= 20_000
     assert 0 == broker.beat("other", "orders", "x" * 500, by=broker.b).code
     assert codes == fill(broker.a), "the recorded consumers are renewed"
-    assert {"subscription_bytes": ["user a"]} == reached(broker)
+    own_filters = {"group_tags": ["group g"]} if group_of(0) == "g" else {}
+    assert {"subscription_bytes": ["user a"], **own_filters} == reached(broker)
     broker.a.close()
     broker.b.close()
     assert codes == fill(connect(broker, "a"))
