@@ -72,6 +72,15 @@ def _breaks_an_ordered_lease(case: Case) -> bool:
     return case.rule is Rule.OVERLAP and all(run.consumer.kind.is_ordered for run in case.runs)
 
 
+def _has_earlier_reader(case: Case) -> bool:
+    """Check whether a message may have been finished before this group subscribed."""
+    return any(
+        case.message.topic in consumer.topics and consumer.began_s < case.delivery.joined_s
+        for consumer in case.history.consumers
+        if consumer not in case.delivery.consumers
+    )
+
+
 # ---- decisions of operators
 
 
@@ -200,7 +209,11 @@ def resent(case: Case) -> object:
 def topic_deleted(case: Case) -> object:
     """Deleting a topic removes its messages"""
     deletions = case.commands("deleteTopic", since_s=case.message.began_s)
-    return any(deletion.may_cost(case.message) for deletion in deletions)
+    return any(
+        deletion.may_cost(case.message)
+        or (deletion.ended_s < case.delivery.joined_s and _has_earlier_reader(case))
+        for deletion in deletions
+    )
 
 
 @excuse(
@@ -567,13 +580,8 @@ def resent_beside_a_push_consumer(case: Case) -> object:
 def trimmed_when_finished(case: Case) -> object:
     """delete only finished messages"""
     delivery = case.delivery
-    has_earlier_reader = any(
-        case.message.topic in consumer.topics and consumer.began_s < delivery.joined_s
-        for consumer in case.history.consumers
-        if consumer not in delivery.consumers
-    )
     return case.history.is_trimmed and (
-        (case.message.began_s < delivery.joined_s and has_earlier_reader)
+        (case.message.began_s < delivery.joined_s and _has_earlier_reader(case))
         or any(c.kind is Kind.BROADCAST for c in delivery.consumers)
         or any(delivery.commands("unsubscribeGroup", "deleteSubGroup"))
         or (any(delivery.commands("resetOffsetByTime")) and delivery.may_have_ended(inf))
