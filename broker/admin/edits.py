@@ -73,7 +73,7 @@ def find_edit(
 ) -> Edit[ConfigT] | None:
     """Compare a request's base with the `current` settings. None means that it applies as it is.
 
-    A definition that was created automatically is nobody's change, so a creation replaces it.
+    A definition that was created automatically is not a user's change, so a creation replaces it.
 
     **Raises** IllegalOperation if the definition has been deleted, and MalformedBody.
     """

@@ -52,7 +52,7 @@ def unfinished_topics(broker: BrokerContext, within: Range) -> Iterator[list[Unf
 
 @define(eq=False)
 class LiteBacklog:
-    """Follows the links of all lite topics at once, in one pass from newer units to older ones."""
+    """Follows the links of all lite topics together, in one pass from newer units to older ones."""
 
     broker: BrokerContext
     _counts: dict[int, int] = field(factory=dict, init=False)

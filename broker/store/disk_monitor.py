@@ -5,7 +5,7 @@ would reserve too much on a large disk and too little on a small one.
 
 A member's *room* is its free space above `disk_floor_bytes`. The leader also knows the other
 members' room, and goes by the room that a majority of the voters has, so a minority's full disks
-stop nobody.
+stop no client.
 
 - Below twice the floor, the leader gives up backlogs for `abandoned_after_s`, if that is set.
 - Below the floor, it rejects sends with an explanatory remark. It still serves reads, offset

@@ -187,7 +187,7 @@ class _GroupSettings:
 
 @frozen
 class _Affected:
-    """A clause that lets whoever may change something count the work that the change affects."""
+    """A clause that lets a user who may change something count the work that the change affects."""
 
     def permissions_for(self, frame: Frame, cluster: str) -> Iterator[Permission]:
         actions = GET + CREATE + UPDATE + DELETE

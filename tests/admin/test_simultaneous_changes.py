@@ -1,4 +1,4 @@
-"""Of two simultaneous changes to a definition, both apply, or one is refused."""
+"""Tests that two simultaneous changes to a definition both apply, or that one is refused."""
 
 import pytest
 import trio

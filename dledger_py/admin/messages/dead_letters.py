@@ -221,7 +221,7 @@ class Resender:
             await self._resend_block(queue, {letter.queue_offset: letter for letter in block})
 
     async def _check_target(self) -> None:
-        """Keep a send from creating a misspelt topic, in which nobody would read the copies."""
+        """Keep a send from creating a misspelt topic, in which no group would read the copies."""
         if self.to is not None and not self._is_target_checked:
             await names.require(self.admin, names.Kind.TOPIC, self.to)
             self._is_target_checked = True

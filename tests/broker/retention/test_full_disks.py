@@ -1,4 +1,4 @@
-"""Tests that `health` shows a way out of a full disk, and that a minority's disks stop nobody."""
+"""Tests that `health` shows how to free a full disk, and that a minority's disks stop no client."""
 
 import time
 
