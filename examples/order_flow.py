@@ -118,6 +118,8 @@ async def main(address: str) -> None:
     shop = Shop()
 
     async def check(message: Message) -> TransactionState:
+        # Looking for the order suffices here, because one process places each order once, in one
+        # statement. examples/transaction.py has a check that is right in general.
         known = shop.state(message.keys[0]) is not None
         return TransactionState.COMMIT if known else TransactionState.ROLLBACK
 

@@ -4,7 +4,7 @@
 
 Three orders are placed. The first succeeds, and the second fails halfway. The process that places
 the third order dies after committing to the database but before committing the message. The broker
-then asks the producer group for the outcome, and `check` looks the order up in the database.
+asks the producer group for the outcomes of the last two, and `check` finds them in the database.
 
 The argument is the name server's address. The default is 127.0.0.1:9876.
 """
@@ -23,46 +23,47 @@ from dledger_py.client import Client, Message, TransactionState, connect
 TOPIC = "OrdersPlaced"
 GROUP = "order-service"
 
+SCHEMA = """
+CREATE TABLE IF NOT EXISTS orders (id TEXT PRIMARY KEY);
+CREATE TABLE IF NOT EXISTS outcomes (id TEXT PRIMARY KEY, committed BOOLEAN NOT NULL);
+"""
+
 
 class Orders:
     """The service's own database."""
 
     def __init__(self, path: str) -> None:
-        self.path = path
-        self.db = sqlite3.connect(path, isolation_level=None)
-        self.db.execute("CREATE TABLE IF NOT EXISTS orders (id TEXT PRIMARY KEY)")
+        self.db = sqlite3.connect(path)
+        self.db.executescript(SCHEMA)
 
-    def insert(self, order: str) -> None:
-        self.db.execute("INSERT INTO orders VALUES (?)", (order,))
+    async def place(self, mq: Client, order: str) -> None:
+        async with mq.transaction(TOPIC, order.encode()) as transaction:
+            with self.db:  # The database commits when this block ends.
+                self.db.execute("INSERT INTO outcomes VALUES (?, true)", (transaction.message_id,))
+                self.db.execute("INSERT INTO orders VALUES (?)", (order,))
+                if order.startswith("broken"):
+                    raise ValueError("no stock")
+            if order.startswith("crash"):
+                os._exit(0)  # The row is committed, but the broker does not know the outcome.
 
-    def has(self, order: str) -> bool:
-        return bool(self.db.execute("SELECT 1 FROM orders WHERE id = ?", (order,)).fetchone())
-
-
-async def place(mq: Client, orders: Orders, order: str) -> None:
-    async with mq.transaction(TOPIC, order.encode(), keys=[order]):
-        orders.insert(order)
-        if order.startswith("broken"):
-            raise ValueError("no stock")
-        if order.startswith("crash"):
-            os._exit(0)  # The row is committed, but the broker does not know the outcome.
+    async def check(self, message: Message) -> TransactionState:
+        key = (message.message_id,)
+        with self.db:  # This row makes a transaction fail that has not inserted its own yet.
+            self.db.execute("INSERT INTO outcomes VALUES (?, false) ON CONFLICT DO NOTHING", key)
+        [(committed,)] = self.db.execute("SELECT committed FROM outcomes WHERE id = ?", key)
+        state = TransactionState.COMMIT if committed else TransactionState.ROLLBACK
+        print(f"the broker checks {message.body.decode()}: {state.name}")
+        return state
 
 
 async def main(address: str, path: str, run: str) -> None:
     orders = Orders(path)
-
-    async def check(message: Message) -> TransactionState:
-        order = message.keys[0]
-        state = TransactionState.COMMIT if orders.has(order) else TransactionState.ROLLBACK
-        print(f"the broker checks {order}: {state.name}")
-        return state
-
-    async with connect(address, producer_group=GROUP, check=check) as mq:
-        await place(mq, orders, f"good-{run}")
+    async with connect(address, producer_group=f"{GROUP}-{run}", check=orders.check) as mq:
+        await orders.place(mq, f"good-{run}")
         try:
-            await place(mq, orders, f"broken-{run}")
+            await orders.place(mq, f"broken-{run}")
         except ValueError as error:
-            print(f"broken-{run}: {error}, rolled back")
+            print(f"broken-{run}: {error}")
         await anyio.run_process([sys.executable, __file__, address, path, run], check=True)
         print(f"crash-{run}: the process died; the broker will check in a few seconds")
 
@@ -81,8 +82,9 @@ async def main(address: str, path: str, run: str) -> None:
 
 
 async def crash(address: str, path: str, run: str) -> None:
-    async with connect(address, producer_group=GROUP) as mq:
-        await place(mq, Orders(path), f"crash-{run}")
+    orders = Orders(path)
+    async with connect(address, producer_group=f"{GROUP}-{run}", check=orders.check) as mq:
+        await orders.place(mq, f"crash-{run}")
 
 
 if __name__ == "__main__":

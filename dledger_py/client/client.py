@@ -475,24 +475,23 @@ class Client:
         compression: Compression | None = None,
         timeout_s: float | None = None,
     ) -> AbstractAsyncContextManager[Transaction]:
-        """Return a context manager that sends a message if and only if the block succeeds.
+        """Return a context manager that ties a message to a local transaction in its block.
 
         On entry, the broker stores a *half message*, which consumers cannot see, and the block
-        receives a `Transaction`. The message is committed when the block exits normally. It is
-        rolled back if the block calls `roll_back()`, raises an exception or is cancelled.
-        Exceptions are not suppressed. The arguments are the same as for `send`, and *timeout_s*
-        applies separately to sending the half message and to committing it.
+        receives a `Transaction`. The block must commit the local transaction before it exits. The
+        message is committed when the block exits normally, and rolled back if the block has called
+        `roll_back()`. The arguments are the same as for `send`, and *timeout_s* applies separately
+        to sending the half message and to committing it.
 
-        If the broker receives neither a commit nor a rollback, it asks a connected client in the
-        producer group for the outcome. The broker first checks after 6 s, and then every 30 s.
-        The client that sent the message remembers the outcome. Any other client calls its `check`
-        function (see `connect`), which must determine whether the local transaction succeeded. Give
-        the message a key that `check` can use to look up the local transaction.
+        If the block raises an exception, is cancelled or dies with its process, the local
+        transaction may still have been committed. The broker then asks a client in the producer
+        group, whose `check` function (see `connect`) decides. The broker first checks after 6 s,
+        and then every 30 s. Exceptions are not suppressed.
 
-        **Raises** the same errors as `send` on entry. In that case the block does not run, and any
-        stored half message is rolled back. Raises CommitUncertain on exit if the commit was not
-        confirmed in time. The message will be committed at the broker's next transaction check, so
-        do not undo the local transaction.
+        **Raises** on entry: ValueError if the client has no `check` function, and the same errors
+        as `send`. The block then does not run, and any stored half message is rolled back. Raises
+        CommitUncertain on exit if the commit was not confirmed in time. The client keeps trying to
+        commit the message, so do not undo the local transaction.
         """
         all_properties = {**(properties or {}), **self._transactions.properties()}
         encoded = encode_message(

@@ -375,7 +375,7 @@ class Client:
 
     @_same_signature_as(AsyncClient.transaction)
     def transaction(self, *arguments: Any, **options: Any) -> AbstractContextManager[Transaction]:
-        """Return a context manager that sends a message if and only if the block succeeds."""
+        """Return a context manager that ties a message to a local transaction in its block."""
         context = self._thread.open(self._client.transaction(*arguments, **options))
         return SyncContext(context, "mq.transaction(...) as transaction")
 

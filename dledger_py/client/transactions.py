@@ -1,19 +1,18 @@
-"""Transactional messages, which are committed or rolled back depending on how a block exits.
+"""Transactional messages, which are delivered if the application's own transaction commits.
 
     async with mq.transaction("Orders", body, tag="new"):
-        await db.insert(order)
+        async with db.transaction():
+            await db.insert(order)
 
 Invariants:
 
 * The half message is stored before the block starts. Consumers see it only after the commit.
-* The client remembers each outcome and repeats it when the broker checks the transaction. As long
-  as the client stays connected, it recovers from a lost commit or rollback even without a `check`
-  function. Checks that arrive while the block is running get no response.
-* The `check` function determines the outcome of any other transaction in the producer group, such
-  as one started by an earlier process. If that function is missing or fails, the outcome stays
-  unknown and the broker checks again.
-* If the block fails or is cancelled, the transaction is rolled back, even if the enclosing scope is
-  cancelled too.
+* The client reports only an outcome that it knows: a commit if the block succeeds, and a rollback
+  if the block asks for one or never runs. It remembers these outcomes and repeats them when the
+  broker checks. Checks that arrive while the block is running get no response.
+* The `check` function determines every other outcome. That includes a block that raises or is
+  cancelled, because the database may have committed before its response was lost. If the function
+  fails, the outcome stays unknown and the broker checks again.
 
 See docs/guide/features/transactions.md for the broker's guarantees.
 """
@@ -140,7 +139,10 @@ class Transaction:
         return self.receipt.message_id
 
     def roll_back(self) -> None:
-        """Roll back the transaction when the block exits, even if the block succeeds."""
+        """Discard the message when the block exits, whether or not it raises an exception.
+
+        Call this only if the local work has certainly not been committed.
+        """
         self.rolled_back = True
 
 
@@ -185,7 +187,6 @@ class TransactionProducer:
     """The checks that have not started, by unique id, oldest first."""
     _waiting_bytes: int = field(default=0, init=False)
     _responders: int = field(default=0, init=False)
-    _warned: bool = field(default=False, init=False)
 
     def properties(self) -> dict[str, str]:
         """Return the properties that mark a message as a half message."""
@@ -199,14 +200,12 @@ class TransactionProducer:
     @asynccontextmanager
     async def open(self, encoded: EncodedSend, timeout_s: float) -> AsyncIterator[Transaction]:
         """See `Client.transaction`."""
-        if self._check is None and not self._warned:
-            self._warned = True
-            logger.warning(
-                "producer group %s has no check= function. If this process dies during a "
-                "transaction, the transaction will be neither committed nor rolled back",
-                self._group,
+        if self._check is None:
+            raise ValueError(
+                "a transaction needs a client with a check= function, which decides whether to "
+                "deliver the message after an exception or a crash; pass producer_group= and "
+                "check= to connect(), as shown in docs/guide/features/transactions.md"
             )
-        self._membership.accept_checks()
         encoded = evolve(encoded, sys_flag=encoded.sys_flag | TRANSACTION_PREPARED)
         unique_id = encoded.unique_id
         self._open.add(unique_id)
@@ -218,12 +217,13 @@ class TransactionProducer:
         transaction = Transaction(half.receipt)
         try:
             yield transaction
-        except BaseException:
-            await self._roll_back(half)
-            raise
-        if transaction.rolled_back:
-            await self._roll_back(half)
-        else:
+        finally:
+            # After an exception, the broker's check comes some seconds later. Asking `check` right
+            # here could overtake a commit that is still on its way to the database.
+            self._open.discard(unique_id)
+            if transaction.rolled_back:
+                await self._roll_back(half)
+        if not transaction.rolled_back:
             await self._commit(half, timeout_s)
 
     async def _prepare(self, encoded: EncodedSend, timeout_s: float) -> _HalfMessage:
@@ -275,7 +275,7 @@ class TransactionProducer:
     async def _repeat_commits(self) -> None:
         """Send the unconfirmed commits again until their transactions have ended.
 
-        A broker's checks are not enough, because they may all go to other clients in the group.
+        A broker's check would commit them too, but it may come minutes later.
         """
         while self._unconfirmed:
             await anyio.sleep(REPEAT_INTERVAL_S)
@@ -353,6 +353,8 @@ class TransactionProducer:
 
     def handle_check(self, connection: Connection, frame: Frame) -> None:
         """Handle a broker's request for the outcome of a transaction."""
+        if self._check is None:  # Apache's brokers also ask clients that ignore checks.
+            return
         try:
             request = schema.decode(CheckTransactionState, frame.fields)
             record = decode_record(frame.body)
@@ -434,13 +436,7 @@ class TransactionProducer:
             return TransactionState.UNKNOWN
         if (recorded_state := self._ended.get(unique_id)) is not None:
             return recorded_state
-        if self._check is None:
-            logger.warning(
-                "the outcome of transaction %s is unknown, because this client has no check= "
-                "function",
-                unique_id,
-            )
-            return TransactionState.UNKNOWN
+        assert self._check is not None
         try:
             with anyio.move_on_after(CHECK_TIMEOUT_S) as limit:
                 state: object = await self._check(message)

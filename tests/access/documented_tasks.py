@@ -14,6 +14,7 @@ from dledger_py.worker import Reject, Worker
 from tests.console.scenes import signed_in
 from tests.console.visitor import change, confirm, open_console
 from tests.polling import wait_until
+from tests.transactional import TRANSACTIONAL
 
 SECRET = "a secret"
 
@@ -88,7 +89,7 @@ def is_saved(page):
 
 
 async def send(scene):
-    async with scene.connect() as client:
+    async with scene.connect(**TRANSACTIONAL) as client:
         await client.send(f"{scene.topic}-new", b"creates the topic")
         async with client.transaction(scene.topic, b"committed"):
             pass

@@ -24,6 +24,7 @@ from tests.admin.broker_groups import open_groups
 from tests.broker.peers.cluster import A, B, open_cluster
 from tests.polling import PATIENCE_S, wait_until
 from tests.sites.two_sites import two_sites
+from tests.transactional import TRANSACTIONAL
 
 OLD, NEW = "broker-a:4;broker-b:4", "broker-a:6;broker-b:6"
 STEP = StepResize(topic="T", read_queue_nums=4, write_queue_nums=4)
@@ -371,7 +372,11 @@ async def test_a_resize_waits_for_pops_transactions_and_delayed_messages(tmp_pat
             await client.recall(receipt)
             await wait_drained(admin)
 
-            async with client.transaction("Other", b"x"), client.transaction("T", b"x"):
+            async with (
+                connect(admin.name_servers, **TRANSACTIONAL) as payer,
+                payer.transaction("Other", b"x"),
+                payer.transaction("T", b"x"),
+            ):
                 resizer = await resizer_for(admin)
                 await run_until(resizer, "DRAINING: ['1 open transaction in a']")
             (await anext(consumer)).ack()

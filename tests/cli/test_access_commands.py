@@ -19,6 +19,7 @@ from dledger_py.client.shared import SharedClient
 from dledger_py.cluster.local import LocalCluster
 from dledger_py.remoting.commands.access import CreateUser
 from dledger_py.remoting.secret_files import create_secret_file
+from tests.transactional import TRANSACTIONAL
 
 
 @pytest.fixture(scope="module")
@@ -163,7 +164,7 @@ async def test_pub_and_sub_suffice_for_transactions_ordering_pop_and_replies(clu
     await admin.update_topic("t", read_queues=1, write_queues=1)
     options = {"secret_key": "s", "tls": cluster.settings["tls.ca"], "timeout_s": 30}
     async with (
-        connect(cluster.namesrv_address, access_key="Pub", **options) as producer,
+        connect(cluster.namesrv_address, access_key="Pub", **TRANSACTIONAL, **options) as producer,
         connect(cluster.namesrv_address, access_key="Sub", **options) as mq,
     ):
         async with producer.transaction("t", b"x"):

@@ -9,6 +9,7 @@ from dledger_py.admin import message_states
 from dledger_py.client.sync import connect
 from dledger_py.embedded import Options, ThreadedCluster
 from tests.cli.output import counts
+from tests.transactional import BLOCKING_TRANSACTIONAL
 
 HOUR = timedelta(hours=1)
 
@@ -21,7 +22,7 @@ def cluster():
 
 @pytest.fixture
 def client(cluster):
-    with connect(cluster.address, timeout_s=30) as client:
+    with connect(cluster.address, timeout_s=30, **BLOCKING_TRANSACTIONAL) as client:
         yield client
 
 

@@ -35,6 +35,7 @@ from tests.client.fake_broker import (
     connected,
 )
 from tests.client.fake_servers import TEST_TIMEOUT_S, running
+from tests.transactional import TRANSACTIONAL
 
 RELEASE_4, RELEASE_5 = 409, 513
 SEND_V1, GET_CONFIG, SEND_BACK, RESET_CLIENT, RESET, PROBE = 10, 26, 36, 220, 222, 59002
@@ -244,9 +245,10 @@ async def test_a_message_goes_to_a_broker_group_that_has_its_feature(option):
 async def test_release_5_delays_messages_but_not_transactions():
     async with apache(RELEASE_5) as (cluster, mq):
         await mq.send("t", b"x", delay=timedelta(seconds=5))
-        with pytest.raises(SendRefused, match="cannot delay a transactional message"):
-            async with mq.transaction("t", b"x", delay=timedelta(seconds=5)):
-                pass
+        async with connect(cluster.names.address, **TRANSACTIONAL) as payer:
+            with pytest.raises(SendRefused, match="cannot delay a transactional message"):
+                async with payer.transaction("t", b"x", delay=timedelta(seconds=5)):
+                    pass
 
         assert [sent["TIMER_DELAY_MS"] for sent in properties_sent(cluster.master)] == ["5000"]
 

@@ -15,6 +15,7 @@ from dledger_py.client import Outgoing, UnsupportedCompression, connect
 from dledger_py.client.bodies import BODY_BYTES_MAX, compress_bodies, decode_json, encode_body
 from dledger_py.client.shared import SharedClient
 from tests.placement import create_in_one_group
+from tests.transactional import TRANSACTIONAL
 
 TEXT = "größer " * 100
 
@@ -85,7 +86,7 @@ async def test_every_kind_of_send_carries_text_and_json(rocketmq, compression):
             message.ack()
 
     async with (
-        connect(rocketmq.address, timeout_s=30) as mq,
+        connect(rocketmq.address, timeout_s=30, **TRANSACTIONAL) as mq,
         mq.consumer("g", "t", from_="first") as messages,
         trio.open_nursery() as nursery,
     ):

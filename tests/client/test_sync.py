@@ -143,6 +143,8 @@ def test_transactions_and_check_backs(servers: Servers, backend: Any) -> None:
     with connecting as mq:
         with mq.transaction("t", b"pay") as transaction:
             assert transaction.message_id
+        with mq.transaction("t", b"pay") as transaction:
+            transaction.roll_back()
         with pytest.raises(ZeroDivisionError), mq.transaction("t", b"pay"):
             raise ZeroDivisionError
         assert broker.verdicts == [COMMIT, ROLLBACK]

@@ -14,6 +14,7 @@ import trio
 from dledger_py.client import ClientError, connect
 from dledger_py.cluster.local import LocalCluster
 from tests.e2e.round_robin import open_round_robin_cluster, wait_healthy
+from tests.transactional import undecided
 
 INTERVAL_S = 0.05
 REQUEST_TIMEOUT_S = 1.0
@@ -58,7 +59,7 @@ class Load:
         return max(later - earlier for earlier, later in pairwise(times))
 
     async def _call(self, kind):
-        async with connect(self.namesrv, producer_group=kind) as client:
+        async with connect(self.namesrv, producer_group=kind, check=undecided) as client:
             for number in count():
                 try:
                     if kind == "send":

@@ -20,8 +20,11 @@ DIES = f"""
 import os, sys, anyio
 from dledger_py.client import connect
 
+async def check(message):
+    raise NotImplementedError
+
 async def main():
-    async with connect(sys.argv[1], producer_group="shop") as mq:
+    async with connect(sys.argv[1], producer_group="shop", check=check) as mq:
         async with mq.transaction({TOPIC!r}, b"left open", keys=["o-2"], group="o-2"):
             os._exit(7)
 
@@ -47,7 +50,7 @@ async def test_transactions_survive_leader_and_producer_failures(
 
     async def check(message: Message) -> TransactionState:
         checked.append(message.keys[0])
-        return TransactionState.COMMIT
+        return TransactionState.ROLLBACK if message.keys[0] == "o-3" else TransactionState.COMMIT
 
     with trio.fail_after(DEADLINE_S):
         names = rocketmq_cluster.address
@@ -57,15 +60,17 @@ async def test_transactions_survive_leader_and_producer_failures(
         async with connect(names, timeout_s=30, producer_group="shop", check=check) as mq:
             async with mq.transaction(TOPIC, b"committed", group="o-1"):
                 await rocketmq_cluster.kill_leader()
-            with pytest.raises(ZeroDivisionError):
-                async with mq.transaction(TOPIC, b"rolled back", group="o-3"):
-                    raise ZeroDivisionError
-            await rocketmq_cluster.assert_delivered(TOPIC, key="o-2", within=timedelta(hours=1))
+            for key, body in (("o-3", b"rolled back"), ("o-4", b"response lost")):
+                with pytest.raises(ConnectionError):
+                    async with mq.transaction(TOPIC, body, keys=[key], group=key):
+                        raise ConnectionError
+            for key in ("o-2", "o-4"):
+                await rocketmq_cluster.assert_delivered(TOPIC, key=key, within=timedelta(hours=1))
             async with mq.consumer("billing", TOPIC, from_="first") as messages:
-                found = await take(messages, 2)
+                found = await take(messages, 3)
                 await mq.send(TOPIC, b"last")
                 found += await take(messages, 1)
 
     assert 7 == dead.returncode
-    assert {b"committed", b"left open", b"last"} == set(found)
-    assert ["o-2"] == checked
+    assert {b"committed", b"left open", b"response lost", b"last"} == set(found)
+    assert {"o-2", "o-3", "o-4"} == set(checked)

@@ -30,14 +30,18 @@ def send(body):
 
 def consume(_body):
     """Use a second client, whose consumer waits while another greenlet sends."""
-    with connect(ADDRESS) as other, other.pop_consumer("billing", "Jobs") as jobs:
+    with (
+        connect(ADDRESS, producer_group="jobs", check=lambda _: TransactionState.UNKNOWN) as other,
+        other.pop_consumer("billing", "Jobs") as jobs,
+    ):
         with gevent.Timeout(0.01, False):
             next(jobs)
             raise AssertionError("the topic should be empty")
         receiver = gevent.spawn(next, jobs)
         gevent.idle()
         try:
-            with mq.transaction("Jobs", b"rolled back"):
+            with other.transaction("Jobs", b"rolled back") as transaction:
+                transaction.roll_back()
                 raise KeyError
         except KeyError:
             mq.send("Jobs", b"job")

@@ -14,6 +14,7 @@ from dledger_py.client import SendRefused, connect, sync
 from dledger_py.client.telemetry.trace_context import with_context
 from dledger_py.embedded import open_cluster
 from tests.monitoring.scraping import PATIENCE_S, Scraped
+from tests.transactional import TRANSACTIONAL
 
 
 @pytest.fixture
@@ -55,7 +56,7 @@ async def test_sends_and_deliveries_are_measured_until_the_client_closes(address
 
 
 async def test_a_trace_continues_through_every_kind_of_message(address, spans) -> None:
-    async with connect(address, timeout_s=PATIENCE_S) as mq:
+    async with connect(address, timeout_s=PATIENCE_S, **TRANSACTIONAL) as mq:
         with trace.get_tracer("shop").start_as_current_span("order") as order:
             await mq.send_batch("Orders", [b"x"])
             await mq.send("Orders", b"x", delay=timedelta(milliseconds=1))

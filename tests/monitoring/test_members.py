@@ -11,6 +11,7 @@ from dledger_py.namesrv.config import NamesrvConfig
 from tests.addresses import name_server_address
 from tests.broker.running_brokers import brokers
 from tests.monitoring.scraping import PATIENCE_S, scrape
+from tests.transactional import TRANSACTIONAL
 
 
 @pytest.fixture(autouse=True)
@@ -40,7 +41,7 @@ async def test_client_activity_is_exported_under_rocketmq_metric_names(
         broker = (await group.wait_leader()).broker
         rates = broker.context.rates
         await group.wait_until(lambda: not broker.monitor.why_not_ready())
-        async with connect(address, timeout_s=PATIENCE_S) as mq:
+        async with connect(address, timeout_s=PATIENCE_S, **TRANSACTIONAL) as mq:
             await mq.send("Orders", b"12345", queue=0)
             await mq.send("Orders", b"later", delay=timedelta(days=1))
             async with mq.transaction("Orders", b"123", queue=0):

@@ -28,6 +28,7 @@ from dledger_py.remoting.commands.operations import GetFeatureLevel
 from dledger_py.remoting.commands.pop import ANY_QUEUE, PopMessage
 from tests.released import level_6, level_7, level_8
 from tests.released.ordered_pops import pop_one, send_ordered
+from tests.transactional import undecided
 
 TOPIC = "Kept"
 FAR = datetime(2099, 1, 1, tzinfo=UTC)
@@ -64,7 +65,7 @@ async def store(cluster):
     await store_users(admin)
     address = cluster.namesrv_address
     async with connect(
-        address, producer_group="kept-orders", timeout_s=30, **keys_of("root")
+        address, producer_group="kept-orders", check=undecided, timeout_s=30, **keys_of("root")
     ) as mq:
         await level_6.store_archive(mq, admin)
         await admin.update_topic("KeptSettings", cluster="DefaultCluster", read_queues=3, perm=4)

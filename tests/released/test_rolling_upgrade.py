@@ -20,6 +20,7 @@ from tests.polling import wait_next_poll
 from tests.released.ordered_pops import pop_one, send_ordered
 from tests.released.sources import extract_sources
 from tests.released.switchable_broker import release_link
+from tests.transactional import TRANSACTIONAL
 
 pytestmark = pytest.mark.e2e
 
@@ -169,7 +170,7 @@ async def test_new_features_start_only_after_the_last_member_is_upgraded(release
     with trio.fail_after(DEADLINE_S):
         async with (
             LocalCluster(tmp_path, modules=MODULES).running() as cluster,
-            connect(cluster.namesrv_address, timeout_s=30) as mq,
+            connect(cluster.namesrv_address, timeout_s=30, **TRANSACTIONAL) as mq,
         ):
             admin, old_node = cluster.admin(), await cluster.wait_leader()
             new_nodes = sorted(cluster.members.keys() - {old_node})
@@ -212,7 +213,7 @@ async def test_the_archive_is_used_only_after_the_last_member_is_upgraded(tmp_pa
     with trio.fail_after(DEADLINE_S):
         async with (
             LocalCluster(tmp_path, modules=MODULES).running() as cluster,
-            connect(cluster.namesrv_address, timeout_s=30) as mq,
+            connect(cluster.namesrv_address, timeout_s=30, **TRANSACTIONAL) as mq,
         ):
             admin = cluster.admin()
             await wait_level(cluster, 5)

@@ -45,8 +45,8 @@ class Cluster:
     def admin_of(self, team):
         return Admin(self.site.name_server, 30, **_keys(team))
 
-    def client_of(self, team):
-        return connect(self.site.name_server, timeout_s=30, **_keys(team))
+    def client_of(self, team, **options):
+        return connect(self.site.name_server, timeout_s=30, **_keys(team), **options)
 
     async def dial(self, team, protocol):
         """Open a connection that stays open until the cluster stops."""

@@ -10,6 +10,7 @@ import trio
 
 from dledger_py.proxy.proto import definition_pb2 as pb
 from dledger_py.proxy.proto import service_pb2 as rpc
+from tests.transactional import TRANSACTIONAL
 
 DELAY = timedelta(milliseconds=50)
 WAIT_S = 20
@@ -29,7 +30,7 @@ async def check_b_works(cluster):
 
 async def _work_over_remoting(cluster):
     topic = "b-remoting"
-    async with cluster.client_of("b") as client:
+    async with cluster.client_of("b", **TRANSACTIONAL) as client:
         await client.send("b-new-remoting", b"creates the topic")
         await client.send(topic, b"sent")
         async with client.transaction(topic, b"committed"):

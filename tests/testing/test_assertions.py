@@ -8,11 +8,12 @@ import pytest
 from dledger_py.client.sync import connect
 from dledger_py.testing.backends import open_external
 from dledger_py.testing.handles import running
+from tests.transactional import BLOCKING_TRANSACTIONAL
 
 
 @pytest.fixture
 def mq(rocketmq):
-    with connect(rocketmq.address, timeout_s=30) as client:
+    with connect(rocketmq.address, timeout_s=30, **BLOCKING_TRANSACTIONAL) as client:
         yield client
 
 

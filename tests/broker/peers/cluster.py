@@ -54,9 +54,9 @@ class Cluster:
     def writable(self, topic: str) -> list[str]:
         return [queues.broker_name for queues in self.route(topic).queue_datas if queues.perm & 2]
 
-    async def client(self) -> Client:
+    async def client(self, **options) -> Client:
         """Connect a new client, which has no cached routes."""
-        return await self.stack.enter_async_context(connect(self.address))
+        return await self.stack.enter_async_context(connect(self.address, **options))
 
     async def ask(self, name: str, request: Any, body: bytes = b"", **options: Any) -> Any:
         """Send a request to one broker group, as mqadmin does."""

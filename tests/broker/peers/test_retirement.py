@@ -25,6 +25,7 @@ from tests.broker.peers.cluster import A, B, open_cluster
 from tests.broker.running_brokers import brokers, dial
 from tests.broker.waiting.processes import Processes
 from tests.polling import wait_until
+from tests.transactional import TRANSACTIONAL
 
 RETIRE = f"retireBrokerGroup -b {B} --route-wait 0 --json"
 HOUR_S = 3600
@@ -277,7 +278,7 @@ async def test_consumers_get_no_queues_of_drained_topics(tmp_path):
 async def test_a_retiring_group_delivers_what_it_has_accepted(tmp_path):
     async with open_cluster(tmp_path) as cluster:
         await cluster.create_topic("T", B, queues=1)
-        client = await cluster.client()
+        client = await cluster.client(**TRANSACTIONAL)
         async with client.transaction("T", b"committed"):
             await client.send("T", b"delayed", delay=2)
             await cluster.create_topic("T", A, queues=1)

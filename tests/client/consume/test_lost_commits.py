@@ -4,9 +4,10 @@ from pathlib import Path
 
 import pytest
 
-from dledger_py.client import CommitUncertain, TransactionState
+from dledger_py.client import CommitUncertain, TransactionState, connect
 from dledger_py.client.transactions import _HalfMessage
 from tests.broker.admin.admin_harness import admin_harness
+from tests.transactional import TRANSACTIONAL
 
 
 @pytest.mark.parametrize("rolled_back", [False, True])
@@ -14,12 +15,15 @@ async def test_a_repeated_commit_succeeds_if_the_message_was_committed(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, rolled_back: bool
 ) -> None:
     halves: list[_HalfMessage] = []
-    async with admin_harness(tmp_path) as at:
-        transactions = at.client._transactions
+    async with (
+        admin_harness(tmp_path) as at,
+        connect(at.admin.name_servers, **TRANSACTIONAL) as mq,
+    ):
+        transactions = mq._transactions
         monkeypatch.setattr(
             type(transactions), "_trace", lambda _, half, state: halves.append(half)
         )
-        async with at.client.transaction("orders", b"pay") as transaction:
+        async with mq.transaction("orders", b"pay") as transaction:
             if rolled_back:
                 transaction.roll_back()
         at.leader.broker.context.half_messages._final_verdicts.clear()  # Simulate a leader change.

@@ -10,6 +10,7 @@ from dledger_py.remoting.wire.message import decode_record
 from tests.client.fake_broker import running_cluster
 from tests.client.fake_servers import on_both_loops
 from tests.client.produce.fake_transactions import TransactionBroker
+from tests.transactional import TRANSACTIONAL
 
 
 @pytest.mark.parametrize(
@@ -44,7 +45,7 @@ def test_a_negative_delay_or_naive_datetime_is_rejected(delay) -> None:
 @on_both_loops
 async def test_a_delay_replaces_those_that_a_forwarded_message_has_inherited() -> None:
     inherited = dict.fromkeys(("DELAY", "TIMER_DELAY_SEC", "TIMER_DELIVER_MS"), "1")
-    async with running_cluster() as cluster, connect(cluster.names.address) as mq:
+    async with running_cluster() as cluster, connect(cluster.names.address, **TRANSACTIONAL) as mq:
         broker = TransactionBroker(cluster)
         async with mq.transaction("t", b"pay", properties=inherited, delay=60):
             (record,) = map(decode_record, broker.halves.values())

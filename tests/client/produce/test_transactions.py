@@ -35,6 +35,7 @@ from tests.client.produce.fake_transactions import (
     ROLLBACK,
     TransactionBroker,
 )
+from tests.transactional import TRANSACTIONAL
 
 HALF = "half"
 
@@ -43,7 +44,7 @@ HALF = "half"
 async def harness(**options: Any) -> AsyncIterator[tuple[TransactionBroker, Client]]:
     async with running_cluster() as cluster:
         broker = TransactionBroker(cluster)
-        async with connect(cluster.names.address, **options) as mq:
+        async with connect(cluster.names.address, **TRANSACTIONAL | options) as mq:
             yield broker, mq
 
 
@@ -65,20 +66,37 @@ async def test_a_successful_block_commits() -> None:
 
 
 @on_both_loops
-async def test_an_exception_in_the_block_rolls_back_and_propagates() -> None:
-    async with harness() as (broker, mq):
-        with pytest.raises(ZeroDivisionError):
-            async with mq.transaction("t", b"pay"):
-                raise ZeroDivisionError
+async def test_the_check_decides_after_an_exception_or_a_cancellation() -> None:
+    """The database may have committed before the block failed."""
 
-        assert broker.ended == [(0, ROLLBACK, False)]
+    async def check(message: Message) -> TransactionState:
+        return TransactionState[message.keys[0]]
+
+    async with harness(check=check) as (broker, mq):
+        with pytest.raises(ConnectionError):
+            async with mq.transaction("t", b"pay", keys=["COMMIT"]):
+                raise ConnectionError
+        for key in ("COMMIT", "ROLLBACK"):
+            with anyio.CancelScope() as scope:
+                async with mq.transaction("t", b"pay", keys=[key]):
+                    scope.cancel()
+                    await anyio.sleep_forever()
+            assert scope.cancelled_caught
+        assert broker.ended == []
+
+        for position in broker.halves:
+            await broker.ask(position)
+        await broker.cluster.broker.wait_for(lambda: len(broker.ended) == 3)
+
+    assert [verdict for _, verdict, _ in sorted(broker.ended)] == [COMMIT, COMMIT, ROLLBACK]
 
 
 @on_both_loops
-async def test_a_cancelled_block_rolls_back() -> None:
+async def test_an_explicit_rollback_is_sent_although_the_block_is_cancelled() -> None:
     async with harness() as (broker, mq):
         with anyio.CancelScope() as scope:
-            async with mq.transaction("t", b"pay"):
+            async with mq.transaction("t", b"pay") as transaction:
+                transaction.roll_back()
                 scope.cancel()
                 await anyio.sleep_forever()
 
@@ -393,23 +411,18 @@ async def test_a_check_is_answered_although_its_body_cannot_be_decompressed() ->
 
 
 @on_both_loops
-async def test_a_client_without_a_check_function_accepts_checks_from_its_first_transaction() -> (
-    None
-):
-    async with harness(producer_group="payers") as (broker, mq):
+async def test_a_client_without_a_check_function_refuses_transactions_and_ignores_checks() -> None:
+    async with harness(check=None) as (broker, mq):
+        with pytest.raises(ValueError, match=r"pass producer_group= and check= to connect\(\)"):
+            async with mq.transaction("t", b"pay"):
+                pytest.fail("a crash would lose the message")
+        assert not broker.halves
+
         server = broker.cluster.broker
-
-        def ignores_checks() -> bool | None:
-            (producer,) = decode_heartbeat(server.requests_of(BEAT)[-1].body).producer_data_set
-            return producer.ignores_checks
-
         mq._membership.heartbeat_everywhere()  # A request that awaits a reply does this.
         await server.wait_for(lambda: bool(server.requests_of(BEAT)))
-        assert ignores_checks()
-
-        async with mq.transaction("t", b"pay"):
-            with anyio.fail_after(5):
-                await server.wait_for(lambda: not ignores_checks())
+        (producer,) = decode_heartbeat(server.requests_of(BEAT)[-1].body).producer_data_set
+        assert producer.ignores_checks
 
 
 @pytest.mark.parametrize("in_thread", [False, True])

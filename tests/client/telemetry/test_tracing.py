@@ -19,6 +19,7 @@ from dledger_py.remoting.wire.message import decode_record
 from dledger_py.remoting.wire.properties import decode
 from tests.client.fake_broker import SEND, Cluster, running_cluster
 from tests.client.fake_servers import on_both_loops
+from tests.transactional import undecided
 
 
 @pytest.fixture(autouse=True)
@@ -31,7 +32,7 @@ async def traced(**options: Any) -> AsyncIterator[tuple[Cluster, Client]]:
     async with running_cluster() as cluster:
         cluster.names.route(TOPIC, cluster.broker)
         async with connect(
-            cluster.names.address, producer_group="shop", trace=True, **options
+            cluster.names.address, producer_group="shop", check=undecided, trace=True, **options
         ) as mq:
             yield cluster, mq
 

@@ -48,6 +48,7 @@ from dledger_py.remoting.wire.message import BatchItem, encode_batch_body
 from tests.broker.running_brokers import BrokerGroup
 from tests.migration.apache.servers import VERSIONS, Apache, Broker, open_apache
 from tests.polling import wait_until
+from tests.transactional import TRANSACTIONAL
 
 CALL_TIMEOUT_S = 30
 TEST_TIMEOUT_S = 90
@@ -163,7 +164,7 @@ def cluster_in_thread(version: str, folder: Path) -> Iterator[Cluster]:
 
 @pytest.fixture
 async def mq(cluster: Cluster) -> AsyncIterator[Client]:
-    async with cluster.connect() as client:
+    async with cluster.connect(**TRANSACTIONAL) as client:
         yield client
 
 

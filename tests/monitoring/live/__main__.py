@@ -30,6 +30,7 @@ from tests.monitoring.live.faults import (
 )
 from tests.monitoring.live.prometheus import ROOT, RULES, open_prometheus
 from tests.monitoring.live.twins import check_twins
+from tests.transactional import TRANSACTIONAL
 
 OURS = ROOT / "deploy/grafana/dledger.json"
 
@@ -82,7 +83,7 @@ async def check(folder: Path, disks: dict[str, SmallDisk], dashboards: dict[Path
     async with (
         cluster.running(),
         open_prometheus(cluster, folder) as prometheus,
-        connect(cluster.namesrv_address, timeout_s=60) as mq,
+        connect(cluster.namesrv_address, timeout_s=60, **TRANSACTIONAL) as mq,
         trio.open_nursery() as load,
     ):
         await prometheus.wait_quiet()

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterator
 from contextlib import AbstractAsyncContextManager, contextmanager
+from typing import Any
 
 import trio
 from attrs import define, field
@@ -68,7 +69,7 @@ class Context:
     def history(self) -> History:
         return History(self.events)
 
-    def connect(self, process: Process) -> AbstractAsyncContextManager[Client]:
+    def connect(self, process: Process, **options: Any) -> AbstractAsyncContextManager[Client]:
         """Connect a client from this process, with the applications' account if one is needed."""
         is_secured = Feature.ACCESS_CONTROL in self.mix
         return connect(
@@ -76,4 +77,5 @@ class Context:
             access_key=USER if is_secured else None,
             secret_key=SECRET if is_secured else None,
             environment=client_environment(process),
+            **options,
         )

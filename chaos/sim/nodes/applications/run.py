@@ -27,6 +27,7 @@ from chaos.sim.nodes.applications.model import (
 from chaos.sim.nodes.applications.producers import Producer
 from chaos.sim.nodes.applications.proxy import Proxy
 from chaos.sim.nodes.applications.repeated_sends import RepeatedSends
+from chaos.sim.nodes.checks import undecided
 from chaos.sim.nodes.clients import Clients
 from chaos.sim.nodes.event_log import Violation
 from chaos.sim.nodes.host import Machine
@@ -152,7 +153,9 @@ class Applications:
         interval_s = len(topics) / self._random("rate").choice(SENDS_PER_S)
         while True:
             try:
-                async with self.context.connect(process) as client:
+                async with self.context.connect(
+                    process, producer_group="shop", check=undecided
+                ) as client:
                     async with trio.open_nursery() as nursery:
                         nursery.start_soon(self.administrator.run)
                         if self.fixed_topics:

@@ -9,6 +9,7 @@ from typing import Any
 import trio
 from attrs import frozen
 
+from chaos.sim.nodes.checks import undecided
 from chaos.sim.nodes.scale import TRIMMED_SEGMENT_BYTES
 from chaos.sim.search.actions.action import Action
 from chaos.sim.search.model.history import EPOCH_S, LITE_TOPIC, Message
@@ -179,7 +180,9 @@ async def producer_named(stage: Stage, name: str) -> Client:
         addresses, environment = stage.cluster.name_server_addresses, program.environment
         while True:
             with suppress(NoNameServer):
-                async with connect(addresses, environment=environment) as stage.producers[name]:
+                async with connect(
+                    addresses, producer_group=name, check=undecided, environment=environment
+                ) as stage.producers[name]:
                     is_connected.set()
                     await trio.sleep_forever()
             await trio.sleep(1)
