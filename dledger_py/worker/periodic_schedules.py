@@ -19,6 +19,9 @@ class Interval:
     every_s: int
     zone: tzinfo = UTC
 
+    def __str__(self) -> str:
+        return f"every {self.every_s} s"
+
     def tick_after(self, time_s: float) -> int:
         """Return the first tick that is later than *time_s*."""
         return (int(time_s) // self.every_s + 1) * self.every_s
@@ -31,17 +34,48 @@ class Cron:
     expression: str
     zone: tzinfo
 
+    def __str__(self) -> str:
+        return f"{' '.join(self.expression.split())} in {self.zone}"
+
     def tick_after(self, time_s: float) -> int:
         """Return the first tick that is later than *time_s*. **Raises** ValueError."""
         from cronsim import CronSim, CronSimError
 
+        local = datetime.fromtimestamp(int(time_s), self.zone)
+        # In a repeated hour, the second pass of an earlier local time may still be ahead.
+        repeated_s = local.replace(fold=1).timestamp() - local.replace(fold=0).timestamp()
+        start = local.replace(tzinfo=None) - timedelta(seconds=repeated_s)
+        later: list[int] = []
         try:
-            for match in CronSim(self.expression, datetime.fromtimestamp(int(time_s), self.zone)):
-                if match.timestamp() > time_s:  # In a repeated hour, the match may have passed.
-                    return int(match.timestamp())
+            for match in CronSim(self.expression, start):
+                ticks = self._ticks_at(match)
+                later += (tick_s for tick_s in ticks if tick_s > time_s)
+                if ticks and ticks[0] > time_s:  # No further match can have an earlier tick.
+                    return min(later)
         except CronSimError as error:
             raise ValueError(f"invalid cron expression {self.expression!r}: {error}") from None
         raise ValueError(f"the cron expression {self.expression!r} never matches")
+
+    def _ticks_at(self, match: datetime) -> list[int]:
+        """Return the ticks of a local time, which a change of the clocks may skip or repeat.
+
+        cronsim can apply the zone too, but it assumes that clocks move by whole hours.
+        """
+        ticks = self._passes_of(match)
+        if any(field.startswith("*") for field in self.expression.split()[:2]):
+            return ticks
+        while not ticks:  # A fixed time runs once, at the end of the gap if the clocks skip it.
+            match += timedelta(minutes=1)
+            ticks = self._passes_of(match)
+        return ticks[:1]
+
+    def _passes_of(self, local: datetime) -> list[int]:
+        times = {int(local.replace(tzinfo=self.zone, fold=fold).timestamp()) for fold in (0, 1)}
+        return sorted(
+            time_s
+            for time_s in times
+            if datetime.fromtimestamp(time_s, self.zone).replace(tzinfo=None) == local
+        )
 
 
 Schedule = Interval | Cron
