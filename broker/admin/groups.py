@@ -120,10 +120,6 @@ class GroupHandler:
         **Raises** InvalidParameter or Refused if the settings are invalid.
         """
         config = group_from_wire(wire_config)
-        try:
-            checked_policy(wire_config.group_retry_policy)
-        except InvalidPolicy as error:
-            raise InvalidParameter(str(error)) from error
         existing = self.broker.state.groups.get(config.name)
         actions = CREATE_GROUP if existing is None else UPDATE_GROUP
         self.broker.guard.require(context, on_group(config.name, actions))
@@ -133,6 +129,13 @@ class GroupHandler:
             config = group_from_wire(edit.settings(wire_config))
         else:
             changes = _attribute_changes(config.attributes, current)
+        policy = group_on_wire(config).group_retry_policy
+        try:
+            # A stored policy with a long delay must not prevent a change of another setting.
+            if current is None or policy != current.group_retry_policy:
+                checked_policy(policy)
+        except InvalidPolicy as error:
+            raise InvalidParameter(str(error)) from error
         attributes = self._updated_attributes(existing.attributes if existing else (), changes)
         parent = group_options(attributes).lite_parent
         if parent and (existing is None or parent != existing.options.lite_parent):

@@ -25,7 +25,7 @@ from dledger_py.broker.errors import (
     NothingFound,
     NotSupported,
 )
-from dledger_py.broker.pop.invisible_time import INVISIBLE_MS_MAX, check_invisible_time
+from dledger_py.broker.pop.invisible_time import check_invisible_time
 from dledger_py.broker.pop.owners import PopOwners, consumer_on
 from dledger_py.broker.pop.redelivered_copies import Delivery
 from dledger_py.broker.pop.redelivery import Redelivery
@@ -430,4 +430,4 @@ def _retry_delay_ms(request: ReportFailure, group: GroupConfig) -> int:
     """Return the delay before the next attempt. **Raises** `Refused` if it is out of range."""
     check_invisible_time(request.delay_ms, least_ms=0)
     policy_ms = policy_delay_ms(group, request.attempt) if request.is_default_delay else None
-    return request.delay_ms if policy_ms is None else min(policy_ms, INVISIBLE_MS_MAX)
+    return request.delay_ms if policy_ms is None else policy_ms

@@ -16,7 +16,7 @@ from bisect import bisect_left
 from collections.abc import Mapping
 from typing import Any, Final
 
-from attrs import frozen
+from attrs import evolve, frozen
 
 DELAY_LEVELS_S: Final = (1, 5, 10, 30, *(60 * n for n in range(1, 11)), 1200, 1800, 3600, 7200)
 """The default delays of the brokers' delay levels 1 to 18."""
@@ -26,8 +26,14 @@ SKIPPED_DELAYS: Final = 2
 
 # RocketMQ's default policy has 18 delays. A policy is limited to 1,024 characters.
 DELAYS_MAX: Final = 64
-DELAY_MS_MAX: Final = 40 * 86_400_000  # RocketMQ's longest timer delay is three days.
 MULTIPLIER_MAX: Final = 1000
+
+DELAY_MS_MAX: Final = 12 * 3_600_000
+"""A pop's retry delay is an invisible time, which has this limit.
+
+Java's gRPC push consumer requests the policy's delay itself. It repeats a refused request forever,
+and receives nothing more once such messages fill its cache.
+"""
 
 EXPONENT_MAX: Final = 32  # As in RocketMQ. Every policy reaches its maximum by this exponent.
 
@@ -51,6 +57,14 @@ class CustomizedPolicy:
         """Return the delay for a message that has already been retried `retries` times."""
         return self.delays_ms[min(retry_level(retries), len(self.delays_ms)) - 1]
 
+    def limited(self) -> "CustomizedPolicy":
+        """Return the policy with no delay above `DELAY_MS_MAX`."""
+        return CustomizedPolicy(tuple(min(delay_ms, DELAY_MS_MAX) for delay_ms in self.delays_ms))
+
+    def document(self) -> dict[str, Any]:
+        """Return the policy as a group's `groupRetryPolicy`."""
+        return {"type": "CUSTOMIZED", "customizedRetryPolicy": {"next": list(self.delays_ms)}}
+
 
 @frozen(kw_only=True)
 class ExponentialPolicy:
@@ -64,6 +78,22 @@ class ExponentialPolicy:
         """Return the delay for a message that has already been retried `retries` times."""
         factor: int = self.multiplier ** min(max(retries, 0), EXPONENT_MAX)
         return min(self.longest_ms, self.initial_ms * factor)
+
+    def limited(self) -> "ExponentialPolicy":
+        """Return the policy with no delay above `DELAY_MS_MAX`."""
+        initial_ms, longest_ms = (
+            min(ms, DELAY_MS_MAX) for ms in (self.initial_ms, self.longest_ms)
+        )
+        return evolve(self, initial_ms=initial_ms, longest_ms=longest_ms)
+
+    def document(self) -> dict[str, Any]:
+        """Return the policy as a group's `groupRetryPolicy`."""
+        options = {
+            "initial": self.initial_ms,
+            "max": self.longest_ms,
+            "multiplier": self.multiplier,
+        }
+        return {"type": "EXPONENTIAL", "exponentialRetryPolicy": options}
 
 
 Policy = CustomizedPolicy | ExponentialPolicy
@@ -89,6 +119,28 @@ def checked_policy(document: object) -> Policy | None:
 
     **Raises** InvalidPolicy if the document is not a valid policy.
     """
+    policy = _parse_policy(document)
+    if policy is not None and policy != policy.limited():
+        raise InvalidPolicy(
+            f"groupRetryPolicy: a delay can be at most 12 hours ({DELAY_MS_MAX} ms); to keep "
+            "retrying for longer, raise retryMaxTimes"
+        )
+    return policy
+
+
+def stored_policy(document: object) -> Policy | None:
+    """Like `checked_policy`, but shorten a long delay, and return None if the policy is invalid.
+
+    The policy may have been stored by a broker that does not validate policies.
+    """
+    try:
+        policy = _parse_policy(document)
+    except InvalidPolicy:
+        return None
+    return policy and policy.limited()
+
+
+def _parse_policy(document: object) -> Policy | None:
     if not isinstance(document, Mapping):
         raise InvalidPolicy("groupRetryPolicy must be a JSON object")
     match document.get("type", "CUSTOMIZED"):
@@ -104,17 +156,6 @@ def checked_policy(document: object) -> Policy | None:
             )
 
 
-def stored_policy(document: object) -> Policy | None:
-    """Like `checked_policy`, but return None if the policy is invalid.
-
-    The policy may have been stored by a broker that does not validate policies.
-    """
-    try:
-        return checked_policy(document)
-    except InvalidPolicy:
-        return None
-
-
 def _parse_object(document: Mapping[str, Any], name: str) -> dict[str, Any] | None:
     value = document.get(name)
     if value is not None and not isinstance(value, dict):
@@ -127,26 +168,28 @@ def _parse_delays(delays: Any) -> tuple[int, ...]:
         raise InvalidPolicy(
             f"groupRetryPolicy: 'next' must be a list of 1 to {DELAYS_MAX} delays in milliseconds"
         )
-    return tuple(_parse_integer("next", delay, 0, DELAY_MS_MAX) for delay in delays)
+    return tuple(_parse_delay("next", delay) for delay in delays)
 
 
 def _parse_exponential(options: dict[str, Any]) -> ExponentialPolicy:
     default = DEFAULT_EXPONENTIAL
+    multiplier = options.get("multiplier", default.multiplier)
+    if type(multiplier) is not int or not 1 <= multiplier <= MULTIPLIER_MAX:
+        raise InvalidPolicy(
+            f"groupRetryPolicy: 'multiplier' must be an integer from 1 to {MULTIPLIER_MAX}, got "
+            f"{multiplier!r:.40}"
+        )
     return ExponentialPolicy(
-        initial_ms=_parse_integer(
-            "initial", options.get("initial", default.initial_ms), 0, DELAY_MS_MAX
-        ),
-        multiplier=_parse_integer(
-            "multiplier", options.get("multiplier", default.multiplier), 1, MULTIPLIER_MAX
-        ),
-        longest_ms=_parse_integer("max", options.get("max", default.longest_ms), 0, DELAY_MS_MAX),
+        initial_ms=_parse_delay("initial", options.get("initial", default.initial_ms)),
+        multiplier=multiplier,
+        longest_ms=_parse_delay("max", options.get("max", default.longest_ms)),
     )
 
 
-def _parse_integer(name: str, value: Any, minimum: int, maximum: int) -> int:
-    if type(value) is not int or not minimum <= value <= maximum:
+def _parse_delay(name: str, value: Any) -> int:
+    if type(value) is not int or value < 0:
         raise InvalidPolicy(
-            f"groupRetryPolicy: {name!r} must be an integer from {minimum} to {maximum}, got "
+            f"groupRetryPolicy: {name!r} must be an integer from 0 to {DELAY_MS_MAX}, got "
             f"{value!r:.40}"
         )
     return value

@@ -183,7 +183,9 @@ def test_unsupported_settings_are_replaced_so_that_the_state_accepts_them(store)
         "groupRetryPolicy": {"type": "RANDOM"},
         "attributes": {"+priority.factor": "50", "size": "9"},
     }
-    write(store, "subscriptionGroup.json", subscriptionGroupTable={"g": odd_group, "x" * 121: {}})
+    slow_group = {"groupRetryPolicy": {"customizedRetryPolicy": {"next": [5, 86_400_000]}}}
+    table = {"g": odd_group, "slow": slow_group, "x" * 121: {}}
+    write(store, "subscriptionGroup.json", subscriptionGroupTable=table)
 
     metadata = read_metadata(store)
 
@@ -193,11 +195,15 @@ def test_unsupported_settings_are_replaced_so_that_the_state_accepts_them(store)
     assert metadata.groups == {
         "g": groups.GroupConfig(
             name="g", retry_queues=1024, attributes=(("priority.factor", "50"),)
-        )
+        ),
+        "slow": groups.GroupConfig(
+            name="slow",
+            retry_policy='{"type":"CUSTOMIZED","customizedRetryPolicy":{"next":[5,43200000]}}',
+        ),
     }
     for word in (
         *("BatchCQ", "colour", "reserve.time", "perm=14", "70000", "'a.b'"),
-        *("5000", "RANDOM", "size=9", "x" * 121),
+        *("5000", "RANDOM", "size=9", "12 hours", "x" * 121),
     ):
         assert has_note(metadata, word), word
     tables = Tables()

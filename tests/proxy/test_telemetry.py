@@ -6,12 +6,16 @@ import pytest
 import trio
 
 from dledger_py.access.settings import AccessSettings
+from dledger_py.admin.definitions.retry_policies import parse_policy
 from dledger_py.client.errors import ResponseError
 from dledger_py.grpc.calls import GrpcError, GrpcStatus
+from dledger_py.proxy.client_settings import retry_policy
+from dledger_py.proxy.consume.receipts import checked_invisible_ms
 from dledger_py.proxy.proto import definition_pb2 as pb
 from dledger_py.proxy.proto import service_pb2 as rpc
 from dledger_py.proxy.service import open_service
 from dledger_py.proxy.statuses import OK, Transient
+from dledger_py.remoting.commands.groups import GroupConfig
 from dledger_py.remoting.commands.operations import GetBrokerRuntime, GetConsumerConnections
 from dledger_py.remoting.commands.relays import ConsumeDirectly, GetConsumerRunningInfo
 from tests.proxy.harness import Client, message, publishing, subscribing
@@ -44,6 +48,14 @@ async def test_settings_are_checked_and_completed(site, monkeypatch):
         with pytest.raises(GrpcError) as raised:
             await settings_for(client, illegal)
         assert GrpcStatus.INVALID_ARGUMENT == raised.value.status
+
+
+@pytest.mark.parametrize("text", ["1s, 30d", "13h to 30d"])
+def test_a_consumer_is_not_told_a_stored_retry_delay_that_the_proxy_would_refuse(text):
+    policy = retry_policy(GroupConfig(group_name="g", group_retry_policy=parse_policy(text)))
+    exponential = policy.exponential_backoff
+    delays = (*policy.customized_backoff.next, exponential.initial, exponential.max)
+    assert 12 * 3_600_000 == max(checked_invisible_ms(delay, min_ms=0) for delay in delays)
 
 
 async def test_only_ordered_go_consumers_are_offered_batches_of_one(site):

@@ -8,6 +8,7 @@ from collections.abc import Collection, Iterable, Mapping
 from typing import Final
 
 from attrs import evolve, frozen
+from msgspec.json import encode as json_encode
 
 from dledger_py.broker.admin.topics import UNSUPPORTED_ATTRIBUTES
 from dledger_py.broker.state import groups, names, topics
@@ -21,7 +22,7 @@ from dledger_py.migration.metadata.notes import list_names
 from dledger_py.remoting.commands import groups as wire_groups
 from dledger_py.remoting.commands import topics as wire_topics
 from dledger_py.remoting.commands.retention_rules import RetentionRule
-from dledger_py.remoting.retry_policies import InvalidPolicy, checked_policy
+from dledger_py.remoting.retry_policies import InvalidPolicy, checked_policy, stored_policy
 
 RESERVED_ROWS: Final = 32
 """The number of rows in each table that stay free for the standard topics and consumer groups."""
@@ -164,6 +165,9 @@ def _convert_group(config: wire_groups.GroupConfig, notes: list[str]) -> GroupCo
         error = groups.settings_error(group)
     except InvalidPolicy as invalid:
         error = str(invalid)
+        if policy := stored_policy(config.group_retry_policy):
+            notes.append(f"The retry delays of {subject} are shortened to at most 12 hours.")
+            return evolve(group, retry_policy=json_encode(policy.document()).decode())
     if error:
         notes.append(f"The retry policy of {subject} is replaced with the default: {error}.")
         return evolve(group, retry_policy=GroupConfig(name=group.name).retry_policy)

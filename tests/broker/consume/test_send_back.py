@@ -388,27 +388,25 @@ def test_a_consumer_can_request_a_specific_delay_level(harness) -> None:
         ('{"customizedRetryPolicy":{"next":[]}}', "list"),
         (
             '{"customizedRetryPolicy":{"next":[-1]}}',
-            "'next' must be an integer from 0 to 3456000000, got -1",
+            "'next' must be an integer from 0 to 43200000, got -1",
         ),
         (
             '{"customizedRetryPolicy":{"next":["1"]}}',
-            "'next' must be an integer from 0 to 3456000000, got '1'",
+            "'next' must be an integer from 0 to 43200000, got '1'",
         ),
-        (
-            '{"customizedRetryPolicy":{"next":[99999999999]}}',
-            "'next' must be an integer from 0 to 3456000000, got 99999999999",
-        ),
+        ('{"customizedRetryPolicy":{"next":[43200001]}}', "at most 12 hours"),
+        ('{"type":"EXPONENTIAL","exponentialRetryPolicy":{"max":43200001}}', "at most 12 hours"),
         (
             '{"type":"EXPONENTIAL","exponentialRetryPolicy":{"multiplier":0}}',
             "'multiplier' must be an integer from 1 to 1000, got 0",
         ),
         (
             '{"type":"EXPONENTIAL","exponentialRetryPolicy":{"initial":1.5}}',
-            "'initial' must be an integer from 0 to 3456000000, got 1.5",
+            "'initial' must be an integer from 0 to 43200000, got 1.5",
         ),
         (
             '{"type":"EXPONENTIAL","exponentialRetryPolicy":{"max":true}}',
-            "'max' must be an integer from 0 to 3456000000, got True",
+            "'max' must be an integer from 0 to 43200000, got True",
         ),
     ],
 )

@@ -56,14 +56,18 @@ async def redelivery_after(rocketmq, messages, delay_s):
 
 
 @pytest.mark.parametrize("kind", KINDS)
-async def test_a_failed_message_returns_after_the_delay_of_the_policy(rocketmq, kind):
+async def test_a_failed_message_returns_after_the_delay_of_the_policy(rocketmq, kind, monkeypatch):
     async with consumer_with_message(rocketmq, kind) as messages:
         await set_policy(rocketmq, "1h, 3h")
         (await anext(messages)).nack()
         (await redelivery_after(rocketmq, messages, HOUR_S)).nack()
         (await redelivery_after(rocketmq, messages, 3 * HOUR_S)).nack(retry_after=600)
         message = await redelivery_after(rocketmq, messages, 600)
-        await set_policy(rocketmq, "30d")  # Brokers accept invisible times up to 12 hours.
+        with monkeypatch.context() as patch:  # Release 0.11 stores such a policy.
+            patch.setattr("dledger_py.broker.admin.groups.checked_policy", lambda _policy: None)
+            await set_policy(rocketmq, "30d")
+        changes = {"retry_max_times": 9}
+        await groups.update(Admin(rocketmq.address), "g", changes, cluster="DefaultCluster")
         message.nack()
         assert 5 == (await redelivery_after(rocketmq, messages, 12 * HOUR_S)).delivery_attempt
 
