@@ -46,6 +46,7 @@ from dledger_py.broker.settings.start_checks import (
 )
 from dledger_py.broker.store.descriptors import reserve_for_members
 from dledger_py.broker.waiting.discarding import finish_discarding
+from dledger_py.client.local_addresses import local_environment
 from dledger_py.ledger.config import split_address
 from dledger_py.ledger.errors import Reopen
 from dledger_py.ledger.peers.credentials import PeerCredentials
@@ -228,9 +229,10 @@ async def serve(config: BrokerConfig) -> None:
 
     def create_node() -> Node:
         nonlocal node
-        node = Node(
-            config, on_ready=on_ready, environment=Environment(shared_listeners=shared_listeners)
+        environment = Environment(
+            client=local_environment(config.local_brokers()), shared_listeners=shared_listeners
         )
+        node = Node(config, on_ready=on_ready, environment=environment)
         local_servers.owners = [broker.context for broker in node.brokers]
         endpoint.sources = [broker.monitor for broker in node.brokers]
         endpoint.groups = {

@@ -35,12 +35,13 @@ from dledger_py.broker.settings.rules import (
     check_range,
 )
 from dledger_py.broker.state.names import is_system_topic
+from dledger_py.client.local_addresses import LocalBroker
 from dledger_py.ledger.config import LedgerConfig, split_address
 from dledger_py.monitoring.settings import MetricsSettings
 from dledger_py.proxy.config import DEFAULT_PORT, GrpcSettings, ProxyConfig
 from dledger_py.remoting import proxy_protocol
 from dledger_py.runtime.client_tls import TlsSettings
-from dledger_py.runtime.group_layout import GROUP_COUNT_MAX, GROUP_STEP
+from dledger_py.runtime.group_layout import GROUP_COUNT_MAX, GROUP_STEP, group_address
 from dledger_py.runtime.logs import check_level
 from dledger_py.runtime.settings import derived, setting
 from dledger_py.runtime.tls import TlsFiles
@@ -541,6 +542,24 @@ class BrokerConfig:
             proxy_protocol_from=self.proxy_protocol_from,
             access=self.access,
             tls=self.tls,
+            local_brokers=self.local_brokers(),
+        )
+
+    def local_brokers(self) -> tuple[LocalBroker, ...]:
+        """Return the addresses of this machine's members, including those in other processes."""
+        if self.group_number is None:
+            addresses = [(group.advertised, group.listen) for group in self.by_group()]
+        else:
+            addresses = [
+                (advertised, group_address(self.listen, number - self.group_number))
+                for number, (_name, advertised) in enumerate(self.machine_groups)
+            ]
+        return tuple(
+            LocalBroker(
+                advertised=split_address(advertised, owner=self.node),
+                listen=split_address(listen, owner="listen"),
+            )
+            for advertised, listen in addresses
         )
 
     def ledger_config(self) -> LedgerConfig:

@@ -9,6 +9,7 @@ from typing import Final
 
 import structlog
 import trio
+from attrs import evolve
 
 from dledger_py.client.telemetry.probes import WATCHES
 from dledger_py.embedded.clock import Clock
@@ -134,6 +135,8 @@ class Cluster:
         config, listener = self._config.proxy_config(), self._network.take(self._grpc_port)
         assert config is not None
         assert listener is not None
+        configs = (member.config for member in self.group.members.values())
+        config = evolve(config, local_brokers=sum((c.local_brokers() for c in configs), ()))
         with listener:
             await trio.lowlevel.wait_readable(listener)  # Start the proxy thread on first use.
             await app.serve_in_broker(config, listener)

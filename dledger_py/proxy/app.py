@@ -14,6 +14,7 @@ import structlog
 import trio
 
 from dledger_py.actors import FailStop
+from dledger_py.client.local_addresses import local_environment
 from dledger_py.proxy.config import ProxyConfig
 from dledger_py.remoting.local_socket import LocalServers
 from dledger_py.runtime import descriptors, process
@@ -117,7 +118,11 @@ async def _run(
             nursery.start_soon(tls.files.watch, RealHost())
         with shield:
             async with open_service(
-                config.namesrv, access=config.access, tls=tls, local_servers=local_servers
+                config.namesrv,
+                access=config.access,
+                tls=tls,
+                local_servers=local_servers,
+                environment=local_environment(config.local_brokers),
             ) as service:
                 server = GrpcServer(
                     service,

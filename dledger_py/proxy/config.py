@@ -6,10 +6,11 @@ from typing import Final
 from attrs import Factory, frozen
 
 from dledger_py.access.settings import AccessSettings
+from dledger_py.client.local_addresses import LocalBroker
 from dledger_py.remoting import proxy_protocol
 from dledger_py.runtime.client_tls import TlsSettings
 from dledger_py.runtime.logs import check_level
-from dledger_py.runtime.settings import setting
+from dledger_py.runtime.settings import derived, setting
 
 DEFAULT_PORT: Final = 8081  # the same as in Apache's proxy
 MEMORY_MIN_BYTES: Final = 16 << 20  # enough for a few messages of 4 MiB
@@ -53,6 +54,8 @@ class ProxyConfig:
     log_level: str = setting("info", doc="debug, info, warning or error")
     access: AccessSettings = Factory(AccessSettings)
     tls: TlsSettings = Factory(TlsSettings)
+    local_brokers: tuple[LocalBroker, ...] = derived(())
+    """For a built-in proxy, the brokers on its machine."""
 
     def __attrs_post_init__(self) -> None:
         _split("listen", self.listen)

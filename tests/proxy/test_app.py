@@ -11,11 +11,13 @@ from dledger_py.actors import FailStop
 from dledger_py.broker.node import _start_proxy
 from dledger_py.broker.settings.config import BrokerConfig
 from dledger_py.broker.settings.start_checks import check_start, proxy_settings_error
+from dledger_py.client.local_addresses import LocalBroker
 from dledger_py.cluster.layout import MemberPorts, fixed_grpc_ports, reserve_grpc
 from dledger_py.cluster.local import LocalCluster
 from dledger_py.cluster.ports import PortReservations
 from dledger_py.cluster.servers import ServerProcess
 from dledger_py.cluster.state import known_ports
+from dledger_py.embedded import Options, open_cluster
 from dledger_py.grpc import frames
 from dledger_py.grpc.calls import GrpcStatus
 from dledger_py.proxy import app, service
@@ -24,6 +26,7 @@ from dledger_py.proxy.proto import definition_pb2 as pb
 from dledger_py.proxy.proto import service_pb2 as rpc
 from dledger_py.remoting.local_socket import LocalServers
 from dledger_py.runtime.client_tls import TlsSettings
+from dledger_py.runtime.group_layout import GROUP_STEP
 from tests.grpc.wire import HELLO, Echo, Running, any_certificate, end, opening, request
 
 
@@ -70,7 +73,7 @@ async def test_failed_proxy_is_restarted_and_shutdown_lets_calls_finish(monkeypa
     failures = [RuntimeError("a bug")]
 
     @asynccontextmanager
-    async def open_service(name_servers, *, access, tls, local_servers):
+    async def open_service(name_servers, *, access, tls, local_servers, environment):
         if failures:
             raise failures.pop()
         echo, proxy = Echo(), SimpleNamespace(reached=None)
@@ -115,6 +118,22 @@ async def send(port, tls=None):
         await client.send(request(1, service.PATH + "SendMessage", sent, {"x-mq-client-id": "a"}))
         assert GrpcStatus.OK == await client.status(1)
     return rpc.SendMessageResponse.FromString(client.data[1][5:]).status.code
+
+
+async def test_a_built_in_proxy_does_not_need_the_advertised_addresses():
+    options = Options(nodes=3, advertise="127.0.0.2")  # The members listen only on 127.0.0.1.
+    async with open_cluster(options) as cluster:
+        assert pb.OK == await send(int(cluster.grpc_address.rpartition(":")[2]))
+
+
+def test_a_built_in_proxy_knows_where_each_group_on_its_machine_listens():
+    machine = BrokerConfig(members={"n0": "mq:20911"}, listen="[::]:10911", group_count=2)
+    expected = (
+        LocalBroker(advertised=("mq", 20911), listen=("::", 10911)),
+        LocalBroker(advertised=("mq", 20911 + GROUP_STEP), listen=("::", 10911 + GROUP_STEP)),
+    )
+    first, second = machine.by_group()
+    assert expected == first.proxy_config().local_brokers == second.local_brokers()
 
 
 @pytest.mark.e2e
