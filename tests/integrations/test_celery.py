@@ -358,11 +358,12 @@ def test_an_exchange_with_a_binding_is_not_deleted_as_unused(url):
         assert "kept" == block_until(lambda: queue.get(no_ack=True)).payload
 
 
-def test_ignored_routing_arguments_are_accepted_with_one_warning(url, caplog):
+def test_a_routing_argument_that_would_have_no_effect_is_refused(url):
     with Connection(url) as connection:
-        for _ in range(2):
+        with pytest.raises(ValueError, match="x-max-length of queue 'short' is not supported"):
             Queue("short", max_length=1)(connection).declare()
-    assert 1 == caplog.text.count("x-max-length of queue 'short' is ignored")
+        with pytest.raises(ValueError, match="alternate-exchange"):
+            connection.Producer().publish("kept", routing_key="short", mandatory=True)
 
 
 @contextmanager

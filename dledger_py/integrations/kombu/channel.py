@@ -7,7 +7,6 @@ import logging
 import os
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager
-from functools import lru_cache
 from itertools import count
 from threading import Event
 from typing import TYPE_CHECKING, Any, Final
@@ -48,16 +47,13 @@ TEMPORARY_NOTE: Final = "The dledger transport may be able to do this later."
 GET_WAIT_S: Final = 1.0
 """How long `basic_get` waits for a work queue, because a pop cannot report that it is empty."""
 
-_IGNORED_ARGUMENTS: Final = {
-    "x-max-length": "the queue has no such limit",
-    "x-max-length-bytes": "the queue has no such limit",
-    "x-single-active-consumer": "all consumers receive messages at the same time",
-    "x-delivery-limit": "the consumer group's retryMaxTimes applies",
+_UNSUPPORTED_ARGUMENTS: Final = {
+    "x-max-length": "set x-message-ttl to drop stale messages",
+    "x-max-length-bytes": "set x-message-ttl to drop stale messages",
+    "x-single-active-consumer": "run only one consumer",
+    "x-delivery-limit": "set the consumer group's retryMaxTimes",
 }
-"""RabbitMQ's arguments that decide what becomes of a message, and what happens instead."""
-
-_WARNINGS_MAX: Final = 1024
-"""The number of warnings to remember, because a program may declare a queue for every message."""
+"""RabbitMQ's arguments that decide what becomes of a message, and what to do instead."""
 
 _delivery_numbers: Final = count(1)
 
@@ -83,10 +79,13 @@ class _Subscription:
     callback: Callable[[Any], object]
 
 
-@lru_cache(maxsize=_WARNINGS_MAX)
-def _warn_if_ignored(queue: str, argument: str) -> None:
-    if outcome := _IGNORED_ARGUMENTS.get(argument):
-        logger.warning("the argument %s of queue %r is ignored: %s", argument, queue, outcome)
+def _check_supported(queue: str, arguments: Mapping[str, Any]) -> None:
+    for argument, remedy in _UNSUPPORTED_ARGUMENTS.items():
+        if arguments.get(argument) is not None and arguments[argument] is not False:
+            raise ValueError(
+                f"the argument {argument} of queue {queue!r} is not supported; remove it, and "
+                f"{remedy} instead"
+            )
 
 
 def _default_binding(name: str) -> StoredBinding:
@@ -152,8 +151,7 @@ class Channel(virtual.Channel):
         ttl_ms = None
         if not is_internal:  # Celery's TTL for events is so short that it would need exact clocks.
             ttl_ms = rule.ttl_ms if rule else shared.parse_ttl(name, arguments)
-            for argument in arguments:
-                _warn_if_ignored(name, argument)
+            _check_supported(name, arguments)
         if is_temporary:
             temporary = self._process.declare(name, expires_ms and expires_ms / 1000)
             temporary.dead_letter_rule = rule or temporary.dead_letter_rule
@@ -319,12 +317,18 @@ class Channel(virtual.Channel):
 
     @noting_outages()
     def basic_publish(
-        self, message: Payload, exchange: str | None, routing_key: str | None, **_options: Any
+        self, message: Payload, exchange: str | None, routing_key: str | None, **options: Any
     ) -> None:
         """Store a message durably, except that a worker's reports are sent in the background.
 
-        **Raises** ChannelError if a task matches no queue.
+        **Raises** ChannelError if a task matches no queue, and ValueError if another message is
+        `mandatory`.
         """
+        if options.get("mandatory") and not formats.is_task(message):
+            raise ValueError(
+                "mandatory=True is supported only for tasks; remove it, and give the exchange an "
+                "alternate-exchange to keep the messages that match no queue"
+            )
         self._publisher.publish(message, exchange or "", routing_key or "")
 
     # --- consuming -------------------------------------------------------------------------------
