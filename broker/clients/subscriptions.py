@@ -25,6 +25,7 @@ from dledger_py.remoting.commands.heartbeats import (
     ConsumeType,
     MessageModel,
 )
+from dledger_py.remoting.commands.job_owners import JobOwner, refusal
 from dledger_py.values.tag_filters import literal_filter
 
 TOPIC_BYTES: Final = 200  # Memory per topic and expression, excluding their characters.
@@ -67,6 +68,10 @@ class Consumer:
     """Whether it lists the group's retry topic, as push consumers do."""
     returns_other_tags: bool
     """Whether it leaves the messages with other consumers' tags, instead of skipping them."""
+    job_owner: JobOwner | None = None
+    """The consumer's application, if the group is that of a periodic job."""
+    job_since_ms: int = 0
+    """When the consumer subscribed to that job, by its own clock."""
 
     @classmethod
     def of(cls, data: ConsumerData, *, is_proxied: bool) -> Self:
@@ -74,6 +79,7 @@ class Consumer:
         kind = ConsumerKind.GRPC if is_proxied else _KINDS[data.consume_type]
         subscriptions = data.subscription_data_set
         retry_topic = retry_topic_name(data.group_name)
+        job = next((item for item in subscriptions if item.job_owner), None)
         return cls(
             kind=kind,
             is_broadcasting=data.message_model is MessageModel.BROADCASTING,
@@ -87,6 +93,8 @@ class Consumer:
             ),
             reads_retries=any(item.topic == retry_topic for item in subscriptions),
             returns_other_tags=bool(data.returns_other_tags),
+            job_owner=job.job_owner if job else None,
+            job_since_ms=job.sub_version if job else 0,
         )
 
     def terms(self, topic: str) -> frozenset[str]:
@@ -108,8 +116,11 @@ class Consumer:
 
     @property
     def size(self) -> int:
-        """The approximate memory used by the filters, in bytes."""
-        return sum(TOPIC_BYTES + len(topic) + len(text) for topic, text in self.filters.items())
+        """The approximate memory used by the filters and the job's owner, in bytes."""
+        size = sum(TOPIC_BYTES + len(topic) + len(text) for topic, text in self.filters.items())
+        if owner := self.job_owner:
+            size += sum(TOPIC_BYTES + len(name) for name in (owner.name, *owner.groups))
+        return size
 
 
 _KINDS: Final = {
@@ -160,6 +171,24 @@ class Subscriptions:
             self._summarise()
         self.are_alike = len(self.distinct) == 1
         return has_changed
+
+    def job_error(self, group: str, consumer: Consumer) -> str:
+        """Return why a worker must not run a periodic job, or an empty string if it may.
+
+        The application that subscribed first keeps the job. The order of the heartbeats would not
+        do, because they arrive in any order after a member has restarted.
+        """
+        if consumer.job_owner is None:
+            return ""
+        for other in self.distinct:
+            is_earlier = other.job_since_ms <= consumer.job_since_ms
+            if (
+                is_earlier
+                and other.job_owner
+                and not other.job_owner.is_same_as(consumer.job_owner)
+            ):
+                return refusal(group, other.job_owner)
+        return ""
 
     def growth(self, consumer: Consumer) -> int:
         """Return the most that `record` would add to `size`."""

@@ -11,6 +11,7 @@ Invariants:
   topic does not have it. Any number of timers may therefore exist for it.
 * Keys are forgotten when the job moves to another broker group, so a repair sends no ticks, and a
   tick is sent with a current route.
+* A timer from another schedule is ignored if this schedule was in use before that timer's tick.
 * A timer is acknowledged only after its ticks and the next timer have been stored.
 
 See also: docs/decisions/periodic-jobs.md.
@@ -20,15 +21,15 @@ import logging
 import time
 from collections import deque
 from collections.abc import AsyncIterator, Mapping, Sequence
-from contextlib import suppress
 from datetime import datetime
 from typing import Any, Final
 
 import anyio
 from attrs import define, evolve, field, frozen
 
-from dledger_py.client import Client, ClientError, Message, NoRoute, job_requests, open_tasks
+from dledger_py.client import Client, ClientError, Message, open_tasks
 from dledger_py.client.worker_consumer import broker_time_s, refresh_route, was_run_early, was_sent
+from dledger_py.remoting.commands.job_owners import JobOwner
 from dledger_py.worker.handlers import Handler
 from dledger_py.worker.hooks import Hook
 from dledger_py.worker.options import checked_name
@@ -53,8 +54,8 @@ the difference allows for a slow send and for the clocks of different broker gro
 CATCH_UP_TICKS_MAX: Final = 60
 """Limits the burst after an outage, but covers a minute of the shortest interval."""
 
-TIMER_DELAY_S_MAX: Final = 60.0
-"""How long after its tick a timer is assumed to have become ready, at the latest."""
+SCHEDULE_PROPERTY: Final = "schedule"
+"""The property in which each message names the schedule of its sender."""
 
 REPAIR_INTERVAL_S: Final = 20.0
 """How often workers ask to replace a timer that was purged, or ended by another schedule."""
@@ -93,11 +94,14 @@ class Scheduler:
 
     topic: str
     schedule: Schedule
-    former_topic: str | None = None
-    """The job's topic in an earlier release. Its function must ignore a tick that it has seen."""
+    owner: str | None = None
     _started_at: float = field(init=False, default=0.0)
     """When the worker started, by `time.monotonic`."""
     _log_level: int = field(init=False, default=logging.WARNING)
+
+    def __attrs_post_init__(self) -> None:
+        if self.owner is not None and not (isinstance(self.owner, str) and self.owner):
+            raise TypeError(f"owner must be a name, as in owner='shop', not {self.owner!r}")
 
     def handlers(
         self, function: Function, local_names: Mapping[str, Any], **options: Any
@@ -117,6 +121,7 @@ class Scheduler:
             batch=None,
             batch_wait_s=0,
             from_="first",
+            job_owner=None if self.owner is None else JobOwner(name=self.owner),
             **options,
         )
         return ticks, evolve(
@@ -144,7 +149,7 @@ class Scheduler:
             return
         else:
             now_s, due_s = max(broker_s, timer), timer  # The estimated time lags a little.
-        if due_s <= now_s and self.schedule.tick_after(due_s - 1) == due_s:
+        if due_s <= now_s and await self._is_owed(mq, message, due_s):
             await refresh_route(mq, self.topic)
             for tick_s in self._ticks_to_enqueue(due_s, now_s):
                 key, since = f"{TICK}-{tick_s}", self._as_datetime(tick_s - CATCH_UP_S)
@@ -155,12 +160,31 @@ class Scheduler:
         delay_s = max(0.0, next_s - broker_s - (anyio.current_time() - started_at))
         await self._send_timer(mq, next_s, delay=delay_s, key=f"{TIMER}-{next_s}")
 
+    async def _is_owed(self, mq: Client, timer: Message, due_s: int) -> bool:
+        """Check whether a tick is in this schedule, or was missed before the schedule changed."""
+        if self.schedule.tick_after(due_s - 1) == due_s:
+            return True
+        if self._own_start_s(timer) < due_s:
+            return False
+        # This worker may have replaced another one that already had the new schedule.
+        topic, queue_id, broker = self.topic, timer.queue.queue_id, timer.queue.broker
+        end = await mq.search_offset(topic, queue_id, self._as_datetime(due_s), broker=broker)
+        pulled = await mq.pull(topic, queue_id, max(0, end - 1), 1, broker=broker)
+        return not any(
+            last.queue_offset < end and last.properties.get(SCHEDULE_PROPERTY) == str(self.schedule)
+            for last in pulled.messages
+        )
+
+    def _own_start_s(self, message: Message) -> float:
+        """Return the brokers' time at which this worker started."""
+        return broker_time_s(message) - (time.monotonic() - self._started_at)
+
     def _start_time_s(self, request: StartRequest, message: Message, mq: Client) -> float:
         """Return the brokers' time at which the sender of *request* started."""
         start_s = message.stored_at.timestamp() - request.uptime_s
         if request.client_id != mq.client_id:
             return start_s  # This is late by the duration of the send.
-        return min(start_s, broker_time_s(message) - (time.monotonic() - self._started_at))
+        return min(start_s, self._own_start_s(message))
 
     async def _run_by_hand(self, mq: Client, timer_id: str, now_s: int, due_s: int) -> None:
         """Enqueue one additional run, and replace the timer that an operator has delivered."""
@@ -169,8 +193,7 @@ class Scheduler:
 
     async def keep_timer(self, mq: Client, has_tried: anyio.Event) -> None:
         """Ask for a timer when the worker starts, and again for as long as it runs."""
-        started_at = time.monotonic() - await self._missed_under_former_name_s(mq)
-        self._started_at = started_at
+        self._started_at = started_at = time.monotonic()
         while not await self._ask_for_timer(
             mq, StartRequest(mq.client_id, time.monotonic() - started_at), key=None
         ):
@@ -184,17 +207,6 @@ class Scheduler:
             if self.schedule.tick_after(now_s) - now_s < CATCH_UP_S:
                 await self._ask_for_timer(mq, None, key=f"repair-{now_s // REPAIR_INTERVAL_S:.0f}")
 
-    async def _missed_under_former_name_s(self, mq: Client) -> float:
-        """Return for how long no worker has run the former job, unless this one has run before."""
-        if former := self.former_topic:
-            with suppress(ClientError), anyio.move_on_after(REQUEST_TIMEOUT_S):
-                with suppress(NoRoute):
-                    await mq.queues(self.topic)
-                    return 0
-                if (counts := await job_requests.count(mq, former, former)) and counts.ready:
-                    return (counts.oldest_ready_ms or 0) / 1000 + TIMER_DELAY_S_MAX
-        return 0
-
     async def _ask_for_timer(
         self, mq: Client, request: StartRequest | None, *, key: str | None
     ) -> bool:
@@ -207,15 +219,16 @@ class Scheduler:
         return True
 
     async def _send_tick(self, mq: Client, tick_s: int, *, key: str) -> None:
-        tick = self._as_datetime(tick_s)
-        await mq.send(self.topic, json=tick, tag=TICK, group=TICK, idempotency_key=key)
+        await self._send(mq, TICK, self._as_datetime(tick_s), idempotency_key=key)
 
     async def _send_timer(
         self, mq: Client, timer: int | StartRequest | None, *, key: str | None, **options: Any
     ) -> None:
-        await mq.send(
-            self.topic, json=timer, tag=TIMER, group=TIMER, idempotency_key=key, **options
-        )
+        await self._send(mq, TIMER, timer, idempotency_key=key, **options)
+
+    async def _send(self, mq: Client, kind: str, body: object, **options: Any) -> None:
+        properties = {SCHEDULE_PROPERTY: str(self.schedule)}
+        await mq.send(self.topic, json=body, tag=kind, group=kind, properties=properties, **options)
 
     def _ticks_to_enqueue(self, due_s: int, now_s: float) -> deque[int]:
         tick_s, ticks = max(due_s - 1, now_s - CATCH_UP_S), deque[int](maxlen=CATCH_UP_TICKS_MAX)
@@ -223,7 +236,9 @@ class Scheduler:
             tick_s, ticks = due_s - 1, deque(maxlen=1)
         while (tick_s := self.schedule.tick_after(tick_s)) <= now_s:
             ticks.append(tick_s)
-        if due_s not in ticks:
+        if not ticks:  # The schedule has changed, and has had no tick that replaces the missed one.
+            ticks.append(due_s)
+        if self.schedule.tick_after(due_s - 1) < ticks[0]:
             logger.warning(
                 "%s skips the ticks that were missed from %s until %s",
                 self.topic,

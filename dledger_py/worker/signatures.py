@@ -43,6 +43,8 @@ class Signature:
     keywords: Mapping[str, Argument]
     decode: Decoder | None
     """The decoder for one body, or None if the function has no parameter for it."""
+    body_type: Any = None
+    """The annotation of that parameter."""
 
     def takes(self, argument: Argument) -> bool:
         return argument in self.positional or argument in self.keywords.values()
@@ -62,14 +64,14 @@ class UnresolvedAnnotation(TypeError):
 
 def name_of(function: Function) -> str:
     """Return the name by which logs and statistics refer to *function*."""
-    return str(getattr(_innermost(function), "__name__", type(function).__name__))
+    return str(getattr(innermost(function), "__name__", type(function).__name__))
 
 
 def is_async(function: Function) -> bool:
     """Check whether *function*, or the function that it decorates, is defined with `async def`."""
     return any(
         inspect.iscoroutinefunction(candidate) or inspect.isasyncgenfunction(candidate)
-        for candidate in (function, type(function).__call__, _innermost(function))
+        for candidate in (function, type(function).__call__, innermost(function))
     )
 
 
@@ -91,7 +93,7 @@ def read_signature(
     """
     positional: list[Argument] = []
     keywords: dict[str, Argument] = {}
-    decode = None
+    decode = body_type = None
     for index, parameter in enumerate(signature_of(function).parameters.values()):
         is_optional = parameter.default is not parameter.empty
         if parameter.kind in _VARIADIC:
@@ -112,7 +114,7 @@ def read_signature(
                     f"{where} would be a second body; annotate it as Message or Client, or give it "
                     "a default"
                 )
-            decode = _decoder(annotation, where, batch=batch)
+            decode, body_type = _decoder(annotation, where, batch=batch), annotation
         if index == len(positional) and parameter.kind is not parameter.KEYWORD_ONLY:
             positional.append(argument)
         else:
@@ -123,12 +125,26 @@ def read_signature(
         positional=tuple(positional),
         keywords=keywords,
         decode=decode,
+        body_type=body_type,
     )
 
 
-def _innermost(function: Function) -> Function:
+def check_takes_tick(signature: Signature) -> None:
+    """Raise TypeError if the function has a parameter for the body that a time does not fit."""
+    if signature.decode is None or signature.body_type is bytes:
+        return
+    try:
+        msgspec.json.decode(b'"2000-01-01T00:00:00Z"', type=signature.body_type)
+    except msgspec.ValidationError:
+        raise TypeError(
+            f"periodic job {name_of(signature.function)}() receives the time of its tick; annotate "
+            "that parameter as datetime, or remove it"
+        ) from None
+
+
+def innermost(function: Function) -> Function:
     inner: Function = inspect.unwrap(function)
-    return _innermost(inner.func) if isinstance(inner, partial) else inner
+    return innermost(inner.func) if isinstance(inner, partial) else inner
 
 
 def _annotation(
@@ -140,7 +156,7 @@ def _annotation(
             f"{where} has no annotation; annotate it with the type of the body (such as bytes, "
             "str, dict or a dataclass), or as Message or Client"
         )
-    inner = _innermost(function)
+    inner = innermost(function)
     global_names = getattr(inner, "__globals__", getattr(type(inner).__call__, "__globals__", {}))
     holder = SimpleNamespace(__annotations__={"value": parameter.annotation})
     try:

@@ -1,10 +1,13 @@
 """Tests of periodic jobs."""
 
+import sys
 import threading
 import time
+from contextlib import nullcontext
 from datetime import UTC, datetime, timedelta, tzinfo
 from functools import wraps
 from itertools import pairwise
+from types import ModuleType
 
 import anyio
 import anyio.lowlevel
@@ -12,9 +15,13 @@ import pytest
 import trio
 
 from dledger_py.admin import Admin, job_actions, jobs
-from dledger_py.client import ClientError
+from dledger_py.broker.clients.subscriptions import Consumer, Subscriptions
+from dledger_py.client import ClientError, ConsumerFailed
 from dledger_py.client.sync import Client, connect
+from dledger_py.remoting.commands.heartbeats import ConsumerData, SubscriptionData
+from dledger_py.remoting.commands.job_owners import JobOwner
 from dledger_py.worker import Worker, periodic
+from dledger_py.worker.job_owners import with_owners
 from dledger_py.worker.periodic_schedules import parse_schedule
 from tests.polling import PATIENCE_S, block_until
 
@@ -120,7 +127,96 @@ def test_a_new_schedule_replaces_the_old_one_from_its_deployment(rocketmq, rocke
     rocketmq.clock.advance(minutes=20)
     with rocketmq_worker(job(ticks, cron="5,30,40 * * * *")):
         rocketmq.clock.advance(hours=1)
-    assert [10, 40, 5, 30] == minutes(ticks)
+    assert [10, 30, 40, 5, 30] == minutes(ticks)  # The tick at :30 replaces the one at :20.
+
+
+@pytest.mark.parametrize(
+    ("new_minute", "changes_before_outage", "expected"),
+    [(50, False, [20, 50]), (10, False, [20, 10]), (30, False, [30]), (50, True, [50])],
+)
+def test_a_tick_that_was_missed_before_the_schedule_changed_runs_once(
+    rocketmq, rocketmq_worker, new_minute, changes_before_outage, expected
+):
+    ticks = []
+    old, new = (job(ticks, cron=f"{minute} * * * *") for minute in (20, new_minute))
+    set_clock(rocketmq, 1)
+    for app in (old, new) if changes_before_outage else (old,):
+        with rocketmq_worker(app) as worker:
+            worker.wait_idle()
+    rocketmq.clock.advance(minutes=35)
+    with rocketmq_worker(new):
+        rocketmq.clock.advance(minutes=35)
+    assert expected == minutes(ticks)
+
+
+def application(ticks, path, groups=(), owner=None):
+    def cleanup(tick: datetime) -> None:
+        ticks.append(tick)
+
+    def handle(body: bytes) -> None: ...
+
+    app = Worker()
+    cleanup.__module__, cleanup.__qualname__ = path.split(".")
+    app.periodic("cleanup", every="10m", owner=owner)(cleanup)
+    for group in groups:
+        app.handler("Orders", group=group)(handle)
+    return app
+
+
+@pytest.mark.parametrize(
+    ("first", "second", "is_refused"),
+    [
+        (("shop.cleanup",), ("billing.cleanup",), True),
+        (("main.cleanup", ["shop"]), ("main.cleanup", ["billing"]), True),
+        (("shop.cleanup", ["shop"]), ("jobs.tidy", ["shop", "mail"]), False),
+        (("shop.cleanup",), ("shop.cleanup", ["mail"]), False),
+        (("shop.cleanup", ["shop"]), ("jobs.tidy", ["mail"], "shop.cleanup"), False),
+    ],
+)
+def test_a_second_application_with_the_same_job_is_refused_while_the_first_runs(
+    rocketmq, rocketmq_worker, first, second, is_refused
+):
+    ticks, others = [], []
+    refusal = pytest.raises(ConsumerFailed, match=f"another name.*owner='{first[0]}'")
+    set_clock(rocketmq, 1)
+    with rocketmq_worker(application(ticks, *first)):
+        with refusal if is_refused else nullcontext(), rocketmq_worker(application([], *second)):
+            assert not is_refused
+        rocketmq.clock.advance(minutes=10)
+    with rocketmq_worker(application(others, *second)):
+        rocketmq.clock.advance(minutes=10)
+    assert ([10], [20]) == (minutes(ticks), minutes(others))
+
+
+def test_the_later_application_loses_the_job_whichever_heartbeat_arrives_first():
+    def worker(name, since_ms):
+        job = SubscriptionData(topic="job", sub_version=since_ms, job_owner=JobOwner(name=name))
+        data = ConsumerData(group_name="job", subscription_data_set=(job,))
+        return Consumer.of(data, is_proxied=False)
+
+    consumers, shop, billing = Subscriptions(), worker("shop", 1), worker("billing", 2)
+    consumers.record("b", billing)
+    assert "" == consumers.job_error("job", shop)
+    consumers.record("s", shop)
+    assert "owner='shop'" in consumers.job_error("job", billing)
+
+
+@pytest.mark.parametrize("module", ["shop", "store.shop"])
+def test_a_script_has_the_same_owner_as_its_imported_module(module, tmp_path, monkeypatch):
+    (tmp_path / "store").mkdir()
+    (tmp_path / "store" / "__init__.py").touch()
+    script = ModuleType("script")
+    script.__file__ = str(tmp_path / f"{module.replace('.', '/')}.py")
+    monkeypatch.setitem(sys.modules, "script", script)
+    ticks, _timers = with_owners(application([], "script.cleanup").handlers)
+    assert f"{module}.cleanup" == ticks.job_owner.name
+
+
+def test_a_job_whose_parameter_cannot_hold_a_tick_is_refused():
+    def report(tick: int) -> None: ...
+
+    with pytest.raises(TypeError, match="annotate that parameter as datetime"):
+        Worker().periodic("report", every=5)(report)
 
 
 def test_a_timer_that_went_to_an_old_worker_is_replaced(rocketmq, rocketmq_worker, monkeypatch):
@@ -345,6 +441,7 @@ def test_a_fixed_time_occurs_once_when_daylight_saving_time_changes(cron, start,
         ({"every": 5, "attempts": 0}, "attempts"),
         ({"every": 5, "name": "a.b"}, "invalid job name"),
         ({"every": 5, "name": "a" * 112}, "more than 111"),
+        ({"every": 5, "owner": ""}, "owner must be"),
         ({"name": print}, "needs a name"),
         ({"every": 5, "name": "report"}, "already has"),
     ],

@@ -16,7 +16,6 @@ from django.utils.module_loading import autodiscover_modules
 from dledger_py.integrations.django.connections import manage_connections
 from dledger_py.integrations.django.sending import connect_arguments, read_setting
 from dledger_py.worker import Worker
-from dledger_py.worker.periodic import topic_of
 from dledger_py.worker.signatures import signature_of
 
 
@@ -64,12 +63,14 @@ def schedule_task(
     args: Sequence[Any] = (),
     kwargs: Mapping[str, Any] | None = None,
     name: str | None = None,
+    owner: str | None = None,
 ) -> None:
     """Add a periodic job to *app* that enqueues *task* with *args* and *kwargs* at each tick.
 
     - *cron*, *timezone*, *every*: as for `Worker.periodic`. The default time zone is `TIME_ZONE`.
     - *name*: the name of the job. The default is the task's path, with hyphens instead of dots.
       The backend's `TOPIC_PREFIX` precedes it, unless that is the default.
+    - *owner*: as for `Worker.periodic`. The default consists of the task's queue and path.
 
     **Raises** TypeError or ValueError if an argument is unsuitable.
     """
@@ -88,17 +89,15 @@ def schedule_task(
     if cron is not None and timezone is None:
         timezone = settings.TIME_ZONE
     name = task.module_path.replace(".", "-") if name is None else name
+    owner = f"{task.queue_name}:{task.module_path}" if owner is None else owner
     prefix = getattr(task.get_backend(), "topic_prefix", DEFAULT_PREFIX)
     job = name if prefix == DEFAULT_PREFIX else f"{prefix}{name}"
     if not isinstance(task, DledgerTask):
         task = DledgerTask(**{field.name: getattr(task, field.name) for field in fields(Task)})
 
-    @app.periodic(job, cron=cron, timezone=timezone, every=every, attempts=None)
+    @app.periodic(job, cron=cron, timezone=timezone, every=every, attempts=None, owner=owner)
     def enqueue(tick: datetime) -> None:
         task.using(idempotency_key=f"{name}-{tick.timestamp():.0f}").enqueue(*arguments, **keywords)
-
-    if job != name:  # Release 0.10 names the job without the prefix, and uses the same keys.
-        app._schedulers[-1].former_topic = topic_of(name)
 
 
 def choose_connection(given: Mapping[str, Any], default_name_servers: str) -> dict[str, Any]:

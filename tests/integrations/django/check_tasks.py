@@ -8,7 +8,6 @@ from zoneinfo import ZoneInfo
 
 import anyio
 import pytest
-from anyio.from_thread import start_blocking_portal
 from django.core import checks
 from django.core.exceptions import ImproperlyConfigured
 from django.tasks import TaskResultStatus, signals
@@ -16,7 +15,7 @@ from django.tasks.exceptions import InvalidTask
 from django.test import override_settings
 
 from dledger_py.admin import Admin
-from dledger_py.client import AccessDenied, deadlines
+from dledger_py.client import AccessDenied, ConsumerFailed, deadlines
 from dledger_py.client.pop import postponements
 from dledger_py.client.produce import topic_creation
 from dledger_py.client.sync import connect
@@ -182,35 +181,11 @@ def test_each_prefix_has_its_own_periodic_job(jobs, environments, rocketmq, rock
     assert 6 * ["default"] + 6 * ["staging"] == sorted(jobs.calls)
 
 
-def test_the_job_with_a_prefix_takes_over_from_the_one_without(jobs, environments, rocketmq):
-    def run(app, minutes, count):
-        running = app.running(rocketmq.address)  # The fixture would create the job's topic.
-        with start_blocking_portal() as portal, portal.wrap_async_context_manager(running):
-            rocketmq.clock.advance(minutes=minutes)
-            block_until(lambda: len(jobs.calls) >= count)
-            rocketmq.clock.advance(minutes=1)
-
-    with pytest.MonkeyPatch.context() as old_release:
-        old_release.setattr("dledger_py.integrations.django.tasks.DEFAULT_PREFIX", "staging-")
-        run(scheduling(jobs, "staging"), minutes=60, count=6)
-    rocketmq.clock.advance(minutes=20, patience_s=0)
-    run(scheduling(jobs, "staging"), minutes=0, count=8)
-    assert 8 == len(rocketmq.messages("staging-default"))
-
-
-def test_a_new_prefix_does_not_catch_up_with_a_running_job(
-    jobs, environments, rocketmq, rocketmq_worker
-):
-    with pytest.MonkeyPatch.context() as production:
-        production.setattr("dledger_py.integrations.django.tasks.DEFAULT_PREFIX", "default-")
-        without_prefix = scheduling(jobs, "default")
-    running = scheduling(jobs, "staging").running(rocketmq.address)
-    with rocketmq_worker(without_prefix):
-        rocketmq.clock.advance(hours=1)
-        with start_blocking_portal() as portal, portal.wrap_async_context_manager(running):
-            rocketmq.clock.advance(minutes=10)
-            block_until(lambda: "staging" in jobs.calls)
-    assert 1 == len(rocketmq.messages("staging-default"))
+def test_another_task_cannot_take_the_name_of_a_running_job(jobs, environments, rocketmq_worker):
+    schedule_task(other := Worker(), jobs.fail, every="10m", args=[1], name="report")
+    refusal = pytest.raises(ConsumerFailed, match=r"owner='default:.*\.record'")
+    with rocketmq_worker(scheduling(jobs, "default")), refusal, rocketmq_worker(other):
+        pass
 
 
 def test_a_mistake_in_a_scheduled_task_raises_immediately(jobs):
