@@ -10,7 +10,7 @@ from pathlib import Path
 
 from attrs import evolve
 
-from dledger_py.remoting.commands.job_owners import JobOwner
+from dledger_py.client.worker_consumer import JobOwner
 from dledger_py.worker.handlers import Handler
 from dledger_py.worker.signatures import Function, innermost
 

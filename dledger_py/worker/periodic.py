@@ -28,8 +28,13 @@ import anyio
 from attrs import define, evolve, field, frozen
 
 from dledger_py.client import Client, ClientError, Message, open_tasks
-from dledger_py.client.worker_consumer import broker_time_s, refresh_route, was_run_early, was_sent
-from dledger_py.remoting.commands.job_owners import JobOwner
+from dledger_py.client.worker_consumer import (
+    JobOwner,
+    broker_time_s,
+    refresh_route,
+    was_run_early,
+    was_sent,
+)
 from dledger_py.worker.handlers import Handler
 from dledger_py.worker.hooks import Hook
 from dledger_py.worker.options import checked_name
