@@ -407,6 +407,9 @@ class ClientTable:
             group = self._consumers.get(data.group_name) or ConsumerGroup(data.group_name)
             existing_client = group.find_entry(client)
             consumer = Consumer.of(data, is_proxied=client.behind_proxy is not None)
+            if error := group.consumer_subscriptions.job_error(group.name, consumer):
+                changes.limit_error = error
+                continue
             if error := self._subscriptions_error(client.owner, group.growth(consumer, data)) or (
                 "" if existing_client else self._new_client_error(client.owner)
             ):

@@ -19,6 +19,7 @@ from dledger_py.remoting.commands.heartbeats import (
     SubscriptionData,
     tag_subscription,
 )
+from dledger_py.remoting.commands.job_owners import JobOwner
 from dledger_py.remoting.commands.topic_prefixes import RETRY_PREFIX
 from dledger_py.values.tag_filters import check_tag_filter
 
@@ -66,6 +67,7 @@ class Subscription:
     tags: frozenset[str]
     """The selected tags. The set is empty for "*" and for an SQL92 expression."""
     own_retries: str | None = None
+    job_owner: JobOwner | None = None
 
     @property
     def selection(self) -> Selection:
@@ -78,7 +80,7 @@ class Subscription:
         """Return the subscription in its heartbeat format."""
         if self.expression_type == TAG_EXPRESSION:
             data = tag_subscription(self.topic, self.expression, version)
-            return evolve(data, own_retries=self.own_retries) if self.own_retries else data
+            return evolve(data, own_retries=self.own_retries, job_owner=self.job_owner)
         return SubscriptionData(
             topic=self.topic,
             sub_string=self.expression,

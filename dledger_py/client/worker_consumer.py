@@ -39,6 +39,7 @@ from dledger_py.client.subscriptions import (
     parse_subscriptions,
 )
 from dledger_py.client.transport.tasks import Starter, open_tasks
+from dledger_py.remoting.commands.job_owners import JobOwner as JobOwner
 from dledger_py.remoting.commands.pop import ALONE_DEATHS, SUSPECT_DEATHS
 from dledger_py.remoting.wire.properties import (
     FIRST_POP_TIME,
@@ -179,6 +180,7 @@ async def open_worker_consumer(
     ordered: bool,
     hold_s: float,
     own_retries: Mapping[str, str] | None = None,
+    job_owner: JobOwner | None = None,
 ) -> AsyncIterator[WorkerConsumer]:
     """Run a consumer whose leases survive a freeze of *hold_s*. See `Client.pop_consumer`."""
     options = pop_options(
@@ -189,12 +191,15 @@ async def open_worker_consumer(
         order_by="message_group" if ordered else "queue",
     )
     described = {
-        topic: evolve(subscription, own_retries=(own_retries or {}).get(topic))
+        topic: evolve(subscription, own_retries=(own_retries or {}).get(topic), job_owner=job_owner)
         for topic, subscription in parse_subscriptions(subscriptions).items()
     }
     async with open_tasks() as tasks:
         consumer = WorkerConsumer(client, tasks, group, described, options, hold_s)
+        client._services.membership.on_job_refused[group] = consumer._abort
         async with consumer._popping(tasks):
+            if consumer._failure is not None:
+                raise consumer._failure
             yield consumer
 
 

@@ -15,6 +15,7 @@ from dledger_py.client import Sql, connect
 from dledger_py.readers.environment import DEFAULT_NAME_SERVERS
 from dledger_py.worker.handlers import Handler, check_compatible
 from dledger_py.worker.hooks import Hook, HookKind, check_surrounds, isolate, surround
+from dledger_py.worker.job_owners import with_owners
 from dledger_py.worker.options import (
     checked_count,
     checked_name,
@@ -147,6 +148,7 @@ class Worker:
         attempts: int | None = 1,
         backoff: float | str | timedelta | Sequence[float | str | timedelta] = (),
         timeout_s: float | str | None = None,
+        owner: str | None = None,
     ) -> Callable[[F], F]:
         """Return a decorator that registers a periodic job, and returns it unchanged.
 
@@ -160,10 +162,13 @@ class Worker:
         - *every*: an interval of whole seconds, instead of *cron*. The ticks are its multiples
           since the Unix epoch.
         - *attempts*, *backoff*, *timeout_s*: as for an ordered `handler`.
+        - *owner*: identifies the application, because a worker is refused while another application
+          runs a job with this name. By default, workers are one application if they have a
+          consumer group in common or, without handlers, if the function has the same path.
 
         **Raises** TypeError or ValueError if an argument or the function is unsuitable.
         """
-        scheduler = Scheduler(topic_of(name), parse_schedule(cron, timezone, every))
+        scheduler = Scheduler(topic_of(name), parse_schedule(cron, timezone, every), owner)
         options = _failure_options(attempts, backoff, timeout_s)
 
         def register(function: F) -> F:
@@ -245,7 +250,7 @@ class Worker:
         hooks = [*self._hooks, timers_hook(self._schedulers)]
         create_worker = partial(
             RunningWorker,
-            [self._surrounded(handler) for handler in self._handlers],
+            [self._surrounded(handler) for handler in with_owners(self._handlers)],
             [hook if hook.kind == "lifespan" else self._surrounded(hook) for hook in hooks],
             invisible_s=self.invisible_s,
             drain_timeout_s=self.drain_timeout_s,

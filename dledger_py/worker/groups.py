@@ -51,6 +51,7 @@ def open_consumer(
         ordered=first.ordered,
         hold_s=hold_s,
         own_retries=own_retries(handlers),
+        job_owner=first.job_owner,
     )
 
 

@@ -15,9 +15,16 @@ from typing import Any, Literal
 from attrs import frozen
 
 from dledger_py.client import Sql
+from dledger_py.client.worker_consumer import JobOwner
 from dledger_py.values.durations import format_duration
 from dledger_py.values.tag_filters import literal_filter
-from dledger_py.worker.signatures import Argument, Function, Signature, read_signature
+from dledger_py.worker.signatures import (
+    Argument,
+    Function,
+    Signature,
+    check_takes_tick,
+    read_signature,
+)
 
 
 @frozen(eq=False, kw_only=True)
@@ -41,6 +48,7 @@ class Handler:
     from_: Literal["first", "last"]
     kind: Literal["message", "tick", "timer"] = "message"
     """What the handler receives. Each periodic job has a handler for ticks and one for timers."""
+    job_owner: JobOwner | None = None
 
     @cached_property
     def signature(self) -> Signature:
@@ -51,6 +59,8 @@ class Handler:
             raise TypeError(
                 f"handler {self.name}() needs an annotated parameter for the body or the Message"
             )
+        if self.kind == "tick":
+            check_takes_tick(signature)
         return signature
 
     def retry_delay_s(self, attempt: int) -> float | None:

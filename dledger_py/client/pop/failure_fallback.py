@@ -12,7 +12,6 @@ from attrs import define, field
 from dledger_py.client.consume.send_back import DEAD_LETTER_LEVEL, send_back_request
 from dledger_py.client.errors import ClientError
 from dledger_py.client.failures import FailureReport
-from dledger_py.client.messages import EXTENSION_S_MAX
 from dledger_py.client.pop.acks import REPORT_TIMEOUT_S, Acknowledger
 from dledger_py.client.pop.handles import PoppedMessage
 from dledger_py.client.transport import retry
@@ -75,7 +74,7 @@ class FallbackReport:
         if delay_s is None:
             delay_s = self.default_delay_s
             if policy := stored_policy((await self._read_group()).group_retry_policy):
-                delay_s = min(policy.delay_ms(message.delivery_attempt - 1) / 1000, EXTENSION_S_MAX)
+                delay_s = policy.delay_ms(message.delivery_attempt - 1) / 1000
         is_exhausted = await self.popped.report(
             self.requester, self.group, Outcome.FAIL, delay_s, reason=self.report.reason
         )

@@ -28,6 +28,7 @@ from dledger_py.client.errors import (
     ClientClosed,
     ClientError,
     ClientIdTaken,
+    ConsumerFailed,
     ResponseError,
     format_response,
 )
@@ -43,6 +44,7 @@ from dledger_py.remoting.commands.heartbeats import (
     ProducerData,
     encode_heartbeat,
 )
+from dledger_py.remoting.commands.job_owners import refusal_prefix
 from dledger_py.remoting.commands.json_bodies import MalformedBody, decode_body, encode_body
 from dledger_py.remoting.commands.relays import ConsumerStatus, RunningInfo
 from dledger_py.remoting.commands.resets import OffsetsByQueue
@@ -101,6 +103,8 @@ class Heartbeats:
         """The number of heartbeats waiting for a connection to each address."""
         self.on_heartbeat: Callable[[str], None] | None = None
         """Called with the address before each heartbeat."""
+        self.on_job_refused: dict[str, Callable[[ConsumerFailed], None]] = {}
+        """Called if a consumer group is that of another application's periodic job."""
         self._wake = anyio.Event()
         self.targets_all_brokers = False
         """Whether this client expects transaction checks or replies from any broker."""
@@ -335,6 +339,10 @@ class Heartbeats:
 
     def _handle_rejection(self, address: str, error: ResponseError) -> None:
         """Log a rejected heartbeat, and fail the consumer if its client id is already in use."""
+        for group, fail in self.on_job_refused.items():
+            if error.remark and error.remark.startswith(refusal_prefix(group)):
+                fail(ConsumerFailed(error.remark))
+                return
         remark = format_response(error.code, error.remark)
         is_new_error = self._rejections.get(address) != remark
         self._rejections[address] = remark

@@ -10,6 +10,7 @@ from enum import IntEnum
 
 from attrs import evolve, frozen
 
+from dledger_py.remoting.commands.job_owners import JobOwner
 from dledger_py.remoting.commands.json_bodies import decode_body, encode_body
 from dledger_py.remoting.wire.message import tags_code
 from dledger_py.remoting.wire.schema import wire
@@ -56,6 +57,7 @@ class SubscriptionData:
     class_filter_mode: bool = False
     own_retries: str | None = None
     """Extension: the attempts and delays that the consumer has chosen, as a text for operators."""
+    job_owner: JobOwner | None = None
 
 
 @frozen(kw_only=True)

@@ -263,16 +263,13 @@ def test_a_task_that_hangs_past_its_time_limit_fails_and_frees_its_key(shop):
         shop.jobs.may_finish.set()
 
 
-def test_a_sweep_keeps_no_connection_of_a_pool(shop):
+def test_a_sweep_needs_no_connection_of_a_pool(shop, monkeypatch, caplog):
     runner = shop.runner.TableRunner(Worker(), default_task_backend, "default", 1)
-    is_connected = []
-
-    def wait(_timeout_s):
-        is_connected.append(connections[shop.alias].connection is not None)
-        return len(is_connected) == 2
-
-    runner._sweep_until(SimpleNamespace(wait=wait))
-    assert not is_connected[1]
+    stops = iter([False, True])
+    with monkeypatch.context() as patch, ThreadPoolExecutor(1) as thread:
+        patch.setitem(connections.settings[shop.alias]["OPTIONS"], "pool", {"min_size": -1})
+        thread.submit(runner._sweep_until, SimpleNamespace(wait=lambda _: next(stops))).result()
+    assert "cannot sweep" not in caplog.text
 
 
 def test_the_brokers_tools_refuse_to_cancel_a_task_that_would_come_back(shop):

@@ -141,6 +141,11 @@ class TableRunner(QueueRunner):
             stopped.set()
 
     def _sweep_until(self, stopped: threading.Event) -> None:
+        # The tasks may use up a pool, and would start again if their rows were not renewed.
+        connection = db.connections[TaskRecord.rows().db]
+        options = {**connection.settings_dict["OPTIONS"]}
+        options.pop("pool", None)
+        connection.settings_dict = {**connection.settings_dict, "OPTIONS": options}
         is_behind = has_failed = False
         while not stopped.wait(0 if is_behind else SWEEP_INTERVAL_S):
             try:
@@ -149,7 +154,7 @@ class TableRunner(QueueRunner):
                 if not has_failed:
                     logger.warning("cannot sweep %s, and will keep trying: %s", self.topic, error)
                 is_behind, has_failed = False, True
-            db.connections.close_all()  # The tasks may need this connection of a pool.
+            db.connections.close_all()
 
     def sweep(self) -> bool:
         """Renew, prune and repair the rows, and return whether there are more to handle."""
