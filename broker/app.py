@@ -17,6 +17,7 @@ log, and a command that this release does not understand. Tasks marked * work on
     ├─ stranded retries     * moves retries after a group has switched between push and pop
     ├─ future pops          * expires invisible times that were set by a wrong clock
     ├─ held leases          * renews the leases of consumers that are silent but connected
+    ├─ abandoned locks      * releases the queue locks that their owners have given up
     ├─ clock                expires long polls and clients, flushes offsets and samples rates
     ├─ standby chunks       fetches the chunks that a standby member's log waits for
     ├─ standby objects      looks for the recorded objects at a standby member's endpoint
@@ -75,6 +76,7 @@ from dledger_py.broker.clients.subscription_reports import SubscriptionReporter
 from dledger_py.broker.clock.channel import CLOCK_CHANNEL, serve_clock
 from dledger_py.broker.clock.monitor import ClockMonitor
 from dledger_py.broker.components import Components
+from dledger_py.broker.consume.abandoned_locks import AbandonedLocks
 from dledger_py.broker.consume.stranded_retries import StrandedRetries
 from dledger_py.broker.context import BrokerContext, open_context
 from dledger_py.broker.effects import EffectPerformer
@@ -170,7 +172,10 @@ class Broker:
         self.pop_owners = PopOwners(context)
         self.sharing = ClientSharing(context, ClientCalls(context))
         self.relayed = RelayedConnections(context, self.pop_owners)
-        self.heartbeats = HeartbeatHandler(context, self.pop_owners, self.relayed, self.sharing)
+        self.abandoned_locks = AbandonedLocks(context, self.sharing.calls)
+        self.heartbeats = HeartbeatHandler(
+            context, self.pop_owners, self.relayed, self.sharing, self.abandoned_locks
+        )
         self.peer_reporter = PeerReporter(context)
         self.peer_receiver = PeerReceiver(context, self.peer_reporter)
         context.proposer.when_reported = self.peer_reporter.when_reported
@@ -243,6 +248,7 @@ class Broker:
             Child("stranded retries", lambda: StrandedRetries(context)),
             Child("future pops", lambda: self.future_pops),
             Child("held leases", lambda: self.pop_owners),
+            Child("abandoned locks", lambda: self.abandoned_locks),
             Child("clock", lambda: Ticker(context, self.heartbeats)),
             Child("standby chunks", lambda: self.standby_chunks),
             Child("standby objects", lambda: self.standby_objects),

@@ -110,7 +110,7 @@ def request_handlers(
                 RecallHandler(broker),
                 PullHandler(broker),
                 OffsetHandler(broker),
-                LockHandler(broker),
+                LockHandler(broker, heartbeats.abandoned_locks),
                 AssignmentHandler(broker, TopicQueues(broker)),
                 PopHandler(broker, pop_queues, lite_queues, pop_owners, relayed),
                 PeekHandler(broker, pop_queues, lite_queues),

@@ -81,6 +81,7 @@ _FORWARDABLE_CODES: Final = frozenset(
         RequestCode.GET_CONSUMER_STATUS_FROM_CLIENT,
         RequestCode.GET_CONSUMER_RUNNING_INFO,
         RequestCode.CONSUME_MESSAGE_DIRECTLY,
+        RequestCode.NOTIFY_CONSUMER_IDS_CHANGED,
     }
 )
 """The request codes that a member may send to another member's clients."""

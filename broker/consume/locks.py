@@ -12,6 +12,7 @@ from typing import Any, Final
 
 from attrs import define
 
+from dledger_py.broker.consume.abandoned_locks import AbandonedLocks
 from dledger_py.broker.context import BrokerContext
 from dledger_py.broker.errors import InvalidParameter
 from dledger_py.broker.request_checks import check_group_name
@@ -31,6 +32,7 @@ class LockHandler:
     """Handles requests to lock and unlock queues (codes 41 and 42)."""
 
     broker: BrokerContext
+    abandoned: AbandonedLocks
 
     @handles(LockQueues)
     def lock(self, request: LockQueues, context: RequestContext) -> DeferredResponse[Any]:
@@ -46,18 +48,20 @@ class LockHandler:
         # An unknown consumer group is accepted, because the first pull will create the group.
         # Apache's proxy sends no heartbeat before this request.
         check_group_name(broker.state, group)
-        deferred = context.deferred()
+        deferred, queues = context.deferred(), self._local_queues(lock_request)
+        self.abandoned.requested(group, lock_request.client_id, queues)
 
         def on_reply(reply: Reply) -> None:
             assert isinstance(reply, LocksGranted)
             owned_queues = tuple(broker.message_queue(*queue) for queue in reply.queues)
             deferred.respond(Response(body=encode_body(LockedQueues(queues=owned_queues))))
+            self.abandoned.denied(group, set(queues).difference(reply.queues))
 
         command = commands.LockQueues(
             stamped_ms=broker.now_ms(),
             group=group,
             owner=lock_request.client_id,
-            queues=self._local_queues(lock_request),
+            queues=queues,
         )
         broker.proposer.propose(command, on_reply, deferred.refuse)
         return deferred

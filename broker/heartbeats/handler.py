@@ -38,6 +38,7 @@ from dledger_py.broker.clients.notifications import notify_consumers
 from dledger_py.broker.clients.shared_table import ClientIdentity
 from dledger_py.broker.clients.sharing import ClientSharing
 from dledger_py.broker.clients.subscription_reports import forget_invalid, origin_of
+from dledger_py.broker.consume.abandoned_locks import AbandonedLocks
 from dledger_py.broker.consume.lost_pulls import PLACEHOLDER_CONSUMER_ID
 from dledger_py.broker.consume_checks import filter_of, is_by_tag
 from dledger_py.broker.context import BrokerContext
@@ -103,6 +104,7 @@ class HeartbeatHandler:
     pop_owners: PopOwners
     relayed: RelayedConnections
     sharing: ClientSharing
+    abandoned_locks: AbandonedLocks
 
     @handles(Heartbeat)
     def beat(
@@ -211,13 +213,16 @@ class HeartbeatHandler:
     ) -> Response[Any] | DeferredResponse[Any]:
         """Remove the client from the consumer group and producer group named in the request.
 
-        If a consumer has popped through this follower, the request is also forwarded, so that the
-        leader releases its messages. Unlike a report, it cannot overtake the acknowledgements.
+        If a consumer has popped through this follower or still has locks, the request is also
+        forwarded, so that the leader releases them. Unlike a report, it cannot overtake the
+        acknowledgements.
         """
         if request.consumer_group:
             consumer = self.relayed.of(context)
             self._release_long_polls(consumer, request.consumer_group)
             self.pop_owners.left(consumer, request.consumer_group)
+            if self.broker.leadership.leads:
+                self.abandoned_locks.unregistered(request.consumer_group, request.client_id)
         if FORWARDED_BY in context.frame.fields:
             return Response()
         notify_consumers(
@@ -235,8 +240,11 @@ class HeartbeatHandler:
             ClientIdentity(request.client_id, request.producer_group or "", False, user),
         ):
             self.sharing.unregistered(context.connection, identity)
-        is_watched = request.consumer_group and self.relayed.is_watched(context.connection)
-        if is_watched and not self.broker.leadership.leads:
+        concerns_leader = request.consumer_group and (
+            self.relayed.is_watched(context.connection)
+            or self.broker.state.locks.owned_by(request.consumer_group, request.client_id)
+        )
+        if concerns_leader and not self.broker.leadership.leads:
             return self.broker.leadership.relay(context)
         return Response()
 

@@ -54,6 +54,11 @@ class Locks(QueueTable[QueueLock]):
         """Return the groups that have a lock on a queue of the topic, even an expired one."""
         return {group for group, _topic, _queue_id in self._keys.keys_with(1, topic)}
 
+    def owned_by(self, group: str, owner: str) -> dict[Queue, int]:
+        """Return when each lock of this consumer was last renewed, even if it has expired."""
+        locks = self._groups.get(group, {})
+        return {queue: lock.renewed_ms for queue, lock in locks.items() if lock.owner == owner}
+
     def has_room(self, group: str, shares: Shares) -> bool:
         """Check whether the group may lock another queue."""
         return shares.has_room(LOCKS_MAX, self._usage, group)

@@ -5,6 +5,7 @@ consumer. A query keeps its request code when the broker forwards it to the cons
 """
 
 from collections.abc import Mapping
+from typing import Any
 
 from attrs import Factory, define, frozen
 
@@ -72,6 +73,13 @@ class RunningInfo:
     properties: Mapping[str, str]
     subscription_set: tuple[SubscriptionData, ...]
     jstack: str | None = None
+
+
+@frozen(kw_only=True)
+class AssignedQueues:
+    """The part of the runtime state of Apache's push consumers that lists their queues."""
+
+    mq_table: Mapping[MessageQueue, Any]
 
 
 @frozen(kw_only=True)
