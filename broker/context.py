@@ -75,6 +75,7 @@ from dledger_py.ledger.ledger import Ledger
 from dledger_py.ledger.machine import Applied, Committed, RoleView
 from dledger_py.ledger.peers.peer_acceptor import PeerAcceptor
 from dledger_py.limits import ReachedLimits
+from dledger_py.monitoring.blocked_keys import BlockedKeysReport
 from dledger_py.monitoring.unread_topics import UnreadTopicsReport
 from dledger_py.remoting.commands.statistics import MessageQueue
 from dledger_py.remoting.connection_reporter import ConnectionReporter
@@ -99,6 +100,9 @@ class BrokerContext:
 
     It is created by `serve` and replaced when the listener restarts.
     """
+
+    blocked_keys = BlockedKeysReport()
+    """What the leader's last lag survey found."""
 
     def __init__(
         self,

@@ -121,6 +121,7 @@ class RuntimeTable:
             | self._clock()
             | settings_report(broker)
             | broker.unread_topics.to_runtime()
+            | broker.blocked_keys.to_runtime()
             | self._rates()
             | self._transactions()
             | self._pops()

@@ -20,6 +20,7 @@ from dledger_py.broker.context import BrokerContext
 from dledger_py.broker.message_states import lite_progress
 from dledger_py.broker.message_states.positions import pull_offsets
 from dledger_py.broker.monitoring.blocked_groups import is_look_ahead_full, key_backlogs
+from dledger_py.broker.monitoring.blocked_keys import BlockedKeySurvey
 from dledger_py.broker.monitoring.events import Events
 from dledger_py.broker.pop.retry_queues import shown_priority
 from dledger_py.broker.produce.message_types import PRIORITY, topic_type
@@ -104,6 +105,7 @@ class LagSurvey:
     events: Events
     lags: list[Lag] = field(factory=list, init=False)
     _backlogs: dict[tuple[str, str], tuple[QueueBacklog, ...]] = field(factory=dict, init=False)
+    _blocked_keys: BlockedKeySurvey = field(factory=BlockedKeySurvey, init=False)
     _reported_groups: dict[str, None] = field(factory=dict, init=False)
     _reported_full: set[tuple[str, str]] = field(factory=set, init=False)
     _cached_until_ms: int = field(default=0, init=False)
@@ -116,7 +118,8 @@ class LagSurvey:
         async with self._survey_lock:
             if not broker.leadership.leads:
                 self.lags, self._backlogs, self._reported_groups = [], {}, {}
-                self._reported_full = set()
+                self._reported_full, self._blocked_keys = set(), BlockedKeySurvey()
+                broker.blocked_keys = self._blocked_keys.finish()
             elif broker.monotonic_ms() >= self._cached_until_ms:
                 self._queues_seen = 0
                 await self._survey()
@@ -134,6 +137,7 @@ class LagSurvey:
             for topic in current_topics(broker, group):
                 if topic == broker.state.groups.options(group).lite_parent:
                     lag = await self._measure_lite(group, topic)
+                    await self._blocked_keys.add_lite_topics(broker, group, topic)
                 else:
                     lag = await self._measure(group, topic, yielder)
                 if lag.full_queues:
@@ -157,6 +161,7 @@ class LagSurvey:
                 others.full_queues += dropped_lag.full_queues
         self.lags = [entry.lag for entry in top_lags] + ([others] if others else [])
         self._backlogs = backlogs
+        broker.blocked_keys = self._blocked_keys.finish()
         self._report(stuck_groups)
         self._report_full(full)
 
@@ -197,6 +202,8 @@ class LagSurvey:
                 if old_backlog and old_backlog.committed_offset == committed_offset
                 else now_ms
             )
+            if since_ms < now_ms:
+                self._blocked_keys.add(broker, (group, topic, queue_id), offset, since_ms)
             queues.append(QueueBacklog(since_ms, committed_offset, next_offset, queue_id))
         if queues:
             lag.queues = tuple(sorted(queues))

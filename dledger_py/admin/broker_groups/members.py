@@ -15,6 +15,7 @@ from attrs import evolve, frozen
 from dledger_py.admin.access.users import AccessAdmin
 from dledger_py.admin.broker_groups.replacement import advise_addition, plan_addition
 from dledger_py.admin.health import stable_addresses
+from dledger_py.admin.health.blocked_keys import blocked_key_findings
 from dledger_py.admin.health.definition_health import definition_findings
 from dledger_py.admin.health.health import Health, evaluate_health
 from dledger_py.admin.health.site_health import read_sites
@@ -141,6 +142,7 @@ class MemberAdmin(AccessAdmin):
         sites = await read_sites(self, name_servers, members, stable)
         report = evaluate_health(name_servers, members, expected=groups, stable=stable, sites=sites)
         notes = await definition_findings(self, members)
+        notes += await blocked_key_findings(self, members)
         return evolve(report, findings=(*report.findings, *notes))
 
     async def stable_address_states(
