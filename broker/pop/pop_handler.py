@@ -19,7 +19,7 @@ PopLongPollingService.java.
 from math import inf
 from typing import Final
 
-from attrs import define, field
+from attrs import define, evolve, field
 
 from dledger_py.access.forwarding import FORWARDED_BY
 from dledger_py.broker.context import BrokerContext
@@ -31,8 +31,9 @@ from dledger_py.broker.pop.operation import PopOperation
 from dledger_py.broker.pop.owners import PopOwners
 from dledger_py.broker.pop.queues import PopQueues
 from dledger_py.broker.pop.relayed_connections import RelayedConnections
-from dledger_py.broker.pop.sequences import PopSequences
+from dledger_py.broker.pop.sequences import PopSequences, attempt_id_of
 from dledger_py.broker.pop.suspects import gate_of
+from dledger_py.broker.produce.message_types import is_fifo
 from dledger_py.broker.store.disk_monitor import POPS_SHARE
 from dledger_py.remoting.commands.lite import PopLiteMessage
 from dledger_py.remoting.commands.pop import PopMessage, PopReply
@@ -61,6 +62,9 @@ class PopHandler:
         self, request: PopMessage, context: RequestContext
     ) -> Response[PopReply] | DeferredResponse[PopReply]:
         """Respond with messages, or suspend the request until messages are available."""
+        if request.order_if_fifo and is_fifo(self.broker.state.topics.get(request.topic)):
+            attempt_id = attempt_id_of(request)
+            request = evolve(request, order=True, by_message_group=True, attempt_id=attempt_id)
         return self._start(self.pop_queues, request, context)
 
     @handles(PopLiteMessage)

@@ -6,8 +6,7 @@ from collections.abc import Iterable, Iterator
 from itertools import islice
 from typing import Final
 
-import structlog
-from attrs import define, field
+from attrs import define
 
 from dledger_py.access.forwarding import BORN_HOST
 from dledger_py.broker.clients.active_consumers import pushed_topics
@@ -35,7 +34,7 @@ from dledger_py.broker.pop.other_tags import OtherTags
 from dledger_py.broker.pop.retry_queues import FIRST_PRIORITY, SUSPECTS
 from dledger_py.broker.pop.selected import QueueQuery
 from dledger_py.broker.pop.selection import PopSelection
-from dledger_py.broker.produce.message_types import PRIORITY, is_fifo, topic_type
+from dledger_py.broker.produce.message_types import PRIORITY, topic_type
 from dledger_py.broker.state import names
 from dledger_py.broker.state.feature_level import KEYED_POPS
 from dledger_py.broker.state.names import DERIVED_TOPIC_LENGTH_MAX
@@ -51,8 +50,6 @@ from dledger_py.remoting.commands.pop import (
 )
 from dledger_py.remoting.router import RequestContext
 from dledger_py.remoting.wire.schema import Malformed
-
-log = structlog.get_logger()
 
 MESSAGES_MAX: Final = 32
 """The maximum number of messages per pop, as in RocketMQ."""
@@ -72,9 +69,6 @@ RETRIES_FIRST_RATIO: Final = 5
 This ensures that neither topic starves the other.
 """
 
-REMEMBERED_WARNINGS_MAX: Final = 10_000
-"""How many warnings are remembered to avoid duplicates. Beyond this limit, they may be repeated."""
-
 
 def check_message_count(count: int) -> None:
     """Check the number of messages that a pop requests. **Raises** `InvalidParameter`."""
@@ -90,7 +84,6 @@ class PopQueues:
 
     broker: BrokerContext
     selection: PopSelection
-    _warnings: set[tuple[str, str, str]] = field(factory=set, init=False)
 
     def validate(self, request: PopMessage) -> MessageFilter:
         """Validate the request, in the same order as RocketMQ, and return its filter.
@@ -103,8 +96,6 @@ class PopQueues:
                 f"attemptId is too long (the limit is {ATTEMPT_ID_MAX} characters)"
             )
         self.check(request, request.max_msg_nums)
-        if not request.order:
-            self._warn_if_fifo(request.consumer_group, request.topic)
         self.broker.filter_warnings.check(
             request.consumer_group, request.topic, request.exp_type, request.exp
         )
@@ -194,30 +185,6 @@ class PopQueues:
         """Check whether the group has a tag in force that the pop's consumer does not know."""
         tags = self.group_tags(request)
         return bool(tags) and not tags.keys() <= parse_group_tags(request.group_tags).keys()
-
-    def _warn_if_fifo(self, group: str, topic: str) -> None:
-        """Log a warning, once, if a consumer group makes unordered pops on a FIFO topic."""
-        if not is_fifo(self.broker.state.topics.get(topic)):
-            return
-        if self._is_new_warning("unordered", group, topic):
-            log.warning(
-                "group.order_ignored",
-                group=group,
-                topic=topic,
-                advice="this group ignores a FIFO topic's ordering, so messages in one message"
-                " group may be handled at the same time. For gRPC consumers, run `dledger admin"
-                f" updateSubGroup -g {group} -o true` and restart them; in Python, pass"
-                " ordered=True",
-            )
-
-    def _is_new_warning(self, kind: str, group: str, topic: str) -> bool:
-        """Remember a warning, and return whether it has yet to be logged."""
-        if (kind, group, topic) in self._warnings:
-            return False
-        if len(self._warnings) >= REMEMBERED_WARNINGS_MAX:
-            self._warnings.clear()
-        self._warnings.add((kind, group, topic))
-        return True
 
     def check(
         self, request: PopMessage | PeekMessage | Notification, max_msg_nums: int = 1

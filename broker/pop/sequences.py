@@ -22,6 +22,14 @@ SEQUENCES_MAX: Final = 20_000
 """How many sequences are remembered. The one that has been inactive for longest is dropped."""
 
 
+def attempt_id_of(request: PopMessage) -> str | None:
+    """Return an attempt id that the pops of a sequence share until one of them is answered."""
+    if request.sequence_id is None:
+        return None
+    first_number = (request.sequence_number or 0) - (request.unanswered or 0)
+    return f"{request.sequence_id:x}-{first_number}"
+
+
 @define(eq=False)
 class _Sequence:
     latest_number: int = 0

@@ -9,6 +9,9 @@ from attrs import frozen
 
 from dledger_py.remoting.wire import properties as props
 
+UNLIMITED_ATTEMPTS: Final = 2**31 - 1
+"""The highest limit that the protocol can express, which stands for no limit."""
+
 FRAME_LIMITS: Final = (None, -12, -4, -1)
 """How many frames of each exception to try. A negative limit keeps the innermost frames."""
 
@@ -25,7 +28,9 @@ class FailureReport:
 
     reason: str | None
     attempts_max: int | None = None
-    """The consumer's own limit, or None for the group's. 0 rejects the message."""
+    """The consumer's own limit. 0 rejects the message. With None, an ordered message has no limit,
+    and any other has the group's.
+    """
     delay_s: float | None = None
     """The delay before a retry, or None for the group's retry policy."""
     on_decided: Callable[[bool], None] | None = None

@@ -103,8 +103,10 @@ class ConsumeOptions:
     ordered mode, where retries are unlimited.
     """
 
-    ordered: bool = False
-    """Whether each queue is read by one consumer, one message at a time."""
+    ordered: bool | None = False
+    """Whether each queue is read by one consumer, one message at a time. None means that it is not,
+    and that a FIFO topic is refused.
+    """
 
     broadcast: bool = False
     """Whether every consumer reads all messages, without committing offsets."""
@@ -123,6 +125,12 @@ def checked_group(group: str) -> str:
             f"group name {group!r} is too long; use at most {GROUP_CHARACTERS_MAX} characters"
         )
     return group
+
+
+def check_ordered(ordered: object) -> None:
+    """Raise TypeError unless *ordered* is True, False or None."""
+    if ordered is not None and not isinstance(ordered, bool):
+        raise TypeError(f"ordered must be True, False or None, not {ordered!r}")
 
 
 def checked_position(position: From) -> From:

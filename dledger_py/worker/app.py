@@ -12,12 +12,14 @@ from typing import Any, Final, Literal, TypeVar
 from attrs import evolve
 
 from dledger_py.client import Sql, connect
+from dledger_py.client.failures import UNLIMITED_ATTEMPTS
+from dledger_py.client.messages import checked_topic
+from dledger_py.client.subscriptions import check_ordered, checked_group, parse_subscriptions
 from dledger_py.readers.environment import DEFAULT_NAME_SERVERS
-from dledger_py.worker.handlers import Handler, check_compatible
+from dledger_py.worker.handlers import Handler, check_compatible, subscriptions
 from dledger_py.worker.hooks import Hook, HookKind, check_surrounds, isolate, surround
 from dledger_py.worker.options import (
     checked_count,
-    checked_name,
     checked_seconds,
     parse_tags,
 )
@@ -32,8 +34,7 @@ F = TypeVar("F", bound=Callable[..., object])
 L = TypeVar("L", bound=Callable[..., AsyncIterator[None]])
 R = TypeVar("R", Handler, Hook)
 
-ATTEMPTS: Final = 17
-"""The first delivery, and the 16 retries that a consumer group allows by default."""
+BATCH_WAIT_S: Final = 0.1
 
 WAIT_S_MIN: Final = 0.001
 """The shortest time limit. A limit of zero would expire before any work was done."""
@@ -76,9 +77,9 @@ class Worker:
         attempts: int | Literal["default"] | None = "default",
         backoff: float | str | timedelta | Sequence[float | str | timedelta] = (),
         timeout_s: float | str | None = None,
-        ordered: bool = False,
+        ordered: bool | None = None,
         batch: int | None = None,
-        batch_wait_s: float | str = 0.1,
+        batch_wait_s: float | str | None = None,
         from_: Literal["first", "last"] = "first",
     ) -> Callable[[F], F]:
         """Return a decorator that registers a handler for *topic*, and returns it unchanged.
@@ -90,17 +91,18 @@ class Worker:
         - *group*: the consumer group, which is required. Each group receives every message once.
         - *tags*: a tag expression (`"paid || shipped"`), a list of tags, or an `Sql` filter.
         - *concurrency*: the maximum number of simultaneous calls in each process.
-        - *attempts*: how many deliveries may fail before the message becomes a dead letter. The
-          default is the consumer group's limit, or 17 for an ordered handler. None also selects the
-          group's limit, but an ordered handler then has no limit.
+        - *attempts*: how many deliveries may fail before the message becomes a dead letter, or None
+          for no limit. By default, an ordered message has no limit, and any other message has the
+          consumer group's limit.
         - *backoff*: the delay before each retry, or a list of delays whose last item repeats. A
           delay is a number of seconds, a `timedelta`, or a text such as `"30s"` or `"1h30m"`.
           Without it, the group's retry policy applies, or by default 1 to 60 s if *ordered*.
         - *timeout_s*: the time limit of a call. An async handler is cancelled at the limit. A plain
           handler cannot be interrupted, so it continues while its message is retried.
-        - *ordered*: handle the messages that were sent with the same `group=` one at a time.
+        - *ordered*: handle the messages that were sent with the same `group=` one at a time. By
+          default, this applies if the topic has the type FIFO. False ignores a FIFO topic's order.
         - *batch*: pass a list of at most this many messages to each call.
-        - *batch_wait_s*: how long the first message of a batch waits for more.
+        - *batch_wait_s*: how long the first message of a batch waits for more, by default 0.1 s.
         - *from_*: where a new consumer group starts.
 
         **Raises** TypeError or ValueError if an argument or the function is unsuitable, or if the
@@ -113,12 +115,15 @@ class Worker:
             )
         if from_ not in ("first", "last"):
             raise ValueError(f"from_ must be 'first' or 'last', not {from_!r}")
-        if attempts == "default":
-            attempts = ATTEMPTS if ordered else None
+        check_ordered(ordered)
+        if batch_wait_s is None:
+            batch_wait_s = BATCH_WAIT_S
+        elif batch is None:
+            raise ValueError("batch_wait_s= has no effect without batch=; add batch=, or remove it")
         create_handler = partial(
             Handler,
-            topic=checked_name("topic", topic),
-            group=checked_name("group", group),
+            topic=checked_topic(topic),
+            group=checked_group(group),
             tags=parse_tags(tags),
             sql=tags if isinstance(tags, Sql) else None,
             concurrency=checked_count("concurrency", concurrency),
@@ -272,6 +277,8 @@ class Worker:
             _ = handler.signature
         for other in self._handlers:
             check_compatible(other, handler)
+        sharing = [other for other in self._handlers if other.group == handler.group]
+        parse_subscriptions(subscriptions([*sharing, handler]))  # This checks the combined filters.
         self._handlers.append(handler)
 
     def _add_hook(self, kind: HookKind, function: Function) -> None:
@@ -289,7 +296,7 @@ class Worker:
 
 
 def _failure_options(
-    attempts: int | None,
+    attempts: int | Literal["default"] | None,
     backoff: float | str | timedelta | Sequence[float | str | timedelta],
     timeout_s: float | str | None,
 ) -> dict[str, Any]:
@@ -299,8 +306,12 @@ def _failure_options(
     delays = (
         (backoff,) if isinstance(backoff, str) or not isinstance(backoff, Sequence) else backoff
     )
+    if attempts is None:
+        attempts = UNLIMITED_ATTEMPTS
+    elif attempts == 1 and delays:
+        raise ValueError("backoff= has no effect with one attempt; raise attempts=, or remove it")
     return {
-        "attempts": None if attempts is None else checked_count("attempts", attempts),
+        "attempts": None if attempts == "default" else checked_count("attempts", attempts),
         "backoff_s": tuple(
             checked_seconds("backoff", delay, most=RETRY_DELAY_S_MAX) for delay in delays
         ),

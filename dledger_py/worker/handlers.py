@@ -15,6 +15,7 @@ from typing import Any, Literal
 from attrs import frozen
 
 from dledger_py.client import Sql
+from dledger_py.client.failures import UNLIMITED_ATTEMPTS
 from dledger_py.values.durations import format_duration
 from dledger_py.values.tag_filters import literal_filter
 from dledger_py.worker.signatures import Argument, Function, Signature, read_signature
@@ -33,9 +34,10 @@ class Handler:
     sql: Sql | None
     concurrency: int
     attempts: int | None
+    """As in `FailureReport.attempts_max`, so None leaves the limit to the broker."""
     backoff_s: tuple[float, ...]
     timeout_s: float | None
-    ordered: bool
+    ordered: bool | None
     batch: int | None
     batch_wait_s: float
     from_: Literal["first", "last"]
@@ -78,7 +80,7 @@ def _conflict(first: Handler, second: Handler) -> str | None:
     if first.batch or second.batch:
         return "a batch handler needs all the messages of its group"
     if first.ordered != second.ordered:
-        return "only one of them is ordered"
+        return "they differ in ordered="
     if first.from_ != second.from_:
         return "they differ in from_="
     return None
@@ -90,7 +92,8 @@ def own_retries(handlers: Sequence[Handler]) -> dict[str, str]:
     for handler in handlers:
         choices = []
         if handler.attempts or handler.ordered:
-            choices.append(f"attempts: {handler.attempts or 'unlimited'}")
+            is_limited = handler.attempts and handler.attempts < UNLIMITED_ATTEMPTS
+            choices.append(f"attempts: {handler.attempts if is_limited else 'unlimited'}")
         if handler.backoff_s:
             choices.append(f"delays: {', '.join(map(format_duration, handler.backoff_s))}")
         if choices:

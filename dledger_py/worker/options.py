@@ -60,6 +60,6 @@ def parse_tags(tags: object) -> frozenset[str]:
     if not isinstance(tags, list | tuple) or not all(isinstance(tag, str) for tag in tags):
         raise TypeError(f"tags must be a str, a list of str or Sql(...), not {tags!r}")
     selected = frozenset(tag.strip() for tag in tags)
-    if not selected or selected & {"", "*"}:
+    if not selected or selected & {"", "*"} or any("||" in tag for tag in selected):
         raise ValueError(f"invalid tags {tags!r}; use 'paid || shipped', or '*' for all messages")
     return selected

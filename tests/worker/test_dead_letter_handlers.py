@@ -44,7 +44,7 @@ async def test_a_group_does_not_add_a_dead_letter_of_its_own_again(
 
 
 @pytest.mark.parametrize("group", ["audit", "billing"])
-@pytest.mark.parametrize("ordered, attempts", [(False, 3), (True, 3), (False, None)])
+@pytest.mark.parametrize("ordered, attempts", [(False, 3), (True, 3), (False, "default")])
 async def test_a_handler_of_dead_letters_has_its_own_attempts(
     rocketmq, rocketmq_worker, group, ordered, attempts
 ):
@@ -60,7 +60,7 @@ async def test_a_handler_of_dead_letters_has_its_own_attempts(
     async with rocketmq_worker(app):
         await rocketmq.clock.advance(minutes=5)
 
-    assert list(range(1, (attempts or 17) + 1)) == seen
+    assert list(range(1, (17 if attempts == "default" else attempts) + 1)) == seen
     assert 1 == len(await rocketmq.dead_letters(group))
 
 
@@ -84,7 +84,9 @@ async def test_the_jobs_of_a_handler_of_dead_letters_show_only_its_own_attempts(
     await fail_an_order(rocketmq, rocketmq_worker)
     app = Worker()
 
-    @app.handler(DEAD, group="audit", attempts=attempts, backoff=1, ordered=ordered)
+    @app.handler(
+        DEAD, group="audit", attempts=attempts, backoff=[1] * (attempts - 1), ordered=ordered
+    )
     async def alert(message: Message):
         message.nack()
 

@@ -6,7 +6,7 @@ from attrs import frozen
 
 from dledger_py.client.consume.pull_budget import PREFETCH_BYTES_MAX, checked_limit
 from dledger_py.client.messages import checked_number
-from dledger_py.client.subscriptions import From, checked_position
+from dledger_py.client.subscriptions import From, check_ordered, checked_position
 
 INVISIBLE_S_MAX: Final = 300.0
 """The maximum invisible time, which matches the Java client's limit. Brokers allow 12 hours."""
@@ -22,7 +22,8 @@ class PopOptions:
     concurrency: int
     invisible_s: float
     from_first: bool
-    ordered: bool
+    ordered: bool | None
+    """None keeps order per message group in the topics that have the type FIFO."""
     keyed: bool
     """Whether order is kept per message group or lite topic, rather than per queue."""
     prefetch_bytes_max: int
@@ -33,7 +34,7 @@ def pop_options(
     concurrency: int,
     invisible_s: float,
     from_: From = "first",
-    ordered: bool = False,
+    ordered: bool | None = None,
     order_by: OrderBy = "queue",
     prefetch_bytes_max: int = PREFETCH_BYTES_MAX,
 ) -> PopOptions:
@@ -49,6 +50,7 @@ def pop_options(
             f"a pop consumer cannot start from a timestamp ({from_}); use from_='first' or "
             "'last', or call reset_offset()"
         )
+    check_ordered(ordered)
     if order_by not in get_args(OrderBy):
         raise ValueError(f"order_by must be 'queue' or 'message_group', not {order_by!r}")
     if order_by != "queue" and not ordered:

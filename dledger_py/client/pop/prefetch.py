@@ -175,12 +175,16 @@ class Prefetch:
             self._recent_deliveries.popleft()
         return len(self._recent_deliveries)
 
+    def keep_order_per_key(self) -> None:
+        """Prepare for the messages of a FIFO topic. Those of other topics remain unordered."""
+        self.order, self.keyed = PopOrder(), True
+
     def add(self, key: OrderKey, popped: Sequence[PoppedMessage]) -> None:
         """Add the messages with the same *key* that one pop returned."""
         self._received_topics.add(key.queue.topic)
         if not self._waiting:
             self._progress_at = anyio.current_time()
-        if self.order is None:
+        if self.order is None or not popped[0].is_ordered:
             self._has_priorities |= popped[0].message.priority is not None
             self._ready.extend(popped)
         else:
@@ -197,7 +201,7 @@ class Prefetch:
 
     async def detect_priorities(self, queue: Queue, popped: Sequence[PoppedMessage]) -> None:
         """Ask for the topic's type if its first message was delayed, and so has no priority."""
-        if self.order is None and popped and queue.topic not in self._classified_topics:
+        if queue.topic not in self._classified_topics and popped and not popped[0].is_ordered:
             self._classified_topics.add(queue.topic)
             if _was_delayed(popped[0].message) and await _is_priority_topic(self.requester, queue):
                 self._has_priorities = True
@@ -233,7 +237,7 @@ class Prefetch:
         self._delivered_at = self._progress_at = now
         self._recent_deliveries.append(now)
         self._count_recent_deliveries(now)
-        if self.order is not None:
+        if popped.is_ordered:
             self._delivered_by_key[popped.order_key] = popped
 
     def done(self, popped: PoppedMessage) -> None:

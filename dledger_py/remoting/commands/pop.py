@@ -314,6 +314,10 @@ class PopMessage(Request[PopReply]):
     is absent, the consumer group's attribute `order.scope` decides. Together with `one_queue`, it
     limits the response to a single message group.
     """
+    order_if_fifo: bool | None = None
+    """Whether the pop keeps order per message group if the topic has the type FIFO. This is an
+    extension. The response then has the `revive_qid` `IN_ORDER`.
+    """
     hold_time: int | None = None  # ms
     """How long the broker renews the consumer's leases while the consumer is connected but silent.
     This field is an extension.

@@ -1,13 +1,12 @@
 """Tests that only attempted deliveries are counted, and departed consumers get no messages."""
 
 import pytest
-from structlog.testing import capture_logs
 
 from dledger_py.broker.state.codec import COMMANDS
 from dledger_py.remoting.commands.clients import UnregisterClient
 from dledger_py.remoting.commands.groups import CreateGroup, GroupConfig
 from dledger_py.remoting.commands.json_bodies import encode_body
-from dledger_py.remoting.commands.pop import Notification
+from dledger_py.remoting.commands.pop import Notification, PopMessage
 from dledger_py.remoting.commands.pull import MAY_SUSPEND, PullMessage
 from dledger_py.remoting.commands.send_back import SendBack
 from dledger_py.remoting.commands.topics import CreateTopic
@@ -78,24 +77,19 @@ def test_after_a_failure_an_ordered_pop_returns_one_queue_at_a_time(harness) -> 
     assert [[b"a1", b"a2"], [b"b1", b"b2"]] == sorted(batches)
 
 
-def test_a_group_that_ignores_the_order_of_a_fifo_topic_is_reported_once(harness) -> None:
+def test_a_pop_that_follows_a_fifo_topic_recovers_a_response_that_a_leader_has_lost(tmp_path):
+    harness = OrderingHarness(tmp_path).populate()
+    fifo = "+message.type=FIFO"
     harness.ask(
-        CreateTopic(
-            topic="fifo",
-            read_queue_nums=1,
-            write_queue_nums=1,
-            perm=6,
-            attributes="+message.type=FIFO",
-        )
+        CreateTopic(topic="orders", read_queue_nums=2, write_queue_nums=2, perm=6, attributes=fifo)
     )
-    with capture_logs() as logs:
-        harness.pop()
-        harness.pop(topic="fifo", order=True, consumer_group="careful")
-        harness.pop(topic="fifo")
-        harness.pop(topic="fifo")
+    harness.send_keyed("a1")
+    how = {"order_if_fifo": True, "sequence_id": 7}
+    harness.pop(**how, sequence_number=1)
+    harness.handler_of(PopMessage)._sequences._sequences.clear()  # A new leader has none.
 
-    warnings = [line for line in logs if line["event"] == "group.order_ignored"]
-    assert [(GROUP, "fifo")] == [(line["group"], line["topic"]) for line in warnings]
+    assert [b"a1"] == harness.pop(**how, sequence_number=2, unanswered=1).bodies
+    assert [] == harness.pop(**how, sequence_number=3).bodies
 
 
 # --- consumers that leave while their connection stays open ---------------------------------------

@@ -267,7 +267,7 @@ class _Application:
                 subscriptions,
                 ordered=kind.is_ordered,
                 broadcast=kind is Kind.BROADCAST,
-                max_reconsume_times=action.attempts - 1 if action.attempts else None,
+                max_reconsume_times=action.attempts - 1 if action.attempts else "default",
             )
         return client.pop_consumer(
             action.group,
@@ -284,10 +284,10 @@ class _Application:
         action = self.action
         app = Worker(invisible_s=action.lease_s, drain_timeout_s=0.1 if action.is_cancelled else 5)
         options: dict[str, Any] = {
-            "attempts": action.attempts or None,
+            "attempts": action.attempts or "default",
             "timeout_s": action.timeout_s or None,
         }
-        if action.retry_after_s:
+        if action.retry_after_s and action.attempts != 1:
             options["backoff"] = action.retry_after_s
 
         def report(run: Run, message: Message) -> None:
