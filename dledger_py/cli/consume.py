@@ -120,7 +120,9 @@ def consume(
             )
         else:
             subscription = {topic: selection}
-            message_source = client.consumer(group, subscription, from_=start or "last")
+            message_source = client.consumer(
+                group, subscription, from_=start or "last", ordered=False
+            )
         async with message_source as messages:
             async for message in messages:
                 _print(message, verbose=verbose, as_json=as_json)

@@ -19,7 +19,7 @@ import msgspec
 from dledger_py.client.bodies import BODY_BYTES_MAX, NO_JSON, compress_bodies, encode_body
 from dledger_py.client.consume.assignment import Services
 from dledger_py.client.consume.pull_budget import PREFETCH_BYTES_MAX, checked_limit
-from dledger_py.client.consumer import Consumer, open_consumer
+from dledger_py.client.consumer import UNLIMITED_RETRIES, Consumer, open_consumer
 from dledger_py.client.deadlines import within
 from dledger_py.client.environment import ClientEnvironment
 from dledger_py.client.errors import (
@@ -62,6 +62,7 @@ from dledger_py.client.subscriptions import (
     ConsumeOptions,
     From,
     Selection,
+    check_ordered,
     checked_group,
     checked_position,
     parse_subscriptions,
@@ -519,9 +520,9 @@ class Client:
         *,
         concurrency: int = 16,
         from_: From = "last",
-        ordered: bool = False,
+        ordered: bool | None = None,
         broadcast: bool = False,
-        max_reconsume_times: int | None = None,
+        max_reconsume_times: int | Literal["default"] | None = "default",
         prefetch_bytes_max: int = PREFETCH_BYTES_MAX,
     ) -> AbstractAsyncContextManager[Consumer]:
         """Return a context manager that joins a consumer group and yields a `Consumer`.
@@ -542,12 +543,13 @@ class Client:
           within each message group. A message is delivered only after the previous one has been
           acknowledged, and no other consumer reads the queue meanwhile. While a failed message is
           being retried, its queue is blocked. Unless `retry_after` is given, the retry delay starts
-          at 1 s and grows to at most 60 s. Retries are unlimited unless *max_reconsume_times* is
-          set.
+          at 1 s and grows to at most 60 s. For a FIFO topic, you must pass True, or False to
+          ignore its order. Otherwise, iterating raises ConsumerFailed.
         - *broadcast*: deliver all messages to every consumer, starting at *from_*. The group does
           not commit offsets, and the broker does not redeliver messages.
         - *max_reconsume_times*: how many times a failed message is redelivered before it becomes a
-          dead letter. The default is the broker's setting for the group, usually 16.
+          dead letter, or None for no limit. The default is the broker's setting for the group,
+          usually 16, but an ordered or broadcasting consumer has no limit by default.
         - *prefetch_bytes_max*: the limit on the size of the messages that the consumer has fetched
           or requested and not yet delivered, across all its queues. A larger message still passes.
 
@@ -555,7 +557,11 @@ class Client:
         this client already has a consumer in *group*.
         """
         checked_group(group)
-        if checked_number("max_reconsume_times", max_reconsume_times or 0) < 0:
+        check_ordered(ordered)
+        if max_reconsume_times is None:
+            max_reconsume_times = UNLIMITED_RETRIES
+        retries_max = None if max_reconsume_times == "default" else max_reconsume_times
+        if checked_number("max_reconsume_times", retries_max or 0) < 0:
             raise ValueError(f"max_reconsume_times must not be negative, got {max_reconsume_times}")
         if checked_number("concurrency", concurrency) < 1:
             raise ValueError(f"concurrency must be at least 1, got {concurrency}")
@@ -569,7 +575,7 @@ class Client:
             ConsumeOptions(
                 concurrency=concurrency,
                 from_=from_,
-                max_reconsume_times=max_reconsume_times,
+                max_reconsume_times=retries_max,
                 ordered=ordered,
                 broadcast=broadcast,
                 prefetch_bytes_max=checked_limit(prefetch_bytes_max),
@@ -587,7 +593,7 @@ class Client:
         concurrency: int = 16,
         from_: Literal["last", "first"] = "first",
         invisible_s: float = 60.0,
-        ordered: bool = False,
+        ordered: bool | None = None,
         order_by: OrderBy = "queue",
         prefetch_bytes_max: int = PREFETCH_BYTES_MAX,
     ) -> AbstractAsyncContextManager[PopConsumer]:
@@ -603,7 +609,8 @@ class Client:
           seconds. If the message is not acknowledged in that time, the broker redelivers it,
           possibly to another consumer.
         - *ordered*: if true, the broker withholds the rest of a queue until the messages already
-          popped from it have been acknowledged.
+          popped from it have been acknowledged. By default, only FIFO topics are ordered, per
+          message group. False ignores their order.
         - *order_by*: with `"message_group"`, an ordered consumer keeps only the messages of each
           message group in order. The groups of a queue are handled concurrently, and a failing
           message blocks only its own group.

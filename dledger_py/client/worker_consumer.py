@@ -176,7 +176,7 @@ async def open_worker_consumer(
     concurrency: int,
     from_: Literal["first", "last"],
     invisible_s: float,
-    ordered: bool,
+    ordered: bool | None,
     hold_s: float,
     own_retries: Mapping[str, str] | None = None,
 ) -> AsyncIterator[WorkerConsumer]:
@@ -248,6 +248,13 @@ def postpone(message: Received, reason: str) -> bool:
     assert isinstance(consumer, PopConsumer)
     popped = consumer._in_progress.get(id(message))
     return popped is None or postpone_popped(consumer, popped, reason)
+
+
+def is_ordered(message: Message) -> bool:
+    """Check whether the later messages of its key wait for *message*, which is being handled."""
+    consumer = message._source
+    assert isinstance(consumer, WorkerConsumer)
+    return consumer._in_progress[id(message)].is_ordered
 
 
 def proven_deaths(message: Message) -> int:

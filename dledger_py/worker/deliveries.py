@@ -27,7 +27,7 @@ from dledger_py.client import Message
 from dledger_py.client.failures import Failure, FailureReport
 from dledger_py.client.logs import escaping_logger, short_traceback, shorten
 from dledger_py.client.messages import as_reason
-from dledger_py.client.worker_consumer import postpone, proven_deaths, report_failure
+from dledger_py.client.worker_consumer import is_ordered, postpone, proven_deaths, report_failure
 from dledger_py.worker.abandoned import AbandonedThreads
 from dledger_py.worker.calls import Caller
 from dledger_py.worker.cancellation import AsyncCall
@@ -246,7 +246,10 @@ class HandlerRunner:
 
     def _reject_undecodable(self, message: Message, error: Exception) -> None:
         cause = str(error) if type(error) is ValueError else describe(error)
-        self._report((message,), Reject(f"cannot decode the body: {cause}"))
+        # A later release may be able to decode it, so its key must not continue without it.
+        is_retried = is_ordered(message) and self.handler.kind == "message"
+        error_type = ValueError if is_retried else Reject
+        self._report((message,), error_type(f"cannot decode the body: {cause}"))
 
     def _report(self, messages: Sequence[Message], error: BaseException | None) -> None:
         if error is None:

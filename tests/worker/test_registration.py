@@ -134,7 +134,7 @@ def test_a_delay_in_place_of_the_reason_is_explained():
         (other, {"tags": "paid || shipped"}, "can match both"),
         (other, {}, "can match both"),
         (other, {"tags": Sql("amount > 5")}, "can match both"),
-        (other, {"tags": "shipped", "ordered": True}, "only one of them is ordered"),
+        (other, {"tags": "shipped", "ordered": True}, "differ in ordered="),
         (other, {"tags": "shipped", "from_": "last"}, "differ in from_"),
         (many, {"tags": "shipped", "batch": 5}, "a batch handler"),
     ],

@@ -31,6 +31,7 @@ import anyio
 from attrs import evolve, frozen
 
 from dledger_py.client.consume.advice import FilterMonitor, LoopLag
+from dledger_py.client.consume.fifo_topics import FifoCheck
 from dledger_py.client.consume.handover import DRAIN_TIMEOUT_S, Handover
 from dledger_py.client.consume.queue_locks import QueueLocks
 from dledger_py.client.consume.queue_reader import MessageSink, QueueReader, find_offset
@@ -158,6 +159,8 @@ class QueueAssignment:
             self._locks = QueueLocks(services.requester, client_id, group)
         elif not options.broadcast:
             self._handover = Handover(services.requester, client_id, group)
+        is_order_unstated = options.ordered is None and not options.broadcast
+        self._fifo_check = FifoCheck(services.requester) if is_order_unstated else None
         self._loops = anyio.CancelScope()
         self._rebalance_needed = anyio.Event()
         self._end_lookups = anyio.CancelScope()
@@ -272,6 +275,8 @@ class QueueAssignment:
             self._consumer.fail(ConsumerFailed("the client was closed before its consumer"))
         except AUTH_ERRORS as error:
             self._consumer.fail(consumer_not_admitted(self.group, error))
+        except ConsumerFailed as error:
+            self._consumer.fail(error)
         finally:
             self._opened.set()
 
@@ -386,7 +391,7 @@ class QueueAssignment:
                 # other topics are created by the first send.
                 logger.debug("%s: %s", self.group, error)
                 is_balanced = False
-            except (ClientClosed, *AUTH_ERRORS):
+            except (ClientClosed, ConsumerFailed, *AUTH_ERRORS):
                 raise
             except ClientError as error:
                 logger.info(
@@ -404,6 +409,8 @@ class QueueAssignment:
         if route is not cached_route:
             # The route may have new brokers.
             await self._services.membership.heartbeat(group=self.group)
+        if self._fifo_check is not None:
+            await self._fifo_check.check(route.topic, route.read_queues)
         share: tuple[Queue, ...] | None = route.read_queues
         if not self._options.broadcast:
             members = await self._members(route)

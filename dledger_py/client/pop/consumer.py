@@ -21,6 +21,8 @@ Invariants:
   messages after it. If a pop's response is lost, the consumer recovers the messages by repeating
   the pop with the same attempt id.
 * In *keyed* mode, the same applies to each message group or lite topic instead of each queue.
+* Unless the application has chosen, the broker decides in each response whether its messages are
+  ordered, according to the topic's type. The first such response switches to keyed mode.
 
 See docs/guide/features/pop.md for the broker's guarantees.
 """
@@ -83,6 +85,7 @@ from dledger_py.remoting.commands.pop import (
     FROM_FIRST,
     FROM_LAST,
     HOLD_INTERVAL_FRACTION,
+    IN_ORDER,
     PopMessage,
     PopReply,
 )
@@ -144,7 +147,7 @@ class PopConsumer:
         invisible_s: float,
         concurrency: int,
         from_first: bool,
-        ordered: bool,
+        ordered: bool | None,
         now_s: Callable[[], float],
         metrics: ClientMetrics | None = None,
         keyed: bool = False,
@@ -170,14 +173,14 @@ class PopConsumer:
             tasks=tasks,
             group=group,
             invisible_s=invisible_s,
-            ordered=ordered,
             wait_changed=self._wait,
             on_reported=self._notify,
         )
         self._extender = Extender(
             requester=services.requester, tasks=tasks, group=group, on_extended=self._notify
         )
-        self._ordered, self._keyed = ordered, keyed
+        self._ordered, self._keyed = bool(ordered), keyed
+        self._order_if_fifo = ordered is None or None
         self._prefetch = Prefetch(
             requester=services.requester,
             tasks=tasks,
@@ -436,7 +439,7 @@ class PopConsumer:
         """Return the ready messages with other consumers' tags, and announce the rest."""
         for popped in self._prefetch.remove_other_tags():
             self._in_progress[id(popped.message)] = popped
-            return_other_tag(self, popped, self._handed_over, ordered=self._ordered)
+            return_other_tag(self, popped, self._handed_over, ordered=popped.is_ordered)
         self._sharer.watch()
         self._notify()
 
@@ -608,7 +611,8 @@ class PopConsumer:
             init_mode=self._init_mode,
             exp_type=subscription.expression_type,
             exp=subscription.expression,
-            order=self._ordered,
+            order=self._ordered and not self._order_if_fifo,
+            order_if_fifo=self._order_if_fifo,
             by_message_group=self._keyed if self._ordered else None,
             hold_time=int(self._hold_s * 1000) or None,
             confirms_suspects=True,
@@ -619,7 +623,14 @@ class PopConsumer:
         )
 
     def _parse(self, queue: Queue, reply: Reply[PopReply]) -> list[PoppedMessage]:
-        return parse_messages(queue, reply, self, ordered=self._ordered, keyed=self._keyed)
+        if not self._order_if_fifo:
+            return parse_messages(queue, reply, self, ordered=self._ordered, keyed=self._keyed)
+        is_fifo = reply.header.revive_qid == IN_ORDER
+        if is_fifo and not self._ordered:
+            self._ordered = self._keyed = True
+            self._prefetch.keep_order_per_key()
+            self._outcomes.acknowledger.hold(False)
+        return parse_messages(queue, reply, self, ordered=is_fifo, keyed=is_fifo)
 
     def _accept(self, subscription: Subscription, popped_messages: Sequence[PoppedMessage]) -> None:
         by_key: dict[OrderKey, list[PoppedMessage]] = {}

@@ -50,6 +50,8 @@ class PoppedMessage:
     message: Message
     handle: Handle
     order_key: OrderKey
+    is_ordered: bool
+    """Whether the broker withholds the later messages with this key."""
     since: float
     """The start of the current invisible time."""
     since_ms: int
@@ -159,7 +161,7 @@ def parse_messages(
         if are_dead_letters and handle.origin is Origin.TOPIC:  # See `failed_pops`.
             message = evolve(message, delivery_attempt=1)
         key = OrderKey(message.queue, handle.origin, message.group if keyed else None)
-        popped_messages.append(_popped(message, handle, key, header, now))
+        popped_messages.append(_popped(message, handle, key, header, now, ordered))
     return popped_messages
 
 
@@ -188,7 +190,7 @@ def parse_lite_messages(
         stored_queue = Queue(queue.topic, queue.broker, record.queue_id)
         message = as_message(evolve(record, reconsume_times=count), stored_queue, consumer)
         key = OrderKey(queue, Origin.TOPIC, lite_topic=name)
-        popped_messages.append(_popped(message, handle, key, header, now))
+        popped_messages.append(_popped(message, handle, key, header, now, ordered=True))
     return popped_messages
 
 
@@ -207,12 +209,13 @@ def _lite_position(parent: str, record: Record) -> tuple[str, int]:
 
 
 def _popped(
-    message: Message, handle: Handle, key: OrderKey, header: PopReply, now: float
+    message: Message, handle: Handle, key: OrderKey, header: PopReply, now: float, ordered: bool
 ) -> PoppedMessage:
     return PoppedMessage(
         message=message,
         handle=handle,
         order_key=key,
+        is_ordered=ordered,
         since=now,
         since_ms=handle.pop_ms,
         until=now + header.invisible_time / 1000,

@@ -54,7 +54,6 @@ class OutcomeReporter:
     tasks: Starter
     group: str
     invisible_s: float
-    ordered: bool
     wait_changed: Callable[[], Awaitable[None]]
     """Waits for a change in the consumer's state, such as the end of a renewal."""
     on_reported: Callable[[], None]
@@ -195,7 +194,7 @@ class OutcomeReporter:
             requester=self.requester,
             acknowledger=self.acknowledger,
             group=self.group,
-            ordered=self.ordered,
+            ordered=popped.is_ordered,
             popped=popped,
             report=report,
             default_delay_s=self._default_delay_s(popped),
@@ -223,7 +222,7 @@ class OutcomeReporter:
     def _default_delay_s(self, popped: PoppedMessage) -> float:
         """Return the delay that applies if neither the consumer nor its group has chosen one."""
         attempt = popped.message.delivery_attempt
-        if self.ordered:  # This default is shorter, because it blocks a queue.
+        if popped.is_ordered:  # This default is shorter, because it blocks a queue.
             return retry.REDELIVERY_BACK_OFF.pause_s(attempt, random.random())
         return DEFAULT_POLICY.delay_ms(attempt - 1) / 1000
 
