@@ -112,6 +112,8 @@ class RouteQueryHandler:
         if lacks_hosts(self.table, route, now_ms=self.clock()):
             self.on_incomplete(context)
             route = evolve(route, incomplete=True)
+        if request.ledger_traits:
+            route = self.table.with_traits(request.topic, route)
         if route.order_topic_conf and context.language == LanguageCode.GO.name:
             route = with_listed_queues(route)
         if policy.order_message_enable and (

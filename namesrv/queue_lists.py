@@ -14,10 +14,14 @@ from collections.abc import Mapping, Sequence
 from attrs import define, evolve, field
 
 from dledger_py.namesrv.records import Registration
+from dledger_py.remoting.commands.attribute_names import CLEANUP_POLICY, MESSAGE_TYPE
 from dledger_py.remoting.commands.queue_lists import format_queue_list, is_ordered
 from dledger_py.remoting.commands.registrations import KnownGroup, TopicPlacement
-from dledger_py.remoting.commands.routes import QueueData, TopicRoute
+from dledger_py.remoting.commands.retention_rules import COMPACTION
+from dledger_py.remoting.commands.routes import COMPACTED, PRIORITIES, QueueData, TopicRoute
 from dledger_py.remoting.commands.topics import PERM_WRITE
+
+_TRAITS = {(MESSAGE_TYPE, "PRIORITY"): PRIORITIES, (CLEANUP_POLICY, COMPACTION): COMPACTED}
 
 
 @define
@@ -27,6 +31,7 @@ class _Knowledge:
     groups: Mapping[str, KnownGroup] = field(factory=dict)
     placements: dict[str, TopicPlacement] = field(factory=dict)
     ordered: set[str] = field(factory=set)
+    traits: dict[str, list[str]] = field(factory=dict)
 
 
 @define
@@ -50,6 +55,8 @@ class QueueLists:
                 knowledge.placements[topic] = placement
             if is_ordered(config):
                 knowledge.ordered.add(topic)
+            if traits := [_TRAITS[item] for item in config.attributes.items() if item in _TRAITS]:
+                knowledge.traits[topic] = traits
 
     def drop_group(self, broker_name: str) -> None:
         self._by_group.pop(broker_name, None)
@@ -58,6 +65,15 @@ class QueueLists:
         if knowledge := self._by_group.get(broker_name):
             knowledge.placements.pop(topic, None)
             knowledge.ordered.discard(topic)
+            knowledge.traits.pop(topic, None)
+
+    def traits(self, topic: str, route: TopicRoute) -> tuple[str, ...] | None:
+        """Return the traits that any host of a topic has registered, or None if one is unknown."""
+        names = {data.broker_name for data in route.queue_datas}
+        if not names <= self._by_group.keys():
+            return None
+        found = {trait for name in names for trait in self._by_group[name].traits.get(topic, ())}
+        return tuple(sorted(found))
 
     def known_groups(self) -> dict[str, KnownGroup]:
         """Return the newest record of each broker group that another group knows."""

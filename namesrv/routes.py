@@ -324,6 +324,10 @@ class RouteTable:
         )
         return self._queue_lists.added_to(topic, route)
 
+    def with_traits(self, topic: str, route: TopicRoute) -> TopicRoute:
+        """Add the settings that a producer must know to the route of a topic."""
+        return evolve(route, traits=self._queue_lists.traits(topic, route))
+
     def can_have_write_only_name(self, broker_name: str) -> bool:
         """Check whether the write-only alias is unused and the followers can forward sends."""
         group = self._groups[broker_name]

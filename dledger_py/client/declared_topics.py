@@ -15,12 +15,17 @@ from dledger_py.client.deadlines import within
 from dledger_py.client.errors import ClientError, NoRoute
 from dledger_py.client.produce.topic_creation import create_topic, ensure_topic
 from dledger_py.client.queues import Queue
-from dledger_py.remoting.wire.properties import BROADCAST
+from dledger_py.remoting.wire.properties import BROADCAST, PRIORITY
 
 BROADCAST_PROPERTIES: Final = {BROADCAST: "true"}
 """Marks the messages of a topic that is read without a consumer group. The brokers would otherwise
 keep them until a group subscribes.
 """
+
+
+def optional_priority(priority: int | None) -> dict[str, str] | None:
+    """Return the properties for a priority that, unlike `priority=`, any topic accepts."""
+    return None if priority is None else {PRIORITY: str(priority)}
 
 
 def keep_priority_topic(client: sync.Client, topic: str, priorities: range) -> None:

@@ -54,6 +54,8 @@ class Indefinite(ClientError):
     """The operation may have happened, or may still happen."""
 
     retryable = True
+    _was_written = True
+    """False if the request never left the client, so that a send can report a refusal."""
 
 
 _CODE_NAMES = {code.value: code.name for code in ResponseCode}

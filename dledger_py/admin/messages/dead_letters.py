@@ -282,7 +282,9 @@ async def resend_dead_letter(
     if to is not None:  # The copy is a new message in the target topic, so drop its history.
         properties.pop(props.FIRST_POP_TIME, None)
         properties.pop(props.CONSUMED_TOPIC, None)
-    elif dead_letter.priority is not None:  # It applies if the copy fails again.
+    is_original_topic = to == dead_letter.properties.get(props.RETRY_TOPIC, dead_letter.topic)
+    # In a retry topic, it applies if the copy fails again. `priority=` would refuse other types.
+    if dead_letter.priority is not None and (to is None or is_original_topic):
         properties[props.PRIORITY] = str(dead_letter.priority)
     without_traceback = {**dead_letter.properties, props.DEAD_LETTER_TRACEBACK: ""}
     size_bytes = len(props.encode(without_traceback).encode())
@@ -296,7 +298,6 @@ async def resend_dead_letter(
         # having large properties. Set the property here, because the broker may have dropped it
         # from the dead letter to save space.
         properties.setdefault(props.ORIGIN_MESSAGE_ID, dead_letter.offset_message_id)
-    is_original_topic = to == dead_letter.properties.get(props.RETRY_TOPIC, dead_letter.topic)
     # In a retry topic, the broker accepts a key only from a copy that names its original topic.
     once = once and has_room and (to is not None or props.RETRY_TOPIC in properties)
     queue = await _retry_queue(client, dead_letter, group) if to is None else None
@@ -310,7 +311,6 @@ async def resend_dead_letter(
         compression=dead_letter.compression,
         queue=queue,
         idempotency_key=f"resend-{_resend_proof(dead_letter)}" if once else None,
-        priority=dead_letter.priority if is_original_topic else None,
         lite_topic=dead_letter.lite_topic if is_original_topic else None,
     )
 

@@ -1,14 +1,14 @@
 """Encodes the arguments of a send as a request, and builds the receipt from its response."""
 
-from collections.abc import Iterable, Mapping
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from datetime import datetime, timedelta
 
 import msgspec
 from attrs import define
 
-from dledger_py.client.bodies import compress_bodies
+from dledger_py.client.bodies import BODY_BYTES_MAX, NO_JSON, compress_bodies, encode_body
 from dledger_py.client.errors import SendUncertain
-from dledger_py.client.messages import Receipt, checked_topic
+from dledger_py.client.messages import Outgoing, Receipt, checked_topic
 from dledger_py.client.produce.message_properties import (
     DURATION_PROPERTIES,
     idempotency_properties,
@@ -23,6 +23,7 @@ from dledger_py.remoting.wire import properties as props
 from dledger_py.remoting.wire.codes import RequestCode
 from dledger_py.remoting.wire.compression import Compression
 from dledger_py.remoting.wire.frame import Frame
+from dledger_py.remoting.wire.message import BatchItem, batch_items, encode_batch_body
 
 _render = msgspec.json.encode
 
@@ -49,6 +50,14 @@ class EncodedSend:
     """Whether `key` is a message group or a lite topic, rather than an idempotency key."""
     compression: Compression | None = None
     """The format that the caller chose. `sys_flag` says whether it was worth using."""
+    has_priority: bool = False
+    """Whether the caller passed `priority=`. A forwarded message may merely have the property."""
+
+    def property_texts(self) -> list[str]:
+        """Return the encoded properties of each message."""
+        if self.code == RequestCode.SEND_BATCH_MESSAGE:
+            return [text.decode() for _flag, _body, text in batch_items(self.body)]
+        return [msgspec.json.decode(self.properties, type=str)]
 
     def add_property(self, name: str, value: str) -> None:
         """Add a property to a single message."""
@@ -56,25 +65,26 @@ class EncodedSend:
         self.properties = _render(props.encode(props.decode(text) | {name: value}))
 
 
-def encode_message(
+def encode_send(
     unique_id: str,
+    /,
     topic: str,
-    body: bytes,
-    tag: str | None,
-    keys: Iterable[str],
-    group: str | None,
-    properties: Mapping[str, str] | None,
-    queue: int | Queue | None,
-    compression: Compression | None,
+    body: bytes | str | None = None,
+    *,
+    json: object = NO_JSON,
+    tag: str | None = None,
+    keys: Iterable[str] = (),
+    group: str | None = None,
+    properties: Mapping[str, str] | None = None,
+    queue: int | Queue | None = None,
+    delay: float | timedelta | datetime | None = None,
     priority: int | None = None,
     lite_topic: str | None = None,
-    delay: float | timedelta | datetime | None = None,
     idempotency_key: str | None = None,
+    compression: Compression | None = None,
 ) -> EncodedSend:
-    """Encode a message. See `Client.send`. **Raises** ValueError or TypeError."""
-    broker = None
-    if isinstance(queue, Queue):
-        broker, queue = queue.broker, queue.queue_id
+    """Encode a message from the arguments of `Client.send`. **Raises** ValueError or TypeError."""
+    body = encode_body(body, json)
     if priority is not None or lite_topic is not None:
         properties = with_message_type(
             properties, priority, lite_topic, group=group, queue=queue, delay=delay
@@ -90,10 +100,12 @@ def encode_message(
         _render(render_properties(unique_id, tag, keys, group, with_context(properties))),
         body,
         lite_topic or group,
-        queue,
-        0,
-        broker,
+        None,
     )
+    if priority is not None:
+        encoded.has_priority = True
+    if queue is not None:
+        encoded.broker, encoded.queue_id = _checked_queue(topic, queue)
     if idempotency_key is not None:
         encoded.code = RequestCode.SEND_ONCE
         # Every repetition must go to the same broker group. A message group already ensures that.
@@ -103,6 +115,76 @@ def encode_message(
         (encoded.body,), encoded.sys_flag = compress_bodies([body], compression)
         encoded.compression = compression
     return encoded
+
+
+def encode_batch(
+    new_id: Callable[[], str],
+    topic: str,
+    messages: Sequence[bytes | str | Outgoing],
+    group: str | None,
+    queue: int | Queue | None,
+    compression: Compression | None,
+) -> tuple[EncodedSend, list[str]]:
+    """Encode the arguments of `Client.send_batch`, and return the messages' unique ids too.
+
+    **Raises** ValueError or TypeError.
+    """
+    if isinstance(messages, str | bytes | bytearray | memoryview | Outgoing | Mapping):
+        raise TypeError(
+            f"send_batch() expects a sequence of messages, not a single"
+            f" {type(messages).__name__} object; pass a list such as [b'one', b'two'], or use"
+            " send() for one message"
+        )
+    bodies, texts, ids = [], [], []
+    for message in messages or ():
+        outgoing = message if isinstance(message, Outgoing) else Outgoing(body=message)
+        unique_id = new_id()
+        text = render_properties(
+            unique_id, outgoing.tag, outgoing.keys, group, with_context(outgoing.properties)
+        )
+        ids.append(unique_id)
+        texts.append(text.encode())
+        bodies.append(encode_body(outgoing.body, outgoing.json))
+    if not ids:
+        raise ValueError("the batch is empty; it must contain at least one message")
+    sys_flag = 0
+    if compression is not None:
+        bodies, sys_flag = compress_bodies(bodies, compression)
+    body = encode_batch_body([BatchItem(0, *item) for item in zip(bodies, texts, strict=True)])
+    if len(body) > BODY_BYTES_MAX:
+        raise ValueError(
+            f"batch size ({len(body)} bytes) exceeds the limit of {BODY_BYTES_MAX} bytes; "
+            "split it into smaller batches"
+        )
+    encoded = EncodedSend(
+        RequestCode.SEND_BATCH_MESSAGE,
+        checked_topic(topic),
+        ids[0],
+        # RocketMQ 4 would overwrite the id of every message with an id given here.
+        _render("WAIT\x01true\x02"),
+        body,
+        group,
+        None,
+        sys_flag,
+        compression=compression,
+    )
+    if queue is not None:
+        encoded.broker, encoded.queue_id = _checked_queue(topic, queue)
+    return encoded, ids
+
+
+def _checked_queue(topic: str, queue: object) -> tuple[str | None, int]:
+    """Return the broker group and the queue id that the argument `queue=` names."""
+    if isinstance(queue, Queue):
+        if queue.topic != topic:
+            raise ValueError(
+                f"queue= belongs to topic {queue.topic!r}, not to {topic!r}; pass a queue id, or "
+                "one of the topic's own queues"
+            )
+        return queue.broker, queue.queue_id
+    if not isinstance(queue, int) or isinstance(queue, bool):
+        raise TypeError(f"the queue id must be an int, not {type(queue).__name__}")
+    return None, queue
 
 
 def extend_recall_handle(encoded: EncodedSend, frame: Frame, brokers: Iterable[str]) -> None:

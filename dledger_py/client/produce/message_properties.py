@@ -30,6 +30,8 @@ DURATION_PROPERTIES = frozenset(
 
 DELAY_PROPERTIES = DURATION_PROPERTIES | {property_text.TIMER_DELIVER_MS}
 
+_ANY_DELAY = DELAY_PROPERTIES | {property_text.START_DELIVER_TIME}
+
 _ARGUMENTS = {
     property_text.TAGS: "tag",
     property_text.KEYS: "keys",
@@ -158,6 +160,8 @@ def with_message_type(
     for name, value in conflicting.items():
         if value is not None:
             raise ValueError(f"{argument}= cannot be combined with {name}={value!r}; omit one")
+    if delays := sorted(_ANY_DELAY.intersection(properties or ())):
+        raise ValueError(f"{argument}= cannot be combined with the property {delays[0]}; omit one")
     return {**(properties or {}), **added}
 
 
@@ -183,7 +187,7 @@ def with_delay(
 ) -> dict[str, str]:
     """Return *properties* with *delay* in place of any delay, such as a forwarded message's."""
     others = {**properties}
-    for name in DELAY_PROPERTIES:
+    for name in _ANY_DELAY:
         others.pop(name, None)
     return others | delay_properties(delay)
 

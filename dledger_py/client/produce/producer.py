@@ -8,7 +8,7 @@ Invariants:
   delays. Until shortly before it, the producer handles every transient failure by refreshing the
   route and retrying.
 * A failed send raises `SendUncertain` if any attempt had an unknown outcome, and `SendRefused` if
-  every attempt was rejected.
+  every attempt was rejected or never written.
 * Apache's brokers do not deduplicate, and their slaves do not forward. A send to such a broker
   group goes to its master, and is never repeated just because the master is slow.
 
@@ -34,6 +34,7 @@ from dledger_py.client.errors import (
     ConnectionLost,
     Indefinite,
     NoRoute,
+    QuotaExceeded,
     SendRefused,
     SendUncertain,
     TlsFailed,
@@ -41,7 +42,7 @@ from dledger_py.client.errors import (
     format_response,
     is_denial,
 )
-from dledger_py.client.produce import queue_choice
+from dledger_py.client.produce import queue_choice, topic_rules
 from dledger_py.client.produce.apache_features import (
     FeatureAdapter,
     UnsupportedFeature,
@@ -50,6 +51,7 @@ from dledger_py.client.produce.apache_features import (
 from dledger_py.client.produce.attempts import Attempts
 from dledger_py.client.produce.encoded_send import EncodedSend, extend_recall_handle
 from dledger_py.client.produce.key_order import KeyOrder, Stored
+from dledger_py.client.produce.one_way import ConfirmedKinds
 from dledger_py.client.produce.send_heads import SendHeads
 from dledger_py.client.queues import Queue
 from dledger_py.client.transport import masters, pending_call, retry
@@ -121,6 +123,7 @@ class Producer:
         )
         self._refreshed_at: dict[str, float] = {}
         self._features = FeatureAdapter()
+        self._confirmed = ConfirmedKinds()
         self._order = KeyOrder(pool, self._send_now)
         self._avoid_until: dict[str, float] = {}
         """Until when to prefer other broker groups, keyed by the address of a failed leader.
@@ -140,6 +143,8 @@ class Producer:
         has_order = encoded.queue_id is not None or (encoded.key is not None and encoded.is_ordered)
         is_troubled = self._members.has_failures or self._avoid_until or pool.has_met_apache
         if route is None or route.inherited or has_order or is_troubled or pool.watch:
+            return None
+        if route.is_compacted or (encoded.has_priority and topic_rules.ignores_priority(route)):
             return None
         leaders = {
             name: pool.get_if_open(group.leader or "") for name, group in route.groups.items()
@@ -187,6 +192,8 @@ class Producer:
             if route is None:
                 route = await self._find_route(encoded, attempts, remaining_s)
             if route is not None:
+                if route.is_compacted or encoded.has_priority:
+                    route = await self._apply_topic_rules(encoded, route, attempts, deadline)
                 result = await self._attempt(encoded, route, attempts, budget_s, deadline)
                 if result is not None:
                     if attempts.uncertain:
@@ -208,12 +215,17 @@ class Producer:
             remaining_s = deadline - self._now()
 
     async def send_oneway(self, encoded: EncodedSend, timeout_s: float) -> None:
-        """Send a one-way message, which has no response."""
+        """Send a one-way message, which has no response, unless `one_way` asks for one."""
         deadline = self._now() + timeout_s
         attempts = Attempts()
-        with anyio.move_on_after(timeout_s):
+        is_confirmed = self._confirmed.covers(encoded, self._now())
+        if not is_confirmed and await self._send_with_response(encoded, timeout_s / 2):
+            return
+        with anyio.CancelScope(deadline=deadline):
             while True:
                 route = await self._routes.get(encoded.topic, publish=True)
+                if route.is_compacted or encoded.has_priority:
+                    route = await self._apply_topic_rules(encoded, route, attempts, deadline)
                 if await self._attempt_oneway(encoded, route, attempts, timeout_s):
                     return
                 await self._pause(encoded.topic, route, attempts, deadline)
@@ -221,6 +233,23 @@ class Producer:
         if attempts.failures:
             reason += f": {attempts.reason}"
         raise SendRefused(encoded.topic, encoded.unique_id, reason, retryable=True)
+
+    async def _send_with_response(self, encoded: EncodedSend, timeout_s: float) -> bool:
+        """Raise if a broker rejects a one-way message, and return whether it was sent.
+
+        An outage counts as a confirmation, so that it does not make every one-way send wait.
+        """
+        is_sent = True
+        try:
+            await self._send_now(encoded, min(timeout_s, retry.ATTEMPT_TIMEOUT_S), Attempts())
+        except SendUncertain:
+            pass  # The caller has accepted an unknown outcome.
+        except SendRefused as error:
+            if not error.retryable or isinstance(error, QuotaExceeded):
+                raise
+            is_sent = False
+        self._confirmed.record(encoded, self._now())
+        return is_sent
 
     # --- one attempt -----------------------------------------------------------------------------
 
@@ -244,6 +273,25 @@ class Producer:
                     f"no name server responded within {remaining_s:g} s", uncertain=False
                 )
         return None
+
+    async def _apply_topic_rules(
+        self, encoded: EncodedSend, route: TopicRoute, attempts: Attempts, deadline: float
+    ) -> TopicRoute:
+        """Apply `topic_rules`, and return the route to use. **Raises** SendRefused."""
+        if (
+            attempts.uncertain
+        ):  # The message may be stored, so it must be neither moved nor refused.
+            return route
+        is_declared = route.inherited and route.topic in self._routes.creators
+        if encoded.has_priority and topic_rules.ignores_priority(route) and not is_declared:
+            with anyio.move_on_after(deadline - self._now()):  # The type may have been changed.
+                await self._routes.try_refresh(route.topic, route, publish=True)
+            route = self._routes.get_cached(route.topic) or route
+            if topic_rules.ignores_priority(route):
+                raise topic_rules.priority_refusal(encoded, route)
+        if route.is_compacted:
+            topic_rules.place_by_key(encoded, route)
+        return route
 
     async def _attempt_oneway(
         self, encoded: EncodedSend, route: TopicRoute, attempts: Attempts, budget_s: float
@@ -277,7 +325,11 @@ class Producer:
             attempts.record(str(error), uncertain=False)
             return False
         head = self.head(encoded, queue, connection.next_opaque(), ONE_WAY)
-        await connection.send_oneway_encoded(head + encoded.body)
+        try:
+            await connection.send_oneway_encoded(head + encoded.body, budget_s)
+        except Indefinite as error:  # The request was not written.
+            attempts.record(str(error), uncertain=False)
+            return False
         return True
 
     async def _attempt(
@@ -323,8 +375,7 @@ class Producer:
                 with anyio.move_on_after(deadline - self._now()):
                     await masters.identify_by_peers(self._pool, group, address)
             return None
-        decision = retry.classify_send(frame.code)
-        if decision is not RetryDecision.DONE:
+        if frame.code and (decision := retry.classify_send(frame.code)) is not RetryDecision.DONE:
             if encoded.queue_id is None and retry.is_unknown_queue(frame.code, frame.remark):
                 decision = RetryDecision.TRY_AGAIN  # The queue was chosen from a stale route.
             if is_denial(frame.code, frame.remark):
@@ -412,8 +463,9 @@ class Producer:
         reason = str(error)
         if isinstance(error, CallTimedOut) and attempts.rejection:
             reason += f"; before that, {attempts.rejection}"
-        attempts.record(reason, uncertain=isinstance(error, Indefinite))
-        if isinstance(error, Indefinite):
+        is_uncertain = isinstance(error, Indefinite) and error._was_written
+        attempts.record(reason, uncertain=is_uncertain)
+        if is_uncertain:
             attempts.uncertain_groups += (group,)
 
     def _handle_slow_failure(self, route: TopicRoute, attempts: Attempts) -> None:

@@ -51,6 +51,9 @@ from dledger_py.remoting.wire.frame import Frame
 REPLY = "reply"
 """The value of MSG_TYPE in a reply."""
 
+TTL_MS_MAX = 2**31 - 1
+"""The longest timeout that a request states, so that clients in other languages can read it."""
+
 
 @define(eq=False)
 class PendingReply:
@@ -86,7 +89,7 @@ class Requests:
         return {
             property_text.CORRELATION_ID: str(uuid.uuid4()),
             property_text.REPLY_TO_CLIENT: self._membership.client_id,
-            property_text.TTL: str(max(1, int(timeout_s * 1000))),
+            property_text.TTL: str(int(min(max(1, timeout_s * 1000), TTL_MS_MAX))),
         }
 
     async def register_for_replies(self, request: EncodedSend) -> None:

@@ -1,19 +1,19 @@
 """Creates or extends a topic. `dledger_py.admin` makes all other changes to topics."""
 
-import logging
 from typing import Final, Literal, get_args
 
 import anyio
 from attrs import evolve
 
 from dledger_py.client.consume.assignment import Services
-from dledger_py.client.errors import CallTimedOut, ClientError, ResponseError
+from dledger_py.client.errors import CallTimedOut, ClientError, Refused, ResponseError
+from dledger_py.client.pull import offset_at
 from dledger_py.client.queues import Queue
 from dledger_py.client.transport import retry
 from dledger_py.client.transport.route_tables import TopicRoute
 from dledger_py.remoting.commands.attribute_names import MESSAGE_TYPE, PRIORITY_LOWEST
 from dledger_py.remoting.commands.json_bodies import decode_body
-from dledger_py.remoting.commands.queue_lists import QUEUES_MAX
+from dledger_py.remoting.commands.queue_lists import QUEUES_MAX, is_ordered
 from dledger_py.remoting.commands.routes import BrokerData
 from dledger_py.remoting.commands.topics import CreateTopic, GetTopic, TopicConfig
 from dledger_py.remoting.commands.versions import (
@@ -24,8 +24,6 @@ from dledger_py.remoting.commands.versions import (
 )
 from dledger_py.remoting.wire.codes import ResponseCode
 from dledger_py.retries import Retries
-
-logger = logging.getLogger(__name__)
 
 MessageType = Literal["NORMAL", "FIFO", "DELAY", "TRANSACTION", "PRIORITY", "LITE"]
 
@@ -141,7 +139,7 @@ async def _extend_in_groups(
     for group in await services.routes.broker_groups():
         try:
             if group.broker_name in route.groups and await _extend_on(
-                services, group, route.topic, queues, attributes
+                services, group, route, queues, attributes, may_refuse=not changed
             ):
                 changed.add(group.broker_name)
         except ClientError as error:
@@ -155,9 +153,19 @@ async def _extend_in_groups(
 
 
 async def _extend_on(
-    services: Services, group: BrokerData, topic: str, queues: int, attributes: str
+    services: Services,
+    group: BrokerData,
+    route: TopicRoute,
+    queues: int,
+    attributes: str,
+    *,
+    may_refuse: bool,
 ) -> bool:
-    """Change the topic in one group, or return False if it needs no change."""
+    """Change the topic in one group, or return False if it needs no change.
+
+    *may_refuse* is false once another group has changed, so that the change is completed.
+    """
+    topic = route.topic
     connection = await services.pool.get(group.broker_addrs[min(group.broker_addrs)])
     reply = await connection.call(GetTopic(topic=topic), timeout_s=retry.ATTEMPT_TIMEOUT_S)
     config = decode_body(TopicConfig, reply.body)
@@ -165,6 +173,9 @@ async def _extend_on(
     stored = {f"+{name}={value}" for name, value in config.attributes.items()}
     if has_queues and stored.issuperset(attributes.split(",")):
         return False
+    is_for_priorities = attributes.startswith(_attributes("PRIORITY", 0)) and not is_ordered(config)
+    if may_refuse and queues > config.write_queue_nums and not is_for_priorities:
+        await _refuse_unless_empty(services, route, queues)
     request = CreateTopic(
         topic=topic,
         read_queue_nums=max(queues, config.read_queue_nums),
@@ -177,17 +188,20 @@ async def _extend_on(
         ledger_base=encode_base(config),
     )
     await _create_on(services, group, request)
-    if queues > config.write_queue_nums:
-        logger.warning(
-            "topic %r now has %d write queues on %s instead of %d, so message groups move to "
-            "other queues, and their new messages may be consumed before their older ones; "
-            "`dledger admin resizeTopic` keeps the order",
-            topic,
-            queues,
-            group.broker_name,
-            config.write_queue_nums,
-        )
     return True
+
+
+async def _refuse_unless_empty(services: Services, route: TopicRoute, queues: int) -> None:
+    for queue in route.read_queues:
+        first = await offset_at(services.requester, queue, "first", None, retry.ATTEMPT_TIMEOUT_S)
+        end = await offset_at(services.requester, queue, "last", None, retry.ATTEMPT_TIMEOUT_S)
+        if first < end:
+            raise Refused(
+                f"topic {route.topic!r} has messages, and growing it to {queues} queues would let "
+                "the new messages of a message group overtake its older ones",
+                hint="`dledger admin resizeTopic` keeps the order, and `dledger admin updateTopic` "
+                "adds queues without a pause",
+            )
 
 
 def _attributes(message_type: MessageType, lowest_priority: int) -> str:

@@ -24,11 +24,16 @@ class UniqueIds:
     def __init__(self, address: str, environment: ClientEnvironment = DEFAULT_ENVIRONMENT) -> None:
         """Create a generator for the host with the IP address *address*."""
         self._address = address
+        self._environment = environment
         self._pid = environment.pid
         self._now_s = environment.now_s
         self._randbits = environment.randbits
         self._count = self._randbits(16)
         self.restart()
+
+    def for_another_thread(self) -> "UniqueIds":
+        """Return a generator with other random bytes. A generator is not thread-safe."""
+        return UniqueIds(self._address, self._environment)
 
     def restart(self) -> None:
         """Choose new random bytes."""

@@ -24,6 +24,7 @@ Invariants:
   waiting for, and their connections are aborted only after `APACHE_SILENCE_TIMEOUT_S`.
 * When the connection breaks, every pending call fails with `ConnectionLost`, and its outcome is
   unknown. `Unreachable` and `ClientClosed` mean that the request was not sent.
+* If `exchange` fails before its request has left the send buffer, the request is never written.
 * If the server violates the protocol, the connection closes immediately with `GarbageReceived`.
 
 See also: `pool` reopens connections, `dead_connections` probes them, and `retry` decides which
@@ -33,6 +34,7 @@ requests to repeat.
 import logging
 import math
 import ssl
+from collections import OrderedDict
 from collections.abc import AsyncIterator, Callable, Collection, Container
 from contextlib import asynccontextmanager
 from functools import partial
@@ -54,6 +56,7 @@ from dledger_py.client.errors import (
     ClientError,
     ConnectionLost,
     GarbageReceived,
+    Indefinite,
     MalformedAnswer,
     ResponseError,
     TlsFailed,
@@ -239,7 +242,8 @@ class Connection:
         self._write_needed = self._new_event()
         self._sweep_needed = anyio.Event()
         self._sweep_due = -math.inf  # A call with an earlier deadline must set `_sweep_needed`.
-        self._capacity_freed = anyio.Event()
+        self._waiters: OrderedDict[object, pending_call.Event] = OrderedDict()
+        """The callers that wait for capacity. Only the first is woken, and it wakes the next."""
         self._idle = self._new_event()
         self._ended = anyio.Event()
         self._reason: Callable[[], ClientError] | None = None
@@ -247,7 +251,7 @@ class Connection:
         self._requests_at_receive = 0
         self.transfers = Transfers()
         self._bytes_until_asking: float = progress.ASK_AFTER_BYTES
-        self._requests = 0
+        self._requests = self._requests_taken = 0
 
     @property
     def closed(self) -> bool:
@@ -332,16 +336,22 @@ class Connection:
 
         The call times out at *deadline* even if a transfer is making progress.
         """
-        if self._out_bytes > OUT_BYTES_MAX or len(self._pending) >= PENDING_MAX:
-            await self.wait_capacity(timeout_s, deadline)
-        now = self._now()
-        due = now + timeout_s
-        call = self._make_call(now, due if due < deadline else deadline, deadline)
-        self._send_request(opaque, data, call)
+        number = math.inf
         try:
+            if self._out_bytes > OUT_BYTES_MAX or len(self._pending) >= PENDING_MAX:
+                await self.wait_capacity(timeout_s, deadline)
+            now, number = self._now(), self._requests
+            due = now + timeout_s
+            call = self._make_call(now, due if due < deadline else deadline, deadline)
+            self._send_request(opaque, data, call)
             return await call.wait()
-        except BaseException:  # On success, the response has already removed the entry.
+        except BaseException as error:  # On success, the response has already removed the entry.
             self._pending.pop(opaque, None)
+            if isinstance(error, Indefinite) and (index := number - self._requests_taken) >= 0:
+                error._was_written = False
+                if index < len(self._out):
+                    self._out_bytes -= len(data)
+                    self._out[int(index)] = b""
             raise
 
     def try_start(
@@ -394,10 +404,10 @@ class Connection:
         data = encode_request(request.code, self.next_opaque(), fields, body, one_way=True)
         self._write_nowait(data)
 
-    async def send_oneway_encoded(self, data: bytes) -> None:
+    async def send_oneway_encoded(self, data: bytes, timeout_s: float = CALL_TIMEOUT_S) -> None:
         """Send the encoded one-way request *data*. **Blocks** while the send buffer is full."""
-        if self._out_bytes > OUT_BYTES_MAX:
-            await self.wait_capacity(CALL_TIMEOUT_S)
+        if self._out_bytes > OUT_BYTES_MAX or self._waiters:
+            await self.wait_capacity(timeout_s)
         self._write_nowait(data)
 
     def respond_nowait(
@@ -456,25 +466,31 @@ class Connection:
         self._requests += 1
 
     async def wait_capacity(self, timeout_s: float, deadline: float = math.inf) -> None:
-        """Wait until the connection is not congested.
+        """Wait until the connection is not congested, and earlier callers have had their turn.
 
         **Raises** CallTimedOut after *timeout_s* without progress, or at *deadline*.
         """
-        started_at = self._now()
-        while self.is_congested:
-            if self._reason is not None:
-                raise self._reason()
-            due = min(max(started_at, self.transfers.progress_at) + timeout_s, deadline)
-            if (remaining_s := due - self._now()) < SWEEP_INTERVAL_S / 10:
-                raise CallTimedOut(
-                    f"cannot send the request within {due - started_at:.3g} s: the connection to "
-                    f"{self.address} is congested"
-                )
-            # Replace the event only if it is set, as other callers may be waiting on it.
-            if self._capacity_freed.is_set():
-                self._capacity_freed = anyio.Event()
-            with anyio.move_on_after(remaining_s):
-                await self._capacity_freed.wait()
+        started_at, caller = self._now(), object()
+        try:
+            while self.is_congested or next(iter(self._waiters), caller) is not caller:
+                if self._reason is not None:
+                    raise self._reason()
+                due = min(max(started_at, self.transfers.progress_at) + timeout_s, deadline)
+                if (remaining_s := due - self._now()) < SWEEP_INTERVAL_S / 10:
+                    raise CallTimedOut(
+                        f"cannot send the request within {due - started_at:.3g} s: the connection "
+                        f"to {self.address} is congested"
+                    )
+                woken = self._waiters[caller] = self._new_event()
+                with anyio.move_on_after(remaining_s):
+                    await woken.wait()
+        finally:
+            self._waiters.pop(caller, None)
+            self._wake_first_waiter()
+
+    def _wake_first_waiter(self) -> None:
+        if self._waiters and not self.is_congested:
+            next(iter(self._waiters.values())).set()
 
     # --- for a server in the same event loop -----------------------------------------------------
 
@@ -494,10 +510,11 @@ class Connection:
     def take_unsent(self) -> bytes:
         """Remove and return the frames that are waiting to be sent."""
         data = b"".join(self._out)
+        self._requests_taken += len(self._out)
         self._out.clear()
         self._out_bytes = 0
-        if not self._capacity_freed.is_set():
-            self._capacity_freed.set()
+        if self._waiters:
+            self._wake_first_waiter()
         return data
 
     def deliver(self, frames: list[Frame]) -> None:
@@ -530,7 +547,7 @@ class Connection:
         self._pending.clear()
         self._out.clear()
         self._out_bytes = 0
-        self._capacity_freed.set()
+        self._wake_first_waiter()
         self._ended.set()
 
     def abort(self, reason: Callable[[], ClientError]) -> None:
@@ -595,8 +612,8 @@ class Connection:
                     transfers.progress_at = self._received_at
             else:
                 self._serve(frame)
-        if not self._capacity_freed.is_set():
-            self._capacity_freed.set()
+        if self._waiters:
+            self._wake_first_waiter()
 
     def _identify(self, software: Software) -> None:
         self.software = software
@@ -662,6 +679,7 @@ class Connection:
                 is_quiet = self._received_at < max(call.sent_at, now - LIVENESS_WINDOW_S)
                 is_silent |= is_quiet and call.sent_at <= now - SILENCE_TIMEOUT_S
             self.transfers.keep_only(self._pending)
+            self._wake_first_waiter()
             silent_s = now - self._received_at
             if self.software is not None and self.software.is_apache:
                 is_silent &= silent_s >= APACHE_SILENCE_TIMEOUT_S

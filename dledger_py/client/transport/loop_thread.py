@@ -78,15 +78,22 @@ class LoopThread:
         """Run a sync or async *function* in the loop and return its result. Ctrl-C cancels it."""
         return self.call_within(None, partial(function, *arguments, **keywords))
 
-    def call_within(self, timeout_s: float | None, function: Callable[[], Any]) -> Any:
-        """Like `call`, for a *function* that ends within *timeout_s* unless the loop is blocked."""
+    def call_within(
+        self, timeout_s: float | None, function: Callable[[], Any], *, may_wait: bool = False
+    ) -> Any:
+        """Like `call`, for a *function* that ends within *timeout_s* unless the loop is blocked.
+
+        With *may_wait*, it may take longer, so only a loop that does not respond is an error.
+        """
         self.check()
         future = self._portal.start(function)
         try:
-            if timeout_s is not None and not (
+            while timeout_s is not None and not (
                 future.ends_within(as_lock_timeout(max(0, timeout_s) + GRACE_S))
                 or future.ends_within(BLOCKED_LOOP_S)  # The whole process may have been frozen.
             ):
+                if may_wait and self._portal.start(lambda: None).ends_within(BLOCKED_LOOP_S):
+                    continue
                 raise CallTimedOut(
                     f"the client's event loop did not complete the call within {timeout_s:.3g} s",
                     hint="other code may be blocking that loop",

@@ -12,6 +12,7 @@ from attrs import evolve, frozen
 from dledger_py.client.queues import Queue
 from dledger_py.remoting.commands.json_bodies import MalformedBody, decode_body
 from dledger_py.remoting.commands.queue_lists import queue_counts
+from dledger_py.remoting.commands.routes import COMPACTED, PRIORITIES
 from dledger_py.remoting.commands.routes import TopicRoute as RouteBody
 from dledger_py.remoting.commands.topics import PERM_READ, PERM_WRITE
 
@@ -57,6 +58,9 @@ class TopicRoute:
     """The broker groups in `key_queues` that are down or closed."""
     inherited: bool = False
     """Whether the topic does not exist yet, in which case the route comes from the template."""
+    has_priorities: bool | None = None
+    """Whether the topic has the type PRIORITY, or None if the name server does not say."""
+    is_compacted: bool = False
 
     @property
     def addresses(self) -> tuple[str, ...]:
@@ -84,7 +88,7 @@ def parse_route(topic: str, body: bytes) -> TopicRoute:
     queue_entries.sort(key=lambda queues: queues.broker_name)
     writable = {q.broker_name: q.write_queue_nums for q in queue_entries if q.perm & PERM_WRITE}
     readable = {q.broker_name: q.read_queue_nums for q in queue_entries if q.perm & PERM_READ}
-    listed = queue_counts(route_body)
+    listed, traits = queue_counts(route_body), route_body.traits
     return TopicRoute(
         topic=topic,
         groups=groups,
@@ -92,6 +96,8 @@ def parse_route(topic: str, body: bytes) -> TopicRoute:
         read_queues=_queues(topic, readable),
         key_queues=_queues(topic, listed),
         unwritable_brokers=frozenset(listed.keys() - writable.keys()),
+        has_priorities=None if traits is None else PRIORITIES in traits,
+        is_compacted=COMPACTED in (traits or ()),
     )
 
 

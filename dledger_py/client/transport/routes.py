@@ -112,6 +112,8 @@ class RouteCache:
         """The number of cached routes that contain each broker address."""
         self.creators: dict[str, Callable[[], Awaitable[None]]] = {}
         """The topics that the template does not suit. Each function creates its missing topic."""
+        self.on_keys_moved: Callable[[TopicRoute], None] | None = None
+        """Called with a topic's first route, and with each one that has another queue list."""
         self._lookups: dict[str, _Lookup] = {}
         self._is_doubted = False
         """Whether a route has been refreshed since the name servers were last compared."""
@@ -198,6 +200,8 @@ class RouteCache:
             self._route_counts.update(route.addresses)
             self._route_counts = +self._route_counts
             self._routes[topic] = route
+            if self.on_keys_moved and (old_route and old_route.key_queues) != route.key_queues:
+                self.on_keys_moved(route)
             return route
         except ClientError as error:
             lookup.failure = error
@@ -265,8 +269,8 @@ class RouteCache:
     async def _query(self, topic: str) -> TopicRoute | None:
         """Return the route, or None if no name server that responds has one."""
         try:
-            body = await self._ask(GetRoute(topic=topic, accept_standard_json_only=True))
-            return parse_route(topic, body)
+            request = GetRoute(topic=topic, accept_standard_json_only=True, ledger_traits=True)
+            return parse_route(topic, await self._ask(request))
         except ValueError as error:
             raise NoRoute(topic, str(error)) from error
         except ResponseError as error:

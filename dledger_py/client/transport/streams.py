@@ -51,7 +51,7 @@ def describe_os_error(error: BaseException) -> str:
     return (error.strerror if has_own_number else os.strerror(error.errno)) or str(error)
 
 
-def reset_on_close(raw_socket: socket.socket | None) -> None:
+def reset_on_close(raw_socket: socket.SocketType | None) -> None:
     """Make closing *raw_socket* discard the undelivered data and reset the connection."""
     if raw_socket is not None:
         with suppress(OSError):  # The socket is already broken, so nothing can arrive.

@@ -25,7 +25,7 @@ from dledger_py.client import (
     UnsupportedCompression,
     job_requests,
 )
-from dledger_py.client.declared_topics import current_queues, keep_priority_topic
+from dledger_py.client.declared_topics import current_queues, keep_priority_topic, optional_priority
 from dledger_py.client.gaps import count_backlog
 from dledger_py.client.sync import Client, Message
 from dledger_py.client.worker_consumer import open_blocking_worker_consumer, postpone, was_run_early
@@ -72,7 +72,7 @@ def publish(
         tag=formats.as_tag(str(headers["task"])) if is_task else None,
         keys=[formats.as_tag(str(headers["id"])), *keys] if is_task else keys,
         delay=due,
-        priority=priority,
+        properties=optional_priority(priority),  # As in RabbitMQ, any queue accepts a priority.
         queue=queue_id,
     )
 

@@ -6,8 +6,13 @@ raw text, so that field must not contain whitespace.
 """
 
 from collections.abc import Mapping
+from typing import Final
 
 from attrs import Factory, frozen
+
+PRIORITIES: Final = "priorities"
+COMPACTED: Final = "compacted"
+"""The values of `TopicRoute.traits`."""
 
 
 @frozen(kw_only=True)
@@ -65,6 +70,10 @@ class TopicRoute:
     incomplete: bool | None = None
     """Whether a broker group that may have the topic is absent, or has had no leader for a while.
     Another name server may then know more. This field is an extension, too.
+    """
+    traits: tuple[str, ...] | None = None
+    """The settings of the topic that a producer must know, or None if they are unknown or were not
+    requested. This field is an extension, too.
     """
 
 

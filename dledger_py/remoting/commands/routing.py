@@ -15,6 +15,7 @@ class GetRoute(Request[None]):
     code = RequestCode.GET_ROUTEINFO_BY_TOPIC
     topic: str
     accept_standard_json_only: bool = False
+    ledger_traits: bool | None = None  # Extension: the response includes `TopicRoute.traits`.
 
 
 @frozen(kw_only=True)

@@ -1,6 +1,9 @@
 """Compares the blocking client's direct sends with those that pass through its event loop."""
 
+import errno
 import signal
+import subprocess
+import sys
 import threading
 from concurrent.futures import ThreadPoolExecutor
 
@@ -135,9 +138,11 @@ def test_no_connection_to_a_silent_server_is_used_again(servers, monkeypatch, is
     assert peers[-1] not in stale
 
 
-def test_the_timeout_that_a_signal_handler_raises_reaches_the_caller(servers):
-    def interrupt(*_):
-        raise TimeoutError("the application's own")
+@pytest.mark.parametrize("number", [(), (errno.ETIMEDOUT,)], ids=["plain", "errno"])
+def test_the_timeout_that_a_signal_handler_raises_reaches_the_caller(servers, number):
+    def interrupt(_signal, frame):
+        is_waiting = frame.f_code.co_name != "_exchange"  # Rarely, the write has not returned yet.
+        raise TimeoutError(*(number if is_waiting else ()), "the application's own")
 
     def stay_silent(_peer, _frame):
         signal.pthread_kill(threading.main_thread().ident, signal.SIGUSR1)
@@ -178,10 +183,54 @@ def test_threads_that_take_either_path_have_distinct_ids_and_their_own_receipts(
         mq.send("t", b"connects")
         sent = [pair for pairs in threads.map(send_many, range(4)) for pair in pairs]
         assert 2 == len(servers.cluster.broker.peers)
-        assert mq._direct._client._ids.make()[:20] != mq._client._ids.make()[:20]
+        assert mq._direct._ids.make()[:20] != mq._client._ids.make()[:20]
     stored = servers.cluster.store.queues["t", 0]
     assert 100 == len({receipt.message_id for _, receipt in sent})
     for body, receipt in sent:
         record = stored[receipt.queue_offset]
         assert body.encode() in record
         assert receipt.message_id.encode() in record
+
+
+PATCHED_SOCKETS = """
+from gevent import monkey
+monkey.patch_socket()
+import sys
+from concurrent.futures import ThreadPoolExecutor
+from dledger_py.client.sync import connect
+
+with connect(sys.argv[1]) as mq, ThreadPoolExecutor(1) as thread:
+    for _ in range(2):
+        mq.send("t", b"from the main thread")
+    thread.submit(mq.send, "t", b"from another thread").result()
+    assert any(mq._direct._sockets.values())
+"""
+
+DAEMON = """
+import gc, os, sys
+from dledger_py.client.sync import connect
+
+def start(backend):
+    with connect(sys.argv[1], backend=backend) as mq:
+        for _ in range(2):
+            mq.send("t", b"from the parent")
+        if os.fork():
+            assert 0 == os.wait()[1]
+            return None
+        os.closerange(3, 64)
+        return [os.open(os.devnull, os.O_RDONLY) for _ in range(3, 64)]
+
+for backend in ("trio", "asyncio"):
+    if descriptors := start(backend):
+        gc.collect()
+        for descriptor in descriptors:
+            os.fstat(descriptor)
+        os._exit(0)
+"""
+
+
+@pytest.mark.parametrize("program", [PATCHED_SOCKETS, DAEMON], ids=["gevent", "daemon"])
+def test_the_socket_belongs_to_no_thread_and_to_no_forked_child(servers, program):
+    command = [sys.executable, "-W", "ignore", "-c", program, servers.address]
+    done = subprocess.run(command, capture_output=True, text=True, timeout=60, check=False)
+    assert (0, "") == (done.returncode, done.stderr)

@@ -13,7 +13,7 @@ from attrs import define, field
 from dledger_py.client import ClientError, QuotaExceeded, SendRefused, SendUncertain, connect
 from dledger_py.client.bodies import decompress_body
 from dledger_py.client.errors import ConnectionLost
-from dledger_py.client.produce.encoded_send import encode_message
+from dledger_py.client.produce.encoded_send import encode_send
 from dledger_py.client.produce.key_order import KeyOrder
 from dledger_py.client.transport import retry
 from dledger_py.client.transport.connection import Connection
@@ -224,7 +224,7 @@ class DistantBroker:
         async def send(number, width=1, timeout_s=20, **options):
             body = b"%*d" % (width, number)
             defaults = {"group": "k", "properties": None, "queue": None, "compression": None}
-            encoded = encode_message(str(number), "t", body, None, (), **defaults | options)
+            encoded = encode_send(str(number), "t", body, **defaults | options)
             try:
                 await order.send(encoded, timeout_s)
             except ClientError as error:

@@ -492,11 +492,11 @@ async def test_a_batch_is_stored_together_and_each_message_has_an_id() -> None:
 async def test_a_one_way_message_is_written_before_the_client_closes() -> None:
     async with running_cluster() as cluster:
         async with connect(cluster.names.address) as mq:
-            unique_id = await mq.send_oneway("t", b"body")
-        await cluster.broker.wait_for(lambda: bool(cluster.store.unique_ids))
+            unique_ids = [await mq.send_oneway("t", b"body") for _ in range(2)]
+        await cluster.broker.wait_for(lambda: len(cluster.store.unique_ids) == 2)
 
-    assert cluster.store.unique_ids == [unique_id]
-    assert cluster.broker.requests_of(SEND)[0].is_one_way
+    assert cluster.store.unique_ids == unique_ids
+    assert [False, True] == [frame.is_one_way for frame in cluster.broker.requests_of(SEND)]
 
 
 @on_both_loops

@@ -2,6 +2,7 @@
 
 import pytest
 
+from dledger_py.client import Refused
 from dledger_py.client.sync import connect
 
 
@@ -32,10 +33,12 @@ def test_a_released_message_is_redelivered_without_counting_an_attempt(rocketmq)
             assert 1 == messages.receive(30).delivery_attempt
 
 
-def test_adding_queues_logs_that_message_groups_move(rocketmq, caplog):
+def test_queues_are_not_added_where_a_message_group_could_be_overtaken(rocketmq):
     with connect(rocketmq.address) as mq:
         mq.ensure_topic("Jobs", queues=2, message_type="NORMAL")
-        mq.ensure_topic("Jobs", queues=2, message_type="FIFO")
-        assert "message groups move" not in caplog.text
         mq.ensure_topic("Jobs", queues=3, message_type="FIFO")
-        assert "3 write queues on broker-a instead of 2, so message groups move" in caplog.text
+        mq.send("Jobs", b"deposit", group="account")
+        mq.ensure_topic("Jobs", queues=3, message_type="FIFO")
+        for message_type in ("FIFO", "PRIORITY"):
+            with pytest.raises(Refused, match="resizeTopic"):
+                mq.ensure_topic("Jobs", queues=4, message_type=message_type)

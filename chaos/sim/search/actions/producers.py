@@ -14,6 +14,7 @@ from chaos.sim.search.actions.action import Action
 from chaos.sim.search.model.history import EPOCH_S, LITE_TOPIC, Message
 from chaos.sim.search.stage import Stage
 from dledger_py.client import Client, ClientError, NoNameServer, Outgoing, Receipt, Refused, connect
+from dledger_py.remoting.wire.properties import PRIORITY
 
 
 @frozen(kw_only=True)
@@ -77,7 +78,8 @@ class Send(Action):
         if message.delay_s and self.names_the_time:
             options["delay"] = datetime.fromtimestamp(EPOCH_S + message.due_s, UTC)
         if self.priority and not (message.key or message.delay_s):
-            options["priority"] = self.priority
+            # Like Apache's clients, this also reaches a topic of another type.
+            options["properties"] = {PRIORITY: str(self.priority)}
         as_batch = self.as_batch and not (is_plain or message.delay_s or message.is_idempotent)
         receipt = await send(stage, client, message, as_batch=as_batch, **options)
         if message.is_idempotent:
