@@ -14,9 +14,8 @@ from datetime import datetime, timedelta
 from typing import Literal
 
 import anyio
-import msgspec
 
-from dledger_py.client.bodies import BODY_BYTES_MAX, NO_JSON, compress_bodies, encode_body
+from dledger_py.client.bodies import NO_JSON
 from dledger_py.client.consume.assignment import Services
 from dledger_py.client.consume.pull_budget import PREFETCH_BYTES_MAX, checked_limit
 from dledger_py.client.consumer import Consumer, open_consumer
@@ -40,9 +39,12 @@ from dledger_py.client.pop.consumer import PopConsumer, open_pop_consumer
 from dledger_py.client.pop.lite_consumer import LiteConsumer, open_lite_consumer
 from dledger_py.client.pop.lite_subscriptions import checked_names
 from dledger_py.client.pop.options import OrderBy, pop_options
-from dledger_py.client.produce.encoded_send import EncodedSend, encode_message, parse_receipt
-from dledger_py.client.produce.message_properties import (
-    render_properties,
+from dledger_py.client.produce.admission import Admission, Destination
+from dledger_py.client.produce.encoded_send import (
+    EncodedSend,
+    encode_batch,
+    encode_send,
+    parse_receipt,
 )
 from dledger_py.client.produce.producer import Producer, Sender
 from dledger_py.client.produce.recall import recall
@@ -69,7 +71,6 @@ from dledger_py.client.subscriptions import (
 from dledger_py.client.telemetry.message_trace import PRODUCER_GROUP as TRACE_GROUP
 from dledger_py.client.telemetry.message_trace import TracedProducer, Tracer
 from dledger_py.client.telemetry.metrics import ClientMetrics, MeasuredSender
-from dledger_py.client.telemetry.trace_context import with_context
 from dledger_py.client.transactions import Check, Transaction, TransactionProducer
 from dledger_py.client.transport.connection import Connection
 from dledger_py.client.transport.heartbeats import Heartbeats
@@ -83,7 +84,6 @@ from dledger_py.client.usage import AsyncContext
 from dledger_py.remoting.wire.codes import RequestCode, ResponseCode
 from dledger_py.remoting.wire.compression import Compression
 from dledger_py.remoting.wire.frame import Frame
-from dledger_py.remoting.wire.message import BatchItem, encode_batch_body
 from dledger_py.remoting.wire.properties import CORRELATION_ID
 
 PRODUCER_GROUP = "python-producer"
@@ -131,6 +131,7 @@ class Client:
         self._metrics = metrics
         if metrics is not None:
             self._producer = MeasuredSender(self._producer, metrics)
+        self._admission = Admission(routes, self._ids.make, timeout_s, metrics)
         self._puller = Puller(routes, requester)
         self._membership = Heartbeats(pool, routes, client_id, producer_group)
         self._stable_connections = StableConnections(tasks, pool, routes, self._membership)
@@ -201,7 +202,8 @@ class Client:
         - *json*: a value to send as JSON, instead of *body*. It may contain dataclasses, and attrs,
           msgspec or pydantic objects.
         - *tag*: a label that consumers can filter by.
-        - *keys*: search keys for finding the message later. They must not contain whitespace.
+        - *keys*: search keys for finding the message later. They must not contain whitespace. In a
+          compacted topic, they also choose the queue.
         - *group*: the message group (FIFO key). Messages in the same group go to the same queue.
           They keep the order of the calls, except for concurrent calls with an idempotency key.
         - *properties*: string names and values that consumers can read and filter by.
@@ -211,8 +213,8 @@ class Client:
         - *delay*: a number of seconds, a `timedelta` or a timezone-aware `datetime`. Consumers see
           the message only after that delay or at that time. Until then, you can cancel the message
           with `recall`.
-        - *priority*: 0 or more. In a topic of type PRIORITY, pop consumers receive messages with
-          larger numbers first. The topic has one priority level per queue.
+        - *priority*: 0 or more. Pop consumers receive messages with larger numbers first. The topic
+          must have the type PRIORITY, and has one priority level per queue.
         - *lite_topic*: the lite topic to send to. *topic* is its parent, which must have the type
           LITE. The first message creates the lite topic.
         - *idempotency_key*: a name for this send, such as `"invoice-17"`. For one hour, further
@@ -220,7 +222,8 @@ class Client:
           with `duplicate` set.
         - *compression*: `"zlib"`, or with the `compression` extra, `"lz4"` or `"zstd"`. The body is
           compressed only if that makes it smaller. Consumers decompress it automatically.
-        - *timeout_s*: the total timeout across all attempts. The default is the client's timeout.
+        - *timeout_s*: the total timeout across all attempts. The default is the client's timeout,
+          which does not run while the send waits behind others that succeed.
 
         *priority* and *lite_topic* cannot be combined with each other, or with *group*, *queue* or
         *delay*.
@@ -232,24 +235,28 @@ class Client:
         stored. Raises NoQueue if *queue* does not exist, and ValueError or TypeError if an argument
         is invalid. NoQueue, ValueError and TypeError are raised before anything is sent.
         """
-        encoded = encode_message(
+        line = None
+        if self._admission.is_busy():
+            to = Destination(topic, lite_topic or group, queue, keys, idempotency_key)
+            line, timeout_s = await self._admission.wait(to, timeout_s)
+        encoded = encode_send(
             self._ids.make(),
             topic,
-            encode_body(body, json),
-            tag,
-            keys,
-            group,
-            properties,
-            queue,
-            compression,
-            priority,
-            lite_topic,
-            delay,
-            idempotency_key,
+            body,
+            json=json,
+            tag=tag,
+            keys=keys,
+            group=group,
+            properties=properties,
+            queue=queue,
+            delay=delay,
+            priority=priority,
+            lite_topic=lite_topic,
+            idempotency_key=idempotency_key,
+            compression=compression,
         )
-        frame, stored_queue = await self._producer.send(
-            encoded, timeout_or_default(timeout_s, self._timeout_s)
-        )
+        sending = self._producer.send(encoded, timeout_or_default(timeout_s, self._timeout_s))
+        frame, stored_queue = await self._admission.hold(line, encoded, sending)
         return parse_receipt(encoded, frame, stored_queue)
 
     async def recall(self, receipt: Receipt | str) -> None:
@@ -283,9 +290,11 @@ class Client:
     async def ensure_topic(self, topic: str, *, queues: int, message_type: MessageType) -> None:
         """Create *topic*, or give it the type *message_type* and at least *queues* queues.
 
-        An existing topic keeps its messages and its other settings. Adding queues moves message
-        groups to other queues, which is logged as a warning. The errors are the same as for
-        `create_topic`.
+        An existing topic keeps its messages and its other settings.
+
+        **Raises** Refused instead of adding queues to a topic that has messages, because message
+        groups would move to other queues. An unordered topic may still become a PRIORITY topic
+        with more queues. The other errors are the same as for `create_topic`.
         """
         with within(self._timeout_s, "ensure_topic()"):
             await ensure_topic(self._services, checked_topic(topic), queues, message_type)
@@ -309,48 +318,14 @@ class Client:
         **Raises** the same errors as `send`, TypeError if *messages* is a single message, and
         ValueError if the batch is empty or larger than 4 MiB.
         """
-        if isinstance(messages, str | bytes | bytearray | memoryview | Outgoing):
-            raise TypeError(
-                f"send_batch() expects a sequence of messages, not a single"
-                f" {type(messages).__name__} object; pass a list such as [b'one', b'two'], or use"
-                " send() for one message"
+        line = None
+        if self._admission.is_busy():
+            line, timeout_s = await self._admission.wait(
+                Destination(topic, group, queue), timeout_s
             )
-        if not messages:
-            raise ValueError("the batch is empty; it must contain at least one message")
-        bodies, texts, ids = [], [], []
-        for message in messages:
-            outgoing = message if isinstance(message, Outgoing) else Outgoing(body=message)
-            unique_id = self._ids.make()
-            text = render_properties(
-                unique_id, outgoing.tag, outgoing.keys, group, with_context(outgoing.properties)
-            )
-            ids.append(unique_id)
-            texts.append(text.encode())
-            bodies.append(encode_body(outgoing.body, outgoing.json))
-        sys_flag = 0
-        if compression is not None:
-            bodies, sys_flag = compress_bodies(bodies, compression)
-        body = encode_batch_body([BatchItem(0, *item) for item in zip(bodies, texts, strict=True)])
-        if len(body) > BODY_BYTES_MAX:
-            raise ValueError(
-                f"batch size ({len(body)} bytes) exceeds the limit of {BODY_BYTES_MAX} bytes; "
-                "split it into smaller batches"
-            )
-        encoded = EncodedSend(
-            RequestCode.SEND_BATCH_MESSAGE,
-            checked_topic(topic),
-            ids[0],
-            # RocketMQ 4 would overwrite the id of every message with an id given here.
-            msgspec.json.encode("WAIT\x01true\x02"),
-            body,
-            group,
-            queue,
-            sys_flag,
-            compression=compression,
-        )
-        frame, stored_queue = await self._producer.send(
-            encoded, timeout_or_default(timeout_s, self._timeout_s)
-        )
+        encoded, ids = encode_batch(self._ids.make, topic, messages, group, queue, compression)
+        sending = self._producer.send(encoded, timeout_or_default(timeout_s, self._timeout_s))
+        frame, stored_queue = await self._admission.hold(line, encoded, sending)
         first = parse_receipt(encoded, frame, stored_queue)
         offset_ids = first.offset_message_id.split(",")
         if len(offset_ids) != len(ids):
@@ -389,24 +364,32 @@ class Client:
         """Send one message without waiting for an acknowledgement, and return its unique id.
 
         The message may be lost without the client noticing. The arguments are the same as for
-        `send`.
+        `send`. So that a mistake does not lose every message, the call waits for up to 2 s unless a
+        broker has accepted a similar message in the last 30 s.
 
-        **Raises** ClientError if no broker could be reached.
+        **Raises** ClientError if no broker could be reached, or if the call waited and the broker
+        rejected the message.
         """
-        encoded = encode_message(
+        line = None
+        if self._admission.is_busy():
+            to = Destination(topic, lite_topic or group, queue, keys)
+            line, timeout_s = await self._admission.wait(to, timeout_s)
+        encoded = encode_send(
             self._ids.make(),
             topic,
-            encode_body(body, json),
-            tag,
-            keys,
-            group,
-            properties,
-            queue,
-            compression,
-            priority,
-            lite_topic,
+            body,
+            json=json,
+            tag=tag,
+            keys=keys,
+            group=group,
+            properties=properties,
+            queue=queue,
+            priority=priority,
+            lite_topic=lite_topic,
+            compression=compression,
         )
-        await self._producer.send_oneway(encoded, timeout_or_default(timeout_s, self._timeout_s))
+        timeout_s = timeout_or_default(timeout_s, self._timeout_s)
+        await self._admission.hold(line, encoded, self._producer.send_oneway(encoded, timeout_s))
         return encoded.unique_id
 
     async def request(
@@ -434,31 +417,38 @@ class Client:
         **Raises** NoReply if the request was stored but no reply arrived in time; the request may
         still have been handled. Also raises the same errors as `send`.
         """
+        line = None
+        if self._admission.is_busy():
+            to = Destination(topic, lite_topic or group, queue, keys)
+            line, timeout_s = await self._admission.wait(to, timeout_s)
         remaining_s = timeout_or_default(timeout_s, self._timeout_s)
         deadline = anyio.current_time() + remaining_s
         request_properties = self._requests.properties(remaining_s)
-        all_properties = {**(properties or {}), **request_properties}
-        encoded = encode_message(
+        encoded = encode_send(
             self._ids.make(),
             topic,
-            encode_body(body, json),
-            tag,
-            keys,
-            group,
-            all_properties,
-            queue,
-            compression,
-            priority,
-            lite_topic,
+            body,
+            json=json,
+            tag=tag,
+            keys=keys,
+            group=group,
+            properties={**(properties or {}), **request_properties},
+            queue=queue,
+            priority=priority,
+            lite_topic=lite_topic,
+            compression=compression,
         )
-        with anyio.move_on_after(remaining_s):
-            with suppress(NoRoute, *AUTH_ERRORS):  # the send raises a better error
-                await self._requests.register_for_replies(encoded)
         async with self._requests.expect_reply(request_properties[CORRELATION_ID]) as reply:
-            await self._producer.send(encoded, deadline - anyio.current_time())
+            await self._admission.hold(line, encoded, self._send_request(encoded, deadline))
             with anyio.move_on_after(deadline - anyio.current_time()):
                 return await reply.wait()
         raise NoReply(topic, encoded.unique_id, remaining_s)
+
+    async def _send_request(self, encoded: EncodedSend, deadline: float) -> None:
+        with anyio.CancelScope(deadline=deadline):
+            with suppress(NoRoute, *AUTH_ERRORS):  # the send raises a better error
+                await self._requests.register_for_replies(encoded)
+        await self._producer.send(encoded, deadline - anyio.current_time())
 
     def transaction(
         self,
@@ -495,16 +485,17 @@ class Client:
         do not undo the local transaction.
         """
         all_properties = {**(properties or {}), **self._transactions.properties()}
-        encoded = encode_message(
+        encoded = encode_send(
             self._ids.make(),
             topic,
-            encode_body(body, json),
-            tag,
-            keys,
-            group,
-            all_properties,
-            queue,
-            compression,
+            body,
+            json=json,
+            tag=tag,
+            keys=keys,
+            group=group,
+            properties=all_properties,
+            queue=queue,
+            compression=compression,
             delay=delay,
         )
         context = self._transactions.open(encoded, timeout_or_default(timeout_s, self._timeout_s))

@@ -77,6 +77,9 @@ T = TypeVar("T")
 Check = Callable[[Received], TransactionState]
 """A function that determines the outcome of a transaction. It is called in a worker thread."""
 
+_SENDS = (AsyncClient.send, AsyncClient.send_batch, AsyncClient.send_oneway, AsyncClient.request)
+"""The methods whose default timeout does not run while they wait behind sends that succeed."""
+
 
 def _same_signature_as(
     method: Callable[Concatenate[AsyncClient, P], object],
@@ -340,8 +343,9 @@ class Client:
         timeout_s, remaining_s = self._timeout_of(options), deadlines.remaining_s()
         if method is AsyncClient.send and (direct := self._direct) and direct.lock.acquire(False):
             try:
-                options["timeout_s"] = min(timeout_s, remaining_s)
-                return cast(T, direct.call(*arguments, **options))
+                if not direct.is_busy():
+                    options.pop("timeout_s", None)
+                    return cast(T, direct.send(arguments, options, min(timeout_s, remaining_s)))
             finally:
                 direct.lock.release()
         function: Callable[..., Awaitable[T]] = partial(method, self._client, *arguments, **options)
@@ -350,7 +354,8 @@ class Client:
             if "timeout_s" in (method.__kwdefaults__ or ()):  # A send then reports its own outcome.
                 function, cancel_after_s = partial(function, timeout_s=timeout_s), math.inf
             function = partial(deadlines.run_within, cancel_after_s, function)
-        result: T = self._thread.call_within(timeout_s, function)
+        may_wait = method in _SENDS and remaining_s == math.inf and options.get("timeout_s") is None
+        result: T = self._thread.call_within(timeout_s, function, may_wait=may_wait)
         return result
 
     def _timeout_of(self, options: Mapping[str, Any]) -> float:
@@ -482,7 +487,9 @@ class _ClientContext:
             blocking, producer = Client(self._thread, client), client._producer
             has_plain_sockets = client._services.pool.tls is None and not is_patched_by_gevent()
             if has_plain_sockets and type(producer) is Producer:  # It has no traces or metrics.
-                blocking._direct = DirectSender(self._thread, client, producer)
+                blocking._direct = DirectSender(
+                    self._thread, producer, client._admission, client._ids
+                )
                 stack.callback(blocking._direct.close)
             self._stack = stack.pop_all()
         return blocking
