@@ -278,9 +278,7 @@ class Producer:
         self, encoded: EncodedSend, route: TopicRoute, attempts: Attempts, deadline: float
     ) -> TopicRoute:
         """Apply `topic_rules`, and return the route to use. **Raises** SendRefused."""
-        if (
-            attempts.uncertain
-        ):  # The message may be stored, so it must be neither moved nor refused.
+        if attempts.uncertain:  # The message may be stored, so it is neither moved nor refused.
             return route
         is_declared = route.inherited and route.topic in self._routes.creators
         if encoded.has_priority and topic_rules.ignores_priority(route) and not is_declared:
