@@ -1,48 +1,27 @@
-"""Tracks the threads that outlive a cancelled call, so that its key can wait for them."""
+"""Tracks the threads that outlive an async call, so that its message can wait for them."""
 
 import asyncio
 from collections.abc import Callable
 from concurrent.futures import Executor, Future
 from contextvars import ContextVar
 from functools import partial
-from typing import Any, Final, Self, TypeVar
+from typing import Any, Final, TypeVar
 
 import anyio
 
 T = TypeVar("T")
 
-CHECK_INTERVAL_S: Final = 0.05
+Checks = set[Callable[[], bool]]
+"""Each function returns whether one thread has finished its work for a call."""
 
-_current: ContextVar["AbandonedThreads"] = ContextVar("abandoned threads")
-
-
-class AbandonedThreads:
-    """Collects the threads for which the code in its `with` block calls `record_abandoned`."""
-
-    def __init__(self) -> None:
-        self._checks: set[Callable[[], bool]] = set()
-
-    def __enter__(self) -> Self:
-        self._token = _current.set(self)
-        return self
-
-    def __exit__(self, *_exception: object) -> None:
-        _current.reset(self._token)
-
-    @property
-    def are_running(self) -> bool:
-        return not all(is_finished() for is_finished in self._checks.copy())
-
-    async def wait_finished(self) -> None:
-        for is_finished in self._checks.copy():  # Later ones belong to background tasks.
-            while not is_finished():  # noqa: ASYNC110 (The threads do not know the event loop.)
-                await anyio.sleep(CHECK_INTERVAL_S)
+abandoned_threads: Final = ContextVar[Checks]("abandoned threads")
+"""The threads for which the current call no longer waits."""
 
 
 def record_abandoned(is_finished: Callable[[], bool]) -> None:
     """Record that a thread works for the current call until *is_finished* returns True."""
-    if (threads := _current.get(None)) is not None:
-        threads._checks.add(is_finished)
+    if (threads := abandoned_threads.get(None)) is not None:
+        threads.add(is_finished)
 
 
 def watch_executors() -> None:
@@ -58,7 +37,7 @@ def watch_executors() -> None:
 
 
 class _RunInExecutor:
-    """A loop's `run_in_executor`. Outside of `AbandonedThreads`, it only calls the original."""
+    """A loop's `run_in_executor`. Outside of a handler's call, it only calls the original."""
 
     def __init__(self, loop: asyncio.AbstractEventLoop) -> None:
         self._loop = loop
@@ -67,7 +46,7 @@ class _RunInExecutor:
     def __call__(
         self, executor: Executor | None, func: Callable[..., T], *args: object
     ) -> asyncio.Future[T]:
-        if (threads := _current.get(None)) is None:
+        if (threads := abandoned_threads.get(None)) is None:
             return self._original(executor, func, *args)
         work: Future[Any]
         if executor is None:  # A loop reveals neither its default executor nor that one's futures.
@@ -89,10 +68,8 @@ def _run_as(work: Future[None], function: Callable[..., Any], *arguments: object
         work.set_result(None)
 
 
-def _record_if_abandoned(
-    work: Future[Any], threads: AbandonedThreads, result: asyncio.Future[Any]
-) -> None:
+def _record_if_abandoned(work: Future[Any], threads: Checks, result: asyncio.Future[Any]) -> None:
     if result.cancelled() and not work.cancel():
-        threads._checks.add(work.done)
+        threads.add(work.done)
         # A background task inherits the call's context, and may abandon work indefinitely.
-        work.add_done_callback(lambda finished: threads._checks.discard(finished.done))
+        work.add_done_callback(lambda finished: threads.discard(finished.done))

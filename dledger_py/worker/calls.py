@@ -1,13 +1,11 @@
 """Calls an async function in the event loop, and a plain function in a thread."""
 
 import inspect
-from collections.abc import Awaitable
-from typing import Any
 
 from dledger_py.client import Client, Message
 from dledger_py.client.bridge import Bridge
 from dledger_py.worker.signatures import Argument, Signature
-from dledger_py.worker.threads import Threads
+from dledger_py.worker.threads import ThreadCall, Threads
 
 
 class Caller:
@@ -17,27 +15,25 @@ class Caller:
         self.client = client
         self._bridge = bridge
         self._sync_client = bridge.client(client)
-        self._threads = threads
+        self.threads = threads
 
     async def call_hook(self, signature: Signature) -> None:
         """Call a hook. An async one runs in this task, so handlers inherit its context."""
         if signature.is_async:
             await signature.call(None, None, self.client)
-        elif (rest := await self.call_in_thread(signature, None, None)) is not None:
-            await rest
+            return
+        result = await self.threads.run(signature.call, None, None, self._sync_client)
+        if inspect.isawaitable(result):  # The hook is a decorator of an async function.
+            await result
 
-    async def call_in_thread(
-        self, signature: Signature, body: object, message: Message | list[Message] | None
-    ) -> Awaitable[Any] | None:
-        """Call a plain function, whose thread continues to run after a cancellation.
-
-        If it is a decorator of an async function, return the call that is still to be awaited.
-        """
+    def start_in_thread(
+        self, signature: Signature, body: object, message: Message | list[Message]
+    ) -> ThreadCall:
+        """Start a call of a plain handler."""
         sync_message: object = None
-        if message is not None and signature.takes(Argument.MESSAGE):
+        if signature.takes(Argument.MESSAGE):
             convert = self._bridge.message
             sync_message = (
                 [*map(convert, message)] if isinstance(message, list) else convert(message)
             )
-        result = await self._threads.run(signature.call, body, sync_message, self._sync_client)
-        return result if result is not None and inspect.isawaitable(result) else None
+        return self.threads.start(signature.call, body, sync_message, self._sync_client)

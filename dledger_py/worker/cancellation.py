@@ -20,6 +20,7 @@ import anyio
 import anyio.lowlevel
 
 from dledger_py.library_checks import check_internals
+from dledger_py.worker.abandoned import Checks, abandoned_threads
 
 CLEAN_UP_S: Final = 3.0
 """The time after which a handler's clean-up is cancelled too.
@@ -34,6 +35,10 @@ class AsyncCall:
     def __init__(self, function: Callable[[], Awaitable[object]], timeout_s: float | None) -> None:
         self.error: BaseException | None = None
         """What the function raised, other than the worker's cancellation."""
+        self.raised: BaseException | None = None
+        """What the function raised, which may be that cancellation."""
+        self.threads: Checks = set()
+        """The threads that the function has stopped waiting for."""
         self._function = function
         self._timeout_s = timeout_s
         self._scope = anyio.CancelScope()
@@ -68,11 +73,16 @@ class AsyncCall:
             self.error = self.error or error
 
     async def _call(self) -> None:
+        abandoned_threads.set(self.threads)
         if self._timeout_s is not None:  # Other calls may have delayed the start of this task.
             self._scope.deadline = anyio.current_time() + self._timeout_s
         try:
             with self._scope, self._clean_up:
-                await self._function()
+                try:
+                    await self._function()
+                except BaseException as raised:
+                    self.raised = raised
+                    raise
         except (Exception, SystemExit) as error:
             self.error = error
         except asyncio.CancelledError as error:

@@ -5,17 +5,17 @@ Invariants:
 * A message is acknowledged only after its handler has returned without having been cancelled.
 * A handler's own `nack` or `reject` is treated like raising `Retry` or `Reject` for that message.
 * A message whose handler is cancelled is returned to the broker without counting an attempt.
-  If an ordered call leaves a thread running, it is retried after `EXIT_WAIT_S` instead.
-* An ordered call that exceeds its time limit fails only when its thread has finished.
+* Unless it has succeeded, a call keeps its messages and its slot until its threads have returned or
+  their process has ended. It therefore never runs beside its retry or the next message of its key.
 * A message that has used up its attempts by killing its consumers is rejected without a call.
-* A thread that exceeds its time limit keeps its slot until it returns, so the number of threads
-  never exceeds the handler's concurrency.
+* The frames of a failed call, with their local variables, are freed before its slot is used again.
 """
 
-import asyncio
+import inspect
 import logging
+import math
 import sys
-from collections.abc import Sequence
+from collections.abc import Callable, Iterable, Sequence
 from contextlib import AsyncExitStack
 from functools import partial
 from time import perf_counter
@@ -27,28 +27,33 @@ from dledger_py.client import Message
 from dledger_py.client.failures import Failure, FailureReport
 from dledger_py.client.logs import escaping_logger, short_traceback, shorten
 from dledger_py.client.messages import as_reason
-from dledger_py.client.worker_consumer import postpone, proven_deaths, report_failure
-from dledger_py.worker.abandoned import AbandonedThreads
+from dledger_py.client.pop.left_messages import PoppedMessage, fail_left_message, leave_message
+from dledger_py.client.worker_consumer import (
+    WorkerConsumer,
+    postpone,
+    proven_deaths,
+    report_failure,
+)
 from dledger_py.worker.calls import Caller
-from dledger_py.worker.cancellation import AsyncCall
+from dledger_py.worker.cancellation import CLEAN_UP_S, AsyncCall
 from dledger_py.worker.handlers import Handler
+from dledger_py.worker.host import EXIT_WAIT_S, Host, LeftCall
 from dledger_py.worker.outcomes import Reject, Retry, TimeLimitExceeded, UnknownTask, describe
 from dledger_py.worker.statistics import Counters
-from dledger_py.worker.watchdog import Watchdog
 
 logger = escaping_logger(__name__)
 
-EXIT_WAIT_S: Final = 45.0
-"""How long a key waits for a thread that outlives the drain.
+THREAD_CHECK_INTERVAL_S: Final = 0.05
+"""How often a call looks whether its threads have ended. They do not know the event loop."""
 
-`dledger worker` ends its process at most `SHUTDOWN_TIMEOUT_S` plus `EXIT_MARGIN_S` after the drain.
-"""
+LOG_WAIT_S: Final = 1.0
+"""How long a failed call keeps its slot while its log entry waits for the broker's decision."""
 
 
 class HandlerRunner:
     """Runs one handler. The caller limits how many deliveries are in progress."""
 
-    def __init__(self, handler: Handler, caller: Caller, watchdog: Watchdog | None) -> None:
+    def __init__(self, handler: Handler, caller: Caller, host: Host | None) -> None:
         self.handler = handler
         self.counters = Counters(
             name=handler.name,
@@ -57,7 +62,8 @@ class HandlerRunner:
             concurrency=handler.concurrency,
         )
         self._caller = caller
-        self._watchdog = watchdog
+        self._host = host
+        self._watchdog = host.watchdog if host else None
         self._signature = handler.signature
         self._decode = handler.signature.decode
         self._undecided: set[int] = set()
@@ -101,6 +107,14 @@ class HandlerRunner:
             error.after_s = report.delay_s  # Unlike `Retry`, `nack` accepts a delay of any length.
         return self._failure_report(message, error, report.reason, None)
 
+    def fail_left_call(self, call: LeftCall, consumer: WorkerConsumer) -> None:
+        """Report the time-out of a call whose process has ended."""
+        self.counters.timed_out += 1
+        error = self._time_limit_error()
+        for popped in call.messages:
+            report = self._failure_report(popped.message, error, describe(error), None)
+            fail_left_message(consumer, popped, report)
+
     def _reject_if_fatal(self, message: Message) -> bool:
         """Reject *message* if its consumer died on its last attempt, and return whether it did."""
         attempts = self.handler.attempts
@@ -127,30 +141,32 @@ class HandlerRunner:
         if self._watchdog is not None and counters.in_progress == 1:
             self._watchdog.add(self.handler)
         try:
-            if self.handler.ordered:
-                error = await self._call_in_order(body, argument, messages)
-            elif self._signature.is_async:
-                error = await self._call_async(self._prepare(body, argument))
-            elif self.handler.timeout_s is None:
-                error = await self._call_plain(body, argument)
+            if self._signature.is_async:
+                function = partial(self._signature.call, body, argument, self._caller.client)
+                call = AsyncCall(function, self.handler.timeout_s)
+                error = await self._call_async(call, messages, started_at)
             else:
-                return await self._run_thread_with_limit(body, argument, messages)
-            self._report(self._take_undecided(messages), error)
+                error = await self._call_plain(body, argument, messages, started_at)
         finally:
-            self._undecided.difference_update(map(id, messages))
+            undecided = self._take_undecided(messages)
             counters.in_progress -= 1
             if self._watchdog is not None and not counters.in_progress:
                 self._watchdog.remove(self.handler)
             counters.record_duration(perf_counter() - started_at)
+        if error is None:
+            counters.succeeded += len(undecided)
+        elif (logged := self._report(undecided, error)) is not None:
+            with anyio.move_on_after(LOG_WAIT_S):
+                await logged.wait()
 
-    def _prepare(self, body: object, argument: Any) -> AsyncCall:
-        function = partial(self._signature.call, body, argument, self._caller.client)
-        return AsyncCall(function, self.handler.timeout_s)
-
-    async def _call_async(self, call: AsyncCall) -> BaseException | None:
+    async def _call_async(
+        self, call: AsyncCall, messages: Sequence[Message], started_at: float
+    ) -> BaseException | None:
         """Run *call*, and return the exception with which it failed."""
         try:
             await call.run()
+            if call.error is None and not call.is_timed_out:
+                return None  # It has given up on its threads on purpose.
         except anyio.get_cancelled_exc_class():
             if call.error is not None:
                 logger.warning(
@@ -159,80 +175,83 @@ class HandlerRunner:
                     describe(call.error),
                     exc_info=call.error,
                 )
+            await self._wait_threads(call.threads, messages, started_at + CLEAN_UP_S)
             raise
-        return self._time_out() if call.error is None and call.is_timed_out else call.error
+        if call.error is None:
+            self.counters.timed_out += 1
+            _drop_tracebacks(call.raised)
+        await self._wait_threads(call.threads, messages, started_at + CLEAN_UP_S)
+        return self._time_limit_error() if call.error is None else call.error
 
-    async def _call_plain(self, body: object, argument: Any) -> BaseException | None:
-        """Call the handler in a thread, and return the exception that it raised."""
-        try:
-            rest = await self._caller.call_in_thread(self._signature, body, argument)
-        except (Exception, SystemExit) as error:
-            return error
-        except asyncio.CancelledError as error:
-            is_cancellation = anyio.get_cancelled_exc_class() is asyncio.CancelledError
-            if is_cancellation and ((task := asyncio.current_task()) is None or task.cancelling()):
-                raise
-            return error  # It comes from an event loop in the handler's thread.
-        return None if rest is None else await self._call_async(AsyncCall(lambda: rest, None))
-
-    async def _call_in_order(
-        self, body: object, argument: Any, messages: Sequence[Message]
+    async def _call_plain(
+        self, body: object, argument: Any, messages: Sequence[Message], started_at: float
     ) -> BaseException | None:
-        """Call the handler, and keep later messages from overtaking a thread that it leaves."""
-        with AbandonedThreads() as threads:
-            try:
-                if self._signature.is_async:
-                    error = await self._call_async(self._prepare(body, argument))
-                else:  # It may be a decorator that returns the call of an async function.
-                    error = await self._call_plain(body, argument)
-                # A call that succeeded has given up on its threads on purpose.
-                if error is not None and threads.are_running:
-                    await self._wait_overdue(threads)
-            except anyio.get_cancelled_exc_class():
-                if threads.are_running:
-                    self._retry_after_exit(messages)
+        """Call the handler in a thread, and return the exception that it raised."""
+        call = self._caller.start_in_thread(self._signature, body, argument)
+        limit_s = self.handler.timeout_s
+        try:
+            if limit_s is None:
+                await call.done.wait()
+            else:
+                with anyio.move_on_after(limit_s):
+                    await call.done.wait()
+                if not call.done.is_set():
+                    self.counters.timed_out += 1
+        except anyio.get_cancelled_exc_class():
+            if self._caller.threads.withdraw(call):
                 raise
-        return error
+        if not call.done.is_set():
+            await self._wait_threads([call.done.is_set], messages, started_at)
+        if call.result is None or not inspect.isawaitable(call.result):
+            return call.error
+        # The handler is a decorator that has returned the call of an async function.
+        left_s = None if limit_s is None else started_at + limit_s - perf_counter()
+        return await self._call_async(AsyncCall(lambda: call.result, left_s), messages, started_at)
 
-    async def _wait_overdue(self, threads: AbandonedThreads) -> None:
+    async def _wait_threads(
+        self, threads: Iterable[Callable[[], bool]], messages: Sequence[Message], since: float
+    ) -> None:
+        """Keep *messages* until the *threads* have finished. The time limit starts at *since*.
+
+        The wait can be cancelled only if the worker has a host, which then ends the threads.
+        """
+        if not (checks := list(threads)):  # Those that are added later belong to background tasks.
+            return
+        host, is_overdue = self._host, False
+        overdue_at = since + (self.handler.timeout_s or math.inf)
         self.counters.overdue += 1
         try:
-            await threads.wait_finished()
+            with anyio.CancelScope(shield=host is None):
+                while not all(is_finished() for is_finished in checks):
+                    if not is_overdue and perf_counter() >= overdue_at:
+                        is_overdue = True
+                        self._announce_overdue(messages[0])
+                    await anyio.sleep(THREAD_CHECK_INTERVAL_S)
+        except anyio.get_cancelled_exc_class():
+            if host is not None:
+                left = await _leave_messages(messages)
+                host.leave(
+                    LeftCall(handler_name=self.handler.name, messages=left, is_overdue=is_overdue)
+                )
+            raise
         finally:
             self.counters.overdue -= 1
+            if host is not None and is_overdue:
+                host.overdue_calls -= 1
 
-    def _retry_after_exit(self, messages: Sequence[Message]) -> None:
-        """Report a failure, because the delay of a release ends when its consumer leaves."""
-        for message in self._take_undecided(messages):
-            message.nack(EXIT_WAIT_S, reason="the worker stopped while the handler was running")
-            self.counters.retried += 1
-            logger.warning(
-                "a thread of handler %s is still running, so message %s and its key wait for %g s",
-                self.handler.name,
-                message.message_id,
-                EXIT_WAIT_S,
-            )
-
-    async def _run_thread_with_limit(
-        self, body: object, argument: Any, messages: Sequence[Message]
-    ) -> None:
-        is_overdue = False
-
-        async def fail_at_limit() -> None:
-            nonlocal is_overdue
-            await anyio.sleep(self.handler.timeout_s or 0)
-            is_overdue = True
-            self.counters.overdue += 1
-            self._report(self._take_undecided(messages), self._time_out())
-
-        async with anyio.create_task_group() as timer:
-            timer.start_soon(fail_at_limit)
-            error = await self._call_plain(body, argument)
-            timer.cancel_scope.cancel()
-        if is_overdue:
-            self.counters.overdue -= 1
-        else:
-            self._report(self._take_undecided(messages), error)
+    def _announce_overdue(self, message: Message) -> None:
+        logger.warning(
+            "handler %s has exceeded its time limit of %g s with message %s, %s",
+            self.handler.name,
+            self.handler.timeout_s,
+            message.message_id,
+            "so this process ends after its other calls"
+            if self._host
+            else "which it keeps until its thread returns",
+        )
+        if self._host is not None:
+            self._host.overdue_calls += 1
+            self._host.replace()
 
     def _take_undecided(self, messages: Sequence[Message]) -> list[Message]:
         """Return the *messages* whose outcome is still to be reported, which the caller must do."""
@@ -240,18 +259,15 @@ class HandlerRunner:
         self._undecided.difference_update(map(id, undecided))
         return undecided
 
-    def _time_out(self) -> TimeLimitExceeded:
-        self.counters.timed_out += 1
+    def _time_limit_error(self) -> TimeLimitExceeded:
         return TimeLimitExceeded(f"the time limit of {self.handler.timeout_s:g} s was exceeded")
 
     def _reject_undecodable(self, message: Message, error: Exception) -> None:
         cause = str(error) if type(error) is ValueError else describe(error)
         self._report((message,), Reject(f"cannot decode the body: {cause}"))
 
-    def _report(self, messages: Sequence[Message], error: BaseException | None) -> None:
-        if error is None:
-            self.counters.succeeded += len(messages)
-            return
+    def _report(self, messages: Sequence[Message], error: BaseException) -> anyio.Event | None:
+        """Report a failure. If its traceback is still to be logged, return an event for that."""
         _record_in_span(error)
         reason = describe(error)
         traceback = None if isinstance(error, Reject | Retry) else error
@@ -264,23 +280,30 @@ class HandlerRunner:
                 reason,
                 exc_info=traceback,
             )
-        for message in messages:
+        logged = anyio.Event() if messages and traceback is not None else None
+        for index, message in enumerate(messages):
             if isinstance(error, UnknownTask) and postpone(message, reason):
                 self.counters.retried += 1
                 outcome = "is left for another worker without counting the attempt"
-                self._log_failure(logging.INFO, message, outcome, error, traceback)
-            else:
-                report_failure(message, self._failure_report(message, error, reason, traceback))
-            traceback = None  # One traceback is enough for a batch.
+                self._log_failure(logging.INFO, message, outcome, error, None)
+            else:  # One traceback is enough for a batch.
+                report = self._failure_report(message, error, reason, None if index else logged)
+                report_failure(message, report)
+        if logged is None:
+            _drop_tracebacks(error)
+        return logged
 
     def _failure_report(
         self,
         message: Message,
         error: BaseException,
         reason: str | None,
-        traceback: BaseException | None,
+        logged: anyio.Event | None,
     ) -> FailureReport:
-        """Return a report with the handler's limit and delay, which logs the broker's decision."""
+        """Return a report with the handler's limit and delay, which logs the broker's decision.
+
+        With *logged*, the entry includes the traceback, and the event is then set.
+        """
 
         def on_decided(is_dead_letter: bool) -> None:
             if is_dead_letter:
@@ -293,7 +316,10 @@ class HandlerRunner:
                     logging.INFO if is_requested else logging.WARNING,
                     "will be retried",
                 )
-            self._log_failure(level, message, outcome, error, traceback)
+            self._log_failure(level, message, outcome, error, None if logged is None else error)
+            if logged is not None:
+                _drop_tracebacks(error)
+                logged.set()
 
         delay_s = error.after_s if isinstance(error, Retry) else None
         if delay_s is None:
@@ -331,6 +357,38 @@ async def release(messages: Sequence[Message], cancellation: BaseException) -> N
         for message in messages:
             await stack.enter_async_context(message.ack_on_success())
         raise cancellation
+
+
+async def _leave_messages(messages: Sequence[Message]) -> list[PoppedMessage]:
+    """Hide the unsettled *messages* until this process has ended, and return their deliveries."""
+    left = []
+
+    async def leave(message: Message) -> None:
+        if popped := await leave_message(message, EXIT_WAIT_S):
+            left.append(popped)
+
+    with anyio.CancelScope(shield=True):
+        async with anyio.create_task_group() as tasks:
+            for message in messages:
+                tasks.start_soon(leave, message)
+    return left
+
+
+def _drop_tracebacks(error: BaseException | None) -> None:
+    """Detach *error* and its causes from their frames.
+
+    A frame that refers to its own exception forms a cycle. The garbage collector counts objects and
+    not bytes, so the large variables of many calls would accumulate before it runs. Clearing the
+    frames instead would close a coroutine that has passed the exception on and is still running.
+    """
+    remaining, seen = [error], set()
+    while remaining:
+        if (error := remaining.pop()) is not None and id(error) not in seen:
+            seen.add(id(error))
+            error.with_traceback(None)
+            remaining += (error.__cause__, error.__context__)
+            if isinstance(error, BaseExceptionGroup):
+                remaining += error.exceptions
 
 
 def _record_in_span(error: BaseException) -> None:

@@ -25,10 +25,10 @@ from dledger_py.worker.deliveries import HandlerRunner
 from dledger_py.worker.groups import GroupRunner, hold_time_s, open_consumer
 from dledger_py.worker.handlers import Handler
 from dledger_py.worker.hooks import Hook, start_hooks
+from dledger_py.worker.host import Host, LeftCall
 from dledger_py.worker.options import checked_seconds
 from dledger_py.worker.statistics import WorkerStatistics
 from dledger_py.worker.threads import open_threads
-from dledger_py.worker.watchdog import Watchdog
 
 logger = logging.getLogger(__name__)
 
@@ -36,6 +36,9 @@ RECONNECT_PAUSE_S: Final = 1.0
 
 SHUTDOWN_TIMEOUT_S: Final = 30.0
 """The time limit for the shutdown hooks, so that a hook cannot prevent the program from exiting."""
+
+THREAD_NOTICE_S: Final = 1.0
+"""How long after the drain the worker explains what it is still waiting for."""
 
 Connect = Callable[[], AbstractAsyncContextManager[Client]]
 
@@ -56,13 +59,13 @@ class RunningWorker:
         *,
         invisible_s: float,
         drain_timeout_s: float,
-        watchdog: Watchdog | None = None,
+        host: Host | None = None,
     ) -> None:
         self._handlers = handlers
         self._hooks = hooks
         self._invisible_s = invisible_s
         self._drain_timeout_s = drain_timeout_s
-        self._watchdog = watchdog
+        self._host = host
         self._groups: list[GroupRunner] = []
         self._scope = anyio.CancelScope()
         self._drain = anyio.CancelScope()
@@ -96,6 +99,7 @@ class RunningWorker:
         """Stop accepting messages, and cancel the handlers that exceed *drain_timeout_s*.
 
         The default is the worker's `drain_timeout_s`. Another call can only shorten the drain.
+        A thread cannot be cancelled, so the worker waits for it and keeps its message.
         """
         if drain_timeout_s is None:
             drain_timeout_s = self._drain_timeout_s
@@ -113,6 +117,12 @@ class RunningWorker:
         await self._drained.wait()
         if self._error is not None:
             raise self._error
+
+    def _fail_left_call(self, call: LeftCall) -> None:
+        for group in self._groups:
+            for runner in group.runners:
+                if runner.handler.name == call.handler_name:
+                    runner.fail_left_call(call, group.consumer)
 
     async def _stop_and_drain(self) -> None:
         self.stop()
@@ -154,17 +164,16 @@ class RunningWorker:
     async def _consume(self, caller: Caller) -> None:
         invisible_s, hold_s = self._invisible_s, hold_time_s(self._handlers)
         await check_anyio()
-        if any(handler.ordered for handler in self._handlers):
-            watch_executors()
+        watch_executors()
         async with AsyncExitStack() as consumers:
-            if self._watchdog is not None:
-                consumers.callback(self._watchdog.reset)  # A shutdown hook may block the loop.
+            if self._host and (watchdog := self._host.watchdog):
+                consumers.callback(watchdog.reset)  # A shutdown hook may block the loop.
             for name in dict.fromkeys(handler.group for handler in self._handlers):
                 handlers = [handler for handler in self._handlers if handler.group == name]
                 consumer = await consumers.enter_async_context(
                     open_consumer(self.client, handlers, invisible_s=invisible_s, hold_s=hold_s)
                 )
-                runners = [HandlerRunner(handler, caller, self._watchdog) for handler in handlers]
+                runners = [HandlerRunner(handler, caller, self._host) for handler in handlers]
                 self._groups.append(GroupRunner(consumer, runners))
             self._started.set()
             for handler in self._handlers:
@@ -191,6 +200,10 @@ class RunningWorker:
             await anyio.sleep_forever()
         for group in self._groups:
             group.cancel()
+        await anyio.sleep(THREAD_NOTICE_S)
+        for name, handler in self.statistics().handlers.items():
+            if handler.overdue:
+                logger.warning("the worker stops when the threads of handler %s return", name)
 
     async def _run_group(self, group: GroupRunner) -> None:
         try:

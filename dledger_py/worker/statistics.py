@@ -15,7 +15,7 @@ class HandlerStatistics:
 
     - `name`, `topic`, `group`, `concurrency`: the function's name and its decorator's arguments.
     - `in_progress`: the calls that are running.
-    - `overdue`: the running calls that have exceeded the time limit. Only a thread can be overdue.
+    - `overdue`: the running calls that have timed out or failed, and wait only for a thread.
     - `succeeded`, `retried`, `dead_lettered`: the number of deliveries with each outcome.
     - `timed_out`: the calls that exceeded the time limit.
     - `duration_s`: the total duration of the completed calls.

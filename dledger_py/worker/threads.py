@@ -28,7 +28,6 @@ from attrs import define
 
 from dledger_py.client import open_tasks
 from dledger_py.client.bridge import Event, running_backend
-from dledger_py.worker.abandoned import record_abandoned
 
 IDLE_S: Final = 1.0
 """How long a thread waits for a call before it returns to AnyIO, which ends it some time later."""
@@ -39,21 +38,21 @@ _borrowed_changed: Final = Condition()
 
 
 @define(eq=False)
-class _Call:
+class ThreadCall:
+    """One call of a plain function."""
+
     function: Callable[..., Any]
     arguments: tuple[object, ...]
     context: Context
     done: Event
-    is_abandoned: bool = False
     result: Any = None
     error: BaseException | None = None
 
     def run(self) -> None:
-        if not self.is_abandoned:
-            try:
-                self.result = self.context.run(self.function, *self.arguments)
-            except BaseException as error:
-                self.error = error
+        try:
+            self.result = self.context.run(self.function, *self.arguments)
+        except BaseException as error:
+            self.error = error
 
 
 class Threads:
@@ -64,24 +63,35 @@ class Threads:
         self._new_event, self._call_in_loop = backend.Event, backend.scheduler()
         self._thread_needed = self._new_event()
         self._lock = Lock()  # It protects the remaining attributes.
-        self._queued: deque[_Call] = deque()
-        self._finished: list[_Call] = []
+        self._queued: deque[ThreadCall] = deque()
+        self._finished: list[ThreadCall] = []
         self._idle: list[Lock] = []  # Each idle thread waits for a lock of its own.
         self._is_summoning = False
         self._is_closed = False
 
-    async def run(self, function: Callable[..., Any], *arguments: object) -> Any:
-        """Call *function* in a copy of the task's context. A cancellation abandons the call."""
-        call = _Call(function, arguments, copy_context(), self._new_event())
+    def start(self, function: Callable[..., Any], *arguments: object) -> ThreadCall:
+        """Queue a call of *function* in a copy of the task's context."""
+        call = ThreadCall(function, arguments, copy_context(), self._new_event())
         call.context.run(sniffio.current_async_library_cvar.set, None)  # It may run its own loop.
         with self._lock:
             self._queued.append(call)
             self._summon()
+        return call
+
+    def withdraw(self, call: ThreadCall) -> bool:
+        """Keep *call* from starting, or return False if it has started."""
+        with self._lock:
+            if is_queued := call in self._queued:
+                self._queued.remove(call)
+        return is_queued
+
+    async def run(self, function: Callable[..., Any], *arguments: object) -> Any:
+        """Call *function*, and return its result. A cancellation abandons the call."""
+        call = self.start(function, *arguments)
         try:
             await call.done.wait()
         except BaseException:
-            call.is_abandoned = True
-            record_abandoned(call.done.is_set)
+            self.withdraw(call)
             raise
         if call.error is not None:
             raise call.error
@@ -145,7 +155,7 @@ class Threads:
             elif self._is_closed or not self._wait_summoned(wakeup):
                 return
 
-    def _exchange(self, finished: _Call | None, wakeup: Lock) -> _Call | None:
+    def _exchange(self, finished: ThreadCall | None, wakeup: Lock) -> ThreadCall | None:
         """Pass on the *finished* call, if any, and either take the next call or become idle."""
         must_notify = False
         with self._lock:

@@ -35,6 +35,7 @@ class Watchdog:
     _running: dict[Handler, float] = field(factory=dict, init=False)
     """The time limit of each handler that has a call in progress."""
     _limit_s: float = field(default=math.inf, init=False)
+    _is_final: bool = field(default=False, init=False)
 
     def add(self, handler: Handler) -> None:
         """Note that *handler* has calls in progress."""
@@ -50,6 +51,8 @@ class Watchdog:
 
     def reset(self) -> None:
         """Restart the timer. Call this periodically, to show that the event loop is running."""
+        if self._is_final:
+            return
         was_set = self._limit_s <= _LIMIT_S_MAX
         self._limit_s = min(self._running.values(), default=math.inf)
         if self._limit_s <= _LIMIT_S_MAX:
@@ -57,3 +60,9 @@ class Watchdog:
             faulthandler.dump_traceback_later(timeout_s, exit=True, file=_STDERR)
         elif was_set:
             faulthandler.cancel_dump_traceback_later()
+
+    def end_process(self, after_s: float) -> None:
+        """Set the timer for the last time, so that the process ends whatever its threads do."""
+        if not self._is_final:
+            self._is_final = True
+            faulthandler.dump_traceback_later(after_s, exit=True, file=_STDERR)

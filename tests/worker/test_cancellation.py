@@ -11,7 +11,7 @@ import pytest
 
 from dledger_py.client.sync import Message, connect
 from dledger_py.worker import Worker, cancellation
-from dledger_py.worker.abandoned import AbandonedThreads, watch_executors
+from dledger_py.worker.abandoned import abandoned_threads, watch_executors
 from tests.polling import PATIENCE_S, block_until
 from tests.worker.programs import open_programs
 
@@ -241,42 +241,6 @@ def test_a_shield_of_anyio_is_respected(cancel):
     assert shields
 
 
-@pytest.mark.parametrize("backend", ["asyncio", "trio"])
-@pytest.mark.parametrize("batch", [None, 1])
-def test_a_key_waits_for_a_thread_that_outlives_the_drain(
-    rocketmq, rocketmq_worker, backend, batch
-):
-    old, new, seen = Worker(drain_timeout_s=0), Worker(), []
-    started, may_return = threading.Event(), threading.Event()
-
-    @old.handler("Orders", group="billing", ordered=True, batch=batch)
-    def slow(body: list[bytes] if batch else bytes):
-        started.set()
-        may_return.wait(PATIENCE_S)
-
-    @new.handler("Orders", group="billing", ordered=True)
-    def quick(text: str, message: Message):
-        seen.append((text, message.delivery_attempt))
-
-    rocketmq.create_topic("Orders", queues=1)
-    with connect(rocketmq.address) as mq:
-        for text in "ab":
-            mq.send("Orders", text, group="key")
-    try:
-        with rocketmq_worker(old, backend=backend):
-            block_until(started.is_set)
-        with rocketmq_worker(new) as worker:
-            worker.client.send("Orders", "other", group="other key")
-            rocketmq.clock.advance(seconds=20)
-            worker.wait_idle()
-            assert [("other", 1)] == seen
-            rocketmq.clock.advance(seconds=30)
-            worker.wait_idle()
-    finally:
-        may_return.set()
-    assert [("other", 1), ("a", 2), ("b", 1)] == seen
-
-
 SHOP_WITH_THREADS = """
 import asyncio, threading
 from dledger_py.worker import Worker
@@ -386,11 +350,12 @@ def test_a_key_does_not_wait_for_work_that_was_cancelled_before_it_started():
         loop.set_default_executor(ThreadPoolExecutor(1))
         watch_executors()
         other = loop.run_in_executor(executor=None, func=may_return.wait)
-        with AbandonedThreads() as threads, suppress(TimeoutError):
+        abandoned_threads.set(threads := set())
+        with suppress(TimeoutError):
             async with asyncio.timeout(0):
                 await asyncio.to_thread(calls.append, "late")
         may_return.set()
-        assert not threads.are_running
+        assert not threads
         assert await other
 
     asyncio.run(run())

@@ -117,9 +117,11 @@ def test_a_handler_that_holds_the_gil_beyond_its_lease_runs_once(start, rocketmq
     assert "shop: log\n  | FORGED\\x1b\n" in program.output
 
 
-def test_a_process_that_is_frozen_past_the_time_limit_exits_with_a_traceback(start, rocketmq):
+def test_a_process_that_is_frozen_past_the_time_limit_is_restarted_with_a_traceback(
+    start, rocketmq
+):
     program = start("timeout_s=0.1")
     send(rocketmq, "600")
 
-    assert 1 == program.wait()
+    program.expect("process 1 terminated with exit code 1 and will be restarted")
     program.expect(r'shop.py", line \d+ in bill')

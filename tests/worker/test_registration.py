@@ -101,7 +101,6 @@ def test_the_annotation_determines_the_decoded_body(annotation, expected):
         (good, {"tags": "paid,shipped"}, "Write 'paid"),
         (good, {"from_": "start"}, "from_ must be"),
         (good, {"batch": 10}, "must be a list"),
-        (plain, {"ordered": True, "timeout_s": 1}, "use async def"),
         (unannotated, {}, "'order' of unannotated.. has no annotation"),
         (empty, {}, "needs an annotated parameter"),
         (two_bodies, {}, "'text' of two_bodies.. would be a second body"),

@@ -292,7 +292,7 @@ async def test_a_partial_batch_is_handled_after_its_wait_and_fails_as_a_whole(ro
 
 
 @on_both_loops
-async def test_a_time_limit_cancels_a_task_and_keeps_the_slot_of_a_thread(rocketmq):
+async def test_a_time_limit_cancels_a_task_and_lets_a_thread_decide_its_outcome(rocketmq):
     app, release = Worker(), threading.Event()
     limited = partial(app.handler, "Orders", group="billing", timeout_s=0.01, attempts=1)
 
@@ -307,13 +307,14 @@ async def test_a_time_limit_cancels_a_task_and_keeps_the_slot_of_a_thread(rocket
     async with app.running(rocketmq.address) as running:
         for tag in ("task", "thread"):
             await running.client.send("Orders", tag, tag=tag)
-        expected = ["the time limit of 0.01 s was exceeded"] * 2
-        assert expected == await reasons(rocketmq, b"task", b"thread")
-        assert not running.is_live
+        assert ["the time limit of 0.01 s was exceeded"] == await reasons(rocketmq, b"task")
+        await wait_until(lambda: not running.is_live)
         release.set()
-        await wait_until(lambda: running.is_live)
+        await rocketmq.assert_delivered("Orders", b"thread", to="billing")
+        assert running.is_live
 
-    assert (1, 0) == (counters(running, "thread").timed_out, counters(running, "thread").succeeded)
+    counts = counters(running, "thread")
+    assert (1, 1, 0) == (counts.timed_out, counts.succeeded, counts.dead_lettered)
 
 
 @on_asyncio

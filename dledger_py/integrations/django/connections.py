@@ -48,7 +48,7 @@ def manage_connections(app: Worker) -> None:
     check_internals(
         "asgiref",
         lambda: SyncToAsync.context_to_thread_executor,
-        otherwise="an ordered handler's key does not wait for the query of a cancelled call",
+        otherwise="a retry does not wait for the query of a cancelled call",
     )
     app._create_context = _context_without_locals
     app.around_calls(_around_plain_call)

@@ -4,16 +4,22 @@ Invariant: after a request to stop, the process exits within a bounded time, eve
 blocks the event loop or leaves a thread behind.
 """
 
+import math
+import sys
 import threading
 import time
 from collections.abc import Callable
+from contextlib import suppress
+from functools import partial
 from typing import Any, Final
 
 import anyio
 from attrs import define, field
 
 from dledger_py.client import ClientError, InvalidAddress, Unreachable
+from dledger_py.client.bridge import running_backend
 from dledger_py.worker import RunningWorker, Worker
+from dledger_py.worker.host import LeftCall
 from dledger_py.worker.process.logs import configure_logging, format_traceback, logger
 from dledger_py.worker.process.options import FAILED, UNREACHABLE, USAGE, Options, ProgramFailed
 from dledger_py.worker.process.reports import Report
@@ -33,23 +39,38 @@ EXIT_MARGIN_S: Final = 10.0
 THREAD_WAIT_S: Final = 3.0
 """How long a stopped worker waits for remaining threads. Python would wait for ever."""
 
+DRAIN_CHECK_INTERVAL_S: Final = 0.05
+
 
 @define(eq=False)
 class Application:
-    """The user's `Worker`, with its state in this process."""
+    """The user's `Worker`, with its state in this process. It is the worker's `Host`."""
 
     _options: Options
     _stop: StopRequest
     _process_name: str | None = None
+    _notify_supervisor: Callable[[LeftCall | None], None] = lambda _call: None
+    """Receives None when this process is to be replaced, and later each call that it leaves."""
+    watchdog: Watchdog | None = field(default=None, init=False)
+    overdue_calls: int = field(default=0, init=False)
+    _is_replaced: bool = field(default=False, init=False)
+    _has_left_overdue_call: bool = field(default=False, init=False)
+    _replacement: anyio.Event = field(init=False)
+    _call_in_loop: Callable[[Callable[[], None]], object] = field(init=False)
     _worker: Worker | None = field(default=None, init=False)
     _connection: dict[str, Any] = field(factory=dict, init=False)
     _running: RunningWorker | None = field(default=None, init=False)
-    _watchdog: Watchdog = field(factory=Watchdog, init=False)
+    _timer: Watchdog = field(factory=Watchdog, init=False)
     _heartbeat_s: float | None = field(default=None, init=False)
 
     @property
     def has_started(self) -> bool:
         return self._running is not None
+
+    @property
+    def has_time_limit(self) -> bool:
+        assert self._worker is not None, "`load` comes first"
+        return any(handler.timeout_s for handler in self._worker.handlers)
 
     def load(self) -> None:
         """Import the application and configure logging. **Raises** ProgramFailed."""
@@ -77,7 +98,7 @@ class Application:
             why_not_ready.append("the worker is stopping")
         elif running is None:
             why_not_ready.append("the worker is starting")
-        if running and not running.is_live:
+        if running and not running.is_live and not self._is_replaced:
             why_not_live.append("the worker has failed, or overdue threads occupy a handler")
         blocked_s = 0 if self._heartbeat_s is None else time.monotonic() - self._heartbeat_s
         if blocked_s > BLOCKED_S_MAX:
@@ -91,11 +112,28 @@ class Application:
             why_not_ready=why_not_ready + why_not_live, why_not_live=why_not_live, metrics=metrics
         )
 
+    def replace(self) -> None:
+        self._is_replaced = True
+        self._replacement.set()
+
+    def leave(self, call: LeftCall) -> None:
+        self._timer.end_process(SHUTDOWN_TIMEOUT_S + EXIT_MARGIN_S)
+        if call.is_overdue:
+            self._has_left_overdue_call = True
+            self._notify_supervisor(call)
+
+    def fail_left_call(self, call: LeftCall) -> None:
+        """Report the time-out of a call in a process that has ended. Any thread may call this."""
+        assert self._running is not None
+        with suppress(RuntimeError):  # The event loop has ended.
+            self._call_in_loop(partial(self._running._fail_left_call, call))
+
     async def _run(self, on_started: Callable[[], None]) -> None:
         assert self._worker is not None, "`load` precedes `run`"
         options = self._options
-        if any(handler.timeout_s for handler in self._worker.handlers):
-            self._worker._watchdog = self._watchdog
+        self._replacement, self._call_in_loop = anyio.Event(), running_backend().scheduler()
+        self.watchdog = self._timer if self.has_time_limit else None
+        self._worker._host = self
         try:
             context = self._worker.running(**self._connection)
         except (TypeError, ValueError) as error:
@@ -105,16 +143,33 @@ class Application:
             async with context as running:
                 self._running = running
                 tasks.start_soon(self._beat)
+                tasks.start_soon(self._stop_for_replacement, running)
                 on_started()
                 await running.wait()
+            if self._has_left_overdue_call:  # The retry waits for the end of this process.
+                with suppress(OSError, ValueError):
+                    sys.stdout.flush()
+                exit_immediately("a handler has exceeded its time limit", FAILED)
             tasks.cancel_scope.cancel()
+
+    async def _stop_for_replacement(self, running: RunningWorker) -> None:
+        """Once a call is overdue, let the other calls finish, however long they take."""
+        await self._replacement.wait()
+        running.stop(math.inf)
+        self._notify_supervisor(None)
+        while True:
+            await anyio.sleep(DRAIN_CHECK_INTERVAL_S)
+            if _count_calls(running) == self.overdue_calls:
+                running.stop(0)
+                self._stop.request()  # This limits the duration of the shutdown.
+                return
 
     async def _stop_on_request(self, startup: anyio.CancelScope) -> None:
         await self._stop.wait()
         if self._running is None:
             startup.cancel()
             return
-        calls = sum(handler.in_progress for handler in self._running.statistics().handlers.values())
+        calls = _count_calls(self._running)
         # Only the supervisor knows whether this is a reload, or the next signal is the second.
         advice = "" if self._options.is_supervised else "; press Ctrl-C to stop now"
         logger.info("stopping after the calls in progress (%d)%s", calls, advice)
@@ -123,7 +178,7 @@ class Application:
     async def _beat(self) -> None:
         while True:
             self._heartbeat_s = time.monotonic()
-            self._watchdog.reset()
+            self._timer.reset()
             await anyio.sleep(HEARTBEAT_INTERVAL_S)
 
     def _limit_stop(self) -> None:
@@ -135,8 +190,12 @@ class Application:
         exit_immediately(f"the worker did not stop within {limit_s:g} s", FAILED)
 
 
+def _count_calls(running: RunningWorker) -> int:
+    return sum(handler.in_progress for handler in running.statistics().handlers.values())
+
+
 def _abandon_threads() -> None:
-    """End the process if a thread, such as an overdue handler, keeps it from exiting."""
+    """End the process if a thread, such as a plain handler's, keeps it from exiting."""
     time.sleep(THREAD_WAIT_S)
     main_thread = threading.main_thread()
     if any(not thread.daemon and thread is not main_thread for thread in threading.enumerate()):

@@ -1,8 +1,10 @@
 """Both ends of the connection between the supervisor and one worker process.
 
-Three pipes connect them. Nothing is written to the *lifeline*: the child stops gracefully when the
-supervisor's end is closed, whether by the supervisor or by its death. On *reports*, the child first
-sends the outcome of its startup, and then a `Report` for each item that arrives on *requests*.
+Four pipes connect them. The child stops gracefully when the supervisor's end of the *lifeline* is
+closed, whether by the supervisor or by its death. On *reports*, the child first sends the outcome
+of its startup, and then a `Report` for each item that arrives on *requests*. On *notices*, it sends
+None when it needs to be replaced, and then each overdue call. After its exit, another child
+receives those calls on its lifeline.
 """
 
 import multiprocessing
@@ -12,6 +14,7 @@ from contextlib import suppress
 from multiprocessing.connection import Connection
 from typing import Final
 
+from dledger_py.worker.host import LeftCall
 from dledger_py.worker.process.options import Options, ProgramFailed
 from dledger_py.worker.process.reports import Report
 from dledger_py.worker.process.stopping import StopRequest, signals_deferred, stop_child_on_signals
@@ -28,25 +31,41 @@ class Child:
         child_lifeline, self._lifeline = _SPAWN.Pipe(duplex=False)
         child_requests, self._requests = _SPAWN.Pipe(duplex=False)
         self._reports, child_reports = _SPAWN.Pipe(duplex=False)
+        self._notices, child_notices = _SPAWN.Pipe(duplex=False)
         self._lock = threading.Lock()  # It allows one request at a time.
         self._is_response_due = False
         self.has_started = False
         self.failure: ProgramFailed | None = None
         """The reason why the process could not start."""
-        self.process = _SPAWN.Process(
-            target=_main, args=(options, number, child_lifeline, child_requests, child_reports)
-        )
-        with child_lifeline, child_requests, child_reports, signals_deferred():
+        self.needs_replacement = False
+        self.left_calls: list[LeftCall] = []
+        """The overdue calls, whose threads run until the process ends."""
+        pipes = (child_lifeline, child_requests, child_reports, child_notices)
+        self.process = _SPAWN.Process(target=_main, args=(options, number, *pipes))
+        with child_lifeline, child_requests, child_reports, child_notices, signals_deferred():
             self.process.start()
 
     def poll(self) -> int | None:
-        """Receive the outcome of the startup, and return the exit code if the process has ended."""
+        """Receive what the process has sent, and return the exit code if the process has ended."""
         exit_code = self.process.exitcode
         with suppress(EOFError, OSError):
             if not self.has_started and self.failure is None and self._reports.poll():
                 self.failure = self._reports.recv()
                 self.has_started = self.failure is None
+        with suppress(EOFError, OSError):
+            while self._notices.poll():
+                if (call := self._notices.recv()) is not None:
+                    self.left_calls.append(call)
+                self.needs_replacement = self.has_started = True
         return exit_code
+
+    def fail_left_call(self, call: LeftCall) -> bool:
+        """Let the process report the time-out of *call*, or return False if it has exited."""
+        try:
+            self._lifeline.send(call)
+        except OSError:
+            return False
+        return True
 
     def stop(self) -> None:
         """Request a graceful stop."""
@@ -85,7 +104,12 @@ def _unresponsive() -> Report:
 
 
 def _main(
-    options: Options, number: int, lifeline: Connection, requests: Connection, reports: Connection
+    options: Options,
+    number: int,
+    lifeline: Connection,
+    requests: Connection,
+    reports: Connection,
+    notices: Connection,
 ) -> None:
     """Run the application in the child process."""
     stop = StopRequest()
@@ -99,11 +123,17 @@ def _main(
     multiprocessing.set_start_method(None, force=True)
     # Python checks cached bytecode only to the second, so it could miss a quick second edit.
     sys.dont_write_bytecode |= options.reload
-    application = Application(options, stop, process_name=f"process {number}")
+
+    def notify_supervisor(call: LeftCall | None) -> None:
+        with suppress(OSError):
+            notices.send(call)
+
+    application = Application(options, stop, f"process {number}", notify_supervisor)
 
     def watch_lifeline() -> None:
         with suppress(EOFError, OSError):
-            lifeline.recv()
+            while True:
+                application.fail_left_call(lifeline.recv())
         stop.request()
 
     def serve_reports() -> None:

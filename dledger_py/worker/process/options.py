@@ -29,11 +29,13 @@ class Options:
     log_level: str
     load: "Callable[[Options], tuple[Worker, dict[str, Any]]]"
     """Imports the application, and returns it with the arguments for `Worker.running`."""
+    may_have_time_limit: bool = False
+    """Whether even a single process needs a supervisor, which replaces it after a time-out."""
 
     @property
     def is_supervised(self) -> bool:
         """Whether the application runs in child processes."""
-        return self.processes > 1 or self.reload
+        return self.processes > 1 or self.reload or self.may_have_time_limit
 
 
 class ProgramFailed(Exception):

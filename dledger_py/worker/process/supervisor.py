@@ -1,9 +1,10 @@
-"""Runs the application in child processes, and restarts them after a crash or a change of code.
+"""Runs the application in processes, and replaces them after a crash, a time-out or an edit.
 
 Invariants:
 - The supervisor never imports the application.
 - An application that has never started is not retried, because it probably has a mistake that the
   user must correct. The program exits, or with `--reload`, waits for the correction.
+- The time-out of a call is reported only after its process has exited.
 """
 
 import atexit
@@ -18,6 +19,7 @@ from typing import Final
 from attrs import define, evolve, field
 
 from dledger_py.child_processes import describe_exit, restart_delay_s
+from dledger_py.worker.host import LeftCall
 from dledger_py.worker.process.children import Child
 from dledger_py.worker.process.logs import logger
 from dledger_py.worker.process.options import FAILED, USAGE, Options, ProgramFailed
@@ -28,6 +30,9 @@ POLL_INTERVAL_S: Final = 0.05
 """The supervisor polls, because a pipe does not signal a crash if a grandchild has inherited it."""
 
 RESTART_DELAY_MIN_S: Final = 0.5
+
+REPLACED_MAX: Final = 4
+"""How many replaced processes of a slot may be finishing long calls while another one starts."""
 
 WATCH_TIMEOUT_MS: Final = 50
 """How long watchfiles waits before it yields. Its first result shows that it is watching."""
@@ -43,6 +48,9 @@ class Slot:
     """When the current process was started, or when the next one will be."""
     delay_s: float = 0.0
     restarts: int = 0
+    replacements: int = 0
+    replaced: list[Child] = field(factory=list)
+    """The earlier processes that have an overdue call, and are finishing their other calls."""
 
     def describe_exit(self, exit_code: int) -> str:
         return f"process {self.number} terminated with {describe_exit(exit_code)}"
@@ -61,7 +69,10 @@ class Slot:
         restarts = CounterMetricFamily(
             "dledger_worker_restarts", "Unexpected exits of the process.", self.restarts
         )
-        return evolve(report, metrics=[restarts, *report.metrics])
+        replacements = CounterMetricFamily(
+            "dledger_worker_replacements", "Processes ended by a time limit.", self.replacements
+        )
+        return evolve(report, metrics=[restarts, replacements, *report.metrics])
 
 
 @define(eq=False)
@@ -73,6 +84,8 @@ class Supervisor:
     slots: list[Slot] = field(init=False)
     _has_started: bool = field(default=False, init=False)
     """Whether any process has started with the current code."""
+    _left_calls: list[LeftCall] = field(factory=list, init=False)
+    """The overdue calls of the processes that have exited. A running one has to report them."""
 
     def __attrs_post_init__(self) -> None:
         self.slots = [Slot(number) for number in range(1, self._options.processes + 1)]
@@ -106,14 +119,25 @@ class Supervisor:
     def _supervise(self) -> None:
         """Start the processes that are due, and schedule a restart for those that have exited."""
         for slot in self.slots:
+            self._forget_exited(slot)
             child, now_s = slot.child, time.monotonic()
             if child is None:
-                if now_s >= slot.start_at_s and not self._stop.is_requested:
+                is_due = now_s >= slot.start_at_s and len(slot.replaced) <= REPLACED_MAX
+                if is_due and not self._stop.is_requested:
                     slot.child, slot.start_at_s = Child(self._options, slot.number), now_s
                     logger.info("process %d has the pid %s", slot.number, slot.child.process.pid)
                 continue
             exit_code = child.poll()
             self._has_started |= child.has_started
+            if child.needs_replacement:
+                logger.warning("process %d is being replaced after a time-out", slot.number)
+                slot.replaced.append(child)
+                slot.child = None
+                slot.replacements += 1
+                continue
+            if exit_code is None and child.has_started:
+                calls = self._left_calls
+                self._left_calls = [call for call in calls if not child.fail_left_call(call)]
             if exit_code is None or self._stop.is_requested:
                 continue
             slot.child, problem = None, slot.describe_exit(exit_code)
@@ -126,6 +150,13 @@ class Supervisor:
             reason = f": {child.failure.message}" if child.failure else ""
             logger.warning("%s and will be restarted in %g s%s", problem, slot.delay_s, reason)
 
+    def _forget_exited(self, slot: Slot) -> None:
+        """Take over the overdue calls of the replaced processes that have exited."""
+        for child in slot.replaced.copy():
+            if child.poll() is not None:
+                slot.replaced.remove(child)
+                self._left_calls += child.left_calls
+
     def _reload(self, paths: list[str]) -> None:
         others = f" and {len(paths) - 1} more" if len(paths) > 1 else ""
         logger.info("reloading, because %s%s changed", paths[0], others)
@@ -137,12 +168,15 @@ class Supervisor:
     def _stop_children(self) -> list[str]:
         """Stop all processes gracefully, and describe those that failed to."""
         children = [(slot, slot.child) for slot in self.slots if slot.child]
-        for _, child in children:
+        stopping = [child for _, child in children]
+        stopping += [child for slot in self.slots for child in slot.replaced]
+        for child in stopping:
             child.stop()
-        self._wait_exited([child for _, child in children])
+        self._wait_exited(stopping)
         problems = []
         for slot, child in children:
             slot.child, exit_code = None, child.poll()
+            self._left_calls += child.left_calls
             if exit_code and child.has_started:
                 problems.append(f"{slot.describe_exit(exit_code)} while stopping")
         return problems
@@ -150,7 +184,7 @@ class Supervisor:
     def _wait_exited(self, children: list[Child]) -> None:
         """Wait for processes, and acknowledge a request to stop, even one made during a reload."""
         is_acknowledged = False
-        while any(child.poll() is None for child in children):
+        while None in [child.poll() for child in children]:  # Each one may be writing to a pipe.
             if self._stop.is_requested and not is_acknowledged:
                 logger.info("waiting for the processes to stop; press Ctrl-C to stop now")
                 is_acknowledged = True

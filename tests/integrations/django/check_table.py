@@ -250,14 +250,15 @@ def test_a_redelivery_waits_for_a_worker_that_is_alive(shop, monkeypatch):
     assert ["started"] == shop.jobs.calls
 
 
-def test_a_task_that_hangs_past_its_time_limit_fails_and_frees_its_key(shop):
+def test_a_task_past_its_time_limit_fails_only_when_its_process_ends(shop):
     task = shop.task("wait", unique_key="weekly")
     result = task.enqueue()
     with shop.worker(timeout_s=60):
         block_until(lambda: shop.jobs.calls)
         shop.ahead_s += 7200
         shop.own_sweep()
-        shop.own_sweep()
+        assert "RUNNING" == status(result)
+        shop.app._hooks[-1].function.__self__._fail_overdue()
         assert ("FAILED", 1) == (status(result), len(result.errors))
         assert result.id != task.enqueue().id
         shop.jobs.may_finish.set()

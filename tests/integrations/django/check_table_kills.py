@@ -184,3 +184,17 @@ async def test_a_task_runs_once_if_all_brokers_are_killed(shop):
             pass
         runs.append(await shop.count_runs(worker))
     assert 9 * [1] == runs
+
+
+async def test_a_task_that_hangs_past_its_time_limit_ends_with_its_process(shop):
+    steps = shop.example.folder / "steps.py"
+    limited = "handle_tasks(app, attempts=2, backoff=0, timeout_s=2)"
+    hanging = steps.read_text().replace('runs.write("x")', "time.sleep(600)")
+    steps.write_text(hanging.replace("handle_tasks(app)", limited))
+    assert 0 == await trio.to_thread.run_sync(shop.web("").wait)
+
+    worker = shop.example.worker("steps:app")
+    await trio.to_thread.run_sync(worker.expect, "attempt 2 .* dead letter: the time limit")
+
+    check = "assert 2 == len(TaskRecord.objects.get(status='FAILED').worker_ids)"
+    await trio.to_thread.run_sync(shop.example.manage, "shell", "-c", check)

@@ -16,6 +16,7 @@ from copy import copy
 from functools import partial
 from typing import Any, Final, TypeVar
 
+import anyio.to_thread
 from django import db
 from django.tasks import TaskResult
 from django.utils import timezone
@@ -68,8 +69,8 @@ class TableRunner(QueueRunner):
         super().__init__(app, *arguments, **options)
         self._handler = app.handlers[-1]
         self._limit_s = self._handler.timeout_s or math.inf
-        self._running: dict[int, tuple[TaskRecord, bool]] = {}
-        """Each thread's row, and whether this is its last attempt."""
+        self._running: dict[int, tuple[TaskRecord, float]] = {}
+        """Each thread's row, and the time after which the task has timed out for the last time."""
         app.lifespan(self._sweeping)
 
     # --- deliveries ------------------------------------------------------------------------------
@@ -78,6 +79,8 @@ class TableRunner(QueueRunner):
         """Make one attempt if the task's row is waiting for this message."""
         if body.token is None:  # It was enqueued before the project used the table.
             return super().handle(body, message)
+        is_last = message.delivery_attempt >= self.attempts
+        fails_at = time.time() + (self._limit_s if is_last else math.inf)
         if (started := _with_database(partial(self._start, body, message))) is None:
             return
         row, result = started
@@ -92,8 +95,7 @@ class TableRunner(QueueRunner):
                 connection.close()  # The task has left autocommit off.
             _with_database(partial(row.record, result, check_in_s))
 
-        is_last = message.delivery_attempt >= self.attempts
-        self._running[threading.get_ident()] = (copy(row), is_last)  # The sweeps change the copy.
+        self._running[threading.get_ident()] = (copy(row), fails_at)  # The sweeps change the copy.
         try:
             self.run(result, message, save)
         finally:
@@ -139,6 +141,15 @@ class TableRunner(QueueRunner):
             yield
         finally:
             stopped.set()
+        if self._running:  # Only `dledger worker` stops without waiting for its threads.
+            await anyio.to_thread.run_sync(self._fail_overdue, abandon_on_cancel=True)
+
+    def _fail_overdue(self) -> None:
+        """Fail the tasks whose messages become dead letters when this process has ended."""
+        error = TimeLimitExceeded(f"it exceeded its time limit of {self._limit_s:g} s")
+        for row, fails_at in list(self._running.values()):
+            if fails_at <= time.time():
+                _with_database(partial(row.give_up, error))
 
     def _sweep_until(self, stopped: threading.Event) -> None:
         is_behind = has_failed = False
@@ -154,12 +165,8 @@ class TableRunner(QueueRunner):
     def sweep(self) -> bool:
         """Renew, prune and repair the rows, and return whether there are more to handle."""
         rows, now = TaskRecord.rows().filter(backend=self.backend.alias), time.time()
-        for row, is_last in list(self._running.values()):
-            if row.status != Status.RUNNING or row.attempt_s < SWEEP_INTERVAL_S:
-                continue
-            if is_last and row.attempt_s > self._limit_s:  # The worker has made a dead letter.
-                row.give_up(TimeLimitExceeded(f"it exceeded its time limit of {self._limit_s:g} s"))
-            else:
+        for row, _ in list(self._running.values()):
+            if row.status == Status.RUNNING and row.attempt_s >= SWEEP_INTERVAL_S:
                 row.renew(SILENCE_S)
 
         expired = rows.filter(finished_at__lt=timezone.now() - self.backend.keep_finished)
