@@ -25,9 +25,9 @@ import anyio
 
 from dledger_py.client import Message
 from dledger_py.client.failures import Failure, FailureReport
+from dledger_py.client.left_messages import PoppedMessage, fail_left_message, leave_message
 from dledger_py.client.logs import escaping_logger, short_traceback, shorten
 from dledger_py.client.messages import as_reason
-from dledger_py.client.pop.left_messages import PoppedMessage, fail_left_message, leave_message
 from dledger_py.client.worker_consumer import (
     WorkerConsumer,
     postpone,

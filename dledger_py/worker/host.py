@@ -11,7 +11,7 @@ from typing import Final, Protocol
 
 from attrs import frozen
 
-from dledger_py.client.pop.left_messages import PoppedMessage
+from dledger_py.client.left_messages import PoppedMessage
 from dledger_py.worker.watchdog import Watchdog
 
 EXIT_WAIT_S: Final = 45.0

@@ -164,6 +164,13 @@ def test_a_key_continues_only_after_the_process_of_its_hanging_job(
     assert "time limit" in rocketmq.assert_dead_letter("billing").dead_letter_reason
 
 
+def test_a_plain_periodic_job_may_have_a_time_limit():
+    app = Worker()
+    app.periodic("report", every="1h", timeout_s=60)(lambda: None)
+
+    assert (60, True) == (app.handlers[0].timeout_s, app.handlers[0].ordered)
+
+
 @pytest.mark.e2e
 @pytest.mark.sampled(1)
 @pytest.mark.parametrize("ordered", [True, False])

@@ -169,7 +169,7 @@ class Application:
         if self._running is None:
             startup.cancel()
             return
-        calls = _count_calls(self._running)
+        calls = _count_calls(self._running) - self.overdue_calls
         # Only the supervisor knows whether this is a reload, or the next signal is the second.
         advice = "" if self._options.is_supervised else "; press Ctrl-C to stop now"
         logger.info("stopping after the calls in progress (%d)%s", calls, advice)

@@ -1,5 +1,7 @@
 """Lets a delivery outlast the process of its consumer, so that another process can end it.
 
+Only `dledger_py.worker` uses this module. It is not part of the public API.
+
 See also: docs/decisions/time-limits.md.
 """
 
