@@ -15,6 +15,7 @@ from dledger_py.client import Sql, connect
 from dledger_py.readers.environment import DEFAULT_NAME_SERVERS
 from dledger_py.worker.handlers import Handler, check_compatible
 from dledger_py.worker.hooks import Hook, HookKind, check_surrounds, isolate, surround
+from dledger_py.worker.host import Host
 from dledger_py.worker.options import (
     checked_count,
     checked_name,
@@ -25,8 +26,7 @@ from dledger_py.worker.outcomes import RETRY_DELAY_S_MAX
 from dledger_py.worker.periodic import Scheduler, timers_hook, topic_of
 from dledger_py.worker.periodic_schedules import parse_schedule
 from dledger_py.worker.running import RunningWorker, open_worker
-from dledger_py.worker.signatures import Function, UnresolvedAnnotation, is_async, name_of
-from dledger_py.worker.watchdog import Watchdog
+from dledger_py.worker.signatures import Function, UnresolvedAnnotation, name_of
 
 F = TypeVar("F", bound=Callable[..., object])
 L = TypeVar("L", bound=Callable[..., AsyncIterator[None]])
@@ -58,7 +58,7 @@ class Worker:
         self._around: list[Function] = []
         self._create_context: Callable[[], Context] | None = None
         """Set for a Django project. It returns the context for one call of a handler."""
-        self._watchdog: Watchdog | None = None
+        self._host: Host | None = None
         """Set by `dledger worker`. Inside another program, a worker must not end the process."""
 
     @property
@@ -96,8 +96,8 @@ class Worker:
         - *backoff*: the delay before each retry, or a list of delays whose last item repeats. A
           delay is a number of seconds, a `timedelta`, or a text such as `"30s"` or `"1h30m"`.
           Without it, the group's retry policy applies, or by default 1 to 60 s if *ordered*.
-        - *timeout_s*: the time limit of a call. An async handler is cancelled at the limit. A plain
-          handler cannot be interrupted, so it continues while its message is retried.
+        - *timeout_s*: the time limit of a call. An async handler is cancelled at the limit. To stop
+          a plain one, `dledger worker` replaces its process. `running` lets it finish.
         - *ordered*: handle the messages that were sent with the same `group=` one at a time.
         - *batch*: pass a list of at most this many messages to each call.
         - *batch_wait_s*: how long the first message of a batch waits for more.
@@ -168,11 +168,6 @@ class Worker:
 
         def register(function: F) -> F:
             _check_runs_when_called(function)
-            if timeout_s is not None and not is_async(function):
-                raise ValueError(
-                    f"periodic job {name!r} can have timeout_s= only if its function is async; a "
-                    "thread cannot be interrupted, so the next run would overlap it"
-                )
             if any(handler.group == scheduler.topic for handler in self._handlers):
                 raise ValueError(f"the worker already has a periodic job named {name!r}")
             for handler in scheduler.handlers(function, _local_names(2), **options):
@@ -222,7 +217,8 @@ class Worker:
         """Return a context manager that runs the worker in the background.
 
         Leaving the block drains the worker and runs the shutdown hooks. If the block is cancelled,
-        the handlers are cancelled immediately, and their messages are redelivered.
+        async handlers are cancelled immediately, and their messages are redelivered. In both cases,
+        the block waits for the threads of the handlers, which keep their messages.
 
         - *name_servers*, *options*: the arguments of `dledger_py.client.connect`.
         - *connect_wait_s*: how long to keep trying if no name server responds. By default, there
@@ -249,7 +245,7 @@ class Worker:
             [hook if hook.kind == "lifespan" else self._surrounded(hook) for hook in hooks],
             invisible_s=self.invisible_s,
             drain_timeout_s=self.drain_timeout_s,
-            watchdog=self._watchdog,
+            host=self._host,
         )
         options.setdefault("startup_wait_s", 0)  # The worker waits, and warns only once.
         return open_worker(create_worker, partial(connect, name_servers, **options), connect_wait_s)
@@ -263,11 +259,6 @@ class Worker:
         return evolve(item, function=function)
 
     def _add(self, handler: Handler) -> None:
-        if handler.ordered and handler.timeout_s is not None and not is_async(handler.function):
-            raise ValueError(
-                f"plain handler {handler.name}() cannot have both ordered=True and timeout_s=, "
-                "because its thread would continue while later messages are handled; use async def"
-            )
         with suppress(UnresolvedAnnotation):  # The module may define the name further down.
             _ = handler.signature
         for other in self._handlers:

@@ -223,7 +223,7 @@ class PopConsumer:
         self._changed = anyio.Event()
         self._loops = anyio.CancelScope()
         self._failure: ConsumerFailed | None = None
-        self._stopping = self._is_leaving = self._ended = False
+        self._stopping = self._is_leaving = self._ended = self._has_left_messages = False
 
     # --- delivering ------------------------------------------------------------------------------
 
@@ -686,7 +686,8 @@ class PopConsumer:
                 await self._wait_for_reports()
         finally:  # Under asyncio, `Task.cancel` ignores the shield.
             self._ended, deadline = True, anyio.current_time() + CLOSE_TIMEOUT_S
-            await self._services.membership.leave(self.group)
+            if not self._has_left_messages:  # Leaving would end the leases of ordered ones.
+                await self._services.membership.leave(self.group)
         if withheld_messages:
             with anyio.CancelScope(deadline=deadline, shield=True):
                 await self._wait_for_pops(anyio.current_time() + RESPONSE_WAIT_S)
