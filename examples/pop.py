@@ -2,8 +2,8 @@
 
     python examples/pop.py [host:port]
 
-Six workers pop jobs from a topic with four queues. One worker hangs, and its job is redelivered to
-another worker when the invisible time expires.
+Six workers pop jobs from a topic with four queues. One worker hangs until its time limit ends,
+and its job is then redelivered to another worker.
 
 The argument is the name server's address. The default is 127.0.0.1:9876.
 """
@@ -30,14 +30,16 @@ async def main(address: str) -> None:
     async def work(name: str) -> None:
         async with (
             connect(address) as mq,
-            mq.pop_consumer(f"workers-{run}", {TOPIC: run}, concurrency=1, invisible_s=2) as jobs,
+            mq.pop_consumer(f"workers-{run}", {TOPIC: run}, concurrency=1) as jobs,
         ):
             async for job in jobs:
-                if name == "sleeper":
-                    print(f"{name} receives {job.keys[0]} and hangs")
-                    await anyio.sleep_forever()
-                async with job.ack_on_success():
-                    done[job.keys[0]] = name
+                async with job.ack_on_success(retry_after=0):
+                    with anyio.fail_after(2):  # The job stays with this worker while it runs.
+                        if name == "sleeper":
+                            print(f"{name} receives {job.keys[0]} and hangs")
+                            jobs.stop()
+                            await anyio.sleep_forever()
+                        done[job.keys[0]] = name
                 if len(done) == JOBS:
                     complete.set()
 

@@ -189,6 +189,12 @@ class PopOwners(Scheduler[Owner]):
         if owner not in self.due:
             self.schedule(owner)
 
+    def skip_time(self, skipped_ms: int) -> None:
+        """Do not count the time that a test's clock skips as the silence of any consumer."""
+        for owned_pops in self._owned_pops.values():
+            owned_pops.silent_at_ms += skipped_ms
+            owned_pops.held_until_ms += skipped_ms
+
     def has_leases(self, connection: Connection) -> bool:
         """Check whether a connection has messages that it may still be processing."""
         owners = self._owned_pops.keys_with(0, connection.id)

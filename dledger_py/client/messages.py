@@ -7,7 +7,7 @@ from datetime import UTC, datetime, timedelta
 from functools import lru_cache
 from traceback import format_exception_only
 from types import TracebackType
-from typing import Any, NoReturn, Protocol, TypeVar, overload
+from typing import Any, Literal, NoReturn, Protocol, TypeVar, overload
 
 from attrs import define, field, frozen
 from msgspec import Struct
@@ -47,6 +47,9 @@ These names combine a group name and a topic name, so they can be longer than us
 _PRIORITY_TEXT = re.compile(r"[0-9]{1,10}")
 
 T = TypeVar("T")
+
+Outcome = Literal["ack", "nack", "reject", "release"]
+"""The name of a method that settles a message."""
 
 
 def not_a_string(what: str, value: object) -> TypeError:
@@ -134,6 +137,10 @@ class MessageSource(Protocol):
     def group(self) -> str:
         """The name of the consumer group."""
 
+    @property
+    def _retry_after_s_max(self) -> float:
+        """The longest delay that `fail_message` can honour."""
+
     def acknowledge(self, message: "Received") -> None:
         """Record that *message* was handled successfully."""
 
@@ -200,24 +207,37 @@ def report_outcome(
 ) -> bool:
     """Report a handler's outcome to the consumer, and return whether to suppress *error*."""
     if error is None:
+        message._settle("ack")
         source.acknowledge(message)
         return False
     if not isinstance(error, Exception):  # The task was cancelled, or the program is exiting.
+        message._settle("release")
         source.release(message)
         return False
+    first = message._settle("nack")
     source.fail_message(message, after_s, as_reason(error))
     logger.warning(
-        "handling message %s from %s failed on attempt %d",
+        "handling message %s from %s failed on attempt %d%s",
         message.message_id,
         message.queue,
         message.delivery_attempt,
+        f", but its outcome is already {first}()" if first else "",
         exc_info=error,
     )
     return True
 
 
+class _OutcomeSlot:
+    """Has room for a message's outcome, which is not one of its fields. It is unset at first."""
+
+    __slots__ = ("_outcome",)
+
+
+_set_outcome = vars(_OutcomeSlot)["_outcome"].__set__  # This works on a frozen message too.
+
+
 @frozen(kw_only=True)
-class Received:
+class Received(_OutcomeSlot):
     """A received message: the fields and methods that the async and sync clients share.
 
     - `queue_offset`: the message's offset in `queue`.
@@ -226,8 +246,9 @@ class Received:
     - `born_at`, `born_host`: when the message was sent, and from which address.
     - `stored_at`: when the broker stored the message.
 
-    Only the first `ack`, `nack` or `reject` of a delivery takes effect. These methods raise
-    RuntimeError for a message that did not come from a consumer.
+    Only the first `ack`, `nack`, `reject` or `release` of a delivery takes effect, and a different
+    one after it logs a warning. These methods raise RuntimeError for a message that did not come
+    from a consumer.
     """
 
     topic: str
@@ -336,7 +357,10 @@ class Received:
 
         The message is not redelivered once the broker has recorded the acknowledgement.
         """
-        self._checked_source().acknowledge(self)
+        source = self._source or self._checked_source()
+        if first := self._settle("ack"):
+            self._warn_if_contradictory(first, "ack")
+        source.acknowledge(self)
 
     def nack(
         self,
@@ -354,9 +378,13 @@ class Received:
         the message becomes a dead letter. *reason* is then recorded as it is by `reject`. Until
         then, its first 512 bytes are shown as the last error of the retry.
 
-        **Raises** ValueError if *retry_after* is negative.
+        **Raises** ValueError if *retry_after* is negative, or more than 12 hours, or would have to
+        be rounded down to the highest level. The message is then still unsettled.
         """
-        self._checked_source().fail_message(self, as_seconds(retry_after), as_reason(reason))
+        source, text = self._checked_source(), as_reason(reason)
+        after_s = None if retry_after is None else as_retry_delay_s(retry_after, source)
+        self._warn_if_contradictory(self._settle("nack"), "nack")
+        source.fail_message(self, after_s, text)
 
     def reject(self, reason: str | BaseException | None = None) -> None:
         """Send the message to the consumer group's dead-letter queue, without any retries.
@@ -365,11 +393,39 @@ class Received:
         dead letter, and an exception's traceback becomes its `dead_letter_traceback`. Apache's
         brokers record neither.
         """
-        self._checked_source().reject(self, as_reason(reason))
+        source, text = self._checked_source(), as_reason(reason)
+        self._warn_if_contradictory(self._settle("reject"), "reject")
+        source.reject(self, text)
 
     def release(self) -> None:
         """Return an unhandled message, so that it is redelivered without counting a failure."""
-        self._checked_source().release(self)
+        source = self._checked_source()
+        self._warn_if_contradictory(self._settle("release"), "release")
+        source.release(self)
+
+    def _delivered(self) -> "Received":
+        """Return the consumer's own message, of which this one may be a synchronous view."""
+        return self
+
+    def _first_outcome(self) -> Outcome | None:
+        return getattr(self._delivered(), "_outcome", None)
+
+    def _settle(self, outcome: Outcome) -> Outcome | None:
+        """Return the delivery's earlier outcome, or else record *outcome* and return None."""
+        delivered = self._delivered()
+        if (first := getattr(delivered, "_outcome", None)) is None:
+            _set_outcome(delivered, outcome)
+        return first
+
+    def _warn_if_contradictory(self, first: Outcome | None, second: Outcome) -> None:
+        if first not in (None, second):
+            logger.warning(
+                "%s() has no effect on message %s from %s, whose outcome is already %s()",
+                second,
+                self.message_id,
+                self.queue,
+                first,
+            )
 
     def _checked_source(self) -> MessageSource:
         """Return the consumer that delivered this message.
@@ -400,14 +456,19 @@ class Message(Received):
         been called with the exception as the reason. If the block is cancelled, the cancellation
         propagates, and the redelivery does not count as a failure.
         """
-        return _AckScope(self, self._checked_source(), as_seconds(retry_after))
+        source = self._source or self._checked_source()
+        after_s = None if retry_after is None else as_retry_delay_s(retry_after, source)
+        return _AckScope(self, source, after_s)
 
     async def extend(self, duration: float | timedelta | None = None) -> None:
-        """Hide a popped message from other consumers for *duration*, counted from now.
+        """Hide a popped message from other consumers for at least *duration*, counted from now.
 
-        *duration* is a number of seconds or a `timedelta`, and at most 12 hours. The default is the
-        consumer's `invisible_s`. An extension does not count as a retry. It is safe to cancel the
-        call, and to acknowledge the message while the call is in progress.
+        The consumer renews the lease by itself. An extension also lasts while the consumer cannot
+        do that, for example because it cannot reach the broker or has died.
+
+        *duration* is a number of seconds or a `timedelta`, and at most 12 hours. The default and
+        minimum is the consumer's `invisible_s`. An extension does not count as a retry. It is safe
+        to cancel the call, and to acknowledge the message while the call is in progress.
 
         The call has no effect if the message already has an outcome, or if it came from
         `Client.consumer`, whose messages do not expire.
@@ -496,6 +557,15 @@ def checked_number(name: str, value: float) -> float:
     return value
 
 
+def checked_count(name: str, value: int) -> int:
+    """Return *value*, or raise TypeError or ValueError if it is not a positive integer."""
+    if isinstance(value, bool) or not isinstance(value, int):
+        raise TypeError(f"{name} must be an int, not {value!r}")
+    if value < 1:
+        raise ValueError(f"{name} must be at least 1, got {value}")
+    return value
+
+
 def timeout_or_default(timeout_s: float | None, default_s: float) -> float:
     """Return *timeout_s*, or *default_s* if it is None.
 
@@ -511,20 +581,33 @@ def timeout_or_default(timeout_s: float | None, default_s: float) -> float:
     return timeout_s
 
 
-def as_seconds(pause: float | timedelta | None, name: str = "retry_after") -> float | None:
+def as_seconds(pause: float | timedelta, name: str) -> float:
     """Convert the argument *name* to seconds."""
     seconds = pause.total_seconds() if isinstance(pause, timedelta) else pause
-    if seconds is not None and not hasattr(seconds, "__float__"):
+    if isinstance(seconds, bool) or not hasattr(seconds, "__float__"):
         raise TypeError(f"{name} must be a number of seconds or a timedelta, not {pause!r}")
-    if seconds is not None and not seconds >= 0:  # This also rejects NaN.
+    if not float(seconds) >= 0:  # This also rejects NaN.
         raise ValueError(f"{name} must not be negative, got {pause}")
+    return float(seconds)
+
+
+def as_retry_delay_s(retry_after: float | timedelta, source: MessageSource) -> float:
+    """Validate the delay of a retry in the consumer *source*, and convert it to seconds."""
+    seconds, seconds_max = as_seconds(retry_after, "retry_after"), source._retry_after_s_max
+    if seconds > seconds_max:
+        raise ValueError(
+            f"retry_after must be at most {seconds_max / 3600:g} hours in this consumer, got "
+            f"{seconds:g} s; to wait longer, send a delayed message and acknowledge this one"
+        )
     return seconds
 
 
 def as_extension_s(duration: float | timedelta | None) -> float | None:
     """Validate the argument of `Message.extend`, and convert it to seconds."""
+    if duration is None:
+        return None
     seconds = as_seconds(duration, "duration")
-    if seconds is not None and not 0 < seconds <= EXTENSION_S_MAX:
+    if not 0 < seconds <= EXTENSION_S_MAX:
         raise ValueError(f"duration must be more than 0 s and at most 12 hours, got {seconds} s")
     return seconds
 

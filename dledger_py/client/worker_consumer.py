@@ -1,9 +1,4 @@
-"""The pop consumer of `dledger_py.worker` and of Celery. It is not part of the public API.
-
-Unlike an application that iterates over a `PopConsumer`, the worker keeps a message for as long as
-its process lives. It therefore renews its leases, and asks the broker to hold them while the
-process is frozen.
-"""
+"""The pop consumer of `dledger_py.worker` and of Celery. It is not part of the public API."""
 
 import math
 from collections.abc import AsyncIterator, Callable, Mapping, Sequence
@@ -24,10 +19,10 @@ from dledger_py.client.client import Client
 from dledger_py.client.consume.queue_reader import find_offset
 from dledger_py.client.errors import ClientError
 from dledger_py.client.failures import FailureReport
-from dledger_py.client.logs import escaping_logger
 from dledger_py.client.messages import Message, Received
-from dledger_py.client.pop.consumer import PopConsumer
+from dledger_py.client.pop.consumer import RELEASE_DELAY_S, PopConsumer
 from dledger_py.client.pop.handles import PoppedMessage
+from dledger_py.client.pop.leases import HOLD_S_MAX as HOLD_S_MAX
 from dledger_py.client.pop.options import PopOptions, pop_options
 from dledger_py.client.pop.postponements import postpone_popped
 from dledger_py.client.pop.suspects import deaths_of
@@ -47,18 +42,6 @@ from dledger_py.remoting.wire.properties import (
     TIMER_DEQUEUE_MS,
     TIMER_OUT_MS,
 )
-
-logger = escaping_logger(__name__)
-
-EXTENSION_FRACTION: Final = 0.2
-"""How often messages are extended, as a fraction of the invisible time.
-
-A message is first extended after one to two intervals. The remaining time is enough to repeat an
-extension that fails during a leader election.
-"""
-
-HOLD_S_MAX: Final = 12 * 3600.0
-"""The longest time for which brokers hold the leases of a silent consumer."""
 
 ROUTE_TIMEOUT_S: Final = 0.5
 """How long silent name servers delay a tick. This is less than the shortest interval of a job."""
@@ -95,6 +78,8 @@ class WorkerConsumer(PopConsumer):
         )
         self.amend: Callable[[Message, FailureReport], FailureReport] | None = None
         """Adds the settings of the message's handler to the report of a failure."""
+        self.on_released: Callable[[Message], None] | None = None
+        """Is called when a message that was delivered to the worker is released."""
         self._slot_waits: dict[PoppedMessage, anyio.CancelScope] = {}
         self._slot_sharer = evolve(
             self._sharer,
@@ -102,6 +87,20 @@ class WorkerConsumer(PopConsumer):
             waiting=lambda: list(self._slot_waits),
             release=self._release_waiting,
         )
+
+    def __aiter__(self) -> "WorkerConsumer":
+        return self  # A worker settles every message, so its loops need not be watched.
+
+    def _may_have_dropped(self) -> bool:
+        return False
+
+    def release(
+        self, message: Received, after_s: float = RELEASE_DELAY_S, reason: str | None = None
+    ) -> None:
+        popped = self._in_progress.get(id(message))
+        if self.on_released and popped and not popped.has_other_tag:
+            self.on_released(popped.message)
+        super().release(message, after_s, reason)
 
     def _fail(self, message: Received, report: FailureReport) -> None:
         popped = self._in_progress.get(id(message))
@@ -139,32 +138,6 @@ class WorkerConsumer(PopConsumer):
         for popped in messages:
             self._slot_waits.pop(popped).cancel()
             self.release(popped.message, after_s=0.0)
-
-    async def keep_invisible(self) -> None:
-        """Extend the delivered messages that have no outcome yet, until cancelled.
-
-        No extension waits for another, so a silent broker group affects only its own messages.
-        """
-        async with anyio.create_task_group() as extensions:
-            while True:
-                earlier = set(self._in_progress.values())
-                await anyio.sleep(self._invisible_ms / 1000 * EXTENSION_FRACTION)
-                for popped in self._in_progress.values():
-                    is_lost = popped.until == -math.inf
-                    if popped in earlier and not is_lost and not popped.is_renewing:
-                        extensions.start_soon(self._extend_or_warn, popped.message)
-
-    async def _extend_or_warn(self, message: Message) -> None:
-        try:
-            await self.extend(message, None)
-        except ClientError as error:
-            logger.warning(
-                "consumer group %s could not extend the invisible time of message %s, so another "
-                "worker may receive it too: %s",
-                self.group,
-                message.message_id,
-                error,
-            )
 
 
 @asynccontextmanager
@@ -207,7 +180,7 @@ def open_blocking_worker_consumer(
     invisible_s: float,
     acks_late: bool,
 ) -> AbstractContextManager[sync.PopConsumer]:
-    """Like `open_worker_consumer` with `keep_invisible`, for unordered tasks of any duration."""
+    """Like `open_worker_consumer`, for unordered tasks of any duration."""
     manager = open_worker_consumer(
         client._client,
         group,
@@ -218,23 +191,34 @@ def open_blocking_worker_consumer(
         ordered=False,
         hold_s=HOLD_S_MAX,
     )
-    return client._open_consumer(_keeping_invisible(manager, acks_late), sync.PopConsumer)
+    return client._open_consumer(_holding_acks(manager, acks_late), sync.PopConsumer)
 
 
 @asynccontextmanager
-async def _keeping_invisible(
-    manager: AbstractAsyncContextManager[WorkerConsumer], acks_late: bool
+async def _holding_acks(
+    manager: AbstractAsyncContextManager[WorkerConsumer], may_hold: bool
 ) -> AsyncIterator[WorkerConsumer]:
-    async with manager as consumer, open_tasks() as tasks:
-        consumer._outcomes.acknowledger.may_hold = acks_late
-        tasks.start_soon(consumer.keep_invisible, name=f"{consumer.group} extensions")
+    async with manager as consumer:
+        consumer._outcomes.acknowledger.may_hold = may_hold
         yield consumer
 
 
 def report_failure(message: Message, report: FailureReport) -> None:
     """Like `Message.nack`, for a popped message and a report that needs no amendment."""
     assert isinstance(message._source, PopConsumer)
+    message._settle("reject" if report.attempts_max == 0 else "nack")
     PopConsumer._fail(message._source, message, report)
+
+
+def acknowledge_unsettled(message: Message) -> None:
+    """Like `Message.ack`, without a warning if the handler has chosen another outcome."""
+    message._settle("ack")
+    message._checked_source().acknowledge(message)
+
+
+def was_acknowledged(message: Message) -> bool:
+    """Check whether the first outcome of *message* was an acknowledgement."""
+    return message._first_outcome() == "ack"
 
 
 def postpone(message: Received, reason: str) -> bool:
@@ -247,7 +231,9 @@ def postpone(message: Received, reason: str) -> bool:
         return bool(consumer.thread.call(postpone, consumer.message, reason))
     assert isinstance(consumer, PopConsumer)
     popped = consumer._in_progress.get(id(message))
-    return popped is None or postpone_popped(consumer, popped, reason)
+    if is_postponed := popped is None or postpone_popped(consumer, popped, reason):
+        message._settle("release")
+    return is_postponed
 
 
 def proven_deaths(message: Message) -> int:

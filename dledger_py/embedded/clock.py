@@ -180,6 +180,7 @@ class Clock:
         step_end_ms = context.now_ms() + step_ms
         expiring = [queue for queue, until_ms in _tag_expiries(broker) if until_ms <= step_end_ms]
         self._offset.advance(step_ms)
+        broker.pop_owners.skip_time(step_ms)
         self.watch.advanced_to_ms = context.now_ms()
         await self._expire_lite_topics(broker)
         blocked_queues = [key for key, queue in context.state.pops.queues() if queue.order.held]

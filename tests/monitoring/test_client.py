@@ -36,22 +36,38 @@ async def test_sends_and_deliveries_are_measured_until_the_client_closes(address
     registry = CollectorRegistry()
     options = {"metrics": registry, "timeout_s": PATIENCE_S}
     async with connect(address, **options) as sender, connect(address, **options) as mq:
-        await sender.send_batch("Orders", [b"12"] * 4)
+        await sender.send_batch("Orders", [b"12"] * 5)
         with pytest.raises(SendRefused):
             await sender.send("Orders", b"x", timeout_s=0)
         async with getattr(mq, kind)("billing", "Orders", from_="first") as messages:
             (await anext(messages)).ack()
             (await anext(messages)).ack()
             (await anext(messages)).nack(3600)
+            (await anext(messages)).release()
             values = Scraped(generate_latest(registry).decode()).values
 
     assert [1, 1] == values("rocketmq_send_cost_time_count", client_id=sender.client_id)
-    assert [4] == values("rocketmq_delivery_latency_count", consumer_group="billing")
-    assert [3] == values("rocketmq_await_time_count", topic="Orders")
+    assert [5] == values("rocketmq_delivery_latency_count", consumer_group="billing")
+    assert [4] == values("rocketmq_await_time_count", topic="Orders")
     assert [2] == values("rocketmq_process_time_count", invocation_status="success")
     assert [1] == values("rocketmq_process_time_count", invocation_status="failure")
+    assert [1] == values("rocketmq_process_time_count", invocation_status="released")
     assert [2] == values("rocketmq_consumer_cached_bytes")
     assert b"client_id" not in generate_latest(registry)
+
+
+async def test_a_span_shows_how_its_block_has_settled_the_message(address, spans) -> None:
+    outcomes = ["ack", "release", "nack", "reject"]
+    async with connect(address, timeout_s=PATIENCE_S) as mq:
+        await mq.send_batch("Orders", [b"x"] * 4)
+        async with mq.pop_consumer("billing", "Orders") as messages:
+            for outcome in outcomes:
+                async with (await anext(messages)).ack_on_success() as message:
+                    getattr(message, outcome)()
+
+    finished = spans.get_finished_spans()
+    assert outcomes == [span.attributes["dledger.message.outcome"] for span in finished]
+    assert [True, True, False, False] == [span.status.is_ok for span in finished]
 
 
 async def test_a_trace_continues_through_every_kind_of_message(address, spans) -> None:

@@ -14,6 +14,7 @@ Invariants:
   another consumer.
 * A message does not expire before the application has seen it (see `prefetch`). When the
   consumer returns an undelivered message, it asks the broker not to count a delivery attempt.
+* A message does not expire while the application holds it (see `leases`).
 * A message does not wait here while another consumer of the group is idle (see `sharing`).
 * A message with a tag that another consumer of the group subscribes to is returned, not skipped.
 * In ordered mode, each queue's messages are delivered one at a time, and the broker withholds the
@@ -37,7 +38,7 @@ import anyio
 import anyio.lowlevel
 from attrs import asdict
 
-from dledger_py.client.consume.advice import LateFinishDetector, StallDetector
+from dledger_py.client.consume.advice import LoopLag, StallDetector
 from dledger_py.client.consume.assignment import Services
 from dledger_py.client.consume.handover import DRAIN_TIMEOUT_S
 from dledger_py.client.consume.pull_budget import PREFETCH_BYTES_MAX
@@ -53,11 +54,18 @@ from dledger_py.client.errors import (
 )
 from dledger_py.client.failures import FailureReport
 from dledger_py.client.logs import escaping_logger
-from dledger_py.client.messages import Message, Received, timeout_or_default
+from dledger_py.client.messages import (
+    EXTENSION_S_MAX,
+    Message,
+    Received,
+    checked_count,
+    timeout_or_default,
+)
 from dledger_py.client.pop.acks import REPORT_TIMEOUT_S
 from dledger_py.client.pop.extensions import Extender, consumer_closed
 from dledger_py.client.pop.group_tags import GroupTags
 from dledger_py.client.pop.handles import OrderKey, PoppedMessage, parse_messages
+from dledger_py.client.pop.leases import HOLD_S_MAX, LeaseKeeper
 from dledger_py.client.pop.options import PopOptions
 from dledger_py.client.pop.order import PopOrder
 from dledger_py.client.pop.outcomes import OutcomeReporter
@@ -71,7 +79,7 @@ from dledger_py.client.pop.suspects import CHECK_S, SuspectGuard
 from dledger_py.client.pull import LONG_POLL_MARGIN_S
 from dledger_py.client.queues import Queue
 from dledger_py.client.subscriptions import Subscription, pop_consumer_data
-from dledger_py.client.telemetry.metrics import ClientMetrics
+from dledger_py.client.telemetry.metrics import ClientMetrics, Status
 from dledger_py.client.telemetry.probes import Activity, Probe, watched
 from dledger_py.client.transport import retry
 from dledger_py.client.transport.connection import Reply
@@ -133,6 +141,8 @@ class PopConsumer:
     Any number of tasks may iterate over it. Iteration ends after `stop`, or when the `async with`
     block exits. ConsumerFailed is raised if the consumer cannot continue.
     """
+
+    _retry_after_s_max: float = EXTENSION_S_MAX
 
     def __init__(
         self,
@@ -213,7 +223,15 @@ class PopConsumer:
             in_progress=self._in_progress,
         )
         self._stall = StallDetector(group, concurrency)
-        self._lateness = LateFinishDetector(group, invisible_s)
+        self._leases = LeaseKeeper(
+            extender=self._extender,
+            invisible_s=self._invisible_ms / 1000,
+            in_progress=self._in_progress,
+            fail=self._fail,
+            # A blocked event loop loses its leases, unless the broker holds them.
+            sleep=anyio.sleep if hold_s else LoopLag(group).sleep,
+            may_have_dropped=self._may_have_dropped,
+        )
         self._now = running_backend().clock()
         self._receivers = Receivers()
         self._postponing_until = self._now()
@@ -230,8 +248,8 @@ class PopConsumer:
     if not TYPE_CHECKING:  # Type checkers should still reject a plain `for` loop.
         __iter__ = reject_sync_iteration
 
-    def __aiter__(self) -> "PopConsumer":
-        return self
+    def __aiter__(self) -> AsyncIterator[Message]:
+        return self._leases.open_loop(self.__anext__)
 
     async def __anext__(self) -> Message:
         if self._probe is not None:
@@ -274,7 +292,7 @@ class PopConsumer:
 
     def set_concurrency(self, concurrency: int) -> None:
         """Change the limit on unsettled messages. The prefetch window keeps its initial limit."""
-        self._concurrency = concurrency
+        self._concurrency = checked_count("concurrency", concurrency)
         self._notify()
 
     def _next_message(self) -> Message | None:
@@ -326,7 +344,7 @@ class PopConsumer:
 
     def acknowledge(self, message: Received) -> None:
         """Acknowledge *message* to the broker."""
-        if (popped := self._end_delivery(message, success=True)) is not None:
+        if (popped := self._end_delivery(message, "success")) is not None:
             self._outcomes.acknowledge(popped)
             self._advance(popped)
 
@@ -340,7 +358,7 @@ class PopConsumer:
         self, message: Received, after_s: float = RELEASE_DELAY_S, reason: str | None = None
     ) -> None:
         """Redeliver an unhandled message after *after_s* seconds, without counting a failure."""
-        if (popped := self._end_delivery(message)) is not None:
+        if (popped := self._end_delivery(message, "released")) is not None:
             self._release_successors(popped)
             self._outcomes.release([popped], after_s, reason)
             if reason:  # This consumer cannot handle the message.
@@ -353,14 +371,16 @@ class PopConsumer:
     give_back, put_back, give_up = fail_message, release, reject  # These aliases are public.
 
     async def extend(self, message: Received, invisible_s: float | None) -> None:
-        """Hide *message* from other consumers for *invisible_s* seconds from now."""
+        """Hide *message* from other consumers for at least *invisible_s* seconds from now."""
         await anyio.lowlevel.checkpoint()
+        # A shorter lease could expire before its next renewal.
+        invisible_s = max(invisible_s or 0.0, self._invisible_ms / 1000)
         with within(REPORT_TIMEOUT_S, "extend()"):
             while (popped := self._in_progress.get(id(message))) is not None:
                 if self._ended:
                     raise consumer_closed()
                 if not popped.is_renewing:
-                    await self._extender.extend(popped, invisible_s or self._invisible_ms / 1000)
+                    await self._extender.extend(popped, invisible_s)
                     return
                 await self._wait()
 
@@ -374,6 +394,9 @@ class PopConsumer:
         """Send a reply to the request *message*."""
         remaining_s = timeout_or_default(timeout_s, self._services.timeout_s)
         await self._services.replier.reply(message, body, properties, remaining_s)
+
+    def _may_have_dropped(self) -> bool:
+        return self._receivers.count > 0
 
     def _activity(self) -> Activity:
         return Activity(
@@ -402,7 +425,7 @@ class PopConsumer:
     # --- reporting outcomes ----------------------------------------------------------------------
 
     def _fail(self, message: Received, report: FailureReport) -> None:
-        if (popped := self._end_delivery(message)) is None:
+        if (popped := self._end_delivery(message, "failure")) is None:
             if report.on_decided is not None:
                 report.on_decided(False)
         elif report.attempts_max == 0:
@@ -412,17 +435,24 @@ class PopConsumer:
             self._release_successors(popped)
             self._outcomes.fail(popped, report)
 
-    def _end_delivery(self, message: Received, *, success: bool = False) -> PoppedMessage | None:
+    def _end_delivery(self, message: Received, status: Status) -> PoppedMessage | None:
         """End the delivery and return the message's state, or None if it was not in progress."""
-        if self._metrics is not None:
-            self._metrics.completed(message, self.group, success=success)
-        if (tracer := self._services.tracer) is not None:
-            tracer.completed(message, self.group, success=success)
-        self._stall.completed += 1
         popped = self._in_progress.pop(id(message), None)
-        if popped is not None and popped.expires_at < self._now():
-            self._lateness.record(message.message_id)
-        return None if self._ended else popped
+        if self._ended and popped is not None:
+            if status != "released":
+                logger.warning(
+                    "consumer group %s cannot settle message %s, because the consumer has been "
+                    "closed, so it will be redelivered. Settle it inside the consumer's block",
+                    self.group,
+                    message.message_id,
+                )
+            popped, status = None, "failure"
+        if self._metrics is not None:
+            self._metrics.completed(message, self.group, status)
+        if (tracer := self._services.tracer) is not None:
+            tracer.completed(message, self.group, success=status == "success")
+        self._stall.completed += 1
+        return popped
 
     def _advance(self, popped: PoppedMessage) -> None:
         """Announce the free slot. In ordered mode, make the message after *popped* ready."""
@@ -462,6 +492,7 @@ class PopConsumer:
         with self._loops:
             async with anyio.create_task_group() as loops:
                 loops.start_soon(self._maintain_prefetched)
+                loops.start_soon(self._leases.run)
                 await self._routes.run()
 
     def _start_polling(self, queue: Queue, subscription: Subscription) -> None:
@@ -728,7 +759,14 @@ async def open_pop_consumer(
     """Run a pop consumer in *group* for the duration of the block."""
     async with open_tasks() as tasks:
         consumer = PopConsumer(
-            services, tasks, group, subscriptions, now_s=now_s, metrics=metrics, **asdict(options)
+            services,
+            tasks,
+            group,
+            subscriptions,
+            now_s=now_s,
+            metrics=metrics,
+            hold_s=HOLD_S_MAX,
+            **asdict(options),
         )
         async with consumer._popping(tasks):
             yield consumer

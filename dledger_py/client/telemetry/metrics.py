@@ -11,7 +11,7 @@ import time
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import contextmanager
 from functools import partial
-from typing import TYPE_CHECKING, Final, TypeAlias
+from typing import TYPE_CHECKING, Final, Literal, TypeAlias
 from weakref import WeakKeyDictionary, ref
 
 from attrs import define, field, frozen
@@ -26,6 +26,9 @@ if TYPE_CHECKING:
     from prometheus_client import CollectorRegistry
 
 Metrics: TypeAlias = "bool | CollectorRegistry"
+
+Status: TypeAlias = Literal["success", "failure", "released"]
+"""How a delivery has ended."""
 
 TOPICS_MAX: Final = 1000
 """The maximum number of topic labels per client. Any additional topics share the label `(other)`.
@@ -168,10 +171,10 @@ class ClientMetrics:
             self._instruments.waiting.labels(*labels).observe(waited_ms)
         self._in_progress.add(message)
 
-    def completed(self, message: Received, group: str, *, success: bool) -> None:
+    def completed(self, message: Received, group: str, status: Status) -> None:
         """Record the outcome of a delivery. Later calls for the same message are ignored."""
         if (elapsed_ms := self._in_progress.pop_elapsed_ms(message)) is not None:
-            labels = self._labels(message.topic, group, "success" if success else "failure")
+            labels = self._labels(message.topic, group, status)
             self._instruments.process.labels(*labels).observe(elapsed_ms)
 
     def _cache(self, labels: tuple[str, ...]) -> _MessageTimers:

@@ -42,6 +42,7 @@ class ProcessSpan:
 
     _exit_stack: ExitStack | None = None
     _span: "Span"
+    _message: "Received"
 
     def begin(self, message: "Received", group: str) -> None:
         if _API not in sys.modules:
@@ -59,18 +60,30 @@ class ProcessSpan:
                 links=[trace.Link(sender)] if sender.is_valid else [],
                 attributes=_process_attributes(message, group),
             )
-            self._span = stack.enter_context(span)
+            self._span, self._message = stack.enter_context(span), message
             self._exit_stack = stack.pop_all()
 
     def end(self, error: BaseException | None) -> None:
         if self._exit_stack is None:
             return
+        if (outcome := self._message._first_outcome()) is not None:
+            self._record_own_outcome(outcome)
         if error is None:
             self._exit_stack.close()
             return
         if isinstance(error, Exception):  # A cancellation is not a failure.
             self._span.set_attribute("error.type", _error_type(error))
         self._exit_stack.__exit__(type(error), error, error.__traceback__)
+
+    def _record_own_outcome(self, outcome: str) -> None:
+        """Record how the message was settled inside the span."""
+        from opentelemetry.trace import StatusCode
+
+        self._span.set_attribute("dledger.message.outcome", outcome)
+        # A worker has already set a status that describes its handler's exception.
+        status = getattr(self._span, "status", None)
+        if outcome in ("nack", "reject") and (status is None or status.is_unset):
+            self._span.set_status(StatusCode.ERROR, f"the message was settled with {outcome}()")
 
 
 def _process_attributes(message: "Received", group: str) -> dict[str, Any]:

@@ -1,7 +1,10 @@
-"""Tests of `Message.extend` on a real broker in virtual time."""
+"""Tests of `Message.extend` and of automatic renewals on a real broker."""
 
+import time
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import asynccontextmanager
 from datetime import timedelta
+from functools import partial
 
 import pytest
 import trio
@@ -9,6 +12,7 @@ import trio
 from dledger_py.client import ConnectionLost, ConsumerFailed, ResponseError, connect, sync
 from dledger_py.client.transport.queue_requests import QueueRequester
 from dledger_py.remoting.commands.pop import ChangeInvisibleTime
+from tests.polling import block_until
 
 MODES = {
     "unordered": {},
@@ -169,3 +173,46 @@ def test_the_sync_client_extends_too(rocketmq, kind):
             rocketmq.clock.advance(seconds=300)
     rocketmq.assert_delivered("t", b"slow", to="g")
     assert [] == rocketmq.messages("%RETRY%g+t")
+
+
+def test_blocking_loops_keep_a_slow_message_and_lose_a_skipped_one(rocketmq):
+    def work(mode):
+        topic, seen = "Sessions" if mode == "lite" else "Jobs", []
+        if mode == "lite":
+            context = mq.lite_consumer(mode, topic, "a", invisible_s=1)
+        else:
+            context = mq.pop_consumer(mode, topic, invisible_s=1, **MODES[mode])
+        with context as messages:
+            for message in messages:
+                seen.append((message.text, message.delivery_attempt))
+                if seen[-1] == ("slow", 1):
+                    block_until(partial(has_passed, time.monotonic() + 1.6))
+                if seen[-1] == ("skipped", 1):
+                    continue
+                message.ack()
+                if len(seen) == 3:
+                    return seen
+
+    def has_passed(deadline):
+        return time.monotonic() > deadline
+
+    rocketmq.create_topic("Jobs", queues=1)
+    rocketmq.create_topic("Sessions", queues=1, type="LITE")
+    rocketmq.create_group("lite", lite_parent="Sessions")
+    with ThreadPoolExecutor() as pool, sync.connect(rocketmq.address, timeout_s=30) as mq:
+        for body in ("slow", "skipped"):
+            mq.send("Jobs", body, group="a")
+            mq.send("Sessions", body, lite_topic="a")
+        for seen in pool.map(work, [*MODES, "lite"], timeout=30):
+            assert [("slow", 1), ("skipped", 1), ("skipped", 2)] == seen
+
+
+def test_a_delay_above_the_highest_level_is_refused(rocketmq):
+    with sync.connect(rocketmq.address, timeout_s=30) as mq:
+        mq.send("t", "later")
+        with mq.consumer("g", "t", from_="first") as messages:
+            message = messages.receive(30)
+            for method in (message.nack, message.ack_on_success):
+                with pytest.raises(ValueError, match="at most 2 hours"):
+                    method(timedelta(hours=3))
+            message.ack()

@@ -195,7 +195,7 @@ async def test_a_closing_consumer_returns_undelivered_messages() -> None:
     async with harness() as (broker, mq):
         async with mq.pop_consumer("g", "t", ordered=True) as messages:
             (await anext(messages)).ack()
-        assert sorted(broker.changes) == [(1, 15_000), (2, 1)]
+        assert sorted(broker.changes) == [(1, 12_000), (2, 1)]
 
 
 @on_both_loops

@@ -233,6 +233,7 @@ async def test_a_message_whose_invisible_time_expired_is_not_delivered() -> None
     async with harness() as (broker, mq):
         broker.invisible_ms = 0
         async with mq.pop_consumer("g", "t") as messages:
+            messages._hold_s = 0.0  # Like Apache's, this broker does not hold leases.
             while broker.given < 6:
                 assert await receives_nothing(messages)
             assert await receives_nothing(messages)

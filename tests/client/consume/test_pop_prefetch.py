@@ -1,8 +1,9 @@
-"""Tests of prefetched pop messages, using Trio's mock clock and an in-memory broker."""
+"""Tests of prefetched and held pop messages, using Trio's mock clock and an in-memory broker."""
 
 import math
+import re
 from collections import Counter
-from contextlib import asynccontextmanager
+from contextlib import asynccontextmanager, suppress
 from itertools import count, cycle
 from types import SimpleNamespace
 from unittest.mock import AsyncMock, Mock
@@ -12,6 +13,7 @@ import trio
 
 from dledger_py.client.environment import DEFAULT_ENVIRONMENT
 from dledger_py.client.errors import CallTimedOut, ResponseError
+from dledger_py.client.pop import leases
 from dledger_py.client.pop.consumer import open_pop_consumer
 from dledger_py.client.pop.options import pop_options
 from dledger_py.client.queues import Queue
@@ -409,7 +411,7 @@ async def test_the_broker_can_tell_a_retry_from_a_renewal_and_a_release(autojump
     kinds = [(change.offset, change.retry, change.suspend) for change in broker.changes]
     assert [(0, False, False), (0, True, False)] == kinds[:2]
     assert [(1, False, False), (1, None, True)] == [kind for kind in kinds if kind[0] == 1]
-    assert {None} == {change.hold_time for change in broker.changes}
+    assert {43_200_000} == {change.hold_time for change in broker.changes} - {None}
 
 
 @pytest.mark.parametrize("outcome", ["ack", "nack"])
@@ -477,3 +479,170 @@ async def test_held_leases_are_still_used_after_a_freeze(autojump_clock, caplog)
     assert ({}, {1}, "") == (broker.visible_at, set(broker.attempts.values()), caplog.text)
     assert (100_000, 1200) == (broker.last_pop.hold_time, broker.last_pop.poll_time)
     assert {100_000} == {change.hold_time for change in broker.changes if not change.suspend}
+
+
+async def work_in_the_loop(messages, _tasks, work):
+    async for message in messages:
+        await work(message)
+
+
+async def work_in_tasks(messages, tasks, work):
+    async for message in messages:
+        tasks.start_soon(work, message)
+
+
+async def collect_a_batch(messages, _tasks, work):
+    batch = []
+    with trio.move_on_after(3 * INVISIBLE_S):
+        async for message in messages:
+            batch.append(message)  # noqa: PERF401
+    for message in batch:
+        await work(message)
+
+
+async def receive_without_a_loop(messages, tasks, work):
+    while True:
+        tasks.start_soon(work, await anext(messages))
+
+
+@pytest.mark.parametrize("ordered", [False, True])
+@pytest.mark.parametrize(
+    "program", [work_in_the_loop, work_in_tasks, collect_a_batch, receive_without_a_loop]
+)
+async def test_a_job_that_outlasts_its_lease_runs_once(autojump_clock, caplog, program, ordered):
+    async def work(message):
+        await trio.sleep(3 * INVISIBLE_S)
+        message.ack()
+        tasks.cancel_scope.cancel()
+
+    broker = Broker(a=1)
+    async with (
+        client(broker) as consumer,
+        consumer("a", ordered) as messages,
+        trio.open_nursery() as tasks,
+    ):
+        await program(messages, tasks, work)
+
+    assert ({}, 1, "") == (broker.visible_at, broker.attempts["a", 0], caplog.text)
+    assert 12 * 3_600_000 == broker.last_pop.hold_time  # The broker covers a blocked event loop.
+
+
+async def skip_in_the_loop(messages, attempts):
+    async for message in messages:
+        attempts.append(trio.current_time())
+        if len(attempts) < 3:
+            continue
+        return message.ack()
+
+
+async def fail_in_tasks(messages, attempts):
+    async def fail(_message):
+        with suppress(KeyError):
+            raise KeyError
+
+    async with trio.open_nursery() as tasks:
+        for _ in range(2):
+            tasks.start_soon(fail, await anext(messages))
+            attempts.append(trio.current_time())
+        (await anext(messages)).ack()
+        attempts.append(trio.current_time())
+
+
+@pytest.mark.parametrize("ordered", [False, True])
+@pytest.mark.parametrize("program", [skip_in_the_loop, fail_in_tasks])
+async def test_a_dropped_message_is_retried_when_its_lease_ends(
+    autojump_clock, caplog, program, ordered
+):
+    broker, attempts = Broker(a=1), []
+    async with client(broker) as consumer, consumer("a", ordered, concurrency=1) as messages:
+        with trio.fail_after(10 * INVISIBLE_S):
+            await program(messages, attempts)
+
+    assert ([0, 1, 2], {}) == ([round(at / INVISIBLE_S) for at in attempts], broker.visible_at)
+    assert 2 == caplog.text.count("dropped the message without settling it")
+
+
+async def test_a_message_that_only_a_reference_cycle_keeps_is_retried(autojump_clock, monkeypatch):
+    cycles = []  # This stands for the garbage, because a real collection is slow and unpredictable.
+    monkeypatch.setattr(leases, "gc", SimpleNamespace(collect=cycles.clear, isenabled=lambda: True))
+    broker = Broker(a=1)
+    async with client(broker) as consumer, consumer() as messages:
+        cycles.append(await anext(messages))
+        with trio.fail_after(4 * INVISIBLE_S):
+            (await anext(messages)).ack()
+
+    assert 2 == broker.attempts["a", 0]
+
+
+@pytest.mark.parametrize("duration_s", [0.1, 100])
+async def test_neither_an_extension_nor_a_renewal_shortens_the_other(autojump_clock, duration_s):
+    broker = Broker(a=1)
+    async with client(broker) as consumer, consumer() as messages:
+        message = await anext(messages)
+        await message.extend(duration_s)
+        await trio.sleep(3 * INVISIBLE_S)
+        assert broker.visible_at["a", 0] > max(duration_s, trio.current_time())
+        assert 1 == broker.attempts["a", 0]
+
+
+async def test_an_outcome_that_has_no_effect_is_logged(autojump_clock, caplog) -> None:
+    broker = Broker(a=5)
+    async with client(broker) as consumer, consumer() as messages:
+        first, second, third, fourth, late = [await anext(messages) for _ in range(5)]
+        async with first.ack_on_success():
+            first.nack(100)
+            first.nack(100)
+        assert "" == caplog.text
+        first.ack()
+        async with second.ack_on_success():
+            pass
+        second.reject()
+        async with third.ack_on_success():
+            third.ack()
+            raise KeyError
+        fourth.ack()
+        fourth.release()
+    late.ack()
+
+    expected = [
+        r"ack\(\) has no effect .* already nack\(\)",
+        r"reject\(\) has no effect .* already ack\(\)",
+        r"failed on attempt 1, but its outcome is already ack\(\)",
+        r"release\(\) has no effect .* already ack\(\)",
+        "the consumer has been closed",
+    ]
+    assert all(re.search(*pair) for pair in zip(expected, caplog.messages, strict=True))
+    assert [0, 4] == broker.invisible
+
+
+@pytest.mark.parametrize(
+    ("value", "error"),
+    [
+        (-1, ValueError),
+        (math.nan, ValueError),
+        (math.inf, ValueError),
+        (43_201, ValueError),
+        ("5", TypeError),
+        (True, TypeError),
+    ],
+)
+async def test_an_invalid_delay_is_refused_when_it_is_given(autojump_clock, value, error) -> None:
+    broker = Broker(a=1)
+    async with client(broker) as consumer, consumer() as messages:
+        message = await anext(messages)
+        for method in (message.nack, message.ack_on_success):
+            with pytest.raises(error, match="retry_after must"):
+                method(value)
+        with pytest.raises(error, match="duration must"):
+            await message.extend(value)
+        message.nack(43_200)
+
+    assert [43_200_000] == [change.invisible_time for change in broker.changes]
+
+
+@pytest.mark.parametrize("value", [0, -1, 1.5, math.nan, "2", True])
+async def test_an_invalid_concurrency_is_refused(autojump_clock, value) -> None:
+    async with client(Broker()) as consumer, consumer() as messages:
+        for call in (messages.set_concurrency, lambda count: consumer(concurrency=count)):
+            with pytest.raises((TypeError, ValueError), match="concurrency must"):
+                call(value)

@@ -698,10 +698,10 @@ def reset_left_to_a_broadcast(case: Case) -> object:
 
 
 @excuse(*REPEATS, Rule.DEATH, Rule.OVERLAP, page="guide/features/pop")
-def lease_exceeded(case: Case) -> object:
-    """If a consumer takes longer than the invisible time, another consumer may"""
+def grpc_lease_exceeded(case: Case) -> object:
+    """Apache's simple consumers and Java's remoting client do not renew leases"""
     return any(
-        not (run.consumer.kind.pulls or run.consumer.kind.is_worker)
+        run.consumer.kind.is_grpc
         and min(run.ended_s, case.ended_s) - run.began_s > 0.9 * run.consumer.lease_s
         for run in (case.runs[:1] if case.rule is Rule.OVERLAP else case.delivery.runs)
     )
