@@ -357,10 +357,9 @@ class Received(_OutcomeSlot):
 
         The message is not redelivered once the broker has recorded the acknowledgement.
         """
-        source = self._source or self._checked_source()
+        (self._source or self._checked_source()).acknowledge(self)
         if first := self._settle("ack"):
             self._warn_if_contradictory(first, "ack")
-        source.acknowledge(self)
 
     def nack(
         self,
@@ -412,10 +411,10 @@ class Received(_OutcomeSlot):
 
     def _settle(self, outcome: Outcome) -> Outcome | None:
         """Return the delivery's earlier outcome, or else record *outcome* and return None."""
-        delivered = self._delivered()
-        if (first := getattr(delivered, "_outcome", None)) is None:
-            _set_outcome(delivered, outcome)
-        return first
+        if hasattr(self, "_outcome"):
+            return self._first_outcome()
+        _set_outcome(self, outcome)
+        return None
 
     def _warn_if_contradictory(self, first: Outcome | None, second: Outcome) -> None:
         if first not in (None, second):
@@ -456,9 +455,9 @@ class Message(Received):
         been called with the exception as the reason. If the block is cancelled, the cancellation
         propagates, and the redelivery does not count as a failure.
         """
-        source = self._source or self._checked_source()
-        after_s = None if retry_after is None else as_retry_delay_s(retry_after, source)
-        return _AckScope(self, source, after_s)
+        if retry_after is not None:
+            retry_after = as_retry_delay_s(retry_after, self._checked_source())
+        return _AckScope(self, self._source or self._checked_source(), retry_after)
 
     async def extend(self, duration: float | timedelta | None = None) -> None:
         """Hide a popped message from other consumers for at least *duration*, counted from now.

@@ -223,15 +223,7 @@ class PopConsumer:
             in_progress=self._in_progress,
         )
         self._stall = StallDetector(group, concurrency)
-        self._leases = LeaseKeeper(
-            extender=self._extender,
-            invisible_s=self._invisible_ms / 1000,
-            in_progress=self._in_progress,
-            fail=self._fail,
-            # A blocked event loop loses its leases, unless the broker holds them.
-            sleep=anyio.sleep if hold_s else LoopLag(group).sleep,
-            may_have_dropped=self._may_have_dropped,
-        )
+        self._leases = self._create_lease_keeper()
         self._now = running_backend().clock()
         self._receivers = Receivers()
         self._postponing_until = self._now()
@@ -242,6 +234,17 @@ class PopConsumer:
         self._loops = anyio.CancelScope()
         self._failure: ConsumerFailed | None = None
         self._stopping = self._is_leaving = self._ended = False
+
+    def _create_lease_keeper(self) -> LeaseKeeper:
+        return LeaseKeeper(
+            extender=self._extender,
+            invisible_s=self._invisible_ms / 1000,
+            in_progress=self._in_progress,
+            fail=self._fail,
+            # A blocked event loop loses its leases, unless the broker holds them.
+            sleep=anyio.sleep if self._hold_s else LoopLag(self.group).sleep,
+            may_have_dropped=self._may_have_dropped,
+        )
 
     # --- delivering ------------------------------------------------------------------------------
 
@@ -279,16 +282,20 @@ class PopConsumer:
         """Wait until `receive_nowait` may return a message, or the consumer stops or fails."""
         await anyio.lowlevel.checkpoint()
         self._changed.set()  # Wake the pop loops, which may be popping on demand.
-        prefetch, wakeup = self._prefetch, self._receivers.add()
+        wakeup = self._receivers.add()
         try:
-            while not self._stopping and self._failure is None:
-                if prefetch.ready_count and not prefetch.renewing and self._free_slots() > 0:
-                    return
+            while not self._is_ready():
                 await wakeup.wait()
                 wakeup = self._receivers.sleep_again()
         finally:
             self._receivers.remove(wakeup)
             self._wake_receivers()  # This task may have been cancelled after it was woken.
+
+    def _is_ready(self) -> bool:
+        if self._stopping or self._failure is not None:
+            return True
+        prefetch = self._prefetch
+        return prefetch.ready_count > 0 and not prefetch.renewing and self._free_slots() > 0
 
     def set_concurrency(self, concurrency: int) -> None:
         """Change the limit on unsettled messages. The prefetch window keeps its initial limit."""
@@ -304,10 +311,11 @@ class PopConsumer:
             return None
         advanced_to_ms = self._probe.watch.advanced_to_ms if self._probe else 0
         popped = self._prefetch.take(self._now(), advanced_to_ms)
-        if len(self._prefetch) < prefetched_count:
-            self._notify()
         if popped is None:
+            if len(self._prefetch) < prefetched_count:  # Expired messages have been dropped.
+                self._notify()
             return None
+        self._notify()
         self._in_progress[id(popped.message)] = popped
         if self._metrics is not None:
             self._metrics.record_delivery(popped.message, self.group)

@@ -216,3 +216,12 @@ def test_a_delay_above_the_highest_level_is_refused(rocketmq):
                 with pytest.raises(ValueError, match="at most 2 hours"):
                     method(timedelta(hours=3))
             message.ack()
+
+
+def test_a_timeout_of_zero_receives_a_message_that_is_ready(rocketmq):
+    with sync.connect(rocketmq.address, timeout_s=30) as mq:
+        mq.send("t", "ready")
+        with mq.pop_consumer("g", "t") as messages:
+            assert messages.wait_ready(30)
+            assert messages.wait_ready(0)
+            messages.receive(0).ack()
