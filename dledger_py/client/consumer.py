@@ -46,7 +46,7 @@ from dledger_py.client.consume.queue_reader import QueueReader
 from dledger_py.client.consume.send_back import DEAD_LETTER_LEVEL, send_back
 from dledger_py.client.deadlines import within
 from dledger_py.client.errors import ClientError, ConsumerFailed
-from dledger_py.client.messages import Message, Received, timeout_or_default
+from dledger_py.client.messages import EXTENSION_S_MAX, Message, Received, timeout_or_default
 from dledger_py.client.queues import Queue
 from dledger_py.client.subscriptions import (
     ConsumeOptions,
@@ -56,13 +56,13 @@ from dledger_py.client.subscriptions import (
     consumer_data,
     retry_subscription,
 )
-from dledger_py.client.telemetry.metrics import ClientMetrics
+from dledger_py.client.telemetry.metrics import ClientMetrics, Status
 from dledger_py.client.telemetry.probes import Activity, Probe, watched
 from dledger_py.client.transport import retry
 from dledger_py.client.transport.heartbeats import SUBSCRIBE_TIMEOUT_S
 from dledger_py.client.transport.tasks import Starter, open_tasks
 from dledger_py.client.usage import reject_sync_iteration
-from dledger_py.remoting.retry_policies import delay_level
+from dledger_py.remoting.retry_policies import DELAY_LEVELS_S, delay_level
 
 logger = logging.getLogger(__name__)
 
@@ -204,11 +204,16 @@ class Consumer:
         if self._tracer is not None:
             self._tracer.completed(message, self.group, success=True)
         if self._metrics is not None:
-            self._metrics.completed(message, self.group, success=True)
+            self._metrics.completed(message, self.group, "success")
         self._stall.completed += 1
         delivery = self._in_progress.pop(id(message), None)
         if delivery is not None:
             self._complete(*delivery)
+
+    @property
+    def _retry_after_s_max(self) -> float:
+        uses_levels = self._by_queue is None and not self._options.broadcast
+        return DELAY_LEVELS_S[-1] if uses_levels else EXTENSION_S_MAX
 
     def fail_message(
         self, message: Received, after_s: float | None, reason: str | None = None
@@ -238,12 +243,14 @@ class Consumer:
 
     def release(self, message: Received) -> None:
         """Redeliver an unhandled message to this consumer, without counting a failure."""
-        if (delivery := self._end_delivery(message)) is not None:
+        if (delivery := self._end_delivery(message, "released")) is not None:
             self._deliver_again(*delivery, None, failed=False)
 
     give_back, put_back, give_up = fail_message, release, reject  # These aliases are public.
 
-    def _end_delivery(self, message: Received) -> tuple[Message, QueueReader] | None:
+    def _end_delivery(
+        self, message: Received, status: Status = "failure"
+    ) -> tuple[Message, QueueReader] | None:
         """End an unsuccessful delivery, and return its message and reader.
 
         Return None if the delivery has already ended.
@@ -251,7 +258,7 @@ class Consumer:
         if self._tracer is not None:
             self._tracer.completed(message, self.group, success=False)
         if self._metrics is not None:
-            self._metrics.completed(message, self.group, success=False)
+            self._metrics.completed(message, self.group, status)
         self._stall.completed += 1
         return self._in_progress.pop(id(message), None)
 

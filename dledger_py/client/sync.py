@@ -48,9 +48,10 @@ from dledger_py.client.client import Client as AsyncClient
 from dledger_py.client.credentials import FilePath
 from dledger_py.client.messages import (
     MessageSource,
+    Outcome,
     Received,
     as_extension_s,
-    as_seconds,
+    as_retry_delay_s,
     report_outcome,
     timeout_or_default,
 )
@@ -117,6 +118,10 @@ class _ThreadedSource:
     def group(self) -> str:
         return self.source.group
 
+    @property
+    def _retry_after_s_max(self) -> float:
+        return self.source._retry_after_s_max
+
     def acknowledge(self, _message: Received) -> None:
         self.thread.check()  # Later calls follow this one, so the thread need not wait for it.
         self.thread.call_soon(partial(self.source.acknowledge, self.message))
@@ -181,7 +186,15 @@ class Message(Received):
         is redelivered as if `nack(retry_after)` had been called. A KeyboardInterrupt (Ctrl-C)
         propagates and does not count as a failure.
         """
-        return _AckScope(self, self._checked_source(), as_seconds(retry_after))
+        if retry_after is not None:
+            retry_after = as_retry_delay_s(retry_after, self._checked_source())
+        return _AckScope(self, self._source or self._checked_source(), retry_after)
+
+    def _delivered(self) -> Received:
+        return self._source.message if isinstance(self._source, _ThreadedSource) else self
+
+    def _settle(self, outcome: Outcome) -> Outcome | None:
+        return Received._settle(self._delivered(), outcome)
 
     def extend(self, duration: float | timedelta | None = None) -> None:
         """Hide a popped message from other consumers for *duration*, counted from now.
@@ -286,6 +299,18 @@ class PopConsumer(_Messages):
 
     _messages: async_pop_consumer.PopConsumer
 
+    def __iter__(self) -> Iterator[Message]:
+        async def receive() -> Message:
+            return _to_sync_message(await anext(self._messages), self._thread)
+
+        async def receive_or_none() -> Message | None:
+            return await anext(loop, None)
+
+        if self._probe is not None:
+            self._probe.record_receiver(current_thread())
+        loop = self._thread.call(self._messages._leases.open_loop, receive)
+        return iter(partial(self._thread.call_within, None, receive_or_none), None)
+
     def receive_nowait(self) -> Message | None:
         """Return the next message if one is ready, and None otherwise or after `stop`."""
         message = self._thread.call(self._messages.receive_nowait)
@@ -300,9 +325,13 @@ class PopConsumer(_Messages):
         self._thread.call(self._messages.set_concurrency, concurrency)
 
     async def _wait_ready(self, timeout_s: float | None) -> bool:
-        with anyio.move_on_after(timeout_s) as scope:
+        with anyio.move_on_after(timeout_s):
             await self._messages.wait_ready()
-        return not scope.cancelled_caught
+        return self._messages._is_ready()
+
+    async def _receive(self, timeout_s: float | None) -> async_messages.Message | None:
+        # A short timeout can expire before the consumer has looked for a message.
+        return await super()._receive(timeout_s) or self._messages.receive_nowait()
 
 
 class LiteConsumer(PopConsumer):

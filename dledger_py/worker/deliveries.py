@@ -27,7 +27,13 @@ from dledger_py.client import Message
 from dledger_py.client.failures import Failure, FailureReport
 from dledger_py.client.logs import escaping_logger, short_traceback, shorten
 from dledger_py.client.messages import as_reason
-from dledger_py.client.worker_consumer import postpone, proven_deaths, report_failure
+from dledger_py.client.worker_consumer import (
+    acknowledge_unsettled,
+    postpone,
+    proven_deaths,
+    report_failure,
+    was_acknowledged,
+)
 from dledger_py.worker.abandoned import AbandonedThreads
 from dledger_py.worker.calls import Caller
 from dledger_py.worker.cancellation import AsyncCall
@@ -89,7 +95,7 @@ class HandlerRunner:
         if decoded:
             await self._run(bodies, decoded.copy(), decoded)  # The handler may change its list.
         for message in decoded:
-            message.ack()
+            acknowledge_unsettled(message)
 
     def amend(self, message: Message, report: FailureReport) -> FailureReport:
         """Treat the handler's own `nack` or `reject` like the exception `Retry` or `Reject`."""
@@ -98,8 +104,19 @@ class HandlerRunner:
         error_type = Reject if report.attempts_max == 0 else Retry
         error = error_type() if report.reason is None else error_type(report.reason)
         if isinstance(error, Retry):
-            error.after_s = report.delay_s  # Unlike `Retry`, `nack` accepts a delay of any length.
+            error.after_s = report.delay_s
         return self._failure_report(message, error, report.reason, None)
+
+    def record_release(self, message: Message) -> None:
+        """Count a message that the handler or the worker returns without counting an attempt."""
+        self._undecided.discard(id(message))
+        self.counters.released += 1
+
+    def _count_acknowledged(self, messages: Sequence[Message]) -> list[Message]:
+        """Count the *messages* that a failed call has acknowledged, and return the others."""
+        others = [message for message in messages if not was_acknowledged(message)]
+        self.counters.succeeded += len(messages) - len(others)
+        return others
 
     def _reject_if_fatal(self, message: Message) -> bool:
         """Reject *message* if its consumer died on its last attempt, and return whether it did."""
@@ -136,6 +153,9 @@ class HandlerRunner:
             else:
                 return await self._run_thread_with_limit(body, argument, messages)
             self._report(self._take_undecided(messages), error)
+        except anyio.get_cancelled_exc_class():
+            self._count_acknowledged(self._take_undecided(messages))
+            raise
         finally:
             self._undecided.difference_update(map(id, messages))
             counters.in_progress -= 1
@@ -203,7 +223,7 @@ class HandlerRunner:
 
     def _retry_after_exit(self, messages: Sequence[Message]) -> None:
         """Report a failure, because the delay of a release ends when its consumer leaves."""
-        for message in self._take_undecided(messages):
+        for message in self._count_acknowledged(self._take_undecided(messages)):
             message.nack(EXIT_WAIT_S, reason="the worker stopped while the handler was running")
             self.counters.retried += 1
             logger.warning(
@@ -257,16 +277,15 @@ class HandlerRunner:
         traceback = None if isinstance(error, Reject | Retry) else error
         if traceback is not None or error.__cause__ is not None:
             reason = Failure.of(reason, error)
-        if not messages:
+        if not (messages := self._count_acknowledged(messages)):
             logger.warning(
-                "handler %s failed after it had called nack() or reject(): %s",
+                "handler %s failed after it had settled its message: %s",
                 self.handler.name,
                 reason,
                 exc_info=traceback,
             )
         for message in messages:
             if isinstance(error, UnknownTask) and postpone(message, reason):
-                self.counters.retried += 1
                 outcome = "is left for another worker without counting the attempt"
                 self._log_failure(logging.INFO, message, outcome, error, traceback)
             else:

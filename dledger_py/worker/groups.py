@@ -67,7 +67,7 @@ class GroupRunner:
             slots = anyio.Semaphore(runner.handler.concurrency, fast_acquire=True)
             for tag in runner.handler.tags or ("*",):
                 self._routes[runner.handler.topic, tag] = (runner, slots)
-        consumer.amend = self._amend
+        consumer.amend, consumer.on_released = self._amend, self._record_release
 
     async def run(self) -> None:
         """Handle messages until the consumer has stopped and every handler has returned."""
@@ -75,13 +75,10 @@ class GroupRunner:
             work = self._route_messages
         else:
             work = self._handle_batches if self.runners[0].handler.batch else self._handle_messages
-        async with anyio.create_task_group() as background:
-            background.start_soon(self.consumer.keep_invisible)
-            with self._scope:
-                async with anyio.create_task_group() as tasks:
-                    for _ in range(sum(runner.handler.concurrency for runner in self.runners)):
-                        tasks.start_soon(work, name=f"{self.consumer.group} handler")
-            background.cancel_scope.cancel()
+        with self._scope:
+            async with anyio.create_task_group() as tasks:
+                for _ in range(sum(runner.handler.concurrency for runner in self.runners)):
+                    tasks.start_soon(work, name=f"{self.consumer.group} handler")
 
     def cancel(self) -> None:
         """Cancel the running handlers. The consumer must have been stopped."""
@@ -136,3 +133,7 @@ class GroupRunner:
     def _amend(self, message: Message, report: FailureReport) -> FailureReport:
         runner, _ = self._route(message)
         return runner.amend(message, report)
+
+    def _record_release(self, message: Message) -> None:
+        runner, _ = self._route(message)
+        runner.record_release(message)

@@ -17,6 +17,7 @@ class HandlerStatistics:
     - `in_progress`: the calls that are running.
     - `overdue`: the running calls that have exceeded the time limit. Only a thread can be overdue.
     - `succeeded`, `retried`, `dead_lettered`: the number of deliveries with each outcome.
+    - `released`: the deliveries that were returned to the broker without counting an attempt.
     - `timed_out`: the calls that exceeded the time limit.
     - `duration_s`: the total duration of the completed calls.
     - `duration_counts`: the number of completed calls in each of `DURATION_BUCKETS_S`, followed by
@@ -32,6 +33,7 @@ class HandlerStatistics:
     succeeded: int
     retried: int
     dead_lettered: int
+    released: int = 0
     timed_out: int
     duration_s: float
     duration_counts: tuple[int, ...] = field(converter=tuple)
@@ -57,6 +59,7 @@ class Counters:
     succeeded: int = 0
     retried: int = 0
     dead_lettered: int = 0
+    released: int = 0
     timed_out: int = 0
     duration_s: float = 0.0
     duration_counts: list[int] = field(factory=lambda: [0] * (len(DURATION_BUCKETS_S) + 1))

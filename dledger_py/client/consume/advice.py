@@ -63,28 +63,6 @@ class StallDetector:
         await changed.wait()
 
 
-class LateFinishDetector:
-    """Reports an application that finishes popped messages after their invisible time."""
-
-    def __init__(self, group: str, invisible_s: float) -> None:
-        self._group = group
-        self._invisible_s = invisible_s
-        self._warned = False
-
-    def record(self, message_id: str) -> None:
-        """Record that a message was finished late."""
-        if not self._warned:
-            self._warned = True
-            logger.warning(
-                "consumer group %s finished message %s after its invisible time of %g s, so "
-                "another consumer may have received the message. Increase invisible_s= or call "
-                "message.extend() to give your handler more time",
-                self._group,
-                message_id,
-                self._invisible_s,
-            )
-
-
 class FilterMonitor:
     """Detects a subscription that matches no messages."""
 

@@ -5,7 +5,7 @@ from typing import Final, Literal, get_args
 from attrs import frozen
 
 from dledger_py.client.consume.pull_budget import PREFETCH_BYTES_MAX, checked_limit
-from dledger_py.client.messages import checked_number
+from dledger_py.client.messages import checked_count, checked_number
 from dledger_py.client.subscriptions import From, checked_position
 
 INVISIBLE_S_MAX: Final = 300.0
@@ -38,8 +38,7 @@ def pop_options(
     prefetch_bytes_max: int = PREFETCH_BYTES_MAX,
 ) -> PopOptions:
     """Return the options, or raise ValueError or TypeError if an argument is invalid."""
-    if checked_number("concurrency", concurrency) < 1:
-        raise ValueError(f"concurrency must be at least 1, got {concurrency}")
+    checked_count("concurrency", concurrency)
     if not 1 <= checked_number("invisible_s", invisible_s) <= INVISIBLE_S_MAX:
         raise ValueError(
             f"invisible_s must be between 1 and {INVISIBLE_S_MAX:g} seconds, got {invisible_s}"

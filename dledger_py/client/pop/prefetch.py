@@ -5,8 +5,6 @@ Invariants:
 * A message is delivered with nearly all of its invisible time left. If more than `FRESH_FRACTION`
   of that time has passed, the message is first *renewed*, which restarts its invisible time. A
   renewal does not count as a delivery attempt.
-* A delivered message is not renewed, because its invisible time is the handler's time limit. Only
-  the application extends it (see `extensions`).
 * Renewals indicate that too many messages were prefetched. Each renewed message halves the prefetch
   window, which can shrink to zero. The window grows by one for each message that is delivered
   promptly.
@@ -15,8 +13,8 @@ Invariants:
 * The time in transit counts as part of the invisible time. After a message has expired in transit,
   every pop asks for that much more.
 * If the application does not ask for a message within the invisible time, the waiting
-  messages are released to other consumers (see `overdue`). In ordered mode, if a handler exceeds
-  the invisible time, the later messages of its queue are released too.
+  messages are released to other consumers (see `overdue`). In ordered mode, if a delivered
+  message loses its lease, the later messages of its queue are released too.
 * An expired message is never delivered, because another consumer may have received it. If the
   broker may have held the lease while this process was frozen, a renewal decides.
 """
