@@ -30,10 +30,12 @@ from dledger_py.client.logs import escaping_logger, short_traceback, shorten
 from dledger_py.client.messages import as_reason
 from dledger_py.client.worker_consumer import (
     WorkerConsumer,
+    acknowledge_unsettled,
     is_ordered,
     postpone,
     proven_deaths,
     report_failure,
+    was_acknowledged,
 )
 from dledger_py.worker.calls import Caller
 from dledger_py.worker.cancellation import CLEAN_UP_S, AsyncCall
@@ -96,7 +98,7 @@ class HandlerRunner:
         if decoded:
             await self._run(bodies, decoded.copy(), decoded)  # The handler may change its list.
         for message in decoded:
-            message.ack()
+            acknowledge_unsettled(message)
 
     def amend(self, message: Message, report: FailureReport) -> FailureReport:
         """Treat the handler's own `nack` or `reject` like the exception `Retry` or `Reject`."""
@@ -105,7 +107,7 @@ class HandlerRunner:
         error_type = Reject if report.attempts_max == 0 else Retry
         error = error_type() if report.reason is None else error_type(report.reason)
         if isinstance(error, Retry):
-            error.after_s = report.delay_s  # Unlike `Retry`, `nack` accepts a delay of any length.
+            error.after_s = report.delay_s
         return self._failure_report(message, error, report.reason, None)
 
     def fail_left_call(self, call: LeftCall, consumer: WorkerConsumer) -> None:
@@ -115,6 +117,17 @@ class HandlerRunner:
         for popped in call.messages:
             report = self._failure_report(popped.message, error, describe(error), None)
             fail_left_message(consumer, popped, report)
+
+    def record_release(self, message: Message) -> None:
+        """Count a message that the handler or the worker returns without counting an attempt."""
+        self._undecided.discard(id(message))
+        self.counters.released += 1
+
+    def _count_acknowledged(self, messages: Sequence[Message]) -> list[Message]:
+        """Count the *messages* that a failed call has acknowledged, and return the others."""
+        others = [message for message in messages if not was_acknowledged(message)]
+        self.counters.succeeded += len(messages) - len(others)
+        return others
 
     def _reject_if_fatal(self, message: Message) -> bool:
         """Reject *message* if its consumer died on its last attempt, and return whether it did."""
@@ -148,6 +161,9 @@ class HandlerRunner:
                 error = await self._call_async(call, messages, started_at)
             else:
                 error = await self._call_plain(body, argument, messages, started_at)
+        except anyio.get_cancelled_exc_class():
+            self._count_acknowledged(self._take_undecided(messages))
+            raise
         finally:
             undecided = self._take_undecided(messages)
             counters.in_progress -= 1
@@ -277,9 +293,9 @@ class HandlerRunner:
         traceback = None if isinstance(error, Reject | Retry) else error
         if traceback is not None or error.__cause__ is not None:
             reason = Failure.of(reason, error)
-        if not messages:
+        if not (messages := self._count_acknowledged(messages)):
             logger.warning(
-                "handler %s failed after it had called nack() or reject(): %s",
+                "handler %s failed after it had settled its message: %s",
                 self.handler.name,
                 reason,
                 exc_info=traceback,
@@ -287,7 +303,6 @@ class HandlerRunner:
         logged = anyio.Event() if messages and traceback is not None else None
         for index, message in enumerate(messages):
             if isinstance(error, UnknownTask) and postpone(message, reason):
-                self.counters.retried += 1
                 outcome = "is left for another worker without counting the attempt"
                 self._log_failure(logging.INFO, message, outcome, error, None)
             else:  # One traceback is enough for a batch.

@@ -14,6 +14,7 @@ Invariants:
   another consumer.
 * A message does not expire before the application has seen it (see `prefetch`). When the
   consumer returns an undelivered message, it asks the broker not to count a delivery attempt.
+* A delivered message does not expire before the application has settled it (see `leases`).
 * A message does not wait here while another consumer of the group is idle (see `sharing`).
 * A message with a tag that another consumer of the group subscribes to is returned, not skipped.
 * In ordered mode, each queue's messages are delivered one at a time, and the broker withholds the
@@ -39,7 +40,7 @@ import anyio
 import anyio.lowlevel
 from attrs import asdict
 
-from dledger_py.client.consume.advice import LateFinishDetector, StallDetector
+from dledger_py.client.consume.advice import LoopLag, StallDetector
 from dledger_py.client.consume.assignment import Services
 from dledger_py.client.consume.handover import DRAIN_TIMEOUT_S
 from dledger_py.client.consume.pull_budget import PREFETCH_BYTES_MAX
@@ -55,11 +56,18 @@ from dledger_py.client.errors import (
 )
 from dledger_py.client.failures import FailureReport
 from dledger_py.client.logs import escaping_logger
-from dledger_py.client.messages import Message, Received, timeout_or_default
+from dledger_py.client.messages import (
+    EXTENSION_S_MAX,
+    Message,
+    Received,
+    checked_count,
+    timeout_or_default,
+)
 from dledger_py.client.pop.acks import REPORT_TIMEOUT_S
 from dledger_py.client.pop.extensions import Extender, consumer_closed
 from dledger_py.client.pop.group_tags import GroupTags
 from dledger_py.client.pop.handles import OrderKey, PoppedMessage, parse_messages
+from dledger_py.client.pop.leases import HOLD_S_MAX, LeaseKeeper
 from dledger_py.client.pop.options import PopOptions
 from dledger_py.client.pop.order import PopOrder
 from dledger_py.client.pop.outcomes import OutcomeReporter
@@ -73,7 +81,7 @@ from dledger_py.client.pop.suspects import CHECK_S, SuspectGuard
 from dledger_py.client.pull import LONG_POLL_MARGIN_S
 from dledger_py.client.queues import Queue
 from dledger_py.client.subscriptions import Subscription, pop_consumer_data
-from dledger_py.client.telemetry.metrics import ClientMetrics
+from dledger_py.client.telemetry.metrics import ClientMetrics, Status
 from dledger_py.client.telemetry.probes import Activity, Probe, watched
 from dledger_py.client.transport import retry
 from dledger_py.client.transport.connection import Reply
@@ -137,6 +145,8 @@ class PopConsumer:
     block exits. ConsumerFailed is raised if the consumer cannot continue.
     """
 
+    _retry_after_s_max: float = EXTENSION_S_MAX
+
     def __init__(
         self,
         services: Services,
@@ -180,7 +190,7 @@ class PopConsumer:
             requester=services.requester, tasks=tasks, group=group, on_extended=self._notify
         )
         self._ordered, self._keyed = bool(ordered), keyed
-        self._order_if_fifo = ordered is None or None
+        self._order_if_fifo = ordered is None
         self._prefetch = Prefetch(
             requester=services.requester,
             tasks=tasks,
@@ -216,7 +226,6 @@ class PopConsumer:
             in_progress=self._in_progress,
         )
         self._stall = StallDetector(group, concurrency)
-        self._lateness = LateFinishDetector(group, invisible_s)
         self._now = running_backend().clock()
         self._receivers = Receivers()
         self._postponing_until = self._now()
@@ -264,20 +273,24 @@ class PopConsumer:
         """Wait until `receive_nowait` may return a message, or the consumer stops or fails."""
         await anyio.lowlevel.checkpoint()
         self._changed.set()  # Wake the pop loops, which may be popping on demand.
-        prefetch, wakeup = self._prefetch, self._receivers.add()
+        wakeup = self._receivers.add()
         try:
-            while not self._stopping and self._failure is None:
-                if prefetch.ready_count and not prefetch.renewing and self._free_slots() > 0:
-                    return
+            while not self._is_ready():
                 await wakeup.wait()
                 wakeup = self._receivers.sleep_again()
         finally:
             self._receivers.remove(wakeup)
             self._wake_receivers()  # This task may have been cancelled after it was woken.
 
+    def _is_ready(self) -> bool:
+        if self._stopping or self._failure is not None:
+            return True
+        prefetch = self._prefetch
+        return prefetch.ready_count > 0 and not prefetch.renewing and self._free_slots() > 0
+
     def set_concurrency(self, concurrency: int) -> None:
         """Change the limit on unsettled messages. The prefetch window keeps its initial limit."""
-        self._concurrency = concurrency
+        self._concurrency = checked_count("concurrency", concurrency)
         self._notify()
 
     def _next_message(self) -> Message | None:
@@ -289,10 +302,11 @@ class PopConsumer:
             return None
         advanced_to_ms = self._probe.watch.advanced_to_ms if self._probe else 0
         popped = self._prefetch.take(self._now(), advanced_to_ms)
-        if len(self._prefetch) < prefetched_count:
-            self._notify()
         if popped is None:
+            if len(self._prefetch) < prefetched_count:  # Expired messages have been dropped.
+                self._notify()
             return None
+        self._notify()
         self._in_progress[id(popped.message)] = popped
         if self._metrics is not None:
             self._metrics.record_delivery(popped.message, self.group)
@@ -329,7 +343,7 @@ class PopConsumer:
 
     def acknowledge(self, message: Received) -> None:
         """Acknowledge *message* to the broker."""
-        if (popped := self._end_delivery(message, success=True)) is not None:
+        if (popped := self._end_delivery(message, "success")) is not None:
             self._outcomes.acknowledge(popped)
             self._advance(popped)
 
@@ -343,7 +357,7 @@ class PopConsumer:
         self, message: Received, after_s: float = RELEASE_DELAY_S, reason: str | None = None
     ) -> None:
         """Redeliver an unhandled message after *after_s* seconds, without counting a failure."""
-        if (popped := self._end_delivery(message)) is not None:
+        if (popped := self._end_delivery(message, "released")) is not None:
             self._release_successors(popped)
             self._outcomes.release([popped], after_s, reason)
             if reason:  # This consumer cannot handle the message.
@@ -356,14 +370,16 @@ class PopConsumer:
     give_back, put_back, give_up = fail_message, release, reject  # These aliases are public.
 
     async def extend(self, message: Received, invisible_s: float | None) -> None:
-        """Hide *message* from other consumers for *invisible_s* seconds from now."""
+        """Hide *message* from other consumers for at least *invisible_s* seconds from now."""
         await anyio.lowlevel.checkpoint()
+        # A shorter lease could expire before its next renewal.
+        invisible_s = max(invisible_s or 0.0, self._invisible_ms / 1000)
         with within(REPORT_TIMEOUT_S, "extend()"):
             while (popped := self._in_progress.get(id(message))) is not None:
                 if self._ended:
                     raise consumer_closed()
                 if not popped.is_renewing:
-                    await self._extender.extend(popped, invisible_s or self._invisible_ms / 1000)
+                    await self._extender.extend(popped, invisible_s)
                     return
                 await self._wait()
 
@@ -405,7 +421,7 @@ class PopConsumer:
     # --- reporting outcomes ----------------------------------------------------------------------
 
     def _fail(self, message: Received, report: FailureReport) -> None:
-        if (popped := self._end_delivery(message)) is None:
+        if (popped := self._end_delivery(message, "failure")) is None:
             if report.on_decided is not None:
                 report.on_decided(False)
         elif report.attempts_max == 0:
@@ -415,17 +431,24 @@ class PopConsumer:
             self._release_successors(popped)
             self._outcomes.fail(popped, report)
 
-    def _end_delivery(self, message: Received, *, success: bool = False) -> PoppedMessage | None:
+    def _end_delivery(self, message: Received, status: Status) -> PoppedMessage | None:
         """End the delivery and return the message's state, or None if it was not in progress."""
-        if self._metrics is not None:
-            self._metrics.completed(message, self.group, success=success)
-        if (tracer := self._services.tracer) is not None:
-            tracer.completed(message, self.group, success=success)
-        self._stall.completed += 1
         popped = self._in_progress.pop(id(message), None)
-        if popped is not None and popped.expires_at < self._now():
-            self._lateness.record(message.message_id)
-        return None if self._ended else popped
+        if self._ended and popped is not None:
+            if status != "released":
+                logger.warning(
+                    "consumer group %s cannot settle message %s, because the consumer has been "
+                    "closed, so it will be redelivered. Settle it inside the consumer's block",
+                    self.group,
+                    message.message_id,
+                )
+            popped, status = None, "failure"
+        if self._metrics is not None:
+            self._metrics.completed(message, self.group, status)
+        if (tracer := self._services.tracer) is not None:
+            tracer.completed(message, self.group, success=status == "success")
+        self._stall.completed += 1
+        return popped
 
     def _advance(self, popped: PoppedMessage) -> None:
         """Announce the free slot. In ordered mode, make the message after *popped* ready."""
@@ -465,7 +488,17 @@ class PopConsumer:
         with self._loops:
             async with anyio.create_task_group() as loops:
                 loops.start_soon(self._maintain_prefetched)
+                loops.start_soon(self._renew_delivered)
                 await self._routes.run()
+
+    async def _renew_delivered(self) -> None:
+        keeper = LeaseKeeper(
+            extender=self._extender,
+            invisible_s=self._invisible_ms / 1000,
+            in_progress=self._in_progress,
+        )
+        # A blocked event loop loses its leases, unless the broker holds them.
+        await keeper.run(anyio.sleep if self._hold_s else LoopLag(self.group).sleep)
 
     def _start_polling(self, queue: Queue, subscription: Subscription) -> None:
         loops = 1 + int(min(KEYED_POPS_MAX - 1, self._concurrency / POP_BATCH_SIZE))
@@ -612,7 +645,7 @@ class PopConsumer:
             exp_type=subscription.expression_type,
             exp=subscription.expression,
             order=self._ordered and not self._order_if_fifo,
-            order_if_fifo=self._order_if_fifo,
+            order_if_fifo=self._order_if_fifo or None,
             by_message_group=self._keyed if self._ordered else None,
             hold_time=int(self._hold_s * 1000) or None,
             confirms_suspects=True,
@@ -740,7 +773,14 @@ async def open_pop_consumer(
     """Run a pop consumer in *group* for the duration of the block."""
     async with open_tasks() as tasks:
         consumer = PopConsumer(
-            services, tasks, group, subscriptions, now_s=now_s, metrics=metrics, **asdict(options)
+            services,
+            tasks,
+            group,
+            subscriptions,
+            now_s=now_s,
+            metrics=metrics,
+            hold_s=HOLD_S_MAX,
+            **asdict(options),
         )
         async with consumer._popping(tasks):
             yield consumer

@@ -1,4 +1,4 @@
-"""Tests of `Message.extend` on a real broker in virtual time."""
+"""Tests of `Message.extend` and of automatic renewals on a real broker."""
 
 from contextlib import asynccontextmanager
 from datetime import timedelta
@@ -169,3 +169,23 @@ def test_the_sync_client_extends_too(rocketmq, kind):
             rocketmq.clock.advance(seconds=300)
     rocketmq.assert_delivered("t", b"slow", to="g")
     assert [] == rocketmq.messages("%RETRY%g+t")
+
+
+def test_a_delay_above_the_highest_level_is_refused(rocketmq):
+    with sync.connect(rocketmq.address, timeout_s=30) as mq:
+        mq.send("t", "later")
+        with mq.consumer("g", "t", from_="first") as messages:
+            message = messages.receive(30)
+            for method in (message.nack, message.ack_on_success):
+                with pytest.raises(ValueError, match="at most 2 hours"):
+                    method(timedelta(hours=3))
+            message.ack()
+
+
+def test_a_timeout_of_zero_receives_a_message_that_is_ready(rocketmq):
+    with sync.connect(rocketmq.address, timeout_s=30) as mq:
+        mq.send("t", "ready")
+        with mq.pop_consumer("g", "t") as messages:
+            assert messages.wait_ready(30)
+            assert messages.wait_ready(0)
+            messages.receive(0).ack()
