@@ -25,6 +25,8 @@ from attrs import define, field
 
 from dledger_py.access.permissions import PUB, UPDATE, on_topic
 from dledger_py.broker.admin.lite_topics import checked_lite_name
+from dledger_py.broker.admin.whole_group import relay_to_leader
+from dledger_py.broker.consume.skipped_history import skip_history
 from dledger_py.broker.context import BrokerContext
 from dledger_py.broker.errors import (
     ArchiveUnavailable,
@@ -55,6 +57,7 @@ from dledger_py.broker.store.message_reader import RecordNotCached
 from dledger_py.remoting.commands.job_actions import PurgeQueue
 from dledger_py.remoting.commands.json_bodies import encode_body
 from dledger_py.remoting.commands.lite_admin import ALL_LITE_TOPICS
+from dledger_py.remoting.commands.offsets import SkipHistory
 from dledger_py.remoting.commands.resets import (
     CloneOffsets,
     OffsetsByQueue,
@@ -65,6 +68,8 @@ from dledger_py.remoting.commands.resets import (
 from dledger_py.remoting.commands.statistics import MessageQueue
 from dledger_py.remoting.router import DeferredResponse, Refused, RequestContext, Response, handles
 from dledger_py.remoting.wire.codes import VERSION_3_0_7
+
+RELAY_S: Final = 10.0  # The leader may have to search the archive for the end of the history.
 
 QUEUES_PER_SLICE: Final = 32  # Queues searched before yielding to other requests; about 5 ms.
 
@@ -110,7 +115,7 @@ class _Search:
 
 @define(eq=False)
 class ResetHandler:
-    """Handles requests to reset or copy offsets, and to purge (codes 222, 314 and 59181).
+    """Handles requests to reset, copy or start offsets, and to purge (222, 314, 59181 and 59245).
 
     For a client-side reset, it sends code 220 to the consumers.
     """
@@ -145,6 +150,13 @@ class ResetHandler:
             search.remaining.clear()
         self._continue_search(search)
         return search.deferred
+
+    @handles(SkipHistory)
+    async def start(self, request: SkipHistory, context: RequestContext) -> Response[Any]:
+        """Start a new consumer group after the messages that precede its subscription."""
+        if not self.broker.leadership.leads:
+            return await relay_to_leader(self.broker, context, RELAY_S)
+        return Response(await skip_history(self.broker, request))
 
     @handles(PurgeQueue)
     def purge(

@@ -144,6 +144,7 @@ class ConsumerGroup:
     consume_type: ConsumeType = ConsumeType.CONSUME_PASSIVELY
     message_model: MessageModel = MessageModel.CLUSTERING
     consume_from_where: ConsumeFromWhere = ConsumeFromWhere.CONSUME_FROM_LAST_OFFSET
+    skips_history: bool = False
     clients: dict[str, ConnectedClient] = field(factory=dict)
     """The consumers by client id. If an id has several connections, the latest heartbeat wins."""
     subscriptions: dict[str, SubscriptionData] = field(factory=dict)
@@ -329,6 +330,7 @@ class ConsumerGroup:
         self.consume_type = data.consume_type
         self.message_model = data.message_model
         self.consume_from_where = data.consume_from_where
+        self.skips_history = bool(data.skips_history)
         old_subscriptions = self.subscriptions
         self.subscriptions = {
             item.topic: self._choose_subscription(old_subscriptions.get(item.topic), item)

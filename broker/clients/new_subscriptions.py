@@ -1,15 +1,16 @@
 """Records that a consumer group has subscribed to a topic.
 
-A subscription to a topic without history (see `state.positions`) is proposed immediately.
-Otherwise, the group may be new only to this broker group, so the subscription waits until
-`new_group_checks` has queried the others.
+A subscription is proposed immediately if its consumers can skip no message, either as history (see
+`state.positions`) or on request (see `consume.skipped_history`). Otherwise, the group may be new
+only to this broker group, so the subscription waits until `new_group_checks` has queried the
+others.
 
 A consumer may stop before any leader has recorded its subscription. Every member therefore
 remembers the unrecorded subscriptions that it sees in heartbeats. It proposes them if it is
 elected, and otherwise reports them to the leader (see `subscription_reports`).
 """
 
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Container, Iterable, Iterator
 from typing import Final
 
 import trio
@@ -106,12 +107,12 @@ class NewSubscriptions:
 
     def add_connected(self, groups: Iterable[ConsumerGroup]) -> None:
         """Record the subscriptions that these groups' consumers list in their heartbeats."""
-        self._add_all(self._needed(groups))
+        self._add_all((), groups)
 
     def add_all_known(self, groups: Iterable[ConsumerGroup]) -> None:
         """Like `add_connected`, but include the subscriptions of consumers that have stopped."""
         remembered = [pair for pair in self.unrecorded if needs_subscription(self._state, *pair)]
-        self._add_all(dict.fromkeys([*remembered, *self._needed(groups)]))
+        self._add_all(remembered, groups)
 
     def _needed(self, groups: Iterable[ConsumerGroup]) -> Iterator[tuple[str, str]]:
         return (
@@ -122,16 +123,23 @@ class NewSubscriptions:
             if needs_subscription(self._state, group.name, topic)
         )
 
-    def _add_all(self, pairs: Iterable[tuple[str, str]]) -> None:
-        self.add_rows(self._row(*pair) for pair in pairs)
+    def _add_all(self, pairs: Iterable[tuple[str, str]], groups: Iterable[ConsumerGroup]) -> None:
+        groups = list(groups)
+        rows = (self._row(*pair) for pair in dict.fromkeys([*pairs, *self._needed(groups)]))
+        self.add_rows(rows, {group.name for group in groups if group.skips_history})
 
-    def add_rows(self, rows: Iterable[SubscriberRow]) -> None:
-        """Record subscriptions, after querying the other broker groups about those with history."""
-        ready = (row for row in rows if self._wait_if_unsure(row) is None)
+    def add_rows(self, rows: Iterable[SubscriberRow], skipping: Container[str] = ()) -> None:
+        """Record subscriptions, after querying the other broker groups about those with history.
+
+        For the consumer groups in `skipping`, every stored message is history.
+        """
+        ready = (row for row in rows if self._wait_if_unsure(row, row.group in skipping) is None)
         for batch in batched(ready, ROWS_PER_ENTRY_MAX):
             self.propose(batch)
 
-    def add(self, group: str, topic: str, on_recorded: Callback) -> bool:
+    def add(
+        self, group: str, topic: str, on_recorded: Callback, *, skips_history: bool = False
+    ) -> bool:
         """Record a subscription for a request, if one is needed.
 
         If the request must wait for it, return True and call `on_recorded` later.
@@ -139,7 +147,7 @@ class NewSubscriptions:
         if not needs_subscription(self._state, group, topic):
             return False
         row = self._row(group, topic)
-        if (waiting := self._wait_if_unsure(row)) is not None:
+        if (waiting := self._wait_if_unsure(row, skips_history)) is not None:
             waiting.callbacks.append(on_recorded)
         else:
             self.propose((row,), on_recorded)
@@ -167,9 +175,12 @@ class NewSubscriptions:
         )
         return SubscriberRow(group, topic, self._now_ms(), history_ends)
 
-    def _wait_if_unsure(self, row: SubscriberRow) -> WaitingSubscription | None:
+    def _wait_if_unsure(
+        self, row: SubscriberRow, skips_history: bool
+    ) -> WaitingSubscription | None:
         pair = row.group, row.topic
-        if pair not in self.waiting and row.history_ends and self._has_name_servers:
+        may_skip = row.history_ends or (skips_history and self._state.queues.ends(row.topic))
+        if pair not in self.waiting and may_skip and self._has_name_servers:
             self.waiting[pair] = WaitingSubscription(row, trio.current_time())
             self.added.set()
         return self.waiting.get(pair)

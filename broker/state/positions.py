@@ -5,7 +5,8 @@ choose to skip the history, but it receives every later message. A queue that ha
 from the log, or did not exist, has no history, so the group starts at its first readable message.
 The messages that have waited for a topic's first reader are not history either.
 
-See also: docs/decisions/subscriptions.md explains the reasons.
+See also: `consume.skipped_history` gives offsets to a Python consumer that asks for the end, and
+docs/decisions/subscriptions.md explains the reasons.
 """
 
 from typing import Final

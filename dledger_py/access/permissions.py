@@ -367,6 +367,7 @@ RULES: Final[dict[int, tuple[Clause, ...]]] = {
     # Consumers
     Code.PULL_MESSAGE: (_pull,),
     Code.LITE_PULL_MESSAGE: (_pull,),
+    Code.SKIP_HISTORY: _CONSUMES,
     Code.POP_MESSAGE: _CONSUMES,
     Code.POP_LITE_MESSAGE: _CONSUMES,
     Code.LITE_SUBSCRIPTION_CTL: (_lite_subscriptions,),

@@ -42,6 +42,8 @@ WITHOUT_MESSAGES_IN_THE_RESPONSE = {
 }
 # These requests would delete the messages that the test searches for.
 DESTRUCTIVE = {Code.PURGE_QUEUE, Code.DELETE_TOPIC_IN_BROKER, Code.UPDATE_AND_CREATE_TOPIC}
+# This request waits for a commit, which the harness makes only after the response. It has no body.
+WAITING = {Code.SKIP_HISTORY}
 NAMING_A_PLACE = {"topic", "offset", "msgId"}
 
 
@@ -57,7 +59,7 @@ async def responses(broker, by):
     queues = {place[:2]: place for place in reversed(places)}.values()
     for spelling in request_variants():
         names = set(spelling.names.values())
-        if spelling.code not in broker.routes.by_code or spelling.code in DESTRUCTIVE:
+        if spelling.code not in broker.routes.by_code or spelling.code in DESTRUCTIVE | WAITING:
             continue
         for topic, queue_id, offset, position in (
             places if spelling.code in MESSAGE_RULES else queues if names & NAMING_A_PLACE else ()

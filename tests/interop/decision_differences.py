@@ -22,6 +22,7 @@ CODES_WITHOUT_RULE = {
     Code.QUERY_ASSIGNMENT: CONSUMES,
     Code.BATCH_ACK_MESSAGE: CONSUMES,
     Code.REPORT_FAILURE: CONSUMES,
+    Code.SKIP_HISTORY: CONSUMES,
     Code.SEND_ONCE: {("Topic:{topic}", "Pub")},
     Code.GET_DELIVERY_TIMES: {("Topic:{topic}", "Pub")},
     Code.UPDATE_AND_CREATE_TOPIC_LIST: {("Topic:{topic}", "Create")},

@@ -70,6 +70,8 @@ class ConsumerData:
     unit_mode: bool = False
     returns_other_tags: bool | None = None
     """Extension: whether the consumer skips no message that has another consumer's tag."""
+    skips_history: bool | None = None
+    """Extension: whether the consumer sends `SkipHistory`."""
 
 
 @frozen(kw_only=True)

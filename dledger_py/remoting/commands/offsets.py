@@ -38,6 +38,24 @@ class UpdateConsumerOffset(Request[None]):
 
 
 @frozen(kw_only=True)
+class SubscriptionAge(Reply):
+    age_ms: int = 0  # How long ago the group subscribed, or 0 if that is unknown.
+
+
+@frozen(kw_only=True)
+class SkipHistory(Request[SubscriptionAge]):
+    """Subscribe a consumer group to a topic, and start it after the older messages. Code 59245."""
+
+    code = RequestCode.SKIP_HISTORY
+    consumer_group: str
+    topic: str
+    timestamp: int | None = None
+    """Messages that were stored at or after this time are not skipped."""
+    age_ms: int = 0
+    """How long ago the group subscribed, as far as the consumer knows."""
+
+
+@frozen(kw_only=True)
 class SearchOffset(Request[OffsetReply]):
     """Find a queue offset by time. The result is either the first message stored at or after that
     time, or the last message stored before it. Code 29.
