@@ -23,7 +23,9 @@ from dledger_py.cli.terminal.output import hint, printable
 from dledger_py.cli.terminal.partial_results import naming_missing_groups
 from dledger_py.client import Client, ClientError, Message, Sql
 from dledger_py.client.messages import as_datetime
-from dledger_py.client.subscriptions import Selection
+from dledger_py.client.subscriptions import From, Selection
+
+_TAIL_STARTS = {"first": datetime.fromtimestamp(0, UTC), "last": None}
 
 
 @click.command()
@@ -37,9 +39,10 @@ from dledger_py.client.subscriptions import Selection
 @click.option(
     "--from",
     "begin",
-    metavar="first|TIME",
-    help="Start at the first message or at this store time. By default, only new messages are "
-    "printed. A consumer group with committed offsets resumes where it left off.",
+    metavar="first|last|TIME",
+    help="Start at the first message, after the last one, or at this store time. The default is "
+    "first with -g or --stored, and otherwise last. A consumer group with committed offsets "
+    "resumes where it left off.",
 )
 @click.option(
     "--tag", help='Print only messages that match this tag expression, such as "paid || shipped".'
@@ -99,7 +102,9 @@ def consume(
             "--stored cannot be used with a consumer group; omit -g, or use -c instead of --stored"
         )
     selection: Selection = Sql(sql) if sql is not None else tag or "*"
-    start = _start(begin, stored=stored)
+    if stored and begin == "last":
+        raise click.UsageError("--stored would print nothing with --from last; omit one of them")
+    start = _start(begin or ("first" if stored or group is not None else "last"))
     if group is not None and selection != "*" and not force:
         hint(
             f"consumer group {group!r} would skip every message of {topic} that the filter "
@@ -113,14 +118,14 @@ def consume(
             message_source: AbstractAsyncContextManager[AsyncIterable[Message]] = open_tail(
                 client,
                 topic,
-                start=start,
+                start=start if isinstance(start, datetime) else _TAIL_STARTS[start],
                 selection=selection,
                 to_the_end=stored,
                 on_failure=_report_failure,
             )
         else:
             subscription = {topic: selection}
-            message_source = client.consumer(group, subscription, from_=start or "last")
+            message_source = client.consumer(group, subscription, from_=start)
         async with message_source as messages:
             async for message in messages:
                 _print(message, verbose=verbose, as_json=as_json)
@@ -142,16 +147,16 @@ def consume(
         os.dup2(os.open(os.devnull, os.O_WRONLY), sys.stdout.fileno())
 
 
-def _start(begin: str | None, *, stored: bool) -> datetime | None:
-    if begin is None:
-        return datetime.fromtimestamp(0, UTC) if stored else None
+def _start(begin: str) -> From:
     if begin == "first":
-        return datetime.fromtimestamp(0, UTC)
+        return "first"
+    if begin == "last":
+        return "last"
     try:
         moment_ms: int = TIMESTAMP.convert(begin, None, None)
     except click.BadParameter as error:
         raise click.BadParameter(
-            f"{error.message} ('first' is also accepted)", param_hint="--from"
+            f"{error.message} ('first' and 'last' are also accepted)", param_hint="--from"
         ) from error
     return as_datetime(moment_ms)
 

@@ -16,7 +16,16 @@ from typing import Literal
 import anyio
 import msgspec
 
+from dledger_py.client.arguments import (
+    checked_consumer_group,
+    checked_flag,
+    checked_integer,
+    checked_offset,
+    checked_past,
+    checked_timeout,
+)
 from dledger_py.client.bodies import BODY_BYTES_MAX, NO_JSON, compress_bodies, encode_body
+from dledger_py.client.consent import check_reset, check_topic_type
 from dledger_py.client.consume.assignment import Services
 from dledger_py.client.consume.pull_budget import PREFETCH_BYTES_MAX, checked_limit
 from dledger_py.client.consumer import Consumer, open_consumer
@@ -32,7 +41,6 @@ from dledger_py.client.messages import (
     Message,
     Outgoing,
     Receipt,
-    checked_number,
     checked_topic,
     timeout_or_default,
 )
@@ -63,7 +71,6 @@ from dledger_py.client.subscriptions import (
     From,
     Selection,
     checked_group,
-    checked_position,
     parse_subscriptions,
 )
 from dledger_py.client.telemetry.message_trace import PRODUCER_GROUP as TRACE_GROUP
@@ -276,19 +283,30 @@ class Client:
         topic when it returns.
 
         **Raises** ClientError if a broker group did not confirm the creation. The topic may then
-        exist on the other broker groups.
+        exist on the other broker groups. Raises ValueError if the topic exists with another type
+        than *message_type*.
         """
         await create_topic(self._services, checked_topic(topic), queues, message_type)
+        if message_type is not None:
+            await check_topic_type(self._services, topic, message_type)
 
-    async def ensure_topic(self, topic: str, *, queues: int, message_type: MessageType) -> None:
+    async def ensure_topic(
+        self, topic: str, *, queues: int, message_type: MessageType, force: bool = False
+    ) -> None:
         """Create *topic*, or give it the type *message_type* and at least *queues* queues.
 
-        An existing topic keeps its messages and its other settings. Adding queues moves message
-        groups to other queues, which is logged as a warning. The errors are the same as for
-        `create_topic`.
+        An existing topic keeps its messages and its other settings.
+
+        **Raises** the same errors as `create_topic`. Unless *force* is true, raises NeedsForce if
+        the topic stores messages that the change could reorder or strand.
         """
+        if message_type is None:
+            raise TypeError("ensure_topic() needs a message_type, such as 'NORMAL'")
+        checked_flag("force", force)
         with within(self._timeout_s, "ensure_topic()"):
-            await ensure_topic(self._services, checked_topic(topic), queues, message_type)
+            await ensure_topic(
+                self._services, checked_topic(topic), queues, message_type, force=force
+            )
 
     async def send_batch(
         self,
@@ -518,7 +536,7 @@ class Client:
         subscriptions: Mapping[str, Selection] | Sequence[str] | str,
         *,
         concurrency: int = 16,
-        from_: From = "last",
+        from_: From | None = None,
         ordered: bool = False,
         broadcast: bool = False,
         max_reconsume_times: int | None = None,
@@ -536,32 +554,36 @@ class Client:
         - *concurrency*: the maximum number of unacknowledged messages that the application can hold
           at a time. This option does not start any tasks. To handle messages concurrently, iterate
           over the consumer in several tasks.
-        - *from_*: where to start reading a queue that has no committed offset: `"last"`, `"first"`,
-          or a `datetime` with a time zone.
+        - *from_*: where a new group starts. `"first"`, the default, is the oldest stored message,
+          and `"last"` is the end at the time of the group's first subscription. A `datetime` with a
+          time zone is a point in between. A group that has offsets continues from them.
         - *ordered*: deliver the messages of each queue one at a time, which preserves the order
           within each message group. A message is delivered only after the previous one has been
           acknowledged, and no other consumer reads the queue meanwhile. While a failed message is
           being retried, its queue is blocked. Unless `retry_after` is given, the retry delay starts
           at 1 s and grows to at most 60 s. Retries are unlimited unless *max_reconsume_times* is
           set.
-        - *broadcast*: deliver all messages to every consumer, starting at *from_*. The group does
-          not commit offsets, and the broker does not redeliver messages.
+        - *broadcast*: deliver all messages to every consumer. The group does not commit offsets,
+          and the broker does not redeliver messages. Each consumer therefore starts at *from_*
+          every time, which is `"last"` by default, so that a restart does not replay the topic.
         - *max_reconsume_times*: how many times a failed message is redelivered before it becomes a
           dead letter. The default is the broker's setting for the group, usually 16.
         - *prefetch_bytes_max*: the limit on the size of the messages that the consumer has fetched
           or requested and not yet delivered, across all its queues. A larger message still passes.
 
-        **Raises** ValueError or TypeError if an argument is invalid, and ValueError on entry if
-        this client already has a consumer in *group*.
+        **Raises** ValueError or TypeError if an argument is invalid. On entry, raises ValueError if
+        this client already has a consumer in *group*, and ConsumerFailed for an invalid SQL filter.
         """
-        checked_group(group)
-        if checked_number("max_reconsume_times", max_reconsume_times or 0) < 0:
-            raise ValueError(f"max_reconsume_times must not be negative, got {max_reconsume_times}")
-        if checked_number("concurrency", concurrency) < 1:
-            raise ValueError(f"concurrency must be at least 1, got {concurrency}")
+        checked_consumer_group(group)
+        if max_reconsume_times is not None:
+            checked_integer("max_reconsume_times", max_reconsume_times, 0)
+        checked_integer("concurrency", concurrency, 1)
+        checked_flag("broadcast", broadcast)
         if ordered and broadcast:
             raise ValueError("ordered=True and broadcast=True cannot be combined; choose one")
-        checked_position(from_)
+        if from_ is None:
+            from_ = "last" if broadcast else "first"
+        checked_past(from_, self._now_s())
         context = open_consumer(
             self._services,
             group,
@@ -598,7 +620,7 @@ class Client:
         consumer does not delay the others.
 
         - *group*, *subscriptions*, *concurrency*, *prefetch_bytes_max*: the same as for `consumer`.
-        - *from_*: where a new group starts: `"first"` or `"last"`.
+        - *from_*: where a new group starts: `"first"` or `"last"`, as for `consumer`.
         - *invisible_s*: how long a popped message is hidden from other consumers, from 1 to 300
           seconds. If the message is not acknowledged in that time, the broker redelivers it,
           possibly to another consumer.
@@ -620,7 +642,7 @@ class Client:
         )
         context = open_pop_consumer(
             self._services,
-            checked_group(group),
+            checked_consumer_group(group),
             parse_subscriptions(subscriptions),
             options,
             now_s=self._now_s,
@@ -659,7 +681,7 @@ class Client:
         )
         context = open_lite_consumer(
             self._services,
-            checked_group(group),
+            checked_consumer_group(group),
             checked_topic(parent),
             checked_names(names),
             options,
@@ -676,7 +698,7 @@ class Client:
         **Raises** NoRoute if the topic does not exist.
         """
         with within(self._timeout_s, "queues()"):
-            return (await self._services.routes.get(topic)).read_queues
+            return (await self._services.routes.get(checked_topic(topic))).read_queues
 
     async def pull(
         self,
@@ -701,14 +723,14 @@ class Client:
         - *tags*: a tag expression or a `Sql` filter.
         - *group*: the consumer group whose permissions, settings and quota apply. By default, the
           pull belongs to no group.
-        - *wait_s*: how long to wait for a message if none is available.
+        - *wait_s*: how long to wait for a message if none is available, at most 100 seconds.
         - *timeout_s*: the timeout of the call. With *wait_s*, the call may take that time and
           another 7 s longer. The default is the client's timeout.
 
         **Raises** NoRoute if the topic does not exist, and NoQueue if the queue does not exist or
         is ambiguous.
         """
-        timeout_s = timeout_or_default(timeout_s, self._timeout_s)
+        timeout_s = timeout_or_default(checked_timeout(timeout_s), self._timeout_s)
         with within(pull_timeout_s(wait_s, timeout_s), "pull()"):
             return await self._puller.pull(
                 await self._puller.find(topic, queue_id, broker),
@@ -776,13 +798,14 @@ class Client:
         **Durability**: when this method returns, the offset is as durable as an acknowledged
         message.
         """
-        if checked_number("offset", offset) < 0:
-            raise ValueError(f"offset must not be negative, got {offset}")
+        checked_offset(offset)
         with within(self._timeout_s, "commit_offset()"):
             queue = await self._puller.find(topic, queue_id, broker)
             await self._puller.commit_offset(queue, checked_group(group), offset, self._timeout_s)
 
-    async def reset_offset(self, group: str, topic: str, to: From) -> dict[Queue, int]:
+    async def reset_offset(
+        self, group: str, topic: str, to: From, *, force: bool = False
+    ) -> dict[Queue, int]:
         """Reset the offsets of *group* in all queues of *topic*, and return the new offsets.
 
         *to* is `"first"`, `"last"`, or a `datetime` with a time zone. Connected consumers switch to
@@ -791,11 +814,15 @@ class Client:
         **Durability**: when this method returns, the offsets are as durable as an acknowledged
         message.
 
-        **Raises** ResponseError with code 26 (SUBSCRIPTION_GROUP_NOT_EXIST) if the consumer group
-        does not exist. Brokers that reset offsets through the consumers do not check this. Raises
-        NoRoute if one of the topic's broker groups is not running.
+        **Raises** NeedsForce if the reset would skip a message that the group has not finished,
+        unless *force* is true. Raises ResponseError with code 26 (SUBSCRIPTION_GROUP_NOT_EXIST) if
+        the consumer group does not exist. Brokers that reset offsets through the consumers do not
+        check this. Raises NoRoute if one of the topic's broker groups is not running.
         """
+        checked_group(group)
+        checked_topic(topic)
+        checked_past(to, self._now_s())
         with within(self._timeout_s, "reset_offset()"):
-            return await self._puller.reset_offset(
-                checked_group(group), checked_topic(topic), checked_position(to), self._timeout_s
-            )
+            if not checked_flag("force", force):
+                await check_reset(self._services, group, topic, to)
+            return await self._puller.reset_offset(group, topic, to, self._timeout_s)

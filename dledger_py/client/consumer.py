@@ -37,8 +37,10 @@ import anyio
 import anyio.lowlevel
 from attrs import evolve
 
+from dledger_py.client.arguments import checked_offset, checked_past, checked_timeout
 from dledger_py.client.consume.advice import StallDetector
 from dledger_py.client.consume.assignment import QueueAssignment, Services
+from dledger_py.client.consume.filter_check import check_filters
 from dledger_py.client.consume.handover import DRAIN_TIMEOUT_S
 from dledger_py.client.consume.in_order import OrderedBuffer
 from dledger_py.client.consume.pull_budget import PullBudget
@@ -52,7 +54,6 @@ from dledger_py.client.subscriptions import (
     ConsumeOptions,
     From,
     Subscription,
-    checked_position,
     consumer_data,
     retry_subscription,
 )
@@ -138,11 +139,12 @@ class Consumer:
         **Raises** NoQueue if the queue is not assigned to this consumer, and ClientError if the
         offset could not be looked up.
         """
+        if not isinstance(queue, Queue):
+            raise TypeError(f"queue must be one of this consumer's `queues`, not {queue!r}")
         if isinstance(to, int):
-            if to < 0:
-                raise ValueError(f"offset must not be negative, got {to}")
+            checked_offset(to)
         else:
-            checked_position(to)
+            checked_past(to, self._services.pool.environment.now_s())
         with within(self._services.timeout_s, "seek()"):
             await self._assignment.seek(queue, to)
 
@@ -263,7 +265,7 @@ class Consumer:
         timeout_s: float | None,
     ) -> None:
         """Send a reply to the request *message*."""
-        remaining_s = timeout_or_default(timeout_s, self._services.timeout_s)
+        remaining_s = timeout_or_default(checked_timeout(timeout_s), self._services.timeout_s)
         await self._services.replier.reply(message, body, properties, remaining_s)
 
     def _complete(self, message: Message, reader: QueueReader) -> None:
@@ -462,6 +464,7 @@ async def open_consumer(
     metrics: ClientMetrics | None = None,
 ) -> AsyncIterator[Consumer]:
     """Run a consumer in *group* for the duration of the block."""
+    await check_filters(services, group, subscriptions.values())
     all_subscriptions = dict(subscriptions)
     if not options.broadcast:
         retries = retry_subscription(group)
@@ -470,6 +473,9 @@ async def open_consumer(
         consumer = Consumer(services, tasks, group, all_subscriptions, options, metrics)
         version = int(options.opened_at_s * 1000)
         data = consumer_data(group, all_subscriptions, options, version)
+        if (start := consumer._assignment.start).skips_history:
+            data = evolve(data, skips_history=True)
+            await start.open(subscriptions)
         on_id_conflict = None if options.broadcast else consumer.fail
         services.membership.join(
             data, consumer.rebalance_soon, on_id_conflict, offsets=consumer._assignment

@@ -2,15 +2,15 @@
 
 from collections.abc import AsyncIterator, Sequence
 from contextlib import AsyncExitStack, asynccontextmanager
-from functools import lru_cache
 
+from dledger_py.client.arguments import checked_flag, checked_seconds
 from dledger_py.client.bodies import checked_text
 from dledger_py.client.client import PRODUCER_GROUP, Client
 from dledger_py.client.credentials import FilePath, find_credentials
 from dledger_py.client.environment import DEFAULT_ENVIRONMENT, ClientEnvironment
 from dledger_py.client.errors import NoNameServer
 from dledger_py.client.logs import escaping_logger
-from dledger_py.client.messages import not_a_string, timeout_or_default
+from dledger_py.client.messages import not_a_string
 from dledger_py.client.shared_routes import SharedRoutes
 from dledger_py.client.subscriptions import checked_group
 from dledger_py.client.telemetry.metrics import Metrics, open_metrics
@@ -23,10 +23,13 @@ from dledger_py.client.transport.routes import RouteCache, parse_name_servers
 from dledger_py.client.transport.tasks import open_tasks
 from dledger_py.client.transport.tls import Tls, find_context
 from dledger_py.client.usage import returns_async_context
-from dledger_py.readers.environment import DEFAULT_NAME_SERVERS, find_name_server_variable
+from dledger_py.readers.environment import DEFAULT_NAME_SERVERS, name_servers_from_environment
 from dledger_py.remoting.wire.frame import Frame
 
 logger = escaping_logger(__name__)
+
+CLIENT_ID_LENGTH_MAX = 255
+"""Brokers reject the heartbeats of a client with a longer id."""
 
 
 @returns_async_context("connect(...) as mq")
@@ -54,8 +57,8 @@ async def connect(
     exits. If credentials or TLS settings are omitted, they are read from environment variables, as
     described in docs/guide/applications/client.md.
 
-    - *name_servers*: the name server addresses, as `"host:port;host:port"` or as a list. To
-      follow the environment, pass `name_servers_from_environment()`.
+    - *name_servers*: the name server addresses, as `"host:port;host:port"` or as a list. The
+      default is `DLEDGER_NAMESRV`, or else `NAMESRV_ADDR`, or else `127.0.0.1:9876`.
     - *producer_group*: the producer group to which this client belongs.
     - *check*: an async function that determines the outcome of transactions started by other
       clients in the producer group. This option requires an explicit *producer_group*. See
@@ -78,10 +81,11 @@ async def connect(
     malformed, InvalidSetting if the credentials or TLS files are unusable, AccessDenied if the
     credentials are rejected, and TlsFailed if the TLS handshake fails.
     """
-    if name_servers is DEFAULT_NAME_SERVERS and (variable := find_name_server_variable()):
-        _warn_about_ignored(*variable)
+    if name_servers is DEFAULT_NAME_SERVERS:
+        name_servers = name_servers_from_environment()
     addresses = parse_name_servers(name_servers)
     _check_options(producer_group, check, client_id, timeout_s, startup_wait_s)
+    checked_flag("trace", trace)
     if environment is not None and surroundings is not None:
         raise TypeError("surroundings= is an older name for environment=; pass only environment=")
     environment = environment or surroundings or DEFAULT_ENVIRONMENT
@@ -140,18 +144,6 @@ async def _reach_cluster(
     return name_server.local_host
 
 
-@lru_cache(maxsize=1)  # A worker connects repeatedly until a name server responds.
-def _warn_about_ignored(variable: str, value: str) -> None:
-    if value.replace("localhost", "127.0.0.1") != DEFAULT_NAME_SERVERS:
-        logger.warning(
-            "no address was given, so the client connects to %s and ignores %s=%s; to follow the "
-            "environment, pass dledger_py.client.name_servers_from_environment() as the address",
-            DEFAULT_NAME_SERVERS,
-            variable,
-            value,
-        )
-
-
 def _check_options(
     producer_group: str,
     check: object,
@@ -163,10 +155,13 @@ def _check_options(
     if client_id is not None and not isinstance(client_id, str):
         raise not_a_string("client_id", client_id)
     checked_text("client_id", client_id or "")
-    if not timeout_or_default(timeout_s, retry.CALL_TIMEOUT_S) >= 0:  # This also rejects NaN.
-        raise ValueError(f"timeout_s must not be negative, got {timeout_s}")
-    if startup_wait_s is not None and not timeout_or_default(startup_wait_s, 0) >= 0:
-        raise ValueError(f"startup_wait_s must not be negative, got {startup_wait_s}")
+    if client_id is not None and len(client_id) > CLIENT_ID_LENGTH_MAX:
+        raise ValueError(
+            f"client_id must have at most {CLIENT_ID_LENGTH_MAX} characters, got {len(client_id)}"
+        )
+    checked_seconds("timeout_s", timeout_s)
+    if startup_wait_s is not None:
+        checked_seconds("startup_wait_s", startup_wait_s)
     if check is not None and not callable(check):
         raise TypeError(f"check must be a function that returns a TransactionState, not {check!r}")
     if check is not None and producer_group == PRODUCER_GROUP:

@@ -6,7 +6,7 @@ from enum import Enum
 
 from attrs import evolve, frozen
 
-from dledger_py.client.bodies import checked_text
+from dledger_py.client.arguments import checked_integer, checked_offset, checked_seconds
 from dledger_py.client.errors import (
     MalformedAnswer,
     NoRoute,
@@ -14,9 +14,15 @@ from dledger_py.client.errors import (
     ambiguous_queue,
     no_such_queue,
 )
-from dledger_py.client.messages import Message, as_message
+from dledger_py.client.messages import Message, as_message, checked_topic, not_a_string
 from dledger_py.client.queues import Queue
-from dledger_py.client.subscriptions import From, Selection, Sql, checked_position
+from dledger_py.client.subscriptions import (
+    From,
+    Selection,
+    Sql,
+    checked_position,
+    parse_subscriptions,
+)
 from dledger_py.client.transport.queue_requests import QueueRequester, decode_response, from_wire
 from dledger_py.client.transport.routes import RouteCache
 from dledger_py.client.transport.software import APACHE_5_2
@@ -33,7 +39,6 @@ from dledger_py.remoting.commands.resets import OffsetsByQueue, ResetOffsets
 from dledger_py.remoting.wire.codes import ResponseCode
 from dledger_py.remoting.wire.inner_batches import INNER_BATCH, unwrap
 from dledger_py.remoting.wire.message import MalformedRecord, Record, decode_records
-from dledger_py.values.tag_filters import check_tag_filter
 
 PULL_CODES = (
     ResponseCode.SUCCESS,
@@ -48,6 +53,9 @@ FALLBACK_GROUP = "DEFAULT_CONSUMER"
 
 LONG_POLL_MARGIN_S = 7.0
 """The timeout margin for long polls. Apache's brokers may respond up to 5 s late."""
+
+WAIT_S_MAX = 100.0
+"""The longest time for which a broker holds a pull."""
 
 _NO_COMMITTED_OFFSET = re.compile(r"consumer group <.*> not exist|has no committed offset")
 """How Apache's brokers and dledger-py reject a client-side reset if a queue has no offset."""
@@ -95,10 +103,15 @@ class Puller:
     def __init__(self, routes: RouteCache, requester: QueueRequester) -> None:
         self._routes = routes
         self._requester = requester
-        self._checked_filter = ("", "*")  # Remembered so that a pull loop warns only once.
+        self._checked_filter: Selection = "*"  # Remembered so that a pull loop checks it only once.
 
     async def find(self, topic: str, queue_id: int, broker: str | None) -> Queue:
         """Return the queue with this id. **Raises** NoQueue if it is missing or ambiguous."""
+        checked_topic(topic)
+        if isinstance(queue_id, bool) or not hasattr(queue_id, "__index__"):
+            raise TypeError(f"queue_id must be an int, not {queue_id!r}")
+        if broker is not None and not isinstance(broker, str):
+            raise not_a_string("broker", broker)
         for should_refresh in (False, True):
             route = await self._routes.get(topic)
             if should_refresh:
@@ -127,9 +140,11 @@ class Puller:
         timeout_s: float,
     ) -> PullResult:
         """Read up to *max_messages* messages from *queue*, starting at *offset*."""
-        if isinstance(tags, str) and (queue.topic, tags) != self._checked_filter:
-            check_tag_filter(checked_text("tag filter", tags))
-            self._checked_filter = (queue.topic, tags)
+        checked_offset(offset)
+        checked_integer("max_messages", max_messages, 1)
+        if tags != self._checked_filter:
+            parse_subscriptions({queue.topic: tags})
+            self._checked_filter = tags
         request = pull_request(
             queue, offset, group=group, max_messages=max_messages, selection=tags, wait_s=wait_s
         )
@@ -146,7 +161,7 @@ class Puller:
             if record.queue_offset >= offset
         ]
         next_offset = reply.header.next_begin_offset
-        if 0 < max_messages < len(found):
+        if max_messages < len(found):
             found, next_offset = found[:max_messages], found[max_messages].queue_offset
         return PullResult(
             status=_STATUSES[ResponseCode(reply.code)],
@@ -291,6 +306,8 @@ async def search_by_pulls(
 
 def pull_timeout_s(wait_s: float, timeout_s: float) -> float:
     """Return how long a pull may take, including the lookup of its route."""
+    if wait_s:
+        checked_seconds("wait_s", wait_s, highest=WAIT_S_MAX)
     return wait_s + LONG_POLL_MARGIN_S + max(0, timeout_s) if wait_s else timeout_s
 
 
@@ -351,4 +368,4 @@ def as_timestamp_ms(at: datetime) -> int:
     if not isinstance(at, datetime):
         raise TypeError(f"the time must be a datetime, not {at!r}; include a time zone")
     checked_position(at)
-    return int(at.timestamp() * 1000)
+    return max(0, int(at.timestamp() * 1000))  # To a broker, -1 means the end.

@@ -42,6 +42,7 @@ from attrs import field, fields, frozen
 from dledger_py.client import consumer as async_consumer
 from dledger_py.client import deadlines, factory
 from dledger_py.client import messages as async_messages
+from dledger_py.client.arguments import checked_timeout
 from dledger_py.client.bodies import NO_JSON, encode_body
 from dledger_py.client.client import PRODUCER_GROUP
 from dledger_py.client.client import Client as AsyncClient
@@ -249,7 +250,7 @@ class _Messages:
         """
         if self._probe is not None:
             self._probe.record_receiver(current_thread())
-        message = self._thread.call(self._receive, timeout_s)
+        message = self._thread.call(self._receive, checked_timeout(timeout_s))
         return None if message is None else _to_sync_message(message, self._thread)
 
     def stop(self) -> None:
@@ -293,7 +294,7 @@ class PopConsumer(_Messages):
 
     def wait_ready(self, timeout_s: float | None = None) -> bool:
         """Wait like the async `PopConsumer.wait_ready`. Return False if *timeout_s* expires."""
-        return bool(self._thread.call(self._wait_ready, timeout_s))
+        return bool(self._thread.call(self._wait_ready, checked_timeout(timeout_s)))
 
     def set_concurrency(self, concurrency: int) -> None:
         """Change the limit on unsettled messages, like the async `PopConsumer.set_concurrency`."""
@@ -443,6 +444,9 @@ def connect(
     loop for the client's background thread. The default is Trio, or asyncio under gevent. The other
     arguments and the errors are the same as for `dledger_py.client.connect`.
     """
+
+    if backend not in (None, "trio", "asyncio"):
+        raise ValueError(f"backend must be 'trio', 'asyncio' or None, not {backend!r}")
 
     async def check_in_thread(message: Received) -> TransactionState:
         assert check is not None

@@ -137,7 +137,9 @@ async def create_topic(scene):
 
 async def reset_offset(scene):
     async with scene.connect() as client:
-        assert [1] == [*(await client.reset_offset(scene.group, scene.topic, "last")).values()]
+        assert [1] == [
+            *(await client.reset_offset(scene.group, scene.topic, "last", force=True)).values()
+        ]
 
 
 async def trace(scene):

@@ -91,12 +91,12 @@ async def send(shop, client):
 
 
 async def finish(shop, client):
-    await client.reset_offset(shop.group, shop.topic, "last")
+    await client.reset_offset(shop.group, shop.topic, "last", force=True)
 
 
 async def add_finished_group(shop, client):
     await groups.update(shop.admin, f"{shop.group}-done", {})
-    await client.reset_offset(f"{shop.group}-done", shop.topic, "last")
+    await client.reset_offset(f"{shop.group}-done", shop.topic, "last", force=True)
 
 
 async def schedule(shop, client):

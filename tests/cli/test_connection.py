@@ -78,7 +78,7 @@ def test_an_invalid_start_position_is_rejected_with_the_option_name(dledger) -> 
 
     assert ended.code == 2
     assert "--from: 'frist' is not a valid time" in ended.err
-    assert "'first' is also accepted" in ended.err
+    assert "'first' and 'last' are also accepted" in ended.err
 
 
 def test_built_in_consumer_groups_are_not_exported() -> None:

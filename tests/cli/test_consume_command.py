@@ -8,7 +8,7 @@ def test_a_filter_skips_a_groups_messages_only_if_forced(rocketmq, dledger, monk
     monkeypatch.setenv("DLEDGER_NAMESRV", rocketmq.address)
     for tag in ("refunded", "paid"):
         dledger("send", "Orders", tag, "--tag", tag, "--group", "alice")
-    consume = ("consume", "Orders", "-g", "billing", "--from", "first", "-c", "1")
+    consume = ("consume", "Orders", "-g", "billing", "-c", "1")
 
     refused = dledger(*consume, *selection)
 

@@ -338,7 +338,7 @@ async def test_the_client_commits_a_reset_that_the_broker_cannot_pass_on(code, r
             frame, code, remark=remark
         )
 
-        assert list((await mq.reset_offset("g", "t", "last")).values()) == [1]
+        assert list((await mq.reset_offset("g", "t", "last", force=True)).values()) == [1]
         assert cluster.master.store.committed == {("g", "t", 0): 1}
 
 

@@ -20,7 +20,6 @@ def _environment(monkeypatch):
     monkeypatch.setattr(factory, "find_name_server", stop)
     monkeypatch.delenv("DLEDGER_NAMESRV", raising=False)
     monkeypatch.setenv("NAMESRV_ADDR", "mq:9876")
-    factory._warn_about_ignored.cache_clear()
 
 
 async def use_async(*address):
@@ -47,21 +46,11 @@ async def use_worker(*address):
 
 
 @pytest.mark.parametrize("use", [use_async, use_sync, use_shared, use_worker])
-async def test_the_default_address_is_kept_with_one_warning_about_the_environment(use, caplog):
-    for address, warning_count in [(["127.0.0.1:9876"], 0), ([], 1), ([], 1)]:
-        with pytest.raises(Stopped, match=r"127\.0\.0\.1:9876"):
-            await use(*address)
-
-        assert warning_count == caplog.text.count("ignores NAMESRV_ADDR=mq:9876")
-
-
-@pytest.mark.parametrize("value", ["", "localhost:9876"])
-async def test_there_is_no_warning_if_the_environment_agrees(value, monkeypatch, caplog):
-    monkeypatch.setenv("NAMESRV_ADDR", value)
-    with pytest.raises(Stopped):
-        await use_async()
-
-    assert "" == caplog.text
+async def test_the_default_address_follows_the_environment(use):
+    with pytest.raises(Stopped, match="mq:9876"):
+        await use()
+    with pytest.raises(Stopped, match=r"127\.0\.0\.1:9876"):
+        await use("127.0.0.1:9876")
 
 
 def test_the_first_variable_with_a_value_is_used(monkeypatch):

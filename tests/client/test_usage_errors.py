@@ -95,7 +95,7 @@ CALLS = {
     "group must not be empty": lambda mq: mq.send("T", b"", group=""),
     "the queue id must be an int, not str": lambda mq: mq.send("T", b"", queue="1"),
     "subscriptions must be a topic": lambda mq: mq.consumer("g", None),
-    "concurrency must be a number, not '4'": lambda mq: mq.consumer("g", "T", concurrency="4"),
+    "concurrency must be an int, not '4'": lambda mq: mq.consumer("g", "T", concurrency="4"),
     "invisible_s must be a number, not datetime.timedelta": lambda mq: mq.pop_consumer(
         "g", "T", invisible_s=timedelta(seconds=5)
     ),

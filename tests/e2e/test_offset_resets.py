@@ -32,7 +32,7 @@ async def test_consumers_follow_offset_resets_and_can_seek(rocketmq_cluster: Asy
                 queue = Queue(TOPIC, receipts[0].broker, receipts[0].queue_id)
                 await messages.seek(queue, offsets[2])
                 taken.append(await take(messages, 2))
-                await mq.reset_offset("movers", TOPIC, datetime.now(UTC))
+                await mq.reset_offset("movers", TOPIC, datetime.now(UTC), force=True)
                 receipt = await mq.send(TOPIC, b"later", group="a")
                 taken.append(await take(messages, 1))
 

@@ -14,7 +14,8 @@ from typing import Protocol, TypeVar
 from attrs import frozen
 
 from dledger_py.admin.requests.missing_groups import describe_missing, missing_so_far
-from dledger_py.client.errors import Indefinite, Refused, ResponseError
+from dledger_py.client.errors import Indefinite, ResponseError
+from dledger_py.client.errors import NeedsForce as NeedsForce
 from dledger_py.remoting.wire.codes import ResponseCode
 
 
@@ -41,15 +42,6 @@ class Cost:
 
     def __str__(self) -> str:
         return self.text
-
-
-class NeedsForce(Refused):
-    """Raised when a call would drop, strand or reorder unfinished work, or when that cannot be
-    ruled out. The message says how much. Nothing was changed.
-    """
-
-    def __init__(self, costs: Sequence[object]) -> None:
-        super().__init__(" ".join(map(str, costs)) + " Pass force=True to accept this.")
 
 
 def needing_consent(consequences: Iterable[ConsequenceT]) -> list[ConsequenceT]:

@@ -30,11 +30,13 @@ from datetime import UTC, datetime
 import anyio
 from attrs import evolve, frozen
 
+from dledger_py.client.arguments import CLOCK_MARGIN_S
 from dledger_py.client.consume.advice import FilterMonitor, LoopLag
 from dledger_py.client.consume.handover import DRAIN_TIMEOUT_S, Handover
 from dledger_py.client.consume.queue_locks import QueueLocks
 from dledger_py.client.consume.queue_reader import MessageSink, QueueReader, find_offset
 from dledger_py.client.consume.rebalance import allocate_evenly
+from dledger_py.client.consume.start import GroupStart
 from dledger_py.client.errors import (
     AUTH_ERRORS,
     ClientClosed,
@@ -42,9 +44,7 @@ from dledger_py.client.errors import (
     ConsumerFailed,
     NoQueue,
     NoRoute,
-    ResponseError,
     consumer_not_admitted,
-    subscription_refused,
 )
 from dledger_py.client.produce.request_reply import Replier
 from dledger_py.client.queues import Queue
@@ -58,15 +58,11 @@ from dledger_py.client.transport.routes import RouteCache
 from dledger_py.client.transport.tasks import Starter
 from dledger_py.remoting.commands.clients import (
     POPS_ARE_ACTIVE_ID,
-    CheckClientConfig,
-    CheckClientRequestBody,
     ConsumerIds,
     GetConsumerIds,
 )
-from dledger_py.remoting.commands.heartbeats import TAG_EXPRESSION
-from dledger_py.remoting.commands.json_bodies import MalformedBody, decode_body, encode_body
+from dledger_py.remoting.commands.json_bodies import MalformedBody, decode_body
 from dledger_py.remoting.commands.topic_prefixes import RETRY_PREFIX
-from dledger_py.remoting.wire.codes import ResponseCode
 
 logger = logging.getLogger(__name__)
 
@@ -84,19 +80,7 @@ consumers that divide different routes leave some queues unread and read others 
 COMMIT_INTERVAL_S = 5.0
 """How often offsets are committed. All RocketMQ clients use this interval."""
 
-CLOCK_MARGIN_S = 60.0
-"""How far the client's clock may be ahead of a broker's without missing a new queue's messages."""
-
 MEMBERS_TIMEOUT_S = 3.0
-FILTER_CHECK_TIMEOUT_S = 3.0
-
-INVALID_FILTER_CODES = frozenset(
-    {
-        ResponseCode.SUBSCRIPTION_PARSE_FAILED,
-        ResponseCode.FILTER_DATA_NOT_EXIST,
-        ResponseCode.SYSTEM_ERROR,  # Sent by Apache's brokers if SQL92 filtering is disabled.
-    }
-)
 
 
 @frozen
@@ -113,6 +97,10 @@ class Services:
     tracer: Tracer | None
     tasks: Starter
     """Starts tasks that may outlive a consumer. Closing the client cancels these tasks."""
+
+    def group_start(self, group: str, from_: From) -> GroupStart:
+        """Return the object that records where one consumer's group starts."""
+        return GroupStart(self.pool, self.routes, self.requester, group, from_)
 
 
 class QueueAssignment:
@@ -133,6 +121,7 @@ class QueueAssignment:
         self._subscriptions = subscriptions
         self._starts_at_ends = options.broadcast and options.from_ == "last"
         self._options = _from_opening_time(options) if self._starts_at_ends else options
+        self.start = services.group_start(group, "first" if options.broadcast else options.from_)
         self._consumer = consumer
         self._readers: dict[Queue, QueueReader] = {}
         self._retiring_readers: dict[Queue, QueueReader] = {}
@@ -254,8 +243,6 @@ class QueueAssignment:
     async def _rebalance_periodically(self) -> None:
         try:
             await self._fetch_routes()
-            if not await self._check_expressions():
-                return
             async with anyio.create_task_group() as tasks:
                 if self._starts_at_ends:  # A silent broker group's heartbeat must not delay this.
                     tasks.start_soon(self._find_ends)
@@ -315,39 +302,6 @@ class QueueAssignment:
                 )
                 if isinstance(error, NoRoute):
                     await self._services.routes.add_creating_brokers()
-
-    async def _check_expressions(self) -> bool:
-        """Have the brokers validate the SQL filters, and return False if one is rejected.
-
-        The Java client does the same, because brokers may silently drop a heartbeat with an invalid
-        filter. If no broker is available, the first pull reports the error instead.
-        """
-        client_id = self._services.membership.client_id
-        for subscription in self._subscriptions.values():
-            route = self._services.routes.get_cached(subscription.topic)
-            if subscription.expression_type == TAG_EXPRESSION or route is None:
-                continue
-            request_body = CheckClientRequestBody(
-                client_id=client_id, group=self.group, subscription_data=subscription.data()
-            )
-            try:
-                for queue in route.read_queues[:1]:
-                    await self._services.requester.request_once(
-                        queue,
-                        CheckClientConfig(),
-                        FILTER_CHECK_TIMEOUT_S,
-                        body=encode_body(request_body),
-                    )
-            except ClientClosed:
-                raise
-            except ClientError as error:
-                if isinstance(error, ResponseError) and error.code in INVALID_FILTER_CODES:
-                    self._consumer.fail(subscription_refused(subscription.expression, error))
-                    return False
-                logger.debug(
-                    "consumer group %s could not validate its filter: %s", self.group, error
-                )
-        return True
 
     async def _commit_periodically(self) -> None:
         lag = LoopLag(self.group)
@@ -516,6 +470,7 @@ class QueueAssignment:
             self._consumer,
             self.rebalance_soon,  # It sends a heartbeat to a broker that does not list the client.
             self._filter_monitors[queue.topic],
+            self.start,
             self._locks,
             self._handover,
             self._start_offsets.pop(queue, None),

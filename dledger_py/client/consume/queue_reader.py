@@ -2,8 +2,8 @@
 
 Invariants:
 
-* Reading starts at the group's committed offset, or at `from_` if there is none. The offset is
-  fetched once per assignment.
+* Reading starts at the group's committed offset, or at `from_` if there is none (see `start`). The
+  offset is fetched once per assignment.
 * The reader holds at most `UNFINISHED_MAX` unfinished messages, and `pull_budget` limits their
   size. It reads at most `SPAN_MAX` messages beyond the oldest unfinished message, which limits the
   number of duplicates after a crash.
@@ -35,6 +35,7 @@ from dledger_py.client.consume.handover import Handover
 from dledger_py.client.consume.offset_tracker import OffsetTracker
 from dledger_py.client.consume.pull_budget import PullBudget, ReaderBudget
 from dledger_py.client.consume.queue_locks import QueueLocks
+from dledger_py.client.consume.start import GroupStart
 from dledger_py.client.errors import (
     AUTH_ERRORS,
     AccessDenied,
@@ -139,6 +140,7 @@ class QueueReader:
     _consumer: MessageSink
     _on_unregistered: Callable[[], None]
     _filter_monitor: FilterMonitor
+    _start: GroupStart
     _locks: QueueLocks | None = None
     _handover: Handover | None = None
     _resume_at: int | None = None
@@ -411,6 +413,9 @@ class QueueReader:
     async def _start_offset(self) -> int:
         if self._resume_at is not None:
             return self._resume_at
+        is_retry_queue = self.queue.topic.startswith(RETRY_PREFIX)
+        if not is_retry_queue:
+            await self._start.record(self.queue)
         if not self._options.broadcast:
             committed = await self._committed_offset()
             may_skip = committed is None and self._options.from_ != "first"
@@ -419,7 +424,6 @@ class QueueReader:
                 committed = await self._committed_offset(set_zero_if_not_found=False)
             if committed is not None:
                 return committed
-        is_retry_queue = self.queue.topic.startswith(RETRY_PREFIX)
         return await self.find("first" if is_retry_queue else self._options.from_)
 
     async def find(self, position: From) -> int:

@@ -98,6 +98,11 @@ class LiteSubscriptions:
             raise ValueError(f"from_ must be 'first', 'last' or None, not {from_!r}")
         async with self._lock:
             self._check_open()
+            if from_ is not None and (known := sorted(self.names.intersection(names))):
+                raise ValueError(
+                    f"from_={from_!r} cannot move lite topic {known[0]!r}, to which this consumer "
+                    "already subscribes; unsubscribe first, or omit from_="
+                )
             new_names = set(names) - self.names
             self._accept(names)  # A pop may return their messages before this request completes.
             try:

@@ -8,6 +8,7 @@ import anyio
 from attrs import define, field
 
 from dledger_py.client.consume.assignment import Services
+from dledger_py.client.consume.start import GroupStart
 from dledger_py.client.errors import (
     AUTH_ERRORS,
     ClientClosed,
@@ -35,11 +36,13 @@ class PopRoutes:
     services: Services
     group: str
     subscriptions: Mapping[str, Subscription]
+    start: GroupStart
     on_found: Callable[[Queue, Subscription], None]
     on_failure: Callable[[ConsumerFailed], None]
     queues: set[Queue] = field(factory=set, init=False)
     """The queues that have been passed to `on_found`."""
     _missing_topics: set[str] = field(factory=set, init=False)
+    _waiting_queues: set[Queue] = field(factory=set, init=False)
 
     async def register(self) -> None:
         """Send the first heartbeats to the brokers that have a topic, or would create it."""
@@ -54,15 +57,28 @@ class PopRoutes:
     async def run(self) -> None:
         """Report each broker group of each topic once, until cancelled."""
         while True:
+            is_waiting = False
             for subscription in self.subscriptions.values():
                 for queue in await self._find(subscription.topic):
                     if queue not in self.queues:
-                        self.queues.add(queue)
-                        self.on_found(queue, subscription)
+                        is_waiting |= not await self._report(queue, subscription)
             missing = self.subscriptions.keys() - self._found_topics()
             is_incomplete = any(map(self._lacks_broker_group, self.subscriptions))
             interval_s = ABSENT_CHECK_INTERVAL_S if is_incomplete else ROUTE_CHECK_INTERVAL_S
-            await anyio.sleep(1.0 if missing else interval_s)
+            await anyio.sleep(1.0 if missing or is_waiting else interval_s)
+
+    async def _report(self, queue: Queue, subscription: Subscription) -> bool:
+        """Report a broker group, or return False if it has yet to record where the group starts."""
+        try:
+            await self.start.record(queue)
+        except ClientError as error:
+            level = logging.DEBUG if queue in self._waiting_queues else logging.WARNING
+            self._waiting_queues.add(queue)
+            logger.log(level, "consumer group %s is waiting for %s: %s", self.group, queue, error)
+            return False
+        self.queues.add(queue)
+        self.on_found(queue, subscription)
+        return True
 
     def _found_topics(self) -> set[str]:
         return {queue.topic for queue in self.queues}

@@ -85,7 +85,7 @@ async def consuming(broker, *, locks=None, brokers="a", **options):
         readers = [
             QueueReader(
                 *(Queue("t", brokers[number % len(brokers)], number), "g", SUBSCRIPTION, options),
-                *(broker, consumer, Mock(), Mock(), locks),
+                *(broker, consumer, Mock(), Mock(), AsyncMock(), locks),
             )
             for number in range(len(broker.sizes))
         ]

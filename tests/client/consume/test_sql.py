@@ -43,7 +43,7 @@ async def test_an_sql_expression_is_sent_in_heartbeats_and_pulls() -> None:
             "SQL92",
         )
         (consumer_data,) = decode_heartbeat(
-            cluster.broker.requests_of(BEAT)[0].body
+            cluster.broker.requests_of(BEAT)[-1].body
         ).consumer_data_set
         assert {
             (
@@ -70,11 +70,9 @@ def test_an_invalid_expression_fails_with_the_brokers_reason(code: int) -> None:
             cluster.broker.handlers[CHECK] = lambda peer, frame: encode_response(
                 frame, code, remark=WRONG
             )
-            async with mq.consumer("g", {"t": Sql("amount >")}) as messages:
-                with pytest.raises(
-                    ConsumerFailed, match=r"'amount >' .* line 1, column 9"
-                ) as raised:
-                    await anext(messages)
+            with pytest.raises(ConsumerFailed, match=r"'amount >' .* line 1, column 9") as raised:
+                async with mq.consumer("g", {"t": Sql("amount >")}):
+                    pass
 
         assert "docs/guide/features/filters.md" in raised.value.hint
         assert not cluster.broker.requests_of(PULL)

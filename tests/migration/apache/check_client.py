@@ -392,8 +392,8 @@ async def test_tag_and_sql_filters_select_messages(cluster, mq):
         assert await receive(messages, 2) == [b"1", b"3"]
     async with mq.consumer("by-sql", {"Filtered": Sql("n > 1")}, from_="first") as messages:
         assert await receive(messages, 2) == [b"2", b"3"]
-    async with mq.consumer("bad-sql", {"Filtered": Sql("n >")}) as messages:
-        with pytest.raises(ConsumerFailed, match="rejected the filter"):
+    with pytest.raises(ConsumerFailed, match="rejected the filter"):
+        async with mq.consumer("bad-sql", {"Filtered": Sql("n >")}) as messages:
             await take(messages)
 
 

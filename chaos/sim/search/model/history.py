@@ -163,6 +163,7 @@ class Consumer(Span):
     attempts: int
     """The consumer's own limit, or 0."""
     lease_s: float
+    starts_last: bool = False
     joined_s: float = inf
     """When the call that subscribes it returned."""
     stopping_s: float = inf

@@ -1,0 +1,113 @@
+"""Refuses the client's calls that would skip, strand or reorder messages without `force=True`.
+
+Invariant: As in `dledger_py.admin.costs`, whatever cannot be checked needs consent. These checks
+are coarser than those of the admin library, because an application has fewer permissions.
+"""
+
+from contextlib import suppress
+from typing import Final
+
+from dledger_py.client.consume.assignment import Services
+from dledger_py.client.errors import AccessDenied, ClientError, NeedsForce, ResponseError
+from dledger_py.client.pull import committed_offset, offset_at
+from dledger_py.client.queues import Queue
+from dledger_py.client.subscriptions import From
+from dledger_py.client.transport import retry
+from dledger_py.client.transport.queue_requests import decode_response
+from dledger_py.remoting.commands.attribute_names import CLEANUP_POLICY, MESSAGE_TYPE
+from dledger_py.remoting.commands.topics import GetTopic, TopicConfig
+from dledger_py.remoting.commands.unfinished_work import GetUnfinishedWork, UnfinishedWork
+from dledger_py.remoting.wire.codes import ResponseCode
+
+_ORDERED_TYPES: Final = ("FIFO", "PRIORITY")
+
+
+async def check_reset(services: Services, group: str, topic: str, to: From) -> None:
+    """**Raises** NeedsForce if a reset would skip a message that the group has not finished."""
+    if to == "first":
+        return
+    queues = (await services.routes.poll(topic)).read_queues
+    try:
+        for queue in queues:
+            if await _moves_forwards(services, group, queue, to):
+                raise NeedsForce([f"The reset would skip messages of group {group} in {queue}."])
+        if to != "last":
+            return
+        for queue in {queue.broker: queue for queue in queues}.values():
+            if await _has_pop_retries(services, group, queue):
+                raise NeedsForce([f"The reset would drop the retries of group {group}."])
+    except AccessDenied as error:
+        raise NeedsForce(
+            [f"The reset may skip messages, which was not checked: {error}."]
+        ) from error
+
+
+async def _moves_forwards(services: Services, group: str, queue: Queue, to: From) -> bool:
+    requester, timeout_s = services.requester, services.timeout_s
+    target = await offset_at(requester, queue, to, group, timeout_s)
+    committed = await committed_offset(requester, queue, group, timeout_s)
+    if target <= (committed or 0):
+        return False
+    return target > await offset_at(requester, queue, "first", None, timeout_s)
+
+
+async def _has_pop_retries(services: Services, group: str, queue: Queue) -> bool:
+    """Check for the retries that a reset to the end drops. Apache's brokers keep them."""
+    request = GetUnfinishedWork(consumer_group=group, topic=queue.topic)
+    try:
+        reply = await services.requester.request(queue, request, services.timeout_s)
+    except ResponseError as error:
+        if error.code == ResponseCode.REQUEST_CODE_NOT_SUPPORTED:
+            return False
+        raise
+    return decode_response(UnfinishedWork, reply.body, queue).pop_retries > 0
+
+
+async def check_topic_change(
+    services: Services, config: TopicConfig, queues: int, message_type: str
+) -> None:
+    """**Raises** NeedsForce if the topic stores messages that this change would affect."""
+    topic = config.topic_name
+    if (cost := _cost_of_change(config, queues, message_type)) is None:
+        return
+    route = await services.routes.poll(topic)
+    if absent := sorted(route.unwritable_brokers - route.groups.keys()):
+        raise NeedsForce(
+            [f"Broker group {absent[0]} is not running, and may store messages.", cost]
+        )
+    for queue in route.read_queues:
+        end = await offset_at(services.requester, queue, "last", None, services.timeout_s)
+        if end > await offset_at(services.requester, queue, "first", None, services.timeout_s):
+            raise NeedsForce([f"Topic {topic} stores messages.", cost])
+
+
+async def check_topic_type(services: Services, topic: str, message_type: str) -> None:
+    """**Raises** ValueError if a broker reports that the topic has another type."""
+    found = message_type
+    with suppress(ClientError):  # The user may lack the permission to read the settings.
+        for queue in (await services.routes.get(topic)).read_queues[:1]:
+            request = GetTopic(topic=topic)
+            reply = await services.requester.request_once(queue, request, retry.ATTEMPT_TIMEOUT_S)
+            default = message_type if services.requester.is_apache(queue) else "NORMAL"
+            config = decode_response(TopicConfig, reply.body, queue)
+            found = config.attributes.get(MESSAGE_TYPE, default)
+    if found != message_type:
+        raise ValueError(
+            f"topic {topic!r} exists with the type {found}, not {message_type}; "
+            "call ensure_topic() to change it"
+        )
+
+
+def _cost_of_change(config: TopicConfig, queues: int, message_type: str) -> str | None:
+    old_type = config.attributes.get(MESSAGE_TYPE, "NORMAL")
+    if old_type != message_type and "LITE" in (old_type, message_type):
+        return f"Changing the type from {old_type} to {message_type} would strand them."
+    if old_type != message_type and old_type in _ORDERED_TYPES:
+        return f"Changing the type from {old_type} to {message_type} would end their order."
+    is_keyed = config.order or config.attributes.get(CLEANUP_POLICY) == "COMPACTION"
+    if queues > config.write_queue_nums and (is_keyed or message_type != "PRIORITY"):
+        return (
+            "Adding queues would move message groups to other queues, so new messages could "
+            "overtake older ones. `dledger admin resizeTopic` keeps the order."
+        )
+    return None
