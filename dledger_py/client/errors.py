@@ -153,6 +153,15 @@ class InvalidSetting(Refused, ValueError):
     """The credentials or TLS files are unusable. No connection was attempted."""
 
 
+class NeedsForce(Refused):
+    """Raised when a call would drop, strand or reorder unfinished work, or when that cannot be
+    ruled out. The message says why. Nothing was changed.
+    """
+
+    def __init__(self, costs: Sequence[object]) -> None:
+        super().__init__(" ".join(map(str, costs)) + " Pass force=True to accept this.")
+
+
 class NoRoute(Refused):
     """The name servers have no usable route for `topic`."""
 

@@ -28,6 +28,13 @@ GROUP_CHARACTERS_MAX = 120
 With a longer name, clients in other languages could not read the group's retry topic.
 """
 
+TOPICS_MAX = 999
+"""The number of topics per consumer. Brokers allow one more, which is the retry topic."""
+
+TAG_FILTER_CHARACTERS_MAX = 32_767
+SQL_CHARACTERS_MAX = 8_192
+"""Brokers reject longer filters."""
+
 From = Literal["last", "first"] | datetime
 """Where a consumer group starts reading a queue that has no committed offset."""
 
@@ -37,7 +44,13 @@ def _validate_expression(_sql: "Sql", _attribute: object, expression: str) -> No
         raise ValueError(
             f'Sql() expects a non-empty string such as "amount > 5", got {expression!r}'
         )
-    checked_text("expression", expression)
+    _checked_filter("expression", expression, SQL_CHARACTERS_MAX)
+
+
+def _checked_filter(name: str, text: str, length_max: int) -> str:
+    if len(text) > length_max:
+        raise ValueError(f"the {name} has {len(text)} characters, but the limit is {length_max}")
+    return checked_text(name, text)
 
 
 @frozen
@@ -159,6 +172,10 @@ def parse_subscriptions(
         subscriptions = dict.fromkeys(subscriptions, "*")
     if not subscriptions:
         raise ValueError("subscriptions is empty; pass at least one topic")
+    if len(subscriptions) > TOPICS_MAX:
+        raise ValueError(
+            f"a consumer can have at most {TOPICS_MAX} topics, got {len(subscriptions)}"
+        )
     by_topic = {}
     for topic, selection in subscriptions.items():
         checked_topic(topic)
@@ -176,8 +193,12 @@ def parse_subscriptions(
             )
         else:
             subscription_data = tag_subscription(
-                topic, checked_text("tag filter", selection or "*")
+                topic, _checked_filter("tag filter", selection or "*", TAG_FILTER_CHARACTERS_MAX)
             )
+            if not subscription_data.tags_set and subscription_data.sub_string != "*":
+                raise ValueError(
+                    f"the tag filter {selection!r} has no tag; use '*' for all messages"
+                )
             check_tag_filter(subscription_data.sub_string)
             by_topic[topic] = Subscription(
                 topic=topic,

@@ -404,6 +404,13 @@ async def test_an_interrupted_handler_does_not_use_an_attempt(rocketmq):
     assert ["end"] * 2 == hooks
 
 
+@pytest.fixture
+def _late_filter_check(monkeypatch):
+    """Let an invalid filter fail the first pop, as if no broker had been available at the start."""
+    monkeypatch.setattr("dledger_py.client.consume.filter_check.INVALID_FILTER_CODES", ())
+
+
+@pytest.mark.usefixtures("_late_filter_check")
 @on_both_loops
 async def test_a_refused_consumer_stops_the_worker_and_is_raised(rocketmq):
     app = Worker()
@@ -421,6 +428,7 @@ async def test_a_refused_consumer_stops_the_worker_and_is_raised(rocketmq):
         await run()
 
 
+@pytest.mark.usefixtures("_late_filter_check")
 async def test_the_first_error_is_raised_and_a_further_one_is_logged(rocketmq, caplog):
     app = Worker()
     await rocketmq.create_topic("Orders", queues=1)

@@ -35,10 +35,11 @@ from typing import TYPE_CHECKING
 
 import anyio
 import anyio.lowlevel
-from attrs import asdict
+from attrs import asdict, evolve
 
 from dledger_py.client.consume.advice import LateFinishDetector, StallDetector
 from dledger_py.client.consume.assignment import Services
+from dledger_py.client.consume.filter_check import check_filters
 from dledger_py.client.consume.handover import DRAIN_TIMEOUT_S
 from dledger_py.client.consume.pull_budget import PREFETCH_BYTES_MAX
 from dledger_py.client.deadlines import within
@@ -163,8 +164,7 @@ class PopConsumer:
             self._poll_s = min(POLL_TIMEOUT_S, invisible_s * HOLD_INTERVAL_FRACTION)
         self._concurrency = concurrency
         self._init_mode = FROM_FIRST if from_first else FROM_LAST
-        self._now_s = now_s
-        self._metrics = metrics
+        self._now_s, self._metrics = now_s, metrics
         self._outcomes = OutcomeReporter(
             requester=services.requester,
             tasks=tasks,
@@ -202,6 +202,7 @@ class PopConsumer:
             services=services,
             group=group,
             subscriptions=subscriptions,
+            start=services.group_start(group, "first" if from_first else "last"),
             on_found=self._start_polling,
             on_failure=self._abort,
         )
@@ -647,6 +648,10 @@ class PopConsumer:
         """Join the consumer group, and close the consumer when the block exits."""
         subscriptions = self._subscriptions
         data = pop_consumer_data(self.group, subscriptions, int(self._now_s() * 1000))
+        await check_filters(self._services, self.group, subscriptions.values())
+        if (start := self._routes.start).skips_history:
+            data = evolve(data, skips_history=True)
+            await start.open(subscriptions)
         self._services.membership.join(data, lambda: None, on_eviction=on_eviction)
         try:
             with watched(self._services.pool.watch, self, self.group, subscriptions) as self._probe:

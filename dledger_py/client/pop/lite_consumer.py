@@ -82,7 +82,7 @@ class LiteConsumer(PopConsumer):
 
         By default, the consumer group continues after its last acknowledged message, or starts at
         the first stored message. *from_* moves the whole group to the `"first"` message, or past
-        the `"last"` one. It has no effect on a lite topic that this consumer already subscribes to.
+        the `"last"` one. That is refused for a lite topic that this consumer already subscribes to.
 
         **Raises** ConsumerFailed if the group is not bound to the parent topic, NoRoute if the
         parent does not exist, and ResponseError with code 2018 if a subscription quota is exceeded.

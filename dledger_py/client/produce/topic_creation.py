@@ -1,11 +1,12 @@
 """Creates or extends a topic. `dledger_py.admin` makes all other changes to topics."""
 
-import logging
+from collections.abc import Awaitable, Callable
 from typing import Final, Literal, get_args
 
 import anyio
 from attrs import evolve
 
+from dledger_py.client.consent import check_topic_change
 from dledger_py.client.consume.assignment import Services
 from dledger_py.client.errors import CallTimedOut, ClientError, ResponseError
 from dledger_py.client.queues import Queue
@@ -25,9 +26,10 @@ from dledger_py.remoting.commands.versions import (
 from dledger_py.remoting.wire.codes import ResponseCode
 from dledger_py.retries import Retries
 
-logger = logging.getLogger(__name__)
-
 MessageType = Literal["NORMAL", "FIFO", "DELAY", "TRANSACTION", "PRIORITY", "LITE"]
+
+_Check = Callable[[TopicConfig], Awaitable[None]]
+"""Raises an error if a topic with these settings must not be changed."""
 
 READ_AND_WRITE: Final = 6
 
@@ -108,16 +110,26 @@ async def _create_in_groups(services: Services, request: CreateTopic, created_on
 
 
 async def ensure_topic(
-    services: Services, topic: str, queues: int, message_type: MessageType, lowest_priority: int = 0
+    services: Services,
+    topic: str,
+    queues: int,
+    message_type: MessageType,
+    lowest_priority: int = 0,
+    *,
+    force: bool = False,
 ) -> None:
     """Create a topic, or change its type and add queues. See `Client.ensure_topic`."""
     await create_topic(services, topic, queues, message_type, lowest_priority)
     attributes = _attributes(message_type, lowest_priority)
     changed: set[str] = set()
 
+    async def check(config: TopicConfig) -> None:
+        if not (force or changed):
+            await check_topic_change(services, config, queues, message_type)
+
     async def extend() -> None:
         route = await services.routes.get(topic)
-        await _extend_in_groups(services, route, queues, attributes, changed)
+        await _extend_in_groups(services, route, queues, attributes, changed, check)
         await services.routes.refresh(topic, route)
 
     retries = Retries(ClientError, when=lambda error: error.retryable, pause_s=RETRY_PAUSE_S)
@@ -130,7 +142,12 @@ async def ensure_topic(
 
 
 async def _extend_in_groups(
-    services: Services, route: TopicRoute, queues: int, attributes: str, changed: set[str]
+    services: Services,
+    route: TopicRoute,
+    queues: int,
+    attributes: str,
+    changed: set[str],
+    check: _Check,
 ) -> None:
     """Change the topic in the groups that need it, and add them to *changed*.
 
@@ -141,7 +158,7 @@ async def _extend_in_groups(
     for group in await services.routes.broker_groups():
         try:
             if group.broker_name in route.groups and await _extend_on(
-                services, group, route.topic, queues, attributes
+                services, group, route.topic, queues, attributes, check
             ):
                 changed.add(group.broker_name)
         except ClientError as error:
@@ -155,7 +172,7 @@ async def _extend_in_groups(
 
 
 async def _extend_on(
-    services: Services, group: BrokerData, topic: str, queues: int, attributes: str
+    services: Services, group: BrokerData, topic: str, queues: int, attributes: str, check: _Check
 ) -> bool:
     """Change the topic in one group, or return False if it needs no change."""
     connection = await services.pool.get(group.broker_addrs[min(group.broker_addrs)])
@@ -165,6 +182,7 @@ async def _extend_on(
     stored = {f"+{name}={value}" for name, value in config.attributes.items()}
     if has_queues and stored.issuperset(attributes.split(",")):
         return False
+    await check(config)
     request = CreateTopic(
         topic=topic,
         read_queue_nums=max(queues, config.read_queue_nums),
@@ -177,16 +195,6 @@ async def _extend_on(
         ledger_base=encode_base(config),
     )
     await _create_on(services, group, request)
-    if queues > config.write_queue_nums:
-        logger.warning(
-            "topic %r now has %d write queues on %s instead of %d, so message groups move to "
-            "other queues, and their new messages may be consumed before their older ones; "
-            "`dledger admin resizeTopic` keeps the order",
-            topic,
-            queues,
-            group.broker_name,
-            config.write_queue_nums,
-        )
     return True
 
 

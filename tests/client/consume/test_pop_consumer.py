@@ -129,7 +129,7 @@ async def test_a_message_is_acknowledged_by_its_handle() -> None:
             "-1",
         )
         assert (pop_fields["invisibleTime"], pop_fields["initMode"]) == ("30000", "0")
-        heartbeat = decode_heartbeat(broker.cluster.broker.requests_of(BEAT)[0].body)
+        heartbeat = decode_heartbeat(broker.cluster.broker.requests_of(BEAT)[-1].body)
         assert heartbeat.consumer_data_set[0].consume_type is ConsumeType.CONSUME_POP
 
 

@@ -30,12 +30,3 @@ def test_a_released_message_is_redelivered_without_counting_an_attempt(rocketmq)
         with mq.pop_consumer("workers", "Jobs") as messages:
             next(messages).release()
             assert 1 == messages.receive(30).delivery_attempt
-
-
-def test_adding_queues_logs_that_message_groups_move(rocketmq, caplog):
-    with connect(rocketmq.address) as mq:
-        mq.ensure_topic("Jobs", queues=2, message_type="NORMAL")
-        mq.ensure_topic("Jobs", queues=2, message_type="FIFO")
-        assert "message groups move" not in caplog.text
-        mq.ensure_topic("Jobs", queues=3, message_type="FIFO")
-        assert "3 write queues on broker-a instead of 2, so message groups move" in caplog.text

@@ -103,6 +103,7 @@ class Consume(Action):
                 uses_sql=self.uses_sql and bool(self.tags),
                 attempts=self.attempts,
                 lease_s=self.lease_s,
+                starts_last=self.starts_last,
                 began_s=trio.current_time(),
             )
             stage.history.consumers.append(record)
@@ -265,6 +266,7 @@ class _Application:
             return client.consumer(
                 action.group,
                 subscriptions,
+                from_="last" if action.starts_last else None,
                 ordered=kind.is_ordered,
                 broadcast=kind is Kind.BROADCAST,
                 max_reconsume_times=action.attempts - 1 if action.attempts else None,

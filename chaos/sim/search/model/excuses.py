@@ -588,6 +588,16 @@ def trimmed_when_finished(case: Case) -> object:
     )
 
 
+@excuse(*SKIPS, page="guide/applications/client")
+def older_than_a_start_at_the_end(case: Case) -> object:
+    """it skips the messages that were stored before the group first subscribed"""
+    delivery = case.delivery
+    return any(consumer.starts_last for consumer in delivery.consumers) and (
+        case.message.began_s < delivery.joined_s
+        or any(delivery.commands("unsubscribeGroup", "deleteSubGroup"))
+    )
+
+
 @excuse(Rule.LOSS, page="reference/consuming")
 def own_dead_letter_given_up(case: Case) -> object:
     """the existing dead letter stays and no copy is stored"""
