@@ -18,10 +18,14 @@ from dledger_py.remoting.commands.attribute_names import CLEANUP_POLICY, MESSAGE
 from dledger_py.remoting.commands.queue_lists import format_queue_list, is_ordered
 from dledger_py.remoting.commands.registrations import KnownGroup, TopicPlacement
 from dledger_py.remoting.commands.retention_rules import COMPACTION
-from dledger_py.remoting.commands.routes import COMPACTED, PRIORITIES, QueueData, TopicRoute
+from dledger_py.remoting.commands.routes import COMPACTED, FIFO, PRIORITIES, QueueData, TopicRoute
 from dledger_py.remoting.commands.topics import PERM_WRITE
 
-_TRAITS = {(MESSAGE_TYPE, "PRIORITY"): PRIORITIES, (CLEANUP_POLICY, COMPACTION): COMPACTED}
+_TRAITS = {
+    (MESSAGE_TYPE, "PRIORITY"): PRIORITIES,
+    (MESSAGE_TYPE, "FIFO"): FIFO,
+    (CLEANUP_POLICY, COMPACTION): COMPACTED,
+}
 
 
 @define

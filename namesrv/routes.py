@@ -325,7 +325,7 @@ class RouteTable:
         return self._queue_lists.added_to(topic, route)
 
     def with_traits(self, topic: str, route: TopicRoute) -> TopicRoute:
-        """Add the settings that a producer must know to the route of a topic."""
+        """Add the settings that a client must know to the route of a topic."""
         return evolve(route, traits=self._queue_lists.traits(topic, route))
 
     def can_have_write_only_name(self, broker_name: str) -> bool:

@@ -556,15 +556,6 @@ def checked_number(name: str, value: float) -> float:
     return value
 
 
-def checked_count(name: str, value: int) -> int:
-    """Return *value*, or raise TypeError or ValueError if it is not a positive integer."""
-    if isinstance(value, bool) or not isinstance(value, int):
-        raise TypeError(f"{name} must be an int, not {value!r}")
-    if value < 1:
-        raise ValueError(f"{name} must be at least 1, got {value}")
-    return value
-
-
 def timeout_or_default(timeout_s: float | None, default_s: float) -> float:
     """Return *timeout_s*, or *default_s* if it is None.
 

@@ -12,6 +12,7 @@ from typing import Any, Final, Literal, TypeVar
 from attrs import evolve
 
 from dledger_py.client import Sql, connect
+from dledger_py.client.arguments import checked_integer
 from dledger_py.client.failures import UNLIMITED_ATTEMPTS
 from dledger_py.client.messages import checked_topic
 from dledger_py.client.subscriptions import check_ordered, checked_group, parse_subscriptions
@@ -21,7 +22,6 @@ from dledger_py.worker.hooks import Hook, HookKind, check_surrounds, isolate, su
 from dledger_py.worker.host import Host
 from dledger_py.worker.job_owners import with_owners
 from dledger_py.worker.options import (
-    checked_count,
     checked_seconds,
     parse_tags,
 )
@@ -127,9 +127,9 @@ class Worker:
             group=checked_group(group),
             tags=parse_tags(tags),
             sql=tags if isinstance(tags, Sql) else None,
-            concurrency=checked_count("concurrency", concurrency),
+            concurrency=checked_integer("concurrency", concurrency, 1),
             ordered=ordered,
-            batch=None if batch is None else checked_count("batch", batch),
+            batch=None if batch is None else checked_integer("batch", batch, 1),
             batch_wait_s=checked_seconds("batch_wait_s", batch_wait_s, least=WAIT_S_MIN),
             from_=from_,
             **_failure_options(attempts, backoff, timeout_s),
@@ -307,7 +307,7 @@ def _failure_options(
     elif attempts == 1 and delays:
         raise ValueError("backoff= has no effect with one attempt; raise attempts=, or remove it")
     return {
-        "attempts": None if attempts == "default" else checked_count("attempts", attempts),
+        "attempts": None if attempts == "default" else checked_integer("attempts", attempts, 1),
         "backoff_s": tuple(
             checked_seconds("backoff", delay, most=RETRY_DELAY_S_MAX) for delay in delays
         ),

@@ -30,15 +30,6 @@ def checked_seconds(
     return seconds
 
 
-def checked_count(name: str, value: object) -> int:
-    """Return *value*, or raise TypeError or ValueError if it is not a positive integer."""
-    if isinstance(value, bool) or not isinstance(value, int):
-        raise TypeError(f"{name} must be an int, not {value!r}")
-    if value < 1:
-        raise ValueError(f"{name} must be at least 1, got {value}")
-    return value
-
-
 def checked_name(kind: str, name: object) -> str:
     """Return the name of a topic or group, or raise TypeError or ValueError if it is invalid."""
     if not isinstance(name, str):

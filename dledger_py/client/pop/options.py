@@ -4,8 +4,9 @@ from typing import Final, Literal, get_args
 
 from attrs import frozen
 
+from dledger_py.client.arguments import checked_integer
 from dledger_py.client.consume.pull_budget import PREFETCH_BYTES_MAX, checked_limit
-from dledger_py.client.messages import checked_count, checked_number
+from dledger_py.client.messages import checked_number
 from dledger_py.client.subscriptions import From, check_ordered, checked_position
 
 INVISIBLE_S_MAX: Final = 300.0
@@ -39,7 +40,7 @@ def pop_options(
     prefetch_bytes_max: int = PREFETCH_BYTES_MAX,
 ) -> PopOptions:
     """Return the options, or raise ValueError or TypeError if an argument is invalid."""
-    checked_count("concurrency", concurrency)
+    checked_integer("concurrency", concurrency, 1)
     if not 1 <= checked_number("invisible_s", invisible_s) <= INVISIBLE_S_MAX:
         raise ValueError(
             f"invisible_s must be between 1 and {INVISIBLE_S_MAX:g} seconds, got {invisible_s}"

@@ -1,19 +1,20 @@
 """Creates or extends a topic. `dledger_py.admin` makes all other changes to topics."""
 
+from collections.abc import Awaitable, Callable
 from typing import Final, Literal, get_args
 
 import anyio
 from attrs import evolve
 
+from dledger_py.client.consent import check_topic_change
 from dledger_py.client.consume.assignment import Services
-from dledger_py.client.errors import CallTimedOut, ClientError, Refused, ResponseError
-from dledger_py.client.pull import offset_at
+from dledger_py.client.errors import CallTimedOut, ClientError, ResponseError
 from dledger_py.client.queues import Queue
 from dledger_py.client.transport import retry
 from dledger_py.client.transport.route_tables import TopicRoute
 from dledger_py.remoting.commands.attribute_names import MESSAGE_TYPE, PRIORITY_LOWEST
 from dledger_py.remoting.commands.json_bodies import decode_body
-from dledger_py.remoting.commands.queue_lists import QUEUES_MAX, is_ordered
+from dledger_py.remoting.commands.queue_lists import QUEUES_MAX
 from dledger_py.remoting.commands.routes import BrokerData
 from dledger_py.remoting.commands.topics import CreateTopic, GetTopic, TopicConfig
 from dledger_py.remoting.commands.versions import (
@@ -26,6 +27,9 @@ from dledger_py.remoting.wire.codes import ResponseCode
 from dledger_py.retries import Retries
 
 MessageType = Literal["NORMAL", "FIFO", "DELAY", "TRANSACTION", "PRIORITY", "LITE"]
+
+_Check = Callable[[TopicConfig], Awaitable[None]]
+"""Raises an error if a topic with these settings must not be changed."""
 
 READ_AND_WRITE: Final = 6
 
@@ -106,16 +110,26 @@ async def _create_in_groups(services: Services, request: CreateTopic, created_on
 
 
 async def ensure_topic(
-    services: Services, topic: str, queues: int, message_type: MessageType, lowest_priority: int = 0
+    services: Services,
+    topic: str,
+    queues: int,
+    message_type: MessageType,
+    lowest_priority: int = 0,
+    *,
+    force: bool = False,
 ) -> None:
     """Create a topic, or change its type and add queues. See `Client.ensure_topic`."""
     await create_topic(services, topic, queues, message_type, lowest_priority)
     attributes = _attributes(message_type, lowest_priority)
     changed: set[str] = set()
 
+    async def check(config: TopicConfig) -> None:
+        if not (force or changed):
+            await check_topic_change(services, config, queues, message_type)
+
     async def extend() -> None:
         route = await services.routes.get(topic)
-        await _extend_in_groups(services, route, queues, attributes, changed)
+        await _extend_in_groups(services, route, queues, attributes, changed, check)
         await services.routes.refresh(topic, route)
 
     retries = Retries(ClientError, when=lambda error: error.retryable, pause_s=RETRY_PAUSE_S)
@@ -128,7 +142,12 @@ async def ensure_topic(
 
 
 async def _extend_in_groups(
-    services: Services, route: TopicRoute, queues: int, attributes: str, changed: set[str]
+    services: Services,
+    route: TopicRoute,
+    queues: int,
+    attributes: str,
+    changed: set[str],
+    check: _Check,
 ) -> None:
     """Change the topic in the groups that need it, and add them to *changed*.
 
@@ -139,7 +158,7 @@ async def _extend_in_groups(
     for group in await services.routes.broker_groups():
         try:
             if group.broker_name in route.groups and await _extend_on(
-                services, group, route, queues, attributes, may_refuse=not changed
+                services, group, route.topic, queues, attributes, check
             ):
                 changed.add(group.broker_name)
         except ClientError as error:
@@ -153,19 +172,9 @@ async def _extend_in_groups(
 
 
 async def _extend_on(
-    services: Services,
-    group: BrokerData,
-    route: TopicRoute,
-    queues: int,
-    attributes: str,
-    *,
-    may_refuse: bool,
+    services: Services, group: BrokerData, topic: str, queues: int, attributes: str, check: _Check
 ) -> bool:
-    """Change the topic in one group, or return False if it needs no change.
-
-    *may_refuse* is false once another group has changed, so that the change is completed.
-    """
-    topic = route.topic
+    """Change the topic in one group, or return False if it needs no change."""
     connection = await services.pool.get(group.broker_addrs[min(group.broker_addrs)])
     reply = await connection.call(GetTopic(topic=topic), timeout_s=retry.ATTEMPT_TIMEOUT_S)
     config = decode_body(TopicConfig, reply.body)
@@ -173,9 +182,7 @@ async def _extend_on(
     stored = {f"+{name}={value}" for name, value in config.attributes.items()}
     if has_queues and stored.issuperset(attributes.split(",")):
         return False
-    is_for_priorities = attributes.startswith(_attributes("PRIORITY", 0)) and not is_ordered(config)
-    if may_refuse and queues > config.write_queue_nums and not is_for_priorities:
-        await _refuse_unless_empty(services, route, queues)
+    await check(config)
     request = CreateTopic(
         topic=topic,
         read_queue_nums=max(queues, config.read_queue_nums),
@@ -189,19 +196,6 @@ async def _extend_on(
     )
     await _create_on(services, group, request)
     return True
-
-
-async def _refuse_unless_empty(services: Services, route: TopicRoute, queues: int) -> None:
-    for queue in route.read_queues:
-        first = await offset_at(services.requester, queue, "first", None, retry.ATTEMPT_TIMEOUT_S)
-        end = await offset_at(services.requester, queue, "last", None, retry.ATTEMPT_TIMEOUT_S)
-        if first < end:
-            raise Refused(
-                f"topic {route.topic!r} has messages, and growing it to {queues} queues would let "
-                "the new messages of a message group overtake its older ones",
-                hint="`dledger admin resizeTopic` keeps the order, and `dledger admin updateTopic` "
-                "adds queues without a pause",
-            )
 
 
 def _attributes(message_type: MessageType, lowest_priority: int) -> str:

@@ -12,7 +12,7 @@ from attrs import evolve, frozen
 from dledger_py.client.queues import Queue
 from dledger_py.remoting.commands.json_bodies import MalformedBody, decode_body
 from dledger_py.remoting.commands.queue_lists import queue_counts
-from dledger_py.remoting.commands.routes import COMPACTED, PRIORITIES
+from dledger_py.remoting.commands.routes import COMPACTED, FIFO, PRIORITIES
 from dledger_py.remoting.commands.routes import TopicRoute as RouteBody
 from dledger_py.remoting.commands.topics import PERM_READ, PERM_WRITE
 
@@ -61,6 +61,7 @@ class TopicRoute:
     has_priorities: bool | None = None
     """Whether the topic has the type PRIORITY, or None if the name server does not say."""
     is_compacted: bool = False
+    is_fifo: bool = False
 
     @property
     def addresses(self) -> tuple[str, ...]:
@@ -98,6 +99,7 @@ def parse_route(topic: str, body: bytes) -> TopicRoute:
         unwritable_brokers=frozenset(listed.keys() - writable.keys()),
         has_priorities=None if traits is None else PRIORITIES in traits,
         is_compacted=COMPACTED in (traits or ()),
+        is_fifo=FIFO in (traits or ()),
     )
 
 

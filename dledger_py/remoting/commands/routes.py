@@ -11,6 +11,7 @@ from typing import Final
 from attrs import Factory, frozen
 
 PRIORITIES: Final = "priorities"
+FIFO: Final = "fifo"
 COMPACTED: Final = "compacted"
 """The values of `TopicRoute.traits`."""
 
@@ -72,7 +73,7 @@ class TopicRoute:
     Another name server may then know more. This field is an extension, too.
     """
     traits: tuple[str, ...] | None = None
-    """The settings of the topic that a producer must know, or None if they are unknown or were not
+    """The settings of the topic that a client must know, or None if they are unknown or were not
     requested. This field is an extension, too.
     """
 

@@ -2,7 +2,6 @@
 
 import pytest
 
-from dledger_py.client import Refused
 from dledger_py.client.sync import connect
 
 
@@ -31,14 +30,3 @@ def test_a_released_message_is_redelivered_without_counting_an_attempt(rocketmq)
         with mq.pop_consumer("workers", "Jobs") as messages:
             next(messages).release()
             assert 1 == messages.receive(30).delivery_attempt
-
-
-def test_queues_are_not_added_where_a_message_group_could_be_overtaken(rocketmq):
-    with connect(rocketmq.address) as mq:
-        mq.ensure_topic("Jobs", queues=2, message_type="NORMAL")
-        mq.ensure_topic("Jobs", queues=3, message_type="FIFO")
-        mq.send("Jobs", b"deposit", group="account")
-        mq.ensure_topic("Jobs", queues=3, message_type="FIFO")
-        for message_type in ("FIFO", "PRIORITY"):
-            with pytest.raises(Refused, match="resizeTopic"):
-                mq.ensure_topic("Jobs", queues=4, message_type=message_type)

@@ -27,12 +27,12 @@ from chaos.sim.nodes.applications.model import (
 from chaos.sim.nodes.applications.producers import Producer
 from chaos.sim.nodes.applications.proxy import Proxy
 from chaos.sim.nodes.applications.repeated_sends import RepeatedSends
-from chaos.sim.nodes.checks import undecided
 from chaos.sim.nodes.clients import Clients
 from chaos.sim.nodes.event_log import Violation
 from chaos.sim.nodes.host import Machine
 from chaos.sim.nodes.mix import Feature
 from chaos.sim.nodes.scheduling import TASKS, random_source
+from chaos.sim.nodes.undecided import undecided
 from dledger_py.access.settings import AccessSettings
 from dledger_py.client import ClientError
 

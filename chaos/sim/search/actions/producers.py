@@ -9,8 +9,8 @@ from typing import Any
 import trio
 from attrs import frozen
 
-from chaos.sim.nodes.checks import undecided
 from chaos.sim.nodes.scale import TRIMMED_SEGMENT_BYTES
+from chaos.sim.nodes.undecided import undecided
 from chaos.sim.search.actions.action import Action
 from chaos.sim.search.model.history import EPOCH_S, LITE_TOPIC, Message
 from chaos.sim.search.stage import Stage
