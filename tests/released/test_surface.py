@@ -9,8 +9,11 @@ from tests.released.surface import call_works, removals, surface
 
 RELEASES = sorted(Path(__file__).parent.glob("*.json"))
 
-WITHDRAWN = {"setting deduplication_not_in of broker"}
-"""What was removed on purpose. The release notes give the upgrade step for each."""
+WITHDRAWN = {
+    "setting deduplication_not_in of broker",
+    "dledger_py.worker.RunningWorker(): arguments",  # Only `Worker.running` creates one.
+}
+"""What was removed on purpose. The release notes give the upgrade step if a program needs one."""
 
 
 @pytest.mark.parametrize("release", RELEASES, ids=lambda path: path.stem)

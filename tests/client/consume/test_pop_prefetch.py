@@ -4,6 +4,7 @@ import math
 import re
 from collections import Counter
 from contextlib import asynccontextmanager
+from functools import partial
 from itertools import count, cycle
 from types import SimpleNamespace
 from unittest.mock import AsyncMock, Mock
@@ -11,6 +12,7 @@ from unittest.mock import AsyncMock, Mock
 import pytest
 import trio
 
+from dledger_py.client.consume.assignment import Services
 from dledger_py.client.environment import DEFAULT_ENVIRONMENT
 from dledger_py.client.errors import CallTimedOut, ResponseError
 from dledger_py.client.pop.consumer import open_pop_consumer
@@ -162,9 +164,10 @@ async def client(broker: Broker, *, clock_error_s: float = 0):
             tasks=tasks,
             pool=SimpleNamespace(environment=DEFAULT_ENVIRONMENT, watch=None),
             routes=SimpleNamespace(get=route, get_cached=lambda topic: None),
-            membership=AsyncMock(join=Mock()),
+            membership=AsyncMock(join=Mock(), on_job_refused={}),
             tracer=None,
         )
+        services.group_start = partial(Services.group_start, services)
 
         def now_s():
             return EPOCH_MS / 1000 + clock_error_s
