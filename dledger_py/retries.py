@@ -47,18 +47,26 @@ class Retries(Generic[ErrorT]):
             try:
                 return await attempt()
             except self._on as error:
-                await self._pause_or_raise(error)
+                if not await self.pause_after(error):
+                    raise
 
     async def run_after(self, error: ErrorT, attempt: Callable[[], Awaitable[ResultT]]) -> ResultT:
         """Continue like `run` after the caller's own first attempt has failed with *error*."""
-        await self._pause_or_raise(error)
+        if not await self.pause_after(error):
+            raise error
         return await self.run(attempt)
 
-    async def _pause_or_raise(self, error: ErrorT) -> None:
+    async def pause_after(self, error: ErrorT) -> bool:
+        """Count a failed attempt, and pause before the next one. Return False if there is none.
+
+        The caller raises the error again, so that no frame of its traceback refers to it. Such a
+        cycle would keep the variables of all those frames alive.
+        """
         self._failures += 1
-        self.last_error = error
+        self.last_error = None
         is_exhausted = self._failures > self._retries_max or anyio.current_time() >= self._deadline
         if is_exhausted or not self._when(error):
-            raise error
-        pause_s = self._pause_s
+            return False
+        self.last_error, pause_s = error, self._pause_s
         await anyio.sleep(pause_s(self._failures) if callable(pause_s) else pause_s)
+        return True

@@ -17,7 +17,13 @@ from dledger_py.client.consume import queue_locks
 from dledger_py.client.transport import connection, masters, retry
 from dledger_py.remoting.commands.resets import encode_reset_offsets
 from dledger_py.remoting.commands.statistics import MessageQueue
-from dledger_py.remoting.wire.frame import Framer, encode_frame, encode_request, encode_response
+from dledger_py.remoting.wire.frame import (
+    ONE_WAY,
+    Framer,
+    encode_frame,
+    encode_request,
+    encode_response,
+)
 from dledger_py.remoting.wire.inner_batches import INNER_BATCH
 from dledger_py.remoting.wire.message import BatchItem, encode_batch_body
 from dledger_py.remoting.wire.properties import decode
@@ -209,7 +215,7 @@ async def test_sends_avoid_a_broker_group_without_a_master():
 
         assert len(cluster.ours.requests_of(SEND)) == 7
         # The first send waits for its response, so it may try the slave before it knows the group.
-        assert [frame.is_one_way for frame in cluster.slave.requests_of(SEND)] in ([], [False])
+        assert [frame.flag & ONE_WAY for frame in cluster.slave.requests_of(SEND)] in ([], [0])
 
 
 async def test_a_slave_serves_reads_but_receives_no_commits():

@@ -3,12 +3,13 @@
 import gc
 import logging
 import weakref
+from contextlib import suppress
 from contextvars import copy_context
 
 import anyio
 import pytest
 
-from dledger_py.client import connect, sync
+from dledger_py.client import ClientError, connect, sync
 from dledger_py.worker import Reject, Retry, Worker
 from tests.polling import block_until
 
@@ -130,3 +131,37 @@ def test_a_failed_block_of_a_consumer_is_freed(rocketmq, alive, kind):
                 fail()
             assert not alive
     anyio.run(consume)
+
+
+FAILING_CALLS = {
+    "missing topic": lambda mq: mq.queues("Missing"),
+    "missing queue": lambda mq: mq.pull("Orders", 99, 0),
+    "rejected request": lambda mq: mq.reset_offset("missing", "Orders", "first"),
+    "refused send": lambda mq: mq.send("Orders", "a", priority=1),
+}
+
+
+def test_a_caller_that_catches_a_client_error_is_freed(rocketmq, alive):
+    def catch(mq, call):
+        alive.add(_large := Large())
+        with suppress(ClientError):
+            call(mq)
+            pytest.fail("the call has succeeded")
+
+    async def catch_async(mq, call):
+        alive.add(_large := Large())
+        with suppress(ClientError):
+            await call(mq)
+
+    async def call_async():
+        async with connect(rocketmq.address) as mq:
+            for name, call in FAILING_CALLS.items():
+                await catch_async(mq, call)
+                assert not alive, name
+
+    rocketmq.create_topic("Orders")
+    with sync.connect(rocketmq.address) as mq:
+        for call in FAILING_CALLS.values():
+            catch(mq, call)
+            block_until(lambda: not alive)  # The loop's thread may still be finishing the call.
+    anyio.run(call_async)

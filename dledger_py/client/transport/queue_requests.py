@@ -171,11 +171,14 @@ class QueueRequester:
             except ClientError as error:
                 may_succeed = partial(_may_succeed, classify=classify, deadline=scope.deadline)
                 retries = Retries(ClientError, when=may_succeed, pause_s=_pause_s)
-                return await retries.run_after(
-                    error, lambda: attempt(scope.deadline - anyio.current_time())
-                )
+                if not await retries.pause_after(error):
+                    raise
+                return await retries.run(lambda: attempt(scope.deadline - anyio.current_time()))
         if retries and retries.last_error:
-            raise retries.last_error
+            try:
+                raise retries.last_error
+            finally:
+                retries = None  # A reference cycle would keep the caller's variables alive.
         raise CallTimedOut(f"a request for {queue} received no response within {timeout_s:g} s")
 
 

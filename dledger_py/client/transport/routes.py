@@ -209,6 +209,9 @@ class RouteCache:
         finally:
             del self._lookups[topic]
             lookup.done.set()
+            del (
+                lookup
+            )  # A reference cycle with its failure would keep the caller's variables alive.
 
     async def _find(self, topic: str, publish: bool) -> TopicRoute:
         route = await self._query(topic)

@@ -52,7 +52,10 @@ class Call:
         self._running.acquire()
         if self._has_returned:
             return self._value
-        raise self._error or CancelledError
+        try:
+            raise self._error or CancelledError
+        finally:
+            self._error = None  # A reference cycle would keep the caller's variables alive.
 
     def cancel(self) -> None:
         with suppress(RuntimeError):  # The event loop has ended.

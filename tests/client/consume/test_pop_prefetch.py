@@ -336,7 +336,7 @@ async def test_a_hung_handler_does_not_retain_prefetched_messages(autojump_clock
         await anext(messages)
         await trio.sleep(10 * INVISIBLE_S)
 
-        assert [] == broker.invisible
+        assert [0] == broker.invisible  # Only the handler's own message is still leased.
         assert {("a", 0): 1} == +broker.attempts
 
 
