@@ -26,6 +26,7 @@ def as_lite_pop(request: PopLiteMessage) -> LitePop:
         order=True,
         attempt_id=request.attempt_id,
         one_queue=request.one_queue,
+        hold_time=request.hold_time,
         sequence_id=request.sequence_id,
         sequence_number=request.sequence_number,
         unanswered=request.unanswered,

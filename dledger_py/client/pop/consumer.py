@@ -41,7 +41,7 @@ import anyio.lowlevel
 from attrs import asdict, evolve
 
 from dledger_py.client.arguments import checked_integer
-from dledger_py.client.consume.advice import LoopLag, StallDetector
+from dledger_py.client.consume.advice import StallDetector
 from dledger_py.client.consume.assignment import Services
 from dledger_py.client.consume.filter_check import check_filters
 from dledger_py.client.consume.handover import DRAIN_TIMEOUT_S
@@ -162,7 +162,7 @@ class PopConsumer:
         now_s: Callable[[], float],
         metrics: ClientMetrics | None = None,
         keyed: bool = False,
-        hold_s: float = 0.0,
+        hold_s: float = HOLD_S_MAX,
         prefetch_bytes_max: int = PREFETCH_BYTES_MAX,
     ) -> None:
         self.group = group
@@ -172,9 +172,8 @@ class PopConsumer:
         self._tags = {topic: GroupTags(group, item) for topic, item in subscriptions.items()}
         self._invisible_ms = int(invisible_s * 1000)
         self._hold_s = hold_s
-        self._poll_s = POLL_TIMEOUT_S
-        if hold_s:  # The broker would mistake a longer poll for silence.
-            self._poll_s = min(POLL_TIMEOUT_S, invisible_s * HOLD_INTERVAL_FRACTION)
+        # The broker would mistake a longer poll for silence.
+        self._poll_s = min(POLL_TIMEOUT_S, invisible_s * HOLD_INTERVAL_FRACTION)
         self._concurrency = concurrency
         self._init_mode = FROM_FIRST if from_first else FROM_LAST
         self._now_s, self._metrics = now_s, metrics
@@ -498,8 +497,7 @@ class PopConsumer:
             invisible_s=self._invisible_ms / 1000,
             in_progress=self._in_progress,
         )
-        # A blocked event loop loses its leases, unless the broker holds them.
-        await keeper.run(anyio.sleep if self._hold_s else LoopLag(self.group).sleep)
+        await keeper.run()
 
     def _start_polling(self, queue: Queue, subscription: Subscription) -> None:
         loops = 1 + int(min(KEYED_POPS_MAX - 1, self._concurrency / POP_BATCH_SIZE))
@@ -648,7 +646,7 @@ class PopConsumer:
             order=self._ordered and not self._order_if_fifo,
             order_if_fifo=self._order_if_fifo or None,
             by_message_group=self._keyed if self._ordered else None,
-            hold_time=int(self._hold_s * 1000) or None,
+            hold_time=int(self._hold_s * 1000),
             confirms_suspects=True,
             returns_other_tags=bool(subscription.tags) or None,
             group_tags=self._tags[subscription.topic].encoded(),
@@ -778,14 +776,7 @@ async def open_pop_consumer(
     """Run a pop consumer in *group* for the duration of the block."""
     async with open_tasks() as tasks:
         consumer = PopConsumer(
-            services,
-            tasks,
-            group,
-            subscriptions,
-            now_s=now_s,
-            metrics=metrics,
-            hold_s=HOLD_S_MAX,
-            **asdict(options),
+            services, tasks, group, subscriptions, now_s=now_s, metrics=metrics, **asdict(options)
         )
         async with consumer._popping(tasks):
             yield consumer

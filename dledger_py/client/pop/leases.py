@@ -9,7 +9,7 @@ See also: docs/decisions/prefetch-limit.md.
 """
 
 import math
-from collections.abc import Awaitable, Callable, Mapping
+from collections.abc import Mapping
 from typing import Final
 
 import anyio
@@ -42,12 +42,12 @@ class LeaseKeeper:
     in_progress: Mapping[int, PoppedMessage]
     """The messages without an outcome, by the `id` of each `Message`."""
 
-    async def run(self, sleep: Callable[[float], Awaitable[None]]) -> None:
-        """Renew leases until cancelled, and call *sleep* between the rounds."""
+    async def run(self) -> None:
+        """Renew leases until cancelled."""
         async with anyio.create_task_group() as renewals:
             while True:
                 earlier = set(self.in_progress.values())
-                await sleep(self.invisible_s * RENEWAL_FRACTION)
+                await anyio.sleep(self.invisible_s * RENEWAL_FRACTION)
                 for popped in self.in_progress.values():
                     remaining_s = popped.until - anyio.current_time()
                     # The lease may have been lost, or extended further by the application.

@@ -23,7 +23,7 @@ from attrs import asdict
 from dledger_py.client.consume.assignment import Services
 from dledger_py.client.deadlines import within
 from dledger_py.client.errors import ClientError, ConsumerFailed, Indefinite
-from dledger_py.client.pop.consumer import CLOSE_TIMEOUT_S, POLL_TIMEOUT_S, PopConsumer
+from dledger_py.client.pop.consumer import CLOSE_TIMEOUT_S, PopConsumer
 from dledger_py.client.pop.handles import PoppedMessage, parse_lite_messages
 from dledger_py.client.pop.lite_subscriptions import (
     LiteFrom,
@@ -137,8 +137,9 @@ class LiteConsumer(PopConsumer):
             topic=subscription.topic,
             max_msg_num=count,
             invisible_time=self._prefetch.lease_ms,
-            poll_time=int(POLL_TIMEOUT_S * 1000),
+            poll_time=int(self._poll_s * 1000),
             born_time=born_ms,
+            hold_time=int(self._hold_s * 1000),
             **identity,
         )
 

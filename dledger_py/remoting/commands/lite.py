@@ -75,7 +75,8 @@ class PopLiteMessage(Request[PopReply]):
     born_time: int = 0  # ms, on the client's clock (used only by RocketMQ's brokers)
     attempt_id: str | None = None  # A pop reuses this id if the response was lost.
     one_queue: bool | None = None  # Extension: pop all messages from a single lite topic.
-    sequence_id: int | None = None  # These three extensions are the same as in `PopMessage`.
+    hold_time: int | None = None  # These four extensions are the same as in `PopMessage`.
+    sequence_id: int | None = None
     sequence_number: int | None = None
     unanswered: int | None = None
 

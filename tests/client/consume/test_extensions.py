@@ -6,6 +6,7 @@ from datetime import timedelta
 import pytest
 import trio
 
+from dledger_py.broker.pop.owners import PopOwners
 from dledger_py.client import ConnectionLost, ConsumerFailed, ResponseError, connect, sync
 from dledger_py.client.transport.queue_requests import QueueRequester
 from dledger_py.remoting.commands.pop import ChangeInvisibleTime
@@ -189,3 +190,15 @@ def test_a_timeout_of_zero_receives_a_message_that_is_ready(rocketmq):
             assert messages.wait_ready(30)
             assert messages.wait_ready(0)
             messages.receive(0).ack()
+
+
+@pytest.mark.parametrize("mode", [*MODES, "lite"])
+async def test_the_broker_holds_the_leases_of_a_blocked_consumer(rocketmq, monkeypatch, mode):
+    hold_times_ms = set()
+    monkeypatch.setattr(
+        PopOwners, "heard_from", lambda _self, _from, request: hold_times_ms.add(request.hold_time)
+    )
+    async with popping(rocketmq, mode) as messages:
+        (await anext(messages)).ack()
+
+    assert {12 * 3_600_000} == hold_times_ms

@@ -94,7 +94,7 @@ async def test_a_timeout_is_a_number_of_seconds() -> None:
         async with connect("127.0.0.1:1", timeout_s=span):
             raise AssertionError("not reached")
     for seconds in (-1, math.nan):
-        with pytest.raises(ValueError, match="timeout_s must .*(negative, got -1|not NaN)"):
+        with pytest.raises(ValueError, match=r"timeout_s must .*(negative, got -1|not NaN)"):
             async with connect("127.0.0.1:1", timeout_s=seconds):
                 raise AssertionError("not reached")
 
