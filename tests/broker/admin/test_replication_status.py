@@ -57,7 +57,9 @@ async def test_members_report_their_replication_progress_and_term_boundaries(tmp
 
 async def test_a_cleanup_request_to_any_member_deletes_expired_messages(tmp_path, monkeypatch):
     monkeypatch.setattr("dledger_py.broker.retention.retention.CHECK_INTERVAL_S", 1e9)
-    async with brokers(tmp_path, 2, retention_bytes=20_000, retention_hours=0) as group:
+    async with brokers(
+        tmp_path, 2, retention_bytes=20_000, retention_hours=0, keep_unfinished=False
+    ) as group:
         await group.start(ledger=evolve(group.config("n0").ledger, segment_size_bytes=10_000))
         leader = await group.wait_leader()
         (follower,) = (member for member in group.members.values() if member is not leader)

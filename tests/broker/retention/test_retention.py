@@ -272,6 +272,8 @@ async def test_a_group_deletes_the_oldest_messages_and_serves_the_rest(tmp_path,
         again = await group.wait_leader()
         async with dial(again) as client:
             await send(client, "orders", b"after")
+            # A trim between the next two requests would remove the message.
+            await wait_until(lambda: is_within_limit(again.broker.context.ledger.log, 40000))
             offset = (await client.call(GetMinOffset(topic="orders", queue_id=0))).header.offset
             kept = await pull(client, "orders", offset)
 
