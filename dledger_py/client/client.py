@@ -149,7 +149,14 @@ class Client:
         )
         self._requests = Requests(routes, self._membership)
         self._transactions = TransactionProducer(
-            tasks, self._producer, requester, self._membership, producer_group, check, self._tracer
+            tasks,
+            self._producer,
+            self._admission,
+            timeout_s,
+            requester,
+            producer_group,
+            check,
+            self._tracer,
         )
         if check is not None:
             self._membership.accept_checks()
@@ -500,21 +507,23 @@ class Client:
         CommitUncertain on exit if the commit was not confirmed in time. The client keeps trying to
         commit the message, so do not undo the local transaction.
         """
-        all_properties = {**(properties or {}), **self._transactions.properties()}
-        encoded = encode_send(
-            self._ids.make(),
-            topic,
-            body,
-            json=json,
-            tag=tag,
-            keys=keys,
-            group=group,
-            properties=all_properties,
-            queue=queue,
-            compression=compression,
-            delay=delay,
-        )
-        context = self._transactions.open(encoded, timeout_or_default(timeout_s, self._timeout_s))
+
+        def encode() -> EncodedSend:
+            return encode_send(
+                self._ids.make(),
+                topic,
+                body,
+                json=json,
+                tag=tag,
+                keys=keys,
+                group=group,
+                properties={**(properties or {}), **self._transactions.properties()},
+                queue=queue,
+                compression=compression,
+                delay=delay,
+            )
+
+        context = self._transactions.open(Destination(topic, group, queue, keys), encode, timeout_s)
         return AsyncContext(context, "mq.transaction(...) as transaction")
 
     # --- consuming -------------------------------------------------------------------------------

@@ -60,9 +60,9 @@ async def connect(
     - *name_servers*: the name server addresses, as `"host:port;host:port"` or as a list. The
       default is `DLEDGER_NAMESRV`, or else `NAMESRV_ADDR`, or else `127.0.0.1:9876`.
     - *producer_group*: the producer group to which this client belongs.
-    - *check*: an async function that determines the outcome of a transaction whose block failed or
-      whose process died. `Client.transaction` requires it, and it requires an explicit
-      *producer_group*.
+    - *check*: a function that determines the outcome of a transaction whose block failed or whose
+      process died. A plain function is called in a thread. `Client.transaction` requires it, and
+      it requires an explicit *producer_group*.
     - *trace*: whether to record message traces in the topic `RMQ_SYS_TRACE_TOPIC`.
     - *metrics*: a prometheus_client registry to add metrics to, or True for the default registry.
     - *client_id*: the id that identifies this client to brokers. By default a unique id is

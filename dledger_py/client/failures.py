@@ -51,6 +51,23 @@ class Failure(str):
         return failure
 
 
+def drop_tracebacks(error: BaseException | None) -> None:
+    """Detach *error* and its causes from their frames.
+
+    A frame that refers to its own exception forms a cycle. The garbage collector counts objects and
+    not bytes, so the large variables of many calls would accumulate before it runs. Clearing the
+    frames instead would close a coroutine that has passed the exception on and is still running.
+    """
+    remaining, seen = [error], set()
+    while remaining:
+        if (error := remaining.pop()) is not None and id(error) not in seen:
+            seen.add(id(error))
+            error.with_traceback(None)
+            remaining += (error.__cause__, error.__context__)
+            if isinstance(error, BaseExceptionGroup):
+                remaining += error.exceptions
+
+
 def traceback_of(reason: str | None) -> str | None:
     """Return the traceback of a reason, or None if it has none."""
     return reason.traceback or None if isinstance(reason, Failure) else None

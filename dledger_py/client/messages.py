@@ -18,7 +18,7 @@ from dledger_py.client.bodies import (
     decompress_body,
     encode_body,
 )
-from dledger_py.client.failures import Failure
+from dledger_py.client.failures import Failure, drop_tracebacks
 from dledger_py.client.logs import escaping_logger
 from dledger_py.client.queues import Queue
 from dledger_py.client.telemetry.trace_context import ProcessSpan
@@ -224,6 +224,7 @@ def report_outcome(
         f", but its outcome is already {first}()" if first else "",
         exc_info=error,
     )
+    drop_tracebacks(error)
     return True
 
 

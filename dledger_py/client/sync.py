@@ -22,6 +22,7 @@ Invariants:
   ClientForked, and leaving the block does not affect the parent's connections.
 """
 
+import inspect
 import math
 from collections.abc import Awaitable, Callable, Iterator, Mapping, Sequence
 from contextlib import (
@@ -68,7 +69,7 @@ from dledger_py.client.telemetry.metrics import Metrics
 from dledger_py.client.telemetry.trace_context import ProcessSpan
 from dledger_py.client.transactions import Transaction, TransactionState
 from dledger_py.client.transport import retry
-from dledger_py.client.transport.loop_thread import LoopThread, is_patched_by_gevent, run_blocking
+from dledger_py.client.transport.loop_thread import LoopThread, is_patched_by_gevent
 from dledger_py.client.transport.tls import Tls
 from dledger_py.client.usage import SyncContext
 from dledger_py.readers.environment import DEFAULT_NAME_SERVERS
@@ -470,14 +471,13 @@ def connect(
     if backend not in (None, "trio", "asyncio"):
         raise ValueError(f"backend must be 'trio', 'asyncio' or None, not {backend!r}")
 
-    async def check_in_thread(message: Received) -> TransactionState:
-        assert check is not None
-        return await run_blocking(partial(check, message))
+    if inspect.iscoroutinefunction(check):  # Its libraries may need another event loop.
+        raise TypeError("the blocking client needs a plain check function; remove its `async`")
 
     client_context = factory.connect(
         name_servers,
         producer_group=producer_group,
-        check=check_in_thread if callable(check) else check,  # `connect` rejects other values.
+        check=check,
         trace=trace,
         metrics=metrics,
         client_id=client_id,

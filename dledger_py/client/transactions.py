@@ -17,25 +17,28 @@ Invariants:
 See docs/guide/features/transactions.md for the broker's guarantees.
 """
 
+import inspect
 import logging
 from collections import OrderedDict
 from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import asynccontextmanager
 from enum import Enum
+from functools import partial
 
 import anyio
 import anyio.lowlevel
 from attrs import define, evolve, field, frozen
 
 from dledger_py.client.errors import ClientError, CommitUncertain, ResponseError, SendUncertain
-from dledger_py.client.messages import Message, Receipt, as_message
+from dledger_py.client.messages import Message, Receipt, as_message, timeout_or_default
+from dledger_py.client.produce.admission import Admission, Destination
 from dledger_py.client.produce.encoded_send import EncodedSend, parse_receipt
 from dledger_py.client.produce.producer import Sender
 from dledger_py.client.queues import Queue
 from dledger_py.client.telemetry.message_trace import Tracer
 from dledger_py.client.transport import retry
 from dledger_py.client.transport.connection import Connection
-from dledger_py.client.transport.heartbeats import Heartbeats
+from dledger_py.client.transport.loop_thread import run_blocking
 from dledger_py.client.transport.queue_requests import QueueRequester
 from dledger_py.client.transport.retry import RetryDecision
 from dledger_py.client.transport.tasks import Starter
@@ -115,8 +118,8 @@ TRACE_STATE_NAMES = {
 }
 """The names of the outcomes in trace records, spelt as in the protocol."""
 
-Check = Callable[[Message], Awaitable[TransactionState]]
-"""A function that determines the outcome of a half message's transaction."""
+Check = Callable[[Message], Awaitable[TransactionState] | TransactionState]
+"""A function that determines the outcome of a transaction. A plain one is called in a thread."""
 
 
 @define(eq=False)
@@ -132,6 +135,7 @@ class Transaction:
     """
 
     rolled_back: bool = field(default=False, init=False)
+    _has_ended: bool = field(default=False, init=False)
 
     @property
     def message_id(self) -> str:
@@ -142,7 +146,11 @@ class Transaction:
         """Discard the message when the block exits, whether or not it raises an exception.
 
         Call this only if the local work has certainly not been committed.
+
+        **Raises** RuntimeError if the block has already exited.
         """
+        if self._has_ended and not self.rolled_back:
+            raise RuntimeError("the transaction's block has exited; call roll_back() inside it")
         self.rolled_back = True
 
 
@@ -174,8 +182,9 @@ class TransactionProducer:
 
     _tasks: Starter
     _producer: Sender
+    _admission: Admission
+    _timeout_s: float
     _requester: QueueRequester
-    _membership: Heartbeats
     _group: str
     _check: Check | None
     _tracer: Tracer | None
@@ -198,33 +207,45 @@ class TransactionProducer:
     # --- transactions of this client -------------------------------------------------------------
 
     @asynccontextmanager
-    async def open(self, encoded: EncodedSend, timeout_s: float) -> AsyncIterator[Transaction]:
-        """See `Client.transaction`."""
+    async def open(
+        self, to: Destination, encode: Callable[[], EncodedSend], timeout_s: float | None
+    ) -> AsyncIterator[Transaction]:
+        """See `Client.transaction`. *encode* is called when the half message has been admitted."""
         if self._check is None:
             raise ValueError(
                 "a transaction needs a client with a check= function, which decides whether to "
                 "deliver the message after an exception or a crash; pass producer_group= and "
-                "check= to connect(), as shown in docs/guide/features/transactions.md"
+                "check= to connect(), and in a worker, open that client in a lifespan hook"
             )
-        encoded = evolve(encoded, sys_flag=encoded.sys_flag | TRANSACTION_PREPARED)
-        unique_id = encoded.unique_id
-        self._open.add(unique_id)
-        try:
-            half = await self._prepare(encoded, timeout_s)
-        except BaseException:  # The half message may have been stored, but the block will not run.
-            self._record_outcome(unique_id, TransactionState.ROLLBACK)
-            raise
+        half = await self._admit_and_prepare(to, encode, timeout_s)
         transaction = Transaction(half.receipt)
         try:
             yield transaction
         finally:
             # After an exception, the broker's check comes some seconds later. Asking `check` right
             # here could overtake a commit that is still on its way to the database.
-            self._open.discard(unique_id)
+            self._open.discard(transaction.message_id)
+            transaction._has_ended = True
             if transaction.rolled_back:
                 await self._roll_back(half)
         if not transaction.rolled_back:
-            await self._commit(half, timeout_s)
+            await self._commit(half, timeout_or_default(timeout_s, self._timeout_s))
+
+    async def _admit_and_prepare(
+        self, to: Destination, encode: Callable[[], EncodedSend], timeout_s: float | None
+    ) -> _HalfMessage:
+        line = None
+        if self._admission.is_busy():
+            line, timeout_s = await self._admission.wait(to, timeout_s)
+        timeout_s = timeout_or_default(timeout_s, self._timeout_s)
+        encoded = encode()
+        encoded.sys_flag |= TRANSACTION_PREPARED
+        self._open.add(encoded.unique_id)
+        try:
+            return await self._admission.hold(line, encoded, self._prepare(encoded, timeout_s))
+        except BaseException:  # The half message may have been stored, but the block will not run.
+            self._record_outcome(encoded.unique_id, TransactionState.ROLLBACK)
+            raise
 
     async def _prepare(self, encoded: EncodedSend, timeout_s: float) -> _HalfMessage:
         frame, queue = await self._producer.send(encoded, timeout_s)
@@ -439,7 +460,7 @@ class TransactionProducer:
         assert self._check is not None
         try:
             with anyio.move_on_after(CHECK_TIMEOUT_S) as limit:
-                state: object = await self._check(message)
+                state: object = await _call(self._check, message)
         except Exception:  # An error in the application's code must not stop the client.
             logger.exception("the check of transaction %s failed", unique_id)
             return TransactionState.UNKNOWN
@@ -456,3 +477,10 @@ class TransactionProducer:
             )
             return TransactionState.UNKNOWN
         return state
+
+
+async def _call(check: Check, message: Message) -> object:
+    """Call a `check` function without blocking the event loop."""
+    call = partial(check, message)
+    result = call() if inspect.iscoroutinefunction(check) else await run_blocking(call)
+    return await result if inspect.isawaitable(result) else result

@@ -46,7 +46,7 @@ class Arguments:
         address is unavailable.
         """
         for name in self.settings:
-            if name.startswith("metrics."):
+            if name.startswith("metrics.") and name != "metrics.consumer_stuck_s":
                 raise ValueError(
                     f"setting {name} is not supported by `dledger dev`; use --metrics-port"
                 )

@@ -24,7 +24,7 @@ from typing import Any, Final
 import anyio
 
 from dledger_py.client import Message
-from dledger_py.client.failures import Failure, FailureReport
+from dledger_py.client.failures import Failure, FailureReport, drop_tracebacks
 from dledger_py.client.left_messages import PoppedMessage, fail_left_message, leave_message
 from dledger_py.client.logs import escaping_logger, short_traceback, shorten
 from dledger_py.client.messages import as_reason
@@ -196,7 +196,7 @@ class HandlerRunner:
             raise
         if call.error is None:
             self.counters.timed_out += 1
-            _drop_tracebacks(call.raised)
+            drop_tracebacks(call.raised)
         await self._wait_threads(call.threads, messages, started_at + CLEAN_UP_S)
         return self._time_limit_error() if call.error is None else call.error
 
@@ -246,7 +246,9 @@ class HandlerRunner:
                     await anyio.sleep(THREAD_CHECK_INTERVAL_S)
         except anyio.get_cancelled_exc_class():
             if host is not None:
-                left = await _leave_messages(messages)
+                # The replacement reports a time-out, and may still have to start.
+                lease_s = EXIT_WAIT_S + (2 * host.startup_s if is_overdue else 0)
+                left = await _leave_messages(messages, lease_s)
                 host.leave(
                     LeftCall(handler_name=self.handler.name, messages=left, is_overdue=is_overdue)
                 )
@@ -309,7 +311,7 @@ class HandlerRunner:
                 report = self._failure_report(message, error, reason, None if index else logged)
                 report_failure(message, report)
         if logged is None:
-            _drop_tracebacks(error)
+            drop_tracebacks(error)
         return logged
 
     def _failure_report(
@@ -337,7 +339,7 @@ class HandlerRunner:
                 )
             self._log_failure(level, message, outcome, error, None if logged is None else error)
             if logged is not None:
-                _drop_tracebacks(error)
+                drop_tracebacks(error)
                 logged.set()
 
         delay_s = error.after_s if isinstance(error, Retry) else None
@@ -378,12 +380,12 @@ async def release(messages: Sequence[Message], cancellation: BaseException) -> N
         raise cancellation
 
 
-async def _leave_messages(messages: Sequence[Message]) -> list[PoppedMessage]:
+async def _leave_messages(messages: Sequence[Message], lease_s: float) -> list[PoppedMessage]:
     """Hide the unsettled *messages* until this process has ended, and return their deliveries."""
     left = []
 
     async def leave(message: Message) -> None:
-        if popped := await leave_message(message, EXIT_WAIT_S):
+        if popped := await leave_message(message, lease_s):
             left.append(popped)
 
     with anyio.CancelScope(shield=True):
@@ -391,23 +393,6 @@ async def _leave_messages(messages: Sequence[Message]) -> list[PoppedMessage]:
             for message in messages:
                 tasks.start_soon(leave, message)
     return left
-
-
-def _drop_tracebacks(error: BaseException | None) -> None:
-    """Detach *error* and its causes from their frames.
-
-    A frame that refers to its own exception forms a cycle. The garbage collector counts objects and
-    not bytes, so the large variables of many calls would accumulate before it runs. Clearing the
-    frames instead would close a coroutine that has passed the exception on and is still running.
-    """
-    remaining, seen = [error], set()
-    while remaining:
-        if (error := remaining.pop()) is not None and id(error) not in seen:
-            seen.add(id(error))
-            error.with_traceback(None)
-            remaining += (error.__cause__, error.__context__)
-            if isinstance(error, BaseExceptionGroup):
-                remaining += error.exceptions
 
 
 def _record_in_span(error: BaseException) -> None:

@@ -36,6 +36,9 @@ class Host(Protocol):
     overdue_calls: int
     """How many running calls have asked for the replacement. The drain does not wait for them."""
 
+    startup_s: float
+    """How long the process took to start, which predicts when its replacement is ready."""
+
     def replace(self) -> None:
         """Stop accepting messages, finish the other calls, and let a new process take over."""
 

@@ -113,7 +113,7 @@ def test_a_failed_call_is_freed_before_the_next_one(rocketmq_worker, alive, back
 def test_a_failed_block_of_a_consumer_is_freed(rocketmq, alive, kind):
     def fail():
         alive.add(large := Large())
-        raise_error(large)
+        raise_from_variable(large)
 
     async def consume():
         async with (

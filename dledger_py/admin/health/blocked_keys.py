@@ -64,6 +64,6 @@ def _describe(blocked: BlockedKey, key: str | None, broker_name: str) -> str:
     return (
         f"consumer group {blocked.group} has been blocked by {subject} of topic {blocked.topic} "
         f"for {format_duration(blocked.blocked_s)} ({broker_name}, {place}, offset "
-        f"{blocked.offset}), so {waiting}; fix or start its consumer, or drop the message with "
-        f"`dledger admin jobs -g {blocked.group} retrying` and cancelJob"
+        f"{blocked.offset}), so {waiting}; fix or start its consumer, or if `dledger admin jobs -g "
+        f"{blocked.group} retrying` lists the message, drop it with cancelJob"
     )

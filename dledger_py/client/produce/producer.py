@@ -144,7 +144,11 @@ class Producer:
         is_troubled = self._members.has_failures or self._avoid_until or pool.has_met_apache
         if route is None or route.inherited or has_order or is_troubled or pool.watch:
             return None
-        if route.is_compacted or (encoded.has_priority and topic_rules.ignores_priority(route)):
+        if (
+            route.is_compacted
+            or route.is_fifo
+            or (encoded.has_priority and topic_rules.ignores_priority(route))
+        ):
             return None
         leaders = {
             name: pool.get_if_open(group.leader or "") for name, group in route.groups.items()
@@ -192,7 +196,7 @@ class Producer:
             if route is None:
                 route = await self._find_route(encoded, attempts, remaining_s)
             if route is not None:
-                if route.is_compacted or encoded.has_priority:
+                if route.is_compacted or route.is_fifo or encoded.has_priority:
                     route = await self._apply_topic_rules(encoded, route, attempts, deadline)
                 result = await self._attempt(encoded, route, attempts, budget_s, deadline)
                 if result is not None:
@@ -224,7 +228,7 @@ class Producer:
         with anyio.CancelScope(deadline=deadline):
             while True:
                 route = await self._routes.get(encoded.topic, publish=True)
-                if route.is_compacted or encoded.has_priority:
+                if route.is_compacted or route.is_fifo or encoded.has_priority:
                     route = await self._apply_topic_rules(encoded, route, attempts, deadline)
                 if await self._attempt_oneway(encoded, route, attempts, timeout_s):
                     return
@@ -287,7 +291,7 @@ class Producer:
             route = self._routes.get_cached(route.topic) or route
             if topic_rules.ignores_priority(route):
                 raise topic_rules.priority_refusal(encoded, route)
-        if route.is_compacted:
+        if route.is_compacted or route.is_fifo:
             topic_rules.place_by_key(encoded, route)
         return route
 
@@ -541,6 +545,8 @@ class Producer:
         self, encoded: EncodedSend, route: TopicRoute, broker_to_avoid: str | None
     ) -> Queue:
         queues = route.write_queues if encoded.key is None else route.key_queues
+        if route.has_priorities and encoded.queue_id is None:
+            queues = topic_rules.lowest_level(encoded, queues)
         if encoded.queue_id is not None:
             queues = tuple(queue for queue in queues if queue.queue_id == encoded.queue_id)
             queues = tuple(queue for queue in queues if encoded.broker in (None, queue.broker))

@@ -7,6 +7,7 @@ messages from Apache's clients.
 from dledger_py.client.errors import SendRefused
 from dledger_py.client.produce import queue_choice
 from dledger_py.client.produce.encoded_send import EncodedSend
+from dledger_py.client.queues import Queue
 from dledger_py.client.transport.route_tables import TopicRoute
 from dledger_py.remoting.wire import properties as props
 
@@ -24,19 +25,34 @@ def priority_refusal(encoded: EncodedSend, route: TopicRoute) -> SendRefused:
         encoded.unique_id,
         f"priority= needs a topic of type PRIORITY, but the topic {state}",
         retryable=route.inherited,
-        hint=f"call ensure_topic({encoded.topic!r}, queues=LEVELS, message_type='PRIORITY'), run "
-        f"`dledger admin updateTopic -t {encoded.topic} -r LEVELS -w LEVELS "
-        "-a +message.type=PRIORITY`, or omit priority=",
+        hint=f"call ensure_topic({encoded.topic!r}, queues=LEVELS, message_type='PRIORITY'), or "
+        "omit priority=",
     )
 
 
+def lowest_level(encoded: EncodedSend, queues: tuple[Queue, ...]) -> tuple[Queue, ...]:
+    """Return the queues of a priority topic that suit a message without a message group.
+
+    The broker moves a message that has a priority to its level.
+    """
+    if encoded.key is not None and encoded.is_ordered:
+        return queues
+    return tuple(queue for queue in queues if queue.queue_id == 0)
+
+
 def place_by_key(encoded: EncodedSend, route: TopicRoute) -> None:
-    """Send a compacted topic's message to the queue of its key, unless the caller chose another.
+    """Choose the queue in a compacted or FIFO topic, unless the caller has chosen one.
+
+    A compacted topic's message goes to the queue of its key. In a FIFO topic, the messages without
+    a message group go to one queue, where they form a group of their own.
 
     **Raises** SendRefused if the keys of a batch belong to different queues.
     """
     has_group = encoded.key is not None and encoded.is_ordered
     if has_group or encoded.queue_id is not None or not route.key_queues:
+        return
+    if not route.is_compacted:
+        encoded.key, encoded.is_ordered = "", True
         return
     # The broker rejects a message without a key.
     keys = [key for text in encoded.property_texts() if (key := props.find(text, props.KEYS))]

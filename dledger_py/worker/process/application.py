@@ -53,6 +53,8 @@ class Application:
     """Receives None when this process is to be replaced, and later each call that it leaves."""
     watchdog: Watchdog | None = field(default=None, init=False)
     overdue_calls: int = field(default=0, init=False)
+    startup_s: float = field(default=0.0, init=False)
+    _created_at_s: float = field(factory=time.monotonic, init=False)
     _is_replaced: bool = field(default=False, init=False)
     _has_left_overdue_call: bool = field(default=False, init=False)
     _replacement: anyio.Event = field(init=False)
@@ -141,7 +143,7 @@ class Application:
         async with anyio.create_task_group() as tasks:
             tasks.start_soon(self._stop_on_request, tasks.cancel_scope)
             async with context as running:
-                self._running = running
+                self._running, self.startup_s = running, time.monotonic() - self._created_at_s
                 tasks.start_soon(self._beat)
                 tasks.start_soon(self._stop_for_replacement, running)
                 on_started()

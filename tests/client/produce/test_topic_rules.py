@@ -22,6 +22,25 @@ def test_a_priority_is_refused_until_the_topic_has_priorities(rocketmq):
         assert 5 == mq.send("Jobs", b"urgent", priority=5).queue_id
 
 
+def test_a_message_without_a_priority_has_the_lowest_level(rocketmq):
+    rocketmq.create_topic("Jobs", queues=6, type="PRIORITY")
+    with sync.connect(rocketmq.address) as mq:
+        receipts = [mq.send("Jobs", b"routine") for _ in range(3)]
+        receipts += [mq.send("Jobs", b"routine", idempotency_key=key) for key in "abc"]
+        receipts += mq.send_batch("Jobs", [b"routine"])
+    assert {0} == {receipt.queue_id for receipt in receipts}
+
+
+def test_a_fifo_topic_keeps_the_messages_without_a_group_in_one_queue(rocketmq):
+    rocketmq.create_topic("Payments", queues=8, type="FIFO")
+    with sync.connect(rocketmq.address) as mq:
+        receipts = [mq.send("Payments", b"deposit", keys="alice") for _ in range(3)]
+        receipts += [mq.send("Payments", b"deposit", idempotency_key=key) for key in "abc"]
+        grouped = [mq.send("Payments", b"deposit", group=key) for key in "abc"]
+    assert 1 == len({(receipt.broker, receipt.queue_id) for receipt in receipts})
+    assert 3 == len({(receipt.broker, receipt.queue_id) for receipt in grouped})
+
+
 def test_a_compacted_topic_keeps_the_values_of_a_key_in_one_queue(rocketmq):
     rocketmq.create_topic("Settings", queues=8, attributes={"cleanup.policy": "COMPACTION"})
     with sync.connect(rocketmq.address) as mq:

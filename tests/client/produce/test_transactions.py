@@ -18,6 +18,7 @@ from dledger_py.client import (
     SendUncertain,
     TransactionState,
     connect,
+    sync,
 )
 from dledger_py.client import transactions as transactions_module
 from dledger_py.client.transport import retry
@@ -452,3 +453,51 @@ def test_a_check_that_hangs_does_not_prevent_the_next_one(monkeypatch, caplog, i
 
     anyio.run(main)
     assert "did not return within" in caplog.text
+
+
+@on_both_loops
+async def test_a_plain_check_function_runs_in_a_thread() -> None:
+    threads = []
+
+    def check(message: Message) -> TransactionState:
+        threads.append(threading.current_thread())
+        return TransactionState.COMMIT
+
+    async with harness(check=check) as (broker, mq):
+        with pytest.raises(ConnectionError):
+            async with mq.transaction("t", b"pay"):
+                raise ConnectionError
+        await broker.ask(0)
+        with anyio.fail_after(5):
+            await broker.cluster.broker.wait_for(lambda: broker.verdicts == [COMMIT])
+
+    assert threading.current_thread() not in threads
+
+
+def test_the_blocking_client_refuses_an_async_check_function() -> None:
+    with pytest.raises(TypeError, match="needs a plain check function"):
+        sync.connect("127.0.0.1:1", **TRANSACTIONAL)
+
+
+@on_both_loops
+async def test_a_rollback_after_the_block_is_refused() -> None:
+    async with harness() as (_, mq), mq.transaction("t", b"pay") as transaction:
+        pass
+
+    with pytest.raises(RuntimeError, match="block has exited"):
+        transaction.roll_back()
+
+
+@on_both_loops
+async def test_a_burst_of_transactions_takes_turns() -> None:
+    async def pay() -> None:
+        async with mq.transaction("t", bytes(3_000_000)):
+            pytest.fail("the broker does not respond")
+
+    async with harness() as (broker, mq), anyio.create_task_group() as tasks:
+        broker.cluster.broker.handlers[SEND] = lambda peer, frame: None
+        for _ in range(20):
+            tasks.start_soon(pay)
+        await anyio.wait_all_tasks_blocked()
+        assert 1 <= len(mq._transactions._open) <= 6
+        tasks.cancel_scope.cancel()
