@@ -1,6 +1,5 @@
 """Tests of bursts: the order and the bounds of admission, and the outcome of unwritten sends."""
 
-from concurrent.futures import ThreadPoolExecutor
 from types import SimpleNamespace
 
 import anyio
@@ -13,9 +12,9 @@ from dledger_py.client.produce import admission as module
 from dledger_py.client.produce.admission import Admission, Destination
 from dledger_py.client.produce.encoded_send import encode_send
 from dledger_py.client.queues import Queue
-from dledger_py.client.transport import loop_thread
 from dledger_py.client.transport.connection import Connection
 from dledger_py.client.transport.route_tables import TopicRoute
+from dledger_py.client.transport.thread_calls import Call
 from tests.client.fake_broker import SEND, connected
 from tests.client.fake_servers import on_both_loops
 
@@ -137,18 +136,16 @@ async def test_every_kind_of_send_waits_before_it_is_encoded_and_may_be_cancelle
 
 @pytest.mark.usefixtures("_one_at_a_time")
 def test_a_thread_waits_beyond_the_default_timeout_while_sends_succeed(servers, monkeypatch):
-    monkeypatch.setattr(loop_thread, "GRACE_S", -0.95)  # The thread checks after 0.05 s.
-    monkeypatch.setattr(loop_thread, "BLOCKED_LOOP_S", 0.25)
-    wait = Admission.wait
+    expired_waits, ends_within = [False, False], Call.ends_within
 
-    async def wait_long(*arguments):
-        await anyio.sleep(0.4)
-        return await wait(*arguments)
+    def expire_twice(call, timeout_s):
+        return expired_waits.pop() if expired_waits else ends_within(call, timeout_s)
 
-    monkeypatch.setattr(Admission, "wait", wait_long)
     monkeypatch.setattr(Admission, "is_busy", lambda _: True)
-    with sync.connect(servers.address, timeout_s=1) as mq, ThreadPoolExecutor(3) as threads:
-        assert 3 == len(list(threads.map(lambda _: mq.send("t", b"x"), range(3))))
+    with sync.connect(servers.address) as mq:
+        monkeypatch.setattr(Call, "ends_within", expire_twice)
+        assert mq.send("t", b"x").message_id
+    assert not expired_waits
 
 
 @pytest.mark.parametrize("is_congested", [False, True])

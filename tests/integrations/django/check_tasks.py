@@ -282,7 +282,7 @@ def test_new_tasks_wait_for_a_worker_that_knows_them(jobs, work, rocketmq, monke
         old_release.delattr(jobs, "fail")
         with work() as worker:
             rocketmq.clock.advance(seconds=2)
-            assert 21 <= worker.statistics().handlers["tasks-default"].retried
+            assert 21 <= worker.statistics().handlers["tasks-default"].released
     with work():
         rocketmq.clock.advance(seconds=30)  # The old worker's last pop may delay some tasks.
     assert [] == list(rocketmq.dead_letters())
@@ -297,7 +297,7 @@ def test_a_task_that_no_worker_knows_becomes_a_dead_letter(jobs, work, rocketmq,
         assert [] == list(rocketmq.dead_letters())
         rocketmq.clock.advance(minutes=3)
         reason = rocketmq.assert_dead_letter("tasks-default").dead_letter_reason
-        assert worker.statistics().handlers["tasks-default"].retried < 150
+        assert worker.statistics().handlers["tasks-default"].released < 150
     assert f"'{JOBS}.record' is not a task in a module that the worker has imported" == reason
 
 
