@@ -151,6 +151,7 @@ QUEUE_COSTS = {
 
 
 @pytest.mark.parametrize(("line", "cost"), (COSTS | QUEUE_COSTS).items())
+@pytest.mark.not_awkward("gap", reason="one of the commands names an offset")
 def test_a_command_says_what_it_costs_and_changes_nothing_unless_forced(run, shop, line, cost):
     shop.prepare(subscribe, send, add_finished_group)
     line, before = shop.format(f"admin {line}"), shop.state()
@@ -162,6 +163,7 @@ def test_a_command_says_what_it_costs_and_changes_nothing_unless_forced(run, sho
 
 
 @pytest.mark.parametrize("line", COSTS)
+@pytest.mark.not_awkward("gap", reason="one of the commands names an offset")
 def test_a_command_asks_nothing_if_all_work_is_finished(run, shop, line):
     shop.prepare(subscribe, send, finish, add_finished_group)
     run(shop.format(f"admin {line}"))
@@ -365,6 +367,9 @@ async def test_a_user_who_may_delete_a_group_may_count_its_work(tmp_path):
         ann = Admin(scene.address, 30, access_key="ann", secret_key=SECRET)
         addresses = scene.addresses.values()
 
-        assert [] == await unfinished.of_group_deletion(ann, addresses, "spare", clean=True)
+        async def costs_nothing():
+            return [] == await unfinished.of_group_deletion(ann, addresses, "spare", clean=True)
+
+        await wait_until(costs_nothing)  # A follower may not have the permission yet.
         (cost,) = await unfinished.of_group_deletion(ann, addresses, "billing", clean=True)
         assert "could not be counted" in str(cost)

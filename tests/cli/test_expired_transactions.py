@@ -36,6 +36,7 @@ def listed(run):
     return json.loads(run("admin expiredTransactions --json").out)
 
 
+@pytest.mark.not_awkward("gap", "groups", reason="it names a queue and its offsets")
 def test_an_expired_transaction_is_kept_until_it_is_resumed_or_discarded(run, cluster):
     assert "no expired transactions" in run("admin expiredTransactions").out
     run("admin updateTopic -t orders -r 1 -w 1")
