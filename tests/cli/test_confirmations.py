@@ -22,6 +22,8 @@ from dledger_py.remoting.wire import properties as props
 from tests.admin.two_groups import SECRET, USER, open_two_groups, without_broker_b
 from tests.polling import wait_until
 
+pytestmark = pytest.mark.not_awkward("groups", reason="it counts queues, and builds its own groups")
+
 NUMBERS = count()
 HOUR_S = 3600
 BACKLOG = "8 unfinished messages of {g} (8 ready)"
