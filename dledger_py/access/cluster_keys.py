@@ -3,21 +3,32 @@
 Servers use the secret to sign their requests to each other. They also use it to encrypt user
 secrets, so that logs, snapshots and backups contain no secrets in plain text.
 
-The key file has one key per line. The first key is used for signing and encryption, but all keys
-are accepted, so a key can be rotated one server at a time. A separate key for each purpose is
-derived with HMAC-SHA256.
+The key file, which the manual also calls the secret file, has these kinds of lines:
+
+    KEY                 The first key signs and encrypts. All keys are accepted, so that a key can
+                        be rotated one server at a time.
+    retired KEY         An earlier key. It only decrypts, so older users and backups still work.
+    authority SEED      A certificate authority. The first one issues, and all are trusted.
+    machines HOST ...   The machines that `dledger machine init` was given.
+    # TEXT              A comment.
+
+A separate key for each purpose is derived with HMAC-SHA256.
 """
 
 import hmac
 import secrets
 from base64 import b64decode, b64encode
+from collections.abc import Sequence
 from functools import cached_property
 from pathlib import Path
-from typing import Final
+from typing import TYPE_CHECKING, Final
 
 from attrs import field, frozen
 
 from dledger_py.remoting.secret_files import create_secret_file, read_secret_file
+
+if TYPE_CHECKING:
+    from dledger_py.authority import Authority
 
 SERVER_USER: Final = "dledger:server"
 """The access key that servers use, which grants all permissions. The colon keeps it from clashing
@@ -26,34 +37,88 @@ with a user name.
 
 KEY_CHARS_MIN: Final = 32
 _NONCE_BYTES: Final = 12
+_COMMENT: Final = (
+    "# This file gives full access to a dledger cluster. Keep it secret, and keep a copy."
+)
+
+
+def new_secret() -> str:
+    """Return a random text for use as a key or as the seed of a certificate authority."""
+    return secrets.token_urlsafe(32)
 
 
 @frozen
 class ClusterKeys:
-    """The keys from one key file."""
+    """The contents of one key file."""
 
-    _keys: tuple[bytes, ...] = field(repr=False)
+    keys: tuple[bytes, ...] = field(repr=False)
+    retired_keys: tuple[bytes, ...] = field(default=(), kw_only=True, repr=False)
+    authority_seeds: tuple[str, ...] = field(default=(), kw_only=True, repr=False)
+    machines: tuple[str, ...] = field(default=(), kw_only=True)
 
     @classmethod
     def read(cls, path: Path) -> "ClusterKeys":
         """Read a key file. **Raises** ValueError if it is unreadable or invalid."""
         text = read_secret_file(path)
-        for number, line in enumerate(text.splitlines(), 1):
-            if any(len(key) < KEY_CHARS_MIN for key in line.split()):
-                raise ValueError(
-                    f"invalid key file {path}: the key on line {number} is shorter than "
-                    f"{KEY_CHARS_MIN} characters; create a key with `dledger access keygen`"
-                )
-        keys = text.split()
-        if not keys:
-            raise ValueError(f"key file {path} is empty; run `dledger access keygen`")
-        return cls(tuple(key.encode() for key in keys))
+        try:
+            return cls.parse(text)
+        except ValueError as error:
+            raise ValueError(f"invalid key file {path}: {error}") from None
 
     @classmethod
-    def create(cls, path: Path) -> "ClusterKeys":
-        """Create a key file. **Raises** OSError if the file exists or cannot be written."""
-        create_secret_file(path, secrets.token_urlsafe(32) + "\n")
-        return cls.read(path)
+    def parse(cls, text: str) -> "ClusterKeys":
+        """Parse the text of a key file. **Raises** ValueError, which never quotes the text."""
+        values: dict[str, list[str]] = {"key": [], "retired": [], "authority": [], "machines": []}
+        for number, line in enumerate(text.splitlines(), 1):
+            words = line.split()
+            if not words or words[0] == "#":
+                continue
+            kind = words.pop(0) if words[0] in values else "key"
+            if kind != "machines" and any(len(word) < KEY_CHARS_MIN for word in words):
+                raise ValueError(
+                    f"the key on line {number} is shorter than {KEY_CHARS_MIN} characters; "
+                    "create a key with `dledger access keygen`"
+                )
+            values[kind] += words
+        if not values["key"]:
+            raise ValueError("it has no key; run `dledger access keygen`")
+        return cls(
+            tuple(key.encode() for key in values["key"]),
+            retired_keys=tuple(key.encode() for key in values["retired"]),
+            authority_seeds=tuple(values["authority"]),
+            machines=tuple(values["machines"]),
+        )
+
+    @classmethod
+    def create(cls, path: Path, machines: Sequence[str] = ()) -> "ClusterKeys":
+        """Create a key file with a new key and a new certificate authority.
+
+        **Raises** OSError if the file exists or cannot be written.
+        """
+        keys = cls(
+            (new_secret().encode(),), authority_seeds=(new_secret(),), machines=tuple(machines)
+        )
+        create_secret_file(path, keys.text)
+        return keys
+
+    @property
+    def text(self) -> str:
+        """The text of the key file, including its secrets."""
+        lines = [
+            _COMMENT,
+            *([f"machines {' '.join(self.machines)}"] if self.machines else []),
+            *(key.decode() for key in self.keys),
+            *(f"retired {key.decode()}" for key in self.retired_keys),
+            *(f"authority {seed}" for seed in self.authority_seeds),
+        ]
+        return "\n".join(lines) + "\n"
+
+    @cached_property
+    def authorities(self) -> "tuple[Authority, ...]":
+        """The cluster's certificate authorities. The first one issues new certificates."""
+        from dledger_py.authority import Authority
+
+        return tuple(map(Authority, self.authority_seeds))
 
     @property
     def server_secrets(self) -> list[str]:
@@ -102,7 +167,8 @@ class ClusterKeys:
 
         raw = b64decode(encrypted_secret)
         nonce, ciphertext = raw[:_NONCE_BYTES], raw[_NONCE_BYTES:]
-        for key, cipher_key in zip(self._keys, self._derive_keys(b"secrets"), strict=True):
+        for key in self.keys + self.retired_keys:
+            cipher_key = hmac.digest(key, b"secrets", "sha256")
             try:
                 return key, AESGCM(cipher_key).decrypt(nonce, ciphertext, user.encode())
             except InvalidTag:
@@ -110,4 +176,4 @@ class ClusterKeys:
         return None
 
     def _derive_keys(self, purpose: bytes) -> list[bytes]:
-        return [hmac.digest(key, purpose, "sha256") for key in self._keys]
+        return [hmac.digest(key, purpose, "sha256") for key in self.keys]

@@ -115,7 +115,7 @@ def test_secret_file_in_another_encoding_is_rejected_with_a_line_number(tmp_path
 
 def test_key_file_error_includes_the_line_number(tmp_path):
     (tmp_path / "key").touch(0o600)
-    (tmp_path / "key").write_text("k" * 32 + "\n# the old key\n")
+    (tmp_path / "key").write_text("k" * 32 + "\nthe old key\n")
 
     with pytest.raises(ValueError, match="the key on line 2 is shorter"):
         ClusterKeys.read(tmp_path / "key")
