@@ -60,13 +60,14 @@ def load_time(files: FileSystem, directory: str) -> SavedTime | None:
 def newest_timestamp(entries: Log, up_to: int | None = None) -> int | None:
     """Return the timestamp of the last command, or None if the newest entries contain no commands.
 
-    `up_to` excludes later entries, which may still be being written. This function blocks.
+    Entries after `up_to`, and those that have not been written yet, are ignored. This function
+    blocks.
     """
     last_index = entries.last_index if up_to is None else up_to
     first_index = max(entries.first_index, last_index - SEARCH_ENTRIES_MAX)
-    # These errors can be ignored here, because other readers of the log report them.
-    with suppress(LookupError, Corrupt, OSError, CannotApply):
-        for index in range(last_index, first_index - 1, -1):
+    for index in range(last_index, first_index - 1, -1):
+        # Damage can be ignored here, because other readers of the log report it.
+        with suppress(LookupError, Corrupt, OSError, CannotApply):
             entry = entries.read(index, 1)[0]
             if entry.kind == KIND_COMMAND and (stamped_ms := timestamp_of(entry.payload)):
                 return stamped_ms

@@ -13,8 +13,19 @@ from dledger_py.broker.clock.group_clock import (
     ClockReading,
     GroupClock,
 )
-from dledger_py.broker.clock.saved_time import FILE_NAME, ClockStep, SavedTime, load_time, save_time
+from dledger_py.broker.clock.saved_time import (
+    FILE_NAME,
+    ClockStep,
+    SavedTime,
+    load_time,
+    newest_timestamp,
+    save_time,
+)
+from dledger_py.broker.state.codec import encode_command
+from dledger_py.broker.state.commands.log import RaiseFeatureLevel
 from dledger_py.storage import RealFiles
+from dledger_py.storage.formats import KIND_COMMAND
+from tests.storage.log_harness import Entry, open_log
 
 HOUR_MS = 3_600_000
 DAY_MS = 24 * HOUR_MS
@@ -264,3 +275,13 @@ def test_the_saved_time_is_read_back_and_a_damaged_file_is_ignored(tmp_path):
     for content in (b"", b'{"time_ms": "\xff"}', b"[]"):
         (tmp_path / FILE_NAME).write_bytes(content)
         assert load_time(files, str(tmp_path)) is None
+
+
+def test_the_newest_timestamp_is_found_while_a_later_entry_is_being_written(tmp_path):
+    log = open_log(RealFiles(), str(tmp_path)).log
+    command = encode_command(RaiseFeatureLevel(stamped_ms=DAY_MS, level=2))
+    log.write([log.encode([Entry(1, 1, KIND_COMMAND, command)])])
+    log.encode([Entry(2, 2, KIND_COMMAND, command)])  # A new leader does this during its startup.
+
+    assert newest_timestamp(log) == DAY_MS
+    log.close()
