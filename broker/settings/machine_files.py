@@ -3,7 +3,7 @@
 Invariants: Every machine is listed for every broker group, so moving a member changes no file. All
 machines use the same ports. Only those in `proxy_protocol_from` can run the load balancer.
 
-See also: `deploy/` has the result for the settings in docs/guide/operations/install.md.
+See also: `deploy/` has the result for the settings in docs/guide/operations/load-balancer.md.
 """
 
 import socket

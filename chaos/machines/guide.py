@@ -35,7 +35,7 @@ FOLDERS: Final = {
 
 def write_configuration(node: str, etc: Path) -> None:
     """Write the configuration files for `node` to `etc`, which stands in for /etc."""
-    broker, namesrv = _blocks("install.md", "Configure the servers", "toml")
+    broker, namesrv = _blocks("load-balancer.md", "Configure the servers", "toml")
     (etc / "dledger").mkdir(parents=True)
     (etc / "dledger/broker.toml").write_text(broker)
     (etc / "dledger/namesrv.toml").write_text(namesrv)
@@ -45,7 +45,7 @@ def write_configuration(node: str, etc: Path) -> None:
 
 def write_newcomer_configuration(node: str, address: str, etc: Path) -> None:
     """Write the servers' files as "Prepare a new machine" describes."""
-    broker, namesrv = _blocks("install.md", "Configure the servers", "toml")
+    broker, namesrv = _blocks("load-balancer.md", "Configure the servers", "toml")
     (changes,) = _blocks("growing.md", "Prepare a new machine", "toml")
     name, tables = changes.replace("n3", node).replace("10.0.0.4", address).split("\n", 1)
     broker = re.sub(r"\n\[members\]\n(.+\n)+", tables, broker.replace('node = "n0"', name))

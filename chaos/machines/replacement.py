@@ -9,9 +9,10 @@ from attrs import frozen
 from chaos.machines import guide
 from chaos.machines.network import Machine, create_machine
 
-(MOVE,), STOP, (START_BALANCER,) = guide.commands("growing.md", "Replace a machine")
-((GENERATE_WITH_NEW,),) = guide.commands("growing.md", "Prepare a new machine")
-((GENERATE, *RELOAD),) = guide.commands("stable-address.md", "Update the generated files")
+(GENERATE_WITH_NEW,), (MOVE,), STOP, (START_BALANCER,) = guide.commands(
+    "load-balancer.md", "Replace a machine"
+)
+((GENERATE, *RELOAD),) = guide.commands("load-balancer.md", "Update the generated files")
 
 NAME_SERVERS: Final = ";".join(f"{name}:9876" for name in guide.NAMES)
 

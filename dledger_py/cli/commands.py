@@ -73,7 +73,7 @@ COMMANDS: Final = {
     "machine": Entry(
         "machine.changes",
         "machine",
-        "Add, replace or remove a machine while the cluster is serving clients.",
+        "Set up, back up, add, replace or remove the machines of a cluster.",
     ),
     "site": Entry(
         "site.switching", "site", "Show, switch to or promote a standby site.", ("site.export",)

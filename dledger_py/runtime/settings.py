@@ -108,6 +108,8 @@ class LoadedSettings(Generic[T]):
 
     config: T
     origins: Mapping[Key, str]
+    values: Mapping[Key, Any]
+    """The values that the sources contain, before any other setting was derived from them."""
     notes: tuple[str, ...] = ()
     """Human-readable notes about input that had no effect."""
 
@@ -141,7 +143,9 @@ def load_with_origins(
     notes += merge.apply_environment(environ or {})
     for override in overrides:
         merge.apply_override(override)
-    return LoadedSettings(config=merge.build(cls), origins=merge.origins, notes=tuple(notes))
+    return LoadedSettings(
+        config=merge.build(cls), origins=merge.origins, values=merge.values, notes=tuple(notes)
+    )
 
 
 def print_config(loaded: LoadedSettings[Any]) -> str:
@@ -385,7 +389,7 @@ def _explain_mismatch(key: Key, value: Any, kind: Any, source: str, error: Excep
         if _is_valid_without_quotes(value, kind):
             return "write it without quotes"
         if get_origin(kind) is tuple:
-            return f"write {_to_toml(_parse_value(value, kind, source))}"
+            return f"write {to_toml(_parse_value(value, kind, source))}"
     return ""
 
 
@@ -473,7 +477,7 @@ def _print_class(
         is_default = value == getattr(defaults, attribute.name)
         origin = origins.get(key, DEFAULT if is_default else DERIVED)
         yield f"# {doc}"
-        yield f"{attribute.name} = {_to_toml(value)}  # {origin}"
+        yield f"{attribute.name} = {to_toml(value)}  # {origin}"
     for name, value in sections:
         key = (*prefix, name)
         yield ""
@@ -481,22 +485,23 @@ def _print_class(
         yield from _print_class(value, getattr(defaults, name), key, origins)
 
 
-def _to_toml(value: Any) -> str:
+def to_toml(value: Any) -> str:
+    """Format the value of a setting as TOML."""
     match value:
         case bool():
             return "true" if value else "false"
         case int() | float():
             return repr(value)
         case Path():
-            return _to_toml(path_to_text(value))
+            return to_toml(path_to_text(value))
         case str():
             return json.dumps(str(value), ensure_ascii=False).replace("\x7f", "\\u007f")
         case tuple() | list():
-            return f"[{', '.join(_to_toml(item) for item in value)}]"
+            return f"[{', '.join(to_toml(item) for item in value)}]"
         case _ if attrs.has(type(value)):
-            return _to_toml(attrs.asdict(value, recurse=False))
+            return to_toml(attrs.asdict(value, recurse=False))
         case dict():
-            entries = (f"{_to_toml(key)} = {_to_toml(item)}" for key, item in value.items())
+            entries = (f"{to_toml(key)} = {to_toml(item)}" for key, item in value.items())
             return f"{{{', '.join(entries)}}}"
         case _:
             raise TypeError(f"a setting of type {type(value).__name__} cannot be written as TOML")

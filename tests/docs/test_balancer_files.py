@@ -19,7 +19,7 @@ from dledger_py.remoting.proxy_protocol import TrustedBalancers
 from dledger_py.runtime.settings import load
 from tests.docs.pages import ROOT, read
 
-INSTALL = read("docs/guide/operations/install.md")
+INSTALL = read("docs/guide/operations/load-balancer.md")
 DEPLOYMENT = read("docs/reference/deployment.md")
 HAPROXY = (ROOT / "deploy/haproxy/haproxy.cfg").read_text()
 KEEPALIVED = (ROOT / "deploy/keepalived/keepalived.conf").read_text()
@@ -102,10 +102,10 @@ def test_the_documented_settings_need_no_change_for_a_new_machine(tmp_path: Path
 
 
 def test_a_replacement_stops_the_old_load_balancer_instead_of_distrusting_it() -> None:
-    page = read("docs/guide/operations/growing.md").text
-    runbooks = page[page.index("## Replace a machine") :].partition("## If the settings list")[0]
+    page = read("docs/guide/operations/load-balancer.md").text
+    runbooks = page[page.index("## Replace a machine") :].partition("When you remove a machine")[0]
 
-    assert "proxy_protocol_from" not in runbooks
+    assert "proxy_protocol_from" not in runbooks.partition("2. Move")[2]
     assert "systemctl disable --now haproxy keepalived" in runbooks
 
 

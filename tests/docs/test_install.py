@@ -11,7 +11,7 @@ from dledger_py.runtime.settings import load
 from tests.docs.pages import ROOT, read
 
 INSTALL = read("docs/guide/operations/install.md")
-BROKER, NAME_SERVER, STANDBY = INSTALL.blocks("toml")
+BROKER, NAME_SERVER = read("docs/guide/operations/load-balancer.md").blocks("toml")
 JOINING, ALONE = read("docs/guide/operations/members.md").blocks("toml")
 
 
@@ -54,13 +54,11 @@ def test_a_new_member_can_join_a_single_broker_as_documented(tmp_path: Path) -> 
     assert second.ledger.join
 
 
-def test_the_documented_standby_member_joins_the_documented_group(tmp_path: Path) -> None:
-    main, standby = broker_on(1, tmp_path), settings_of(BrokerConfig, STANDBY, tmp_path)
-    added = dict(re.findall(r"-m (\S+) -a (\S+) --site", INSTALL.text))
+def test_the_first_secure_send_takes_at_most_500_words() -> None:
+    before, send, _ = INSTALL.text.partition("dledger send")
 
-    assert standby.ledger.join
-    assert main.ledger.peers | added == standby.ledger.peers
-    assert set(main.namesrv) < set(standby.namesrv)
+    assert send
+    assert len(before.split()) <= 500
 
 
 def test_the_documented_services_use_the_documented_files() -> None:

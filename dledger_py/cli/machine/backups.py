@@ -17,6 +17,7 @@ import click
 
 from dledger_py.cli.log import backups
 from dledger_py.cli.log.group_directories import nested_directories
+from dledger_py.cli.machine import backup_series
 from dledger_py.cli.options.broker_settings import load_broker_config, machine_config_option
 from dledger_py.cli.options.declarations import JSON_WITHOUT_PROGRESS, combined
 from dledger_py.cli.terminal.exits import FAILED, USAGE, fail
@@ -40,8 +41,17 @@ _backup_options: Final = combined(
 
 @click.command()
 @_backup_options
+@click.option(
+    "--keep",
+    type=click.IntRange(min=2),
+    metavar="COUNT",
+    help="Back up this machine's members into a new, dated subdirectory of BACKUP, and keep only "
+    "the newest COUNT backups of each group there.",
+)
 @JSON_WITHOUT_PROGRESS
-def backup(root: Path, config_file: Path, without: Collection[str], as_json: bool) -> None:
+def backup(
+    root: Path, config_file: Path, without: Collection[str], keep: int | None, as_json: bool
+) -> None:
     """Back up every broker group into the directory BACKUP.
 
     The groups are copied one after another, so the backup has no common instant. If this machine is
@@ -57,6 +67,12 @@ def backup(root: Path, config_file: Path, without: Collection[str], as_json: boo
             "nothing was backed up; use the broker's own settings, or leave out a removed group "
             "with --without NAME"
         )
+    if keep is not None:
+        names = [group.broker_name for group in _groups(machine, names) if _has_member(group)]
+        if not names:
+            hint("this machine has no member of any broker group, so there is nothing to back up")
+            return
+        root = backup_series.start_next(root, machine, names, keep=keep)
     wanted = _missing(root, names)
     if not wanted:
         fail(f"{root} already has a backup of every broker group; choose a new directory")
@@ -66,6 +82,28 @@ def backup(root: Path, config_file: Path, without: Collection[str], as_json: boo
     _finish(root, names, [document for document in attempts if document], as_json=as_json)
 
 
+def _has_member(group: "BrokerConfig") -> bool:
+    """Check whether this machine has a member of the group, even if its data is damaged."""
+    from dledger_py.broker.waiting.removal_record import is_removed
+    from dledger_py.storage import Corrupt
+
+    try:
+        commit_index = _commit_index(group.data_dir)
+    except Corrupt:
+        return True
+    return commit_index > 0 and not is_removed(group.data_dir, commit_index)
+
+
+def _commit_index(directory: Path) -> int:
+    """Return the index of the last committed entry, or 0 if the directory has no log."""
+    from dledger_py.storage import RealFiles
+    from dledger_py.storage.hard_state import HARD_STATE_NAME, read_hard_state
+
+    if not (directory / HARD_STATE_NAME).exists():
+        return 0
+    return read_hard_state(RealFiles(), str(directory)).state.commit
+
+
 def _add(root: Path, group: "BrokerConfig", as_json: bool) -> dict[str, Any] | None:
     """Add one group to the backup and describe the result, or explain why it was left out."""
     from dledger_py.backup.backup import BackupError
@@ -73,14 +111,12 @@ def _add(root: Path, group: "BrokerConfig", as_json: bool) -> dict[str, Any] | N
     from dledger_py.backup.manifest import BadBackup
     from dledger_py.broker.waiting.removal_record import is_removed
     from dledger_py.storage import Corrupt, RealFiles
-    from dledger_py.storage.hard_state import HARD_STATE_NAME, read_hard_state
 
     name, directory = group.broker_name, group.data_dir
     unfinished = root / f"{name}.{group.node}.unfinished"
     shutil.rmtree(unfinished, ignore_errors=True)
     try:
-        has_log = (directory / HARD_STATE_NAME).exists()
-        commit_index = has_log and read_hard_state(RealFiles(), str(directory)).state.commit
+        commit_index = _commit_index(directory)
         if not commit_index:
             raise NoLog(f"{directory} has no committed entries of it")
         if is_removed(directory, commit_index):
@@ -130,6 +166,18 @@ def restore(
     This creates new broker groups, whose members are those in the settings. Run the command on each
     of those machines with the same backup, and then start them.
     """
+    restore_members(root, config_file, without, accept_data_loss=accept_data_loss, as_json=as_json)
+
+
+def restore_members(
+    root: Path,
+    config_file: Path,
+    without: Collection[str] = (),
+    *,
+    accept_data_loss: bool = False,
+    as_json: bool = False,
+) -> None:
+    """Restore the members that the settings describe, or exit with the reason why that fails."""
     from dledger_py.backup.backup import is_backup
     from dledger_py.storage.files import RealFiles
 

@@ -16,6 +16,7 @@ from dledger_py.admin.wording import listing
 from dledger_py.cli.admin.command_group import BROKER_ADDRESS, CLUSTER, common_options, run_admin
 from dledger_py.cli.machine.backups import backup, restore, verify
 from dledger_py.cli.machine.files import files
+from dledger_py.cli.machine.setup import init, setup
 from dledger_py.cli.options.declarations import combined
 from dledger_py.cli.terminal.confirmation import DRY_RUN
 from dledger_py.cli.terminal.exits import fail
@@ -63,12 +64,13 @@ def _fields(layout: Layout) -> tuple[Field, ...]:
     )
 
 
-@click.group(commands=[files, backup, verify, restore])
+@click.group(commands=[init, setup, files, backup, verify, restore])
 def machine() -> None:
-    """Add, replace or remove a machine while the cluster is serving clients.
+    """Set up, back up, add, replace or remove the machines of a cluster.
 
-    The commands move members between machines, one at a time, and are safe to repeat. An ADDRESS is
-    the client address of a machine's first broker group, such as 10.0.0.4:10911.
+    Members move between machines one at a time while the cluster is serving clients, and the
+    commands are safe to repeat. An ADDRESS is the client address of a machine's first broker group,
+    such as mq4:10911.
     """
 
 

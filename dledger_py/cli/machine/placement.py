@@ -1,0 +1,94 @@
+"""Decides which node a machine becomes, and whether it founds the cluster or joins it.
+
+Invariant: A machine without data never founds a cluster if any reachable member remembers that
+machine's data. Two such machines could otherwise elect a leader that has no messages.
+"""
+
+import socket
+from collections.abc import Sequence
+from contextlib import suppress
+from typing import Final
+
+from attrs import frozen
+
+from dledger_py.admin.machines.layout import Group
+from dledger_py.admin.records import MemberState
+from dledger_py.runtime.addresses import is_ip, is_local, look_up
+
+BROKER_PORT: Final = 10911
+
+FOUNDERS_MAX: Final = 3
+"""How many of the secret file's machines found the cluster. The others are added to it later."""
+
+
+@frozen(kw_only=True)
+class Placement:
+    """The part that one machine has in its cluster."""
+
+    node: str
+    hosts: dict[str, str]
+    """The host of each node in the `members` setting."""
+    joins: bool
+    """Whether the broker waits until members are moved to it."""
+    is_rebuilt: bool = False
+    """Whether the cluster has a member at this host, whose data the machine must copy again."""
+
+    @property
+    def host(self) -> str:
+        return self.hosts[self.node]
+
+
+def place(
+    host: str, machines: Sequence[str], members: Sequence[MemberState], node: str | None = None
+) -> Placement:
+    """Place the machine at `host`, given the members that the other `machines` have reported.
+
+    `node` overrides the name of a machine that joins. **Raises** ValueError if it is in use.
+    """
+    founders = {f"n{number}": name for number, name in enumerate(machines[:FOUNDERS_MAX])}
+    views = [Group(member) for member in members if "raftMembership" in member.runtime]
+    # Only a group that has been founded has recorded the data directories of its members.
+    founded = [view for view in views if view.directory_ids]
+    names = {name for view in founded for name in view.memberships}
+    at_host = {
+        name
+        for view in founded
+        for name, address in view.addresses.items()
+        if name in view.directory_ids and address.rpartition(":")[0].strip("[]") == host
+    }
+    founder = next((name for name, machine in founders.items() if machine == host), None)
+    has_had_data = any(founder in view.directory_ids for view in founded)
+    if node in names - at_host:
+        raise ValueError(f"the cluster already has a node {node} on another machine")
+    if at_host and node in (None, *at_host):
+        name = node or min(at_host)
+        return Placement(node=name, hosts={name: host}, joins=True, is_rebuilt=True)
+    if founder and node in (None, founder) and not has_had_data and (not names or founder in names):
+        return Placement(node=founder, hosts=founders, joins=False)
+    name = node or _unused_node(host, machines, names)
+    return Placement(node=name, hosts={name: host}, joins=True)
+
+
+def _unused_node(host: str, machines: Sequence[str], used: set[str]) -> str:
+    """Return the name that the host's position gives it, or else one that no machine has had."""
+    if host in machines[FOUNDERS_MAX:] and (name := f"n{machines.index(host)}") not in used:
+        return name
+    highest = max((int(name[1:]) for name in used), default=0)
+    return f"n{max(len(machines), highest + 1)}"
+
+
+def own_hosts(machines: Sequence[str]) -> list[str]:
+    """Return the machines that have an address or the host name of this one. **Blocks** on DNS."""
+    own_name = socket.gethostname().lower().partition(".")[0]
+    by_address = [machine for machine in machines if _is_local(machine)]
+    return by_address or [
+        machine
+        for machine in machines
+        if not is_ip(machine) and machine.partition(".")[0] == own_name
+    ]
+
+
+def _is_local(host: str) -> bool:
+    with suppress(OSError):
+        return any(map(is_local, look_up(host)))
+    return False

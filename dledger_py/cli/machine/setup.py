@@ -1,0 +1,303 @@
+"""The `dledger machine init` and `setup` commands, which create a secure cluster.
+
+Invariants:
+- `setup` changes nothing until it has checked its input, and it is safe to repeat.
+- No server starts before its settings enforce access control and TLS.
+
+See also: docs/decisions/secure-by-default.md.
+"""
+
+import re
+import time
+from collections.abc import Sequence
+from pathlib import Path
+from typing import TYPE_CHECKING, Final
+
+import click
+import trio
+from attrs import evolve
+
+from dledger_py.access.cluster_keys import ClusterKeys
+from dledger_py.admin.records import MemberState
+from dledger_py.admin.wording import listing
+from dledger_py.cli.machine.backups import restore_members
+from dledger_py.cli.machine.placement import BROKER_PORT, FOUNDERS_MAX, Placement, own_hosts, place
+from dledger_py.cli.machine.system import BACKUP_TIMER, SERVERS, System
+from dledger_py.cli.options.broker_settings import broker_admin, load_broker_config
+from dledger_py.cli.options.connection import select_secret_file
+from dledger_py.cli.options.declarations import usage_errors
+from dledger_py.cli.terminal.exits import USAGE, fail
+from dledger_py.cli.terminal.output import hint, say
+from dledger_py.client.errors import AUTH_ERRORS
+from dledger_py.runtime.addresses import is_ip, join_address, look_up
+from dledger_py.runtime.settings import SettingsError
+from dledger_py.storage.hard_state import HARD_STATE_NAME
+
+if TYPE_CHECKING:
+    from dledger_py.broker.settings.config import BrokerConfig
+
+SYSTEM: Final = System()
+
+START_TIMEOUT_S: Final = 60.0
+START_POLL_S: Final = 0.2
+
+_HOST_NAME: Final = re.compile(
+    r"(?![\d.]+$)([a-z0-9_][a-z0-9_-]{0,62}\.)*[a-z0-9_][a-z0-9_-]{0,62}"
+)
+
+
+class _Host(click.ParamType):
+    name = "host"
+
+    def convert(self, value: str, param: click.Parameter | None, ctx: click.Context | None) -> str:
+        host = value.lower().removesuffix(".")
+        if not (is_ip(host) or _HOST_NAME.fullmatch(host)):
+            self.fail(f"{value!r} is not a host name or an IP address without a port", param, ctx)
+        return host
+
+
+@click.command()
+@click.argument("machines", metavar="HOST...", nargs=-1, required=True, type=_Host())
+@click.option(
+    "--out",
+    default="cluster.secret",
+    show_default=True,
+    type=click.Path(dir_okay=False, path_type=Path),
+    help="The secret file to create.",
+)
+def init(machines: tuple[str, ...], out: Path) -> None:
+    """Create the secret file of a new cluster, and select that cluster for later commands.
+
+    Each HOST is the name or address by which clients and the other machines reach a machine. Three
+    machines tolerate the failure of one. Run `dledger machine setup` on each of them next.
+    """
+    if len(set(machines)) < len(machines):
+        fail("each machine may be named only once", USAGE)
+    if 1 < len(machines) < FOUNDERS_MAX:
+        fail("two machines stop working when either fails; name three machines, or one", USAGE)
+    if out.exists():
+        fail(f"{out} already exists, and may belong to a cluster; choose another file with --out")
+    ClusterKeys.create(out, machines)
+    select_secret_file(out)
+    say(f"Created {out}, which gives full access to the cluster. Later commands will use it.")
+    say(f"Copy it to {listing(machines)}, and run this there as root:")
+    say(f"  dledger machine setup {out.name}")
+
+
+@click.command()
+@click.argument(
+    "secret_file", metavar="FILE", type=click.Path(exists=True, dir_okay=False, path_type=Path)
+)
+@click.option(
+    "--host",
+    type=_Host(),
+    help="The name by which others reach this machine. By default, it is the machine in FILE that "
+    "has one of this machine's addresses.",
+)
+@click.option("--node", help="The node name of a machine that joins. By default, it is a new one.")
+@click.option(
+    "--set",
+    "changes",
+    multiple=True,
+    metavar="KEY=VALUE",
+    help="Write a setting of the broker; repeatable. Those of access control, TLS and the PROXY "
+    "protocol apply to the name server too.",
+)
+@click.option(
+    "--open-metrics",
+    is_flag=True,
+    help="Let other machines reach the metrics and probes, which need no credentials.",
+)
+@click.option(
+    "--restore",
+    "backup",
+    metavar="BACKUP",
+    type=click.Path(exists=True, file_okay=False, path_type=Path),
+    help="Start with the data in this backup. Use the same backup on each machine.",
+)
+def setup(
+    secret_file: Path,
+    host: str | None,
+    node: str | None,
+    changes: tuple[str, ...],
+    open_metrics: bool,
+    backup: Path | None,
+) -> None:
+    """Make this machine part of the cluster whose secret file is FILE. Run it as root.
+
+    The command writes the settings, and starts a broker, a name server and a daily backup with
+    systemd. They use TLS and enforce access control. If you repeat the command, it keeps the data
+    and your settings, and restarts the servers only if a file has changed.
+    """
+    from dledger_py.cli.machine.server_settings import broker_file, name_server_file
+
+    system, paths = SYSTEM, SYSTEM.paths
+    system.check_suitable()
+    with usage_errors():
+        keys = _read_secret_file(secret_file)
+    current = _current_settings(system)
+    is_placed = current is not None and _has_data(current) and backup is None
+    if is_placed and (host or node):
+        hint("this machine has data, so it keeps its host and node names")
+    if backup and system.is_active("dledger-broker"):
+        fail("the broker is running; stop it on every machine before you restore a backup")
+
+    def files(placement: Placement | None) -> "tuple[BrokerConfig, dict[Path, str]]":
+        try:
+            broker = broker_file(
+                paths, keys.machines, placement, changes, open_metrics=open_metrics
+            )
+            name_server = name_server_file(paths, changes, open_metrics=open_metrics)
+        except SettingsError as error:
+            fail(str(error), USAGE)
+        return broker.config, {broker.path: broker.text, name_server.path: name_server.text}
+
+    # The first placement only provides valid settings, with which the cluster can be asked.
+    placement = None if is_placed else place(_own_host(keys.machines, host), keys.machines, ())
+    members = _ask_cluster(files(placement)[0], secret_file)
+    if members is None and paths.secret_file.exists():
+        _check_same_file(keys, secret_file, paths.secret_file)
+    if placement is not None:
+        with usage_errors():
+            placement = place(placement.host, keys.machines, () if backup else members or (), node)
+        if backup and placement.joins:
+            founders = listing(keys.machines[:FOUNDERS_MAX])
+            fail(f"restore the backup on {founders}, and add this machine afterwards")
+    config, texts = files(placement)
+
+    system.create_account()
+    for directory in (paths.state, paths.backups, config.data_dir):
+        if paths.state not in directory.parents:  # The servers create what is inside it.
+            system.create_private_directory(directory)
+    if backup is not None:
+        _restore(system, backup, texts[paths.broker_settings], config.data_dir)
+    system.write(paths.secret_file, keys.text, is_secret=True)
+    changed = [system.write(*file) for file in (*texts.items(), *system.units())]
+    select_secret_file(paths.secret_file)
+    _start(system, config, restart=any(changed))
+    say(f"This machine runs as {config.node}, with the settings in {paths.broker_settings.parent}.")
+    if placement is not None:
+        say(_next_step(placement, is_first=not members))
+
+
+def _read_secret_file(path: Path) -> ClusterKeys:
+    keys = ClusterKeys.read(path)
+    if not (keys.machines and keys.authority_seeds):
+        raise ValueError(f"{path} is only a key file; `dledger machine init` creates a secret file")
+    return keys
+
+
+def _current_settings(system: System) -> "BrokerConfig | None":
+    """Return the broker's settings from an earlier run, or exit if they were written by hand."""
+    paths = system.paths
+    if not paths.broker_settings.exists():
+        return None
+    config = load_broker_config(paths.broker_settings)
+    if config.access.key_file != str(paths.secret_file):
+        fail(
+            f"{paths.broker_settings} was not written by this command, so nothing was changed; to "
+            "protect an existing cluster, see docs/guide/operations/access-control.md"
+        )
+    return config
+
+
+def _has_data(config: "BrokerConfig") -> bool:
+    return next(config.data_dir.rglob(HARD_STATE_NAME), None) is not None
+
+
+def _own_host(machines: Sequence[str], given: str | None) -> str:
+    """Return the name by which others reach this machine, or exit if that is not clear."""
+    hosts = [given] if given else own_hosts(machines)
+    if len(hosts) != 1:
+        problem = f"{listing(hosts)} are all" if hosts else f"none of {listing(machines)} is"
+        fail(f"{problem} this machine; give the name by which others reach it with --host", USAGE)
+    try:
+        look_up(hosts[0])
+    except OSError as error:
+        fail(f"cannot resolve {hosts[0]}: {error.strerror}; add the name to DNS or to /etc/hosts")
+    return hosts[0]
+
+
+def _ask_cluster(config: "BrokerConfig", secret_file: Path) -> tuple[MemberState, ...] | None:
+    """Return the members that the name servers know, or None if no name server responds.
+
+    Exit if the name servers belong to a cluster with another secret file.
+    """
+    with usage_errors():
+        admin = broker_admin(config.namesrv, str(secret_file), config.tls)
+
+    async def ask() -> tuple[MemberState, ...] | None:
+        name_servers = await admin.name_server_states()
+        if any(server.error is None for server in name_servers):
+            return await admin.cluster_list()
+        for server in name_servers:
+            if isinstance(server.error, AUTH_ERRORS):
+                fail(
+                    f"{server.address} does not match {secret_file}, so nothing was changed. All "
+                    "machines need the same secret file, and the current one is "
+                    f"{SYSTEM.paths.secret_file} on each of them. The error was: {server.error}"
+                )
+        return None
+
+    return trio.run(ask)
+
+
+def _check_same_file(keys: ClusterKeys, given: Path, installed: Path) -> None:
+    """Exit if the machine has other secrets, which may be the only copy of the current ones."""
+    with usage_errors():
+        installed_keys = ClusterKeys.read(installed)
+    if evolve(installed_keys, machines=keys.machines) != keys:
+        fail(
+            f"{given} differs from this machine's {installed}, and no running name server confirms "
+            f"it, so nothing was changed; if {given} is the right one, move the other away"
+        )
+
+
+def _restore(system: System, backup: Path, settings_text: str, data_dir: Path) -> None:
+    """Restore a backup. The machine keeps its old settings if that is refused."""
+    settings = system.paths.state / "restore.toml"
+    system.write(settings, settings_text, is_secret=True)
+    try:
+        restore_members(backup, settings)
+    finally:
+        settings.unlink()
+    system.give_to_servers(data_dir)
+
+
+def _start(system: System, config: "BrokerConfig", *, restart: bool) -> None:
+    """Start the services, and wait until the broker accepts connections."""
+    system.run("systemctl", "daemon-reload")
+    system.run("systemctl", "enable", *SERVERS, BACKUP_TIMER)
+    system.run("systemctl", "restart" if restart else "start", *SERVERS, BACKUP_TIMER)
+    deadline = time.monotonic() + START_TIMEOUT_S
+    while True:
+        is_listening = system.accepts_connections(*config.by_group()[0].listen_addresses()[0])
+        for service in SERVERS:
+            if not system.is_active(service):
+                fail(f"{service} has not started; `journalctl -u {service}` shows the reason")
+        if is_listening:
+            return
+        if time.monotonic() > deadline:
+            fail("the broker is still starting; `journalctl -u dledger-broker` shows what it does")
+        time.sleep(START_POLL_S)
+
+
+def _next_step(placement: Placement, *, is_first: bool) -> str:
+    address = join_address(placement.host, BROKER_PORT)
+    if placement.is_rebuilt:
+        return (
+            "The cluster has this node, but this machine has none of its data. Copy it with:\n"
+            f"  dledger machine replace {placement.node} {address}"
+        )
+    if placement.joins:
+        return (
+            "It waits for members. Move them here with one of these commands:\n"
+            f"  dledger machine add {address}\n"
+            f"  dledger machine replace OLD_NODE {address}"
+        )
+    others = [host for host in placement.hosts.values() if host != placement.host]
+    if is_first and others:
+        return (
+            f"No other machine runs yet. The cluster starts once you set up {' or '.join(others)}."
+        )
+    return "When all machines are set up, check them with `dledger health --wait 30`."

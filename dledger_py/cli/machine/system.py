@@ -1,0 +1,159 @@
+"""Changes the operating system for `dledger machine setup`: its account, files and services."""
+
+import os
+import pwd
+import shlex
+import socket
+import subprocess
+import sysconfig
+from collections.abc import Iterator
+from contextlib import suppress
+from importlib import resources
+from pathlib import Path
+from tempfile import NamedTemporaryFile
+from typing import Final
+
+from attrs import frozen
+
+from dledger_py.cli.terminal.exits import fail
+
+ACCOUNT: Final = "dledger"
+SERVERS: Final = ("dledger-namesrv", "dledger-broker")
+BACKUP_TIMER: Final = "dledger-backup.timer"
+
+DOCUMENTED_PROGRAM: Final = "/opt/dledger/bin/dledger"
+"""The program that the units name. The installed units name the one that is running instead."""
+
+HIDDEN_BY_THE_SANDBOX: Final = ("/home", "/root", "/run/user", "/tmp", "/var/tmp")
+
+_LOOPBACK: Final = {"::": "127.0.0.1", "0.0.0.0": "127.0.0.1"}
+
+
+@frozen
+class HostPaths:
+    """Where a machine keeps its files. The units name the same paths."""
+
+    root: Path = Path("/")
+
+    @property
+    def state(self) -> Path:
+        return self.root / "var/lib/dledger"
+
+    @property
+    def secret_file(self) -> Path:
+        """The servers' copy. It is in their own directory, because a key rotation changes it."""
+        return self.state / "cluster.secret"
+
+    @property
+    def backups(self) -> Path:
+        return self.root / "var/backups/dledger"
+
+    @property
+    def broker_settings(self) -> Path:
+        return self.root / "etc/dledger/broker.toml"
+
+    @property
+    def name_server_settings(self) -> Path:
+        return self.root / "etc/dledger/namesrv.toml"
+
+    @property
+    def units(self) -> Path:
+        return self.root / "etc/systemd/system"
+
+
+@frozen
+class System:
+    """This machine. A method that fails exits with the reason."""
+
+    paths: HostPaths = HostPaths()
+    program: Path = Path(sysconfig.get_path("scripts"), "dledger")
+
+    def check_suitable(self) -> None:
+        """Exit unless this process can install services that will be able to start."""
+        if os.geteuid() != 0:
+            fail("this command installs system services, so run it as root")
+        if not (self.paths.root / "run/systemd/system").is_dir():
+            fail(
+                "this machine does not run systemd; for a container, see "
+                "docs/guide/operations/container.md"
+            )
+        for path in (self.program, self.program.with_name("python").resolve()):
+            if any(map(path.is_relative_to, HIDDEN_BY_THE_SANDBOX)):
+                fail(
+                    f"the services cannot use {path}, because they see no home or temporary "
+                    "directories; install dledger-py in /opt/dledger with the system's Python"
+                )
+
+    def create_account(self) -> None:
+        """Create the servers' account if it is missing, and check that it can run the program."""
+        if ACCOUNT not in (entry.pw_name for entry in pwd.getpwall()):
+            home = ("--home-dir", str(self.paths.state), "--no-create-home")
+            self.run("useradd", "--system", "--user-group", *home, "--shell=/bin/false", ACCOUNT)
+        self.run("runuser", f"--user={ACCOUNT}", "--", str(self.program), "--version")
+
+    def owner(self) -> tuple[int, int]:
+        """Return the user id and the group id of the servers' account."""
+        account = pwd.getpwnam(ACCOUNT)
+        return account.pw_uid, account.pw_gid
+
+    def create_private_directory(self, directory: Path) -> None:
+        """Create a directory that only the servers' account can enter."""
+        _create_public_directory(directory.parent)
+        directory.mkdir(mode=0o700, exist_ok=True)
+        directory.chmod(0o700)
+        os.chown(directory, *self.owner())
+
+    def give_to_servers(self, directory: Path) -> None:
+        """Make the servers' account the owner of everything that root has put in a directory."""
+        self.run("chown", "--recursive", "{}:{}".format(*self.owner()), str(directory))
+
+    def write(self, path: Path, text: str, *, is_secret: bool = False) -> bool:
+        """Replace a file atomically, and return whether that has changed it.
+
+        An existing file keeps its permissions, because an operator may have put a secret in it.
+        """
+        if path.exists() and path.read_bytes() == text.encode():
+            return False
+        _create_public_directory(path.parent)
+        mode, owner = (0o600, self.owner()) if is_secret else (0o644, (os.getuid(), os.getgid()))
+        if path.exists() and not is_secret:
+            status = path.stat()
+            mode, owner = status.st_mode & 0o777, (status.st_uid, status.st_gid)
+        with NamedTemporaryFile(dir=path.parent, prefix=f".{path.name}.", delete=False) as file:
+            os.fchown(file.fileno(), *owner)
+            os.fchmod(file.fileno(), mode)
+            file.write(text.encode())
+            file.flush()
+            os.fsync(file.fileno())
+        os.replace(file.name, path)
+        return True
+
+    def units(self) -> Iterator[tuple[Path, str]]:
+        """Yield the path and the text of each systemd unit."""
+        program = shlex.quote(str(self.program)).replace("%", "%%")
+        for unit in resources.files(__package__).joinpath("units").iterdir():
+            text = unit.read_text(encoding="utf-8").replace(DOCUMENTED_PROGRAM, program)
+            yield self.paths.units / unit.name, text
+
+    def is_active(self, service: str) -> bool:
+        return subprocess.run(["systemctl", "is-active", "--quiet", service]).returncode == 0
+
+    def accepts_connections(self, host: str, port: int) -> bool:
+        """Check whether a server on this machine listens at the address."""
+        with suppress(OSError), socket.create_connection((_LOOPBACK.get(host, host), port), 1.0):
+            return True
+        return False
+
+    def run(self, *command: str) -> None:
+        """Run a program, and show its output only if it fails."""
+        result = subprocess.run(command, capture_output=True, text=True, errors="replace", cwd="/")
+        if result.returncode != 0:
+            fail(f"`{shlex.join(command)}` failed: {(result.stderr or result.stdout).strip()}")
+
+
+def _create_public_directory(directory: Path) -> None:
+    """Create a missing directory that the servers' account can enter, whatever the umask is."""
+    if not directory.exists():
+        _create_public_directory(directory.parent)
+        directory.mkdir()
+        directory.chmod(0o755)
