@@ -40,7 +40,7 @@ COMMANDS: Final = {
     "worker": Entry(
         "processes.worker", "worker", "Run the message handlers of a Python application."
     ),
-    "use": Entry("options.connection", "use", "Save a name server address for later commands."),
+    "use": Entry("options.connection", "use", "Select the cluster for later commands."),
     "health": Entry("health", "health", "Check the health of a cluster."),
     "events": Entry("events", "events", "List recent events of all running members, oldest first."),
     "console": Entry(

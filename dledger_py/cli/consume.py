@@ -14,7 +14,7 @@ from dledger_py.admin.messages.topic_reader import open_tail
 from dledger_py.admin.requests.missing_groups import describe_missing, missing_so_far
 from dledger_py.cli.admin.command_group import report_missing_hosts
 from dledger_py.cli.admin.messages import message_as_json
-from dledger_py.cli.options.connection import name_servers_option, run_client
+from dledger_py.cli.options.connection import key_file_option, name_servers_option, run_client
 from dledger_py.cli.options.declarations import JSON_LINES, usage_errors
 from dledger_py.cli.options.quantities import Integer
 from dledger_py.cli.options.timestamps import TIMESTAMP
@@ -30,6 +30,7 @@ _TAIL_STARTS = {"first": datetime.fromtimestamp(0, UTC), "last": None}
 
 @click.command()
 @name_servers_option
+@key_file_option
 @click.argument("topic")
 @click.option(
     "-g",

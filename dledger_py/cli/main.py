@@ -2,6 +2,7 @@
 
 import sys
 from collections.abc import Sequence
+from io import StringIO
 
 import click
 
@@ -9,6 +10,7 @@ from dledger_py import __version__
 from dledger_py.cli.commands import TopGroup
 from dledger_py.cli.terminal.exits import DONE, INTERRUPTED, describe, fail
 from dledger_py.readers.text_files import write_utf8
+from dledger_py.values.cluster_urls import hide_secrets
 
 
 @click.group(
@@ -31,7 +33,10 @@ def main(arguments: Sequence[str] | None = None) -> None:
     except click.ClickException as error:
         from dledger_py.cli.suggestions import with_suggestions
 
-        with_suggestions(error, sys.argv[1:] if arguments is None else arguments).show()
+        shown = with_suggestions(error, sys.argv[1:] if arguments is None else arguments)
+        text = StringIO()
+        shown.show(text)
+        click.echo(hide_secrets(text.getvalue()), err=True, nl=False)  # It quotes arguments.
         sys.exit(error.exit_code)
     except (click.Abort, KeyboardInterrupt):
         sys.exit(INTERRUPTED)

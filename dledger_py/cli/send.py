@@ -11,7 +11,7 @@ from typing import Final, TypeVar
 import click
 import trio
 
-from dledger_py.cli.options.connection import name_servers_option, run_client
+from dledger_py.cli.options.connection import key_file_option, name_servers_option, run_client
 from dledger_py.cli.options.declarations import JSON, usage_errors
 from dledger_py.cli.options.quantities import Duration, Integer
 from dledger_py.cli.terminal.output import hint, print_result
@@ -38,6 +38,7 @@ READ_BYTES: Final = 64 << 10
 
 @click.command()
 @name_servers_option
+@key_file_option
 @click.argument("topic")
 @click.argument("body", required=False)
 @click.option("--tag", help="Message tag, which consumers can filter on.")

@@ -40,6 +40,7 @@ from dledger_py.client.errors import (
 from dledger_py.client.messages import Message, Outgoing, Receipt
 from dledger_py.client.queues import Queue
 from dledger_py.readers.environment import name_servers_from_environment
+from dledger_py.values.cluster_urls import ClusterUrl
 
 if TYPE_CHECKING:
     from dledger_py.client.client import Client
@@ -83,6 +84,7 @@ __all__ = [
     "ClientError",
     "ClientForked",
     "ClientIdTaken",
+    "ClusterUrl",
     "CommitUncertain",
     "ConnectionLost",
     "Consumer",

@@ -10,18 +10,16 @@ import json
 import os
 from collections.abc import Mapping
 from pathlib import Path
-from typing import Final
 
 from attrs import field, frozen
 
 from dledger_py.client.errors import InvalidSetting
+from dledger_py.readers.environment import CREDENTIAL_VARIABLES
 from dledger_py.remoting.credentials_text import is_key, parse_credentials
 from dledger_py.remoting.secret_files import create_secret_file, read_secret_file
 from dledger_py.remoting.wire.signatures import ACCESS_KEY, SIGNATURE, compute_signature
 
-ACCESS_KEY_VARIABLE: Final = "DLEDGER_ACCESS_KEY"
-SECRET_KEY_VARIABLE: Final = "DLEDGER_SECRET_KEY"
-FILE_VARIABLE: Final = "DLEDGER_CREDENTIALS_FILE"
+ACCESS_KEY_VARIABLE, SECRET_KEY_VARIABLE, FILE_VARIABLE = CREDENTIAL_VARIABLES
 
 FilePath = str | os.PathLike[str]
 

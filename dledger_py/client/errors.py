@@ -96,8 +96,8 @@ class AccessDenied(ResponseError):
         hint = f"the request was sent to {address} as user {access_key!r}"
         if access_key is None:
             hint = (
-                f"the request was sent to {address} without credentials; set "
-                "DLEDGER_CREDENTIALS_FILE, or DLEDGER_ACCESS_KEY and DLEDGER_SECRET_KEY"
+                f"the request was sent to {address} without credentials; use the URL that "
+                "`dledger access add-user` prints, or set DLEDGER_CREDENTIALS_FILE"
             )
         super().__init__(ResponseCode.NO_PERMISSION, remark, hint=hint)
         self.args = (remark,)
@@ -148,11 +148,11 @@ class NoNameServer(Unreachable):
 
 
 class InvalidAddress(Refused, ValueError):
-    """An address is not in the form host:port. No connection was attempted."""
+    """A URL is invalid, or an address is not host:port. No connection was attempted."""
 
 
 class InvalidSetting(Refused, ValueError):
-    """The credentials or TLS files are unusable. No connection was attempted."""
+    """Credentials or TLS settings are unusable or contradictory. No connection was attempted."""
 
 
 class NeedsForce(Refused):

@@ -6,6 +6,7 @@ from contextlib import AsyncExitStack, asynccontextmanager
 from dledger_py.client.arguments import checked_flag, checked_seconds
 from dledger_py.client.bodies import checked_text
 from dledger_py.client.client import PRODUCER_GROUP, Client
+from dledger_py.client.cluster_choice import Cluster, choose_cluster
 from dledger_py.client.credentials import FilePath, find_credentials
 from dledger_py.client.environment import DEFAULT_ENVIRONMENT, ClientEnvironment
 from dledger_py.client.errors import NoNameServer
@@ -19,11 +20,11 @@ from dledger_py.client.transport import retry
 from dledger_py.client.transport.connection import Connection
 from dledger_py.client.transport.name_servers import RESPONSE_TIMEOUT_S, find_name_server
 from dledger_py.client.transport.pool import Pool
-from dledger_py.client.transport.routes import RouteCache, parse_name_servers
+from dledger_py.client.transport.routes import RouteCache
 from dledger_py.client.transport.tasks import open_tasks
 from dledger_py.client.transport.tls import Tls, find_context
 from dledger_py.client.usage import returns_async_context
-from dledger_py.readers.environment import DEFAULT_NAME_SERVERS, name_servers_from_environment
+from dledger_py.readers.environment import DEFAULT_NAME_SERVERS
 from dledger_py.remoting.wire.frame import Frame
 
 logger = escaping_logger(__name__)
@@ -35,7 +36,7 @@ CLIENT_ID_LENGTH_MAX = 255
 @returns_async_context("connect(...) as mq")
 @asynccontextmanager
 async def connect(
-    name_servers: str | Sequence[str] = DEFAULT_NAME_SERVERS,
+    name_servers: Cluster = DEFAULT_NAME_SERVERS,
     *,
     producer_group: str = PRODUCER_GROUP,
     check: Check | None = None,
@@ -53,12 +54,12 @@ async def connect(
 ) -> AsyncIterator[Client]:
     """Return a context manager that connects to a cluster and yields a `Client`.
 
-    Use it as `async with connect("127.0.0.1:9876") as mq`. The client is closed when the block
-    exits. If credentials or TLS settings are omitted, they are read from environment variables, as
-    described in docs/guide/applications/client.md.
+    Use it as `async with connect() as mq`. The client is closed when the block exits. What the
+    arguments omit is read from environment variables, as docs/reference/cluster-url.md describes.
 
-    - *name_servers*: the name server addresses, as `"host:port;host:port"` or as a list. The
-      default is `DLEDGER_NAMESRV`, or else `NAMESRV_ADDR`, or else `127.0.0.1:9876`.
+    - *name_servers*: the cluster's URL, or the name server addresses as `"host:port;host:port"` or
+      as a list. The default is `DLEDGER_URL`, or else `DLEDGER_NAMESRV`, or else `NAMESRV_ADDR`, or
+      else `127.0.0.1:9876`.
     - *producer_group*: the producer group to which this client belongs.
     - *check*: a function that determines the outcome of a transaction whose block failed or whose
       process died. A plain function is called in a thread. `Client.transaction` requires it, and
@@ -81,16 +82,15 @@ async def connect(
     malformed, InvalidSetting if the credentials or TLS files are unusable, AccessDenied if the
     credentials are rejected, and TlsFailed if the TLS handshake fails.
     """
-    if name_servers is DEFAULT_NAME_SERVERS:
-        name_servers = name_servers_from_environment()
-    addresses = parse_name_servers(name_servers)
+    cluster = choose_cluster(name_servers, access_key, secret_key, credentials_file, tls)
+    addresses = cluster.name_servers
     _check_options(producer_group, check, client_id, timeout_s, startup_wait_s)
     checked_flag("trace", trace)
     if environment is not None and surroundings is not None:
         raise TypeError("surroundings= is an older name for environment=; pass only environment=")
     environment = environment or surroundings or DEFAULT_ENVIRONMENT
-    credentials = find_credentials(access_key, secret_key, credentials_file)
-    context = find_context(tls)
+    credentials = find_credentials(cluster.access_key, cluster.secret_key, credentials_file)
+    context = find_context(cluster.tls)
     clients: list[Client] = []
 
     def on_request(connection: Connection, frame: Frame) -> None:

@@ -21,7 +21,7 @@ Invariants:
 import atexit
 import os
 import threading
-from collections.abc import Callable, Sequence
+from collections.abc import Callable
 from concurrent.futures import Future
 from contextlib import AbstractContextManager, ExitStack
 from contextvars import Context
@@ -34,6 +34,7 @@ from attrs import define, field
 from dledger_py.client import deadlines
 from dledger_py.client.client import PRODUCER_GROUP
 from dledger_py.client.client import Client as AsyncClient
+from dledger_py.client.cluster_choice import Cluster, read_cluster
 from dledger_py.client.credentials import FilePath
 from dledger_py.client.errors import ClientClosed, NoNameServer
 from dledger_py.client.messages import timeout_or_default
@@ -42,7 +43,6 @@ from dledger_py.client.telemetry.metrics import Metrics
 from dledger_py.client.transactions import Transaction
 from dledger_py.client.transport import retry
 from dledger_py.client.transport.name_servers import HINT
-from dledger_py.client.transport.routes import parse_name_servers
 from dledger_py.client.transport.tls import Tls
 from dledger_py.readers.environment import DEFAULT_NAME_SERVERS
 
@@ -59,7 +59,7 @@ class SharedClient(Client):
 
     def __init__(
         self,
-        name_servers: str | Sequence[str] = DEFAULT_NAME_SERVERS,
+        name_servers: Cluster = DEFAULT_NAME_SERVERS,
         *,
         producer_group: str = PRODUCER_GROUP,
         check: Check | None = None,
@@ -140,7 +140,8 @@ class SharedClient(Client):
         try:
             return attempt.result(deadlines.as_lock_timeout(timeout_s + deadlines.GRACE_S))
         except TimeoutError:
-            addresses = parse_name_servers(self._name_servers)
+            cluster = read_cluster(self._name_servers)
+            addresses = cluster if isinstance(cluster, tuple) else cluster.name_servers
             details = f"{', '.join(addresses)} (no response within {timeout_s:.2g} s)"
             raise NoNameServer(addresses, details, hint=HINT) from None
 

@@ -24,7 +24,7 @@ Invariants:
 
 import inspect
 import math
-from collections.abc import Awaitable, Callable, Iterator, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Iterator, Mapping
 from contextlib import (
     AbstractAsyncContextManager,
     AbstractContextManager,
@@ -47,6 +47,7 @@ from dledger_py.client.arguments import checked_timeout
 from dledger_py.client.bodies import NO_JSON, encode_body
 from dledger_py.client.client import PRODUCER_GROUP
 from dledger_py.client.client import Client as AsyncClient
+from dledger_py.client.cluster_choice import Cluster
 from dledger_py.client.credentials import FilePath
 from dledger_py.client.messages import (
     MessageSource,
@@ -446,7 +447,7 @@ class Client:
 
 
 def connect(
-    name_servers: str | Sequence[str] = DEFAULT_NAME_SERVERS,
+    name_servers: Cluster = DEFAULT_NAME_SERVERS,
     *,
     producer_group: str = PRODUCER_GROUP,
     check: Check | None = None,

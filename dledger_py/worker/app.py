@@ -17,6 +17,7 @@ from dledger_py.client.failures import UNLIMITED_ATTEMPTS
 from dledger_py.client.messages import checked_topic
 from dledger_py.client.subscriptions import check_ordered, checked_group, parse_subscriptions
 from dledger_py.readers.environment import DEFAULT_NAME_SERVERS
+from dledger_py.values.cluster_urls import ClusterUrl
 from dledger_py.worker.handlers import Handler, check_compatible, subscriptions
 from dledger_py.worker.hooks import Hook, HookKind, check_surrounds, isolate, surround
 from dledger_py.worker.host import Host
@@ -219,7 +220,7 @@ class Worker:
 
     def running(
         self,
-        name_servers: str | Sequence[str] = DEFAULT_NAME_SERVERS,
+        name_servers: str | Sequence[str] | ClusterUrl = DEFAULT_NAME_SERVERS,
         *,
         connect_wait_s: float | str | None = None,
         **options: Any,

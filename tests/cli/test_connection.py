@@ -5,7 +5,7 @@ import pytest
 from dledger_py.admin.definitions.definitions import BUILT_IN_GROUPS
 from dledger_py.broker.state.names import PREDEFINED_GROUPS
 from dledger_py.cli.main import cli
-from dledger_py.cli.options.connection import saved_address
+from dledger_py.cli.options.selection import saved_path, select
 from dledger_py.cli.sections import ADMIN_SECTIONS, TOP_SECTIONS
 from dledger_py.cluster.ports import PortReservations
 
@@ -34,14 +34,14 @@ def test_an_address_is_saved_shown_and_forgotten(dledger, monkeypatch, silent) -
     assert "from-the-environment:9876 (from the environment variable DLEDGER_NAMESRV)\n" == (
         from_environment.out
     )
-    assert saved_address() is None
+    assert not saved_path().exists()
 
 
 def test_an_invalid_address_is_not_saved(dledger) -> None:
     ended = dledger("use", "nonsense")
 
     assert ended.code == 2
-    assert saved_address() is None
+    assert not saved_path().exists()
 
 
 @pytest.mark.parametrize(
@@ -97,4 +97,4 @@ def test_a_saved_address_edited_on_windows_can_be_read(monkeypatch, tmp_path) ->
     (tmp_path / "dledger").mkdir()
     (tmp_path / "dledger" / "namesrv").write_bytes("mq1:9876\r\n".encode("utf-8-sig"))
 
-    assert "mq1:9876" == saved_address()
+    assert "mq1:9876" == select().cluster

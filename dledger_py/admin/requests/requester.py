@@ -14,7 +14,7 @@ from collections.abc import (
 from contextlib import AbstractAsyncContextManager, asynccontextmanager, contextmanager, suppress
 from functools import partial
 from pathlib import Path
-from typing import Any, Final, Self, TypeVar
+from typing import Any, Final, Self, TypeVar, cast
 
 import anyio
 from attrs import evolve, field, frozen
@@ -36,6 +36,7 @@ from dledger_py.admin.requests.missing_groups import (
     report_missing,
     unrouted_groups,
 )
+from dledger_py.client.cluster_choice import Cluster, choose_cluster
 from dledger_py.client.credentials import Credentials, FilePath, find_credentials
 from dledger_py.client.errors import (
     AUTH_ERRORS,
@@ -50,8 +51,8 @@ from dledger_py.client.errors import (
 from dledger_py.client.transport.addresses import parse_address
 from dledger_py.client.transport.connection import Connection, HeaderT, Reply, open_connection
 from dledger_py.client.transport.name_server_queries import NameServerQueries
-from dledger_py.client.transport.routes import parse_name_servers
 from dledger_py.client.transport.tls import Tls, find_context
+from dledger_py.readers.environment import DEFAULT_NAME_SERVERS
 from dledger_py.remoting.commands.json_bodies import MalformedBody, decode_body
 from dledger_py.remoting.commands.operations import GetFeatureLevel
 from dledger_py.remoting.commands.queue_lists import listed_hosts, queue_counts
@@ -262,20 +263,25 @@ def decoding_from(address: str) -> Iterator[None]:
         raise MalformedAnswer(address, str(error)) from error
 
 
+def _as_given(cluster: Cluster) -> tuple[str, ...]:
+    """Give the constructor's argument its type. `Requester.__attrs_post_init__` converts it."""
+    return cast("tuple[str, ...]", cluster)
+
+
 @frozen
 class Requester:
     """Sends requests to the name servers and brokers of a cluster.
 
-    The credential arguments and *tls* have the same meaning as in `dledger_py.client.connect`, and
-    default to the same environment variables.
+    *name_servers*, the credential arguments and *tls* have the same meaning as in
+    `dledger_py.client.connect`, and default to the same environment variables.
     """
 
-    name_servers: tuple[str, ...] = field(converter=parse_name_servers)
+    name_servers: tuple[str, ...] = field(default=DEFAULT_NAME_SERVERS, converter=_as_given)
     """The addresses of the name servers."""
     timeout_s: float = TIMEOUT_S
     """The timeout for each request, in seconds. A transfer that makes progress may take longer."""
     access_key: str | None = field(default=None, kw_only=True)
-    """The access key that was passed as an argument. See `user` for the key that is in use."""
+    """The access key from an argument or the URL. See `user` for the key that is in use."""
     _secret_key: str | None = field(default=None, kw_only=True, repr=False)
     credentials_file: FilePath | None = field(default=None, kw_only=True)
     """The path of the credentials file, if one was passed as an argument."""
@@ -285,13 +291,23 @@ class Requester:
     _context: ssl.SSLContext | None = field(init=False, repr=False, eq=False)
     _queries: NameServerQueries = field(factory=NameServerQueries, init=False, repr=False, eq=False)
 
-    @_credentials.default
-    def _find_credentials(self) -> Credentials | None:
-        return find_credentials(self.access_key, self._secret_key, self.credentials_file)
-
-    @_context.default
-    def _find_context(self) -> ssl.SSLContext | None:
-        return find_context(self.tls)
+    def __attrs_post_init__(self) -> None:
+        # The fields receive the parts of a URL, so that no copy by `evolve` loses its user or TLS.
+        cluster = choose_cluster(
+            self.name_servers, self.access_key, self._secret_key, self.credentials_file, self.tls
+        )
+        credentials = find_credentials(
+            cluster.access_key, cluster.secret_key, self.credentials_file
+        )
+        for name, value in (
+            ("name_servers", cluster.name_servers),
+            ("access_key", cluster.access_key),
+            ("_secret_key", cluster.secret_key),
+            ("tls", cluster.tls),
+            ("_credentials", credentials),
+            ("_context", find_context(cluster.tls)),
+        ):
+            object.__setattr__(self, name, value)
 
     @property
     def user(self) -> str | None:
@@ -301,7 +317,7 @@ class Requester:
     @classmethod
     def with_cluster_key(
         cls,
-        name_servers: str | Sequence[str],
+        name_servers: Cluster,
         key_file: FilePath,
         *,
         timeout_s: float = TIMEOUT_S,

@@ -17,7 +17,7 @@ from dledger_py.admin.definitions.units import plain_attribute_changes
 from dledger_py.admin.requests.requester import absent_groups, preferred_address
 from dledger_py.cli.admin.misspellings import suggesting_names
 from dledger_py.cli.options.connection import (
-    given_key_file,
+    key_file_option,
     name_servers_option,
     security_options,
     selected_name_servers,
@@ -49,12 +49,13 @@ def admin() -> None:
 
 
 def common_options(command: Callable[..., None]) -> Callable[..., None]:
-    """Add the -n and --json options, which are common to all admin commands.
+    """Add the -n, --key-file and --json options, which are common to all admin commands.
 
     The command also names the broker groups that it could not reach, and then fails. If it
     fails with a misspelt name, it suggests similar ones.
     """
-    return name_servers_option(JSON(naming_missing_groups(suggesting_names(command, new_admin))))
+    command = naming_missing_groups(suggesting_names(command, new_admin))
+    return name_servers_option(key_file_option(JSON(command)))
 
 
 def run_admin(
@@ -74,11 +75,8 @@ def run_admin(
 
 def new_admin(key_file: Path | str | None = None) -> Admin:
     """Create an `Admin` that signs with a cluster key, or with the command line's credentials."""
-    security, key_file = security_options(), key_file or given_key_file()
     with usage_errors():
-        if key_file is None:
-            return Admin(selected_name_servers(), **security)
-        return Admin.with_cluster_key(selected_name_servers(), key_file, tls=security["tls"])
+        return Admin(selected_name_servers(key_file), **security_options())
 
 
 def report_missing_hosts(topic: str, broker_name: str | None = None) -> None:

@@ -11,7 +11,6 @@ from dledger_py.admin.definitions import definition_repair
 from dledger_py.admin.definitions.definition_repair import Repair, RepairPlan
 from dledger_py.admin.wording import listing
 from dledger_py.cli.admin.command_group import CLUSTER, admin, common_options, run_admin
-from dledger_py.cli.options.connection import key_file_option
 from dledger_py.cli.terminal.confirmation import DRY_RUN, FORCE, confirm_changes
 from dledger_py.cli.terminal.exits import fail
 from dledger_py.cli.terminal.output import Field, hint, print_records, say
@@ -36,7 +35,6 @@ _FIELDS: Final = (
 
 @admin.command("repairDefinitions")
 @common_options
-@key_file_option
 @CLUSTER
 @click.option(
     "--from",

@@ -16,8 +16,10 @@ from dledger_py.admin.wording import listing
 from dledger_py.cli.admin.command_group import new_admin
 from dledger_py.cli.migrate.offline import import_command
 from dledger_py.cli.options.connection import (
+    are_name_servers_given,
     name_servers_option,
     security_options,
+    selected_key_file,
     selected_name_servers,
 )
 from dledger_py.cli.options.declarations import JSON, combined, usage_errors
@@ -151,7 +153,8 @@ class _Arguments:
 
     def _user_options(self) -> UserOptions:
         with usage_errors("--key-file"):
-            keys = ClusterKeys.read(self.key_file) if self.key_file else None
+            key_file = self.key_file or selected_key_file()
+            keys = ClusterKeys.read(key_file) if key_file else None
         files = []
         for path in self.acl_files:
             try:
@@ -169,7 +172,9 @@ class _Arguments:
     def command(self, step: str, *flags: str) -> str:
         """Return the command line for another step with the same arguments."""
         words = [program(), "migrate", "live", *step.split()]
-        words += ["--from", self.source, "--to", self.target, "-n", selected_name_servers()]
+        words += ["--from", self.source, "--to", self.target]
+        if are_name_servers_given() or isinstance(selected_name_servers(), str):
+            words += ["-n", str(selected_name_servers())]  # A URL is shown without its secret.
         security = security_options()
         for option, values in (
             ("--credentials-file", [security["credentials_file"]]),

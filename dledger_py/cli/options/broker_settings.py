@@ -2,7 +2,6 @@
 
 import os
 import ssl
-from collections.abc import Sequence
 from pathlib import Path
 from typing import TYPE_CHECKING, Final
 
@@ -11,7 +10,9 @@ import click
 from dledger_py.admin import Admin
 from dledger_py.cli.options.connection import security_options
 from dledger_py.cli.terminal.exits import USAGE, fail
+from dledger_py.client.cluster_choice import Cluster
 from dledger_py.runtime.settings import SettingsError, load
+from dledger_py.values.cluster_urls import ClusterUrl
 
 if TYPE_CHECKING:
     from dledger_py.broker.settings.config import BrokerConfig
@@ -36,14 +37,15 @@ def load_broker_config(file: Path) -> "BrokerConfig":
         fail(str(error), USAGE)
 
 
-def broker_admin(name_servers: Sequence[str], key_file: str, settings: "TlsSettings") -> Admin:
+def broker_admin(name_servers: Cluster, key_file: str, settings: "TlsSettings") -> Admin:
     """Return an `Admin` that connects with a broker's cluster key and certificates.
 
     Command-line options take precedence. **Raises** ValueError if the settings are invalid.
     """
     options = security_options()
-    tls = options["tls"] or _tls_context(settings)
-    if key_file and not options["credentials_file"]:
+    url = name_servers if isinstance(name_servers, ClusterUrl) else ClusterUrl(())
+    tls = options["tls"] or (None if url.authorities else _tls_context(settings))
+    if key_file and not (options["credentials_file"] or url.user):
         return Admin.with_cluster_key(name_servers, key_file, tls=tls)
     return Admin(name_servers, credentials_file=options["credentials_file"], tls=tls)
 

@@ -10,14 +10,16 @@ from typing import TYPE_CHECKING, Final, TypedDict, TypeVar
 
 import click
 
+from dledger_py.cli.options import selection
 from dledger_py.cli.options.declarations import usage_errors
 from dledger_py.cli.terminal.output import hint, say
 from dledger_py.readers.environment import (
     DEFAULT_NAME_SERVERS,
+    KEY_FILE_VARIABLE,
     NAME_SERVER_VARIABLES,
-    find_name_server_variable,
-    name_servers_from_environment,
+    first_set,
 )
+from dledger_py.values.cluster_urls import ClusterUrl, is_url
 
 if TYPE_CHECKING:
     from dledger_py.client import Client
@@ -63,43 +65,70 @@ def name_servers_option(command: Callable[..., None]) -> Callable[..., None]:
         "-n",
         "--namesrvAddr",
         "name_servers",
-        default=lambda: name_servers_from_environment("") or saved_address() or NAMESRV,
-        show_default=f"{', '.join(VARIABLES)}, the address saved by `dledger use`, or {NAMESRV}",
-        help="Name server addresses, as host:port;host:port.",
+        metavar="URL",
+        help="The cluster's URL, or name server addresses as host:port;host:port.  [default: "
+        f"{', '.join(VARIABLES)}, the choice of `dledger use`, or {NAMESRV}]",
         expose_value=False,
         callback=_remember_option,
     )(command)
 
 
 def key_file_option(command: Callable[..., None]) -> Callable[..., None]:
-    """Add --key-file to a command that uses `run_admin`."""
+    """Add --key-file to a command that has `name_servers_option`."""
     return click.option(
         "--key-file",
         metavar="FILE",
-        help="Sign requests with the cluster key in FILE instead of a user's credentials.",
+        help="Sign requests with the cluster key in FILE. If the file lists machines, it also "
+        f"provides the addresses and the CA.  [env var: {KEY_FILE_VARIABLE}]",
         expose_value=False,
         callback=_remember_option,
     )(command)
-
-
-def given_key_file() -> str | None:
-    """Return the value of `key_file_option`, or None if the running command was given none."""
-    return click.get_current_context().meta.get("dledger.key_file")
 
 
 def _remember_option(context: click.Context, option: click.Parameter, value: str | None) -> None:
     context.meta[f"dledger.{option.name}"] = value
 
 
-def selected_name_servers() -> str:
-    """Return the name server addresses of the running command."""
-    return str(click.get_current_context().meta["dledger.name_servers"])
+def selected_name_servers(key_file: Path | str | None = None) -> str | ClusterUrl:
+    """Return the running command's first argument for `connect` or `Admin`.
+
+    Pass `security_options` along with it. A command with its own --key-file passes *key_file*.
+    """
+    return _selection(key_file).cluster
+
+
+def selected_cluster(key_file: Path | str | None = None) -> ClusterUrl:
+    """Return the URL of the running command's cluster, without any credentials."""
+    from dledger_py.client.transport.routes import parse_name_servers
+    from dledger_py.client.transport.tls import find_context
+
+    cluster = selected_name_servers(key_file)
+    with usage_errors():
+        url = ClusterUrl(parse_name_servers(cluster)) if isinstance(cluster, str) else cluster
+        has_tls = url.tls or find_context(security_options()["tls"]) is not None
+    return ClusterUrl(url.name_servers, tls=has_tls, authorities=url.authorities)
+
+
+def selected_key_file(key_file: Path | str | None = None) -> Path | None:
+    """Return the secret file from --key-file, the environment or `dledger use`, or None."""
+    return _selection(key_file).key_file
+
+
+def _selection(key_file: Path | str | None) -> selection.Selection:
+    get_option, security = click.get_current_context().meta.get, security_options()
+    key_file = key_file or get_option("dledger.key_file")
+    with usage_errors():
+        return selection.select(
+            get_option("dledger.name_servers"),
+            Path(key_file) if key_file else None,
+            has_credentials=security["credentials_file"] is not None,
+            has_ca=security["tls"] is not None,
+        )
 
 
 def are_name_servers_given() -> bool:
     """Check whether the command line has -n, which overrides the settings in a file."""
-    source = click.get_current_context().get_parameter_source("name_servers")
-    return source is click.core.ParameterSource.COMMANDLINE
+    return click.get_current_context().meta.get("dledger.name_servers") is not None
 
 
 def security_options() -> SecurityOptions:
@@ -125,61 +154,48 @@ def run_client(action: "Callable[[Client], Awaitable[T]]") -> T:
 
 
 @click.command()
-@click.argument("name_servers", metavar="[HOST:PORT[;HOST:PORT]…]", required=False)
-@click.option("--forget", is_flag=True, help="Remove the saved address.")
-def use(name_servers: str | None, forget: bool) -> None:
-    """Save a name server address for later commands.
+@click.argument("cluster", metavar="[URL|SECRET_FILE|HOST:PORT[;HOST:PORT]…]", required=False)
+@click.option("--forget", is_flag=True, help="Remove the saved choice.")
+def use(cluster: str | None, forget: bool) -> None:
+    """Select the cluster for later commands.
 
-    Without an address, the command shows the address in use. The option -n and the environment
-    variables take precedence over the saved address.
+    With the secret file of `dledger machine init`, the commands use that file's machines, its CA
+    and its key, which has all permissions. Without an argument, the command shows the cluster in
+    use. The option -n and the environment variables take precedence over the saved choice.
     """
-    path = _path()
     if forget:
-        path.unlink(missing_ok=True)
+        selection.saved_path().unlink(missing_ok=True)
         say(f"commands will connect to {NAMESRV} by default")
-        return
-    if name_servers is None:
-        say(_in_use())
-        return
+    elif cluster is None:
+        with usage_errors():
+            selected = selection.select()
+        say(f"{selected.cluster} ({selected.source})")
+    else:
+        _save_and_probe(cluster)
+
+
+def _save_and_probe(text: str) -> None:
     import trio
 
     from dledger_py.admin import Admin
     from dledger_py.client.errors import AUTH_ERRORS, ClientError
 
+    cluster: str | ClusterUrl = text
     with usage_errors():
-        admin = Admin(name_servers, timeout_s=PROBE_TIMEOUT_S)
-    path.parent.mkdir(parents=True, exist_ok=True)
-    path.write_text(name_servers + "\n", encoding="utf-8")
-    say(f"commands will connect to {name_servers} (saved in {path})")
+        if os.path.isfile(text) or (":" not in text and text.endswith(".secret")):
+            selected = selection.from_secret_file(Path(text))
+            cluster, text = selected.cluster, str(selected.key_file)
+        elif is_url(text):
+            cluster = ClusterUrl.parse(text)
+            text = cluster.reveal()
+        admin = Admin(cluster, timeout_s=PROBE_TIMEOUT_S)
+    selection.save(text)
+    say(f"commands will connect to {cluster} (saved in {selection.saved_path()})")
+    if variable := first_set(*VARIABLES, KEY_FILE_VARIABLE):
+        hint(f"{variable} is set, and takes precedence until you unset it")
     try:
         trio.run(admin.cluster_info)
     except AUTH_ERRORS as error:
         click.echo(f"dledger: {error}", err=True)
     except ClientError as error:
         click.echo(f"dledger: no name server is responding at that address: {error}", err=True)
-
-
-def saved_address() -> str | None:
-    """Return the address saved by `dledger use`, or None if it is missing or unreadable."""
-    from dledger_py.readers.text_files import NotText, read_text
-
-    try:
-        return read_text(_path()).strip() or None
-    except FileNotFoundError:
-        return None
-    except (OSError, NotText) as error:
-        hint(f"ignoring the saved address in {_path()}: {getattr(error, 'strerror', error)}")
-        return None
-
-
-def _in_use() -> str:
-    if variable := find_name_server_variable():
-        return f"{variable[1]} (from the environment variable {variable[0]})"
-    if address := saved_address():
-        return f"{address} (from {_path()})"
-    return f"{NAMESRV} (the default)"
-
-
-def _path() -> Path:
-    base = os.environ.get("XDG_CONFIG_HOME") or os.path.expanduser("~/.config")
-    return Path(base) / "dledger" / "namesrv"

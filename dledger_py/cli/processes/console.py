@@ -8,8 +8,9 @@ import click
 from dledger_py.cli.options.connection import (
     name_servers_option,
     security_options,
-    selected_name_servers,
+    selected_cluster,
 )
+from dledger_py.cli.options.declarations import usage_errors
 
 
 @click.command()
@@ -35,12 +36,15 @@ from dledger_py.cli.options.connection import (
 def console(**options: Any) -> None:
     """Run the web console until Ctrl-C is pressed.
 
-    The console has no credentials of its own. If access control is enabled, each user signs in with
-    an access key and a secret key.
+    The console has no credentials of its own, and ignores those in a URL or a secret file. If
+    access control is enabled, each user signs in with an access key and a secret key.
     """
+    from dledger_py.client.cluster_choice import choose_cluster
     from dledger_py.console.program import run
 
-    sys.exit(run(name_servers=selected_name_servers(), tls_ca=security_options()["tls"], **options))
+    with usage_errors():
+        cluster = choose_cluster(selected_cluster(), tls=security_options()["tls"])
+    sys.exit(run(name_servers=";".join(cluster.name_servers), tls_ca=cluster.tls, **options))
 
 
 console.params = [param for param in console.params if param.name != "credentials_file"]

@@ -9,7 +9,6 @@ import click
 from dledger_py.admin import Admin
 from dledger_py.admin.sites.resend_plan import ALREADY_STORED, TopicSummary
 from dledger_py.cli.admin.command_group import common_options, run_admin
-from dledger_py.cli.options.connection import key_file_option
 from dledger_py.cli.site.switching import BROKER_GROUP, site
 from dledger_py.cli.terminal.exits import fail
 from dledger_py.cli.terminal.output import Field, as_document, hint, print_json, print_records, say
@@ -43,7 +42,6 @@ RESENT = (
 
 @site.command("export")
 @common_options
-@key_file_option
 @BROKER_GROUP
 @click.argument("name", metavar="SITE")
 @click.argument("path", metavar="FILE", type=click.Path(dir_okay=False, path_type=Path))

@@ -10,7 +10,6 @@ from dledger_py.admin.requests.missing_groups import NOT_RESPONDING, report_miss
 from dledger_py.admin.requests.requester import map_concurrently
 from dledger_py.admin.sites.sites import describe_loss
 from dledger_py.cli.admin.command_group import common_options, run_admin
-from dledger_py.cli.options.connection import key_file_option
 from dledger_py.cli.terminal.exits import DONE, FAILED, describe
 from dledger_py.cli.terminal.output import (
     Field,
@@ -86,7 +85,6 @@ def site() -> None:
 
 @site.command()
 @common_options
-@key_file_option
 @BROKER_GROUP
 def status(as_json: bool, broker_name: str | None) -> None:
     """Show both sites, and what a promotion would lose now.
@@ -112,7 +110,6 @@ def status(as_json: bool, broker_name: str | None) -> None:
 
 @site.command()
 @common_options
-@key_file_option
 @BROKER_GROUP
 @click.argument("name", metavar="SITE")
 def switch(as_json: bool, broker_name: str | None, name: str) -> None:
@@ -132,7 +129,6 @@ def switch(as_json: bool, broker_name: str | None, name: str) -> None:
 
 @site.command()
 @common_options
-@key_file_option
 @BROKER_GROUP
 @click.argument("name", metavar="SITE")
 @click.option("--dry-run", is_flag=True, help="Report what would be lost, and change nothing.")
@@ -174,7 +170,6 @@ def promote(
 
 @site.command()
 @common_options
-@key_file_option
 @BROKER_GROUP
 @click.argument("name", metavar="SITE")
 @click.option(

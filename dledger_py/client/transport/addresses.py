@@ -3,8 +3,10 @@
 import re
 
 from dledger_py.client.errors import InvalidAddress
+from dledger_py.values.cluster_urls import is_url
 
 _HOST = re.compile(r"[^/\s]+(/[0-9a-f]*[.:][0-9a-f.:]+)?")
+URL_HINT = "pass a cluster's URL on its own, and not in a list or as a broker's address"
 
 
 def parse_address(address: str) -> tuple[str, int]:
@@ -16,6 +18,8 @@ def parse_address(address: str) -> tuple[str, int]:
     **Raises** InvalidAddress if *address* is malformed.
     """
     text = address.strip()
+    if is_url(text):
+        raise InvalidAddress("expected host:port, not a URL", hint=URL_HINT)
     host, colon, port = text.rpartition(":")
     is_port = port.isascii() and port.isdecimal() and 0 < int(port) < 65536
     if not colon or not is_port or not _HOST.fullmatch(host):
@@ -27,9 +31,6 @@ def parse_address(address: str) -> tuple[str, int]:
 
 def _advice(text: str) -> str:
     """Return a hint on how to correct the invalid address *text*."""
-    scheme, separator, rest = text.partition("://")
-    if separator:
-        return f"remove {scheme + separator!r}, as in {rest.partition('/')[0]!r}"
     if len(text.split()) > 1:
         return "separate several addresses with ';'"
     if text and ":" not in text:

@@ -60,7 +60,7 @@ instead of waiting for more input.
 """
 
 
-PLAIN_HINT = "this client uses plain TCP unless tls= or DLEDGER_TLS_CA is set"
+PLAIN_HINT = "this client uses plain TCP without a dledgers:// URL, tls= or DLEDGER_TLS_CA"
 CLOSED_HINT = f"the port may require TLS, and {PLAIN_HINT}. Otherwise, {HINT}"
 GRPC_HINT = (
     f"this client does not use gRPC; use the name server's address, usually port {DEFAULT_PORT}"

@@ -44,6 +44,7 @@ from dledger_py.remoting.commands.routing import GetClusterInfo, GetRoute
 from dledger_py.remoting.wire.codes import ResponseCode
 from dledger_py.remoting.wire.schema import Request
 from dledger_py.retries import Retries
+from dledger_py.values.cluster_urls import hide_secrets, is_url
 
 logger = logging.getLogger(__name__)
 
@@ -71,12 +72,14 @@ def parse_name_servers(text: str | Sequence[str]) -> tuple[str, ...]:
 
     **Raises** InvalidAddress if there is no address, or one is malformed.
     """
-    entries = text.replace(",", ";").split(";") if isinstance(text, str) else text
+    entries = text
+    if isinstance(text, str):  # A piece of a URL would be quoted in an error, with its secret.
+        entries = [text] if is_url(text) else text.replace(",", ";").split(";")
     parts = list(entries) if isinstance(entries, Iterable) else None
     if parts is None or not all(isinstance(part, str) for part in parts):
         raise TypeError(
             f"name_servers must be a string such as 'localhost:{DEFAULT_PORT}' or a list of such"
-            f" strings, not {text!r}"
+            f" strings, not {hide_secrets(repr(text))}"
         )
     addresses = tuple(dict.fromkeys(part.strip() for part in parts if part.strip()))
     if not addresses:

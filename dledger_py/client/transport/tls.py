@@ -6,6 +6,7 @@ TLS never falls back to plain text.
 
 import os
 import ssl
+from collections.abc import Sequence
 from typing import Final
 
 import anyio
@@ -14,9 +15,9 @@ from anyio.streams.tls import TLSStream
 
 from dledger_py.client.credentials import FilePath
 from dledger_py.client.errors import InvalidSetting, TlsFailed, Unreachable
+from dledger_py.readers.environment import CA_VARIABLE as CA_VARIABLE
 from dledger_py.readers.pem_files import explain_pem
 
-CA_VARIABLE: Final = "DLEDGER_TLS_CA"
 CERTIFICATE_VARIABLE: Final = "DLEDGER_TLS_CERTIFICATE"
 KEY_VARIABLE: Final = "DLEDGER_TLS_KEY"
 
@@ -26,7 +27,10 @@ SYSTEM: Final = "system"
 Tls = bool | FilePath | ssl.SSLContext | None
 """A TLS setting: a bool, the path of a CA file, a context, or None to use environment variables."""
 
-CA_HINT: Final = f"specify the server's CA certificate with {CA_VARIABLE}, --tls-ca or tls="
+CA_HINT: Final = (
+    "check the option ca in the cluster's URL, or specify the server's CA certificate with "
+    f"{CA_VARIABLE}, --tls-ca or tls="
+)
 _NO_TLS_HINT: Final = "check that the server has TLS enabled"
 
 _CLOSED_ERRORS: Final = (anyio.EndOfStream, anyio.BrokenResourceError, ssl.SSLZeroReturnError)
@@ -38,8 +42,10 @@ _OUTSIDE_VALIDITY: Final = (9, 10)
 """X509_V_ERR_CERT_NOT_YET_VALID and X509_V_ERR_CERT_HAS_EXPIRED."""
 
 
-def find_context(tls: Tls) -> ssl.SSLContext | None:
+def find_context(tls: Tls, authorities: Sequence[str] = ()) -> ssl.SSLContext | None:
     """Return the context that *tls* and the environment specify, or None for plain TCP.
+
+    *authorities* are the identifiers from a URL. If there are any, only they are trusted.
 
     **Raises** InvalidSetting if the settings are incomplete or a file is unusable.
     """
@@ -56,16 +62,24 @@ def find_context(tls: Tls) -> ssl.SSLContext | None:
         return None
     if key and not certificate:
         raise InvalidSetting(f"{KEY_VARIABLE} is set, but {CERTIFICATE_VARIABLE} is not")
-    return make_context(ca if tls is None or tls is True else os.fspath(tls), certificate, key)
+    ca = ca if tls is None or tls is True else os.fspath(tls)
+    return make_context(ca, certificate, key, authorities)
 
 
-def make_context(ca: str | None, certificate: str | None, key: str | None) -> ssl.SSLContext:
+def make_context(
+    ca: str | None, certificate: str | None, key: str | None, authorities: Sequence[str] = ()
+) -> ssl.SSLContext:
     """Create a context from PEM files. *certificate* and *key* identify the client.
 
     **Raises** InvalidSetting if a file cannot be loaded.
     """
+    anchors = None
+    if authorities:
+        from dledger_py.authority import trust_anchor
+
+        ca, anchors = None, "".join(map(trust_anchor, authorities))
     try:
-        context = ssl.create_default_context(cafile=None if ca == SYSTEM else ca)
+        context = ssl.create_default_context(cafile=None if ca == SYSTEM else ca, cadata=anchors)
     except OSError as error:
         reason = "no PEM certificate found" if isinstance(error, ssl.SSLError) else error.strerror
         raise InvalidSetting(f"cannot load the CA file {ca}: {reason}{explain_pem(ca)}") from error

@@ -5,6 +5,7 @@ from typing import Any, Final, Literal
 
 from attrs import frozen
 
+from dledger_py.values.cluster_urls import ClusterUrl
 from dledger_py.worker import Worker
 
 # These are the exit codes of the `dledger` command.
@@ -19,7 +20,7 @@ class Options:
     """The command line of `dledger worker`. A child process receives a copy."""
 
     application: str
-    name_servers: str
+    name_servers: str | ClusterUrl
     credentials_file: str | None
     tls: str | None
     backend: Literal["asyncio", "trio"]
