@@ -67,6 +67,8 @@ class NamesrvConfig:
         check_advertised_host(self.loopback_brokers_as)
         proxy_protocol.TrustedBalancers(self.proxy_protocol_from)  # Raises ValueError if invalid.
         check_level("log_level", self.log_level)
+        # The record is frozen, but it is still being initialised.
+        object.__setattr__(self, "tls", self.tls.for_server(self.access, [self.listen]))
 
     @property
     def listen_address(self) -> tuple[str, int]:

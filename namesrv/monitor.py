@@ -32,7 +32,7 @@ class NameServerMonitor:
             "The number of topics that have a route.",
             self.table.topic_count,
         )
-        if self.tls and self.tls.files.loaded and (expiry := self.tls.files.loaded.expires):
+        if self.tls and (expiry := self.tls.status().deadline):
             collect_expiry(writer, "clients", expiry.at.timestamp())
         registered = {group.broker_name: group for group in self.table.broker_groups()}
         lost_groups = {group.broker_name: group for group in self.table.lost_groups()}

@@ -211,13 +211,13 @@ class BrokerMonitor(SupervisedTask):
                 self.events.keep("tls.certificate_expiring", expiry.file, text)
 
     def _expiries(self) -> dict[str, Expiry]:
-        broker, expiries = self._broker, {}
-        if broker.tls and broker.tls.files.loaded and broker.tls.files.loaded.expires:
-            expiries["clients"] = broker.tls.files.loaded.expires
-        members = self._shared_credentials or broker.ledger.parts.links.credentials
-        if members and members.expires:
-            expiries["members"] = members.expires
-        return expiries
+        """Return the expiry of each certificate that the broker does not renew by itself."""
+        members = self._shared_credentials or self._broker.ledger.parts.links.credentials
+        return {
+            purpose: expiry
+            for purpose, source in (("clients", self._broker.tls), ("members", members))
+            if source is not None and (expiry := source.status().deadline)
+        }
 
     def _ledger(self) -> LedgerStatistics | None:
         return self._broker.ledger.statistics() if self._running else None

@@ -42,6 +42,7 @@ from dledger_py.proxy.config import DEFAULT_PORT, GrpcSettings, ProxyConfig
 from dledger_py.remoting import proxy_protocol
 from dledger_py.runtime.client_tls import TlsSettings
 from dledger_py.runtime.group_layout import GROUP_COUNT_MAX, GROUP_STEP, group_address
+from dledger_py.runtime.issuer import Issuer
 from dledger_py.runtime.logs import check_level
 from dledger_py.runtime.settings import derived, setting
 from dledger_py.runtime.tls import TlsFiles
@@ -116,14 +117,18 @@ class LedgerSettings:
     )
     tls_key: str = setting("", doc="the PEM file with the certificate's unencrypted private key")
     tls_ca: str = setting("", doc="the PEM file of a CA that signs only member certificates")
+    issuer: Issuer | None = derived(None)
+    """The same as in the `[tls]` settings."""
 
     @property
     def tls(self) -> TlsFiles | None:
-        """This member's certificate files, or None if no certificate is configured.
+        """This member's certificate files, or None if the members do not use TLS.
 
         **Raises** ValueError if only some of the files are configured.
         """
-        return TlsFiles.of(certificate=self.tls_certificate, key=self.tls_key, ca=self.tls_ca)
+        return TlsFiles.of(
+            certificate=self.tls_certificate, key=self.tls_key, ca=self.tls_ca, issuer=self.issuer
+        )
 
 
 @frozen(kw_only=True)
@@ -377,6 +382,7 @@ class BrokerConfig:
         if self.groups:
             self._check_groups()
         self._fill_in_addresses()
+        self._fill_in_issuer()
         known_nodes = self.ledger.peers if self.learn_members else self.members
         if self.preferred_leader and self.preferred_leader not in {self.node, *known_nodes}:
             raise ValueError(
@@ -462,6 +468,15 @@ class BrokerConfig:
         object.__setattr__(self, "ledger", ledger)
         object.__setattr__(self, "groups", resolved_groups)
         object.__setattr__(self, "listen", addresses.listen.get("", self.listen or LISTEN))
+
+    def _fill_in_issuer(self) -> None:
+        """Give the TLS settings every address at which clients may reach this broker."""
+        addresses = []
+        for group in self.groups or (self,):
+            addresses += [group.members.get(self.node, ""), group.listen, group.stable_address]
+        tls = self.tls.for_server(self.access, addresses)
+        object.__setattr__(self, "tls", tls)
+        object.__setattr__(self, "ledger", evolve(self.ledger, issuer=tls.issuer))
 
     def by_group(self) -> tuple["BrokerConfig", ...]:
         """Return a configuration for each of this node's broker groups."""

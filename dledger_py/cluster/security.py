@@ -8,6 +8,8 @@ from attrs import frozen
 
 # These are imported lazily, because `dledger cluster down` does not need a client.
 if TYPE_CHECKING:
+    import ssl
+
     from dledger_py.admin import Admin
 
 
@@ -21,6 +23,8 @@ class SecurityFiles:
     ca: str | None = None
     certificate: str | None = None
     key: str | None = None
+    issue: bool = False
+    """Whether the servers issue certificates with the authority in the key file."""
 
     @classmethod
     def of(cls, *servers: Mapping[str, str]) -> "SecurityFiles":
@@ -47,7 +51,33 @@ class SecurityFiles:
             ca=path("tls.ca"),
             certificate=path("tls.certificate") if needs_certificate else None,
             key=path("tls.key") if needs_certificate else None,
+            issue="true" in map(str.lower, values("tls.issue")),
         )
+
+    def tls_context(self, *, with_certificate: bool = True) -> "ssl.SSLContext | bool":
+        """Return the `tls` argument for a client of these servers.
+
+        **Raises** InvalidSetting if a key or certificate file is invalid.
+        """
+        from dledger_py.access.settings import AccessSettings
+        from dledger_py.client.errors import InvalidSetting
+        from dledger_py.client.transport.tls import make_context
+        from dledger_py.runtime.client_tls import TlsSettings
+
+        if not (self.tls and self.issue):
+            files = (self.certificate, self.key) if with_certificate else (None, None)
+            return self.tls and make_context(self.ca, *files)
+        try:
+            settings = TlsSettings(
+                mode="enforcing",
+                issue=True,
+                ca=self.ca or "",
+                certificate=self.certificate or "",
+                key=self.key or "",
+            ).for_server(AccessSettings(key_file=self.key_file or ""))
+            return settings.command_context(with_certificate=with_certificate) or False
+        except ValueError as error:
+            raise InvalidSetting(str(error)) from error
 
     def admin(self, namesrv_address: str, timeout_s: float) -> "Admin":
         """Return an `Admin` with all permissions.
@@ -55,9 +85,8 @@ class SecurityFiles:
         **Raises** InvalidSetting if a key or certificate file is invalid.
         """
         from dledger_py.admin import Admin
-        from dledger_py.client.transport.tls import make_context
 
-        tls = self.tls and make_context(self.ca, self.certificate, self.key)
+        tls = self.tls_context()
         if self.key_file is None:
             return Admin(namesrv_address, timeout_s, tls=tls)
         return Admin.with_cluster_key(namesrv_address, self.key_file, timeout_s=timeout_s, tls=tls)

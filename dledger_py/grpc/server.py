@@ -292,7 +292,7 @@ class GrpcServer:
                     with suppress(OSError):  # Some sandboxes lack this option.
                         sock.setsockopt(socket.IPPROTO_TCP, option, UNSENT_BYTES_MAX)
                 early_data = await self._read_proxy_header(connection, sock)
-                transport.socket = await self._tls.accept(sock) or sock
+                transport.socket = await self._tls.accept(sock, connection.remote[0]) or sock
                 if not self._authenticates and connection in self._transports:
                     self._assign_to_address(connection, transport)
                 self.freezes.check()

@@ -5,11 +5,11 @@ server therefore creates a self-signed one. This provides encryption, but does n
 server's identity.
 """
 
+import secrets
 import socket
 import ssl
 from contextlib import suppress
 from datetime import UTC, datetime, timedelta
-from ipaddress import ip_address
 from pathlib import Path
 from typing import Final
 
@@ -44,13 +44,13 @@ class TlsAcceptor:
         `client_tls` must not be shared with another port, because the acceptor enables ALPN on its
         contexts.
         """
-        self._mode = client_tls.settings.mode if client_tls else "disabled"
-        self._client_tls = None if self._mode == "disabled" else client_tls
+        is_disabled = client_tls is None or client_tls.settings.mode == "disabled"
+        self._client_tls = None if is_disabled else client_tls
         self._self_signed_file = self_signed_file
         self._context: ssl.SSLContext | None = None
         self._thread = trio.CapacityLimiter(1)
 
-    async def accept(self, sock: socket.socket) -> AcceptedTls | None:
+    async def accept(self, sock: socket.socket, client_ip: str) -> AcceptedTls | None:
         """Perform the TLS handshake, or return None if the client uses plaintext.
 
         The caller is responsible for a timeout.
@@ -65,7 +65,7 @@ class TlsAcceptor:
         if starts_header(first_bytes):
             raise ProxyHeaderError(UNEXPECTED_HEADER)
         if not first_bytes.startswith(_TLS_FIRST_BYTE):
-            if self._mode == "enforcing":
+            if self._client_tls and not self._client_tls.admits_plain_text(client_ip):
                 raise TlsError("the client did not use TLS, but tls.mode is enforcing")
             return None
         context = await trio.to_thread.run_sync(self._current_context, limiter=self._thread)
@@ -126,23 +126,15 @@ def _load(file: str) -> ssl.SSLContext:
 
 
 def _make_self_signed() -> bytes:
-    from cryptography import x509  # Importing lazily saves memory once the file exists.
-    from cryptography.hazmat.primitives import hashes, serialization
-    from cryptography.hazmat.primitives.asymmetric import ec
+    """Return a certificate and its key, followed by the CA that was created to sign it."""
+    from dledger_py.authority import (
+        Authority,
+    )  # Importing lazily saves memory once the file exists.
 
-    key = ec.generate_private_key(ec.SECP256R1())
-    name = x509.Name([x509.NameAttribute(x509.NameOID.COMMON_NAME, "dledger-py self-signed")])
-    hosts = [x509.DNSName("localhost"), x509.IPAddress(ip_address("127.0.0.1"))]
-    now = datetime.now(UTC)
-    certificate = (
-        x509.CertificateBuilder(name, name, key.public_key(), x509.random_serial_number())
-        .not_valid_before(now - timedelta(days=1))
-        .not_valid_after(now + timedelta(days=SELF_SIGNED_DAYS))
-        .add_extension(x509.SubjectAlternativeName(hosts), critical=False)
-        .sign(key, hashes.SHA256())
+    authority, now = Authority(secrets.token_hex()), datetime.now(UTC)
+    pem = authority.issue(
+        ["localhost", "127.0.0.1"],
+        valid_from=now - timedelta(days=1),
+        valid_until=now + timedelta(days=SELF_SIGNED_DAYS),
     )
-    pem = serialization.Encoding.PEM
-    private_pem = key.private_bytes(
-        pem, serialization.PrivateFormat.PKCS8, serialization.NoEncryption()
-    )
-    return certificate.public_bytes(pem) + private_pem
+    return (pem + authority.certificate).encode()

@@ -66,6 +66,8 @@ class ProxyConfig:
         _check_memory(self.memory_bytes)
         proxy_protocol.TrustedBalancers(self.proxy_protocol_from)  # This validates the entries.
         check_level("log_level", self.log_level)
+        # The record is frozen, but it is still being initialised.
+        object.__setattr__(self, "tls", self.tls.for_server(self.access, [self.listen]))
 
     @property
     def listen_address(self) -> tuple[str, int]:

@@ -188,10 +188,10 @@ class Handshakes:
             if not self._enforcing:
                 self._track_unfinished(connection)
             self._handshakes[connection] = _Handshake(AcceptedTls(sock, self._tls.listening))
-        elif self._enforcing:
-            self._refusals[connection] = PlaintextRejector(sock)
-        else:
+        elif self._tls.admits_plain_text(connection.remote[0]):
             self._table.establish(connection)
+        else:
+            self._refusals[connection] = PlaintextRejector(sock)
 
     def _track_unfinished(self, connection: InboundConnection) -> None:
         limits = self._table.limits

@@ -1,9 +1,11 @@
-"""Checks when certificates expire, and reloads their files when they change.
+"""Checks when certificates expire, and reloads them when their files change or a renewal is due.
 
 Invariants:
 - Unusable files are reported once and retried at every check, because a certificate may not be
   valid yet. In the meantime, the previously loaded certificate stays in use.
-- Starting WARNING_DAYS before a certificate expires, one warning is logged per day.
+- A file is also unusable if it would lose something that works: see `Contexts.check_successor`.
+- Starting WARNING_DAYS before a certificate expires, one warning is logged per day, unless the
+  server renews that certificate itself.
 """
 
 from __future__ import annotations
@@ -41,6 +43,24 @@ class Expiry:
     at: datetime
     file: str
     subject: str
+    kept: tuple[datetime, datetime] | None = None
+    """For a certificate that the server has issued, the period outside which it is renewed."""
+
+
+@frozen(kw_only=True)
+class CertificateStatus:
+    """The state of the certificate that a server uses for its clients or for the other members."""
+
+    expires: Expiry | None
+    renews_itself: bool
+    """Whether the server issues the certificate, and nothing prevents its renewal."""
+    problem: str
+    """The reason why the current files were not loaded, or an empty string."""
+
+    @property
+    def deadline(self) -> Expiry | None:
+        """The expiry before which an operator must act, or None if there is none."""
+        return None if self.renews_itself else self.expires
 
 
 class CertificateSource(Protocol):
@@ -57,7 +77,10 @@ class WatchedFiles(Generic[LoadedT]):
     """Holds an object that is loaded from files, and reloads it when the files change."""
 
     def __init__(self, files: Sequence[str], load: Callable[[], LoadedT], *, used_for: str) -> None:
-        """Create the watcher. `load` must raise ValueError if the files are unusable."""
+        """Create the watcher. `load` must raise ValueError if the files are unusable.
+
+        While `load` runs, `loaded` is still the previous object.
+        """
         self.loaded: LoadedT | None = None
         self._files = tuple(files)
         self._load = load
@@ -69,8 +92,18 @@ class WatchedFiles(Generic[LoadedT]):
         )
         self._check_lock = Lock()
 
+    def status(self) -> CertificateStatus:
+        """Return the state as of the last check."""
+        expires, problem = self.loaded.expires if self.loaded else None, self._failure
+        is_issued = expires is not None and expires.kept is not None
+        return CertificateStatus(
+            expires=expires, renews_itself=is_issued and not problem, problem=problem
+        )
+
     async def watch(self, host: Host) -> None:
         """Reload changed files and warn about expiring certificates. Runs until cancelled."""
+        if self.loaded is None or self._is_renewal_due():  # The server may have started slowly.
+            await host.run_in_thread(self.reload_and_log, abandon_on_cancel=True)
         while True:
             self.warn_of_expiry(host.now_ns() / 1e9)
             with trio.move_on_after(CHECK_INTERVAL_S):
@@ -88,12 +121,12 @@ class WatchedFiles(Generic[LoadedT]):
                 self._failure = str(error)
 
     def load_if_changed(self) -> None:
-        """Reload the files if they have changed.
+        """Reload the files if they have changed, or if an issued certificate is due for renewal.
 
         **Blocks** on file I/O. **Raises** ValueError if the files are unusable.
         """
         versions = [_file_version(file) for file in self._files]
-        if versions == self._versions:
+        if versions == self._versions and not self._failure and not self._is_renewal_due():
             return
         try:
             self.loaded = self._load()
@@ -103,9 +136,17 @@ class WatchedFiles(Generic[LoadedT]):
         expiry = self.loaded.expires
         log.info("tls.loaded", used_for=self._used_for, expires=expiry and expiry.at.isoformat())
 
+    def _is_renewal_due(self) -> bool:
+        # Comparing with the wall clock at every check also covers clock jumps and suspensions.
+        expiry = self.status().expires
+        if expiry is None or expiry.kept is None:
+            return False
+        issued_at, renew_at = expiry.kept
+        return not issued_at <= datetime.now(UTC) < renew_at
+
     def warn_of_expiry(self, now_s: float) -> None:
         """Log today's expiry warning, if one is due."""
-        expiry = self.loaded.expires if self.loaded else None
+        expiry = self.status().deadline
         if expiry is None:
             return
         days_left = int((expiry.at.timestamp() - now_s) // DAY_S)
@@ -117,7 +158,7 @@ class WatchedFiles(Generic[LoadedT]):
             "file": expiry.file,
             "subject": expiry.subject,
             "expires": expiry.at.isoformat(),
-            "advice": "replace the file; no restart is needed",
+            "advice": self._failure or "replace the file; no restart is needed",
         }
         if days_left < 0:
             log.error("tls.certificate_expired", **details)
@@ -157,28 +198,51 @@ def check_dates(certificate: str) -> None:
             )
 
 
+@frozen(kw_only=True)
+class Scope:
+    """What a certificate is valid for."""
+
+    hosts: frozenset[str]
+    """The DNS names, in lower case, and the IP addresses in its subjectAltName."""
+    is_for_servers: bool
+    """Whether its extendedKeyUsage, if it has one, includes serverAuth."""
+
+    @classmethod
+    def of(cls, certificate: str) -> Scope | None:
+        """Return the scope of the file's first certificate, or None if it cannot be parsed.
+
+        **Blocks** on file I/O. **Raises** OSError if the file cannot be read.
+        """
+        from cryptography import x509
+
+        try:
+            extensions = [extension.value for extension in _read(certificate)[0].extensions]
+        except (IndexError, ValueError, x509.DuplicateExtension, x509.UnsupportedGeneralNameType):
+            return None
+        hosts: set[str] = set()
+        is_for_servers = True
+        for extension in extensions:
+            if isinstance(extension, x509.SubjectAlternativeName):
+                hosts.update(name.lower() for name in extension.get_values_for_type(x509.DNSName))
+                hosts.update(map(str, extension.get_values_for_type(x509.IPAddress)))
+            elif isinstance(extension, x509.ExtendedKeyUsage):
+                is_for_servers = x509.ExtendedKeyUsageOID.SERVER_AUTH in extension
+        return cls(hosts=frozenset(hosts), is_for_servers=is_for_servers)
+
+    def covers(self, host: str) -> bool:
+        """Check whether the certificate is valid for a host name or an IP address."""
+        if is_ip(host):
+            return str(ip_address(host)) in self.hosts
+        return not self.hosts.isdisjoint({host.lower(), f"*.{host.lower().partition('.')[2]}"})
+
+
 def is_host_mismatch(certificate: str, host: str) -> bool:
     """Return True if the file's first certificate is known not to be valid for this host.
 
-    The host name or IP address is compared with the certificate's subjectAltName.
-
     **Blocks** on file I/O. **Raises** OSError if the file cannot be read.
     """
-    from cryptography import x509
-
-    chain = _read(certificate)
-    try:
-        names = chain[0].extensions.get_extension_for_class(x509.SubjectAlternativeName).value
-    except x509.ExtensionNotFound:
-        return True
-    except (IndexError, ValueError, x509.DuplicateExtension, x509.UnsupportedGeneralNameType):
-        return False
-    if is_ip(host):
-        return ip_address(host) not in names.get_values_for_type(x509.IPAddress)
-    accepted_names = {host.lower(), f"*.{host.lower().partition('.')[2]}"}
-    return accepted_names.isdisjoint(
-        name.lower() for name in names.get_values_for_type(x509.DNSName)
-    )
+    scope = Scope.of(certificate) if certificate else None
+    return scope is not None and not scope.covers(host)
 
 
 def _read(file: str) -> list[Certificate]:

@@ -1,8 +1,9 @@
-"""Finds the address at which other machines are most likely to reach this machine."""
+"""Finds the addresses at which other machines can reach this machine."""
 
 import fcntl
 import socket
 import struct
+from collections.abc import Iterator
 from contextlib import suppress
 from ipaddress import IPv6Address
 from pathlib import Path
@@ -23,19 +24,13 @@ def own_address() -> str:
     containers and virtual machines are ignored. This function sends no packets and resolves no
     names.
     """
-    with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as probe:
-        for _, name in sorted(socket.if_nameindex()):
-            if (INTERFACES / name / "bridge").exists():
-                continue
-            request = struct.pack("256s", name.encode()[:15])
-            try:
-                response = fcntl.ioctl(probe.fileno(), SIOCGIFADDR, request)
-            except OSError:  # The interface has no IPv4 address.
-                continue
-            address = socket.inet_ntoa(response[20:24])
-            if not address.startswith("127."):
-                return address
-    return _global_ipv6_address() or LOOPBACK
+    return next(own_addresses(), LOOPBACK)
+
+
+def own_addresses() -> Iterator[str]:
+    """Yield the IPv4 address of each external interface, and then the global IPv6 addresses."""
+    yield from _ipv4_addresses()
+    yield from _global_ipv6_addresses()
 
 
 def any_address(local_address: str) -> str:
@@ -46,10 +41,22 @@ def any_address(local_address: str) -> str:
     return "[::]" if ":" in local_address else "0.0.0.0"
 
 
-def _global_ipv6_address() -> str | None:
+def _ipv4_addresses() -> list[str]:
+    addresses = []
+    with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as probe:
+        for _, name in sorted(socket.if_nameindex()):
+            if (INTERFACES / name / "bridge").exists():
+                continue
+            request = struct.pack("256s", name.encode()[:15])
+            with suppress(OSError):  # The interface has no IPv4 address.
+                response = fcntl.ioctl(probe.fileno(), SIOCGIFADDR, request)
+                addresses.append(socket.inet_ntoa(response[20:24]))
+    return [address for address in addresses if not address.startswith("127.")]
+
+
+def _global_ipv6_addresses() -> Iterator[str]:
     with suppress(OSError):
         for line in IPV6_ADDRESSES.read_text().splitlines():
             digits, _index, _prefix, scope, _flags, name = line.split()
             if int(scope, 16) == 0 and not (INTERFACES / name / "bridge").exists():
-                return str(IPv6Address(int(digits, 16)))
-    return None
+                yield str(IPv6Address(int(digits, 16)))

@@ -25,16 +25,21 @@ reloaded, and `client_tls` builds the contexts for client ports.
 
 from __future__ import annotations
 
+import os
 import ssl
 from collections.abc import Sequence
 from contextlib import suppress
+from datetime import UTC, datetime
 from typing import Any, Final
 
-from attrs import frozen
+from attrs import evolve, frozen
 
 from dledger_py.readers.pem_files import explain_pem
-from dledger_py.runtime.certificates import Expiry, first_expiry
+from dledger_py.readers.text_files import check_private
+from dledger_py.runtime import system
+from dledger_py.runtime.certificates import Expiry, Scope, first_expiry
 from dledger_py.runtime.host import Host, Socket
+from dledger_py.runtime.issuer import Issued, Issuer
 
 RECORD_MAX_BYTES: Final = (16 << 10) + 512
 """An upper bound on the size of a record: 16 KiB of content, a 5-byte header, and at most 256 bytes
@@ -77,13 +82,52 @@ class NotTls(TlsError):
     """The peer does not use TLS."""
 
 
-@frozen
+@frozen(kw_only=True)
 class Contexts:
     """The contexts for outgoing and incoming connections, both using the same certificate."""
 
     dialling: ssl.SSLContext
     listening: ssl.SSLContext
     expires: Expiry | None
+    peer: ssl.SSLContext
+    """Like `dialling`, but it accepts any name. It stands in for a server with the same files."""
+    scope: Scope | None = None
+    """What clients may rely on, if the certificate is for the client ports and is from a file."""
+
+    def check_successor(self, new: Contexts) -> None:
+        """Check that the servers and clients that work with these contexts would work with `new`.
+
+        The other servers are assumed to have files like the ones in use. An expired certificate
+        works for no one, so anything may replace it. **Raises** ValueError with the objection.
+        """
+        now = datetime.now(UTC)
+        if self.expires is not None and self.expires.at < now:
+            return
+        if new.expires is not None and new.expires.at < now:
+            raise ValueError(f"{new.expires.subject} in {new.expires.file!r} has expired")
+        if objection := self._lost_scope(new) or self._lost_trust(new):
+            raise ValueError(f"{objection}; to use the files anyway, restart the server")
+
+    def _lost_scope(self, new: Contexts) -> str:
+        if self.scope is None or new.scope is None:
+            return ""
+        if self.scope.is_for_servers and not new.scope.is_for_servers:
+            return "the new certificate's extendedKeyUsage lacks serverAuth"
+        if lost := sorted(host for host in self.scope.hosts if not new.scope.covers(host)):
+            return f"unlike the certificate in use, the new one is not for {format_names(lost)}"
+        return ""
+
+    def _lost_trust(self, new: Contexts) -> str:
+        if not _rejection(self.peer, self.listening):
+            reason = _rejection(self.peer, new.listening) or _rejection(new.peer, self.listening)
+        elif (trusted := _ca_names(self.peer)) and trusted.isdisjoint(_ca_names(new.peer)):
+            reason = "the new files trust none of the same CAs"
+        else:
+            reason = ""
+        return reason and (
+            f"a server with the files in use and one with the new files could not connect "
+            f"({reason}); add a new CA everywhere before it signs, and remove the old one last"
+        )
 
 
 @frozen
@@ -95,23 +139,40 @@ class TlsFiles:
     ca: str
     prefix: str = "tls_"
     """The common prefix of the three setting names, used in error messages."""
+    issuer: Issuer | None = None
+    """With `tls.issue`, the source of further CAs, and of the certificate if there is no file."""
 
     @classmethod
-    def of(cls, *, certificate: str, key: str, ca: str) -> TlsFiles | None:
-        """Return the files if all three are set, or None if all are unset.
+    def of(
+        cls, *, certificate: str, key: str, ca: str, issuer: Issuer | None = None
+    ) -> TlsFiles | None:
+        """Return a member's files, or None if it does not use TLS.
 
         **Raises** ValueError, naming the missing settings, if only some are set.
         """
         files = {"tls_certificate": certificate, "tls_key": key, "tls_ca": ca}
         unset_names = [name for name, file in files.items() if not file]
-        if len(unset_names) == len(files):
+        if issuer is None and len(unset_names) == len(files):
             return None
-        if unset_names:
+        if unset_names and (issuer is None or certificate or key):
             raise ValueError(
                 f"{' and '.join(unset_names)} must also be set; TLS requires tls_certificate, "
                 "tls_key and tls_ca"
             )
-        return cls(certificate=certificate, key=key, ca=ca)
+        return cls(certificate=certificate, key=key, ca=ca, issuer=issuer)
+
+    @property
+    def paths(self) -> tuple[str, ...]:
+        """Every file on which the contexts depend."""
+        key_file = self.issuer.keys.key_file if self.issuer else ""
+        return tuple(filter(None, (self.certificate, self.key, self.ca, key_file)))
+
+    def check(self, name: str) -> None:
+        """Check a member's own files like `load`, without reading the cluster's key file."""
+        if self.certificate:
+            evolve(self, issuer=None).load(name)
+        elif self.ca:
+            self.load_trust(ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT), None)
 
     def load(self, name: str) -> Contexts:
         """Load the files, and verify with a local handshake that they are valid for `name`.
@@ -119,8 +180,9 @@ class TlsFiles:
         **Blocks** on file I/O. **Raises** ValueError if the files are invalid. The message names
         the setting and the file.
         """
-        dialling = self._member_context(ssl.PROTOCOL_TLS_CLIENT)
-        listening = self._member_context(ssl.PROTOCOL_TLS_SERVER)
+        issued = self.issuer.for_member(name) if self.issuer else None
+        dialling = self._member_context(ssl.PROTOCOL_TLS_CLIENT, issued)
+        listening = self._member_context(ssl.PROTOCOL_TLS_SERVER, issued)
         listening.num_tickets = 0
         names = self.do_tls_handshake(dialling, listening)
         if name not in names:
@@ -129,36 +191,45 @@ class TlsFiles:
                 f"(DNS names: {format_names(names) if names else 'none'}); "
                 f"add {name!r} as a DNS entry to its subjectAltName"
             )
-        return Contexts(dialling, listening, first_expiry(self.certificate, self.ca))
+        self.check_key_is_private()
+        expires = self.expiry(issued)
+        return Contexts(dialling=dialling, listening=listening, expires=expires, peer=dialling)
 
-    def _member_context(self, protocol: int) -> ssl.SSLContext:
+    def _member_context(self, protocol: int, issued: Issued | None) -> ssl.SSLContext:
         context = ssl.SSLContext(protocol)
         context.minimum_version = ssl.TLSVersion.TLSv1_3
         context.check_hostname = False  # Names are member ids. See `TlsSocket.names`.
         context.verify_mode = ssl.CERT_REQUIRED
-        self.load_into(context)
+        self.load_certificate(context, issued)
+        self.load_trust(context, issued)
         return context
 
-    def load_into(self, context: ssl.SSLContext) -> None:
-        """Load the configured files into the context.
+    def load_certificate(self, context: ssl.SSLContext, issued: Issued | None) -> None:
+        """Load the configured certificate into the context, or otherwise the issued one.
 
         **Blocks** on file I/O. **Raises** ValueError if a file is unusable.
         """
-        for setting in ("certificate", "key", "ca"):
-            try:
-                if file := getattr(self, setting):
-                    open(file, "rb").close()
-            except OSError as error:
-                raise ValueError(f"cannot read {self._label(setting)}: {error.strerror}") from error
+        self._check_readable("certificate", "key")
         try:
             if self.certificate:
                 context.load_cert_chain(self.certificate, self.key, password=self._no_password)
+            elif issued is not None:
+                # The ssl module can load keys only from files.
+                with system.as_private_file(issued.pem.encode()) as path:
+                    context.load_cert_chain(path)
         except ssl.SSLError as error:
             raise ValueError(
                 f"{self._label('certificate')} and {self._label('key')} are not a matching "
                 f"certificate and key in PEM format: {_error_text(error)}"
                 + explain_pem(self.certificate, self.key)
             ) from error
+
+    def load_trust(self, context: ssl.SSLContext, issued: Issued | None) -> None:
+        """Make the context trust the configured CAs and the key file's authorities.
+
+        **Blocks** on file I/O. **Raises** ValueError if the file is unusable.
+        """
+        self._check_readable("ca")
         try:
             if self.ca:
                 context.load_verify_locations(cafile=self.ca)
@@ -167,6 +238,19 @@ class TlsFiles:
                 f"{self._label('ca')} contains no certificates in PEM format: {_error_text(error)}"
                 + explain_pem(self.ca)
             ) from error
+        if issued is not None:
+            context.load_verify_locations(cadata=issued.authorities)
+
+    def check_key_is_private(self) -> None:
+        """**Raises** ValueError if other users can access the key's file."""
+        if self.key:
+            check_private(self._label("key"), os.stat(self.key))
+
+    def expiry(self, issued: Issued | None) -> Expiry | None:
+        """Return the expiry of the certificate that `load_certificate` selects. **Blocks**."""
+        if self.certificate:
+            return first_expiry(self.certificate, self.ca)
+        return issued.expires if issued else None
 
     def do_tls_handshake(
         self, dialling: ssl.SSLContext, listening: ssl.SSLContext
@@ -176,19 +260,21 @@ class TlsFiles:
         **Raises** ValueError if the handshake fails. A handshake with another member would then
         fail too.
         """
-        to_server, to_client = ssl.MemoryBIO(), ssl.MemoryBIO()
-        client = dialling.wrap_bio(to_client, to_server)
-        server = listening.wrap_bio(to_server, to_client, server_side=True)
         try:
-            for side in (client, server, client, server):
-                with suppress(ssl.SSLWantReadError):
-                    side.do_handshake()
+            return _local_handshake(dialling, listening)
         except ssl.SSLError as error:
             raise ValueError(
                 f"{self._label('certificate')} failed verification against {self._label('ca')}: "
                 f"{_error_text(error)}"
             ) from error
-        return _names(client)
+
+    def _check_readable(self, *settings: str) -> None:
+        for setting in settings:
+            try:
+                if file := getattr(self, setting):
+                    open(file, "rb").close()
+            except OSError as error:
+                raise ValueError(f"cannot read {self._label(setting)}: {error.strerror}") from error
 
     def _no_password(self) -> str:
         # Without this callback, OpenSSL would prompt for the password on the terminal.
@@ -413,6 +499,30 @@ class TlsSocket:
 
     def accept(self) -> tuple[Socket, Any]:
         raise OSError("a connected socket cannot listen")
+
+
+def _local_handshake(dialling: ssl.SSLContext, listening: ssl.SSLContext) -> tuple[str, ...]:
+    """Return the names in the listening side's certificate. **Raises** SSLError if it fails."""
+    to_server, to_client = ssl.MemoryBIO(), ssl.MemoryBIO()
+    client = dialling.wrap_bio(to_client, to_server)
+    server = listening.wrap_bio(to_server, to_client, server_side=True)
+    for side in (client, server, client, server):
+        with suppress(ssl.SSLWantReadError):
+            side.do_handshake()
+    return _names(client)
+
+
+def _rejection(dialling: ssl.SSLContext, listening: ssl.SSLContext) -> str:
+    """Return the reason why a handshake between the contexts fails, or an empty string."""
+    try:
+        _local_handshake(dialling, listening)
+    except ssl.SSLError as error:
+        return _error_text(error)
+    return ""
+
+
+def _ca_names(context: ssl.SSLContext) -> set[object]:
+    return {ca["subject"] for ca in context.get_ca_certs()}
 
 
 def _names(tls: ssl.SSLObject) -> tuple[str, ...]:

@@ -12,7 +12,6 @@ CA = trustme.CA()
 
 def settings_in(folder, *, issuer=CA, not_after=None, **settings):
     files = write_files(folder, "127.0.0.1", ca=issuer, believed=CA, not_after=not_after)
-    os.chmod(files["key"], 0o600)
     return TlsSettings(**{"mode": "enforcing", **files, **settings})
 
 
@@ -22,6 +21,7 @@ def write_files(folder: Path, name: str, *, ca=CA, believed=None, **how) -> dict
     issued = ca.issue_cert(name, **how)
     files = {kind: str(folder / f"{name}.{kind}") for kind in ("certificate", "key", "ca")}
     issued.private_key_pem.write_to_path(files["key"])
+    os.chmod(files["key"], 0o600)
     Path(files["certificate"]).write_bytes(b"".join(b.bytes() for b in issued.cert_chain_pems))
     (believed or ca).cert_pem.write_to_path(files["ca"])
     return files

@@ -249,8 +249,7 @@ async def _run_cluster(cluster: LocalCluster, ready_fd: int | None) -> None:
         async with trio.open_nursery() as nursery:
             # Do not give the console the servers' certificate. Otherwise, any local user could
             # access the cluster through the console.
-            security = SecurityFiles.of(cluster.settings)
-            tls = security.tls and (security.ca or True)
+            tls = SecurityFiles.of(cluster.settings).tls_context(with_certificate=False)
             nursery.start_soon(
                 partial(console.serve, console_socket, cluster.namesrv_address, tls=tls)
             )

@@ -8,7 +8,8 @@ indicates a problem on the other side.
 
 Invariants:
 - Renewed certificate files are used for new connections, and existing connections stay open.
-- If the renewed files are invalid, the error is logged and the previous certificate stays in use.
+- If the renewed files are invalid, or the other members would reject them, the error is logged and
+  the previous certificate stays in use.
 
 See also: `dledger_py.runtime.tls` for TLS itself, and `peer_link` and `fetch_client` for how failed
 connections are handled.
@@ -19,32 +20,30 @@ from __future__ import annotations
 from attrs import define, field
 
 from dledger_py.ledger.config import LedgerConfig
-from dledger_py.runtime.certificates import Expiry, WatchedFiles
+from dledger_py.runtime.certificates import CertificateStatus, WatchedFiles
 from dledger_py.runtime.host import Host, Socket
 from dledger_py.runtime.tls import Contexts, TlsError, TlsFiles, TlsSocket, format_names
 
 
 @define(eq=False)
 class PeerCredentials:
-    """A member's certificate, which is loaded on first use and reloaded when its files change."""
+    """A member's certificate, which is loaded or issued on first use, and then kept up to date."""
 
     node: str
     files: TlsFiles
     _watched_files: WatchedFiles[Contexts] = field(init=False)
 
     def __attrs_post_init__(self) -> None:
-        files = (self.files.certificate, self.files.key, self.files.ca)
-        self._watched_files = WatchedFiles(files, self._load, used_for="members")
+        self._watched_files = WatchedFiles(self.files.paths, self._load, used_for="members")
 
     @classmethod
     def of(cls, config: LedgerConfig) -> PeerCredentials | None:
         """Return the credentials for `config`, or None if TLS is not configured."""
         return cls(config.node, config.tls) if config.tls is not None else None
 
-    @property
-    def expires(self) -> Expiry | None:
-        """The expiry time of the current certificate, or None if none has been loaded yet."""
-        return self._watched_files.loaded.expires if self._watched_files.loaded else None
+    def status(self) -> CertificateStatus:
+        """Return the state of the certificate for the peer port."""
+        return self._watched_files.status()
 
     async def connect_tls(self, sock: Socket, peer: str, host: Host) -> TlsSocket:
         """Perform the client side of the TLS handshake, and verify that the server is `peer`.
@@ -91,4 +90,7 @@ class PeerCredentials:
         return self._watched_files.loaded
 
     def _load(self) -> Contexts:
-        return self.files.load(self.node)
+        contexts = self.files.load(self.node)
+        if self._watched_files.loaded is not None:
+            self._watched_files.loaded.check_successor(contexts)
+        return contexts
