@@ -178,6 +178,7 @@ def issue_certificates(folder: str, names: Iterable[str]) -> None:
         certificate = ca.issue_cert(name)
         certificate.cert_chain_pems[0].write_to_path(f"{folder}/{name}.certificate")
         certificate.private_key_pem.write_to_path(f"{folder}/{name}.key")
+        os.chmod(f"{folder}/{name}.key", 0o600)
         ca.cert_pem.write_to_path(f"{folder}/{name}.ca")
 
 

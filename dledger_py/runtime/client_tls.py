@@ -134,7 +134,7 @@ class TlsSettings:
             return None
         files = TlsFiles(self.certificate, self.key, self.ca, prefix="tls.")
         # A client's certificate needs no host names, so this avoids resolving them.
-        issued = evolve(self.issuer, hosts=()).for_clients() if self.issuer else None
+        issued = self.issuer._replace(hosts=()).for_clients() if self.issuer else None
         context = _empty_context(ssl.PROTOCOL_TLS_CLIENT)
         if with_certificate:
             files.load_certificate(context, issued)

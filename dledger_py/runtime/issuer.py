@@ -14,7 +14,7 @@ import socket
 from collections.abc import Iterable, Iterator, Sequence
 from contextlib import suppress
 from datetime import UTC, datetime, timedelta
-from typing import TYPE_CHECKING, Final, Protocol
+from typing import TYPE_CHECKING, Final, NamedTuple, Protocol
 
 from attrs import field, frozen
 
@@ -66,9 +66,11 @@ class Issued:
     expires: Expiry
 
 
-@frozen(kw_only=True)
-class Issuer:
-    """Issues the certificates of one server."""
+class Issuer(NamedTuple):
+    """Issues the certificates of one server.
+
+    This is part of the settings, where an attrs class would be treated as a table.
+    """
 
     keys: KeySource
     lifetime_s: int
