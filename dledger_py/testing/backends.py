@@ -24,6 +24,7 @@ from dledger_py.embedded.progress import ConsumerProgress
 from dledger_py.remoting.commands.attribute_names import LITE_PARENT, MESSAGE_TYPE
 from dledger_py.remoting.wire import properties as props
 from dledger_py.remoting.wire.message import parse_offset_message_id
+from dledger_py.values.cluster_urls import ClusterUrl
 
 
 @frozen(kw_only=True)
@@ -46,7 +47,9 @@ class Backend(ABC):
 
     poll_s: float
 
-    def __init__(self, address: str, grpc_address: str | None, cluster: Cluster | None) -> None:
+    def __init__(
+        self, address: str | ClusterUrl, grpc_address: str | None, cluster: Cluster | None
+    ) -> None:
         self.address = address
         self.grpc_address = grpc_address
         self.cluster = cluster
@@ -197,7 +200,7 @@ class ExternalBackend(Backend):
 
     poll_s = 0.1
 
-    def __init__(self, address: str, grpc_address: str | None, client: Client) -> None:
+    def __init__(self, address: str | ClusterUrl, grpc_address: str | None, client: Client) -> None:
         super().__init__(address, grpc_address, None)
         self._client = client
         self._admin = Admin(address, TIMEOUT_S)
@@ -259,8 +262,10 @@ async def open_embedded(options: Options) -> AsyncIterator[Backend]:
 
 
 @asynccontextmanager
-async def open_external(address: str, grpc_address: str | None) -> AsyncIterator[Backend]:
-    """Connect to an external cluster, with credentials and TLS settings from the environment."""
+async def open_external(
+    address: str | ClusterUrl, grpc_address: str | None
+) -> AsyncIterator[Backend]:
+    """Connect to an external cluster. The environment provides what *address* omits."""
     async with connect(address, timeout_s=TIMEOUT_S) as client:
         # Ensure that messages from the previous test have earlier timestamps.
         await trio.sleep(0.001)

@@ -5,6 +5,7 @@ It does not import the broker until a fixture is used.
 
 import inspect
 import sys
+from argparse import ArgumentTypeError
 from collections.abc import Generator, Iterator, Sequence
 from functools import partial
 from importlib.machinery import ModuleSpec, PathFinder
@@ -15,6 +16,7 @@ import pytest
 if TYPE_CHECKING:
     from dledger_py.testing.handles import AsyncRocketMQ, RocketMQ
     from dledger_py.testing.workers import WorkerFixture
+    from dledger_py.values.cluster_urls import ClusterUrl
 
 _RUNNING: Final = pytest.StashKey[list["RocketMQ"]]()
 _IS_ASYNC: Final = pytest.StashKey[bool]()
@@ -43,13 +45,24 @@ def pytest_addoption(parser: pytest.Parser) -> None:
     group = parser.getgroup("rocketmq", "the rocketmq fixtures of dledger-py")
     group.addoption(
         "--rocketmq",
-        metavar="HOST:PORT",
-        help="run tests against the external cluster at this name server address",
+        metavar="URL",
+        type=_parse_cluster,
+        help="run tests against the external cluster at this URL or name server address",
     )
     group.addoption(
         "--rocketmq-grpc", metavar="HOST:PORT", help="the external cluster's gRPC endpoint"
     )
     parser.addini("rocketmq_timeout", "assertion timeout in seconds", type="float", default=10.0)
+
+
+def _parse_cluster(text: str) -> "str | ClusterUrl":
+    """Convert a URL to an object that hides its secret in test reports."""
+    from dledger_py.values.cluster_urls import ClusterUrl, is_url
+
+    try:
+        return ClusterUrl.parse(text) if is_url(text) else text
+    except ValueError as error:
+        raise ArgumentTypeError(str(error)) from None  # Other errors would quote the text.
 
 
 def pytest_configure(config: pytest.Config) -> None:
@@ -100,10 +113,27 @@ def _provide(request: pytest.FixtureRequest, nodes: int) -> Iterator["RocketMQ |
     else:
         backend = open_external(address, config.getoption("rocketmq_grpc"))
     with running(backend, config.getini("rocketmq_timeout")) as handle:
+        _redirect_environment(request.getfixturevalue("monkeypatch"), handle.address)
         handles = request.node.stash.setdefault(_RUNNING, [])
         handles.append(handle)
         yield handle.awaitable if request.node.stash.get(_IS_ASYNC, False) else handle
         handles.remove(handle)
+
+
+def _redirect_environment(monkeypatch: pytest.MonkeyPatch, address: "str | ClusterUrl") -> None:
+    """Make code that follows the environment use the test's broker, and never a real cluster."""
+    from dledger_py.readers.environment import (
+        KEY_FILE_VARIABLE,
+        NAME_SERVER_VARIABLES,
+        URL_VARIABLE,
+    )
+
+    for name in (*NAME_SERVER_VARIABLES, KEY_FILE_VARIABLE):
+        monkeypatch.delenv(name, raising=False)
+    if isinstance(address, str):  # Any variable that the test sets takes precedence over this one.
+        monkeypatch.setenv(NAME_SERVER_VARIABLES[-1], address)
+    else:
+        monkeypatch.setenv(URL_VARIABLE, address.reveal())
 
 
 def _marker_settings(item: pytest.Item) -> dict[str, object]:

@@ -1,7 +1,7 @@
 """Parses and formats a cluster's URL, such as `dledgers://shop:SECRET@mq1,mq2,mq3?ca=ID`.
 
 Invariants:
-- Only `ClusterUrl.reveal` returns the secret. An error quotes nothing from the text except for the
+- `str` and `repr` hide the secret. An error quotes nothing from the text except for the
   name of an unknown option, because any part of a malformed URL may be the secret.
 - A formatted URL needs no quotes in a shell's assignment, a systemd EnvironmentFile or a .env file.
 
@@ -12,7 +12,7 @@ import re
 from base64 import urlsafe_b64decode
 from collections.abc import Collection, Mapping
 from typing import Final
-from urllib.parse import parse_qsl, quote, unquote
+from urllib.parse import parse_qsl, quote, unquote, urlencode
 
 from attrs import evolve, field, frozen
 
@@ -50,6 +50,8 @@ class ClusterUrl:
         url, path, _ = parse_with_options(text, ())
         if path:
             raise ValueError("the URL has a path, which only Celery's broker URL may have")
+        if not url.name_servers:
+            raise ValueError(f"the URL has no host; expected {_FORM}")
         if bool(url.user) != bool(url.secret):
             raise ValueError(f"the URL needs both a user and a secret, as in {_FORM}")
         return url
@@ -61,20 +63,25 @@ class ClusterUrl:
 
     def reveal(self) -> str:
         """Return the complete URL, including the secret."""
-        return self._format(_encode(self.secret))
+        return self.format(mask=None)
 
     def __str__(self) -> str:
-        return self._format(HIDDEN)
+        return self.format(mask=HIDDEN)
 
     def __repr__(self) -> str:
         return f"ClusterUrl({str(self)!r})"
 
-    def _format(self, secret: str) -> str:
+    def format(
+        self, *, mask: str | None, path: str = "", options: Mapping[str, str] | None = None
+    ) -> str:
+        """Return the URL with a path and options, and with *mask*, if any, as its secret."""
+        secret = _encode(self.secret) if mask is None else mask
         scheme = "dledgers" if self.tls else "dledger"
         credentials = f"{_encode(self.user)}:{secret}@" if self.user else ""
         hosts = ",".join(address.removesuffix(f":{DEFAULT_PORT}") for address in self.name_servers)
-        query = f"?ca={','.join(self.authorities)}" if self.authorities else ""
-        return f"{scheme}://{credentials}{hosts}{query}"
+        pairs = {"ca": ",".join(self.authorities)} if self.authorities else {}
+        query = urlencode({**pairs, **(options or {})}, safe=",/")
+        return f"{scheme}://{credentials}{hosts}{path and '/'}{path}{query and '?'}{query}"
 
 
 def is_url(text: str) -> bool:
@@ -95,9 +102,9 @@ def with_port(host: str) -> str:
 
 
 def parse_with_options(
-    text: str, option_names: Collection[str], *, default_host: str = ""
+    text: str, option_names: Collection[str]
 ) -> tuple[ClusterUrl, str, Mapping[str, str]]:
-    """Parse a URL that may have a path and further options, and return all three.
+    """Parse a URL that may have a path, further options and no hosts. Return the three parts.
 
     **Raises** ValueError if the URL is malformed, or has an option that is not in *option_names*.
     """
@@ -115,7 +122,7 @@ def parse_with_options(
     user, secret = unquote(user), unquote(secret)
     if not (user + secret).isprintable():
         raise ValueError("the URL's user or secret contains a line break or a control character")
-    addresses = [_address(host or default_host) for host in match[2].split(",")]
+    addresses = [_address(host) for host in match[2].split(",")] if match[2] else []
     options, authorities = _options(match[4] or "", option_names)
     tls = scheme.lower() == "dledgers"
     if authorities and not tls:

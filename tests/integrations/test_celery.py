@@ -48,6 +48,7 @@ from tests.polling import block_until
 
 pytestmark = pytest.mark.e2e
 
+CA = "A8IL_hnhjJVPa4M9nyc43Ek3mc8DVM3nTrYHhJYTG8C6"
 WAIT_S = 60
 CELERY = (sys.executable, "-m", "celery", "--app", "celery_tasks")
 
@@ -1006,7 +1007,25 @@ def test_a_url_carries_credentials_and_tls_and_its_secret_is_never_shown(tmp_pat
     ],
 )
 def test_a_url_lists_name_servers(url, name_servers):
-    assert name_servers == Connection(url).clone().transport.settings.name_servers
+    assert name_servers == Connection(url).clone().transport.settings.cluster.name_servers
+
+
+@pytest.mark.parametrize(
+    ("url", "shown"),
+    [
+        (f"dledgers://a:hunter2@mq1,mq2:1?ca={CA}", f"dledgers://a:**@mq1,mq2:1?ca={CA}"),
+        ("dledgers://a:hunter2@mq1;dledgers://a:hunter2@mq2", "dledgers://a:**@mq1,mq2"),
+        ("dledger:///ns?timeout_s=1", f"dledgers://env:**@mq3/ns?ca={CA}&timeout_s=1"),
+        ("dledger://a:hunter2@", f"dledgers://a:**@mq3?ca={CA}"),
+        ("dledger://mq1", "dledger://mq1"),
+    ],
+)
+def test_a_url_without_hosts_follows_the_environment_and_no_secret_shows(monkeypatch, url, shown):
+    monkeypatch.setenv("DLEDGER_URL", f"dledgers://env:hunter2@mq3?ca={CA}")
+    for connection in (Connection(url), Connection(url).clone()):
+        assert shown == connection.as_uri()
+        assert shown.replace("**", "hunter2") == connection.as_uri(include_password=True)
+        assert "hunter2" not in repr(connection.info() | {"password": None})
 
 
 @pytest.mark.parametrize(
@@ -1016,9 +1035,10 @@ def test_a_url_lists_name_servers(url, name_servers):
         ("dledger://a?tls=", "tls is empty"),
         ("dledger://a?invisible_s=3600", "from 1 to 300"),
         ("dledger://a?timeout_s=soon", "positive number"),
-        ("dledger://key:hunter2/x@a", "Percent-encode"),
-        ("dledger://key:hunter2?x@a", "Percent-encode"),
+        ("dledger://key:hunter2/x@a", "percent-encode"),
+        ("dledger://key:hunter2?x@a", "percent-encode"),
         ("dledger://a?tls=true;dledger://b", "with commas"),
+        ("dledgers://key:hunter2@a;dledger://b", "differ in their scheme"),
     ],
 )
 def test_an_invalid_url_is_rejected_without_its_secret(url, complaint):

@@ -1,7 +1,6 @@
 """Reads a broker's configuration file for the commands that run on its machine."""
 
 import os
-import ssl
 from pathlib import Path
 from typing import TYPE_CHECKING, Final
 
@@ -42,26 +41,12 @@ def broker_admin(name_servers: Cluster, key_file: str, settings: "TlsSettings") 
 
     Command-line options take precedence. **Raises** ValueError if the settings are invalid.
     """
+    from dledger_py.access.settings import AccessSettings
+
     options = security_options()
     url = name_servers if isinstance(name_servers, ClusterUrl) else ClusterUrl(())
-    tls = options["tls"] or (None if url.authorities else _tls_context(settings))
+    own_settings = settings.for_server(AccessSettings(key_file=key_file))
+    tls = options["tls"] or (None if url.authorities else own_settings.command_context())
     if key_file and not (options["credentials_file"] or url.user):
         return Admin.with_cluster_key(name_servers, key_file, tls=tls)
     return Admin(name_servers, credentials_file=options["credentials_file"], tls=tls)
-
-
-def _tls_context(settings: "TlsSettings") -> ssl.SSLContext | None:
-    """Return a TLS context for these settings, or None if they do not require TLS.
-
-    **Raises** ValueError if the TLS files are invalid.
-    """
-    from dledger_py.runtime.client_tls import make_context
-    from dledger_py.runtime.tls import TlsFiles
-
-    if not settings.connect and settings.mode != "enforcing":
-        return None
-    files = TlsFiles(settings.certificate, settings.key, settings.ca, prefix="tls.")
-    context = make_context(files, ssl.PROTOCOL_TLS_CLIENT)
-    if not settings.ca:
-        context.load_default_certs()
-    return context

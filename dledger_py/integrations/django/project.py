@@ -15,6 +15,7 @@ from django.utils.module_loading import autodiscover_modules
 
 from dledger_py.integrations.django.connections import manage_connections
 from dledger_py.integrations.django.sending import connect_arguments, read_setting
+from dledger_py.values.cluster_urls import ClusterUrl
 from dledger_py.worker import Worker
 from dledger_py.worker.signatures import signature_of
 
@@ -100,18 +101,37 @@ def schedule_task(
         task.using(idempotency_key=f"{name}-{tick.timestamp():.0f}").enqueue(*arguments, **keywords)
 
 
-def choose_connection(given: Mapping[str, Any], default_name_servers: str) -> dict[str, Any]:
+def choose_connection(
+    given: Mapping[str, Any], default_name_servers: str | ClusterUrl
+) -> dict[str, Any]:
     """Return the arguments of `connect`. Those *given* on the command line override the setting.
 
     The result replaces the setting, so that handlers send to the cluster that they receive from.
     """
-    setting = {"NAME_SERVERS": default_name_servers, **read_setting()}
-    setting |= {name.upper(): value for name, value in given.items() if value is not None}
-    if given.get("credentials_file") is not None:
-        setting |= {"ACCESS_KEY": None, "SECRET_KEY": None}  # They would take precedence.
+    setting = _overridden({"NAME_SERVERS": default_name_servers}, read_setting())
+    setting = _overridden(
+        setting, {name.upper(): value for name, value in given.items() if value is not None}
+    )
     settings.DLEDGER = setting
     setting_changed.send(type(settings), setting="DLEDGER", value=setting, enter=True)
     return connect_arguments()
+
+
+def _overridden(setting: dict[str, Any], changes: dict[str, Any]) -> dict[str, Any]:
+    """Apply *changes*, and remove the credentials and the CA that they replace."""
+    keys = ("ACCESS_KEY", "SECRET_KEY", "CREDENTIALS_FILE")
+    old_url, new_url = (
+        url if isinstance(url := table.get("NAME_SERVERS"), ClusterUrl) else None
+        for table in (setting, changes)
+    )
+    has_credentials = bool(new_url and new_url.user) or not changes.keys().isdisjoint(keys)
+    has_authorities = bool(new_url and new_url.authorities)
+    replaced = [*(keys if has_credentials else ()), *(["TLS"] if has_authorities else ())]
+    kept = {key: value for key, value in setting.items() if key not in replaced}
+    if old_url is not None:
+        has_ca = not isinstance(changes.get("TLS", True), bool)
+        kept["NAME_SERVERS"] = old_url.without(credentials=has_credentials, authorities=has_ca)
+    return kept | changes
 
 
 def check() -> None:

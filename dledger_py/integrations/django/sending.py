@@ -2,6 +2,7 @@
 
 import inspect
 from collections.abc import Mapping
+from contextlib import suppress
 from typing import Any, Final
 
 from django.conf import settings
@@ -12,6 +13,8 @@ from django.db import transaction
 from dledger_py.client.bodies import NO_JSON, encode_body
 from dledger_py.client.shared import SharedClient
 from dledger_py.client.sync import Client
+from dledger_py.readers.environment import NAME_SERVER_VARIABLES, first_set
+from dledger_py.values.cluster_urls import ClusterUrl, is_url
 
 KEYS: Final = ("NAME_SERVERS", "ACCESS_KEY", "SECRET_KEY", "CREDENTIALS_FILE", "TLS", "TIMEOUT_S")
 """The arguments of `connect` that mean the same to a web process and to a worker."""
@@ -25,7 +28,8 @@ _clients: dict[None, SharedClient] = {}
 def get_client() -> Client:
     """Return the blocking client that all threads share. It connects on first use in each process.
 
-    **Raises** ImproperlyConfigured if the `DLEDGER` setting is missing or invalid.
+    **Raises** ImproperlyConfigured if the `DLEDGER` setting is invalid, or if neither it nor the
+    environment specifies a cluster.
     """
     return _clients.get(None) or _clients.setdefault(None, SharedClient(**connect_arguments()))
 
@@ -71,16 +75,24 @@ def read_setting() -> dict[str, Any]:
         raise ImproperlyConfigured(
             f"DLEDGER has the unknown key {unknown[0]!r}; its keys are {', '.join(KEYS)}"
         )
+    text = setting.get("NAME_SERVERS")
+    if isinstance(text, str) and is_url(text):
+        try:
+            url = ClusterUrl.parse(text)
+        except ValueError as error:
+            raise ImproperlyConfigured(f'DLEDGER["NAME_SERVERS"]: {error}') from None
+        # Django's error reports list the settings, and a `ClusterUrl` hides its secret there.
+        settings.DLEDGER = setting = {**setting, "NAME_SERVERS": url}
     return {key: value for key, value in setting.items() if value is not None}
 
 
 def connect_arguments() -> dict[str, Any]:
     """Return the arguments of `connect` for the project. **Raises** ImproperlyConfigured."""
     setting = read_setting()
-    if not setting.get("NAME_SERVERS"):
+    if not setting.get("NAME_SERVERS", first_set(*NAME_SERVER_VARIABLES)):
         raise ImproperlyConfigured(
-            'the name servers are not set; add DLEDGER = {"NAME_SERVERS": "127.0.0.1:9876"} to the '
-            "settings"
+            "the name servers are not set; set the environment variable DLEDGER_URL, or add "
+            'DLEDGER = {"NAME_SERVERS": "127.0.0.1:9876"} to the settings'
         )
     return {key.lower(): value for key, value in setting.items()}
 
@@ -91,3 +103,7 @@ def _forget_client(*, setting: str, **_arguments: object) -> None:
 
 
 setting_changed.connect(_forget_client)
+
+if settings.configured:  # Hide the secret of a URL before the first request can fail.
+    with suppress(ImproperlyConfigured):
+        read_setting()

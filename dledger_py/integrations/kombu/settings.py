@@ -1,17 +1,15 @@
 """Reads the transport's settings from the broker URL and the transport options."""
 
 from collections.abc import Mapping, Sequence
-from re import fullmatch, sub
 from typing import Any, Final
-from urllib.parse import parse_qsl, unquote
 
-from attrs import field, frozen
+from attrs import evolve, field, frozen
 
+from dledger_py.client.cluster_choice import read_cluster
 from dledger_py.client.shared import SharedClient
+from dledger_py.readers.environment import DEFAULT_NAME_SERVERS
+from dledger_py.values.cluster_urls import ClusterUrl, parse_with_options
 from dledger_py.values.durations import parse_duration_s
-
-DEFAULT_HOST: Final = "127.0.0.1"
-DEFAULT_PORT: Final = 9876
 
 INVISIBLE_S_MIN: Final = 1
 INVISIBLE_S_MAX: Final = 300
@@ -19,15 +17,14 @@ INVISIBLE_S_MAX: Final = 300
 
 _OPTIONS: Final = ("credentials_file", "invisible_s", "timeout_s", "tls")
 _SWITCHES: Final = {"true": True, "1": True, "system": True, "false": False, "0": False}
-_URL: Final = r"(?:\w+://)?(?:([^/?#]*)@)?([^/?#@]*)(/[^?#]*)?(?:\?([^#]*))?"
-_FORM: Final = "dledger://[KEY:SECRET@]HOST[:PORT][,HOST[:PORT]][/NAMESPACE][?OPTION=VALUE]"
 
 
 @frozen(kw_only=True)
 class Settings:
     """How to connect to a cluster. Connections with equal settings share a client."""
 
-    name_servers: tuple[str, ...]
+    cluster: ClusterUrl
+    """The name servers and how to verify them, without credentials."""
     namespace: str = ""
     access_key: str | None = None
     secret_key: str | None = field(default=None, repr=False)
@@ -39,7 +36,7 @@ class Settings:
     def new_client(self) -> SharedClient:
         """Return a client that connects on first use."""
         return SharedClient(
-            self.name_servers,
+            self.cluster,
             access_key=self.access_key,
             secret_key=self.secret_key,
             credentials_file=self.credentials_file,
@@ -49,79 +46,69 @@ class Settings:
         )
 
 
-@frozen(kw_only=True)
-class Url:
-    """The parts of one broker URL."""
+@frozen
+class BrokerUrl:
+    """A cluster's URL with the parts that only Celery uses. It may have no hosts."""
 
-    user: str | None
-    password: str | None = field(repr=False)
-    name_servers: tuple[str, ...]
+    cluster: ClusterUrl
     namespace: str
     options: Mapping[str, str]
 
+    @classmethod
+    def parse(cls, urls: Sequence[str]) -> "BrokerUrl":
+        """Combine a connection's alternative URLs into one, because the client fails over itself.
 
-def parse_url(url: str) -> Url:
-    """Split a broker URL. **Raises** ValueError, which never quotes the URL's secret."""
-    match = fullmatch(_URL, url)
-    namespace = (match[3] or "").strip("/") if match else ""
-    if match is None or "@" in (match[4] or "") or not fullmatch(r"[A-Za-z0-9_-]*", namespace):
-        raise ValueError(
-            f"the broker URL does not have the form {_FORM}. Percent-encode any special characters"
-            " in the key and the secret, and use only letters, digits, - and _ in the namespace"
-        )
-    user, _, password = (match[1] or "").partition(":")
-    options = dict(parse_qsl(match[4] or "", keep_blank_values=True))
-    if unknown := sorted(options.keys() - _OPTIONS):
-        raise ValueError(
-            f"unknown option {unknown[0]!r} in the broker URL (expected {', '.join(_OPTIONS)})"
-        )
-    hosts = [host or DEFAULT_HOST for host in match[2].split(",")]
-    return Url(
-        user=unquote(user) or None,
-        password=unquote(password) or None,
-        name_servers=tuple(
-            f"{host}:{DEFAULT_PORT}" if host.endswith("]") or ":" not in host else host
-            for host in hosts
-        ),
-        namespace=namespace,
-        options=options,
-    )
+        **Raises** ValueError, which never quotes a secret.
+        """
+        first, *others = parsed = [cls(*parse_with_options(url, _OPTIONS)) for url in urls]
+        if any(url._security() != first._security() for url in others):
+            raise ValueError(
+                "the broker URLs differ in their scheme or options; use one URL, and separate its "
+                "name servers with commas"
+            )
+        addresses = (address for url in parsed for address in url.cluster.name_servers)
+        return evolve(first, cluster=evolve(first.cluster, name_servers=tuple(addresses)))
 
+    def format(self, cluster: ClusterUrl, mask: str | None = None) -> str:
+        """Return the text of *cluster* with this URL's namespace and options."""
+        return cluster.format(mask=mask, path=self.namespace, options=self.options)
 
-def without_credentials(url: str) -> str:
-    """Return a valid URL without its key and secret."""
-    return sub(r"(?<=://)[^/?#]*@", "", url, count=1)
+    def _security(self) -> tuple[object, ...]:
+        return self.cluster.tls, self.cluster.authorities, self.options
 
 
 def read_settings(
-    urls: Sequence[str], user: str | None, password: str | None, options: Mapping[str, Any]
+    url: BrokerUrl, user: str | None, password: str | None, options: Mapping[str, Any]
 ) -> Settings:
-    """Combine a connection's alternative URLs, credentials and transport options.
+    """Combine a connection's URL, credentials and transport options.
 
-    The URLs take precedence, except that the option `name_servers` replaces their hosts.
+    The URL takes precedence, except that the option `name_servers` replaces its hosts. Without any
+    hosts, the cluster is the one that the environment specifies, as for `connect`.
 
-    **Raises** ValueError if a URL or an option is invalid.
+    **Raises** ValueError if the URL or an option is invalid.
     """
-    first, *others = parsed = [parse_url(url) for url in urls]
-    if others and any(url.options for url in parsed):  # Kombu cannot switch to such a URL.
-        raise ValueError(
-            "a list of broker URLs cannot have options; use one URL, and separate its name servers"
-            " with commas"
-        )
     values: dict[str, Any] = {name: options[name] for name in _OPTIONS if name in options}
-    values.update(first.options)
+    values.update(url.options)
     for name in values.keys() & {"invisible_s", "timeout_s"}:
         values[name] = _seconds(name, values[name])
     if isinstance(tls := values.get("tls"), str):
         if not tls:
             raise ValueError("the option tls is empty (expected true, false or a CA file)")
         values["tls"] = _SWITCHES.get(tls.lower(), tls)
-    hosts = options.get("name_servers") or [host for url in parsed for host in url.name_servers]
+    cluster = url.cluster
+    user, password = cluster.user or user, cluster.secret or password
+    if hosts := options.get("name_servers"):
+        addresses = tuple(hosts.split(";") if isinstance(hosts, str) else hosts)
+        cluster = evolve(cluster, name_servers=addresses)
+    elif not cluster.name_servers:
+        cluster = _from_environment(cluster, has_ca=not isinstance(values.get("tls", True), bool))
+        if cluster.user and not (user or values.get("credentials_file")):
+            user, password = cluster.user, cluster.secret
     settings = Settings(
-        name_servers=tuple(hosts.split(";") if isinstance(hosts, str) else hosts),
-        namespace=first.namespace,
-        access_key=first.user or user,
-        secret_key=first.password or password,
+        cluster=cluster.without(credentials=True),
+        namespace=url.namespace,
+        access_key=user,
+        secret_key=password,
         **values,
     )
     if not INVISIBLE_S_MIN <= settings.invisible_s <= INVISIBLE_S_MAX:
@@ -130,6 +117,15 @@ def read_settings(
             f" {settings.invisible_s:g}. It does not limit how long a task may run"
         )
     return settings
+
+
+def _from_environment(given: ClusterUrl, *, has_ca: bool) -> ClusterUrl:
+    try:
+        found = read_cluster(DEFAULT_NAME_SERVERS)
+    except ValueError as error:
+        raise ValueError(str(error)) from None  # Kombu would retry a ClientError.
+    url = found.without(authorities=has_ca) if isinstance(found, ClusterUrl) else ClusterUrl(found)
+    return evolve(url, tls=url.tls or given.tls, authorities=given.authorities or url.authorities)
 
 
 def _seconds(name: str, value: Any) -> float:

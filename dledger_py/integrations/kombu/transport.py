@@ -7,25 +7,20 @@ import os
 import time
 from collections.abc import Callable
 from typing import Any, Final, TypeVar
-from urllib.parse import quote
 
+from attrs import evolve
 from kombu.transport import virtual
 
 from dledger_py import __version__
 from dledger_py.client import ClientError, InvalidAddress, InvalidSetting
-from dledger_py.integrations.kombu import SCHEME, celery_internals
+from dledger_py.integrations.kombu import SCHEME, TLS_SCHEME, celery_internals
 from dledger_py.integrations.kombu.channel import Channel, noting_outages
 from dledger_py.integrations.kombu.event_loop import CHECK_S, Arrival, LoopReader
 from dledger_py.integrations.kombu.process_state import process_state
 from dledger_py.integrations.kombu.publisher import Declaration
-from dledger_py.integrations.kombu.settings import (
-    DEFAULT_HOST,
-    DEFAULT_PORT,
-    parse_url,
-    read_settings,
-    without_credentials,
-)
+from dledger_py.integrations.kombu.settings import BrokerUrl, read_settings
 from dledger_py.integrations.kombu.threads import sigterm_blocked
+from dledger_py.values.cluster_urls import DEFAULT_PORT
 
 T = TypeVar("T")
 
@@ -47,19 +42,17 @@ class Transport(virtual.Transport):
 
     def __init__(self, client: Any, **options: Any) -> None:
         super().__init__(client, **options)
-        url = client.hostname or DEFAULT_HOST
-        if "://" not in url and client.port:
-            url = f"{url}:{client.port}"
-        if client.ssl and "tls" not in client.transport_options and "tls=" not in url:
-            raise ValueError("broker_use_ssl is not supported; add ?tls=true or ?tls=CA_FILE")
-        self.settings = read_settings(
-            client.alt or [url], client.userid, client.password, client.transport_options
-        )
-        if "@" in url:
-            # `celery inspect stats` shows every property of a connection except its password.
-            credentials = parse_url(url)
-            client.hostname = without_credentials(url)
-            client.userid, client.password = credentials.user, credentials.password
+        texts = client.alt or [client.hostname or ""]
+        self._url = url = BrokerUrl.parse([_as_url(text, client) for text in texts])
+        has_tls = url.cluster.tls or "tls" in url.options or "tls" in client.transport_options
+        if client.ssl and not has_tls:
+            raise ValueError("broker_use_ssl is not supported; use a dledgers:// URL")
+        self.settings = read_settings(url, client.userid, client.password, client.transport_options)
+        # `celery inspect stats` shows every property of a connection except its password.
+        client.hostname = url.format(url.cluster.without(credentials=True))
+        client.userid = url.cluster.user or client.userid
+        client.password = url.cluster.secret or client.password
+        client.alt, client.cycle = [], None
         self.declarations: dict[str, Declaration] = {}
         self.arrived = Arrival()
         """This event is set whenever a channel may have a message to deliver."""
@@ -71,13 +64,9 @@ class Transport(virtual.Transport):
 
     def as_uri(self, uri: str | None, include_password: bool = False, mask: str = "**") -> str:
         """Return the URL for Celery's banner and log."""
-        settings, credentials = self.settings, ""
-        if settings.access_key:
-            secret = quote(settings.secret_key or "", safe="") if include_password else mask
-            credentials = f"{quote(settings.access_key, safe='')}:{secret}@"
-        _, separator, query = (uri or "").partition("?")
-        hosts = ",".join(settings.name_servers)
-        return f"{SCHEME}://{credentials}{hosts}/{settings.namespace}{separator}{query}"
+        user, secret = self.settings.access_key or "", self.settings.secret_key or ""
+        cluster = evolve(self.settings.cluster, user=user, secret=secret)
+        return self._url.format(cluster, None if include_password else mask)
 
     @noting_outages()
     def establish_connection(self) -> Any:
@@ -141,6 +130,15 @@ class Transport(virtual.Transport):
                     self.channels.append(channel)
                 return True
         return False
+
+
+def _as_url(text: str, client: Any) -> str:
+    """Return a connection's URL, which it may have been given as a transport, host and port."""
+    if "://" in text:
+        return text
+    scheme = TLS_SCHEME if client.transport_cls == TLS_SCHEME else SCHEME
+    address = f"{text or '127.0.0.1'}:{client.port}" if client.port else text
+    return f"{scheme}://{address}"
 
 
 def _watch_for_workers() -> None:
