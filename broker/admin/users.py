@@ -13,7 +13,7 @@ from typing import Any, Final
 
 import msgspec
 import structlog
-from attrs import define, field
+from attrs import define, evolve, field
 
 from dledger_py.access.policies import (
     parse_acl,
@@ -22,11 +22,13 @@ from dledger_py.access.policies import (
     parse_word,
     to_acl_info,
 )
-from dledger_py.access.users import User, check_name, check_secret
+from dledger_py.access.users import User, check_name, check_secret, join_secrets, split_secrets
 from dledger_py.broker.context import BrokerContext
 from dledger_py.broker.errors import InvalidParameter, NotPermitted
+from dledger_py.broker.state.change_times import USER
 from dledger_py.broker.state.commands import users as commands
-from dledger_py.broker.state.feature_level import USERS
+from dledger_py.broker.state.commands.copies import ReplaceUsers, UserCopy
+from dledger_py.broker.state.feature_level import TWO_SECRETS, USERS
 from dledger_py.broker.state.replies import Done, Reply
 from dledger_py.remoting.commands.access import (
     AclInfo,
@@ -51,6 +53,7 @@ from dledger_py.remoting.wire.codes import ResponseCode
 log = structlog.get_logger()
 
 BODY_BYTES_MAX: Final = 1 << 20  # This is enough for about 10,000 policy entries.
+OLD_SECRET_SOURCES_MAX: Final = 20  # An operator needs only examples.
 
 
 @define(eq=False)
@@ -79,6 +82,9 @@ class UserHandler:
     @handles(UpdateUser)
     def update(self, request: UpdateUser, context: RequestContext) -> DeferredResponse[None]:
         with self._checked_request(context) as caller:
+            info = _decode_user(context)
+            if info.added_password or info.drops_old_password:
+                return self._rotate(_valid_name(request.username), info, caller, context)
             command = self._update_command(request.username, caller, context)
         return self._propose(command, caller, context)
 
@@ -92,14 +98,28 @@ class UserHandler:
     def get(self, request: GetUser, context: RequestContext) -> Response[None]:
         with self._checked_request(context):
             user = self.broker.state.users.get(_valid_name(request.username))
-        return Response(body=encode_body(_user_info(user)) if user else b"")
+        if user is None:
+            return Response()
+        secrets = self._secrets_of(user)
+        info = _user_info(user, secrets)
+        if request.with_rotation and self.broker.state.feature_level.has(TWO_SECRETS):
+            uses = self.broker.guard.secret_uses
+            sources = sorted(uses.sources_of(user.name, secrets[1])) if secrets[1:] else []
+            info = evolve(
+                info,
+                newest_secret_fingerprint=self._fingerprint(user.name, secrets[:1]),
+                old_secret_sources=tuple(sources[:OLD_SECRET_SOURCES_MAX]),
+            )
+        return Response(body=encode_body(info))
 
     @handles(ListUsers)
     def list_users(self, request: ListUsers, context: RequestContext) -> Response[None]:
         with self._checked_request(context):
             users = self.broker.state.users
             return _array_response(
-                _user_info(user) for user in users if request.filter in user.name
+                _user_info(user, self._secrets_of(user))
+                for user in users
+                if request.filter in user.name
             )
 
     @handles(GetUserTable)
@@ -191,10 +211,7 @@ class UserHandler:
     def _update_command(
         self, name: str, caller: User, context: RequestContext
     ) -> commands.UpdateUser:
-        try:
-            info = decode_body(UserInfo, context.frame.body)
-        except MalformedBody:  # Hide the original error, which might quote the password.
-            raise ValueError("the request body must be a JSON object describing a user") from None
+        info = _decode_user(context)
         secret = is_super = enabled = None
         if info.password:
             check_secret(info.password)
@@ -213,6 +230,50 @@ class UserHandler:
             enabled=enabled,
         )
 
+    def _rotate(
+        self, name: str, info: UserInfo, caller: User, context: RequestContext
+    ) -> DeferredResponse[None]:
+        """Add a second secret, or drop the old one.
+
+        The stored text is derived from the applied one, so the command is declined if the user
+        changes first. Otherwise, it could bring back a secret that has just been replaced.
+        """
+        broker, state, keys = self.broker, self.broker.state, self.broker.guard.keys
+        if not broker.leadership.leads:
+            return broker.leadership.relay(context)
+        broker.require_level(TWO_SECRETS, "a second secret")
+        if info.password or info.user_type or info.user_status:
+            raise ValueError("a step of a rotation cannot be combined with other changes")
+        user = state.users.get(name)
+        if user is None:
+            raise Refused(f"user {name} does not exist", code=ResponseCode.USER_NOT_EXIST)
+        if user.is_super and not caller.is_super:
+            raise NotPermitted("only a super user may change a super user")
+        secrets = self._secrets_of(user)
+        if keys is None or not secrets:
+            raise Refused(f"access.key_file lacks the key that encrypted the secret of {name}")
+        kept = secrets[:1]
+        if info.added_password:
+            check_secret(info.added_password)
+            kept = list(dict.fromkeys([info.added_password.encode(), secrets[-1]]))
+        user = evolve(user, encrypted_secret=keys.encrypt(name, join_secrets(kept)))
+        quotas = sorted(state.user_quotas.by_user.get(name, {}).items())
+        command = ReplaceUsers(
+            stamped_ms=broker.now_ms(),
+            known_times=((name, state.change_times.get(USER, name)),),
+            users=(UserCopy(user, tuple((key, *quota) for key, quota in quotas)),),
+        )
+        return self._propose(command, caller, context)
+
+    def _secrets_of(self, user: User) -> list[bytes]:
+        keys = self.broker.guard.keys
+        return split_secrets(keys.decrypt(user.name, user.encrypted_secret) if keys else None)
+
+    def _fingerprint(self, name: str, secrets: list[bytes]) -> str:
+        keys = self.broker.guard.keys
+        assert keys is not None
+        return keys.secret_fingerprint(name, keys.encrypt(name, join_secrets(secrets)))
+
     def _ciphertext_to_store(self, name: str, encrypted: str) -> str:
         """Return the stored ciphertext if the user's secret is unchanged, or else `encrypted`.
 
@@ -230,7 +291,7 @@ class UserHandler:
 
     def _propose(
         self,
-        command: commands.CreateUser | commands.UserChange,
+        command: commands.CreateUser | commands.UserChange | ReplaceUsers,
         caller: User,
         context: RequestContext,
     ) -> DeferredResponse[None]:
@@ -244,7 +305,7 @@ class UserHandler:
                 code=ResponseCode.SERVICE_NOT_AVAILABLE,
             )
         deferred = context.deferred()
-        name = command.user.name if isinstance(command, commands.CreateUser) else command.name
+        name = _changed_user(command)
 
         def on_applied(reply: Reply) -> None:
             if reply == Done(changed=True):
@@ -253,6 +314,19 @@ class UserHandler:
 
         broker.proposer.propose(command, on_applied, deferred.refuse)
         return deferred
+
+
+def _changed_user(command: commands.CreateUser | commands.UserChange | ReplaceUsers) -> str:
+    if isinstance(command, ReplaceUsers):
+        return command.users[0].user.name
+    return command.user.name if isinstance(command, commands.CreateUser) else command.name
+
+
+def _decode_user(context: RequestContext) -> UserInfo:
+    try:
+        return decode_body(UserInfo, context.frame.body)
+    except MalformedBody:  # Hide the original error, which might quote the password.
+        raise ValueError("the request body must be a JSON object describing a user") from None
 
 
 def _valid_name(name: str) -> str:
@@ -267,11 +341,12 @@ def _subject_user(subject: str) -> str:
     return name
 
 
-def _user_info(user: User) -> UserInfo:
+def _user_info(user: User, secrets: list[bytes]) -> UserInfo:
     return UserInfo(
         username=user.name,
         user_type="Super" if user.is_super else "Normal",
         user_status="enable" if user.enabled else "disable",
+        has_two_secrets=len(secrets) > 1 or None,
     )
 
 

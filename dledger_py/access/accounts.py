@@ -1,6 +1,7 @@
 """The accounts against which requests are checked.
 
-An account is a user with its secret decrypted and its policies indexed.
+An account is a user with a decrypted secret and with its policies indexed. A user that has two
+secrets has an account for each.
 """
 
 import hmac
@@ -13,7 +14,7 @@ from dledger_py.access import forwarding
 from dledger_py.access.cluster_keys import ClusterKeys
 from dledger_py.access.permissions import Permission
 from dledger_py.access.policies import Policies
-from dledger_py.access.users import User, Users
+from dledger_py.access.users import User, Users, split_secrets
 from dledger_py.remoting.wire.frame import Frame
 from dledger_py.remoting.wire.signatures import SIGNATURE, compute_signature
 
@@ -33,6 +34,8 @@ class Account:
     secret: bytes | None = field(repr=False)
     """The user's secret, or None if this server's key cannot decrypt it."""
     policies: Policies
+    is_old: bool = False
+    """Whether the user also has a newer secret."""
     _granted_permissions: set[tuple[Permission, str]] = field(factory=set, init=False)
 
     def has_permission(self, permission: Permission, source: str) -> bool:
@@ -72,7 +75,7 @@ class Directory(Protocol):
     """The interface through which a server looks up users."""
 
     def find(self, name: str) -> Sequence[Account]:
-        """Return one account for each broker group that has this user."""
+        """Return the user's accounts in every broker group. A group's newest secret comes first."""
 
 
 @define(eq=False)
@@ -82,17 +85,19 @@ class Accounts:
     users: Users
     cluster: str
     keys: ClusterKeys | None
-    _accounts: dict[str, Account] = field(factory=dict, init=False)
+    _accounts: dict[str, list[Account]] = field(factory=dict, init=False)
 
     def find(self, name: str) -> Sequence[Account]:
         user = self.users.get(name)
         if user is None or self.keys is None:
             self._accounts.pop(name, None)
             return ()
-        account = self._accounts.get(name)
-        if account is None or account.user is not user:
-            secret = self.keys.decrypt(name, user.encrypted_secret)
-            account = self._accounts[name] = Account(
-                user, self.cluster, secret, Policies(user.entries)
-            )
-        return (account,)
+        accounts = self._accounts.get(name)
+        if accounts is None or accounts[0].user is not user:
+            secrets = split_secrets(self.keys.decrypt(name, user.encrypted_secret))
+            policies = Policies(user.entries)
+            accounts = self._accounts[name] = [
+                Account(user, self.cluster, secret, policies, is_old=age > 0)
+                for age, secret in enumerate(secrets or [None])
+            ]
+        return accounts

@@ -27,6 +27,7 @@ from dledger_py.access.permissions import (
 )
 from dledger_py.access.policies import Policies
 from dledger_py.access.refusals import Refusals
+from dledger_py.access.secret_uses import SIGNERS, SecretUses
 from dledger_py.access.settings import AccessSettings
 from dledger_py.access.users import User
 from dledger_py.remoting.commands.definitions import AWAITING_USERS
@@ -40,10 +41,6 @@ AUTHENTICATION_FAILED: Final = (
     "authentication failed: check the access key and the secret key; the server's log has the"
     " reason"
 )
-
-# The connection attribute that records the users who have signed requests, and their secrets.
-_SIGNERS: Final = "signers"
-
 
 CLIENT_IDS_MAX: Final = 64
 """The maximum number of client ids that are tracked per connection.
@@ -109,6 +106,7 @@ class Guard:
         self.enforces = settings.enforces
         self._directory = directory
         self._refusals = Refusals(monotonic_ns)
+        self.secret_uses = SecretUses(monotonic_ns)
         self._client_ids = ClientIds()
         server = User(name=SERVER_USER, encrypted_secret="", is_super=True)
         secrets = keys.server_secrets if keys else ()
@@ -184,7 +182,7 @@ class Guard:
 
         This determines which data the server may push to the client.
         """
-        signers = connection.attributes.get(_SIGNERS, ())
+        signers = connection.attributes.get(SIGNERS, ())
         return not self.enforces or any(
             self._secret_for(connection, user, permission) for user in signers
         )
@@ -196,7 +194,7 @@ class Guard:
     def _secret_for(
         self, connection: Connection, access_key: str, permission: Permission, source: str = ""
     ) -> bytes | None:
-        secret: bytes | None = connection.attributes.get(_SIGNERS, {}).get(access_key)
+        secret: bytes | None = connection.attributes.get(SIGNERS, {}).get(access_key)
         for account in self._accounts(access_key) if secret else ():
             if account.secret == secret and account.has_permission(
                 permission, source or connection.remote[0]
@@ -224,7 +222,7 @@ class Guard:
 
     def signers_of(self, connection: Connection) -> tuple[str, ...]:
         """Return the connection's authenticated users whose secrets are still valid."""
-        signers: dict[str, bytes] = connection.attributes.get(_SIGNERS, {})
+        signers: dict[str, bytes] = connection.attributes.get(SIGNERS, {})
         return tuple(
             user
             for user, secret in signers.items()
@@ -236,7 +234,7 @@ class Guard:
 
         *connection* is a local placeholder for a client that is connected to another member.
         """
-        connection.attributes[_SIGNERS] = {
+        connection.attributes[SIGNERS] = {
             user: account.secret for user in users for account in self._accounts(user)[:1]
         }
 
@@ -245,9 +243,7 @@ class Guard:
 
         The result is False while another user's producer is connected with the same id.
         """
-        return self._client_ids.users_of(client_id).issubset(
-            connection.attributes.get(_SIGNERS, ())
-        )
+        return self._client_ids.users_of(client_id).issubset(connection.attributes.get(SIGNERS, ()))
 
     def _check(
         self, connection: Connection, frame: Frame, permission: Permission | None, *, enforced: bool
@@ -304,18 +300,25 @@ class Guard:
             raise AccessDenied("wrong signature")
         if not any(account.user.enabled for account in verified_accounts):
             raise AccessDenied("the user is disabled")
-        signers = connection.attributes.setdefault(_SIGNERS, {})
-        if signers.get(name) != verified_accounts[0].secret:
-            # Servers are exempt, because random cluster keys cannot be guessed and a client must
-            # not be able to lock the servers out.
-            if name != SERVER_USER and self._refusals.is_locked(name, source):
+        secret = verified_accounts[0].secret or b""
+        signers = connection.attributes.setdefault(SIGNERS, {})
+        if signers.get(name) != secret:
+            if self._refusals.is_locked(name, source, secret):
                 raise AccessDenied("too many invalid signatures were received this minute")
             connection.mark_authenticated(name)
-            signers[name] = verified_accounts[0].secret
+            signers[name] = secret
+            if forwarding.BORN_HOST not in frame.fields:
+                self.secret_uses.add_connection(connection)
+        if verified_accounts[0].is_old and _is_from_proxy(frame):
+            self.secret_uses.add_proxied(name, secret, source)
         return verified_accounts
 
     def _accounts(self, name: str) -> Sequence[Account]:
         return self._servers if name == SERVER_USER else self._directory.find(name)
+
+
+def _is_from_proxy(frame: Frame) -> bool:
+    return forwarding.BORN_HOST in frame.fields and forwarding.FORWARDED_BY not in frame.fields
 
 
 def _authorize(

@@ -84,13 +84,20 @@ class Policies:
 
     def allows(self, resource: str, actions: Collection[str], source: str | None) -> bool:
         """Return the decision of the most specific entry that lists any of the actions."""
+        entry = self.deciding_entry(resource, actions, source)
+        return entry is not None and entry.allows
+
+    def deciding_entry(
+        self, resource: str, actions: Collection[str], source: str | None
+    ) -> PolicyRule | None:
+        """Return the most specific entry that lists any of the actions, if there is one."""
         patterns = [resource, *[resource[:length] + "*" for length in self._prefix_lengths]]
         for policy_type in POLICY_TYPES:
             for pattern in patterns:
                 entry = self._entries.get((policy_type, pattern))
                 if entry is not None and _applies(entry, actions, source):
-                    return entry.allows
-        return False
+                    return entry
+        return None
 
 
 def _applies(entry: PolicyRule, actions: Collection[str], source: str | None) -> bool:
@@ -104,10 +111,12 @@ def _applies(entry: PolicyRule, actions: Collection[str], source: str | None) ->
 def _is_in_networks(source: str, networks: tuple[str, ...]) -> bool:
     address = ip_address(source)
     address = getattr(address, "ipv4_mapped", None) or address
-    return any(address in _network(network) for network in networks)
+    return any(address in parse_network(network) for network in networks)
 
 
-def _network(text: str) -> IPv4Network | IPv6Network:
+@lru_cache(maxsize=4096)
+def parse_network(text: str) -> IPv4Network | IPv6Network:
+    """Parse a source of an entry. **Raises** ValueError if it is invalid."""
     try:
         if "%" not in text:  # An interface name has no meaning on another machine.
             return ip_network(text, strict=False)
@@ -152,7 +161,7 @@ def _parse_entry(policy_type: str, info: PolicyEntryInfo) -> PolicyRule:
         () if "*" in info.source_ips else tuple(address.strip() for address in info.source_ips)
     )
     for source in sources:
-        _network(source)
+        parse_network(source)
     return PolicyRule(
         policy_type=policy_type,
         resource=resource,

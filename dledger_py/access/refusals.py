@@ -12,6 +12,9 @@ log = structlog.get_logger()
 FAILURES_MAX: Final = 60
 """The maximum number of invalid signatures per minute for each user and address pair."""
 
+UNGUESSABLE_BYTES_MIN: Final = 32
+"""A secret of this length, such as every generated one, is accepted despite invalid signatures."""
+
 SOURCES_MAX: Final = 10_000  # Further addresses share one counter per user.
 LOG_LINES_MAX: Final = 100  # per minute
 LOGGED_KEY_CHARS_MAX: Final = 128  # Longer access keys are truncated in the log.
@@ -30,9 +33,10 @@ class Refusals:
     def count_failure(self, user: str, source: str) -> None:
         self._failures[self._key(user, source)] += 1
 
-    def is_locked(self, user: str, source: str) -> bool:
-        """Check whether this address has used up its attempts for this user."""
-        return self._failures[self._key(user, source)] >= FAILURES_MAX
+    def is_locked(self, user: str, source: str, secret: bytes) -> bool:
+        """Check whether a correct *secret* must be rejected, because it may have been guessed."""
+        is_guessable = len(secret) < UNGUESSABLE_BYTES_MIN
+        return is_guessable and self._failures[self._key(user, source)] >= FAILURES_MAX
 
     def log(self, *, user: str, source: str, code: int | str, reason: str, enforced: bool) -> None:
         """Log a rejection, unless an identical one was logged in the current minute."""

@@ -1,7 +1,7 @@
 """The users of one broker group, with their policies."""
 
 import re
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from typing import Final
 
 from attrs import define, field, frozen
@@ -24,6 +24,7 @@ class User:
 
     name: str
     encrypted_secret: str = field(repr=False)
+    """The user's secrets, which are encrypted as one text. See `split_secrets`."""
     is_super: bool = False
     """Whether the user is a super user, which has all permissions."""
     enabled: bool = True
@@ -68,6 +69,19 @@ class Users:
     def drop(self, name: str) -> None:
         if user := self._users.pop(name, None):
             self._size_bytes -= user.size_bytes
+
+
+def split_secrets(decrypted: bytes | None) -> list[bytes]:
+    """Return the secrets in a user's decrypted text, which has one per line, the newest first.
+
+    A user has one secret, or two during a rotation (from feature level 10).
+    """
+    return decrypted.split(b"\n") if decrypted else []
+
+
+def join_secrets(secrets: Iterable[bytes]) -> str:
+    """Return the text to encrypt for a user's secrets."""
+    return b"\n".join(secrets).decode()
 
 
 def check_name(name: str) -> None:

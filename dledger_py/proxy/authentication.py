@@ -112,7 +112,7 @@ class Authenticator:
             raise AccessDenied("wrong signature")
         credentials = Credentials(name, secret.decode())
         is_new = self._signers.get(call.remote) != credentials
-        if is_new and users.refusals.is_locked(name, call.remote[0]):
+        if is_new and users.refusals.is_locked(name, call.remote[0], secret):
             raise AccessDenied("too many invalid signatures were received this minute")
         if not self._is_recent(signed_ms):
             await self._confirm_time(signed_ms)

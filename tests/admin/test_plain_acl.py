@@ -7,7 +7,7 @@ import pytest
 
 from dledger_py.access.policies import Policies, parse_acl
 from dledger_py.admin.access import plain_acl
-from dledger_py.admin.access.users import as_acls
+from dledger_py.admin.access.records import as_acls
 
 ACCOUNT = "accounts:\n- accessKey: app\n  secretKey: hunter2\n"
 

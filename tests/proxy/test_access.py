@@ -108,6 +108,18 @@ async def test_brokers_authorise_with_the_clients_user_and_address(site, monkeyp
             await connection.call(GetUserTable(), timeout_s=PATIENCE_S)
 
 
+async def test_both_secrets_work_during_a_rotation_and_the_old_one_is_seen_in_use(site):
+    await site.ask(UpdateUser(username="shop"), UserInfo(added_password="new"))
+    await site.service.users.refresh()
+    old, new = site.client(user="shop"), site.client("new")
+    new.metadata |= signed("shop", "new")
+    for client in (old, new):
+        assert OK == (await client.send(message())).status
+
+    uses = (await site.broker()).guard.secret_uses
+    assert {"127.0.0.1"} == uses.sources_of("shop", b"secret of shop")
+
+
 async def test_a_stream_gets_no_check_back_after_its_secret_was_replaced(site):
     stolen = await site.client("thief", user="shop").telemetry(publishing("orders"))
     foreign = await site.client(user="payroll").telemetry(publishing("wages"))

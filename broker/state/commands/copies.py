@@ -130,7 +130,7 @@ class ReplaceUsers:
         known_times = dict(self.known_times)
         for name, changed_ms in known_times.items():
             if tables.change_times.get(USER, name) != changed_ms:
-                return decline(Reason.OUTDATED, f"user {name} was changed during the repair")
+                return decline(Reason.OUTDATED, f"user {name} was changed at the same time")
         kept = [user for user in tables.users if user.name not in known_times]
         added = [copy.user for copy in self.users]
         if sum(user.size_bytes for user in kept + added) > TABLE_BYTES_MAX:

@@ -14,7 +14,6 @@ Source: PlainPermissionChecker and Permission in ACL 1.0, and AuthMigrator.
 import copy
 import difflib
 import re
-from collections import defaultdict
 from collections.abc import Iterator, Sequence
 from pathlib import Path
 from typing import Final
@@ -24,7 +23,10 @@ from attrs import field, frozen
 
 from dledger_py.access.policies import parse_resource
 from dledger_py.access.users import check_name, check_secret
-from dledger_py.admin.access.users import AccessAdmin, PolicyEntry, entries_for
+from dledger_py.admin.access.policy_changes import becoming_super, by_user, versions, widening_costs
+from dledger_py.admin.access.records import PolicyEntry, entries_for
+from dledger_py.admin.access.users import AccessAdmin
+from dledger_py.admin.costs.check import Cost
 from dledger_py.readers.lookalikes import FENCES
 from dledger_py.readers.text_files import NotText, read_text
 
@@ -100,6 +102,22 @@ def from_text(text: str) -> PlainAcl:
         ) from None
 
 
+async def costs(
+    admin: AccessAdmin, accounts: Sequence[PlainAccount], cluster: str | None = None
+) -> list[Cost]:
+    """Describe the rights of existing users that `apply` would widen."""
+    normal_users = {user.name for user in await admin.users(cluster=cluster) if not user.super_user}
+    stored = by_user(await admin.policies(cluster=cluster))
+    found: list[Cost] = []
+    for account in accounts:
+        if account.name in normal_users and account.super_user:
+            found.append(becoming_super(account.name))
+        elif account.name in normal_users:
+            for before in versions(stored[account.name]):
+                found += widening_costs(before, account.entries, named=account.entries)
+    return list(dict.fromkeys(found))
+
+
 async def apply(
     admin: AccessAdmin, accounts: Sequence[PlainAccount], cluster: str | None = None
 ) -> None:
@@ -108,9 +126,7 @@ async def apply(
     A disabled user stays disabled. It is safe to retry the call after a failure.
     """
     users = await admin.users(cluster=cluster)
-    existing_entries: defaultdict[str, list[PolicyEntry]] = defaultdict(list)
-    for entry in await admin.policies(cluster=cluster):
-        existing_entries[entry.user].append(entry)
+    existing_entries = by_user(await admin.policies(cluster=cluster))
     for account in accounts:
         name = account.name
         records = [user for user in users if user.name == name]
@@ -123,15 +139,13 @@ async def apply(
             based_on=records,
         )
         await admin.set_entries(account.entries, cluster=cluster)
-        imported_keys = {(imported.default, imported.resource) for imported in account.entries}
-        stale = [
-            entry
-            for entry in existing_entries[name]
-            if (entry.default, entry.resource) not in imported_keys
-        ]
+        imported_keys = {imported.key for imported in account.entries}
+        stale = [entry for entry in existing_entries[name] if entry.key not in imported_keys]
         # Remove denials last, so that the user does not temporarily gain permissions.
         for obsolete in sorted(stale, key=lambda entry: not entry.allows):
-            await admin.revoke(name, [obsolete.resource], default=obsolete.default, cluster=cluster)
+            await admin.revoke(
+                name, [obsolete.resource], default=obsolete.default, cluster=cluster, force=True
+            )
 
 
 class _Reader:

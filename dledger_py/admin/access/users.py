@@ -6,13 +6,23 @@ reapply them after adding a broker group. A new broker group has no users, so re
 must be signed with the cluster key (see `Admin.with_cluster_key`).
 """
 
-from collections import defaultdict
 from collections.abc import Awaitable, Callable, Collection, Iterable, Sequence
-from typing import Final, TypeVar
+from typing import TypeVar
 
 from attrs import frozen
 
+from dledger_py.access.policies import parse_resource
 from dledger_py.access.users import check_secret
+from dledger_py.admin.access.policy_changes import plan_change
+from dledger_py.admin.access.records import (
+    PolicyEntry,
+    User,
+    as_acls,
+    as_words,
+    entries_for,
+    policy_type,
+)
+from dledger_py.admin.costs.check import require_harmless
 from dledger_py.admin.requests.all_groups import GroupEndpoint, all_groups, change_all, responding
 from dledger_py.admin.requests.requester import Requester, decode_response, map_concurrently
 from dledger_py.remoting.commands.access import (
@@ -23,51 +33,13 @@ from dledger_py.remoting.commands.access import (
     DeleteUser,
     ListAcls,
     ListUsers,
-    PolicyEntryInfo,
-    PolicyInfo,
     UpdateUser,
     UserInfo,
 )
 from dledger_py.remoting.commands.json_bodies import encode_body
 from dledger_py.remoting.wire.codes import ResponseCode
 
-SECRET_BYTES: Final = 20
-"""The size of a generated secret, which matches the size of a SHA-1 digest."""
-
-RecordT = TypeVar("RecordT", "User", "PolicyEntry")
-
-
-@frozen(kw_only=True, order=True)
-class User:
-    """A user of the cluster. Brokers never return a user's secret key."""
-
-    name: str
-    """The user name, which is also the access key."""
-    super_user: bool = False
-    """Whether the user has all permissions, regardless of its policies."""
-    enabled: bool = True
-    """Whether servers accept the user's requests."""
-
-
-@frozen(kw_only=True, order=True)
-class PolicyEntry:
-    """A rule that grants or denies a user permission to perform actions on a resource."""
-
-    user: str
-    """The name of the user to whom the entry applies."""
-    default: bool = False
-    """Whether the entry belongs to the Default policy.
-
-    The Default policy is consulted only if no entry in the Custom policy matches.
-    """
-    resource: str
-    r"""The resource or resource pattern, such as `Topic:orders*`."""
-    actions: tuple[str, ...]
-    """The actions, such as `Pub` and `Sub`."""
-    allows: bool = True
-    """True if the entry allows the actions, and False if it denies them."""
-    source_ips: tuple[str, ...] = ()
-    """The client addresses or networks to which the entry applies, or empty for all clients."""
+RecordT = TypeVar("RecordT", User, PolicyEntry)
 
 
 @frozen
@@ -175,15 +147,19 @@ class AccessAdmin(Requester):
         *,
         source_ips: Sequence[str] = (),
         cluster: str | None = None,
+        force: bool = False,
     ) -> tuple[str, ...]:
         """Allow a user to perform *actions* on *resources*, such as `Topic:orders*`.
 
         This replaces the user's existing entries for these resources. If *source_ips* is not empty,
         the entries apply only to clients at those addresses. Return the names of the broker groups
         that applied the change.
+
+        **Raises** NeedsForce if this lifts a denial or a restriction to certain addresses, unless
+        *force* is true.
         """
         entries = entries_for(user, resources, actions, source_ips, allows=True)
-        return await self.set_entries(entries, cluster=cluster)
+        return await self._add_entries(user, entries, cluster, force=force)
 
     async def deny(
         self,
@@ -193,20 +169,31 @@ class AccessAdmin(Requester):
         *,
         source_ips: Sequence[str] = (),
         cluster: str | None = None,
+        force: bool = False,
     ) -> tuple[str, ...]:
         """Deny a user permission to perform *actions* on *resources*.
 
-        The arguments and the result are the same as for `allow`.
+        This adds to an existing denial of the same resource, if one entry can express both. The
+        arguments, the result and the errors are the same as for `allow`.
         """
         entries = entries_for(user, resources, actions, source_ips, allows=False)
-        return await self.set_entries(entries, cluster=cluster)
+        return await self._add_entries(user, entries, cluster, force=force)
+
+    async def _add_entries(
+        self, user: str, entries: Sequence[PolicyEntry], cluster: str | None, *, force: bool
+    ) -> tuple[str, ...]:
+        change = plan_change(await self.policies(user, cluster=cluster), entries)
+        if not force:
+            require_harmless(change.costs)
+        return await self.set_entries(change.entries, cluster=cluster)
 
     async def set_entries(
         self, entries: Iterable[PolicyEntry], *, cluster: str | None = None
     ) -> tuple[str, ...]:
         """Store policy entries, and return the names of the broker groups that stored them.
 
-        Each entry replaces any existing entry with the same user, policy and resource.
+        Each entry replaces any existing entry with the same user, policy and resource, even if
+        that widens a right.
         """
         acls = as_acls(entries)
 
@@ -223,6 +210,7 @@ class AccessAdmin(Requester):
         *,
         default: bool = False,
         cluster: str | None = None,
+        force: bool = False,
     ) -> tuple[str, ...]:
         """Remove a user's entries for *resources*.
 
@@ -230,79 +218,26 @@ class AccessAdmin(Requester):
         the Default policy instead of the Custom policy. Return the names of the broker groups that
         applied the change.
 
-        **Raises** ValueError if a resource is an empty string.
+        **Raises** ValueError if a resource is an empty string, and NeedsForce if this lifts a
+        denial, unless *force* is true.
         """
         # A broker treats an empty resource as all resources.
-        if not all(map(str.strip, _as_tuple(resources))):
+        if not all(map(str.strip, as_words(resources))):
             raise ValueError("a resource must not be empty; expected a value such as Topic:orders")
+        if not force:
+            stored = await self.policies(user, cluster=cluster)
+            keys = {(default, parse_resource(resource)) for resource in as_words(resources)}
+            removed = [entry for entry in stored if entry.key in keys]
+            require_harmless(plan_change(stored, removed=removed).costs)
 
         async def change(group: GroupEndpoint) -> None:
-            for resource in _as_tuple(resources):
+            for resource in as_words(resources):
                 request = DeleteAcl(
                     subject=f"User:{user}", policy_type=policy_type(default), resource=resource
                 )
                 await group.try_request(request, ResponseCode.POLICY_NOT_EXIST)
 
         return tuple(await change_all(await all_groups(self, cluster), change))
-
-
-def entries_for(
-    user: str,
-    resources: Sequence[str],
-    actions: Sequence[str],
-    source_ips: Sequence[str] = (),
-    *,
-    allows: bool,
-    default: bool = False,
-) -> list[PolicyEntry]:
-    """Return one policy entry for each of *resources*."""
-    return [
-        PolicyEntry(
-            user=user,
-            default=default,
-            resource=resource,
-            actions=_as_tuple(actions),
-            allows=allows,
-            source_ips=_as_tuple(source_ips),
-        )
-        for resource in _as_tuple(resources)
-    ]
-
-
-def as_acls(entries: Iterable[PolicyEntry]) -> list[AclInfo]:
-    """Convert *entries* to the protocol's format, which has one record per user."""
-    users: defaultdict[str, dict[bool, list[PolicyEntryInfo]]] = defaultdict(dict)
-    for entry in entries:
-        info = PolicyEntryInfo(
-            resource=entry.resource,
-            actions=entry.actions,
-            source_ips=entry.source_ips,
-            decision="Allow" if entry.allows else "Deny",
-        )
-        users[entry.user].setdefault(entry.default, []).append(info)
-    return [
-        AclInfo(
-            subject=f"User:{user}",
-            policies=tuple(
-                PolicyInfo(policy_type=policy_type(default), entries=tuple(infos))
-                for default, infos in policies.items()
-            ),
-        )
-        for user, policies in users.items()
-    ]
-
-
-def policy_type(default: bool) -> str:
-    """Return the protocol's name for the Default or the Custom policy."""
-    return "Default" if default else "Custom"
-
-
-def _as_tuple(words: Sequence[str]) -> tuple[str, ...]:
-    """Return the words as a tuple, treating a single string as one word.
-
-    Otherwise the string would be split into characters, and one of them could be the wildcard `*`.
-    """
-    return (words,) if isinstance(words, str) else tuple(words)
 
 
 def _user_body(
@@ -341,6 +276,7 @@ async def _users_of(group: GroupEndpoint) -> set[User]:
             name=user.username or "",
             super_user=user.user_type == "Super",
             enabled=user.user_status != "disable",
+            has_two_secrets=bool(user.has_two_secrets),
         )
         for user in decode_response(tuple[UserInfo, ...], body, group.name)
     }

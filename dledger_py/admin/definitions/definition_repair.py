@@ -12,9 +12,11 @@ See also: `remoting.definition_tables` decides which version of a definition is 
 from collections import defaultdict
 from collections.abc import Mapping, Sequence
 
-from attrs import frozen
+from attrs import evolve, frozen
 
+from dledger_py.admin.access.policy_changes import becoming_super, by_user, widening_costs
 from dledger_py.admin.admin import Admin
+from dledger_py.admin.costs.check import Cost
 from dledger_py.admin.definitions import definition_files, definitions
 from dledger_py.admin.health.definition_health import read_tables
 from dledger_py.admin.records import UnknownName
@@ -64,6 +66,8 @@ class RepairPlan:
     groups: Mapping[str, GroupEndpoint]
     settings: definitions.Plan
     """The topics and consumer groups to create or update."""
+    widenings: tuple[Cost, ...] = ()
+    """The rights that users gain in some broker group."""
 
 
 async def plan(admin: Admin, cluster: str | None = None, source: str | None = None) -> RepairPlan:
@@ -81,8 +85,42 @@ async def plan(admin: Admin, cluster: str | None = None, source: str | None = No
         tables = await read_tables(asks, kind)
         repairs += [_repair(kind, *item, source) for item in differences(kind, tables).items()]
     return RepairPlan(
-        repairs=tuple(repairs), groups=groups, settings=await _settings(admin, groups, repairs)
+        repairs=tuple(repairs),
+        groups=groups,
+        settings=await _settings(admin, groups, repairs),
+        widenings=await _widenings(admin, cluster, repairs, is_chosen=source is not None),
     )
+
+
+async def _widenings(
+    admin: Admin, cluster: str | None, repairs: Sequence[Repair], *, is_chosen: bool
+) -> tuple[Cost, ...]:
+    """Describe the rights that users gain.
+
+    Adding a user to a group that missed its creation only completes that change. If the operator
+    has chosen the source, the user may have been deleted instead.
+    """
+    copies = [r for r in repairs if r.kind == USER and r.source and not r.deletes]
+    if not copies:
+        return ()
+    users, stored = await admin.users(cluster=cluster), await admin.policies(cluster=cluster)
+    entries, costs = by_user(stored), []
+    for repair in copies:
+        records = [user for user in users if user.name == repair.name]
+        own = entries[repair.name]
+        new = next((user for user in records if repair.source not in users[user]), None)
+        for target in repair.targets:
+            old = next((user for user in records if target not in users[user]), None)
+            if new is None or not new.enabled or (old is None and not is_chosen):
+                continue
+            if old is None or not old.enabled:
+                costs.append(Cost(f"This lets {new.name} use {target} again."))
+            elif new.super_user and not old.super_user:
+                costs.append(becoming_super(new.name))
+            elif not old.super_user:
+                before = [entry for entry in own if target not in own[entry]]
+                costs += widening_costs(before, [e for e in own if repair.source not in own[e]])
+    return tuple(dict.fromkeys(costs))
 
 
 async def _check_available(group: GroupEndpoint) -> None:
@@ -156,7 +194,7 @@ async def apply(
     **Raises** ClientError if a request fails. Some changes may have been applied in that case.
     """
     current = await plan(admin, cluster, source)
-    if (current.repairs, current.settings) != (shown.repairs, shown.settings):
+    if evolve(current, groups=shown.groups) != shown:
         raise _changed_meanwhile()
     await definitions.check(admin, current.settings)
     await definitions.apply(admin, current.settings)

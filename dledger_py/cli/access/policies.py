@@ -10,7 +10,8 @@ import trio
 from dledger_py.access.policies import ACTIONS, parse_acl, parse_resource, parse_word
 from dledger_py.admin import PolicyEntry, UnknownName, names
 from dledger_py.admin.access import plain_acl
-from dledger_py.admin.access.users import as_acls, entries_for
+from dledger_py.admin.access.policy_changes import plan_change
+from dledger_py.admin.access.records import as_acls, entries_for
 from dledger_py.cli.access.command_group import (
     FILE,
     AccessTarget,
@@ -20,6 +21,7 @@ from dledger_py.cli.access.command_group import (
     with_target,
 )
 from dledger_py.cli.options.declarations import JSON, combined
+from dledger_py.cli.terminal.confirmation import confirm_changes
 from dledger_py.cli.terminal.exits import UNCERTAIN, fail
 from dledger_py.cli.terminal.output import (
     Field,
@@ -61,6 +63,9 @@ _sources = click.option(
     metavar="A,B",
     help="Apply only to requests from these addresses, such as 10.0.0.0/24.",
 )
+_force = click.option(
+    "--force", is_flag=True, help="Do not ask for confirmation if the change widens a right."
+)
 _entry_options = combined(
     with_target, click.argument("user"), _resources, _actions, _sources, _default, JSON
 )
@@ -68,10 +73,12 @@ _entry_options = combined(
 
 @access.command()
 @_entry_options
+@_force
 def allow(target: AccessTarget, **options: Any) -> None:
     """Allow USER to perform actions on resources.
 
-    This replaces the user's existing entries for these resources.
+    This replaces the user's existing entries for these resources. The command asks before it lifts
+    a denial or a restriction to certain addresses.
 
     \b
     dledger access allow shop 'Topic:orders*' --actions Pub
@@ -83,18 +90,21 @@ def allow(target: AccessTarget, **options: Any) -> None:
 @access.command()
 @_entry_options
 @click.option(
-    "--force", is_flag=True, help="Accept a name that does not exist, but resembles one that does."
+    "--force",
+    is_flag=True,
+    help="Accept a name that does not exist, but resembles one that does, and do not ask for "
+    "confirmation if the change widens a right.",
 )
 def deny(target: AccessTarget, force: bool, **options: Any) -> None:
     """Deny USER permission to perform actions on resources.
 
-    This replaces the user's existing entries for these resources. The most specific entry takes
-    precedence, so you can use this command to make an exception to a broader entry.
+    This adds to an existing denial of the same resource, and replaces an entry that allows it. The
+    most specific entry takes precedence, so you can make an exception to a broader entry.
     """
     if not force:
         for resource in options["resources"]:
             _check_spelling(target, parse_resource(resource))
-    _set_entries(target, allows=False, **options)
+    _set_entries(target, allows=False, force=force, **options)
 
 
 def _check_spelling(target: AccessTarget, resource: str) -> None:
@@ -115,18 +125,31 @@ def _check_spelling(target: AccessTarget, resource: str) -> None:
 @click.argument("user")
 @_resources
 @_default
+@_force
 @JSON
 def revoke(
-    target: AccessTarget, user: str, resources: Sequence[str], default: bool, as_json: bool
+    target: AccessTarget,
+    user: str,
+    resources: Sequence[str],
+    default: bool,
+    force: bool,
+    as_json: bool,
 ) -> None:
-    """Remove USER's allow and deny entries for resources."""
+    """Remove USER's allow and deny entries for resources.
+
+    The command asks before it lifts a denial.
+    """
     resources = [parse_resource(text) for text in resources]
-    entries = _current_entries(target, user, resources, default=default)
+    stored = target.run(target.admin.policies, user)
+    entries = [
+        entry for entry in stored if entry.default == default and entry.resource in resources
+    ]
     for resource in sorted(set(resources) - {entry.resource for entry in entries}):
         hint(f"{user} has no {'Default' if default else 'Custom'} entry for {resource}")
     if not entries:
         fail("nothing was revoked; run `dledger access policies` to list the entries")
-    groups = target.run(target.admin.revoke, user, resources, default=default)
+    confirm_changes(plan_change(stored, removed=entries).costs, ask=not force)
+    groups = target.run(target.admin.revoke, user, resources, default=default, force=True)
     lines = [describe_change(f"removed: {_describe_entry(entry)}", groups) for entry in entries]
     print_result({"removed": _documents(entries), "brokerGroups": groups}, *lines, as_json=as_json)
 
@@ -159,9 +182,10 @@ def policies(target: AccessTarget, user: str | None, as_json: bool) -> None:
     is_flag=True,
     help="Overwrite the secret, type and entries of existing users with those in the file.",
 )
+@_force
 @JSON
 def import_accounts(
-    target: AccessTarget, file: Path, dry_run: bool, replace: bool, as_json: bool
+    target: AccessTarget, file: Path, dry_run: bool, replace: bool, force: bool, as_json: bool
 ) -> None:
     """Import users and policies from RocketMQ's plain_acl.yml."""
     try:
@@ -179,6 +203,7 @@ def import_accounts(
         hint(note)
     if not dry_run:
         _check_replaceable(target, {account.name for account in acl.accounts}, replace=replace)
+        confirm_changes(target.run(plain_acl.costs, target.admin, acl.accounts), ask=not force)
         try:
             target.run(plain_acl.apply, target.admin, acl.accounts)
         except ClientError as error:
@@ -218,6 +243,7 @@ def _set_entries(
     source_ips: Sequence[str],
     allows: bool,
     default: bool,
+    force: bool,
     as_json: bool,
 ) -> None:
     resources = [parse_resource(text) for text in resources]
@@ -226,16 +252,16 @@ def _set_entries(
         user, resources, actions, _words(source_ips), allows=allows, default=default
     )
     parse_acl(*as_acls(entries))
-    previous_entries = _current_entries(target, user, resources, default=default)
-    groups = target.run(target.admin.set_entries, entries)
-    replaced = [entry for entry in previous_entries if entry not in entries]
+    change = plan_change(target.run(target.admin.policies, user), entries)
+    confirm_changes(change.costs, ask=not force)
+    groups = target.run(target.admin.set_entries, change.entries)
     if as_json:
-        changes = {"entries": _documents(entries), "replaced": _documents(replaced)}
+        changes = {"entries": _documents(change.entries), "replaced": _documents(change.replaced)}
         print_json({**changes, "brokerGroups": groups})
         return
-    for entry in entries:
+    for entry in change.entries:
         say(describe_change(_describe_entry(entry), groups))
-    for entry in replaced:
+    for entry in change.replaced:
         hint(
             "a resource can have only one entry, so this entry was replaced: "
             f"{_describe_entry(entry)}"
@@ -244,13 +270,6 @@ def _set_entries(
 
 def _documents(entries: Sequence[PolicyEntry]) -> list[dict[str, object]]:
     return [as_document(entry, ENTRY_FIELDS) for entry in entries]
-
-
-def _current_entries(
-    target: AccessTarget, user: str, resources: Sequence[str], *, default: bool
-) -> list[PolicyEntry]:
-    entries = target.run(target.admin.policies, user)
-    return [entry for entry in entries if entry.default == default and entry.resource in resources]
 
 
 def _words(options: Sequence[str]) -> list[str]:

@@ -18,7 +18,7 @@ import click
 from dledger_py.access.cluster_keys import ClusterKeys
 from dledger_py.access.users import check_name, check_secret
 from dledger_py.admin import UnknownName, User
-from dledger_py.admin.access.users import SECRET_BYTES
+from dledger_py.admin.access.secrets import SECRET_BYTES
 from dledger_py.cli.access.command_group import (
     FILE,
     AccessTarget,

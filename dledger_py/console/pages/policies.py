@@ -3,14 +3,15 @@
 Invariant: users cannot remove their own permission to manage users.
 """
 
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable
 from typing import Final
 
 from starlette.responses import Response
 
 from dledger_py.access.policies import ACTIONS, Policies, PolicyRule, parse_acl, parse_resource
 from dledger_py.admin import PolicyEntry, UnknownName
-from dledger_py.admin.access.users import as_acls, policy_type
+from dledger_py.admin.access.policy_changes import PolicyChange, StoredEntries, plan_change
+from dledger_py.admin.access.records import as_acls, policy_type
 from dledger_py.client.errors import ClientError
 from dledger_py.console.checks import Rejected
 from dledger_py.console.page_request import PageRequest
@@ -32,22 +33,22 @@ async def entry_form(ctx: PageRequest) -> Response:
         return form.show(ctx)
     entries = await _entries(ctx, account)
     try:
-        new = _new_entry(ctx, account, entries)
+        change = _planned_entry(ctx, account, entries)
     except (Rejected, ValueError) as error:
         return form.show(ctx, error)
+    (new,) = change.entries
     effects = [f"{_describe(new)}.", "The entry applies from the user's next request."]
     if account.user.super_user:
         effects.append("The entry has no effect while the user is a super user.")
     warnings = [
         f"A resource can have only one entry, so this one is replaced: {_describe(entry)}."
-        for entry in entries
-        if _key(entry) == _key(new) and entry != new
+        for entry in change.replaced
     ]
     return form.preview(
         ctx,
         title=f"Set a policy entry for {new.user}",
         effects=effects,
-        warnings=warnings,
+        warnings=[*warnings, *map(str, change.costs)],
         button="Save entry",
     )
 
@@ -55,7 +56,7 @@ async def entry_form(ctx: PageRequest) -> Response:
 async def set_entry(ctx: PageRequest) -> Response:
     account = await requested_account(ctx)
     try:
-        new = _new_entry(ctx, account, await _entries(ctx, account))
+        (new,) = _planned_entry(ctx, account, await _entries(ctx, account)).entries
         with ctx.audit_change(
             "set_policy_entry",
             subject=new.user,
@@ -71,6 +72,7 @@ async def set_entry(ctx: PageRequest) -> Response:
 async def preview_removal(ctx: PageRequest) -> Response:
     account = await requested_account(ctx)
     old, obstacle = await _removed_entry(ctx, account)
+    change = plan_change(await _entries(ctx, account), removed=[old])
     return confirm(
         ctx,
         title=f"Remove a policy entry of {old.user}",
@@ -78,6 +80,7 @@ async def preview_removal(ctx: PageRequest) -> Response:
             f"This entry is removed: {_describe(old)}.",
             "The user's other entries then decide. A request that matches no entry is rejected.",
         ],
+        warnings=[str(cost) for cost in change.costs],
         obstacle=obstacle,
         button="Remove entry",
         fields=[*account.fields, ("resource", old.resource), ("policy", ctx.text("policy", ""))],
@@ -97,17 +100,17 @@ async def remove(ctx: PageRequest) -> Response:
         entry=_describe(old),
     ):
         await ctx.viewer.admin.revoke(
-            old.user, [old.resource], default=old.default, cluster=account.cluster
+            old.user, [old.resource], default=old.default, cluster=account.cluster, force=True
         )
     return ctx.redirect(account.address, "The entry was removed.")
 
 
-async def _entries(ctx: PageRequest, account: Account) -> list[PolicyEntry]:
-    return list(await ctx.viewer.admin.policies(account.user.name, cluster=account.cluster))
+async def _entries(ctx: PageRequest, account: Account) -> StoredEntries:
+    return await ctx.viewer.admin.policies(account.user.name, cluster=account.cluster)
 
 
-def _new_entry(ctx: PageRequest, account: Account, entries: Sequence[PolicyEntry]) -> PolicyEntry:
-    """Return the submitted entry. **Raises** Rejected or ValueError if it is not acceptable."""
+def _planned_entry(ctx: PageRequest, account: Account, entries: StoredEntries) -> PolicyChange:
+    """Plan the submitted entry. **Raises** Rejected or ValueError if it is not acceptable."""
     resource, sources = parse_resource(ctx.text("resource", "")), ctx.text("sources", "")
     if not ctx.fields.getlist("actions"):
         raise Rejected("Select at least one action.")
@@ -120,20 +123,20 @@ def _new_entry(ctx: PageRequest, account: Account, entries: Sequence[PolicyEntry
         # Empty items are kept and then rejected, because an empty list means every address.
         source_ips=tuple(map(str.strip, sources.split(","))) if sources else (),
     )
-    parse_acl(*as_acls([new]))
-    remaining = [entry for entry in entries if _key(entry) != _key(new)]
-    if _locks_out(ctx, account, new, [*remaining, new]):
+    change = plan_change(entries, [new])
+    remaining = [entry for entry in entries if entry.key != new.key]
+    if _locks_out(ctx, account, new, [*remaining, *change.entries]):
         raise Rejected(_LOCKOUT, 409)
-    return new
+    return change
 
 
 async def _removed_entry(ctx: PageRequest, account: Account) -> tuple[PolicyEntry, str]:
     """Return the entry to remove, and the reason why it must stay, if there is one."""
     entries, key = await _entries(ctx, account), (_is_default(ctx), ctx.text("resource"))
-    old = next((entry for entry in entries if _key(entry) == key), None)
+    old = next((entry for entry in entries if entry.key == key), None)
     if old is None:
         raise UnknownName(f"the user has no entry for “{key[1]}”")
-    remaining = [entry for entry in entries if _key(entry) != key]
+    remaining = [entry for entry in entries if entry.key != key]
     return old, _LOCKOUT if _locks_out(ctx, account, old, remaining) else ""
 
 
@@ -159,10 +162,6 @@ def _locks_out(
 
 def _is_default(ctx: PageRequest) -> bool:
     return ctx.choice("policy", list(_POLICIES)) == "default"
-
-
-def _key(entry: PolicyEntry) -> tuple[bool, str]:
-    return entry.default, entry.resource
 
 
 def _describe(entry: PolicyEntry) -> str:

@@ -11,12 +11,12 @@ import secrets
 from collections.abc import Mapping, Sequence
 from typing import Final
 
-from attrs import frozen
+from attrs import evolve, frozen
 from starlette.responses import Response
 
 from dledger_py.access.users import check_name
 from dledger_py.admin import UnknownName, User
-from dledger_py.admin.access.users import SECRET_BYTES
+from dledger_py.admin.access.secrets import SECRET_BYTES
 from dledger_py.client.errors import ClientError, Indefinite
 from dledger_py.console import summaries
 from dledger_py.console.checks import Rejected
@@ -235,8 +235,8 @@ def _changed_user(ctx: PageRequest, account: Account) -> User:
     for name, choices in (("type", _TYPES), ("status", _STATUSES)):
         if is_edited(ctx, name, values[name]):
             values[name] = ctx.choice(name, list(choices))
-    new = User(
-        name=account.user.name,
+    new = evolve(
+        account.user,
         super_user=values["type"] == "super",
         enabled=values["status"] == "enabled",
     )

@@ -13,9 +13,9 @@ from attrs import evolve, field, frozen
 
 from dledger_py.access.cluster_keys import SERVER_USER
 from dledger_py.access.policies import Policies, PolicyRule, parse_acl
-from dledger_py.access.users import User
+from dledger_py.access.users import User, split_secrets
 from dledger_py.admin.access.plain_acl import PlainAccount
-from dledger_py.admin.access.users import as_acls
+from dledger_py.admin.access.records import as_acls
 from dledger_py.admin.broker_groups.settings import read_settings
 from dledger_py.admin.definitions.broker_group import BrokerGroup
 from dledger_py.admin.requests.requester import decode_response
@@ -179,8 +179,8 @@ class Server:
         if options.keys and admin.user == SERVER_USER:
             table = (await admin.ask(address, GetUserTable())).body
             for stored in msgspec.json.decode(table, type=list[User]):
-                secret = options.keys.decrypt(stored.name, stored.encrypted_secret)
-                secrets[stored.name] = secret.decode() if secret else None
+                own = split_secrets(options.keys.decrypt(stored.name, stored.encrypted_secret))
+                secrets[stored.name] = own[0].decode() if own else None
         body = (await admin.ask(address, ListAcls())).body if self.stores_policies else b""
         acls = decode_response(tuple[AclInfo, ...], body or b"[]", address)
         by_subject = {acl.subject: acl for acl in acls}

@@ -20,7 +20,7 @@ from dledger_py.access.cluster_keys import ClusterKeys
 from dledger_py.access.policies import PolicyRule, parse_acl
 from dledger_py.access.users import TABLE_BYTES_MAX, User, Users, check_name, check_secret
 from dledger_py.admin.access import plain_acl
-from dledger_py.admin.access.users import PolicyEntry, as_acls
+from dledger_py.admin.access.records import PolicyEntry, as_acls
 from dledger_py.migration.errors import MigrationRefused, UnreadableStore
 from dledger_py.migration.metadata.notes import NO_USERS_NOTE, list_names
 from dledger_py.migration.metadata.rocksdb import is_database, open_database

@@ -16,6 +16,16 @@ class UserInfo:
     """Either `Super` or `Normal`."""
     user_status: str | None = None
     """Either `enable` or `disable`."""
+    added_password: str | None = field(default=None, repr=False)
+    """An extension for updates: a second secret. The oldest secret stays valid."""
+    drops_old_password: bool | None = None
+    """An extension for updates: keep only the newest secret."""
+    has_two_secrets: bool | None = None
+    """An extension for responses, which is present only if it is true."""
+    newest_secret_fingerprint: str | None = None
+    """An extension for `GetUser.with_rotation`. It is absent if two secrets cannot be stored."""
+    old_secret_sources: tuple[str, ...] | None = None
+    """An extension for `GetUser.with_rotation`: this member's clients that use the old secret."""
 
 
 @frozen(kw_only=True)
@@ -81,6 +91,8 @@ class GetUser(Request[None]):
 
     code = RequestCode.AUTH_GET_USER
     username: str = ""
+    with_rotation: bool | None = None
+    """An extension that asks for the state of the user's secrets."""
 
 
 @frozen(kw_only=True)

@@ -136,7 +136,8 @@ async def test_the_operator_decides_what_the_times_do_not(tmp_path, monkeypatch)
         assert (1, True) == (result.exit_code, "--from" in result.stderr)
         assert "no broker group 'broker-x'" in (await cluster.repair("--from", "broker-x")).stderr
 
-        assert 0 == (await cluster.repair("--from", B)).exit_code
+        assert "lets monitor use broker-a again" in (await cluster.repair("--from", B)).stderr
+        assert 0 == (await cluster.repair("--from", B, "--force")).exit_code
         assert list((await cluster.state(B)).users) == list((await cluster.state(A)).users)
         assert (await cluster.state(A)).users.get("monitor")
 

@@ -30,7 +30,7 @@ from chaos.sim.nodes.applications.model import (
 from chaos.sim.nodes.clients import Clients, wait_for_level
 from chaos.sim.nodes.members import FIRST_GROUP, SECOND_GROUP, SECOND_GROUP_MEMBER
 from chaos.sim.nodes.mix import Feature
-from dledger_py.admin.access.users import as_acls, entries_for
+from dledger_py.admin.access.records import as_acls, entries_for
 from dledger_py.admin.groups import END_OF_QUEUE_MS
 from dledger_py.broker.state.feature_level import HIGHEST
 from dledger_py.client import ClientError, Refused, ResponseError
@@ -83,7 +83,7 @@ class Administrator:
         """Act at random until the producers stop."""
         mix, interval_s = self.context.mix, self.random.choice(INTERVALS_S)
         harmless = {Feature.RULES: self._change_rule, Feature.QUEUE_CHANGES: self._change_queues}
-        temporary = {Feature.QUOTAS: self._set_quota, Feature.ACCESS_CONTROL: self._suspend_user}
+        temporary = {Feature.QUOTAS: self._set_quota, Feature.ACCESS_CONTROL: self._change_user}
         discarding = {
             Feature.TOPIC_DELETIONS: self._recreate_topic,
             Feature.GROUP_DELETIONS: self._recreate_group,
@@ -233,7 +233,12 @@ class Administrator:
             if body and any(q.throttled_requests for q in decode_body(QuotaList, body).quotas):
                 self.context.exercised.add(Feature.QUOTAS)
 
-    async def _suspend_user(self) -> None:
+    async def _change_user(self) -> None:
+        """Suspend the user briefly, or give it a second secret, which must not affect clients."""
+        if self.random.random() < 0.5:
+            account = encode_body(UserInfo(added_password=self.random.randbytes(20).hex()))
+            await self._request(UpdateUser(username=USER), account, may_refuse=True)
+            return
         for status in ("disable", "enable"):
             account = encode_body(UserInfo(user_status=status))
             await self._request(UpdateUser(username=USER), account, may_refuse=True)
