@@ -36,6 +36,8 @@ from chaos.machines import faults, guide, network
 from chaos.machines import scenario as machines
 from chaos.mixed import release, schedule, situations
 from chaos.mixed import scenario as mixed
+from chaos.secure import machines as systemd_machines
+from chaos.secure import scenario as first_year
 from chaos.sites import network as site_network
 from chaos.sites import scenario as sites
 from chaos.verdict import Verdict, report
@@ -260,6 +262,19 @@ def _add_apache_client_scenarios(
     )
     machines_parser.set_defaults(prepare=_machines)
 
+    year_parser = scenarios.add_parser(
+        "first-year",
+        parents=[_common(1)],
+        help="set up, renew, rotate, replace and restore a secure cluster (needs root and Java)",
+    )
+    year_parser.add_argument(
+        "--clients", nargs="+", choices=("java", "java55", "java49"), default=["java"]
+    )
+    year_parser.add_argument(
+        "--no-build", action="store_true", help="do not rebuild the client programs"
+    )
+    year_parser.set_defaults(prepare=_first_year)
+
     mixed_parser = scenarios.add_parser(
         "mixed",
         parents=[_common(9)],
@@ -415,6 +430,18 @@ def _machines(options: argparse.Namespace) -> tuple[str, Run]:
         network.isolate()
     title = f"three machines with HAProxy and keepalived, each fault {plan.times} times"
     return title, lambda directory, say: machines.run(directory, plan, say=say)
+
+
+def _first_year(options: argparse.Namespace) -> tuple[str, Run]:
+    if (options.nodes, options.times) != (3, 1):
+        sys.exit("chaos: this scenario runs once, with 3 nodes")
+    clients = tuple(dict.fromkeys(options.clients))
+    if not network.is_isolated():
+        systemd_machines.check_host()
+        _build(() if options.no_build else clients)
+        network.isolate()
+    title = "the first year of a cluster from `dledger machine setup`"
+    return title, lambda directory, say: first_year.run(directory.absolute(), clients, say=say)
 
 
 def _sites(options: argparse.Namespace) -> tuple[str, Run]:

@@ -82,6 +82,12 @@ class Load:
                 stream.errors.append(f"{operation} did not resume")
         return not any(stream.errors for stream in self.streams)
 
+    async def wait_delivered(self) -> None:
+        """Wait until the messages that have been acknowledged so far are delivered, or time out."""
+        deadline = trio.current_time() + RECOVERY_TIMEOUT_S
+        for stream in self.streams:
+            await _wait_delivered(stream, len(stream.acknowledged), deadline)
+
 
 @asynccontextmanager
 async def open_load(
@@ -123,9 +129,7 @@ async def open_load(
             await load.wait_recovered()
             yield load
             producers.cancel_scope.cancel()
-        deadline = trio.current_time() + RECOVERY_TIMEOUT_S
-        for stream in streams:
-            await _wait_delivered(stream, len(stream.acknowledged), deadline)
+        await load.wait_delivered()
         consumers.cancel_scope.cancel()
 
 

@@ -1,0 +1,183 @@
+"""Tests of `dledger machine init` and `setup`, on a directory that stands in for a machine.
+
+`make chaos SCENARIO=first-year` runs the same commands with a real systemd.
+"""
+
+import os
+from pathlib import Path
+
+import pytest
+from attrs import field, frozen
+
+from dledger_py.access.cluster_keys import ClusterKeys
+from dledger_py.admin.records import MemberState
+from dledger_py.broker.settings.config import BrokerConfig
+from dledger_py.cli.machine import setup
+from dledger_py.cli.machine.placement import place
+from dledger_py.cli.machine.system import HostPaths, System
+from dledger_py.cli.main import main
+from dledger_py.namesrv.config import NamesrvConfig
+from dledger_py.runtime.settings import load
+
+MACHINES = ("127.0.0.1", "192.0.2.2", "192.0.2.3")
+
+
+@frozen
+class RecordingSystem(System):
+    commands: list = field(factory=list)
+
+    def check_suitable(self):
+        pass
+
+    def create_account(self):
+        pass
+
+    def owner(self):
+        return os.getuid(), os.getgid()
+
+    def is_active(self, service):
+        return bool(self.commands)
+
+    def accepts_connections(self, host, port):
+        return True
+
+    def run(self, *command):
+        self.commands.append(command)
+
+
+@pytest.fixture
+def system(tmp_path, monkeypatch):
+    system = RecordingSystem(HostPaths(tmp_path / "root"), Path("/srv/my env/dledger"))
+    monkeypatch.setattr(setup, "SYSTEM", system)
+    monkeypatch.setattr(setup, "_ask_cluster", lambda config, secret_file: None)
+    monkeypatch.setenv("XDG_CONFIG_HOME", str(tmp_path / "config"))
+    monkeypatch.chdir(tmp_path)
+    assert machine("init", *MACHINES) == 0
+    return system
+
+
+def machine(*arguments):
+    with pytest.raises(SystemExit) as end:
+        main(["machine", *arguments])
+    return end.value.code or 0
+
+
+def add_data(system):
+    (system.paths.state / "broker").mkdir()
+    (system.paths.state / "broker/hard-state").touch()
+
+
+def test_both_servers_are_protected_from_their_first_start(system):
+    assert machine("setup", "cluster.secret") == 0
+
+    paths = system.paths
+    broker = load(BrokerConfig, paths.broker_settings)
+    for config in (broker, load(NamesrvConfig, paths.name_server_settings)):
+        assert (config.access.mode, config.tls.mode) == ("enforcing", "enforcing")
+        assert config.access.key_file == str(paths.secret_file)
+    assert broker.ledger.tls is not None
+    assert (broker.node, broker.ledger.join) == ("n0", False)
+    assert list(broker.members.values()) == [f"{host}:10911" for host in MACHINES]
+    assert ClusterKeys.read(paths.secret_file) == ClusterKeys.read(Path("cluster.secret"))
+    assert [path.stat().st_mode & 0o777 for path in (paths.state, paths.backups)] == [0o700] * 2
+    assert "dledger-backup.timer" in system.commands[-1]
+    for unit in paths.units.glob("*.service"):
+        assert "ExecStart='/srv/my env/dledger' " in unit.read_text()
+        assert "NoNewPrivileges=yes" in unit.read_text()
+
+
+def test_a_repeated_setup_keeps_edits_and_restarts_only_after_a_change(system):
+    machine("setup", "cluster.secret")
+    add_data(system)
+    file = system.paths.broker_settings
+    file.write_text(edited := f"retention_hours = 5  # my reason\n{file.read_text()}")
+
+    assert machine("setup", "cluster.secret") == 0
+    assert (file.read_text(), system.commands[-1][1]) == (edited, "start")
+
+    changes = ("tls.plain_text_from=10.0.1.0/24", "anonymous_routes=true", "group_count=2")
+    assert machine("setup", "cluster.secret", *(f"--set={change}" for change in changes)) == 0
+    assert system.commands[-1][1] == "restart"
+    assert "retention_hours = 5  # my reason" in file.read_text()
+    broker, name_server = load(BrokerConfig, file), load(NamesrvConfig, file.with_stem("namesrv"))
+    assert broker.tls.plain_text_from == name_server.tls.plain_text_from == ("10.0.1.0/24",)
+    assert (broker.group_count, name_server.anonymous_routes) == (2, True)
+
+
+@pytest.mark.parametrize(
+    ("arguments", "error"),
+    [
+        ("init mq1 mq2 mq3", "cluster.secret already exists"),
+        ("init --out other mq1 mq2", "two machines stop working"),
+        ("init --out other mq1 mq2 MQ1", "only once"),
+        ("init --out other mq1,mq2,mq3", "not a host name"),
+        ("init --out other mq1:10911", "without a port"),
+        ("setup cluster.secret --set retention_hour=1", "retention_hours"),
+        ("setup cluster.secret --host 192.0.2.4 --restore .", "add this machine afterwards"),
+        ("setup elsewhere.secret", "with --host"),
+        ("setup only.key", "only a key file"),
+    ],
+)
+def test_bad_input_changes_nothing(system, capsys, arguments, error):
+    ClusterKeys.create(Path("only.key"))
+    ClusterKeys.create(Path("elsewhere.secret"), ["192.0.2.1"])
+
+    assert machine(*arguments.split()) != 0
+    assert error in capsys.readouterr().err
+    assert not system.paths.root.exists()
+    assert not Path("other").exists()
+
+
+def test_another_secret_file_does_not_replace_the_one_in_use(system, capsys):
+    machine("setup", "cluster.secret")
+    machine("init", "--out", "other.secret", *MACHINES)
+
+    assert machine("setup", "other.secret") == 1
+    assert "differs from this machine's" in capsys.readouterr().err
+    assert ClusterKeys.read(system.paths.secret_file) == ClusterKeys.read(Path("cluster.secret"))
+
+
+def test_settings_that_were_written_by_hand_are_left_alone(system, capsys):
+    system.write(system.paths.broker_settings, 'node = "n1"\n')
+
+    assert machine("setup", "cluster.secret") == 1
+    assert "was not written by this command" in capsys.readouterr().err
+    assert system.paths.broker_settings.read_text() == 'node = "n1"\n'
+
+
+def cluster(hosts, *, with_data):
+    """Return what a follower reports of a group whose members are at `hosts`."""
+    runtime = {
+        "raftMembership": ",".join(f"{node}:voter" for node in hosts),
+        "raftClientAddresses": ",".join(f"{node}={host}:10911" for node, host in hosts.items()),
+        "raftDirectoryIds": ",".join(f"{node}={int(node in with_data)}" for node in hosts),
+    }
+    return [MemberState(cluster="", broker_name="a", broker_id=1, address="", runtime=runtime)]
+
+
+FOUNDERS = {"n0": "mq1", "n1": "mq2", "n2": "mq3"}
+MOVED = {"n5": "mq9", "n1": "mq2", "n2": "mq3"}
+
+
+@pytest.mark.parametrize(
+    ("host", "members", "expected"),
+    [
+        ("mq1", [], ("n0", False, False)),
+        ("mq2", cluster(FOUNDERS, with_data=()), ("n1", False, False)),
+        ("mq3", cluster(FOUNDERS, with_data=("n0", "n1")), ("n2", False, False)),
+        ("mq3", cluster(FOUNDERS, with_data=FOUNDERS), ("n2", True, True)),
+        ("mq4", [], ("n3", True, False)),
+        ("mq9", cluster(FOUNDERS, with_data=FOUNDERS), ("n4", True, False)),
+        ("mq9", cluster(MOVED, with_data=MOVED), ("n5", True, True)),
+        ("mq1", cluster(MOVED, with_data=MOVED), ("n6", True, False)),
+    ],
+)
+def test_a_machine_founds_the_cluster_only_if_it_has_never_had_data(host, members, expected):
+    placement = place(host, ("mq1", "mq2", "mq3", "mq4"), members)
+
+    assert (placement.node, placement.joins, placement.is_rebuilt) == expected
+
+
+def test_a_new_machine_cannot_take_the_name_of_another():
+    with pytest.raises(ValueError, match="already has a node n1"):
+        place("mq9", tuple(FOUNDERS.values()), cluster(FOUNDERS, with_data=FOUNDERS), "n1")
