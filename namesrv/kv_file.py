@@ -10,7 +10,7 @@ from dledger_py.actors import FailStop
 from dledger_py.namesrv.kv import EntryRefused, KvTable
 from dledger_py.readers.text_files import read_text
 from dledger_py.storage import DirectoryInUse, RealFiles
-from dledger_py.storage.files import replace_file
+from dledger_py.storage.files import make_private, replace_file
 
 FILE_NAME = "kvConfig.json"
 """The same file name as in RocketMQ, so that an existing file can be copied."""
@@ -39,7 +39,9 @@ class KvFile:
         **Raises** FailStop if the directory is in use, or cannot be created or written to.
         """
         try:
-            self.directory.mkdir(parents=True, exist_ok=True)
+            RealFiles().make_directory(str(self.directory))
+            for name in (FILE_NAME, LOCK_NAME):
+                make_private(self.directory / name)
             lock = RealFiles().lock(str(self.directory / LOCK_NAME))
         except (OSError, DirectoryInUse) as error:
             raise FailStop(f"cannot use data directory {self.directory}: {error}") from error

@@ -8,6 +8,7 @@ from dledger_py.broker.environment import Environment
 from dledger_py.broker.node import Node, live
 from dledger_py.broker.settings.config import BrokerConfig
 from dledger_py.broker.settings.group_identity import check_initial_members, record_initial_members
+from dledger_py.broker.waiting.member_files import prepare_directory
 from dledger_py.client.environment import ClientEnvironment
 from dledger_py.embedded.errors import ClusterError
 from dledger_py.embedded.host import EmbeddedHost
@@ -44,8 +45,10 @@ class Member:
         self._scope = trio.CancelScope()
         self._run_lock = trio.Lock()
         try:
-            config.data_dir.mkdir(parents=True, exist_ok=True)
-            if not self._in_memory:
+            if self._in_memory:
+                config.data_dir.mkdir(parents=True, exist_ok=True)  # Its parent is private.
+            else:
+                prepare_directory(config.data_dir)
                 check_initial_members(config)
                 record_initial_members(config)
         except (OSError, FailStop) as error:

@@ -8,6 +8,8 @@ Every implementation follows these rules:
   caller must stop rather than retry.
 - Data is durable only after `fdatasync` or `fsync` on the file, or after `pwrite_durably`.
 - A file name is durable only after `fsync_directory` on its directory.
+
+Only its owner can access a file or directory that `RealFiles` creates, whatever the umask.
 """
 
 from __future__ import annotations
@@ -17,11 +19,21 @@ import fcntl
 import os
 import shutil
 import socket
+import stat
 import threading
 from contextlib import closing
-from typing import NamedTuple, Protocol
+from pathlib import Path
+from typing import Final, NamedTuple, Protocol
+
+import structlog
 
 from dledger_py.runtime import system
+
+log = structlog.get_logger()
+
+FILE_MODE: Final = 0o600
+DIRECTORY_MODE: Final = 0o700
+_PARENT_MODE: Final = 0o755  # A missing parent may later be shared with other users' directories.
 
 _DIRECTORY_LOCK = threading.RLock()
 """Keeps a thread from creating or using a directory while another thread is creating it."""
@@ -150,6 +162,21 @@ def replace_file(files: FileSystem, directory: str, name: str, content: bytes) -
     files.fsync_directory(directory)
 
 
+def make_private(path: Path) -> None:
+    """Remove the permissions of the group and of others from a file or directory, if it exists.
+
+    A failure is only logged, because some file systems and all other users' files refuse a change.
+    """
+    try:
+        mode = stat.S_IMODE(path.stat().st_mode)
+        if mode & 0o077:
+            path.chmod(mode & ~0o077)
+    except FileNotFoundError:
+        pass
+    except OSError as error:
+        log.warning("storage.not_private", path=str(path), reason=error.strerror)
+
+
 class RealFiles:
     """The `FileSystem` implementation that uses the operating system."""
 
@@ -168,13 +195,13 @@ class RealFiles:
     def list(self, directory: str) -> list[str]:
         return sorted(os.listdir(directory))
 
-    def make_directory(self, directory: str) -> None:
+    def make_directory(self, directory: str, mode: int = DIRECTORY_MODE) -> None:
         with _DIRECTORY_LOCK:
             if os.path.isdir(directory):
                 return
             parent = os.path.dirname(directory.rstrip("/")) or "."
-            self.make_directory(parent)
-            os.makedirs(directory, exist_ok=True)  # Another group's process may have created it.
+            self.make_directory(parent, _PARENT_MODE)
+            os.makedirs(directory, mode, exist_ok=True)  # Another group's process may be faster.
             self.fsync_directory(parent)
 
     def fsync_directory(self, directory: str) -> None:
@@ -195,7 +222,7 @@ class RealFiles:
         return os.stat(path).st_ino
 
     def lock(self, path: str) -> RealLock:
-        fd = os.open(path, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o644)
+        fd = os.open(path, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, FILE_MODE)
         try:
             # Unlike a lockf lock, a flock lock belongs to the open file, so a second attempt in the
             # same process also fails. The kernel releases the lock when the process dies.
@@ -215,7 +242,7 @@ class RealFile:
 
     def __init__(self, path: str, flags: int) -> None:
         self.path = path
-        self._fd = os.open(path, flags | os.O_CLOEXEC, 0o644)
+        self._fd = os.open(path, flags | os.O_CLOEXEC, FILE_MODE)
         self._synchronous: RealFile | None = None
 
     def pread(self, size: int, offset: int) -> bytes:
