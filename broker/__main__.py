@@ -14,6 +14,7 @@ from dledger_py.broker.settings.config import BrokerConfig
 from dledger_py.broker.settings.group_count import describe_groups
 from dledger_py.broker.settings.group_directories import check_group_count
 from dledger_py.broker.settings.group_identity import WrongSettings
+from dledger_py.broker.settings.start_checks import check_exposure
 from dledger_py.runtime import process
 from dledger_py.runtime.program import run_server
 from dledger_py.runtime.supervisor import supervise
@@ -28,6 +29,7 @@ def main(arguments: Sequence[str] | None = None) -> int:
         serve,
         arguments,
         broker_conf(os.environ),
+        check=check_exposure,
         describe=describe_groups,
         run=_run_groups,
     )

@@ -6,17 +6,32 @@ from collections.abc import Sequence
 import dledger_py.runtime.import_tuning  # noqa: F401 (comes first)
 
 # isort: split
+from dledger_py.access.exposure import check_server
 from dledger_py.namesrv.apache_settings import NAMESRV_CONF
 from dledger_py.namesrv.app import serve
 from dledger_py.namesrv.config import NamesrvConfig
+from dledger_py.runtime.port_checks import ListenAddress
 from dledger_py.runtime.program import run_server
+from dledger_py.runtime.settings import LoadedSettings
 
 
 def main(arguments: Sequence[str] | None = None) -> int:
     """Run a name server until SIGTERM or SIGINT, and return the exit code."""
     return run_server(
-        "namesrv", "A RocketMQ name server.", NamesrvConfig, serve, arguments, NAMESRV_CONF
+        "namesrv",
+        "A RocketMQ name server.",
+        NamesrvConfig,
+        serve,
+        arguments,
+        NAMESRV_CONF,
+        check=_check_exposure,
     )
+
+
+def _check_exposure(loaded: LoadedSettings[NamesrvConfig]) -> None:
+    host, port = loaded.config.listen_address
+    listen = ListenAddress(setting="listen", host=host, port=port)
+    check_server(loaded, [listen, *loaded.config.metrics.configured_addresses()])
 
 
 if __name__ == "__main__":

@@ -14,6 +14,7 @@ from typing import Final
 from dledger_py.namesrv.kv_file import FILE_NAME
 from dledger_py.runtime.interfaces import any_address, own_address
 from dledger_py.runtime.property_settings import (
+    OWN_KEYS,
     KeyMapping,
     Properties,
     PropertyFormat,
@@ -26,6 +27,7 @@ from dledger_py.runtime.property_settings import (
 LISTEN_PORT: Final = 9876
 
 KEY_MAPPINGS: Final[Mapping[str, KeyMapping]] = {
+    **OWN_KEYS,
     "scanNotActiveBrokerInterval": KeyMapping("expiry_scan_ms", number),
     "supportActingMaster": KeyMapping("policy.support_acting_master", flag),
     "deleteTopicWithBrokerRegistration": KeyMapping(

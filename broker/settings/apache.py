@@ -24,6 +24,7 @@ from dledger_py.broker.settings.rules import RANGES
 from dledger_py.runtime.addresses import is_ip
 from dledger_py.runtime.interfaces import any_address, own_address
 from dledger_py.runtime.property_settings import (
+    OWN_KEYS,
     KeyMapping,
     Properties,
     PropertyFormat,
@@ -66,6 +67,7 @@ def _numeric(setting: str) -> KeyMapping:
 
 
 KEY_MAPPINGS: Final[Mapping[str, KeyMapping]] = {
+    **OWN_KEYS,
     "brokerClusterName": KeyMapping("cluster_name"),
     "flushDiskType": KeyMapping("flush", _parse_flush_mode),
     "autoCreateTopicEnable": KeyMapping("auto_create_topics", flag),
@@ -266,6 +268,8 @@ def _combine(
     _reject_unsupported(properties)
     for key in ("aclEnable", "authenticationEnabled", "authorizationEnabled"):
         if properties.read(key, flag, False):
+            if (mode := properties.text("access.mode", "enforcing")) != "enforcing":
+                raise ValueError(f"{key} = true contradicts access.mode = {mode}; remove one")
             properties.set_value("access.mode", "enforcing", key)
     roles = [key for key in ("brokerId", "brokerRole") if key in properties.entries]
     if roles:

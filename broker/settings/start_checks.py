@@ -16,6 +16,7 @@ from pathlib import Path
 import structlog
 import trio
 
+from dledger_py.access.exposure import check_server
 from dledger_py.actors import FailStop
 from dledger_py.archive.s3_store import open_bucket
 from dledger_py.broker.settings.config import BrokerConfig
@@ -24,7 +25,7 @@ from dledger_py.broker.settings.membership import normalise_host
 from dledger_py.ledger.config import split_address
 from dledger_py.monitoring.endpoint import open_name_waiter
 from dledger_py.proxy.config import DEFAULT_PORT
-from dledger_py.runtime.addresses import is_ip, join_address, resolve_advertised_address
+from dledger_py.runtime.addresses import is_ip, resolve_advertised_address
 from dledger_py.runtime.certificates import is_host_mismatch
 from dledger_py.runtime.owner_lookup import lock_owner
 from dledger_py.runtime.port_checks import (
@@ -34,10 +35,23 @@ from dledger_py.runtime.port_checks import (
     is_local_host,
     is_loopback,
 )
+from dledger_py.runtime.settings import LoadedSettings
 from dledger_py.storage import DirectoryInUse, RealFiles
 from dledger_py.storage.recovery import LOCK_NAME
 
 log = structlog.get_logger()
+
+
+def check_exposure(loaded: LoadedSettings[BrokerConfig]) -> None:
+    """Apply `check_server` to every address of every broker group of this machine."""
+    config = loaded.config
+    stable_addresses = [
+        _address_in("stable_address", group.stable_address)
+        for group in config.by_group()
+        if group.stable_address
+    ]
+    metrics_addresses = config.metrics.configured_addresses()
+    check_server(loaded, [*_listen_addresses(config), *stable_addresses, *metrics_addresses])
 
 
 async def wait_for_names(config: BrokerConfig) -> None:
@@ -69,13 +83,12 @@ def check_start(config: BrokerConfig) -> None:
     except CannotListen as error:
         advice = f"; {_NAT_ADVICE}" if error.absent else ""
         raise FailStop(f"{config.node} {error}{advice}") from error
-    _report_open_peer_port(config)
     try:
         open_bucket(config.archive, cluster=config.cluster_id, group=config.broker_name)
     except ValueError as error:
         raise WrongSettings(str(error)) from error
+    config.access.read_keys()
     for group in groups:
-        config.access.check_start(*group.listen_addresses()[0])
         _check_directory(group.data_dir)
         check_initial_members(group)
         _warn_if_loopback_advertised(group)
@@ -157,19 +170,6 @@ def _grpc_addresses(config: BrokerConfig) -> Iterator[ListenAddress]:
     """
     if config.grpc.enabled and config.grpc.listen:
         yield _address_in("grpc.listen", config.grpc.listen)
-
-
-def _report_open_peer_port(config: BrokerConfig) -> None:
-    if not config.access.enforces or config.ledger.tls is not None:
-        return
-    for port in _peer_addresses(config):
-        if not is_loopback(port.host):
-            log.warning(
-                "access.peer_port_unprotected",
-                listen=join_address(port.host, port.port),
-                reason="any process that can reach this port can impersonate a member and read "
-                "the log; set ledger.tls_certificate (docs/guide/operations/tls.md)",
-            )
 
 
 def _check_node(config: BrokerConfig) -> None:

@@ -209,7 +209,7 @@ class Machines:
 
 
 def _behind_balancers(server: str) -> Settings:
-    settings: Settings = {"proxy_protocol_from": [BALANCER_NETWORK]}
+    settings: Settings = {"access.mode": "disabled", "proxy_protocol_from": [BALANCER_NETWORK]}
     if server == "namesrv":
         return settings | {"metrics.listen": "0.0.0.0:5558"}
     stable_address = f"{guide.VIRTUAL_ADDRESS}:{guide.STABLE_PORT}"

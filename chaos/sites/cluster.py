@@ -122,6 +122,7 @@ class TwoSites:
             (site,) = (site for site in SITES if NAME_SERVERS[site] == name)
             program, port, settings = "namesrv", NAMESRV_PORT, {}
         settings |= {"listen": f"0.0.0.0:{port}", "data_dir": str(self.directory.absolute() / name)}
+        settings.setdefault("access.mode", "disabled")
         descriptors = []
         if "stable_address" in settings:
             if site not in self._listeners:

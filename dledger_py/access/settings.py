@@ -1,15 +1,14 @@
 """The `[access]` table in the settings of a broker or name server."""
 
 from pathlib import Path
+from typing import Final
 
-import structlog
 from attrs import frozen
 
 from dledger_py.access.cluster_keys import ClusterKeys
-from dledger_py.runtime.port_checks import is_loopback
 from dledger_py.runtime.settings import SettingsError, setting
 
-log = structlog.get_logger()
+MODES: Final = ("disabled", "permissive", "enforcing")
 
 
 @frozen(kw_only=True)
@@ -19,14 +18,15 @@ class AccessSettings:
     mode: str = setting(
         "disabled",
         doc="disabled, permissive (serve all requests and log those that would be rejected) or "
-        "enforcing (reject them)",
+        "enforcing (reject them); a server listens beyond loopback only if this is written",
+        must_be_written=True,
     )
     key_file: str = setting(
         "", doc="file with the key that all servers share; create it with `dledger access keygen`"
     )
 
     def __attrs_post_init__(self) -> None:
-        if self.mode not in {"disabled", "permissive", "enforcing"}:
+        if self.mode not in MODES:
             raise ValueError(
                 f"access.mode = {self.mode!r}: expected 'disabled', 'permissive' or 'enforcing'"
             )
@@ -51,17 +51,6 @@ class AccessSettings:
         except ValueError as error:
             raise SettingsError(f"access.key_file: {error}") from error
 
-    def check_start(self, host: str, port: int) -> None:
-        """Validate the key file, and warn if an unprotected server is reachable by other machines.
-
-        **Blocks** on file I/O and DNS lookups. **Raises** SettingsError if the key file is
-        unusable.
-        """
+    def check_start(self, _host: str, _port: int) -> None:
+        """Validate the key file. **Blocks** on file I/O. **Raises** SettingsError."""
         self.read_keys()
-        if not self.enforces and not is_loopback(host):
-            log.warning(
-                "access.not_enforced",
-                listen=f"{host}:{port}",
-                reason="every client that reaches this port may read, write and delete everything;"
-                " see docs/guide/operations/access-control.md",
-            )

@@ -127,13 +127,18 @@ REQUEST_TIMEOUT_S: Final = 60
 
 @asynccontextmanager
 async def open_app(
-    name_servers: str, tls: Tls, host_names: Sequence[str], *, read_only: bool = False
+    name_servers: str,
+    tls: Tls,
+    host_names: Sequence[str],
+    *,
+    read_only: bool = False,
+    requires_sign_in: bool = False,
 ) -> AsyncIterator[Starlette]:
     """Yield the ASGI application, and run its connection and sampling tasks in the background."""
     templates = await trio.to_thread.run_sync(assets.load_templates)
     async with trio.open_nursery() as nursery:
         dispatcher = _Dispatcher(
-            LoginSessions(nursery, name_servers, find_context(tls)),
+            LoginSessions(nursery, name_servers, find_context(tls), are_required=requires_sign_in),
             templates,
             frozenset(name.lower() for name in host_names),
             trio.CapacityLimiter(CONCURRENT_PAGES_MAX),
@@ -194,6 +199,8 @@ class _Dispatcher:
             return errors.explain(ctx, Rejected("See the console's log for details.", 500))
 
     async def _open(self, page: Page, ctx: PageRequest) -> Response:
+        if self.sessions.are_required and ctx.viewer.user is None and page not in _PUBLIC:
+            return errors.ask_to_sign_in(ctx)
         if ctx.request.method == "POST":
             ctx.fields = await read_form(ctx.request, self.sessions.token_of(ctx.cookie))
         if self.is_read_only and page not in _PUBLIC and ctx.request.scope["path"] in FORMS:

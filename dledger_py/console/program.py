@@ -10,6 +10,8 @@ import structlog
 import trio
 from attrs import frozen
 
+from dledger_py.access.exposure import MODE, MODE_VARIABLE, require_loopback
+from dledger_py.access.settings import MODES
 from dledger_py.client.transport.routes import parse_name_servers
 from dledger_py.client.transport.tls import find_context
 from dledger_py.console.server import load, serve
@@ -25,6 +27,7 @@ from dledger_py.runtime.port_checks import (
     is_loopback,
     listen_at,
 )
+from dledger_py.runtime.settings import SettingsError, settings_in_environment
 
 log = structlog.get_logger()
 
@@ -53,6 +56,11 @@ def run(
     except ValueError as error:
         print(f"dledger: {error}", file=sys.stderr)
         return 2
+    try:
+        requires_sign_in = _read_access_mode(listen_address) == "enforcing"
+    except SettingsError as error:
+        print(f"dledger: {error}", file=sys.stderr)
+        return error.exit_code
     process.raise_file_limit()
 
     async def main() -> None:
@@ -79,6 +87,7 @@ def run(
                 host_names=(host, *host_names),
                 https=context,
                 read_only=read_only,
+                requires_sign_in=requires_sign_in,
             )
             raise _ConsoleFailure("the console failed; see its log for details")
 
@@ -95,6 +104,20 @@ class _ConsoleFailure(Exception):
 class _Https:
     context: ssl.SSLContext
     expires: Expiry | None
+
+
+def _read_access_mode(listen_address: ListenAddress) -> str:
+    """Return `access.mode`. **Raises** SettingsError if it is invalid, or needed but missing."""
+    mode = settings_in_environment(MODE).get(MODE)
+    if mode is None:
+        require_loopback(
+            [listen_address],
+            to_enforce=f"set {MODE_VARIABLE}=enforcing, and enforce access control in the cluster",
+            to_disable=f"set {MODE_VARIABLE}=disabled",
+        )
+    elif mode not in MODES:
+        raise SettingsError(f"{MODE_VARIABLE} = {mode!r}: expected one of {', '.join(MODES)}")
+    return mode or "disabled"
 
 
 def _parse_listen(listen: str) -> ListenAddress:

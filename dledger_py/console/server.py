@@ -35,12 +35,14 @@ async def serve(
     host_names: Sequence[str] = (),
     https: "Callable[[], ssl.SSLContext] | None" = None,
     read_only: bool = False,
+    requires_sign_in: bool = False,
 ) -> None:
     """Serve until cancelled, and then close *listener*. Failures are logged, not raised.
 
     *tls* applies to connections to the cluster. *https* returns the TLS context for each new
     browser connection. Browsers may address the console as `localhost`, by IP address, or by one of
-    *host_names*. A *read_only* console neither offers nor accepts any change.
+    *host_names*. A *read_only* console neither offers nor accepts any change. One that
+    *requires_sign_in* shows nothing to a guest, even if the cluster would.
     """
     with listener:
         listener.setblocking(False)
@@ -50,7 +52,13 @@ async def serve(
             from dledger_py.console.app import open_app
             from dledger_py.console.web_server import serve_app
 
-            async with open_app(name_servers, tls, host_names, read_only=read_only) as app:
+            async with open_app(
+                name_servers,
+                tls,
+                host_names,
+                read_only=read_only,
+                requires_sign_in=requires_sign_in,
+            ) as app:
                 await serve_app(app, listener, https)
         except Exception:
             log.exception("console.failed")

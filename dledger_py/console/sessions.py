@@ -24,7 +24,16 @@ def new_cookie() -> str:
 class LoginSessions:
     """Maps browser cookies to viewers. Browsers without a session share the anonymous viewer."""
 
-    def __init__(self, nursery: trio.Nursery, name_servers: str, tls: ssl.SSLContext | None):
+    def __init__(
+        self,
+        nursery: trio.Nursery,
+        name_servers: str,
+        tls: ssl.SSLContext | None,
+        *,
+        are_required: bool = False,
+    ):
+        self.are_required = are_required
+        """Whether a browser without a session may only sign in."""
         self._nursery, self._name_servers, self._tls = nursery, name_servers, tls
         self._key = secrets.token_bytes()
         self._signed_in: dict[str, tuple[Viewer, float]] = {}

@@ -93,8 +93,7 @@ async def _serve_http_ports(cluster: Cluster, options: Options, arguments: Argum
     tls = config.tls.mode == "enforcing" and (config.tls.ca or True)
     host, local_host = (LOOPBACK,) * 2 if is_protected else (options.host, options.local_host)
     control_host = arguments.control_host or LOOPBACK
-    is_control_exposed = not is_loopback(control_host)
-    if is_protected and is_control_exposed:
+    if is_protected and not is_loopback(control_host):
         raise SettingsError(
             f"--control-host {control_host} would bypass access control and TLS, because the "
             "control port has neither; use a loopback address"
@@ -121,8 +120,6 @@ async def _serve_http_ports(cluster: Cluster, options: Options, arguments: Argum
             external_address=_external_address(
                 options, arguments.advertise, config.listen_address[1]
             ),
-            is_unprotected=not config.access.enforces,
-            is_control_exposed=is_control_exposed,
         )
         process.freeze_heap()
         gc.enable()
@@ -171,8 +168,6 @@ class Report:
     control: str
     external_address: str | None
     """The name server address for other machines, or None if only local clients can connect."""
-    is_unprotected: bool
-    is_control_exposed: bool
 
     def as_json(self) -> str:
         names = ("namesrv", "brokers", "grpc", "console", "metrics", "control")
@@ -196,8 +191,4 @@ class Report:
             "",
             _CONNECT.format(program=self.arguments.program, namesrv=self.namesrv, grpc=self.grpc),
         ]
-        if self.is_control_exposed or (self.external_address and self.is_unprotected):
-            lines.append(
-                "Warning: any machine that can reach these ports can read and change all data."
-            )
         return "\n".join([*lines, "Press Ctrl-C to stop."])

@@ -7,9 +7,11 @@ from typing import Final
 import structlog
 from attrs import frozen
 
+from dledger_py.access.exposure import KEY_FILE, MODE, MODE_VARIABLE, require_loopback
 from dledger_py.embedded import Options
-from dledger_py.embedded.options import NODE_COUNTS
+from dledger_py.embedded.options import LOOPBACK, NODE_COUNTS
 from dledger_py.runtime.port_checks import CannotListen, ListenAddress, listen_at
+from dledger_py.runtime.settings import settings_in_environment
 
 log = structlog.get_logger()
 
@@ -50,6 +52,13 @@ class Arguments:
                 raise ValueError(
                     f"setting {name} is not supported by `dledger dev`; use --metrics-port"
                 )
+        settings = {**settings_in_environment(MODE, KEY_FILE), **self.settings}
+        if MODE not in settings:
+            hosts = {"--host": self.host, "--control-host": self.control_host or LOOPBACK}
+            require_loopback(
+                (ListenAddress(setting=name, host=host, port=0) for name, host in hosts.items()),
+                to_disable=f"add --set {MODE}=disabled, or set {MODE_VARIABLE}=disabled",
+            )
         member_count = len(list(self.data.glob("n[0-9]/hard-state"))) if self.data else 0
         if member_count in NODE_COUNTS and member_count != self.nodes:
             raise ValueError(
@@ -64,7 +73,7 @@ class Arguments:
             nodes=self.nodes,
             follows_machine_clock=True,
             data_dir=self.data,
-            settings=self.settings,
+            settings=settings,
             namesrv_settings={"loopback_brokers_as": self.advertise or "auto"},
             host=self.host,
             namesrv_port=self.port,

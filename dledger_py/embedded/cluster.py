@@ -11,6 +11,7 @@ import structlog
 import trio
 from attrs import evolve
 
+from dledger_py.access.exposure import MODE, require_loopback
 from dledger_py.client.telemetry.probes import WATCHES
 from dledger_py.embedded.clock import Clock
 from dledger_py.embedded.errors import ClusterError
@@ -24,7 +25,7 @@ from dledger_py.embedded.virtual_time import ClockOffset
 from dledger_py.namesrv.app import NameServer
 from dledger_py.proxy import app
 from dledger_py.runtime.addresses import join_address
-from dledger_py.runtime.port_checks import CannotListen
+from dledger_py.runtime.port_checks import CannotListen, ListenAddress
 
 NAME_SERVER: Final = "name server"
 PROXY: Final = "gRPC"
@@ -152,6 +153,12 @@ async def open_cluster(options: Options | None = None) -> AsyncIterator[Cluster]
     is unusable. If a member fails, the block is cancelled and ClusterError is raised.
     """
     options = options or Options()
+    if MODE not in options.settings:
+        require_loopback(
+            [ListenAddress(setting="host", host=options.host, port=0)],
+            to_enforce=f'add "{MODE}": "enforcing" and "access.key_file" to the settings',
+            to_disable=f'add "{MODE}": "disabled" to the settings',
+        )
     with ExitStack() as stack:
         if not structlog.is_configured():
             stack.enter_context(diverted_logs())

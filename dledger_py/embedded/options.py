@@ -50,7 +50,7 @@ class Options:
     namesrv_settings: Mapping[str, object] = field(factory=dict)
     """Name server settings. `access.*` and `tls.*` are inherited from `settings`."""
     host: str = LOOPBACK
-    """The host on which the servers listen for clients."""
+    """The host on which the servers listen for clients. Beyond loopback, it needs `access.mode`."""
     advertise: str | None = None
     """The host to publish in routes. It defaults to `host`, or to 127.0.0.1 if `host` is a wildcard
     address.

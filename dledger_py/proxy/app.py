@@ -77,11 +77,11 @@ async def serve_in_broker(
 def open_port(config: ProxyConfig, setting: str) -> socket.socket:
     """Open the proxy's listening socket. This function blocks on DNS and on the disk.
 
-    **Raises** CannotListen if the address is unavailable, and SettingsError if the access settings
-    do not allow listening on that address.
+    **Raises** CannotListen if the address is unavailable, and SettingsError if the key file is
+    unusable.
     """
     host, port = config.listen_address
-    config.access.check_start(host, port)
+    config.access.read_keys()
     listener = listen_at(ListenAddress(setting=setting, host=host, port=port))
     log.info("proxy.started", address=_address_of(listener))
     return listener

@@ -39,13 +39,15 @@ def run_server(
     arguments: Sequence[str] | None = None,
     other_format: PropertyFormat | None = None,
     *,
+    check: Callable[[settings.LoadedSettings[ConfigT]], None] = lambda _loaded: None,
     describe: Callable[[ConfigT], Iterable[str]] = lambda _config: (),
     run: Callable[[Callable[[ConfigT], Awaitable[None]], ConfigT], int] = process.run,
 ) -> int:
     """Run `NAME [--config F] [--set key=value]… [--print-config]` and return the exit code.
 
-    The configuration file is in TOML or in `other_format`. `describe` yields comments for
-    `--print-config`, and `run` runs `serve` with the settings.
+    The configuration file is in TOML or in `other_format`. `check` raises ValueError if the server
+    must not start. `describe` yields comments for `--print-config`, and `run` runs `serve` with the
+    settings.
     """
     write_utf8()
     parser = argparse.ArgumentParser(prog=name, description=description)
@@ -69,6 +71,7 @@ def run_server(
             for line in describe(loaded_settings.config):
                 print(f"# {line}")
             return 0
+        check(loaded_settings)
         logs.configure(level=loaded_settings.config.log_level)
     except ValueError as error:
         print(f"{name}: {error}", file=sys.stderr)
@@ -84,4 +87,5 @@ def run_server(
     for note in loaded_settings.notes:
         log.warning("settings.noted", reason=note)
     process.raise_file_limit()
+    os.umask(0o077)  # All that a server writes is private, including its indexes.
     return run(serve, loaded_settings.config)

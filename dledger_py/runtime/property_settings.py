@@ -46,6 +46,10 @@ class KeyMapping:
     """
 
 
+OWN_KEYS: Final = {name: KeyMapping(name) for name in ("access.mode", "access.key_file")}
+"""The settings that a property file may contain under their own names, which RocketMQ ignores."""
+
+
 @frozen
 class IgnoredKeys:
     """A set of RocketMQ keys that have no effect on this server."""
@@ -130,7 +134,8 @@ class PropertyFormat:
             if path.suffix.lower() in (".conf", ".properties"):
                 raise
             return None
-        if not any(self._is_known(entry.key) for entry in entries):
+        # A key with a dot is one of our own, so it may equally be TOML.
+        if not any("." not in entry.key and self._is_known(entry.key) for entry in entries):
             return None
         if decode_error and not all(entry.is_ascii for entry in entries):
             raise decode_error

@@ -91,10 +91,13 @@ class SettingsError(ValueError):
     exit_code = EXIT_SETTINGS
 
 
-def setting(default: T, *, doc: str) -> T:
-    """Declare one setting of an attrs class. `doc` describes the setting and its unit."""
+def setting(default: T, *, doc: str, must_be_written: bool = False) -> T:
+    """Declare one setting of an attrs class. `doc` describes the setting and its unit.
+
+    `must_be_written` means that writing the default is a decision, so `print_config` does not.
+    """
     # As in attrs' stubs, the return type is the field's type, so the assignment type-checks.
-    return field(default=default, metadata={"doc": doc})
+    return field(default=default, metadata={"doc": doc, "must_be_written": must_be_written})
 
 
 def derived(default: T, *, eq: bool = True) -> T:
@@ -110,6 +113,24 @@ class LoadedSettings(Generic[T]):
     origins: Mapping[Key, str]
     notes: tuple[str, ...] = ()
     """Human-readable notes about input that had no effect."""
+    file: Path | None = None
+    is_property_file: bool = False
+
+    def is_written(self, name: str) -> bool:
+        """Check whether the file, the environment or the command line contains the setting."""
+        return tuple(name.split(".")) in self.origins
+
+    def how_to_write(self, values: Mapping[str, str]) -> str:
+        """Return the instruction for adding settings of one section, in the syntax in use."""
+        if self.file is None:
+            return "add " + " ".join(f"--set {name}={value}" for name, value in values.items())
+        file = path_to_text(self.file)
+        if self.is_property_file:
+            lines = (f"{name}={value}" for name, value in values.items())
+            return f"write {' and '.join(lines)} in {file}"
+        section = next(iter(values)).rpartition(".")[0]
+        lines = (f'{name.rpartition(".")[2]} = "{value}"' for name, value in values.items())
+        return f"write {' and '.join(lines)} under [{section}] in {file}"
 
 
 def load(
@@ -141,7 +162,13 @@ def load_with_origins(
     notes += merge.apply_environment(environ or {})
     for override in overrides:
         merge.apply_override(override)
-    return LoadedSettings(config=merge.build(cls), origins=merge.origins, notes=tuple(notes))
+    return LoadedSettings(
+        config=merge.build(cls),
+        origins=merge.origins,
+        notes=tuple(notes),
+        file=toml_path,
+        is_property_file=merge.is_property_file,
+    )
 
 
 def print_config(loaded: LoadedSettings[Any]) -> str:
@@ -158,6 +185,7 @@ class _Merge:
     other_format: PropertyFormat | None
     values: dict[Key, Any] = field(factory=dict, init=False)
     origins: dict[Key, str] = field(factory=dict, init=False)
+    is_property_file: bool = field(default=False, init=False)
 
     def apply_file(self, path: Path) -> tuple[str, ...]:
         """Apply the settings in a file, and return notes for the user."""
@@ -175,6 +203,7 @@ class _Merge:
             raise
         except ValueError as error:  # This covers `NotText` and invalid TOML.
             raise SettingsError(f"{source}: {error}") from error
+        self.is_property_file = True
         for file_setting in properties.file_settings:
             self._put(file_setting.key, file_setting.value, f"{source}: {file_setting.source}")
         return tuple(f"{source}: {note}" for note in properties.notes)
@@ -315,6 +344,12 @@ def setting_types(cls: type[Any], prefix: Key = ()) -> dict[Key, Any]:
 def environment_variable(name: str) -> str:
     """Return the name of the environment variable for a setting."""
     return PREFIX + name.upper().replace(".", "__")
+
+
+def settings_in_environment(*names: str) -> dict[str, str]:
+    """Return the values of those of the named settings that the environment contains."""
+    values = {name: os.environ.get(environment_variable(name)) for name in names}
+    return {name: value for name, value in values.items() if value}
 
 
 def decode_os_text(text: str, source: str) -> str:
@@ -473,7 +508,8 @@ def _print_class(
         is_default = value == getattr(defaults, attribute.name)
         origin = origins.get(key, DEFAULT if is_default else DERIVED)
         yield f"# {doc}"
-        yield f"{attribute.name} = {_to_toml(value)}  # {origin}"
+        comment = "# " if origin == DEFAULT and attribute.metadata.get("must_be_written") else ""
+        yield f"{comment}{attribute.name} = {_to_toml(value)}  # {origin}"
     for name, value in sections:
         key = (*prefix, name)
         yield ""

@@ -8,6 +8,8 @@ import pytest
 
 from tests.dev.running import DLEDGER, WAIT_S, dev, running, wait_line
 
+OPEN = ("--host", "0.0.0.0", "--set", "access.mode=disabled")
+
 
 def run(*command):
     done = subprocess.run(command, stdout=subprocess.PIPE, text=True, check=True, timeout=WAIT_S)
@@ -46,7 +48,7 @@ def check_all_send_and_consume(machines, topic):
 
 
 def test_clients_in_each_network_get_reachable_addresses(machines):
-    with dev("--host", "0.0.0.0", "--nodes", "3", program=(*machines[0], *DLEDGER)):
+    with dev(*OPEN, "--nodes", "3", program=(*machines[0], *DLEDGER)):
         for node in ("n1", "n2"):
             run(*machines[1], *DLEDGER, "admin", "transferLeader", "-t", node, "-n10.0.1.1:9876")
             check_all_send_and_consume(machines, node)
@@ -54,7 +56,7 @@ def test_clients_in_each_network_get_reachable_addresses(machines):
 
 
 def test_an_advertised_host_is_used_only_for_external_clients(machines):
-    with dev("--host", "0.0.0.0", "--advertise", "10.9.9.9", program=(*machines[0], *DLEDGER)):
+    with dev(*OPEN, "--advertise", "10.9.9.9", program=(*machines[0], *DLEDGER)):
         run(*machines[0], *DLEDGER, "send", "T", "x", "-n127.0.0.1:9876")
         route = run(*machines[1], *DLEDGER, "admin", "topicRoute", "-tT", "-n10.0.1.1:9876")
         assert "10.9.9.9:10911" in route
@@ -67,7 +69,9 @@ def test_the_image_runs_without_root(machines, user):
     inside = (*machines[0], "buildah", "run", "--isolation", "chroot", *as_user, container, "--")
     try:
         assert str(user or 10001) == run(*inside, "id", "-u")
-        with dev("--host", "0.0.0.0", "--data", "/data", program=(*inside, "dledger")) as addresses:
+        refused = subprocess.run((*inside, "dledger", "dev", *OPEN[:2]), timeout=WAIT_S)
+        assert 78 == refused.returncode
+        with dev(*OPEN, "--data", "/data", program=(*inside, "dledger")) as addresses:
             check_all_send_and_consume(machines, "T")
             for page in ("console", "metrics"):
                 assert "broker-a" in run(*machines[0], "curl", "-fsS", addresses[page])

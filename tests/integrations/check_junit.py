@@ -1,6 +1,6 @@
 """`make suite NAME=integrations`: runs the JUnit example through remapped ports."""
 
-import json
+import re
 import shutil
 from pathlib import Path
 from xml.etree import ElementTree
@@ -13,11 +13,10 @@ ROOT = Path(__file__).resolve().parents[2]
 
 
 def image_arguments():
-    """Return the options that the container image passes to `dledger dev` by default."""
-    lines = (ROOT / "deploy" / "Containerfile").read_text().splitlines()
-    (command,) = [json.loads(line.removeprefix("CMD")) for line in lines if line.startswith("CMD")]
-    assert "dev" == command[0]
-    return command[1:]
+    """Return the options that the manual's Testcontainers example passes to `dledger dev`."""
+    manual = (ROOT / "docs/guide/applications/dev.md").read_text()
+    (options,) = re.findall(r'withCommand\("dev (.*)"\)', manual)
+    return options.split()
 
 
 def test_the_junit_example_passes_through_remapped_ports(tmp_path):

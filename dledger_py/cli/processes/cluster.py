@@ -89,7 +89,8 @@ def cluster() -> None:
     "--host",
     default="127.0.0.1",
     show_default=True,
-    help="Address to listen on. Clients also connect to this address.",
+    help="Address to listen on. Clients also connect to this address. Beyond loopback, it needs "
+    "--set access.mode=MODE.",
 )
 @click.option(
     "--flush",
@@ -126,6 +127,7 @@ def up(detach: bool, **options: Any) -> None:
     for setting in options["settings"]:
         if "=" not in setting:
             raise click.BadParameter(f"expected KEY=VALUE, got {setting!r}", param_hint="--set")
+    _check_exposure(options["host"], options["settings"])
     check_room_to_start(options["directory"])
     if detach:
         _detach(options)
@@ -133,6 +135,20 @@ def up(detach: bool, **options: Any) -> None:
         from dledger_py.cli.processes.cluster_up import run
 
         run(**options)
+
+
+def _check_exposure(host: str, settings: Sequence[str]) -> None:
+    """Refuse here what each server would refuse, before any file is written."""
+    from dledger_py.access.exposure import MODE, require_loopback
+    from dledger_py.runtime.port_checks import ListenAddress
+    from dledger_py.runtime.settings import SettingsError, settings_in_environment
+
+    names = [setting.partition("=")[0] for setting in settings]
+    if MODE not in (*names, *settings_in_environment(MODE)):
+        try:
+            require_loopback([ListenAddress(setting="--host", host=host, port=0)])
+        except SettingsError as error:
+            fail(str(error), error.exit_code)
 
 
 @cluster.command()
@@ -465,7 +481,8 @@ def _detach(options: dict[str, Any]) -> None:
     """Run the same command in a new session, and print its report once the cluster is ready."""
     directory: Path = options["directory"]
     log_path = directory / "logs" / "keeper.log"
-    log_path.parent.mkdir(parents=True, exist_ok=True)
+    directory.mkdir(0o700, parents=True, exist_ok=True)
+    log_path.parent.mkdir(exist_ok=True)
     read_end, write_end = os.pipe()
     arguments = ["--data", str(directory), "--ready-fd", str(write_end)]
     for name in ("nodes", "groups", "ports", "namesrv_port", "base_port", "host", "flush"):

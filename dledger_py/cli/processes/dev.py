@@ -56,7 +56,8 @@ JSON_TIME: Final = json_option("Print the broker's time as JSON.")
 @click.option(
     "--host",
     default="127.0.0.1",
-    help="Address to listen on. Use 0.0.0.0 to accept clients in containers and on other machines.",
+    help="Address to listen on. To accept clients in containers and on other machines, use 0.0.0.0 "
+    "and set access.mode.",
 )
 @click.option(
     "--advertise",
@@ -85,8 +86,8 @@ JSON_TIME: Final = json_option("Print the broker's time as JSON.")
 @click.option(
     "--control-host",
     default="127.0.0.1",
-    help="Address on which the control port listens, regardless of --host. Use 0.0.0.0 in a "
-    "container.",
+    help="Address on which the control port listens, regardless of --host. In a container, use "
+    "0.0.0.0 with --set access.mode=disabled.",
 )
 @click.option(
     "--set",

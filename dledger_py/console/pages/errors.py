@@ -34,10 +34,14 @@ async def unknown(ctx: PageRequest) -> Response:
     raise Rejected("The console has no page at this address.", 404)
 
 
+def ask_to_sign_in(ctx: PageRequest) -> Response:
+    next_url = ctx.current_url() if ctx.request.method == "GET" else None
+    return ctx.redirect(link("/sign-in", next=next_url))
+
+
 def explain(ctx: PageRequest, error: Exception) -> Response:
     if isinstance(error, AccessDenied) and ctx.viewer.user is None:
-        next_url = ctx.current_url() if ctx.request.method == "GET" else None
-        return ctx.redirect(link("/sign-in", next=next_url))
+        return ask_to_sign_in(ctx)
     status, text = describe(ctx, error)
     title = _TITLES.get(status, "Invalid request")
     return ctx.show("error", status, title=title, text=text, is_temporary=status == 503)

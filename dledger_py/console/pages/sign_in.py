@@ -14,6 +14,10 @@ from dledger_py.console.sessions import new_cookie
 log = structlog.get_logger()
 
 _LOCAL_URL: Final = re.compile(r"(/[a-z]+)+(\?[!-~]*)?")
+_NOT_ENFORCED: Final = (
+    "This console requires a sign-in, but the cluster does not enforce access control. Enforce it, "
+    "or start the console with DLEDGER_ACCESS__MODE=disabled."
+)
 
 
 async def form(ctx: PageRequest) -> Response:
@@ -24,6 +28,8 @@ async def sign_in(ctx: PageRequest) -> Response:
     user = ctx.text("user")
     # Without access control, any user name would be accepted and would appear in the log.
     if await ctx.sessions.anonymous.is_authenticated():
+        if ctx.sessions.are_required:
+            return ctx.show("sign_in", 403, problem=_NOT_ENFORCED)
         return ctx.redirect(
             "/", "This cluster does not enforce access control, so you do not need to sign in."
         )
