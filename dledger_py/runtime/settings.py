@@ -94,7 +94,8 @@ class SettingsError(ValueError):
 def setting(default: T, *, doc: str, must_be_written: bool = False) -> T:
     """Declare one setting of an attrs class. `doc` describes the setting and its unit.
 
-    `must_be_written` means that writing the default is a decision, so `print_config` does not.
+    `must_be_written` means that writing the default is a decision, so `print_config` prints an
+    empty string instead. In a file, that is the same as omitting the setting.
     """
     # As in attrs' stubs, the return type is the field's type, so the assignment type-checks.
     return field(default=default, metadata={"doc": doc, "must_be_written": must_be_written})
@@ -159,6 +160,7 @@ def load_with_origins(
     notes: list[str] = []
     if toml_path is not None:
         notes += merge.apply_file(toml_path)
+        merge.drop_placeholders(cls)
     notes += merge.apply_environment(environ or {})
     for override in overrides:
         merge.apply_override(override)
@@ -207,6 +209,15 @@ class _Merge:
         for file_setting in properties.file_settings:
             self._put(file_setting.key, file_setting.value, f"{source}: {file_setting.source}")
         return tuple(f"{source}: {note}" for note in properties.notes)
+
+    def drop_placeholders(self, cls: type[Any], prefix: Key = ()) -> None:
+        """Forget the empty values of settings that must be written."""
+        for attribute in attrs.fields(cls):
+            key = (*prefix, attribute.name)
+            if _is_settings(attribute.type):
+                self.drop_placeholders(attribute.type, key)
+            elif attribute.metadata.get("must_be_written") and self.values.get(key) == "":
+                del self.values[key], self.origins[key]
 
     def apply_environment(self, environ: Mapping[str, str]) -> tuple[str, ...]:
         """Apply the settings in the environment, and return notes for the user."""
@@ -508,8 +519,9 @@ def _print_class(
         is_default = value == getattr(defaults, attribute.name)
         origin = origins.get(key, DEFAULT if is_default else DERIVED)
         yield f"# {doc}"
-        comment = "# " if origin == DEFAULT and attribute.metadata.get("must_be_written") else ""
-        yield f"{comment}{attribute.name} = {_to_toml(value)}  # {origin}"
+        if origin == DEFAULT and attribute.metadata.get("must_be_written"):
+            value, origin = "", f"not written, so {_to_toml(value)} applies"
+        yield f"{attribute.name} = {_to_toml(value)}  # {origin}"
     for name, value in sections:
         key = (*prefix, name)
         yield ""
