@@ -46,6 +46,7 @@ from dledger_py.broker.settings.start_checks import (
 )
 from dledger_py.broker.store.descriptors import reserve_for_members
 from dledger_py.broker.waiting.discarding import finish_discarding
+from dledger_py.broker.waiting.member_files import prepare_directory
 from dledger_py.client.local_addresses import local_environment
 from dledger_py.ledger.config import split_address
 from dledger_py.ledger.errors import Reopen
@@ -59,7 +60,6 @@ from dledger_py.runtime import process
 from dledger_py.runtime.addresses import join_address
 from dledger_py.runtime.inherited_listeners import inherited_listeners
 from dledger_py.runtime.port_checks import CannotListen
-from dledger_py.storage import RealFiles
 
 log = structlog.get_logger()
 
@@ -287,7 +287,7 @@ async def _start_proxy(
 
 def _create_data_directory(config: BrokerConfig) -> None:
     try:
-        RealFiles().make_directory(str(config.data_dir))
+        prepare_directory(config.data_dir)
         mark_directory(config)
         record_initial_members(config)
     except OSError as error:

@@ -166,7 +166,7 @@ async def serve(config: NamesrvConfig) -> None:
         await trio.to_thread.run_sync(check_listening, [listen], abandon_on_cancel=True)
     except CannotListen as error:  # Fail before the data directory is created.
         raise FailStop(f"the name server {error}") from error
-    await trio.to_thread.run_sync(config.access.check_start, host, port)
+    await trio.to_thread.run_sync(config.access.read_keys)
     try:
         with KvFile(config.data_dir).locked():
             await _serve(config)

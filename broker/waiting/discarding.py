@@ -16,25 +16,10 @@ from typing import TYPE_CHECKING, Final
 import structlog
 
 from dledger_py.actors import FailStop
-from dledger_py.archive.file_writer import TEMPORARY_SUFFIX
-from dledger_py.archive.folder import ARCHIVE_NAME
-from dledger_py.broker.clock import saved_time
-from dledger_py.broker.settings import live
-from dledger_py.broker.store import queue_files
-from dledger_py.broker.store.key_files import KEY_INDEX_DIRECTORY
-from dledger_py.broker.waiting import removal_record
 from dledger_py.broker.waiting.founding import create_mark, has_mark, record_founding
-from dledger_py.ledger.persistence import losses
+from dledger_py.broker.waiting.member_files import MEMBER_DIRECTORIES, is_member_file
 from dledger_py.storage import DirectoryInUse, FileSystem
-from dledger_py.storage.directory_id import DIRECTORY_ID_NAME
-from dledger_py.storage.formats import segment_start
-from dledger_py.storage.hard_state import HARD_STATE_NAME
-from dledger_py.storage.log_replacement import INCOMING_NAME, INSTALL_NAME, SNAPSHOTS_NAME
 from dledger_py.storage.recovery import LOCK_NAME
-from dledger_py.storage.rejoin_mark import REJOIN_NAME
-from dledger_py.storage.repair import REPAIR_NAME
-from dledger_py.storage.start_configuration import configuration_index
-from dledger_py.storage.summaries import summary_start
 
 if TYPE_CHECKING:
     from dledger_py.broker.context import BrokerContext
@@ -42,15 +27,6 @@ if TYPE_CHECKING:
 log = structlog.get_logger()
 
 MARK_NAME: Final = "discard"
-
-_FILES: Final = (
-    *(DIRECTORY_ID_NAME, HARD_STATE_NAME, INSTALL_NAME, REJOIN_NAME, REPAIR_NAME),
-    *(live.FILE_NAME, losses.FILE_NAME, saved_time.FILE_NAME, removal_record.FILE_NAME),
-)
-_DIRECTORIES: Final = (
-    *(ARCHIVE_NAME, INCOMING_NAME, SNAPSHOTS_NAME),
-    *(KEY_INDEX_DIRECTORY, queue_files.DIRECTORY_NAME),
-)
 
 
 async def discard(broker: "BrokerContext") -> None:
@@ -83,9 +59,9 @@ def finish_discarding(files: FileSystem, directory: Path) -> None:
         with ExitStack() as stack:
             stack.callback(files.lock(str(directory / LOCK_NAME)).release)
             for path in sorted(directory.iterdir()):
-                if path.name in _DIRECTORIES:
+                if path.name in MEMBER_DIRECTORIES:
                     _empty(files, path)
-                elif _is_member_file(path.name.removesuffix(TEMPORARY_SUFFIX)):
+                elif is_member_file(path.name):
                     files.remove(str(path))
             files.fsync_directory(str(directory))
             files.remove(str(directory / MARK_NAME))
@@ -93,11 +69,6 @@ def finish_discarding(files: FileSystem, directory: Path) -> None:
     except (OSError, DirectoryInUse) as error:
         raise FailStop(f"cannot delete the discarded data in {directory}: {error}") from error
     log.info("member.discarded", directory=str(directory))
-
-
-def _is_member_file(name: str) -> bool:
-    numbers = segment_start(name), summary_start(name), configuration_index(name)
-    return name in _FILES or any(number is not None for number in numbers)
 
 
 def _empty(files: FileSystem, directory: Path) -> None:

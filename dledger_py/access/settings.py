@@ -50,7 +50,3 @@ class AccessSettings:
             return ClusterKeys.read(Path(self.key_file)) if self.key_file else None
         except ValueError as error:
             raise SettingsError(f"access.key_file: {error}") from error
-
-    def check_start(self, _host: str, _port: int) -> None:
-        """Validate the key file. **Blocks** on file I/O. **Raises** SettingsError."""
-        self.read_keys()

@@ -267,11 +267,3 @@ def test_secrets_do_not_appear_in_responses_the_log_or_snapshots(broker):
     assert [] == ask(ListAcls(resource_filter="Group")) == ask(ListUsers(filter="x"))
     assert SECRET.encode() not in snapshot + broker.ledger.data
     assert 0 == send(broker, shop).code
-
-
-@pytest.mark.parametrize("host, lines", [("127.0.0.1", 0), ("0.0.0.0", 1)])
-def test_server_without_access_control_warns_unless_it_listens_on_loopback(host, lines):
-    with capture_logs() as logs:
-        AccessSettings().check_start(host, 10911)
-
-    assert ["access.not_enforced"] * lines == [event["event"] for event in logs]
