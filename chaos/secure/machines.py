@@ -186,7 +186,6 @@ class Network:
 async def open_network(directory: Path) -> AsyncIterator[Network]:
     """Create a network without machines. Call `chaos.machines.network.isolate` first."""
     await create_bridge()
-    directory = directory.absolute()
     (hierarchy := directory / "cgroup").mkdir(parents=True)
     (directory / "hosts").touch()
     await trio.run_process(["mount", "--bind", directory / "hosts", "/etc/hosts"])
@@ -199,11 +198,17 @@ async def open_network(directory: Path) -> AsyncIterator[Network]:
         with trio.move_on_after(BOOT_TIMEOUT_S, shield=True):
             for machine in list(network.machines):
                 await network.destroy(machine)
-            while "populated 1" in (control_group / "cgroup.events").read_text():
-                await trio.sleep(0.1)
-            for folder, _, _ in os.walk(control_group, topdown=False):
-                os.rmdir(folder)
+            await _remove_control_group(control_group)
             await trio.run_process(["umount", hierarchy, "/etc/hosts"])
+
+
+async def _remove_control_group(control_group: Path) -> None:
+    while True:
+        if "populated 0" in await trio.Path(control_group, "cgroup.events").read_text():
+            break
+        await trio.sleep(0.1)
+    for folder, _, _ in os.walk(control_group, topdown=False):
+        os.rmdir(folder)
 
 
 def _create_files(folder: Path, host_name: str) -> None:
@@ -220,11 +225,11 @@ def _create_files(folder: Path, host_name: str) -> None:
 
 async def _wait_booted(process: trio.Process, folder: Path) -> int:
     """Wait until the machine's journal runs, and return the process id of its systemd."""
-    children = Path(f"/proc/{process.pid}/task/{process.pid}/children")
+    children = trio.Path(f"/proc/{process.pid}/task/{process.pid}/children")
     with trio.move_on_after(BOOT_TIMEOUT_S):
         while process.poll() is None:
-            for pid in children.read_text().split():
-                if Path(f"/proc/{pid}/root/run/systemd/journal/stdout").exists():
+            for pid in (await children.read_text()).split():
+                if await trio.Path(f"/proc/{pid}/root/run/systemd/journal/stdout").exists():
                     return int(pid)
             await trio.sleep(0.1)
     process.kill()

@@ -177,7 +177,9 @@ class Year:
         await load.wait_recovered()
         stop_old.set()
         with trio.fail_after(STOP_TIMEOUT_S):
-            while not await _succeeds(machine, DROP_SECRET):  # It refuses while the old one runs.
+            while True:  # The command refuses for as long as the old application runs.
+                if await _succeeds(machine, DROP_SECRET):
+                    break
                 await trio.sleep(1)
         if await _succeeds(machine, f"DLEDGER_URL={old_url} {SEND}"):
             self.findings.append("the old secret still works")

@@ -7,6 +7,7 @@ import pytest
 
 from dledger_py.archive.chunk_format import chunk_name
 from dledger_py.broker.waiting.removal_record import record_removal
+from dledger_py.cli.machine import backup_series
 from dledger_py.ledger.repair.group_recovery import log_extent
 from dledger_py.storage import Identity, RealFiles, recover
 from dledger_py.storage.directory_id import create_directory_id
@@ -67,6 +68,34 @@ def test_a_removed_member_is_not_backed_up_unless_it_was_added_again(dledger, ma
 
     assert "n0 does not back up broker-b: it has been removed" in result.err
     assert (1, ["broker-a", "broker-c"]) == (result.code, sorted(os.listdir(tmp_path / "backup")))
+
+
+def test_daily_backups_keep_the_newest_copies_of_each_group(
+    dledger, machine, tmp_path, monkeypatch
+):
+    monkeypatch.setattr(backup_series, "FREE_SHARE_MIN", 0)
+    series, config = tmp_path / "series", machine("first", "n0", GROUPS[:2])
+    old = ["2020-01-01-000000Z/broker-a", "2020-01-02-000000Z/broker-b", "mine/broker-a"]
+    old += ["2020-01-02-000000Z/broker-a", "2020-01-03-000000Z/broker-a"]
+    for name in old:
+        (series / name).mkdir(parents=True)
+
+    assert 0 == dledger("machine", "backup", config, "--keep=2", str(series)).code
+
+    *dated, newest, mine = sorted(series.iterdir())
+    assert [["broker-b"], ["broker-a"], ["broker-a"]] == [os.listdir(d) for d in (*dated, mine)]
+    assert 0 == dledger("machine", "verify", config, str(newest), "--without=broker-c").code
+
+
+def test_a_daily_backup_does_not_fill_the_brokers_disk(dledger, machine, tmp_path, monkeypatch):
+    monkeypatch.setattr(backup_series, "FREE_SHARE_MIN", 1)
+    series, config = tmp_path / "series", machine("first", "n0", GROUPS)
+    (series / "2020-01-01-000000Z/broker-a").mkdir(parents=True)
+
+    result = dledger("machine", "backup", config, "--keep=2", str(series))
+
+    assert (1, ["2020-01-01-000000Z"]) == (result.code, os.listdir(series))
+    assert "mount another disk" in result.err
 
 
 def test_a_restore_creates_each_group_where_the_settings_expect_it(dledger, machine, tmp_path):
