@@ -91,6 +91,7 @@ CLANG: Final = _debian(
     "clang libclang-rt-dev", "clang", also='ls "$(clang -print-runtime-dir)"/*asan*'
 )
 CHROMIUM: Final = _debian("chromium chromium-driver", "chromium chromedriver")
+SYSTEMD: Final = _debian("systemctl", "systemd")
 HAPROXY: Final = _debian("haproxy", "haproxy")
 KEEPALIVED: Final = _debian("keepalived", "keepalived")
 NETWORK_TOOLS: Final = _debian("iproute2 nftables curl util-linux", "ip nft curl unshare nsenter")

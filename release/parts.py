@@ -110,7 +110,10 @@ _MANUAL_TESTS: Final = " ".join(MANUAL_TESTS)
 _TESTED: Final = (Area.TESTS, Area.CONSOLE, Area.INTEGRATIONS, Area.MIGRATION)
 _RUNBOOKS: Final = tuple(
     f"docs/guide/operations/{page}.md"
-    for page in ("install", "growing", "stable-address", "standby", "standby-setup")
+    for page in (
+        *("install", "access-control", "cluster-key", "growing", "backup"),
+        *("load-balancer", "standby", "standby-setup"),
+    )
 )
 """The pages whose commands and settings the chaos scenarios execute."""
 _SCHEDULER: Final = "chaos/sim/nodes/scheduling.py"
@@ -194,6 +197,9 @@ PARTS: Final = (
         needs=(*_NETWORKS, needs.HAPROXY, needs.KEEPALIVED, *_CLIENTS),
         lane=ALONE,
     ).reading(*_RUNBOOKS),
+    _chaos("first-year", 7, needs=(*_NETWORKS, needs.SYSTEMD, needs.JAVA), lane=ALONE).reading(
+        *_RUNBOOKS,
+    ),
     _chaos("mixed", 4, needs=(*_NETWORKS, needs.HISTORY, needs.JAVA, needs.SEAWEEDFS), lane=ALONE),
     _chaos("sites", 12, "", "FAULT=random", needs=(*_NETWORKS, needs.JAVA), lane=ALONE).reading(
         *_RUNBOOKS,

@@ -24,8 +24,8 @@ from dledger_py.cli.machine.backups import restore_members
 from dledger_py.cli.machine.placement import BROKER_PORT, FOUNDERS_MAX, Placement, own_hosts, place
 from dledger_py.cli.machine.system import BACKUP_TIMER, SERVERS, System
 from dledger_py.cli.options.broker_settings import broker_admin, load_broker_config
-from dledger_py.cli.options.selection import select_secret_file
 from dledger_py.cli.options.declarations import usage_errors
+from dledger_py.cli.options.selection import select_secret_file
 from dledger_py.cli.terminal.exits import USAGE, fail
 from dledger_py.cli.terminal.output import hint, say
 from dledger_py.client.errors import AUTH_ERRORS
