@@ -83,6 +83,17 @@ async def test_proxy_header_precedes_the_tls_handshake(tmp_path, mode):
         assert CLIENT == await seen_as(running, client)
 
 
+async def test_plain_text_is_admitted_by_the_address_of_the_client_and_not_the_balancer(tmp_path):
+    files = issue(trustme.CA(), tmp_path)
+    tls = ClientTls(TlsSettings(mode="enforcing", plain_text_from=(CLIENT[0],), **files))
+    async with serving(tls) as running:
+        assert CLIENT == await seen_as(running, await starting_with(running, v2() + HELLO))
+        with capture_logs() as logs:
+            await (await running.connect(HELLO)).closed()
+
+    assert ["TLS: the client did not use TLS, but tls.mode is enforcing"] == reasons(logs)
+
+
 async def test_untrusted_repeated_and_malformed_proxy_headers_are_rejected():
     async with serving() as running:
         for start, source, reason in (

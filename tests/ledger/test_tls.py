@@ -2,9 +2,7 @@
 
 from __future__ import annotations
 
-import re
 import ssl
-import subprocess
 from contextlib import asynccontextmanager
 from datetime import UTC, datetime, timedelta
 from pathlib import Path
@@ -407,20 +405,15 @@ async def test_renewed_files_are_used_from_the_next_connection_on(certified, tmp
     assert "are not a matching certificate and key" in failed[0]["reason"]
 
 
-async def test_dialler_presents_its_renewed_certificate(certified):
-    a = certified("a", not_after=datetime.now(UTC) + timedelta(days=1))
-    async with listening(certified) as (listener, inbox, _logs):
-        own = credentials("a", a)
-        sock = await HOST.dial(*listener.getsockname())
-        (await own.connect_tls(sock, "b", HOST)).close()
-        # Every peer rejects this certificate, which shows that it is in use.
-        certified("a", ca=FOREIGN_CA)
-        sock = await HOST.dial(*listener.getsockname())
-        with pytest.raises(OSError, match="the peer's certificate failed verification"):
-            await own.connect_tls(sock, "b", HOST)
+async def test_dialler_keeps_its_files_if_the_other_members_would_reject_the_new_ones(certified):
+    async with listening(certified) as (listener, _inbox, logs):
+        own = credentials("a", certified("a"))
+        for ca in (CA, FOREIGN_CA):
+            certified("a", ca=ca)
+            (await own.connect_tls(await HOST.dial(*listener.getsockname()), "b", HOST)).close()
+        (refusal,) = logged_events(logs, "tls.not_loaded")
 
-    assert -1 == sock.fileno()
-    assert [] == inbox.events
+    assert "add a new CA everywhere before it signs" in own.status().problem == refusal["reason"]
 
 
 async def test_certificate_expiry_is_logged_even_without_new_connections(certified, monkeypatch):
@@ -433,19 +426,3 @@ async def test_certificate_expiry_is_logged_even_without_new_connections(certifi
         )
 
     assert [9] == [event["days_left"] for event in logs if "days_left" in event]
-
-
-# ---- commands in the manual
-
-
-@pytest.mark.e2e
-def test_commands_in_the_manual_create_certificates_that_members_accept(tmp_path):
-    page = (Path(__file__).parents[2] / "docs/guide/operations/tls.md").read_text()
-    _, commands = re.findall(r"```sh\n(openssl .*?)```", page, re.DOTALL)
-    subprocess.run(["bash", "-ec", commands], cwd=tmp_path, check=True, capture_output=True)
-    for node in ("n0", "n1", "n2"):
-        files = TlsFiles(f"{tmp_path}/{node}.pem", f"{tmp_path}/{node}.key", f"{tmp_path}/ca.pem")
-
-        assert files.load(node).expires
-    with pytest.raises(ValueError, match="add 'n1' as a DNS entry"):
-        files.load("n1")

@@ -108,6 +108,18 @@ async def test_data_in_the_same_packet_as_the_header_is_served(serve, mode):
             assert (16 if mode == "enforcing" else 0) == response.code
 
 
+async def test_plain_text_is_admitted_by_the_address_of_the_client_and_not_the_balancer(tmp_path):
+    for admitted, codes in ((CLIENT[0], [0, 16, 16]), ("127.0.0.0/8", [16, 0, 0])):
+        tls = ClientTls(settings_in(tmp_path, plain_text_from=(admitted,)))
+        async with serving(None, tls=tls, proxy_protocol_from=["127.0.0.1"]) as served:
+            ways = ((v2(), "127.0.0.1"), (b"", "127.0.0.1"), (b"", OTHER_ADDRESS))
+            for (header, source), code in zip(ways, codes, strict=True):
+                client = await plain(served, source)
+                await client.send(header, ask(1))
+
+                assert [code] == [response.code for response in await client.receive_frames()]
+
+
 async def test_an_ipv4_balancer_is_trusted_on_a_port_that_listens_on_ipv6():
     listen = (("::ffff:127.0.0.1", 0),)
     async with serving(None, listen, proxy_protocol_from=["127.0.0.1"]) as served:
