@@ -31,6 +31,7 @@ from cryptography.hazmat.primitives.serialization import (
     PrivateFormat,
     PublicFormat,
 )
+from cryptography.x509.oid import ExtendedKeyUsageOID
 
 _CURVE: Final = ec.SECP256R1()  # Every client's TLS library supports this curve.
 
@@ -75,7 +76,7 @@ class Authority:
         addresses in `names`. **Raises** ValueError if a name is not ASCII.
         """
         key, ca_key = ec.generate_private_key(_CURVE), self._key.public_key()
-        purposes = [x509.ExtendedKeyUsageOID.SERVER_AUTH, x509.ExtendedKeyUsageOID.CLIENT_AUTH]
+        purposes = [ExtendedKeyUsageOID.SERVER_AUTH, ExtendedKeyUsageOID.CLIENT_AUTH]
         alternative_names = [_general_name(name) for name in dict.fromkeys(names)]
         certificate = (
             x509.CertificateBuilder()

@@ -8,6 +8,7 @@ from collections.abc import Mapping
 from typing import Final
 
 from dledger_py.broker.state.topics import QUEUES_MAX
+from dledger_py.runtime.client_tls import LIFETIME_MAX_S, LIFETIME_MIN_S
 from dledger_py.runtime.group_layout import GROUP_COUNT_MAX
 
 NAME_BYTES_MAX: Final = 64
@@ -68,6 +69,7 @@ RANGES: Final[Mapping[str, tuple[int, int]]] = {
     "ledger.snapshot_every_bytes": (1, PETABYTE),
     "ledger.scrub_max_bytes_per_s": (0, TERABYTE),
     "ledger.fetch_max_bytes_per_s": (64 << 10, TERABYTE),
+    "tls.issue_lifetime_s": (LIFETIME_MIN_S, LIFETIME_MAX_S),
 }
 """The valid range of each numeric setting.
 

@@ -214,6 +214,7 @@ class Scope:
         **Blocks** on file I/O. **Raises** OSError if the file cannot be read.
         """
         from cryptography import x509
+        from cryptography.x509.oid import ExtendedKeyUsageOID
 
         try:
             extensions = [extension.value for extension in _read(certificate)[0].extensions]
@@ -226,7 +227,7 @@ class Scope:
                 hosts.update(name.lower() for name in extension.get_values_for_type(x509.DNSName))
                 hosts.update(map(str, extension.get_values_for_type(x509.IPAddress)))
             elif isinstance(extension, x509.ExtendedKeyUsage):
-                is_for_servers = x509.ExtendedKeyUsageOID.SERVER_AUTH in extension
+                is_for_servers = ExtendedKeyUsageOID.SERVER_AUTH in extension
         return cls(hosts=frozenset(hosts), is_for_servers=is_for_servers)
 
     def covers(self, host: str) -> bool:

@@ -92,8 +92,8 @@ class TlsSettings:
             )
         if not LIFETIME_MIN_S <= self.issue_lifetime_s <= LIFETIME_MAX_S:
             raise ValueError(
-                f"issue_lifetime_s = {self.issue_lifetime_s}: must be between {LIFETIME_MIN_S} and "
-                f"{LIFETIME_MAX_S}"
+                f"tls.issue_lifetime_s = {self.issue_lifetime_s}: must be between {LIFETIME_MIN_S} "
+                f"and {LIFETIME_MAX_S}"
             )
         for name in self.issue_names:
             if certificate_name(name) is None:
@@ -217,6 +217,7 @@ class ClientTls:
             listening=listening,
             expires=files.expiry(issued),
             peer=peer,
+            issued=None if settings.certificate else issued,
             scope=Scope.of(settings.certificate) if settings.certificate else None,
         )
         if self.files.loaded is not None:

@@ -61,8 +61,8 @@ class Issued:
 
     pem: str = field(repr=False)
     """The certificate and its private key."""
-    authorities: str
-    """The certificates of all authorities, in PEM format."""
+    authorities: tuple[Authority, ...]
+    """The first one has signed the certificate."""
     expires: Expiry
 
 
@@ -111,8 +111,9 @@ class Issuer(NamedTuple):
         if keys is None or not keys.authorities:
             raise ValueError(
                 f"tls.issue = true, but access.key_file = {self.keys.key_file!r} has no line that "
-                "starts with `authority`; run `dledger access keygen new.key`, and append that "
-                "line of new.key to the key file of every server"
+                "starts with `authority`; add one with `dledger access rotate-key --authority` "
+                "before you set tls.issue, or copy that line from a file that `dledger access "
+                "keygen` creates"
             )
         return keys
 
@@ -123,7 +124,7 @@ class Issuer(NamedTuple):
             pem=keys.authorities[0].issue(
                 names, valid_from=now - BACKDATING, valid_until=valid_until
             ),
-            authorities="".join(authority.certificate for authority in keys.authorities),
+            authorities=tuple(keys.authorities),
             expires=Expiry(
                 at=valid_until,
                 file=self.keys.key_file,

@@ -91,6 +91,8 @@ class Contexts:
     expires: Expiry | None
     peer: ssl.SSLContext
     """Like `dialling`, but it accepts any name. It stands in for a server with the same files."""
+    issued: Issued | None = None
+    """The certificate, if the server has issued it."""
     scope: Scope | None = None
     """What clients may rely on, if the certificate is for the client ports and is from a file."""
 
@@ -118,7 +120,12 @@ class Contexts:
         return ""
 
     def _lost_trust(self, new: Contexts) -> str:
-        if not _rejection(self.peer, self.listening):
+        if self.issued and new.issued:
+            # Removing an authority is always accepted. All servers share the key file, so one that
+            # had missed a step of a rotation would otherwise keep a certificate that none trusts.
+            is_known = new.issued.authorities[0] in self.issued.authorities
+            reason = "" if is_known else "the key file's first authority was not trusted before"
+        elif not _rejection(self.peer, self.listening):
             reason = _rejection(self.peer, new.listening) or _rejection(new.peer, self.listening)
         elif (trusted := _ca_names(self.peer)) and trusted.isdisjoint(_ca_names(new.peer)):
             reason = "the new files trust none of the same CAs"
@@ -192,8 +199,13 @@ class TlsFiles:
                 f"add {name!r} as a DNS entry to its subjectAltName"
             )
         self.check_key_is_private()
-        expires = self.expiry(issued)
-        return Contexts(dialling=dialling, listening=listening, expires=expires, peer=dialling)
+        return Contexts(
+            dialling=dialling,
+            listening=listening,
+            expires=self.expiry(issued),
+            peer=dialling,
+            issued=None if self.certificate else issued,
+        )
 
     def _member_context(self, protocol: int, issued: Issued | None) -> ssl.SSLContext:
         context = ssl.SSLContext(protocol)
@@ -238,8 +250,8 @@ class TlsFiles:
                 f"{self._label('ca')} contains no certificates in PEM format: {_error_text(error)}"
                 + explain_pem(self.ca)
             ) from error
-        if issued is not None:
-            context.load_verify_locations(cadata=issued.authorities)
+        for authority in issued.authorities if issued else ():
+            context.load_verify_locations(cadata=authority.certificate)
 
     def check_key_is_private(self) -> None:
         """**Raises** ValueError if other users can access the key's file."""

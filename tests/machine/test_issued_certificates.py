@@ -80,7 +80,7 @@ def test_the_certificate_has_every_name_by_which_the_server_is_reached(access, h
         grpc=GrpcSettings(listen="unresolved.test:8081"),
         access=access,
         tls=tls,
-    ).by_group()[1]
+    ).by_group()[0]
     own = {"n0.test", "127.0.0.7", "front.test", "127.0.0.8"}
 
     assert always | {"192.0.2.1"} == names_in(name_server.tls)
@@ -129,11 +129,11 @@ def test_renewal_follows_the_wall_clock_and_only_its_failure_is_reported(access,
     ]
 
 
-def test_servers_follow_a_new_authority_only_through_steps_that_keep_them_connected(access):
+def test_servers_issue_with_a_new_authority_only_after_they_have_trusted_it(access):
     (old,), new = access.read_keys().authority_seeds, new_secret()
     servers = [client_tls(access).files, member_files(access, "n0")]
-    steps = [([new], False), ([new, old], False), ([old, new], True), ([new, old], True)]
-    for seeds, is_used in [*steps, ([new], True)]:
+    # The step between the last two may be missed, for example by a server that was suspended.
+    for seeds, is_used in [([new], False), ([new, old], False), ([old, new], True), ([new], True)]:
         set_authorities(access, *seeds)
         for files in servers:
             before = files.loaded

@@ -137,7 +137,7 @@ async def test_client_certificates_are_verified_if_configured(serve, asked, sign
 
 async def test_replaced_certificate_is_used_and_connections_stay_open(serve, tmp_path, monkeypatch):
     monkeypatch.setattr(certificates, "CHECK_INTERVAL_S", 0.01)
-    async with serve() as served:
+    async with serve(ca="") as served:  # With a CA file, the server would reject another CA.
         old = encrypted(await plain(served))
         await old.works()
         settings_in(tmp_path, issuer=OTHER_CA)
