@@ -147,7 +147,7 @@ class TlsFiles:
     prefix: str = "tls_"
     """The common prefix of the three setting names, used in error messages."""
     issuer: Issuer | None = None
-    """With `tls.issue`, the source of further CAs, and of the certificate if there is no file."""
+    """Set by `tls.issue`. It adds CAs, and issues the certificate unless a file is configured."""
 
     @classmethod
     def of(
