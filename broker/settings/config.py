@@ -601,6 +601,7 @@ class BrokerConfig:
             tls_certificate=self.ledger.tls_certificate,
             tls_key=self.ledger.tls_key,
             tls_ca=self.ledger.tls_ca,
+            tls_issuer=self.ledger.issuer,
             scrub_max_bytes_per_s=self.ledger.scrub_max_bytes_per_s,
         )
 

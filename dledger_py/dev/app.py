@@ -90,7 +90,7 @@ async def _serve_http_ports(cluster: Cluster, options: Options, arguments: Argum
     # If access control or TLS is enforced, the console and metrics listen only on loopback. The
     # metrics reveal topic and group names, and the sign-in page uses plain HTTP.
     is_protected = config.access.enforces or config.tls.mode == "enforcing"
-    tls = config.tls.mode == "enforcing" and (config.tls.ca or True)
+    tls = config.tls.mode == "enforcing" and config.tls.command_context(with_certificate=False)
     host, local_host = (LOOPBACK,) * 2 if is_protected else (options.host, options.local_host)
     control_host = arguments.control_host or LOOPBACK
     is_control_exposed = not is_loopback(control_host)

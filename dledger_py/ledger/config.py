@@ -6,6 +6,7 @@ from typing import Literal
 
 from attrs import frozen
 
+from dledger_py.runtime.issuer import Issuer
 from dledger_py.runtime.tls import TlsFiles
 from dledger_py.storage.formats import PAYLOAD_MAX_BYTES, Identity
 
@@ -190,6 +191,9 @@ class LedgerConfig:
     the new certificate.
     """
 
+    tls_issuer: Issuer | None = None
+    """Issues the certificate if `tls_certificate` is not set. Its authorities are trusted too."""
+
     connect_timeout_ms: int = 1000
     """How long a connection attempt to a peer may take before it is abandoned and retried."""
 
@@ -237,7 +241,7 @@ class LedgerConfig:
         for name, address in self.peers.items():
             split_address(address, owner=name)
         if self.tls is not None:
-            self.tls.load(self.node)  # Report invalid TLS files at startup.
+            self.tls.check(self.node)  # Report invalid TLS files at startup.
 
     @property
     def tls(self) -> TlsFiles | None:
@@ -245,7 +249,12 @@ class LedgerConfig:
 
         **Raises** ValueError if only some of the three TLS settings are set.
         """
-        return TlsFiles.of(certificate=self.tls_certificate, key=self.tls_key, ca=self.tls_ca)
+        return TlsFiles.of(
+            certificate=self.tls_certificate,
+            key=self.tls_key,
+            ca=self.tls_ca,
+            issuer=self.tls_issuer,
+        )
 
     @property
     def others(self) -> tuple[str, ...]:

@@ -65,7 +65,11 @@ async def serve_in_broker(
                 # time the first connection arrives.
                 if tls is None:
                     tls = await trio.to_thread.run_sync(ClientTls.of, config.tls)
-                await trio.lowlevel.wait_readable(listener)
+                async with trio.open_nursery() as nursery:
+                    if tls is not None:  # Each change is compared with the one before it.
+                        nursery.start_soon(tls.files.watch, RealHost())
+                    await trio.lowlevel.wait_readable(listener)
+                    nursery.cancel_scope.cancel()
                 await trio.to_thread.run_sync(_import_modules)
                 await _run(config, listener, tls, local_servers)
             except* Exception:
