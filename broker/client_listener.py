@@ -81,6 +81,8 @@ _OPERATOR_CODES: Final = frozenset(
         RequestCode.GET_BROKER_RUNTIME_INFO,
         RequestCode.GET_EVENTS,
         RequestCode.GET_FEATURE_LEVEL,
+        RequestCode.GET_KEY_STATUS,
+        RequestCode.REPLACE_KEY_FILE,
         RequestCode.GET_MEMBER_FILES,
         RequestCode.GET_SITE_STATUS,
         RequestCode.PROMOTE_SITE,
@@ -127,6 +129,8 @@ class ClientListener:
                 await nursery.start(broker.server.run)
             except AddressUnavailable as error:
                 raise FailStop(str(error)) from error
+            if broker.key_file is not None:
+                nursery.start_soon(broker.key_file.watch, broker.environment.host)
             inbox.ready()
             on_ready, self.on_ready = self.on_ready, None
             if on_ready is not None:

@@ -20,6 +20,7 @@ from dledger_py.access.accounts import Accounts
 from dledger_py.access.cluster_keys import SERVER_USER, ClusterKeys
 from dledger_py.access.forwarding import BORN_HOST, CLIENT_USER
 from dledger_py.access.guard import Guard
+from dledger_py.access.key_file import KeyFile
 from dledger_py.actors import FailStop
 from dledger_py.broker.archive.archive import MemberArchive
 from dledger_py.broker.clients.client_table import ClientTable
@@ -79,7 +80,7 @@ from dledger_py.monitoring.blocked_keys import BlockedKeysReport
 from dledger_py.monitoring.unread_topics import UnreadTopicsReport
 from dledger_py.remoting.commands.statistics import MessageQueue
 from dledger_py.remoting.connection_reporter import ConnectionReporter
-from dledger_py.remoting.router import RequestContext, ResponseWriter, Routes
+from dledger_py.remoting.router import Connection, RequestContext, ResponseWriter, Routes
 from dledger_py.remoting.server import Server
 from dledger_py.remoting.stale_input import StaleRequest
 from dledger_py.remoting.wire.frame import Frame
@@ -135,6 +136,7 @@ class BrokerContext:
         self.on_timed_work: Callable[[], None] | None = None  # Set while the ticker is idle.
         self.limits = ReachedLimits()
         self.freezes = self._make_freeze_watch()
+        self.key_file = key_file = KeyFile.of(config.access)
 
         # The replicated log and the state derived from it.
         self.state = state
@@ -159,14 +161,14 @@ class BrokerContext:
         self._make_client_tables()
 
         # Access control, quotas and TLS.
-        keys = config.access.read_keys()
+        keys = key_file.keys if key_file else None
         self.users = KnownUsers(state, ledger, Accounts(state.users, config.cluster_name, keys))
         self.guard = self._make_guard(keys)
         self.quotas = self._make_quotas()
         self.tls = ClientTls.of(config.tls)
-        self.dialer = Dialer(
-            environment.client.dial, self.guard.keys, self.tls, self.connection_reporter
-        )
+        self.dialer = Dialer(environment.client.dial, key_file, self.tls, self.connection_reporter)
+        if key_file is not None:
+            key_file.on_change(self._use_keys)
 
         # Statistics.
         self.rates = Rates(names_max=config.metrics.names_max, limits=self.limits)
@@ -218,6 +220,8 @@ class BrokerContext:
         """Create the tables of the clients and their long polls."""
         self.client_table = ClientTable(self.limits)
         self.connection_reporter = ConnectionReporter()
+        self.proxy_keys: dict[int, tuple[str, str, int]] = {}
+        """The host, key fingerprint and time of each proxy's last report, by connection id."""
         self.filter_warnings = FilterWarnings()
         self.long_polls = LongPolls(on_hold=self._wake_ticker)
         self.pull_pacer = PullPacer(self.long_polls, self.queues)
@@ -273,6 +277,10 @@ class BrokerContext:
             monotonic_ns=self.environment.host.monotonic_ns,
             awaits_users=self._awaits_users,
         )
+
+    def _use_keys(self, keys: ClusterKeys) -> None:
+        self.users.use_keys(keys)
+        self.guard.use_keys(keys)
 
     def _awaits_users(self) -> bool:
         """Check whether users may yet arrive. A group that stays alone never ends its adoption."""
@@ -337,6 +345,13 @@ class BrokerContext:
         """**Raises** NotPermitted with `remark` if there is a cluster key and a user is calling."""
         if self.guard.keys and self.guard.caller(context).name != SERVER_USER:
             raise NotPermitted(remark)
+
+    def record_proxy_keys(self, connection: Connection, fingerprint: str) -> None:
+        """Remember which keys a proxy uses, so that a rotation can wait for it."""
+        is_new = connection.id not in self.proxy_keys
+        self.proxy_keys[connection.id] = (connection.remote[0], fingerprint, self.monotonic_ms())
+        if is_new:
+            connection.on_close(partial(self.proxy_keys.__delitem__, connection.id))
 
     def view(self) -> RoleView:
         """Return this member's role.

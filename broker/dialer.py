@@ -4,11 +4,12 @@ from contextlib import AbstractAsyncContextManager
 
 from attrs import field, frozen
 
-from dledger_py.access.cluster_keys import SERVER_USER, ClusterKeys
-from dledger_py.client.credentials import Credentials
+from dledger_py.access.cluster_keys import ClusterKeys
+from dledger_py.access.key_file import KeyFile
 from dledger_py.client.environment import Dial, dial
 from dledger_py.client.transport.connection import Connection, OnRequest, open_connection
 from dledger_py.ledger.config import split_address
+from dledger_py.proxy.server_credentials import ServerCredentials
 from dledger_py.remoting.connection_reporter import ConnectionReporter
 from dledger_py.runtime.client_tls import ClientTls
 
@@ -18,9 +19,18 @@ class Dialer:
     """Opens connections with the configured certificate and cluster key."""
 
     _dial: Dial = dial
-    keys: ClusterKeys | None = None
+    _key_file: KeyFile | None = None
     _tls: ClientTls | None = None
     _reporter: ConnectionReporter = field(factory=ConnectionReporter)
+    _credentials: ServerCredentials | None = field(init=False)
+
+    @_credentials.default
+    def _follow_key_file(self) -> ServerCredentials | None:
+        return ServerCredentials(self._key_file) if self._key_file else None
+
+    @property
+    def keys(self) -> ClusterKeys | None:
+        return self._key_file.keys if self._key_file else None
 
     def open_as_server(
         self, address: str, name: str, *, ip: str | None = None, on_request: OnRequest | None = None
@@ -47,7 +57,7 @@ class Dialer:
         self, host: str, port: int, on_request: OnRequest | None, connect: Dial
     ) -> AbstractAsyncContextManager[Connection]:
         context = self._tls.outgoing if self._tls else None
-        credentials = Credentials(SERVER_USER, self.keys.server_secrets[0]) if self.keys else None
+        credentials = self._credentials
         return open_connection(
             host, port, on_request=on_request, dial=connect, credentials=credentials, tls=context
         )

@@ -10,6 +10,7 @@ from dledger_py.broker.admin.closing import ClosingHandler
 from dledger_py.broker.admin.definitions import DefinitionHandler
 from dledger_py.broker.admin.groups import GroupHandler
 from dledger_py.broker.admin.job_actions import JobActionHandler
+from dledger_py.broker.admin.key_files import BrokerKeyFileHandler
 from dledger_py.broker.admin.lite_topics import LiteAdminHandler
 from dledger_py.broker.admin.lookups import LookupHandler
 from dledger_py.broker.admin.lost_chunks import LostChunkHandler
@@ -127,6 +128,7 @@ def request_handlers(
                 GroupHandler(broker),
                 UnsubscribeHandler(broker),
                 UserHandler(broker),
+                BrokerKeyFileHandler(broker),
                 QuotaHandler(broker),
                 DefinitionHandler(broker, adopter, Catalogue(broker)),
                 StatusHandler(broker, RuntimeTable(broker, redelivery, lag_meter)),

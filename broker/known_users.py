@@ -14,9 +14,10 @@ from copy import deepcopy
 from sys import maxsize
 from typing import Final
 
-from attrs import define, field
+from attrs import define, evolve, field
 
 from dledger_py.access.accounts import Account, Accounts
+from dledger_py.access.cluster_keys import ClusterKeys
 from dledger_py.access.users import User, Users
 from dledger_py.broker.state.codec import COMMANDS, decode_command
 from dledger_py.broker.state.commands.copies import AdoptDefinitions, ReplaceUsers
@@ -62,6 +63,9 @@ class KnownUsers:
         if self._logged_index == maxsize:
             self._follow_state()
         return self._logged_index == maxsize
+
+    def use_keys(self, keys: ClusterKeys) -> None:
+        self._accounts = evolve(self._accounts, keys=keys)
 
     def borrow(self, users: Iterable[User]) -> None:
         """Use another process's users until this one has caught up with a leader."""

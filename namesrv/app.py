@@ -12,6 +12,8 @@ import trio
 from attrs import define, field, frozen
 
 from dledger_py.access.guard import Guard
+from dledger_py.access.key_file import KeyFile
+from dledger_py.access.key_requests import KeyFileHandler
 from dledger_py.actors import FailStop
 from dledger_py.monitoring.endpoint import Endpoint, open_name_waiter
 from dledger_py.monitoring.limit_reports import LimitEvents
@@ -59,6 +61,7 @@ class NameServer:
     table: RouteTable = field(init=False)
     server: Server = field(init=False)
     monitor: NameServerMonitor = field(init=False)
+    key_file: KeyFile | None = field(init=False)
     _java_clients: JavaClients = field(factory=JavaClients, init=False)
 
     def __attrs_post_init__(self) -> None:
@@ -68,7 +71,8 @@ class NameServer:
         owners_file = OwnersFile(self.config.data_dir)
         self.table.owners = NameOwners(owners_file.load(), owners_file.save)
         entries = ConfigEntryHandler(file.load(), file)
-        keys = self.config.access.read_keys()
+        self.key_file = key_file = KeyFile.of(self.config.access)
+        keys = key_file.keys if key_file else None
         users = RegisteredUsers(keys)
         public_codes = ROUTE_CODES if self.config.anonymous_routes else ()
         guard = Guard(
@@ -79,7 +83,11 @@ class NameServer:
             monotonic_ns=self.host.monotonic_ns,
             public_codes=public_codes,
         )
+        if key_file is not None:
+            key_file.on_change(users.use_keys)
+            key_file.on_change(lambda keys: guard.use_keys(keys))
         handlers = [
+            KeyFileHandler(key_file, guard, self.host),
             UserRegistrations(guard, users),
             RegistrationHandler(self.table, entries, clock, self._disconnect),
             RouteQueryHandler(
@@ -118,6 +126,8 @@ class NameServer:
             addresses = await nursery.start(self.server.run)
             nursery.start_soon(self._expire)
             nursery.start_soon(self._java_clients.run, self.server)
+            if self.key_file is not None:
+                nursery.start_soon(self.key_file.watch, self.host)
             task_status.started(addresses)
 
     def _settings(self) -> PolicySettings:

@@ -9,7 +9,7 @@ from collections.abc import Sequence
 from functools import partial
 
 import msgspec
-from attrs import define, field, frozen
+from attrs import define, evolve, field, frozen
 
 from dledger_py.access.accounts import Account, Accounts
 from dledger_py.access.cluster_keys import SERVER_USER, ClusterKeys
@@ -40,6 +40,13 @@ class RegisteredUsers:
 
     def find(self, name: str) -> Sequence[Account]:
         return [account for group in self._by_group.values() for account in group.find(name)]
+
+    def use_keys(self, keys: ClusterKeys) -> None:
+        self._keys = keys
+        for connection_id, entry in self._by_connection.items():
+            accounts = evolve(entry.accounts, keys=keys)
+            self._by_connection[connection_id] = _Registration(entry.request, accounts)
+        self._by_group = {name: evolve(old, keys=keys) for name, old in self._by_group.items()}
 
     def register(self, connection: Connection, request: RegisterUsers, users: Users) -> None:
         is_new = connection.id not in self._by_connection

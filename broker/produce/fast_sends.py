@@ -228,6 +228,8 @@ class FastSends:
         self._disk, self._leadership = broker.disk, broker.leadership
         self._now_ms = broker.now_ms
         self._reload_settings()
+        if broker.key_file is not None:
+            broker.key_file.on_change(lambda _keys: self._reload_settings())
         count_halves = broker.half_messages.count_unstored
         self._count_half = partial(count_halves, 1)
         self._batch.fast_responder = FastResponses(broker.rates, broker.store_host, count_halves)
@@ -249,7 +251,7 @@ class FastSends:
             add_topic=self._add_topic,
             place=self._place,
             is_cached=cache.__contains__,
-            member_secrets=keys.forwarding_secrets if (keys := self.broker.guard.keys) else (),
+            member_secrets=keys.forwarding_secrets if (keys := self.broker.dialer.keys) else (),
             gate_for=self._quotas.gate_for,
         )
 

@@ -7,8 +7,12 @@ The key file, which the manual also calls the secret file, has these kinds of li
 
     KEY                 The first key signs and encrypts. All keys are accepted, so that a key can
                         be rotated one server at a time.
+    next KEY            A key that is accepted, and that a rotation is about to put first.
     retired KEY         An earlier key. It only decrypts, so older users and backups still work.
     authority SEED      A certificate authority. The first one issues, and all are trusted.
+    next-authority SEED An authority that is trusted, and that a rotation is to put first.
+    replaces HASH       The fingerprint that the file had before the latest step of a rotation.
+    unconfirmed         Some servers may not have that step yet.
     machines HOST ...   The machines that `dledger machine init` was given.
     # TEXT              A comment.
 
@@ -35,8 +39,16 @@ SERVER_USER: Final = "dledger:server"
 with a user name.
 """
 
+OUTDATED_KEY_FILE: Final = (
+    "authentication failed: this copy of the secret file is outdated, because the cluster key has"
+    " been rotated; copy the current file from any server"
+)
+
 KEY_CHARS_MIN: Final = 32
 _NONCE_BYTES: Final = 12
+_FINGERPRINT_CHARS: Final = 16
+_SECRET_KINDS: Final = ("key", "next", "retired", "authority", "next-authority")
+_SEALED_FILE: Final = "dledger:key file"  # It takes the place of a user name, which has no colon.
 _COMMENT: Final = (
     "# This file gives full access to a dledger cluster. Keep it secret, and keep a copy."
 )
@@ -55,6 +67,12 @@ class ClusterKeys:
     retired_keys: tuple[bytes, ...] = field(default=(), kw_only=True, repr=False)
     authority_seeds: tuple[str, ...] = field(default=(), kw_only=True, repr=False)
     machines: tuple[str, ...] = field(default=(), kw_only=True)
+    has_next_key: bool = field(default=False, kw_only=True)
+    """Whether the last of `keys` is from a `next` line."""
+    has_next_authority: bool = field(default=False, kw_only=True)
+    """Whether the last of `authority_seeds` is from a `next-authority` line."""
+    replaces: str = field(default="", kw_only=True)
+    is_unconfirmed: bool = field(default=False, kw_only=True)
 
     @classmethod
     def read(cls, path: Path) -> "ClusterKeys":
@@ -68,24 +86,34 @@ class ClusterKeys:
     @classmethod
     def parse(cls, text: str) -> "ClusterKeys":
         """Parse the text of a key file. **Raises** ValueError, which never quotes the text."""
-        values: dict[str, list[str]] = {"key": [], "retired": [], "authority": [], "machines": []}
+        values: dict[str, list[str]] = {
+            kind: [] for kind in (*_SECRET_KINDS, "machines", "replaces", "unconfirmed")
+        }
         for number, line in enumerate(text.splitlines(), 1):
             words = line.split()
             if not words or words[0] == "#":
                 continue
             kind = words.pop(0) if words[0] in values else "key"
-            if kind != "machines" and any(len(word) < KEY_CHARS_MIN for word in words):
+            if kind in _SECRET_KINDS and any(len(word) < KEY_CHARS_MIN for word in words):
                 raise ValueError(
                     f"the key on line {number} is shorter than {KEY_CHARS_MIN} characters; "
                     "create a key with `dledger access keygen`"
                 )
-            values[kind] += words
+            values[kind] += [kind] if kind == "unconfirmed" else words
         if not values["key"]:
             raise ValueError("it has no key; run `dledger access keygen`")
+        if len(values["next"]) > 1 or len(values["next-authority"]) > min(
+            1, len(values["authority"])
+        ):
+            raise ValueError("it has too many `next` or `next-authority` lines")
         return cls(
-            tuple(key.encode() for key in values["key"]),
+            tuple(key.encode() for key in values["key"] + values["next"]),
             retired_keys=tuple(key.encode() for key in values["retired"]),
-            authority_seeds=tuple(values["authority"]),
+            authority_seeds=tuple(values["authority"] + values["next-authority"]),
+            has_next_key=bool(values["next"]),
+            has_next_authority=bool(values["next-authority"]),
+            replaces="".join(values["replaces"]),
+            is_unconfirmed=bool(values["unconfirmed"]),
             machines=tuple(values["machines"]),
         )
 
@@ -107,11 +135,37 @@ class ClusterKeys:
         lines = [
             _COMMENT,
             *([f"machines {' '.join(self.machines)}"] if self.machines else []),
-            *(key.decode() for key in self.keys),
-            *(f"retired {key.decode()}" for key in self.retired_keys),
-            *(f"authority {seed}" for seed in self.authority_seeds),
+            *self._secret_lines(),
+            *([f"replaces {self.replaces}"] if self.replaces else []),
+            *(["unconfirmed"] if self.is_unconfirmed else []),
         ]
         return "\n".join(lines) + "\n"
+
+    @cached_property
+    def fingerprint(self) -> str:
+        """A hash that is equal for files with the same keys and authorities in the same roles."""
+        digest = hmac.digest("\n".join(self._secret_lines()).encode(), b"key file", "sha256")
+        return digest.hex()[:_FINGERPRINT_CHARS]
+
+    def _secret_lines(self) -> list[str]:
+        keys = [key.decode() for key in self.keys]
+        authorities = [f"authority {seed}" for seed in self.authority_seeds]
+        if self.has_next_key:
+            keys[-1] = f"next {keys[-1]}"
+        if self.has_next_authority:
+            authorities[-1] = f"next-{authorities[-1]}"
+        return [*keys, *(f"retired {key.decode()}" for key in self.retired_keys), *authorities]
+
+    def seal(self) -> bytes:
+        """Return the file's text, encrypted with its first key for delivery to a server."""
+        return self.encrypt(_SEALED_FILE, self.text).encode()
+
+    def unseal(self, sealed: bytes) -> "ClusterKeys":
+        """Reverse `seal`. **Raises** ValueError unless an accepted key encrypted a valid file."""
+        text = ClusterKeys(self.keys).decrypt(_SEALED_FILE, sealed.decode())
+        if text is None:
+            raise ValueError("the new key file is not encrypted with a key of this server")
+        return self.parse(text.decode())
 
     @cached_property
     def authorities(self) -> "tuple[Authority, ...]":
@@ -124,6 +178,11 @@ class ClusterKeys:
     def server_secrets(self) -> list[str]:
         """The secret keys of `SERVER_USER`. Servers sign with the first one."""
         return [key.hex() for key in self._derive_keys(b"requests")]
+
+    @cached_property
+    def retired_server_secrets(self) -> list[str]:
+        """The former `server_secrets`. They grant nothing, and only identify an outdated file."""
+        return ClusterKeys(self.retired_keys).server_secrets
 
     @cached_property
     def forwarding_secrets(self) -> tuple[bytes, ...]:

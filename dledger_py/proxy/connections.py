@@ -7,13 +7,14 @@ from weakref import WeakSet
 import trio
 from attrs import define, field
 
-from dledger_py.access.cluster_keys import SERVER_USER, ClusterKeys
-from dledger_py.client.credentials import Credentials
+from dledger_py.access.cluster_keys import ClusterKeys
+from dledger_py.access.key_file import KeyFile
 from dledger_py.client.environment import DEFAULT_ENVIRONMENT, ClientEnvironment
 from dledger_py.client.errors import Unreachable
 from dledger_py.client.transport.connection import Connection, OnRequest
 from dledger_py.client.transport.pool import Pool
 from dledger_py.limits import LimitRecorder
+from dledger_py.proxy.server_credentials import ServerCredentials
 from dledger_py.remoting.local_socket import LocalServers
 from dledger_py.runtime.client_tls import ClientTls
 
@@ -42,17 +43,21 @@ class Connections(Pool):
     def __init__(
         self,
         nursery: trio.Nursery,
-        keys: ClusterKeys | None,
+        key_file: KeyFile | None,
         tls: ClientTls | None,
         local_servers: LocalServers | None = None,
         environment: ClientEnvironment = DEFAULT_ENVIRONMENT,
     ) -> None:
-        credentials = Credentials(SERVER_USER, keys.server_secrets[0]) if keys else None
+        credentials = ServerCredentials(key_file) if key_file else None
         super().__init__(nursery, environment=environment, credentials=credentials)
-        self.keys = keys
+        self._key_file = key_file
         self._certificates = tls
         self._local_servers = local_servers
         self._examined: WeakSet[Connection] = WeakSet()
+
+    @property
+    def keys(self) -> ClusterKeys | None:
+        return self._key_file.keys if self._key_file else None
 
     def handle_requests(self, on_request: OnRequest) -> None:
         """Set the handler for the servers' requests. Call this before opening any connection."""

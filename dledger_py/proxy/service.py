@@ -7,6 +7,7 @@ from typing import Final
 
 import trio
 
+from dledger_py.access.key_file import KeyFile
 from dledger_py.access.settings import AccessSettings
 from dledger_py.client.environment import DEFAULT_ENVIRONMENT, ClientEnvironment
 from dledger_py.grpc.calls import Cancellable, GrpcCall, GrpcError, GrpcStatus, TasklessCall
@@ -42,6 +43,7 @@ from dledger_py.remoting.commands.connection_reports import ConnectionDetails
 from dledger_py.remoting.connection_reporter import ConnectionReporter
 from dledger_py.remoting.local_socket import LocalServers
 from dledger_py.runtime.client_tls import ClientTls
+from dledger_py.runtime.host import RealHost
 
 LIMIT_REPORT_INTERVAL_S: Final = 1.0
 
@@ -110,9 +112,9 @@ async def open_service(
 
     **Raises** SettingsError if the cluster key cannot be read.
     """
-    keys = await trio.to_thread.run_sync(access.read_keys)
+    key_file = await trio.to_thread.run_sync(KeyFile.of, access)
     async with trio.open_nursery() as nursery:
-        pools = [Connections(nursery, keys, tls, local_servers, environment) for _ in range(7)]
+        pools = [Connections(nursery, key_file, tls, local_servers, environment) for _ in range(7)]
         registrations, shared_pools, overflow_pools = pools[0], pools[1:4], pools[4:]
         reached = local_servers or _start_logging_limits(nursery)
         short_requests, long_polls, pops = (
@@ -143,8 +145,11 @@ async def open_service(
         nursery.start_soon(name_server_client.compare_regularly)
         nursery.start_soon(brokers.run)
         nursery.start_soon(brokers.track_clock_offsets)
-        users = UserTables(access, keys, name_server_client, brokers) if keys else None
-        if users:
+        users = None
+        if key_file is not None:
+            users = UserTables(access, key_file.keys, name_server_client, brokers)
+            key_file.on_change(users.use_keys)
+            nursery.start_soon(key_file.watch, RealHost())
             nursery.start_soon(users.run)
         yield MessagingService(proxy, users, _methods(proxy, transactions))
         nursery.cancel_scope.cancel()

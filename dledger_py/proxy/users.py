@@ -13,7 +13,7 @@ from typing import Final
 import msgspec
 import structlog
 import trio
-from attrs import frozen
+from attrs import evolve, frozen
 
 from dledger_py.access.accounts import Account, Accounts
 from dledger_py.access.cluster_keys import ClusterKeys
@@ -57,6 +57,11 @@ class UserTables:
         self._tables: dict[str, _Table] = {}
         self._failing_brokers: set[str] = set()
         self._loaded = trio.Event()
+
+    def use_keys(self, keys: ClusterKeys) -> None:
+        self.keys = keys
+        for name, table in self._tables.items():
+            self._tables[name] = _Table(table.header, evolve(table.accounts, keys=keys))
 
     def find(self, name: str, broker: str | None = None) -> Iterator[Account]:
         """Yield the user's account in the given broker group, or in every broker group."""
@@ -120,7 +125,9 @@ class UserTables:
 
     async def _load(self, broker: str) -> None:
         cached_table = self._tables.get(broker)
-        request = GetUserTable(digest=cached_table.header.digest if cached_table else "")
+        request = GetUserTable(
+            digest=cached_table.header.digest if cached_table else "",
+        )
         try:
             reply = await self._brokers.call(self._brokers.as_server(), broker, request)
         except ProxyError as error:
@@ -134,6 +141,8 @@ class UserTables:
             return  # A lagging follower's table could restore deleted users.
         if cached_table and header.digest == cached_table.header.digest:
             accounts = cached_table.accounts
+            if accounts.keys is not self.keys:  # They have changed during the request.
+                accounts = evolve(accounts, keys=self.keys)
         else:
             accounts = Accounts(Users(), header.cluster_name, self.keys)
             for user in msgspec.json.decode(reply.body, type=list[User]):

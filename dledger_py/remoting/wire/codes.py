@@ -176,6 +176,8 @@ class RequestCode(IntEnum):
     REPORT_FAILURE = 59230  # extension: from pop consumers to brokers
     GET_UNFINISHED_WORK = 59238  # extension: from admin tools to brokers
     SKIP_HISTORY = 59245  # extension: from consumers to brokers
+    GET_KEY_STATUS = 59250  # extension: from admin tools to brokers and name servers
+    REPLACE_KEY_FILE = 59251  # extension: from admin tools to brokers and name servers
     POP_MESSAGE = 200050
     ACK_MESSAGE = 200051
     PEEK_MESSAGE = 200052
