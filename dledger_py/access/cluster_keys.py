@@ -10,9 +10,8 @@ The key file, which the manual also calls the secret file, has these kinds of li
     next KEY            A key that is accepted, and that a rotation is about to put first.
     retired KEY         An earlier key. It only decrypts, so older users and backups still work.
     authority SEED      A certificate authority. The first one issues, and all are trusted.
-    next-authority SEED An authority that is trusted, and that a rotation is to put first.
     replaces HASH       The fingerprint that the file had before the latest step of a rotation.
-    unconfirmed         Some servers may not have that step yet.
+    rotating PURPOSE    A rotation has started, and is not known to have reached every server.
     machines HOST ...   The machines that `dledger machine init` was given.
     # TEXT              A comment.
 
@@ -47,7 +46,8 @@ OUTDATED_KEY_FILE: Final = (
 KEY_CHARS_MIN: Final = 32
 _NONCE_BYTES: Final = 12
 _FINGERPRINT_CHARS: Final = 16
-_SECRET_KINDS: Final = ("key", "next", "retired", "authority", "next-authority")
+_RECOGNISED_KEYS_MAX: Final = 4  # Each costs a signature for a request that is not authenticated.
+_SECRET_KINDS: Final = ("key", "next", "retired", "authority")
 _SEALED_FILE: Final = "dledger:key file"  # It takes the place of a user name, which has no colon.
 _COMMENT: Final = (
     "# This file gives full access to a dledger cluster. Keep it secret, and keep a copy."
@@ -69,10 +69,8 @@ class ClusterKeys:
     machines: tuple[str, ...] = field(default=(), kw_only=True)
     has_next_key: bool = field(default=False, kw_only=True)
     """Whether the last of `keys` is from a `next` line."""
-    has_next_authority: bool = field(default=False, kw_only=True)
-    """Whether the last of `authority_seeds` is from a `next-authority` line."""
     replaces: str = field(default="", kw_only=True)
-    is_unconfirmed: bool = field(default=False, kw_only=True)
+    rotating: str = field(default="", kw_only=True)
 
     @classmethod
     def read(cls, path: Path) -> "ClusterKeys":
@@ -87,7 +85,7 @@ class ClusterKeys:
     def parse(cls, text: str) -> "ClusterKeys":
         """Parse the text of a key file. **Raises** ValueError, which never quotes the text."""
         values: dict[str, list[str]] = {
-            kind: [] for kind in (*_SECRET_KINDS, "machines", "replaces", "unconfirmed")
+            kind: [] for kind in (*_SECRET_KINDS, "machines", "replaces", "rotating")
         }
         for number, line in enumerate(text.splitlines(), 1):
             words = line.split()
@@ -99,21 +97,18 @@ class ClusterKeys:
                     f"the key on line {number} is shorter than {KEY_CHARS_MIN} characters; "
                     "create a key with `dledger access keygen`"
                 )
-            values[kind] += [kind] if kind == "unconfirmed" else words
+            values[kind] += words
         if not values["key"]:
             raise ValueError("it has no key; run `dledger access keygen`")
-        if len(values["next"]) > 1 or len(values["next-authority"]) > min(
-            1, len(values["authority"])
-        ):
-            raise ValueError("it has too many `next` or `next-authority` lines")
+        if len(values["next"]) > 1:
+            raise ValueError("it has more than one `next` key")
         return cls(
             tuple(key.encode() for key in values["key"] + values["next"]),
             retired_keys=tuple(key.encode() for key in values["retired"]),
-            authority_seeds=tuple(values["authority"] + values["next-authority"]),
+            authority_seeds=tuple(values["authority"]),
             has_next_key=bool(values["next"]),
-            has_next_authority=bool(values["next-authority"]),
             replaces="".join(values["replaces"]),
-            is_unconfirmed=bool(values["unconfirmed"]),
+            rotating="".join(values["rotating"]),
             machines=tuple(values["machines"]),
         )
 
@@ -137,7 +132,7 @@ class ClusterKeys:
             *([f"machines {' '.join(self.machines)}"] if self.machines else []),
             *self._secret_lines(),
             *([f"replaces {self.replaces}"] if self.replaces else []),
-            *(["unconfirmed"] if self.is_unconfirmed else []),
+            *([f"rotating {self.rotating}"] if self.rotating else []),
         ]
         return "\n".join(lines) + "\n"
 
@@ -152,8 +147,6 @@ class ClusterKeys:
         authorities = [f"authority {seed}" for seed in self.authority_seeds]
         if self.has_next_key:
             keys[-1] = f"next {keys[-1]}"
-        if self.has_next_authority:
-            authorities[-1] = f"next-{authorities[-1]}"
         return [*keys, *(f"retired {key.decode()}" for key in self.retired_keys), *authorities]
 
     def seal(self) -> bytes:
@@ -181,8 +174,8 @@ class ClusterKeys:
 
     @cached_property
     def retired_server_secrets(self) -> list[str]:
-        """The former `server_secrets`. They grant nothing, and only identify an outdated file."""
-        return ClusterKeys(self.retired_keys).server_secrets
+        """The latest former `server_secrets`. They grant nothing, but identify an outdated file."""
+        return ClusterKeys(self.retired_keys[:_RECOGNISED_KEYS_MAX]).server_secrets
 
     @cached_property
     def forwarding_secrets(self) -> tuple[bytes, ...]:

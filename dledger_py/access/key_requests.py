@@ -41,6 +41,7 @@ class KeyFileHandler:
         keys = self.key_file.keys
         return KeyStatus(
             fingerprint=keys.fingerprint,
+            replaces=keys.replaces,
             is_rotating=len(keys.keys) > 1,
             authorities=tuple(authority.identifier for authority in keys.authorities),
             file=str(self.key_file.path),

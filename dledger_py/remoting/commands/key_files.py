@@ -33,6 +33,8 @@ class KeyStatus:
 
     fingerprint: str = ""
     """The `ClusterKeys.fingerprint` of the keys in use. It is empty if there is no key file."""
+    replaces: str = ""
+    """The fingerprint before the latest step of a rotation."""
     is_rotating: bool = False
     """Whether the server accepts several keys, as it does until a rotation is complete."""
     authorities: tuple[str, ...] = ()
