@@ -5,6 +5,7 @@ import sys
 from random import Random
 
 import pytest
+import trio
 from msgspec.structs import replace
 
 from dledger_py.access.cluster_keys import ClusterKeys
@@ -22,6 +23,7 @@ from dledger_py.remoting.wire.frame import (
     Framer,
     encode_request,
 )
+from dledger_py.runtime.host import RealHost
 from tests.broker.produce.example_sends import V2, common_send
 from tests.native.broker_pairs import ALICE, BOB, GuardedPair, Pair, framed, send, signed
 from tests.native.forwarding import (
@@ -132,6 +134,18 @@ def test_the_leader_needs_a_members_signature_on_the_origin(pair) -> None:
 
     assert (0, 0) == (pair.receive(*forged), pair.stored)
     assert 1 == pair.receive(encode_request(V2, 1, proxied, b"body"))
+
+
+def test_the_leader_follows_a_rotation_of_the_cluster_key(pair) -> None:
+    old = keys_of(pair)
+    new = ClusterKeys(OTHER_KEYS.keys, retired_keys=old.keys)
+    for harness in pair.brokers:
+        key_file = harness.context.key_file
+        key_file.path.write_text(new.text)
+        trio.run(key_file.reload, RealHost())
+
+    assert (0, 0) == (pair.receive(forwarded(signed(), old)), pair.stored)
+    assert 1 == pair.receive(forwarded(signed(), new)) == pair.stored
 
 
 def test_the_leader_checks_the_permission_for_the_original_clients_address(pair) -> None:
