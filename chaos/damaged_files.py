@@ -52,6 +52,7 @@ IN_EVERY_ROUND: Final = (
     "founding mark",
     "saved settings",
     "flush state",
+    "proof mark",
     "lock",
 )
 """The kinds that a member can do without. They are damaged whenever they exist."""

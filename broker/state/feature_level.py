@@ -16,7 +16,7 @@ Once all members support a higher level, the leader raises the group's level wit
 | 7 | 0.9.0 | positions in every queue; gaps after a loss; lost chunks; trims per topic; sites |
 | 8 | 0.10.0 | other broker groups' topics; closed groups; the times of changes; settings |
 | 9 | 0.11.0 | idle consumer groups; failure reports; request versions; recorded replacements |
-| 10 | 0.12.0 | unread topics and lite messages are kept; the filters of all consumers |
+| 10 | 0.12.0 | unread topics and lite messages are kept; the filters of all consumers; proofs |
 
 Invariants: The level never decreases, and the meaning of a level never changes. A member stops if
 it does not support its group's level.
@@ -172,6 +172,9 @@ LITE_ARCHIVE: Final = 10
 
 FILTERS_IN_FORCE: Final = 10
 """`RecordTags` also records SQL92 filters, and which kind of consumer had a topic first."""
+
+MEMBER_PROOF: Final = 10
+"""Every member can prove the cluster key, so a peer that does not is refused."""
 
 HIGHEST: Final = 10
 """The highest level that this build supports."""

@@ -33,6 +33,7 @@ _PATTERNS: Final = {
     "founding mark": r".*\.founded",
     "saved settings": r"settings\.json",
     "flush state": r"flush-state",
+    "proof mark": r"proof-required",
     "lock": r"LOCK",
 }
 

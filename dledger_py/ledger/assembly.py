@@ -11,6 +11,7 @@ The supervisor starts the tasks in this order:
 - The links maintain the connections to the other members.
 - The membership updater records member metadata in the log when this member is the leader.
 - The loss watcher tells the core whether this member may have lost acknowledged entries.
+- The proof recorder notes the end of the upgrade during which peers need not prove a secret.
 - The background copy fetches a new log for a new or standby member that has fallen behind.
 - The snapshotter takes snapshots, if the state machine supports them.
 - The scrubber checks old entries for corruption.
@@ -44,6 +45,7 @@ from dledger_py.ledger.membership.updater import MembershipGuard, MembershipUpda
 from dledger_py.ledger.peers.admission import Admission
 from dledger_py.ledger.peers.credentials import PeerCredentials
 from dledger_py.ledger.peers.links import Links
+from dledger_py.ledger.peers.member_proof import MemberProof
 from dledger_py.ledger.peers.peer_acceptor import GroupAcceptor, PeerAcceptor
 from dledger_py.ledger.peers.peer_listener import PeerListener
 from dledger_py.ledger.persistence.entry_reader import EntryReader
@@ -111,6 +113,7 @@ def assemble(
     peer_acceptor: PeerAcceptor | None,
     guard: MembershipGuard | None,
     losses: LossTracker,
+    proof: MemberProof,
     files: FileSystem,
     host: Host,
 ) -> Parts:
@@ -143,14 +146,14 @@ def assemble(
     admission = Admission(
         members, driver, fetch_server, new_directory=recovered.created, channels=hooks.channels
     )
-    acceptor, links = _connections(config, listener, peer_acceptor, driver, admission, host)
+    acceptor, links = _connections(proof, listener, peer_acceptor, driver, admission, host)
     if not config.join or log.last_index:  # Otherwise, wait for a leader to connect.
         links.set_members(members.others())
     membership_updater = MembershipUpdater(members, driver, core, links, guard)
     hooks.member_callbacks.append(membership_updater.wake)
     reader = _entry_reader(log, driver, host)
     ticker = _ticker(config, driver, CatchUpMonitor(core))
-    background_copy = BackgroundCopy(core, driver, members, files, host, hooks.standby_guard)
+    background_copy = BackgroundCopy(core, driver, members, files, host, hooks.standby_guard, proof)
     driver.connect(
         writer=writer,
         applier=applier,
@@ -171,6 +174,7 @@ def assemble(
         Child("links", links.supervisor),
         essential("member keeper", membership_updater),
         essential("loss watcher", LossWatcher(losses, driver)),
+        *((essential("proof recorder", proof),) if proof.is_old_directory else ()),
         essential("background copy", background_copy),
         *((essential("snapshotter", snapshotter),) if snapshotter is not None else ()),
         *((essential("scrubber", scrubber),) if config.scrub_max_bytes_per_s else ()),
@@ -255,7 +259,7 @@ def _log_writer(
 
 
 def _connections(
-    config: LedgerConfig,
+    proof: MemberProof,
     listener: Socket,
     peer_acceptor: PeerAcceptor | None,
     driver: Driver,
@@ -263,13 +267,20 @@ def _connections(
     host: Host,
 ) -> tuple[GroupAcceptor | PeerListener, Links]:
     """Create the acceptor for incoming peer connections and the links for outgoing ones."""
+    config = proof.config
     credentials = PeerCredentials.of(config)
     links = Links(
-        config, driver.hello_to, driver.lost, admission.on_rejected_by_peer, host, credentials
+        config,
+        driver.hello_to,
+        driver.lost,
+        admission.on_rejected_by_peer,
+        host,
+        credentials,
+        proof,
     )
     if peer_acceptor is not None:
         return GroupAcceptor(peer_acceptor, config.group, admission.admit), links
-    return PeerListener(listener, admission.admit, host, credentials), links
+    return PeerListener(listener, admission.admit, host, credentials, {config.group: proof}), links
 
 
 def _entry_reader(log: Log, driver: Driver, host: Host) -> Child[Any]:

@@ -57,6 +57,7 @@ from dledger_py.ledger.membership.site_control import SiteControl
 from dledger_py.ledger.membership.sites import StandbyGuard, check_site
 from dledger_py.ledger.membership.updater import MembershipGuard
 from dledger_py.ledger.peers.frame_stream import FrameStream
+from dledger_py.ledger.peers.member_proof import MemberKeys, MemberProof
 from dledger_py.ledger.peers.peer_acceptor import PeerAcceptor
 from dledger_py.ledger.peers.peer_frames import Hello
 from dledger_py.ledger.peers.peer_listener import RequestServer, open_listener
@@ -139,8 +140,9 @@ class Ledger:
         self._listener = listener
         self._host = host or RealHost()
         self._peer_acceptor = peer_acceptor
+        self._proof = MemberProof(config, self._files, self._host)
         if peer_acceptor is not None:
-            peer_acceptor.expect(config.group)
+            peer_acceptor.expect(config.group, self._proof)
         self._guard: MembershipGuard | None = None
         self._pending_proposals = PendingProposals(config.uncommitted_max_bytes)
         self._losses = LossTracker(config, self._files, self._host)
@@ -432,6 +434,18 @@ class Ledger:
         index, name = min(matches, default=(core.last_index, core.node))
         return name, index
 
+    # ---- the proof of membership
+
+    def use_keys(self, keys: MemberKeys) -> None:
+        """Prove a shared secret on every peer connection. Call this before running the ledger."""
+        assert not self._has_run, "the keys must be set before the ledger runs"
+        self._proof.keys = keys
+
+    @property
+    def requires_proof(self) -> bool:
+        """Whether this member refuses the peers that do not prove one of its secrets."""
+        return self._proof.is_required
+
     # ---- application-defined channels
 
     def serve_channel(
@@ -456,7 +470,8 @@ class Ledger:
         addresses = [
             split_address(address, owner=peer) for address in self.members.addresses_of(peer)
         ]
-        return await dial_channel(hello, addresses, self._host, self.parts.links.credentials)
+        credentials = self.parts.links.credentials
+        return await dial_channel(hello, addresses, self._host, credentials, self._proof)
 
     def is_connected_to(self, peer: str) -> bool:
         """Check whether this member's outgoing Raft connection to `peer` is open."""
@@ -649,6 +664,7 @@ class Ledger:
                 peer_acceptor=self._peer_acceptor,
                 guard=self._guard,
                 losses=self._losses,
+                proof=self._proof,
                 files=self._files,
                 host=self._host,
             )
@@ -703,6 +719,7 @@ class Ledger:
             config=self.config,
             files=self._files,
             host=self._host,
+            proof=self._proof,
             has_snapshots=isinstance(self._machine, SnapshottingMachine),
             on_delay=self._refuse_peers,
         )

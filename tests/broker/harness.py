@@ -164,6 +164,7 @@ class FakeLedger:
     commit: Any = None
 
     sites = SimpleNamespace(is_fenced=False)
+    requires_proof = False
     first_index = 1
     first_position = committed_position = 0
 

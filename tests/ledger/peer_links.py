@@ -80,7 +80,7 @@ async def running(**actors):
 
 
 @asynccontextmanager
-async def open_fetch(hello, addresses, host, credentials=None):
+async def open_fetch(hello, addresses, host, credentials=None, proof=None):
     """Connect to a member's fetch channel with a hello that the test has chosen."""
-    with closing(await dial_channel(hello, addresses, host, credentials)) as stream:
+    with closing(await dial_channel(hello, addresses, host, credentials, proof)) as stream:
         yield FetchConnection(hello.receiver, stream)

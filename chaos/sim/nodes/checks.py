@@ -47,9 +47,11 @@ from dledger_py.ledger.peers.peer_frames import (
     CHANNEL_RAFT,
     FrameReader,
     Hello,
+    decode_array,
     decode_hello,
     decode_message,
 )
+from dledger_py.ledger.peers.proof_exchange import CHALLENGE_TAG, PROOF_TAG
 from dledger_py.raft.types import (
     AppendAccepted,
     AppendEntries,
@@ -154,7 +156,8 @@ class Checks:
             return
         for header, body in stream.reader.feed(memoryview(content)):
             if stream.hello is None:
-                stream.hello = decode_hello(header, body)
+                if decode_array(header)[0] not in (CHALLENGE_TAG, PROOF_TAG):
+                    stream.hello = decode_hello(header, body)
             else:
                 self.frames += 1
                 self._check_message(stream, stream.hello, decode_message(header, body))

@@ -14,6 +14,7 @@ from math import inf
 import trio
 from attrs import define, field
 
+from dledger_py.ledger.peers.member_proof import PeerTrust
 from dledger_py.ledger.peers.peer_frames import FrameReader
 from dledger_py.runtime.host import Host, Socket
 
@@ -30,6 +31,8 @@ class FrameStream:
     _reader: FrameReader
     _received: deque[tuple[bytes, bytes]] = field(factory=deque)
     """The frames that have been parsed, but not yet returned."""
+    _trust: PeerTrust = field(factory=PeerTrust)
+    """What the peer has proved. The stream fails once that is not sufficient."""
 
     def close(self) -> None:
         """Close the socket. Call this only on the side that opened the connection."""
@@ -41,6 +44,7 @@ class FrameStream:
 
         **Raises** OSError if the connection fails.
         """
+        self._check_trust()
         for part in parts:
             unsent = memoryview(part)
             while unsent:
@@ -67,4 +71,9 @@ class FrameStream:
             if not content:
                 return None
             self._received += self._reader.feed(memoryview(content))
+        self._check_trust()
         return self._received.popleft()
+
+    def _check_trust(self) -> None:
+        if not self._trust.is_sufficient:
+            raise ConnectionAbortedError("the peer has not proved a current cluster key")

@@ -22,6 +22,7 @@ from attrs import define, field
 from dledger_py.actors import Child, ChildSet, DynamicSupervisor
 from dledger_py.ledger.config import LedgerConfig, split_address
 from dledger_py.ledger.peers.credentials import PeerCredentials
+from dledger_py.ledger.peers.member_proof import MemberProof
 from dledger_py.ledger.peers.peer_link import PeerLink
 from dledger_py.runtime.host import Host
 
@@ -47,6 +48,7 @@ class Links:
     on_refused: Callable[[str, str], None]
     host: Host
     credentials: PeerCredentials | None
+    proof: MemberProof
     by_peer: dict[str, PeerLink] = field(factory=dict, init=False)
     _addresses: dict[str, tuple[str, ...]] = field(factory=dict, init=False)
     _non_members: dict[str, tuple[str, ...]] = field(factory=dict, init=False)
@@ -129,5 +131,6 @@ class Links:
             on_refused=self.on_refused,
             host=self.host,
             credentials=self.credentials,
+            proof=self.proof,
         )
         self._children.add(Child(f"link to {peer}", lambda: link))

@@ -27,6 +27,7 @@ from attrs import define, field
 from dledger_py.actors import Inbox
 from dledger_py.ledger.peers.credentials import PeerCredentials
 from dledger_py.ledger.peers.frame_stream import FrameStream
+from dledger_py.ledger.peers.member_proof import MemberProof
 from dledger_py.ledger.peers.peer_frames import Hello
 from dledger_py.ledger.peers.peer_listener import PeerListener, Receiver, RequestServer
 from dledger_py.runtime.host import Host, Socket
@@ -47,16 +48,19 @@ class PeerAcceptor:
         self._all_registered = trio.Event()
         self._admit_by_group: dict[str, Admit] = {}
         self._closed_groups: set[str] = set()
-        self._acceptor = PeerListener(listener, self._admit, host, credentials)
+        self._proofs: dict[str, MemberProof] = {}
+        self._acceptor = PeerListener(listener, self._admit, host, credentials, self._proofs)
 
-    def expect(self, group: str) -> None:
-        """Delay accepting connections until `group` has registered.
+    def expect(self, group: str, proof: MemberProof | None = None) -> None:
+        """Delay accepting connections until `group` has registered, and apply `proof` to its peers.
 
         **Raises** ValueError if a group with this name is already expected.
         """
         if group in self._expected_groups:
             raise ValueError(f"this process already has a group named {group!r}")
         self._expected_groups.add(group)
+        if proof is not None:
+            self._proofs[group] = proof
 
     def open(self, group: str, admit: Admit) -> None:
         self._admit_by_group[group] = admit

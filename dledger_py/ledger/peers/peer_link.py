@@ -25,6 +25,7 @@ import os
 import socket
 from collections import deque
 from collections.abc import Callable, Sequence
+from contextlib import ExitStack, suppress
 
 import structlog
 import trio
@@ -32,6 +33,8 @@ from attrs import define, field, frozen
 
 from dledger_py.actors import SupervisedTask
 from dledger_py.ledger.peers.credentials import PeerCredentials
+from dledger_py.ledger.peers.member_proof import MemberProof, PeerTrust
+from dledger_py.ledger.peers.proof_exchange import ProofFailed, ProofUnsupported, challenge
 from dledger_py.ledger.repair.fetch_frames import (
     REFUSAL_MAX_BYTES,
     decode_refusal,
@@ -99,6 +102,7 @@ class PeerLink(SupervisedTask):
     """Called with the peer's name and its reason for rejecting a connection."""
     _credentials: PeerCredentials | None = None
     """The link uses TLS only if it has credentials."""
+    _proof: MemberProof | None = None
     refusal: str = field(default="", init=False)
     """The last rejection reason that was logged."""
     _address: int = field(default=0, init=False)
@@ -157,9 +161,16 @@ class PeerLink(SupervisedTask):
             self._dials += 1
             started_at = trio.current_time()
             try:
-                sock = await self._dial()
+                sock, trust = await dial_peer(
+                    self.peer,
+                    self._addresses[self._address],
+                    self._connect_timeout_s,
+                    self._host,
+                    self._credentials,
+                    self._proof,
+                )
             except OSError as error:
-                if isinstance(error, TlsError):
+                if isinstance(error, TlsError | ProofFailed):
                     self._log_refusal(str(error))
                 else:
                     self._log_unreachable(error)
@@ -167,7 +178,7 @@ class PeerLink(SupervisedTask):
                 self._address = (self._address + 1) % len(self._addresses)
             else:
                 self._unreachable_since, self._unreachable_logged = None, False
-                await self._serve(sock)
+                await self._serve(sock, trust)
             if trio.current_time() - started_at > STABLE_CONNECTION_S + self._connect_timeout_s:
                 pause_s = self._redial_max_s / 50
                 self.refusal = ""
@@ -177,18 +188,7 @@ class PeerLink(SupervisedTask):
                 await self._redial_now.wait()
             pause_s = min(2 * pause_s, self._redial_max_s)
 
-    async def _dial(self) -> Socket:
-        host, port = self._addresses[self._address]
-        with trio.move_on_after(self._connect_timeout_s):
-            sock = await self._host.dial(host, port)
-            set_socket_options(sock)
-            if self._credentials is None:
-                return sock
-            return await self._credentials.connect_tls(sock, self.peer, self._host)
-        address = join_address(host, port)
-        raise OSError(f"could not connect to {address} within {self._connect_timeout_s:g} s")
-
-    async def _serve(self, sock: Socket) -> None:
+    async def _serve(self, sock: Socket, trust: PeerTrust) -> None:
         self._backlog.clear()
         self._backlog_bytes = 0
         self._has_backlog = trio.Event()
@@ -200,6 +200,8 @@ class PeerLink(SupervisedTask):
         try:
             async with trio.open_nursery() as nursery:
                 nursery.start_soon(self._write_backlog, sock, nursery.cancel_scope)
+                if trust.can_expire:
+                    nursery.start_soon(trust.cancel_when_expired, nursery.cancel_scope, self._host)
                 reason = await wait_for_close(sock, self._host)
                 nursery.cancel_scope.cancel()
         finally:
@@ -279,11 +281,54 @@ class PeerLink(SupervisedTask):
                 backlog.popleft()
 
 
+async def dial_peer(
+    peer: str,
+    address: tuple[str, int],
+    timeout_s: float,
+    host: Host,
+    credentials: PeerCredentials | None,
+    proof: MemberProof | None,
+) -> tuple[Socket, PeerTrust]:
+    """Open a connection to `peer` that is ready for the hello, on any channel.
+
+    Connecting and the proof may each take `timeout_s`. **Raises** OSError, which is TlsError or
+    ProofFailed if either side has refused the other.
+    """
+    sock = await _connect(peer, address, timeout_s, host, credentials)
+    if proof is None or not proof.secrets():
+        return sock, PeerTrust(proof)
+    with suppress(ProofUnsupported), ExitStack() as on_failure:
+        on_failure.callback(sock.close)
+        on_failure.callback(host.notify_closing, sock)
+        with trio.move_on_after(timeout_s):
+            trust = await challenge(sock, peer, proof, host)
+            on_failure.pop_all()
+            return sock, trust
+        raise OSError(f"{join_address(*address)} did not respond within {timeout_s:g} s")
+    return await _connect(peer, address, timeout_s, host, credentials), PeerTrust(proof)
+
+
+async def _connect(
+    peer: str,
+    address: tuple[str, int],
+    timeout_s: float,
+    host: Host,
+    credentials: PeerCredentials | None,
+) -> Socket:
+    with trio.move_on_after(timeout_s):
+        sock = await host.dial(*address)
+        set_socket_options(sock)
+        if credentials is None:
+            return sock
+        return await credentials.connect_tls(sock, peer, host)
+    raise OSError(f"could not connect to {join_address(*address)} within {timeout_s:g} s")
+
+
 async def wait_for_close(sock: Socket, host: Host) -> str:
     """Wait until an outgoing connection is closed or fails, and return the peer's reason.
 
-    The only data that the peer ever sends on this connection is a rejection reason. Return an empty
-    string if there was none.
+    The only data that the peer sends after the proof is a rejection reason. Return an empty string
+    if there was none.
     """
     received = b""
     while True:

@@ -4,6 +4,7 @@ Invariants:
 - The frame reader limits the amount of buffered input, and the hello is validated before any other
   frame is processed. An unknown peer can occupy only one small buffer, for at most
   `HELLO_TIMEOUT_S`.
+- If the proof is required, an unproven peer's hello has no effect, and it receives no details.
 - Connections that send no hello cannot lock out a member. When there are too many such connections,
   an old one is closed to make room.
 - A rejected peer receives the reason as the last frame of the connection. Both sides log the reason
@@ -16,8 +17,8 @@ See also: `peer_link` for the connecting side, `admission` for which peers are a
 from __future__ import annotations
 
 from collections import Counter, deque
-from collections.abc import Awaitable, Callable, Sequence
-from contextlib import suppress
+from collections.abc import Awaitable, Callable, Iterator, Mapping, Sequence
+from contextlib import contextmanager, suppress
 from mmap import MAP_PRIVATE, mmap
 from typing import Never, Protocol
 
@@ -29,6 +30,7 @@ from dledger_py.actors import Inbox
 from dledger_py.ledger.peers.credentials import PeerCredentials
 from dledger_py.ledger.peers.duplicates import PeerConnection, PeerConnections, Process
 from dledger_py.ledger.peers.frame_stream import FrameStream
+from dledger_py.ledger.peers.member_proof import MemberProof, PeerTrust
 from dledger_py.ledger.peers.peer_frames import (
     FrameReader,
     Hello,
@@ -37,6 +39,7 @@ from dledger_py.ledger.peers.peer_frames import (
     decode_hello,
 )
 from dledger_py.ledger.peers.peer_link import set_socket_options
+from dledger_py.ledger.peers.proof_exchange import NOT_PROVEN, is_challenge, proof_of, respond
 from dledger_py.ledger.repair.fetch_frames import (
     encode_refusal,
 )
@@ -114,6 +117,7 @@ class _IdentifiedConnection:
     """The frames that arrived together with the hello."""
     names: tuple[str, ...] | None
     """The names in the peer's certificate, or None without TLS."""
+    trust: PeerTrust
 
 
 @frozen(eq=False)
@@ -134,16 +138,19 @@ class PeerListener:
         admit: Callable[[Hello], Receiver | RequestServer | str],
         host: Host,
         credentials: PeerCredentials | None = None,
+        proofs: Mapping[str, MemberProof] | None = None,
     ) -> None:
         """Create a listener for the listening socket `listener`.
 
         `admit` returns the handler for the frames after a hello, or the reason to reject the
-        connection. The listener uses TLS only if `credentials` is given.
+        connection. The listener uses TLS only if `credentials` is given. `proofs` has the proof of
+        each group.
         """
         self._listener = listener
         self._admit = admit
         self._host = host
         self._credentials = credentials
+        self._proofs = {} if proofs is None else proofs
         self._buffer = memoryview(mmap(-1, RECEIVE_BYTES, MAP_PRIVATE))  # allocated lazily
         self._connections = PeerConnections()
         self._request_scopes: dict[trio.CancelScope, str] = {}  # The values are group names.
@@ -198,7 +205,7 @@ class PeerListener:
                 str(address), trio.current_time(), trio.CancelScope()
             )
             self._unidentified.append(connection)
-            nursery.start_soon(self._serve, sock, connection)
+            nursery.start_soon(self._serve, sock, connection, nursery)
 
     def _make_room(self, remote: str) -> bool:
         """Close one unidentified connection to make room for a new connection, if possible.
@@ -218,7 +225,9 @@ class PeerListener:
         oldest.scope.cancel()
         return True
 
-    async def _serve(self, sock: Socket, connection: _UnidentifiedConnection) -> None:
+    async def _serve(
+        self, sock: Socket, connection: _UnidentifiedConnection, nursery: trio.Nursery
+    ) -> None:
         identified: _IdentifiedConnection | None = None
         remote = connection.remote
         try:
@@ -230,7 +239,7 @@ class PeerListener:
                 if not connection.scope.cancel_called:
                     self._unidentified.remove(connection)
             if identified is not None:
-                await self._read(identified, remote)
+                await self._read(identified, remote, nursery)
         except PeerFrameError as error:
             if isinstance(error, PeerPostponed):
                 log.debug("peer.postponed", remote=remote, reason=str(error))
@@ -266,26 +275,47 @@ class PeerListener:
 
     async def _wait_hello(self, sock: Socket) -> _IdentifiedConnection | None:
         """Wait for the hello. Return None if the peer closes the connection first."""
-        reader = FrameReader()
         names: tuple[str, ...] | None = None
         with trio.move_on_after(HELLO_TIMEOUT_S):
             if self._credentials is not None:
                 sock = tls = await self._credentials.receive(sock, self._host)
                 names = tls.names
-            while True:
-                # Read before waiting, because the hello may have arrived with the TLS handshake.
-                with suppress(BlockingIOError):
-                    if not (count := sock.recv_into(self._buffer)):
-                        return None
-                    if frames := reader.feed(self._buffer[:count]):
-                        hello = decode_hello(*frames.pop(0))
-                        return _IdentifiedConnection(sock, reader, hello, frames, names)
-                await self._host.wait_readable(sock)
+            reader, trust = FrameReader(), PeerTrust()
+            frames = await self._wait_frames(sock, reader)
+            if frames and is_challenge(frames[0][0]):
+                if (outcome := await respond(sock, frames[0], self._proofs, self._host)) is None:
+                    return None
+                reader, (trust, received) = FrameReader(), outcome
+                frames = reader.feed(memoryview(received)) or await self._wait_frames(sock, reader)
+                if not frames and not trust.secrets:  # The peer has refused this member.
+                    raise PeerFrameError(NOT_PROVEN)
+            if not frames:
+                return None
+            hello = decode_hello(*frames.pop(0))
+            if (proof := proof_of(hello.group, self._proofs)) is not trust.proof:
+                trust = PeerTrust(proof)
+            return _IdentifiedConnection(sock, reader, hello, frames, names, trust)
         raise PeerFrameError(f"the peer did not send a hello within {HELLO_TIMEOUT_S:g} s")
 
-    async def _read(self, identified: _IdentifiedConnection, remote: str) -> None:
+    async def _wait_frames(self, sock: Socket, reader: FrameReader) -> list[tuple[bytes, bytes]]:
+        """Return the next frames, or none if the peer closes the connection first."""
+        while True:
+            # Read before waiting, because a frame may have arrived with the TLS handshake.
+            with suppress(BlockingIOError):
+                if not (count := sock.recv_into(self._buffer)):
+                    return []
+                if frames := reader.feed(self._buffer[:count]):
+                    return frames
+            await self._host.wait_readable(sock)
+
+    async def _read(
+        self, identified: _IdentifiedConnection, remote: str, nursery: trio.Nursery
+    ) -> None:
         """Check the hello, and then read from the connection until it closes or is replaced."""
         sock, hello, names = identified.sock, identified.hello, identified.names
+        trust = identified.trust
+        if not trust.is_sufficient:
+            raise PeerFrameError(NOT_PROVEN)
         if names is not None and hello.sender not in names:
             raise PeerFrameError(
                 f"{hello.sender!r} presented a certificate for {format_names(names)}"
@@ -294,11 +324,11 @@ class PeerListener:
         if isinstance(receiver, str):
             raise PeerFrameError(receiver)
         if isinstance(receiver, RequestServer):
-            with trio.CancelScope() as scope:
+            with trio.CancelScope() as scope, self._expiring(trust, scope, nursery):
                 self._request_scopes[scope] = hello.group
                 try:
                     frames = deque(identified.frames)
-                    stream = FrameStream(sock, self._host, identified.reader, frames)
+                    stream = FrameStream(sock, self._host, identified.reader, frames, trust)
                     await receiver.serve(hello, stream)
                 finally:
                     del self._request_scopes[scope]
@@ -314,7 +344,7 @@ class PeerListener:
         receiver.found(hello)
         error: Exception | None = None
         self._connections.replace(key, connection)
-        with connection.scope:
+        with connection.scope, self._expiring(trust, connection.scope, nursery):
             try:
                 await self._read_frames(identified, receiver)
             except (OSError, PeerFrameError) as caught_error:
@@ -324,6 +354,24 @@ class PeerListener:
             receiver.lost(peer)
         if error is not None:
             raise error
+
+    @contextmanager
+    def _expiring(
+        self, trust: PeerTrust, scope: trio.CancelScope, nursery: trio.Nursery
+    ) -> Iterator[None]:
+        """Cancel `scope` if the trust expires during the block."""
+        watching = trio.CancelScope()
+
+        async def watch() -> None:
+            with watching:
+                await trust.cancel_when_expired(scope, self._host)
+
+        if trust.can_expire:
+            nursery.start_soon(watch)  # A nursery around the block would wrap its exceptions.
+        try:
+            yield
+        finally:
+            watching.cancel()
 
     async def _read_frames(self, identified: _IdentifiedConnection, receiver: Receiver) -> None:
         """Pass the frames to `receiver` until the peer closes the connection."""

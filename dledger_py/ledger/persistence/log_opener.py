@@ -16,6 +16,7 @@ from attrs import define
 from dledger_py.actors import FailStop
 from dledger_py.ledger.config import LedgerConfig, identity_of
 from dledger_py.ledger.errors import MemberRejected, Reopen
+from dledger_py.ledger.peers.member_proof import MemberProof
 from dledger_py.ledger.repair.fetch_client import FetchSources
 from dledger_py.ledger.repair.log_installer import DamagedLog, LogInstaller
 from dledger_py.ledger.repair.log_repairer import LogRepairer, NeedsCopy
@@ -50,6 +51,7 @@ class LogOpener:
     config: LedgerConfig
     files: FileSystem
     host: Host
+    proof: MemberProof
     has_snapshots: bool
     """Whether the state machine supports snapshots."""
     on_delay: Callable[[], None]
@@ -69,6 +71,7 @@ class LogOpener:
             refusal = await self.host.run_in_thread(read_refusal_file, self.files, directory)
             if refusal is not None:
                 raise MemberRejected(refusal, permanent=False)
+            await self.proof.open()
             recovered = await self._recover()
         except (Corrupt, WrongIdentity, DirectoryInUse, OSError) as error:
             reason = str(error).replace("-m MEMBER", f"-m {node}")
@@ -96,6 +99,7 @@ class LogOpener:
         for _ in range(OPENINGS_MAX):
             try:
                 recovered = await self._recover_or_repair()
+                await self._require_proof_in_new_group(recovered)
                 if await self._is_marked(recovered):
                     await self._install(recovered)
                     continue
@@ -121,7 +125,7 @@ class LogOpener:
             check_all=not config.scrub_max_bytes_per_s,
             random_bits=self.host.random.getrandbits,
         )
-        repairer = LogRepairer(config=config, files=self.files, host=self.host)
+        repairer = LogRepairer(config=config, files=self.files, host=self.host, proof=self.proof)
         for _ in range(REPAIRS_MAX):
             try:
                 return await self.host.run_in_thread(run_recovery)
@@ -130,6 +134,14 @@ class LogOpener:
             self.on_delay()
             await repairer.run(damage)
         return await self.host.run_in_thread(run_recovery)
+
+    async def _require_proof_in_new_group(self, recovered: RecoveryResult) -> None:
+        """Decide this before any peer is contacted. On failure, close the directory."""
+        try:
+            await self.proof.require_in_new_group(_latest_configuration(recovered))
+        except BaseException:
+            await self.close(recovered)
+            raise
 
     async def _is_marked(self, recovered: RecoveryResult) -> bool:
         """Check whether the log must be replaced. On failure, close the directory."""
@@ -178,10 +190,8 @@ class LogOpener:
         await self._new_installer(others, view).run()
 
     def _others(self, recovered: RecoveryResult, term: int) -> FetchSources:
-        latest_configuration = recovered.configurations[-1][1] if recovered.configurations else None
-        return FetchSources.of(
-            self.config, recovered.directory_id.number, latest_configuration, term
-        )
+        configuration = _latest_configuration(recovered)
+        return FetchSources.of(self.proof, recovered.directory_id.number, configuration, term)
 
     def _new_installer(self, others: FetchSources, local_log: LogView | DamagedLog) -> LogInstaller:
         return LogInstaller(
@@ -191,3 +201,7 @@ class LogOpener:
             others=others,
             local_log=local_log,
         )
+
+
+def _latest_configuration(recovered: RecoveryResult) -> bytes | None:
+    return recovered.configurations[-1][1] if recovered.configurations else None

@@ -28,6 +28,7 @@ from dledger_py.ledger.consensus.driver import Driver
 from dledger_py.ledger.errors import Reopen
 from dledger_py.ledger.membership.members import Members
 from dledger_py.ledger.membership.sites import StandbyGuard
+from dledger_py.ledger.peers.member_proof import MemberProof
 from dledger_py.ledger.repair.fetch_client import FetchSources
 from dledger_py.ledger.repair.log_installer import LogInstaller
 from dledger_py.raft.membership import encode
@@ -52,6 +53,7 @@ class BackgroundCopy(SupervisedTask):
     _files: FileSystem
     _host: Host
     _guard: StandbyGuard | None
+    _proof: MemberProof
     complete: LogInstaller | None = field(default=None, init=False)
     """The copy to install once the ledger has closed the data directory."""
     _installer: LogInstaller | None = field(default=None, init=False)
@@ -153,7 +155,7 @@ class BackgroundCopy(SupervisedTask):
         members, core = self._members, self._core
         term = 0 if core.is_fenced else core.log.last_term  # The installer checks `fence_epoch`.
         sources = FetchSources.of(
-            members.config, members.own.directory_id, encode(core.configuration), term
+            self._proof, members.own.directory_id, encode(core.configuration), term
         )
         addresses = sources.addresses
         if members.is_newcomer:

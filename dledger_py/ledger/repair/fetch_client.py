@@ -22,6 +22,7 @@ from dledger_py.ledger.membership.configured_peers import addresses_of, has_move
 from dledger_py.ledger.membership.member_info import decode as decode_details
 from dledger_py.ledger.peers.credentials import PeerCredentials
 from dledger_py.ledger.peers.frame_stream import FrameStream
+from dledger_py.ledger.peers.member_proof import MemberProof
 from dledger_py.ledger.peers.peer_frames import (
     CHANNEL_FETCH,
     FrameReader,
@@ -29,7 +30,7 @@ from dledger_py.ledger.peers.peer_frames import (
     PeerFrameError,
     encode_hello,
 )
-from dledger_py.ledger.peers.peer_link import set_socket_options
+from dledger_py.ledger.peers.peer_link import dial_peer
 from dledger_py.ledger.repair.fetch_frames import (
     CHUNK_MAX_BYTES,
     DescribeLog,
@@ -45,7 +46,7 @@ from dledger_py.ledger.repair.fetch_frames import (
     encode_request,
 )
 from dledger_py.raft import membership
-from dledger_py.runtime.host import Host, Socket
+from dledger_py.runtime.host import Host
 from dledger_py.storage import SnapshotSummary
 from dledger_py.storage.formats import End
 from dledger_py.terms import epoch_of
@@ -159,41 +160,30 @@ async def dial_channel(
     addresses: Iterable[tuple[str, int]],
     host: Host,
     credentials: PeerCredentials | None,
+    proof: MemberProof | None,
 ) -> FrameStream:
     """Connect to the channel that `hello` specifies, trying `addresses` in order.
 
     The caller must close the stream. **Raises** FetchFailed if the member cannot be reached.
     """
-    sock = await _dial(hello.receiver, addresses, host, credentials)
-    stream = FrameStream(sock, host, FrameReader(RESPONSE_LIMIT_BYTES, first=False))
+    peer, reasons = hello.receiver, []
+    for address in addresses:
+        try:
+            sock, trust = await dial_peer(peer, address, DIAL_TIMEOUT_S, host, credentials, proof)
+            break
+        except OSError as error:
+            reasons.append(f"{address[0]}:{address[1]}: {error}")
+    else:
+        raise FetchFailed(f"cannot reach {peer} at " + "; ".join(reasons))
+    stream = FrameStream(sock, host, FrameReader(RESPONSE_LIMIT_BYTES, first=False), trust=trust)
     with ExitStack() as on_failure:
         on_failure.callback(stream.close)
         try:
             await stream.send(encode_hello(hello))
         except OSError as error:
-            raise FetchFailed(f"cannot send a hello to {hello.receiver}: {error}") from error
+            raise FetchFailed(f"cannot send a hello to {peer}: {error}") from error
         on_failure.pop_all()
     return stream
-
-
-async def _dial(
-    peer: str,
-    addresses: Iterable[tuple[str, int]],
-    host: Host,
-    credentials: PeerCredentials | None,
-) -> Socket:
-    reasons = []
-    for name, port in addresses:
-        try:
-            with trio.fail_after(DIAL_TIMEOUT_S):
-                sock = await host.dial(name, port)
-                set_socket_options(sock)
-                if credentials is None:
-                    return sock
-                return await credentials.connect_tls(sock, peer, host)
-        except (OSError, trio.TooSlowError) as error:
-            reasons.append(f"{name}:{port}: {error}")
-    raise FetchFailed(f"cannot reach {peer} at " + "; ".join(reasons))
 
 
 @frozen(kw_only=True)
@@ -206,6 +196,7 @@ class FetchSources:
     """
 
     config: LedgerConfig
+    proof: MemberProof
     directory_id: int
     addresses: dict[str, tuple[str, ...]]
     """The addresses of each member. The settings take precedence over the log."""
@@ -219,13 +210,14 @@ class FetchSources:
 
     @classmethod
     def of(
-        cls, config: LedgerConfig, directory_id: int, configuration: bytes | None, term: int = 0
+        cls, proof: MemberProof, directory_id: int, configuration: bytes | None, term: int = 0
     ) -> FetchSources:
         """Create the sources from an encoded `configuration`, or from the settings if it is None.
 
         `directory_id` is the id of this member's data directory. A source must have reached the
         epoch of `term`.
         """
+        config = proof.config
         names: tuple[str, ...] = tuple(config.peers)
         logged_addresses: dict[str, str] = {}
         if configuration is not None:
@@ -242,7 +234,11 @@ class FetchSources:
             name: known_addresses for name, known_addresses in candidates.items() if known_addresses
         }
         return cls(
-            config=config, directory_id=directory_id, addresses=addresses, epoch=epoch_of(term)
+            config=config,
+            proof=proof,
+            directory_id=directory_id,
+            addresses=addresses,
+            epoch=epoch_of(term),
         )
 
     @property
@@ -266,7 +262,8 @@ class FetchSources:
             directory_id=self.directory_id,
         )
         addresses = [split_address(address, owner=peer) for address in self.addresses[peer]]
-        with closing(await dial_channel(hello, addresses, host, self.credentials)) as stream:
+        stream = await dial_channel(hello, addresses, host, self.credentials, self.proof)
+        with closing(stream):
             fetch = FetchConnection(peer, stream)
             if self.epoch and epoch_of((await fetch.describe()).commit_term) < self.epoch:
                 raise FetchFailed(f"the log of {peer} predates the last promotion")

@@ -28,6 +28,7 @@ import trio
 from attrs import define, field
 
 from dledger_py.ledger.config import LedgerConfig, identity_of
+from dledger_py.ledger.peers.member_proof import MemberProof
 from dledger_py.ledger.repair.fetch_client import FetchFailed, FetchSources
 from dledger_py.ledger.repair.log_installer import DamagedLog
 from dledger_py.runtime.host import Host
@@ -77,6 +78,7 @@ class LogRepairer:
     config: LedgerConfig
     files: FileSystem
     host: Host
+    proof: MemberProof
     _others: FetchSources = field(init=False)
 
     async def run(self, error: Corrupt) -> None:
@@ -112,9 +114,11 @@ class LogRepairer:
         self, directory_id: int, configuration: bytes | None, error: Corrupt
     ) -> None:
         record = await self.host.run_in_thread(read_hard_state, self.files, self.config.data_dir)
-        self._others = FetchSources.of(self.config, directory_id, configuration, record.state.term)
+        self._others = FetchSources.of(self.proof, directory_id, configuration, record.state.term)
         if not self._others.names:
             raise error
+        if configuration is not None:  # The damage may hide that of an established group.
+            await self.proof.require_in_new_group(configuration)
 
     async def _fetch_and_write(self, repair: Repair) -> None:
         for segment_repair in repair.segment_repairs:
