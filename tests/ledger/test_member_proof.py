@@ -7,6 +7,7 @@ import trio
 from attrs import define, evolve
 from structlog.testing import capture_logs
 
+from dledger_py.backup.backup import back_up
 from dledger_py.ledger.config import LedgerConfig
 from dledger_py.ledger.peers import member_proof, proof_exchange
 from dledger_py.ledger.peers.member_proof import FILE_NAME, MemberProof
@@ -14,10 +15,14 @@ from dledger_py.ledger.peers.peer_acceptor import PeerAcceptor
 from dledger_py.ledger.peers.peer_frames import Hello, encode_array, encode_hello
 from dledger_py.ledger.peers.peer_listener import PeerListener, RequestServer, open_listener
 from dledger_py.ledger.peers.proof_exchange import CHALLENGE_TAG, NOT_PROVEN
+from dledger_py.ledger.persistence.log_opener import LogOpener
 from dledger_py.ledger.repair.fetch_client import FetchFailed, dial_channel
 from dledger_py.ledger.repair.fetch_frames import decode_refusal, encode_refusal
+from dledger_py.ledger.repair.group_recovery import members_of, rescue_member, restore_member
 from dledger_py.runtime.host import RealHost
 from tests.ledger.peer_links import FRAME, HELLO, Inbox, link_to, running
+from tests.ledger.proposals import wait_directory_ids_recorded
+from tests.ledger.test_group_recovery import ALL, chosen, disk_with_a_log
 from tests.ledger.test_tls import certified, credentials  # noqa: F401 - a fixture
 from tests.polling import wait_until
 
@@ -218,6 +223,28 @@ async def test_connections_close_when_their_only_secret_is_dropped(port, side):
             await dial()
 
 
+# ---- a data directory
+
+
+@pytest.mark.parametrize("kind", ["old", "empty", "restored", "rescued"])
+async def test_only_an_old_member_of_an_established_group_starts_without_the_proof(kind):
+    files, _ = disk_with_a_log()
+    if kind == "restored":
+        back_up(files, "data", "backup", taken="now", members_of=members_of)
+        names = {"member": "n1", "members": ALL, "cluster": None, "group": None}
+        restore_member(files, "backup", "new", random_bits=chosen, **names)
+    elif kind == "rescued":
+        rescue_member(files, "data", chosen)
+    directory = "new" if kind in ("empty", "restored") else "data"
+    config = LedgerConfig(node="n1", peers={"n1": "h:1"}, data_dir=directory)
+    own_proof = MemberProof(config, files, HOST, Keys([OLD]))
+    opener = LogOpener(
+        config=config, files=files, host=HOST, proof=own_proof, has_snapshots=False, on_delay=None
+    )
+    await opener.close(await opener.open())
+    assert (kind != "old") == own_proof.is_required == (FILE_NAME in files.list(directory))
+
+
 # ---- a group
 
 
@@ -245,7 +272,7 @@ async def test_an_old_directory_admits_unproven_peers_only_until_the_upgrade_end
     async with open_group(3) as group:
         await group.start()
         leader = await group.wait_leader()
-        await group.wait_until(lambda: leader.ledger.parts.driver.hello("n0").completed)
+        await wait_directory_ids_recorded(group, *ALL)
         await leader.ledger.commit(b"before")
         await group.wait_applied(1)
         name, keys = group.follower().name, Keys([OLD])
