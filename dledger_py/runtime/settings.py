@@ -91,10 +91,14 @@ class SettingsError(ValueError):
     exit_code = EXIT_SETTINGS
 
 
-def setting(default: T, *, doc: str) -> T:
-    """Declare one setting of an attrs class. `doc` describes the setting and its unit."""
+def setting(default: T, *, doc: str, must_be_written: bool = False) -> T:
+    """Declare one setting of an attrs class. `doc` describes the setting and its unit.
+
+    `must_be_written` means that writing the default is a decision, so `print_config` prints an
+    empty string instead. In a file, that is the same as omitting the setting.
+    """
     # As in attrs' stubs, the return type is the field's type, so the assignment type-checks.
-    return field(default=default, metadata={"doc": doc})
+    return field(default=default, metadata={"doc": doc, "must_be_written": must_be_written})
 
 
 def derived(default: T, *, eq: bool = True) -> T:
@@ -112,6 +116,24 @@ class LoadedSettings(Generic[T]):
     """The values that the sources contain, before any other setting was derived from them."""
     notes: tuple[str, ...] = ()
     """Human-readable notes about input that had no effect."""
+    file: Path | None = None
+    is_property_file: bool = False
+
+    def is_written(self, name: str) -> bool:
+        """Check whether the file, the environment or the command line contains the setting."""
+        return tuple(name.split(".")) in self.origins
+
+    def how_to_write(self, values: Mapping[str, str]) -> str:
+        """Return the instruction for adding settings of one section, in the syntax in use."""
+        if self.file is None:
+            return "add " + " ".join(f"--set {name}={value}" for name, value in values.items())
+        file = path_to_text(self.file)
+        if self.is_property_file:
+            lines = (f"{name}={value}" for name, value in values.items())
+            return f"write {' and '.join(lines)} in {file}"
+        section = next(iter(values)).rpartition(".")[0]
+        lines = (f'{name.rpartition(".")[2]} = "{value}"' for name, value in values.items())
+        return f"write {' and '.join(lines)} under [{section}] in {file}"
 
 
 def load(
@@ -140,11 +162,17 @@ def load_with_origins(
     notes: list[str] = []
     if toml_path is not None:
         notes += merge.apply_file(toml_path)
+        merge.drop_placeholders(cls)
     notes += merge.apply_environment(environ or {})
     for override in overrides:
         merge.apply_override(override)
     return LoadedSettings(
-        config=merge.build(cls), origins=merge.origins, values=merge.values, notes=tuple(notes)
+        config=merge.build(cls),
+        origins=merge.origins,
+        values=merge.values,
+        notes=tuple(notes),
+        file=toml_path,
+        is_property_file=merge.is_property_file,
     )
 
 
@@ -162,6 +190,7 @@ class _Merge:
     other_format: PropertyFormat | None
     values: dict[Key, Any] = field(factory=dict, init=False)
     origins: dict[Key, str] = field(factory=dict, init=False)
+    is_property_file: bool = field(default=False, init=False)
 
     def apply_file(self, path: Path) -> tuple[str, ...]:
         """Apply the settings in a file, and return notes for the user."""
@@ -179,9 +208,19 @@ class _Merge:
             raise
         except ValueError as error:  # This covers `NotText` and invalid TOML.
             raise SettingsError(f"{source}: {error}") from error
+        self.is_property_file = True
         for file_setting in properties.file_settings:
             self._put(file_setting.key, file_setting.value, f"{source}: {file_setting.source}")
         return tuple(f"{source}: {note}" for note in properties.notes)
+
+    def drop_placeholders(self, cls: type[Any], prefix: Key = ()) -> None:
+        """Forget the empty values of settings that must be written."""
+        for attribute in attrs.fields(cls):
+            key = (*prefix, attribute.name)
+            if _is_settings(attribute.type):
+                self.drop_placeholders(attribute.type, key)
+            elif attribute.metadata.get("must_be_written") and self.values.get(key) == "":
+                del self.values[key], self.origins[key]
 
     def apply_environment(self, environ: Mapping[str, str]) -> tuple[str, ...]:
         """Apply the settings in the environment, and return notes for the user."""
@@ -319,6 +358,12 @@ def setting_types(cls: type[Any], prefix: Key = ()) -> dict[Key, Any]:
 def environment_variable(name: str) -> str:
     """Return the name of the environment variable for a setting."""
     return PREFIX + name.upper().replace(".", "__")
+
+
+def settings_in_environment(*names: str) -> dict[str, str]:
+    """Return the values of those of the named settings that the environment contains."""
+    values = {name: os.environ.get(environment_variable(name)) for name in names}
+    return {name: value for name, value in values.items() if value}
 
 
 def decode_os_text(text: str, source: str) -> str:
@@ -477,6 +522,8 @@ def _print_class(
         is_default = value == getattr(defaults, attribute.name)
         origin = origins.get(key, DEFAULT if is_default else DERIVED)
         yield f"# {doc}"
+        if origin == DEFAULT and attribute.metadata.get("must_be_written"):
+            value, origin = "", f"not written, so {to_toml(value)} applies"
         yield f"{attribute.name} = {to_toml(value)}  # {origin}"
     for name, value in sections:
         key = (*prefix, name)
