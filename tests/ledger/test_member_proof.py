@@ -54,7 +54,8 @@ def proof(node, *secrets, enforced=True, cluster="c", group="g"):
 
 @pytest.fixture(autouse=True)
 def _frequent_checks(monkeypatch):
-    monkeypatch.setattr(member_proof, "CHECK_INTERVAL_S", 0.01)
+    monkeypatch.setattr(member_proof, "UPGRADE_CHECK_INTERVAL_S", 0.01)
+    monkeypatch.setattr(member_proof, "EXPIRY_CHECK_INTERVAL_S", 0.01)
 
 
 @pytest.fixture

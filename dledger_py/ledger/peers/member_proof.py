@@ -33,8 +33,15 @@ from dledger_py.storage.files import FileSystem
 
 FILE_NAME: Final = "proof-required"
 
-CHECK_INTERVAL_S: Final = 1.0
-"""The longest time for which a dropped secret or the end of an upgrade goes unnoticed."""
+UPGRADE_CHECK_INTERVAL_S: Final = 1.0
+"""How soon after the end of an upgrade the file is created."""
+
+EXPIRY_CHECK_INTERVAL_S: Final = 10.0
+"""The longest time for which a connection stays open after its secret has been dropped.
+
+Each connection is checked at its own random times. If the followers lost their connections to the
+leader within one heartbeat, they would elect another one.
+"""
 
 
 class MemberKeys(Protocol):
@@ -98,7 +105,7 @@ class MemberProof(SupervisedTask):
 
     async def work(self) -> None:
         while self._is_upgrading:
-            await reactor.sleep(CHECK_INTERVAL_S)
+            await reactor.sleep(UPGRADE_CHECK_INTERVAL_S)
         try:
             await self._end_exception()
         except OSError as error:
@@ -139,11 +146,7 @@ class PeerTrust:
         )
 
     async def cancel_when_expired(self, scope: trio.CancelScope, host: Host) -> None:
-        """Cancel `scope` once the connection must be closed.
-
-        Each connection is checked at its own times. Otherwise dropping a secret would disconnect
-        all followers from their leader together, and they would elect another one.
-        """
+        """Cancel `scope` once the connection must be closed."""
         while self.is_sufficient:
-            await reactor.sleep(CHECK_INTERVAL_S * (0.5 + 0.5 * host.random.random()))
+            await reactor.sleep(EXPIRY_CHECK_INTERVAL_S * (0.5 + 0.5 * host.random.random()))
         scope.cancel()

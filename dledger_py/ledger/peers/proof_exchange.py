@@ -73,8 +73,11 @@ async def challenge(sock: Socket, peer: str, proof: MemberProof, host: Host) -> 
         with suppress(ConnectionResetError, BrokenPipeError):
             await stream.send(encode_array([CHALLENGE_TAG, config.group], NONCE_BYTES) + own_nonce)
             frame = await stream.receive()
-        if frame is None and proof.is_required:
-            raise ProofFailed(NOT_PROVEN)
+        if frame is None and proof.is_required:  # This is not a refusal. The peer may be stopping.
+            raise OSError(
+                "the peer closed the connection instead of proving the cluster key; check that it "
+                "runs release 0.12 or later"
+            )
         if frame is None:
             raise ProofUnsupported
         values, body = decode_array(frame[0]), frame[1]
