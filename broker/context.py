@@ -136,7 +136,7 @@ class BrokerContext:
         self.on_timed_work: Callable[[], None] | None = None  # Set while the ticker is idle.
         self.limits = ReachedLimits()
         self.freezes = self._make_freeze_watch()
-        self.key_file = key_file = KeyFile.of(config.access)
+        self.key_file = key_file = self._open_key_file()
 
         # The replicated log and the state derived from it.
         self.state = state
@@ -167,8 +167,6 @@ class BrokerContext:
         self.quotas = self._make_quotas()
         self.tls = ClientTls.of(config.tls)
         self.dialer = Dialer(environment.client.dial, key_file, self.tls, self.connection_reporter)
-        if key_file is not None:
-            key_file.on_change(self._use_keys)
 
         # Statistics.
         self.rates = Rates(names_max=config.metrics.names_max, limits=self.limits)
@@ -277,6 +275,12 @@ class BrokerContext:
             monotonic_ns=self.environment.host.monotonic_ns,
             awaits_users=self._awaits_users,
         )
+
+    def _open_key_file(self) -> KeyFile | None:
+        key_file = KeyFile.of(self.config.access)
+        if key_file is not None:
+            key_file.on_change(self._use_keys)
+        return key_file
 
     def _use_keys(self, keys: ClusterKeys) -> None:
         self.users.use_keys(keys)
