@@ -127,6 +127,8 @@ class UserHandler:
         """Return the users and their encrypted secrets, or no users if there is no cluster key."""
         broker = self.broker
         broker.require_server(context, "only servers are allowed to read the user table")
+        if request.key_fingerprint:
+            broker.record_proxy_keys(context.connection, request.key_fingerprint)
         if not broker.has_caught_up():
             raise Refused(
                 "this member is still loading user accounts",

@@ -17,7 +17,7 @@ from attrs import define, evolve, field, frozen
 
 from dledger_py.access import forwarding
 from dledger_py.access.accounts import RESOURCE_CHARS_MAX, Account, Directory, is_signed_with
-from dledger_py.access.cluster_keys import SERVER_USER, ClusterKeys
+from dledger_py.access.cluster_keys import OUTDATED_KEY_FILE, SERVER_USER, ClusterKeys
 from dledger_py.access.permissions import (
     PUB,
     Permission,
@@ -102,12 +102,16 @@ class Guard:
         self._awaits_users = awaits_users
         self._public_codes = public_codes
         self.checks = settings.mode != "disabled"
-        self.keys = keys
         self.enforces = settings.enforces
         self._directory = directory
         self._refusals = Refusals(monotonic_ns)
         self.secret_uses = SecretUses(monotonic_ns)
         self._client_ids = ClientIds()
+        self.use_keys(keys)
+
+    def use_keys(self, keys: ClusterKeys | None) -> None:
+        """Switch to these keys. A connection that has signed with another one loses its rights."""
+        self.keys = keys
         server = User(name=SERVER_USER, encrypted_secret="", is_super=True)
         secrets = keys.server_secrets if keys else ()
         self._servers = [Account(server, "", secret.encode(), Policies(())) for secret in secrets]
@@ -293,6 +297,10 @@ class Guard:
         ]
         if not verified_accounts:
             self._refusals.count_failure(name, source)
+            if name == SERVER_USER and self.keys:
+                retired = self.keys.retired_server_secrets
+                if any(is_signed_with(secret.encode(), frame) for secret in retired):
+                    raise AccessDenied("signed with a retired cluster key", OUTDATED_KEY_FILE)
             if not any(account.secret for account in accounts):
                 raise AccessDenied(
                     "access.key_file does not contain the key that encrypted the user's secret"

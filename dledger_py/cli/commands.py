@@ -56,7 +56,7 @@ COMMANDS: Final = {
         "access.command_group",
         "access",
         "Manage users and their permissions.",
-        ("access.policies", "access.users"),
+        ("access.keys", "access.policies", "access.users"),
     ),
     "log": Entry("log.inspection", "log", "Inspect, back up and restore member logs."),
     "export": Entry(

@@ -127,6 +127,7 @@ class UserTables:
         cached_table = self._tables.get(broker)
         request = GetUserTable(
             digest=cached_table.header.digest if cached_table else "",
+            key_fingerprint=self.keys.fingerprint,
         )
         try:
             reply = await self._brokers.call(self._brokers.as_server(), broker, request)

@@ -189,3 +189,5 @@ class GetUserTable(Request[UserTableReply]):
 
     code = RequestCode.GET_USER_TABLE
     digest: str = ""
+    key_fingerprint: str | None = None
+    """The fingerprint of a proxy's key file, for `key_files.KeyStatus`."""
