@@ -1,15 +1,19 @@
 """Tests that the members of a group prove a shared secret on every peer connection."""
 
 from contextlib import closing
+from random import getrandbits
 
 import pytest
 import trio
 from attrs import define, evolve
 from structlog.testing import capture_logs
 
+from chaos.doubles.fault_injection import FaultyFiles
 from dledger_py.backup.backup import back_up
 from dledger_py.ledger.config import LedgerConfig
+from dledger_py.ledger.membership import member_info
 from dledger_py.ledger.peers import member_proof, proof_exchange
+from dledger_py.ledger.peers.credentials import PeerCredentials
 from dledger_py.ledger.peers.member_proof import FILE_NAME, MemberProof
 from dledger_py.ledger.peers.peer_acceptor import PeerAcceptor
 from dledger_py.ledger.peers.peer_frames import Hello, encode_array, encode_hello
@@ -19,14 +23,18 @@ from dledger_py.ledger.persistence.log_opener import LogOpener
 from dledger_py.ledger.repair.fetch_client import FetchFailed, dial_channel
 from dledger_py.ledger.repair.fetch_frames import decode_refusal, encode_refusal
 from dledger_py.ledger.repair.group_recovery import members_of, rescue_member, restore_member
+from dledger_py.raft.membership import Configuration, encode
+from dledger_py.raft.types import Entry, Kind
 from dledger_py.runtime.host import RealHost
+from dledger_py.runtime.tls import TlsFiles
+from dledger_py.storage import Identity, recover
 from tests.ledger.peer_links import FRAME, HELLO, Inbox, link_to, running
 from tests.ledger.proposals import wait_directory_ids_recorded
-from tests.ledger.test_group_recovery import ALL, chosen, disk_with_a_log
-from tests.ledger.test_tls import certified, credentials  # noqa: F401 - a fixture
 from tests.polling import wait_until
+from tests.runtime.certificates import write_files
 
 HOST = RealHost()
+ALL = ("n0", "n1", "n2")
 OLD, NEW = b"old", b"new"
 GREETING = Hello(cluster="c", group="g", sender="a", receiver="b", incarnation=1)
 
@@ -124,13 +132,13 @@ async def test_peers_connect_if_they_share_a_secret_or_need_none(port, dialler, 
     ],
 )
 async def test_both_sides_log_a_refusal_once_and_nothing_is_delivered(
-    port,
-    dialler,
-    listener,
-    uses_tls,
-    certified,  # noqa: F811 - the fixture
+    port, dialler, listener, uses_tls, tmp_path
 ):
-    tls = {name: credentials(name, certified(name)) for name in "ab" if uses_tls}
+    tls = {
+        name: PeerCredentials(name, TlsFiles(**write_files(tmp_path, name)))
+        for name in "ab"
+        if uses_tls
+    }
     inbox = Inbox()
     link = link_to(port, [], proof=dialler, credentials=tls.get("a"), redial_max_s=0.01)
     with capture_logs() as logs:
@@ -227,15 +235,28 @@ async def test_connections_close_when_their_only_secret_is_dropped(port, side):
 # ---- a data directory
 
 
+def disk_of_an_established_member():
+    files = FaultyFiles()
+    details = member_info.encode(member_info.Details(address="h:1", directory_id=1))
+    payload = encode(Configuration(voters=ALL, details=tuple((name, details) for name in ALL)))
+    identity = Identity(cluster="dledger", group="broker-a", member="n1")
+    with closing(recover(files, "data", identity)) as recovered:
+        log = recovered.log
+        log.write([log.encode([Entry(index=1, term=1, kind=Kind.CONFIG, payload=payload)])])
+        recovered.hard_state_file.save(1, None, 1)
+    files.put("data/LOCK", b"")
+    return files
+
+
 @pytest.mark.parametrize("kind", ["old", "empty", "restored", "rescued"])
 async def test_only_an_old_member_of_an_established_group_starts_without_the_proof(kind):
-    files, _ = disk_with_a_log()
+    files = disk_of_an_established_member()
     if kind == "restored":
         back_up(files, "data", "backup", taken="now", members_of=members_of)
         names = {"member": "n1", "members": ALL, "cluster": None, "group": None}
-        restore_member(files, "backup", "new", random_bits=chosen, **names)
+        restore_member(files, "backup", "new", random_bits=getrandbits, **names)
     elif kind == "rescued":
-        rescue_member(files, "data", chosen)
+        rescue_member(files, "data", getrandbits)
     directory = "new" if kind in ("empty", "restored") else "data"
     config = LedgerConfig(node="n1", peers={"n1": "h:1"}, data_dir=directory)
     own_proof = MemberProof(config, files, HOST, Keys([OLD]))

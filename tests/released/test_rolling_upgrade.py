@@ -6,17 +6,21 @@ import pytest
 import trio
 
 from dledger_py import __version__
+from dledger_py.access.cluster_keys import SERVER_USER, ClusterKeys
 from dledger_py.admin.groups import update as update_group
 from dledger_py.admin.records import UnknownName
-from dledger_py.broker.state.feature_level import HIGHEST
+from dledger_py.broker.state.feature_level import HIGHEST, MEMBER_PROOF
 from dledger_py.client import SendRefused, connect
 from dledger_py.client.errors import ResponseError
 from dledger_py.cluster.layout import node_names
 from dledger_py.cluster.local import LocalCluster
 from dledger_py.cluster.servers import ServerProcess
+from dledger_py.ledger.peers.member_proof import FILE_NAME
+from dledger_py.remoting.commands.operations import GetBrokerRuntime
 from dledger_py.remoting.commands.topics import GetTopic
+from dledger_py.remoting.secret_files import create_secret_file
 from tests.e2e.feature_levels import levels_of, wait_level
-from tests.polling import wait_next_poll
+from tests.polling import wait_next_poll, wait_until
 from tests.released.ordered_pops import pop_one, send_ordered
 from tests.released.sources import extract_sources
 from tests.released.switchable_broker import release_link
@@ -29,6 +33,7 @@ MODULES = {"namesrv": "dledger_py.namesrv", "broker": "tests.released.switchable
 RELEASES = {"0.2.0": ("15dced2", 2), "0.4.0": ("0b375b11", 3)}
 """The commit and the highest feature level of each release."""
 BEFORE_ARCHIVE = "50771586"  # Release 0.7.0, whose highest feature level is 5.
+BEFORE_PROOFS = "9c6fc658"  # Release 0.11.0, whose members cannot prove the cluster key.
 ARCHIVE_ATTRIBUTES = (
     "reserve.time=1",
     "reserve.bytes=1000",
@@ -228,3 +233,45 @@ async def test_the_archive_is_used_only_after_the_last_member_is_upgraded(tmp_pa
             for number, attribute in enumerate(ARCHIVE_ATTRIBUTES):
                 await admin.update_topic(f"Ruled{number}", attributes=f"+{attribute}")
             assert 1 == await mq.max_offset("Orders", 0)
+
+
+async def requires_proof(cluster, node):
+    reply = await cluster.admin().ask(cluster.members[node].address, GetBrokerRuntime())
+    return json.loads(reply.body)["table"]["membersProveKey"] == "true"
+
+
+async def test_members_require_the_proof_once_the_last_one_is_upgraded(tmp_path) -> None:
+    extract_sources(BEFORE_PROOFS, tmp_path / "old")
+    links = {node: release_link(tmp_path / f"{node}.toml") for node in node_names(3)}
+    for link in links.values():
+        link.symlink_to(tmp_path / "old")
+    keys = ClusterKeys((b"k" * 32,))
+    create_secret_file(tmp_path / "key", "k" * 32)
+    settings = {"access.mode": "enforcing", "access.key_file": str(tmp_path / "key")}
+    account = {"access_key": SERVER_USER, "secret_key": keys.server_secrets[0]}
+    with trio.fail_after(DEADLINE_S):
+        async with (
+            LocalCluster(tmp_path, modules=MODULES, settings=settings).running() as cluster,
+            connect(cluster.namesrv_address, timeout_s=30, **account) as mq,
+        ):
+            await wait_level(cluster, MEMBER_PROOF - 1)
+            for node in ("n0", "n1"):
+                await upgrade(cluster, node)
+                await make_leader(cluster, node)
+                await mq.send("Orders", b"with a new leader")
+                assert not await requires_proof(cluster, node)
+
+            # The next send needs the new member to follow one that has been rolled back.
+            await cluster.stop("n0")
+            links["n0"].symlink_to(tmp_path / "old")
+            await cluster.start("n0")
+            await make_leader(cluster, "n0")
+            await cluster.stop("n2")
+            await mq.send("Orders", b"with an old leader")
+
+            await upgrade(cluster, "n2")
+            await upgrade(cluster, "n0")
+            await wait_level(cluster, MEMBER_PROOF)
+            assert all([await requires_proof(cluster, node) for node in links])
+            await wait_until(lambda: len(list(tmp_path.rglob(FILE_NAME))) == 3)
+            await mq.send("Orders", b"with proofs")
