@@ -65,7 +65,11 @@ async def serve_in_broker(
                 # time the first connection arrives.
                 if tls is None:
                     tls = await trio.to_thread.run_sync(ClientTls.of, config.tls)
-                await trio.lowlevel.wait_readable(listener)
+                async with trio.open_nursery() as nursery:
+                    if tls is not None:  # Each change is compared with the one before it.
+                        nursery.start_soon(tls.files.watch, RealHost())
+                    await trio.lowlevel.wait_readable(listener)
+                    nursery.cancel_scope.cancel()
                 await trio.to_thread.run_sync(_import_modules)
                 await _run(config, listener, tls, local_servers)
             except* Exception:
@@ -77,11 +81,11 @@ async def serve_in_broker(
 def open_port(config: ProxyConfig, setting: str) -> socket.socket:
     """Open the proxy's listening socket. This function blocks on DNS and on the disk.
 
-    **Raises** CannotListen if the address is unavailable, and SettingsError if the access settings
-    do not allow listening on that address.
+    **Raises** CannotListen if the address is unavailable, and SettingsError if the key file is
+    unusable.
     """
     host, port = config.listen_address
-    config.access.check_start(host, port)
+    config.access.read_keys()
     listener = listen_at(ListenAddress(setting=setting, host=host, port=port))
     log.info("proxy.started", address=_address_of(listener))
     return listener

@@ -1,8 +1,6 @@
 """Reads a broker's configuration file for the commands that run on its machine."""
 
 import os
-import ssl
-from collections.abc import Sequence
 from pathlib import Path
 from typing import TYPE_CHECKING, Final
 
@@ -11,7 +9,9 @@ import click
 from dledger_py.admin import Admin
 from dledger_py.cli.options.connection import security_options
 from dledger_py.cli.terminal.exits import USAGE, fail
+from dledger_py.client.cluster_choice import Cluster
 from dledger_py.runtime.settings import SettingsError, load
+from dledger_py.values.cluster_urls import ClusterUrl
 
 if TYPE_CHECKING:
     from dledger_py.broker.settings.config import BrokerConfig
@@ -36,30 +36,17 @@ def load_broker_config(file: Path) -> "BrokerConfig":
         fail(str(error), USAGE)
 
 
-def broker_admin(name_servers: Sequence[str], key_file: str, settings: "TlsSettings") -> Admin:
+def broker_admin(name_servers: Cluster, key_file: str, settings: "TlsSettings") -> Admin:
     """Return an `Admin` that connects with a broker's cluster key and certificates.
 
     Command-line options take precedence. **Raises** ValueError if the settings are invalid.
     """
+    from dledger_py.access.settings import AccessSettings
+
     options = security_options()
-    tls = options["tls"] or _tls_context(settings)
-    if key_file and not options["credentials_file"]:
+    url = name_servers if isinstance(name_servers, ClusterUrl) else ClusterUrl(())
+    own_settings = settings.for_server(AccessSettings(key_file=key_file))
+    tls = options["tls"] or (None if url.authorities else own_settings.command_context())
+    if key_file and not (options["credentials_file"] or url.user):
         return Admin.with_cluster_key(name_servers, key_file, tls=tls)
     return Admin(name_servers, credentials_file=options["credentials_file"], tls=tls)
-
-
-def _tls_context(settings: "TlsSettings") -> ssl.SSLContext | None:
-    """Return a TLS context for these settings, or None if they do not require TLS.
-
-    **Raises** ValueError if the TLS files are invalid.
-    """
-    from dledger_py.runtime.client_tls import make_context
-    from dledger_py.runtime.tls import TlsFiles
-
-    if not settings.connect and settings.mode != "enforcing":
-        return None
-    files = TlsFiles(settings.certificate, settings.key, settings.ca, prefix="tls.")
-    context = make_context(files, ssl.PROTOCOL_TLS_CLIENT)
-    if not settings.ca:
-        context.load_default_certs()
-    return context
