@@ -36,6 +36,7 @@ from dledger_py.broker.environment import Environment
 from dledger_py.broker.errors import NoLeader, NotPermitted, UpgradeIncomplete
 from dledger_py.broker.known_users import KnownUsers
 from dledger_py.broker.leadership.leadership import Leadership
+from dledger_py.broker.member_keys import ClusterMemberKeys
 from dledger_py.broker.owners import owner_name
 from dledger_py.broker.pop.batch import PopBatch
 from dledger_py.broker.pop.held_pops import HeldPops
@@ -485,7 +486,7 @@ def open_context(
     config = settings.config
     cache = DeduplicationCache(config.deduplication_messages) if config.deduplicates else None
     name, port = split_address(config.routed_address, owner=config.node)
-    return BrokerContext(
+    context = BrokerContext(
         settings,
         environment,
         store_host=pack_host(address_of(name), port),
@@ -502,6 +503,8 @@ def open_context(
         deduplication_cache=cache,
         on_deduplication_loaded=on_deduplication_loaded,
     )
+    context.ledger.use_keys(ClusterMemberKeys(context.guard, state))
+    return context
 
 
 def address_of(host: str) -> str:

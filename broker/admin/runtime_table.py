@@ -152,6 +152,7 @@ class RuntimeTable:
         view = broker.ledger.view
         table = {
             "raftNode": broker.ledger.config.node,
+            "membersProveKey": str(broker.ledger.requires_proof).lower(),
             "raftRole": view.role,
             "raftTerm": str(view.term),
             "raftLeader": view.leader or "",

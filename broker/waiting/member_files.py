@@ -15,6 +15,7 @@ from dledger_py.broker.settings import group_identity, live
 from dledger_py.broker.store import queue_files
 from dledger_py.broker.store.key_files import KEY_INDEX_DIRECTORY
 from dledger_py.broker.waiting import removal_record
+from dledger_py.ledger.peers import member_proof
 from dledger_py.ledger.persistence import losses
 from dledger_py.storage.directory_id import DIRECTORY_ID_NAME
 from dledger_py.storage.files import RealFiles, make_private
@@ -34,6 +35,7 @@ MEMBER_DIRECTORIES: Final = (
 _FILES: Final = (
     *(DIRECTORY_ID_NAME, HARD_STATE_NAME, INSTALL_NAME, REJOIN_NAME, REPAIR_NAME),
     *(live.FILE_NAME, losses.FILE_NAME, saved_time.FILE_NAME, removal_record.FILE_NAME),
+    member_proof.FILE_NAME,
 )
 
 

@@ -130,6 +130,11 @@ class ClusterKeys:
         """The keys for signing a forwarded request's origin. Members sign with the first key."""
         return tuple(self._derive_keys(b"forwarding"))
 
+    @cached_property
+    def member_secrets(self) -> tuple[bytes, ...]:
+        """The keys that members prove to each other on the peer port. Any shared one suffices."""
+        return tuple(self._derive_keys(b"members"))
+
     def encrypt(self, user: str, secret: str) -> str:
         """Encrypt a user's secret for storage.
 
