@@ -118,6 +118,17 @@ async def work(scene):
         await wait_until(partial(scene.count, f"%DLQ%{scene.group}-worker"), "a dead letter")
 
 
+async def run_periodic(scene):
+    app, has_run = Worker(), trio.Event()
+
+    @app.periodic(f"{scene.user}-report", every=1)
+    async def report() -> None:
+        has_run.set()
+
+    async with app.running(scene.address, **scene.keys):
+        await has_run.wait()
+
+
 async def query_offsets(scene):
     async with scene.connect() as client:
         assert 0 == await client.min_offset(scene.topic, 0)

@@ -11,7 +11,9 @@ from click.testing import CliRunner
 
 from dledger_py.access import guard, permissions
 from dledger_py.access.cluster_keys import ClusterKeys
+from dledger_py.access.refusals import Refusals
 from dledger_py.admin import Admin, groups
+from dledger_py.admin.access.applications import application_entries
 from dledger_py.admin.messages.dead_letters import dead_letters, resend_dead_letter, resent_copies
 from dledger_py.cli.main import cli
 from dledger_py.client import AccessDenied, ResponseError, connect
@@ -223,6 +225,28 @@ async def test_the_permissions_in_a_sentence_are_sufficient(admin, page, start, 
     await grant(scene, grants_in(" ".join(read(page).text.split()).split(start)[1], scene))
     with trio.fail_after(30):
         await task(scene)
+
+
+async def test_the_entries_of_add_user_suffice_for_an_application(admin, monkeypatch):
+    other = await new_scene(admin)
+    scene = await new_scene(admin, names=("till", "till-orders", "till-billing"))
+    await admin.create_user("till", SECRET)
+    await admin.set_entries(application_entries("till", ["till-*"]))
+    await wait_for_policies(admin)
+    refusals = []
+    monkeypatch.setattr(Refusals, "log", lambda _, **refusal: refusals.append(refusal))
+
+    await scene.run("admin resendDeadLetters -g {g} --all")
+    await scene.run("admin discardDeadLetters -g {g} --all --force")
+    with trio.fail_after(30):
+        for task in (tasks.query_offsets, tasks.consume, tasks.create_topic, tasks.run_periodic):
+            await task(scene)
+    assert [] == refusals
+
+    async with scene.connect() as client:
+        for topic in (other.topic, f"%DLQ%{other.group}", "periodic-other", "other%celery"):
+            with pytest.raises(AccessDenied):
+                await client.create_topic(topic)
 
 
 async def test_the_commands_on_the_teams_page_set_up_a_team(admin):

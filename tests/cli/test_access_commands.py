@@ -19,6 +19,7 @@ from dledger_py.client.shared import SharedClient
 from dledger_py.cluster.local import LocalCluster
 from dledger_py.remoting.commands.access import CreateUser
 from dledger_py.remoting.secret_files import create_secret_file
+from dledger_py.values.cluster_urls import ClusterUrl
 from tests.transactional import TRANSACTIONAL
 
 
@@ -65,7 +66,8 @@ def user(access, name):
 
 
 def test_init_prints_the_secret_once_and_replaces_it_only_on_request(access, dledger):
-    assert access("init --save old").out == Path("old").read_text()
+    url = ClusterUrl.parse(access("init --save old").out)
+    assert url.secret == tomllib.loads(Path("old").read_text())["secret_key"]
     assert "--replace" in access("init", 1).err
     assert access("init --replace --save old", 1).out == ""
     assert dledger("health", "--credentials-file", "old").code == 0
@@ -85,13 +87,50 @@ def test_policies_determine_which_commands_are_allowed(access, dledger):
     access("deny shop Topic:sales --actions All")
     assert "access denied" in dledger(*send).err
     access("revoke shop Topic:sale", 1)
-    access("revoke shop Topic:sales")
+    assert "also allowed Pub,Create on Topic:sales" in access("revoke shop Topic:sales", 1).err
+    access("revoke shop Topic:sales --force")
     assert dledger(*send).code == 0
     assert "access denied" in dledger("consume", "sales", "--credentials-file", "shop").err
     access("delete-user shop")
     access("delete-user shop", 1)
     assert access("update-user shop --new-secret --save unused", 1).out == ""
     assert not Path("unused").exists()
+
+
+def test_a_second_denial_keeps_the_first(access, dledger):
+    url = access("add-user clerk --allow clerk-*").out.strip()
+    access("deny clerk Topic:clerk-pay --actions Sub,Get")
+    assert "may not Sub,Get,Pub" in access("deny clerk Topic:clerk-pay --actions Pub").out
+    assert "--force" in access("allow clerk Topic:clerk-pay --actions Pub", 1).err
+    assert "access denied" in dledger("consume", "clerk-pay", "--stored", "-n", url).err
+
+
+def test_a_secret_is_rotated_while_a_client_uses_the_old_one(access, dledger):
+    (old,) = access("add-user till --allow till-* --allow receipts").out.splitlines()
+    with closing(SharedClient(old, backend="asyncio")) as running:
+        running.send("till-sales", b"x")
+        (new,) = access("rotate-secret till").out.splitlines()
+        assert 2 == user(access, "till")["secrets"]
+        assert "already has two" in access("rotate-secret till", 1).err
+        assert dledger("send", "receipts", "x", "-n", new).code == 0
+        assert "127.0.0.1 still use" in access("rotate-secret till --finish", 1).err
+        running.send("till-sales", b"x")
+    access("rotate-secret till --finish --force")
+    assert 1 == user(access, "till")["secrets"]
+    assert [False, True] == [
+        dledger("send", "receipts", "x", "-n", url).code == 0 for url in (old, new)
+    ]
+
+
+def test_apaches_clients_get_settings_in_their_own_form(access, cluster):
+    port = cluster.namesrv_address.rpartition(":")[2]
+    java = access("add-user jvm --client java").out
+    assert f'setNamesrvAddr("127.0.0.1:{port}")' in java
+    assert "-Dtls.client.trustCertPath" in java
+    assert '"jvm", "SECRET"' in access("client-settings jvm --client grpc").out
+    assert access("ca").out.startswith("-----BEGIN CERTIFICATE-----")
+    go = access(f"client-settings jvm --client go -n localhost:{port}").out
+    assert (f'{{"127.0.0.1:{port}"}}' in go, "tls.plain_text_from" in go) == (True, True)
 
 
 def test_a_partial_failure_is_reported_and_a_rerun_completes_the_change(access, monkeypatch):
@@ -108,7 +147,7 @@ def test_a_partial_failure_is_reported_and_a_rerun_completes_the_change(access, 
         document = json.loads(access("add-user half --replace --json", 4).out)
     assert (None, True) == (document["brokerGroups"], "secretKey" in document)
     assert "applied only in broker-a; failed in broker-b" in ended.err
-    assert "secret_key" in ended.out
+    assert "DLEDGER_URL=" in ended.out
     assert user(access, "half")["missingIn"] == ["broker-b"]
     access("add-user half --replace")
     assert user(access, "half")["missingIn"] == []
@@ -123,6 +162,7 @@ def test_every_change_prints_one_json_document(access, dledger):
     assert {"file": "key"} == json.loads(dledger("access", "keygen", "key", "--json").out)
     created = run("add-user script --save script.toml")
     secret = tomllib.loads(Path("script.toml").read_text())["secret_key"]
+    assert secret == ClusterUrl.parse(created.pop("url")).secret
     assert {**result, "secretKey": secret, "credentialsFile": "script.toml"} == created
     assert result == run("update-user script --disable")
     assert result == run("update-user script --secret-stdin", b"chosen-secret")
@@ -146,7 +186,9 @@ def test_import_applies_a_valid_file_completely_or_changes_nothing(access, clust
     assert "01234567" not in repr(access("import good"))
     access("allow old Topic:stale --actions Pub")
     access("import good", 1)
-    access("import good --replace")
+    access("deny old Topic:legacy --actions Pub")
+    assert "also allowed Pub on Topic:legacy" in access("import good --replace", 1).err
+    access("import good --replace --force")
     assert "stale" not in access("policies old").out
     with closing(
         SharedClient(

@@ -9,6 +9,7 @@ import click
 import trio
 from attrs import frozen
 
+from dledger_py.access.cluster_keys import SERVER_USER
 from dledger_py.admin import Admin
 from dledger_py.cli.admin.command_group import new_admin
 from dledger_py.cli.admin.misspellings import suggesting_names
@@ -21,12 +22,16 @@ T = TypeVar("T")
 
 FILE = click.Path(dir_okay=False, path_type=Path)
 
+MAY_WIDEN = click.option(
+    "--force", is_flag=True, help="Do not ask for confirmation if the change widens a right."
+)
+
 
 @click.group(context_settings={"help_option_names": ["-h", "--help"]})
 def access() -> None:
     """Manage users and their permissions.
 
-    Changes are applied to every broker group. To set up access control, run keygen and then init.
+    Changes are applied to every broker group.
     """
 
 
@@ -36,7 +41,12 @@ class AccessTarget:
 
     admin: Admin
     cluster: str | None
-    has_cluster_key: bool
+    key_file: Path | None
+    """The value of --key-file."""
+
+    @property
+    def has_cluster_key(self) -> bool:
+        return self.admin.user == SERVER_USER
 
     def run(self, method: Callable[..., Awaitable[T]], *arguments: Any, **options: Any) -> T:
         """Call a method of `admin` for this cluster, and return the result."""
@@ -61,7 +71,7 @@ def with_target(command: Callable[..., None]) -> Callable[..., None]:
     @wraps(command)
     def run(cluster: str | None, key_file: Path | None, **options: Any) -> None:
         admin = new_admin(key_file)
-        target = AccessTarget(admin=admin, cluster=cluster, has_cluster_key=bool(key_file))
+        target = AccessTarget(admin=admin, cluster=cluster, key_file=key_file)
         with usage_errors():
             suggesting_names(command, lambda: admin)(target, **options)
 

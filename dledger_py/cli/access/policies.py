@@ -14,6 +14,7 @@ from dledger_py.admin.access.policy_changes import plan_change
 from dledger_py.admin.access.records import as_acls, entries_for
 from dledger_py.cli.access.command_group import (
     FILE,
+    MAY_WIDEN,
     AccessTarget,
     access,
     describe_change,
@@ -63,9 +64,6 @@ _sources = click.option(
     metavar="A,B",
     help="Apply only to requests from these addresses, such as 10.0.0.0/24.",
 )
-_force = click.option(
-    "--force", is_flag=True, help="Do not ask for confirmation if the change widens a right."
-)
 _entry_options = combined(
     with_target, click.argument("user"), _resources, _actions, _sources, _default, JSON
 )
@@ -73,7 +71,7 @@ _entry_options = combined(
 
 @access.command()
 @_entry_options
-@_force
+@MAY_WIDEN
 def allow(target: AccessTarget, **options: Any) -> None:
     """Allow USER to perform actions on resources.
 
@@ -125,7 +123,7 @@ def _check_spelling(target: AccessTarget, resource: str) -> None:
 @click.argument("user")
 @_resources
 @_default
-@_force
+@MAY_WIDEN
 @JSON
 def revoke(
     target: AccessTarget,
@@ -182,7 +180,7 @@ def policies(target: AccessTarget, user: str | None, as_json: bool) -> None:
     is_flag=True,
     help="Overwrite the secret, type and entries of existing users with those in the file.",
 )
-@_force
+@MAY_WIDEN
 @JSON
 def import_accounts(
     target: AccessTarget, file: Path, dry_run: bool, replace: bool, force: bool, as_json: bool

@@ -85,7 +85,8 @@ async def test_health_reports_each_difference_and_one_command_repairs_them(tmp_p
         assert [("copy", B, [A])] * 3 == [(r["action"], r["source"], r["targets"]) for r in planned]
         assert 3 == len(await cluster.notes())
 
-        assert 0 == (await cluster.repair()).exit_code
+        assert "also allowed Pub on Topic:Orders" in (await cluster.repair()).stderr
+        assert 0 == (await cluster.repair("--force")).exit_code
         assert [] == await cluster.notes()
         assert "have the same definitions" in (await cluster.repair()).stdout
         state = await cluster.state(A)
