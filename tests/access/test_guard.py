@@ -10,6 +10,7 @@ from dledger_py.access.cluster_keys import SERVER_USER, ClusterKeys
 from dledger_py.access.forwarding import BORN_HOST, forwarded_fields
 from dledger_py.access.refusals import FAILURES_MAX, LOG_LINES_MAX
 from dledger_py.access.settings import AccessSettings
+from dledger_py.broker.state.feature_level import TWO_SECRETS
 from dledger_py.broker.state.snapshot import encode_snapshot, restore_snapshot
 from dledger_py.client.credentials import Credentials
 from dledger_py.ledger.machine import AppliedPoint
@@ -23,9 +24,11 @@ from dledger_py.remoting.commands.access import (
     ListAcls,
     ListUsers,
     UpdateUser,
+    UserInfo,
 )
-from dledger_py.remoting.commands.json_bodies import encode_body
+from dledger_py.remoting.commands.json_bodies import decode_body, encode_body
 from dledger_py.remoting.commands.queries import ViewMessage
+from dledger_py.remoting.commands.quotas import SetQuota
 from dledger_py.remoting.commands.send import SendMessage
 from dledger_py.remoting.commands.send_back import SendBack
 from dledger_py.remoting.router import Refused
@@ -45,6 +48,8 @@ from tests.broker.transaction.transaction_requests import (
 )
 
 SEND = SendMessage(producer_group="p", topic="orders", queue_id=1, default_topic="TBW102")
+UPDATE = UpdateUser(username="shop")
+GENERATED = "9" * 40
 
 
 @pytest.fixture
@@ -176,7 +181,7 @@ def test_only_a_member_can_forward_a_client_address(broker):
     assert 0 == raw(broker, shop, 310, forwarded("192.0.2.7", keys))
 
 
-def test_wrong_signatures_lock_out_new_connections_from_that_address_for_the_minute(broker):
+def test_wrong_signatures_lock_a_short_secret_out_at_that_address_for_the_minute(broker):
     shop, elsewhere = user(broker, "Allow Pub *"), connect(broker, "shop")
     elsewhere.remote = ("10.0.0.10", 1)
     send(broker, shop)
@@ -187,6 +192,50 @@ def test_wrong_signatures_lock_out_new_connections_from_that_address_for_the_min
     assert [16, 0, 0] == [send(broker, connection).code for connection in (late, shop, elsewhere)]
     broker.ticks_ms += 60_000
     assert 0 == send(broker, late).code
+
+
+def old_secret_sources(broker):
+    reply = broker.ask(GetUser(username="shop", with_rotation=True))
+    return decode_body(UserInfo, reply.body).old_secret_sources
+
+
+def test_both_secrets_work_until_the_old_one_is_dropped(broker):
+    old, new = user(broker, "Allow Pub *"), connect(broker, "shop", GENERATED)
+    broker.ask(SetQuota(kind="user", name="shop", direction="send", messages_per_second=99))
+    send(broker, old)
+    for secret in ("abandoned", GENERATED, GENERATED):
+        assert 0 == broker.ask(UPDATE, info(added_password=secret)).code
+
+    assert (old.remote[0],) == old_secret_sources(broker)
+    clients = (old, new, connect(broker, "shop", "abandoned"))
+    assert [0, 0, 16] == [send(broker, client).code for client in clients]
+    fast_path = broker.context.guard.publisher_secret
+    assert all(fast_path(client, "shop", "orders") for client in (old, new))
+    old.close()
+    assert () == old_secret_sources(broker)
+
+    assert 0 == broker.ask(UPDATE, info(drops_old_password=True)).code
+    assert None is fast_path(old, "shop", "orders")
+    assert [16, 0] == [send(broker, client).code for client in (connect(broker, "shop"), new)]
+    assert broker.context.state.user_quotas.get("shop", "send")
+
+
+def test_processes_with_a_dropped_secret_do_not_lock_out_the_new_one(broker):
+    user(broker, "Allow Pub *")
+    broker.ask(UPDATE, info(password=GENERATED))
+    for _ in range(FAILURES_MAX):
+        send(broker, connect(broker, "shop"))
+
+    assert 0 == send(broker, connect(broker, "shop", GENERATED)).code
+
+
+def test_a_second_secret_needs_the_feature_level_and_the_right_to_change_the_user(broker):
+    user(broker, user_type="Super")
+    manager, change = user(broker, "Allow All *", name="manager"), info(added_password=GENERATED)
+    assert "super user" in broker.ask(UPDATE, change, by=manager).remark
+    broker.context.state.feature_level.number = TWO_SECRETS - 1
+    assert 0 != broker.ask(UPDATE, change).code
+    assert 16 == send(broker, connect(broker, "shop", GENERATED)).code
 
 
 def test_denied_requests_cannot_flood_the_log(broker):

@@ -11,8 +11,6 @@ import trio
 from attrs import evolve, frozen
 
 from dledger_py.access.cluster_keys import ClusterKeys
-from dledger_py.admin.broker_groups.settings import read_settings
-from dledger_py.admin.requests.requester import try_concurrently
 from dledger_py.cli.access.command_group import AccessTarget, access, with_target
 from dledger_py.cli.options.connection import selected_cluster, selected_key_file
 from dledger_py.cli.options.declarations import JSON
@@ -119,6 +117,7 @@ def _go(settings: ClientSettings, addresses: str, user: str, secret: str) -> Ite
 
 def _grpc(settings: ClientSettings, addresses: str, user: str, secret: str) -> Iterable[str]:
     yield "// This is Java. The gRPC clients for other languages take the same values."
+    yield "// If the brokers set grpc.listen, use that port."
     yield "var configuration = ClientConfiguration.newBuilder()"
     yield f"    .setEndpoints({addresses})"
     yield f"    .setCredentialProvider(new StaticSessionCredentialsProvider({user}, {secret}))"
@@ -126,19 +125,11 @@ def _grpc(settings: ClientSettings, addresses: str, user: str, secret: str) -> I
 
 
 async def _grpc_endpoints(target: AccessTarget) -> list[str]:
-    """Return the gRPC address of each member that responds, or else the default one."""
+    """Return the default gRPC address of each member. Brokers do not report `grpc.listen`."""
     info = await target.admin.cluster_info()
     groups = [g for g in info.broker_addr_table.values() if target.cluster in (None, g.cluster)]
-    members = sorted({address for group in groups for address in group.broker_addrs.values()})
-    settings, _ = await try_concurrently(
-        members, lambda member: read_settings(target.admin, broker_address=member)
-    )
-    endpoints = []
-    for member in members:
-        listen = settings[member][0][1].get("grpc.listen") if member in settings else None
-        port = listen.rpartition(":")[2] if listen else GRPC_PORT
-        endpoints.append(f"{member.rpartition(':')[0]}:{port}")
-    return endpoints
+    members = sorted(address for group in groups for address in group.broker_addrs.values())
+    return [f"{member.rpartition(':')[0]}:{GRPC_PORT}" for member in members]
 
 
 def _ip_addresses(addresses: Iterable[str]) -> list[str]:

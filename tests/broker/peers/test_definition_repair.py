@@ -8,9 +8,11 @@ import pytest
 
 from dledger_py.access.cluster_keys import ClusterKeys
 from dledger_py.admin import Admin
+from dledger_py.admin.access.secrets import read_rotation
 from dledger_py.admin.definitions import definition_repair
 from dledger_py.admin.health import definition_health
 from dledger_py.admin.requests import all_groups
+from dledger_py.client import AccessDenied
 from dledger_py.client.errors import AccessDenied, Refused
 from dledger_py.remoting import definition_tables
 from dledger_py.remoting.commands.access import CreateAcl, DeleteUser, UpdateUser, UserInfo
@@ -92,6 +94,30 @@ async def test_health_reports_each_difference_and_one_command_repairs_them(tmp_p
         state = await cluster.state(A)
         assert (4, True) == (state.topics.get("Orders").queues, state.topics.get("Orders").order)
         assert (await cluster.state(B)).users.get("shop") == state.users.get("shop")
+
+
+async def test_a_rotation_that_missed_a_group_cannot_be_finished_before_a_repair(
+    tmp_path, monkeypatch
+):
+    update = UpdateUser(username="shop")
+    async with two_groups(tmp_path, monkeypatch) as cluster:
+        await cluster.ask(A, update, UserInfo(added_password="new"))
+        with pytest.raises(Refused, match="different new secrets"):
+            await (await read_rotation(cluster.admin, "shop")).finish()
+        assert 0 == (await cluster.repair()).exit_code
+        for secret in ("a secret", "new"):
+            await cluster.signed_by("shop", secret).cluster_routes()
+
+        await cluster.ask(A, update, UserInfo(drops_old_password=True))
+        assert (A, B) == await (await read_rotation(cluster.admin, "shop")).finish()
+        assert [] == await cluster.notes()
+        with pytest.raises(AccessDenied):
+            await cluster.signed_by("shop").cluster_routes()
+
+        monkeypatch.setattr(all_groups, "RETRY_TIMEOUT_FACTOR", 0)
+        await cluster.groups[B].stop("n0")
+        with pytest.raises(Refused, match=f"nothing was changed.*{B}"):
+            await read_rotation(cluster.admin, "shop")
 
 
 async def test_placement_and_defaults_are_not_differences(tmp_path, monkeypatch):
