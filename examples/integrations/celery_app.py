@@ -5,13 +5,9 @@ celery --app celery_app call celery_app.resize --args '["cat.png"]' --countdown 
 celery --app celery_app inspect ping
 """
 
-import os
-
 from celery import Celery
 
-name_servers = os.environ.get("NAMESRV_ADDR", "127.0.0.1:9876").replace(";", ",")
-
-app = Celery("celery_app", broker=f"dledger://{name_servers}")
+app = Celery("celery_app", broker="dledger://")  # The cluster in DLEDGER_URL, or a local broker.
 app.conf.task_acks_late = True  # Redeliver a task if its worker dies.
 
 

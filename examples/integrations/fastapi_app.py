@@ -5,7 +5,6 @@ curl -X POST localhost:8000/orders/o-1
 curl localhost:8000/invoices
 """
 
-import os
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 
@@ -25,7 +24,7 @@ async def bill(order: str) -> None:
 
 @asynccontextmanager
 async def lifespan(app: FastAPI) -> AsyncIterator[dict[str, object]]:
-    async with worker.running(os.environ.get("NAMESRV_ADDR", "127.0.0.1:9876")) as running:
+    async with worker.running() as running:
         yield {"mq": running.client}  # At shutdown, the handlers finish their messages.
 
 

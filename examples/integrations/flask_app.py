@@ -5,7 +5,6 @@ flask --app flask_app work
 curl -X POST localhost:5000/users/ada
 """
 
-import os
 import signal
 
 from flask import Flask
@@ -14,7 +13,7 @@ from dledger_py.client import ClientError
 from dledger_py.client.shared import SharedClient
 
 app = Flask(__name__)
-mq = SharedClient(os.environ.get("NAMESRV_ADDR", "127.0.0.1:9876"))  # Thread-safe and fork-safe.
+mq = SharedClient()  # Thread-safe and fork-safe.
 
 
 @app.post("/users/<name>")

@@ -3,7 +3,10 @@
 import subprocess
 import sys
 
+import pytest
+
 from bench.fixtures import example_tests_from_docs
+from dledger_py.client.sync import connect
 
 MISTAKES = """
 import sys
@@ -90,3 +93,14 @@ def test_the_example_tests_pass_in_each_style_and_mistakes_are_explained(tmp_pat
     assert "assert_delivered() was not awaited" in out
     assert "half message for Orders of group shop" in out
     assert "Captured stdout" not in out
+
+
+@pytest.fixture
+def production(monkeypatch):
+    monkeypatch.setenv("DLEDGER_URL", "dledgers://shop:secret@127.0.0.1:1")
+
+
+def test_code_that_follows_the_environment_reaches_the_test_broker(production, rocketmq):
+    with connect(startup_wait_s=0) as mq:
+        mq.send("Orders", b"paid")
+    assert [b"paid"] == [message.body for message in rocketmq.messages("Orders")]

@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING, Final
 import click
 
 from dledger_py.admin import Admin
-from dledger_py.cli.options.connection import security_options
+from dledger_py.cli.options.connection import given_key_file, security_options
 from dledger_py.cli.terminal.exits import USAGE, fail
 from dledger_py.client.cluster_choice import Cluster
 from dledger_py.runtime.settings import SettingsError, load
@@ -43,7 +43,7 @@ def broker_admin(name_servers: Cluster, key_file: str, settings: "TlsSettings") 
     """
     from dledger_py.access.settings import AccessSettings
 
-    options = security_options()
+    options, key_file = security_options(), given_key_file() or key_file
     url = name_servers if isinstance(name_servers, ClusterUrl) else ClusterUrl(())
     own_settings = settings.for_server(AccessSettings(key_file=key_file))
     tls = options["tls"] or (None if url.authorities else own_settings.command_context())

@@ -9,6 +9,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Final, TypedDict, TypeVar
 
 import click
+from attrs import evolve
 
 from dledger_py.cli.options import selection
 from dledger_py.cli.options.declarations import usage_errors
@@ -85,6 +86,11 @@ def key_file_option(command: Callable[..., None]) -> Callable[..., None]:
     )(command)
 
 
+def given_key_file() -> str | None:
+    """Return the value of `key_file_option`, or None if the running command was given none."""
+    return click.get_current_context().meta.get("dledger.key_file")
+
+
 def _remember_option(context: click.Context, option: click.Parameter, value: str | None) -> None:
     context.meta[f"dledger.{option.name}"] = value
 
@@ -116,7 +122,7 @@ def selected_key_file(key_file: Path | str | None = None) -> Path | None:
 
 def _selection(key_file: Path | str | None) -> selection.Selection:
     get_option, security = click.get_current_context().meta.get, security_options()
-    key_file = key_file or get_option("dledger.key_file")
+    key_file = key_file or given_key_file()
     with usage_errors():
         return selection.select(
             get_option("dledger.name_servers"),
@@ -169,7 +175,7 @@ def use(cluster: str | None, forget: bool) -> None:
     elif cluster is None:
         with usage_errors():
             selected = selection.select()
-        say(f"{selected.cluster} ({selected.source})")
+        say(f"{selected.describe()} ({selected.source})")
     else:
         _save_and_probe(cluster)
 
@@ -180,17 +186,17 @@ def _save_and_probe(text: str) -> None:
     from dledger_py.admin import Admin
     from dledger_py.client.errors import AUTH_ERRORS, ClientError
 
-    cluster: str | ClusterUrl = text
     with usage_errors():
+        selected = selection.Selection(text, "from the argument")
         if os.path.isfile(text) or (":" not in text and text.endswith(".secret")):
             selected = selection.from_secret_file(Path(text))
-            cluster, text = selected.cluster, str(selected.key_file)
+            text = str(selected.key_file)
         elif is_url(text):
-            cluster = ClusterUrl.parse(text)
-            text = cluster.reveal()
-        admin = Admin(cluster, timeout_s=PROBE_TIMEOUT_S)
+            url = ClusterUrl.parse(text)
+            selected, text = evolve(selected, cluster=url), url.reveal()
+        admin = Admin(selected.cluster, timeout_s=PROBE_TIMEOUT_S)
     selection.save(text)
-    say(f"commands will connect to {cluster} (saved in {selection.saved_path()})")
+    say(f"commands will connect to {selected.describe()} (saved in {selection.saved_path()})")
     if variable := first_set(*VARIABLES, KEY_FILE_VARIABLE):
         hint(f"{variable} is set, and takes precedence until you unset it")
     try:

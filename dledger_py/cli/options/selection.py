@@ -34,6 +34,12 @@ class Selection:
     key_file: Path | None = None
     """The cluster's secret file, if one is selected."""
 
+    def describe(self) -> str:
+        """Return the cluster as a text without a secret."""
+        if self.key_file and isinstance(self.cluster, ClusterUrl) and self.cluster.user:
+            return f"{self.cluster.without(credentials=True)} with the cluster key"
+        return str(self.cluster)
+
     def without(self, *, credentials: bool, authorities: bool) -> "Selection":
         if isinstance(self.cluster, str):
             return self

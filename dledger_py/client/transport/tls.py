@@ -28,7 +28,7 @@ Tls = bool | FilePath | ssl.SSLContext | None
 """A TLS setting: a bool, the path of a CA file, a context, or None to use environment variables."""
 
 CA_HINT: Final = (
-    "check the option ca in the cluster's URL, or specify the server's CA certificate with "
+    "use the cluster's URL with the right option ca, or specify the server's CA certificate with "
     f"{CA_VARIABLE}, --tls-ca or tls="
 )
 _NO_TLS_HINT: Final = "check that the server has TLS enabled"

@@ -3,13 +3,15 @@
 from contextlib import suppress
 
 import pytest
+from django.conf import settings
 from django.core.exceptions import ImproperlyConfigured
 from django.db import transaction
 from django.test import override_settings
 
-from dledger_py.client import NoQueue
+from dledger_py.client import ClusterUrl, NoQueue
 from dledger_py.integrations.django import get_client, send_on_commit
 from dledger_py.integrations.django.project import choose_connection
+from dledger_py.integrations.django.sending import connect_arguments
 
 
 def test_only_what_is_committed_is_sent(project, rocketmq):
@@ -72,6 +74,18 @@ def test_a_wrong_setting_is_explained(django_set_up, setting, text):
         get_client()
 
 
+URL = ClusterUrl.parse("dledgers://shop:hunter2@mq1")
+
+
+def test_the_url_needs_no_setting_and_is_hidden_in_one(django_set_up, monkeypatch):
+    monkeypatch.setenv("DLEDGER_URL", URL.reveal())
+    with override_settings(DLEDGER={}):
+        assert {} == connect_arguments()
+    with override_settings(DLEDGER={"NAME_SERVERS": URL.reveal()}):
+        assert {"name_servers": URL} == connect_arguments()
+        assert "hunter2" not in repr(settings.DLEDGER)
+
+
 @pytest.mark.parametrize(
     ("setting", "given", "expected"),
     [
@@ -82,6 +96,12 @@ def test_a_wrong_setting_is_explained(django_set_up, setting, text):
             {"ACCESS_KEY": "a", "SECRET_KEY": "s"},
             {"credentials_file": "f"},
             {"name_servers": "default", "credentials_file": "f"},
+        ),
+        ({"ACCESS_KEY": "a", "SECRET_KEY": "s"}, {"name_servers": URL}, {"name_servers": URL}),
+        (
+            {"NAME_SERVERS": URL.reveal()},
+            {"credentials_file": "f"},
+            {"name_servers": URL.without(credentials=True), "credentials_file": "f"},
         ),
     ],
 )

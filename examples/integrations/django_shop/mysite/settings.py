@@ -1,4 +1,4 @@
-import os
+from dledger_py.client import name_servers_from_environment
 
 SECRET_KEY = "for this example only"
 DEBUG = True
@@ -45,4 +45,4 @@ INSTALLED_APPS += ["orders", "mail"]
 
 INSTALLED_APPS += ["dledger_py.integrations.django.table"]
 TASKS = {"default": {"BACKEND": "dledger_py.integrations.django.table.backend.TableBackend"}}
-DLEDGER = {"NAME_SERVERS": os.environ.get("NAMESRV_ADDR", "127.0.0.1:9876")}
+DLEDGER = {"NAME_SERVERS": name_servers_from_environment()}  # DLEDGER_URL, or a local broker.
