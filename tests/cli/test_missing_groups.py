@@ -100,7 +100,7 @@ WITH_THEIR_OWN_REPORT = (
     *("access allow ann Topic:Both --actions Pub", "access deny ann Topic:Both --actions Sub"),
     *("access revoke ann Topic:Both", "access delete-user ann", "access import {acl}"),
     *("site switch west", "site promote west --dry-run", "site rejoin west --accept-data-loss"),
-    "access init admin --key-file {key}",
+    *("access init admin --key-file {key}", "access rotate-secret ann"),
     "site export west {folder}/lost.jsonl",
     "migrate live status --from broker-b --to broker-a",
     "migrate live prepare --from broker-b --to broker-a",
@@ -129,9 +129,11 @@ UNCONCERNED = (
     "admin sendMessage -t OnlyA -p x",
     "send OnlyA x",
     "admin producer -b {address_a}",
+    "access client-settings ann",
 )
 
 NOT_SPANNING = {
+    "access ca",  # It sends no request.
     # These name their broker groups, or run a server.
     *("admin wipeWritePerm", "admin addWritePerm", "admin giveUpChunk", "site resend"),
     *("admin removeBrokerGroup", "admin retireBrokerGroup", "admin runJob", "admin cancelJob"),

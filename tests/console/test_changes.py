@@ -189,6 +189,13 @@ async def test_users_and_policies_are_managed_without_leaks_or_lockouts(tmp_path
         shop = Admin(admin.name_servers, 30, access_key="shop", secret_key=secret)
         await wait_until(lambda: shop.topic_status("Orders"), retry_on=AccessDenied)
 
+        denial = {"name": "shop", "resource": "Topic:Ord*", "decision": "deny"}
+        for action in ("Sub", "Pub"):
+            await change(root, "/user/policy", **denial, actions=action)
+        page = await preview(root, "/user/policy", **entry | {"resource": "Topic:Orders"})
+        assert "also allowed Pub on Topic:Orders" in page.text
+        assert ("Sub", "Pub") in [stored.actions for stored in await admin.policies("shop")]
+
         del log[:]
         own_entry = {"resource": "Cluster:DefaultCluster", "decision": "deny", "actions": "All"}
         for user, path, fields in [

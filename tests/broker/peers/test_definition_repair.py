@@ -12,7 +12,6 @@ from dledger_py.admin.access.secrets import read_rotation
 from dledger_py.admin.definitions import definition_repair
 from dledger_py.admin.health import definition_health
 from dledger_py.admin.requests import all_groups
-from dledger_py.client import AccessDenied
 from dledger_py.client.errors import AccessDenied, Refused
 from dledger_py.remoting import definition_tables
 from dledger_py.remoting.commands.access import CreateAcl, DeleteUser, UpdateUser, UserInfo
