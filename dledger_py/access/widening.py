@@ -85,8 +85,9 @@ def _has_actions(rule: PolicyRule, actions: tuple[str, ...]) -> bool:
 
 
 def _has_sources(rule: PolicyRule, sources: tuple[str, ...]) -> bool:
-    networks = [parse_network(source) for source in sources] or [None]
-    return all(_applies_to(rule, network) for network in networks)
+    if not sources:
+        return not rule.sources
+    return all(_applies_to(rule, parse_network(source)) for source in sources)
 
 
 def _decisions(resource: str) -> Iterator[tuple[str, ...]]:

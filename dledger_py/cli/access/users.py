@@ -221,7 +221,7 @@ def rotate_secret(
             f"{name} already has two secrets; --finish drops the old one, and --replace replaces "
             "the new one"
         )
-    secret.set_secret(target, name, partial(trio.run, rotation.add))
+    secret.set_secret(target, name, lambda secret_key: trio.run(rotation.add, secret_key))
     hint(f"the old secret works until you run `dledger access rotate-secret {name} --finish`")
 
 
