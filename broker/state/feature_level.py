@@ -175,6 +175,7 @@ FILTERS_IN_FORCE: Final = 10
 
 MEMBER_PROOF: Final = 10
 """Every member can prove the cluster key, so a peer that does not is refused."""
+
 TWO_SECRETS: Final = 10
 """A user's encrypted text can contain two secrets (see `access.users.split_secrets`)."""
 
