@@ -5,6 +5,7 @@ from __future__ import annotations
 import re
 import shlex
 from importlib.util import find_spec
+from itertools import takewhile
 
 import click
 import pytest
@@ -41,7 +42,7 @@ def commands_of(page: Page) -> list[list[str]]:
 
 def wrong_with_dledger(words: list[str]) -> str | None:
     """Return the reason why this `dledger` command cannot run, ignoring files and servers."""
-    words = words[: words.index("<")] if "<" in words else words
+    words = list(takewhile(lambda word: word not in ("<", ">"), words))
     command: click.Command = cli
     context = click.Context(cli, info_name="dledger")
     while isinstance(command, click.Group) and words and not words[0].startswith("-"):
