@@ -173,6 +173,9 @@ LITE_ARCHIVE: Final = 10
 FILTERS_IN_FORCE: Final = 10
 """`RecordTags` also records SQL92 filters, and which kind of consumer had a topic first."""
 
+TWO_SECRETS: Final = 10
+"""A user's encrypted text can contain two secrets (see `access.users.split_secrets`)."""
+
 HIGHEST: Final = 10
 """The highest level that this build supports."""
 

@@ -3,7 +3,7 @@
 See also: docs/internals/admin-commands.md, which explains how to add an admin command.
 """
 
-from dledger_py.admin.access.users import PolicyEntry, User
+from dledger_py.admin.access.records import PolicyEntry, User
 from dledger_py.admin.admin import Admin
 from dledger_py.admin.costs.check import NeedsForce
 from dledger_py.admin.health.health import Finding, GroupHealth, Health, Severity

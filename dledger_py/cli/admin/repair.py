@@ -56,7 +56,8 @@ def repair_definitions(
 
     async def prepare(client: Admin) -> tuple[RepairPlan, list[Consequence]]:
         plan = await definition_repair.plan(client, cluster, source)
-        return plan, [*await plans.of_plan(client, plan.settings), *await _deletions(client, plan)]
+        costs = [*await plans.of_plan(client, plan.settings), *await _deletions(client, plan)]
+        return plan, [*costs, *plan.widenings]
 
     plan, consequences = run_admin(prepare)
     if not plan.repairs and not as_json:
