@@ -88,6 +88,8 @@ async def find_name_server(
     AccessDenied or TlsFailed is raised instead.
     """
     wait_s = min(timeout_s, STARTUP_WAIT_S) if startup_wait_s is None else startup_wait_s
+    # A silent server must not use up a short timeout before the others have been tried.
+    share_s = min(RESPONSE_TIMEOUT_S, max(timeout_s, wait_s) / len(addresses))
     started_at = anyio.current_time()
     failures: dict[str, ClientError] = {}
     warned = False
@@ -97,9 +99,10 @@ async def find_name_server(
                 if isinstance(failures.get(address), _PERMANENT_ERRORS):
                     continue
                 try:
-                    if address != addresses[-1]:
-                        await pool.wait_connected(address, RESPONSE_TIMEOUT_S)
-                    return await _connect_and_verify(pool, address)
+                    if address == addresses[-1]:
+                        return await _connect_and_verify(pool, address, RESPONSE_TIMEOUT_S)
+                    await pool.wait_connected(address, share_s)
+                    return await _connect_and_verify(pool, address, share_s)
                 except (Unreachable, CallTimedOut, ConnectionLost, *_PERMANENT_ERRORS) as error:
                     failures[address] = error
             if all(isinstance(error, _PERMANENT_ERRORS) for error in failures.values()):
@@ -128,7 +131,7 @@ def _is_immediate_failure(error: ClientError) -> bool:
     return isinstance(error, _NotANameServer | ConnectionLost | AccessDenied)
 
 
-async def _connect_and_verify(pool: Pool, address: str) -> Connection:
+async def _connect_and_verify(pool: Pool, address: str, timeout_s: float) -> Connection:
     """Connect to *address*, and verify that it is a name server.
 
     **Raises** _NotANameServer if it is another kind of server, and ClientError if the request
@@ -137,7 +140,7 @@ async def _connect_and_verify(pool: Pool, address: str) -> Connection:
     connection = await pool.get(address)
     request = GetRoute(topic=DEFAULT_TOPIC, accept_standard_json_only=True)
     try:
-        await connection.call(request, LINE_END, timeout_s=RESPONSE_TIMEOUT_S)
+        await connection.call(request, LINE_END, timeout_s=timeout_s)
     except AccessDenied:
         raise
     except ResponseError as error:

@@ -15,7 +15,9 @@ from dledger_py.client import (
     Unreachable,
     connect,
 )
+from dledger_py.client.environment import ClientEnvironment, dial
 from dledger_py.client.transport import name_servers
+from dledger_py.client.transport.addresses import parse_address
 from dledger_py.client.transport.other_protocols import detect_protocol
 from dledger_py.client.transport.routes import parse_name_servers
 from dledger_py.remoting.wire.codes import ResponseCode
@@ -62,6 +64,30 @@ async def test_a_name_server_after_a_broker_in_the_list_is_used() -> None:
     broker, names = FakeBroker(), FakeNameServer()
     async with running(broker, names), connect(f"{broker.address}; {names.address}"):
         assert names.requests
+
+
+@pytest.mark.parametrize("fault", ["unknown host", "refusal", "no connection", "no response"])
+async def test_even_a_short_timeout_leaves_time_for_the_next_name_server(fault, closed) -> None:
+    names = FakeNameServer()
+    with socket.create_server(("127.0.0.1", 0)) as silent:
+
+        async def faulty_dial(host: str, port: int):
+            if host != "mq1":
+                return await dial(host, port)
+            if fault == "unknown host":
+                raise socket.gaierror(socket.EAI_NONAME, "Name or service not known")
+            if fault == "no connection":
+                await anyio.sleep_forever()
+            if fault == "refusal":
+                return await dial(*parse_address(closed))
+            return await dial(*silent.getsockname())
+
+        environment = ClientEnvironment(dial=faulty_dial)
+        async with (
+            running(names),
+            connect(f"dledger://mq1,{names.address}", timeout_s=0.9, environment=environment),
+        ):
+            assert names.requests
 
 
 @on_both_loops
@@ -137,8 +163,7 @@ async def test_a_web_server_is_identified_in_the_error() -> None:
 @pytest.mark.parametrize(
     "text, advice",
     [
-        ("http://mq:9876", "'mq:9876'"),
-        ("http://mq:9876/path", "'mq:9876'"),
+        ("http://mq:9876", "expected host:port, not a URL"),
         ("mq", "'mq:9876'"),
         ("mq:9876/", "localhost:9876"),
         ("mq1:9876 mq2:9876", "separate several addresses with ';'"),
