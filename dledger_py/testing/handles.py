@@ -25,6 +25,11 @@ class _Fixture(Handle):
         """The async interface, for async code shared by sync and async tests."""
         return AsyncRocketMQ(self._thread, self._target)
 
+    @property
+    def address(self) -> Any:
+        """The name server's address as host:port, or the `ClusterUrl` given by --rocketmq."""
+        return self._bound("address")
+
     def _bound(self, name: str) -> Any:
         __tracebackhide__ = True
         backend = self._target.backend

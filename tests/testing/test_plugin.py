@@ -6,7 +6,10 @@ import sys
 import pytest
 
 from bench.fixtures import example_tests_from_docs
+from dledger_py.client import ClusterUrl
 from dledger_py.client.sync import connect
+from dledger_py.testing.backends import open_external
+from dledger_py.testing.handles import running
 
 MISTAKES = """
 import sys
@@ -104,3 +107,9 @@ def test_code_that_follows_the_environment_reaches_the_test_broker(production, r
     with connect(startup_wait_s=0) as mq:
         mq.send("Orders", b"paid")
     assert [b"paid"] == [message.body for message in rocketmq.messages("Orders")]
+
+
+def test_an_external_url_keeps_its_credentials(rocketmq):
+    url = ClusterUrl.parse(f"dledger://shop:secret@{rocketmq.address}")
+    with running(open_external(url, None), timeout_s=10) as handle:
+        assert url == handle.address

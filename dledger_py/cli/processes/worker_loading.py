@@ -29,7 +29,7 @@ def load(options: Options, *, has_address: bool) -> tuple[Worker, dict[str, Any]
     if (settings := os.environ.get(SETTINGS_VARIABLE)) and find_spec("django"):
         _set_up_django(settings)
     app = _import_application(options.application)
-    given = {"credentials_file": options.credentials_file, "tls": options.tls}
+    given: dict[str, Any] = {"credentials_file": options.credentials_file, "tls": options.tls}
     if not _is_django_ready():  # The application may also have called `django.setup` itself.
         return app, {"name_servers": options.name_servers, **given}
 
