@@ -160,9 +160,9 @@ def run_client(action: "Callable[[Client], Awaitable[T]]") -> T:
 
 
 @click.command()
-@click.argument("cluster", metavar="[URL|SECRET_FILE|HOST:PORT[;HOST:PORT]…]", required=False)
+@click.argument("name_servers", metavar="[URL|SECRET_FILE|HOST:PORT[;HOST:PORT]…]", required=False)
 @click.option("--forget", is_flag=True, help="Remove the saved choice.")
-def use(cluster: str | None, forget: bool) -> None:
+def use(name_servers: str | None, forget: bool) -> None:
     """Select the cluster for later commands.
 
     With the secret file of `dledger machine init`, the commands use that file's machines, its CA
@@ -172,12 +172,12 @@ def use(cluster: str | None, forget: bool) -> None:
     if forget:
         selection.saved_path().unlink(missing_ok=True)
         say(f"commands will connect to {NAMESRV} by default")
-    elif cluster is None:
+    elif name_servers is None:
         with usage_errors():
             selected = selection.select()
         say(f"{selected.describe()} ({selected.source})")
     else:
-        _save_and_probe(cluster)
+        _save_and_probe(name_servers)
 
 
 def _save_and_probe(text: str) -> None:
