@@ -13,7 +13,7 @@ from attrs import frozen
 from dledger_py.access.exposure import MODE, MODE_VARIABLE, require_loopback
 from dledger_py.access.settings import MODES
 from dledger_py.client.transport.routes import parse_name_servers
-from dledger_py.client.transport.tls import find_context
+from dledger_py.client.transport.tls import Tls, find_context
 from dledger_py.console.server import load, serve
 from dledger_py.readers.pem_files import explain_pem
 from dledger_py.runtime import descriptors, logs, process
@@ -38,7 +38,7 @@ def run(
     *,
     name_servers: str,
     listen: str,
-    tls_ca: str | None,
+    tls_ca: Tls,
     host_names: Sequence[str],
     certificate: str | None,
     key: str | None,

@@ -53,7 +53,7 @@ PREFIX = "DLEDGER_"
 NOT_SETTINGS = frozenset(
     PREFIX + name
     for name in (
-        *("PURE", "READY_FD", "LISTENER_FDS"),
+        *("PURE", "READY_FD", "LISTENER_FDS", "URL", "KEY_FILE"),
         *("ACCESS_KEY", "SECRET_KEY", "CREDENTIALS_FILE", "TLS_CA", "TLS_CERTIFICATE", "TLS_KEY"),
     )
 )
