@@ -18,6 +18,7 @@ import structlog
 from dledger_py.actors import FailStop
 from dledger_py.archive.file_writer import TEMPORARY_SUFFIX
 from dledger_py.archive.folder import ARCHIVE_NAME
+from dledger_py.backup import backup_time
 from dledger_py.broker.clock import saved_time
 from dledger_py.broker.settings import live
 from dledger_py.broker.store import queue_files
@@ -46,6 +47,7 @@ MARK_NAME: Final = "discard"
 _FILES: Final = (
     *(DIRECTORY_ID_NAME, HARD_STATE_NAME, INSTALL_NAME, REJOIN_NAME, REPAIR_NAME),
     *(live.FILE_NAME, losses.FILE_NAME, saved_time.FILE_NAME, removal_record.FILE_NAME),
+    backup_time.FILE_NAME,
 )
 _DIRECTORIES: Final = (
     *(ARCHIVE_NAME, INCOMING_NAME, SNAPSHOTS_NAME),

@@ -1,5 +1,5 @@
 # Alert rules for dledger-py. `make monitoring` tests them by triggering each alert.
-# DledgerServerDown relies on the job name that prometheus.yml sets.
+# DledgerServerDown and DledgerClusterDown rely on the job name that prometheus.yml sets.
 # The labels job, namespace and cluster identify an installation, so every aggregation keeps them.
 # A machine's processes share its disk, clock and certificates, so those alerts combine them by host.
 groups:
@@ -12,6 +12,19 @@ groups:
         annotations:
           summary: "{{ $labels.instance }} is not responding"
           description: Check the end of the server's log for the cause, and restart the server.
+
+      - alert: DledgerClusterDown
+        expr: |
+          # Deleted pods have no series `up`, so the first part remembers their brokers for a day.
+          (count by (job, namespace, cluster) (last_over_time(dledger_raft_has_leader[1d]))
+            unless count by (job, namespace, cluster) (dledger_raft_has_leader))
+          or on (job, namespace)
+          max by (job, namespace, cluster) (up{job="rocketmq"}) == 0
+        for: 1m
+        labels: {severity: critical}
+        annotations:
+          summary: "No member of {{ or $labels.namespace $labels.job }} is running or reachable"
+          description: Start the machines, or restore the network between them and Prometheus.
 
       - alert: DledgerLeaderLost
         expr: max by (job, namespace, cluster, node_id) (increase(dledger_events_total{key="leader.lost"}[5m])) > 0
@@ -206,6 +219,36 @@ groups:
         annotations:
           summary: "The certificate that {{ $labels.host }} uses for {{ $labels.used_for }} expires in {{ $value | humanizeDuration }}"
           description: Replace the certificate file. The server does not need a restart.
+
+      - alert: DledgerFileRejected
+        expr: |
+          max without (instance, node_id) (label_replace(
+            dledger_files_rejected > 0,
+            "host", "$1", "instance", "(.+?)(?::[0-9]+)?"
+          ))
+        for: 2m
+        labels: {severity: warning}
+        annotations:
+          summary: "A server on {{ $labels.host }} cannot use a certificate or its key file"
+          description: Run 'dledger health' for the reason, and correct the file before you restart the server.
+
+      - alert: DledgerBackupsStopped
+        expr: |
+          # The member that took the backups may be gone, so its series is remembered for a week.
+          time() - (max by (job, namespace, cluster, node_id) (last_over_time(dledger_backup_timestamp_seconds[7d])) > 0) > 2 * 86400
+          and count by (job, namespace, cluster, node_id) (dledger_raft_has_leader)
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.node_id }} has had no backup for {{ $value | humanizeDuration }}"
+          description: Check the job that runs 'dledger machine backup'.
+
+      - alert: DledgerNeverBackedUp
+        expr: max by (job, namespace, cluster, node_id) (dledger_backup_timestamp_seconds) == 0
+        for: 1d
+        labels: {severity: info}
+        annotations:
+          summary: "Backups of {{ $labels.node_id }} have been attempted, but none has succeeded"
+          description: Check the job that runs 'dledger machine backup'.
 
       - alert: DledgerConsumerStuck
         expr: max by (job, namespace, cluster, consumer_group, topic) (dledger_consumer_stuck) == 1

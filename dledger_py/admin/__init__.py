@@ -7,6 +7,7 @@ from dledger_py.admin.access.users import PolicyEntry, User
 from dledger_py.admin.admin import Admin
 from dledger_py.admin.costs.check import NeedsForce
 from dledger_py.admin.health.health import Finding, GroupHealth, Health, Severity
+from dledger_py.admin.health.protection_health import Protection
 from dledger_py.admin.health.site_health import StandbyHealth
 from dledger_py.admin.records import (
     BrokerState,
@@ -46,6 +47,7 @@ __all__ = [
     "PartlyChanged",
     "PolicyEntry",
     "Promotion",
+    "Protection",
     "QueueLag",
     "QueueState",
     "QuotaStatus",

@@ -50,6 +50,8 @@ class NameServerState:
     """The error that the request failed with, or None if the name server responded."""
     stable_addresses: Mapping[str, str] = Factory(dict)
     """The stable addresses that the name server gives to clients, keyed by broker group."""
+    settings: Mapping[str, str] = Factory(dict)
+    """The settings that the name server reported, or empty if it reported none."""
 
 
 @frozen(kw_only=True)

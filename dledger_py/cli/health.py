@@ -24,6 +24,7 @@ from dledger_py.cli.terminal.exits import DONE, FAILED
 from dledger_py.cli.terminal.output import print_json, printable, say
 from dledger_py.client.errors import ClientError
 from dledger_py.runtime.group_layout import group_address
+from dledger_py.values.durations import rounded_duration
 
 POLL_INTERVAL_S = 0.5
 """The interval between checks while `--wait` is in effect."""
@@ -35,8 +36,8 @@ POLL_INTERVAL_S = 0.5
     "--wait",
     "wait_s",
     type=Duration(),
-    default=0.0,
-    help="Keep checking until the cluster is healthy or this timeout (such as 30s or 5m) expires.",
+    help="Keep checking until the next server may be restarted, or this timeout (such as 30s or "
+    "5m) expires. Gaps in the protection are printed, but do not affect the exit code.",
 )
 @click.option(
     "-b",
@@ -75,7 +76,7 @@ POLL_INTERVAL_S = 0.5
 )
 def health(
     as_json: bool,
-    wait_s: float,
+    wait_s: float | None,
     groups: tuple[str, ...],
     serving: bool,
     broker_config: Path | None,
@@ -85,8 +86,9 @@ def health(
     """Check the health of a cluster.
 
     The cluster is healthy if every broker group has a leader and a route, all voters and standby
-    members are ready, and every stable address reaches a member of its group. The exit code is 0 if
-    the cluster is healthy, and 1 otherwise.
+    members are ready, and every stable address reaches a member of its group. Access control and
+    TLS must each be off or enforced everywhere, with valid certificates and keys. The exit code is
+    0 if the cluster is healthy, and 1 otherwise.
     """
     if serving and site is not None:
         raise click.UsageError("use either --serving or --voters-at")
@@ -100,7 +102,9 @@ def health(
     def is_acceptable(report: Health) -> bool:
         if site is not None:
             return report.has_healthy_voters_at(site)
-        return report.serves if serving else report.healthy
+        if serving:
+            return report.serves
+        return report.healthy if wait_s is None else report.allows_restart
 
     async def check() -> Health:
         own_groups, silent = await _survey_processes(admin, processes)
@@ -110,7 +114,7 @@ def health(
         return evolve(report, findings=(*silent, *report.findings))
 
     async def poll_health() -> Health:
-        deadline = trio.current_time() + wait_s
+        deadline = trio.current_time() + (wait_s or 0)
         report = await check()
         with trio.move_on_at(deadline):
             while not is_acceptable(report):
@@ -192,6 +196,7 @@ def _show(report: Health) -> None:
         say(printable(f"{group.broker_name}: {', '.join(_summary(group))}"))
         if group.standby:
             say(printable(f"  standby site {group.standby.site}: {group.standby.summary}"))
+    say(printable(f"protection: {report.protection.summary}"))
 
 
 def _summary(group: GroupHealth) -> list[str]:
@@ -204,6 +209,8 @@ def _summary(group: GroupHealth) -> list[str]:
             parts.append("survives no failure")
     if group.stable_address:
         parts.append(f"stable address {group.stable_address}")
+    if group.backup_age_s is not None:
+        parts.append(f"backed up {rounded_duration(group.backup_age_s)} ago")
     return parts
 
 
@@ -217,6 +224,16 @@ def _as_json(report: Health) -> dict[str, Any]:
         "status": _state(report),
         "healthy": report.healthy,
         "serves": report.serves,
+        "allowsRestart": report.allows_restart,
+        "protection": {
+            "status": report.protection.status,
+            "text": report.protection.summary,
+            "accessControl": report.protection.access_control,
+            "tls": report.protection.tls,
+            "plainTextFrom": list(report.protection.plain_text_from),
+            "anonymousRoutes": report.protection.anonymous_routes,
+            "unknownServers": list(report.protection.unknown_servers),
+        },
         "findings": [
             {
                 "severity": finding.severity.value,
@@ -240,6 +257,7 @@ def _as_json(report: Health) -> dict[str, Any]:
                 "reachedNode": group.reached_node or None,
                 "closed": group.closed,
                 "retiring": group.retiring,
+                "backupAgeSeconds": group.backup_age_s,
                 "standby": _standby_as_json(group.standby) if group.standby else None,
             }
             for group in report.groups

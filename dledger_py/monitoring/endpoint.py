@@ -214,3 +214,9 @@ def collect_expiry(samples: Samples, used_for: str, at_s: float) -> None:
     """Add the expiry time of the certificate for client connections or peer connections."""
     name = "dledger_certificate_expiry_timestamp_seconds"
     samples.gauge(name, "When the certificate or its issuer expires.", at_s, used_for=used_for)
+
+
+def collect_rejected_files(samples: Samples, *problems: str | None) -> None:
+    """Count the files that have a problem, among a server's certificates and its key file."""
+    help_text = "The number of certificates and key files that the server cannot use."
+    samples.gauge("dledger_files_rejected", help_text, sum(map(bool, problems)))

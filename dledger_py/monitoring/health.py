@@ -33,7 +33,7 @@ class Severity(Enum):
     NOTE = "note"
     """Neither service nor redundancy is affected."""
     DEGRADED = "degraded"
-    """All requests are served, but with less redundancy than configured."""
+    """All requests are served, but with less redundancy or protection than configured."""
     UNAVAILABLE = "unavailable"
     """Some requests cannot be served."""
 
@@ -45,7 +45,7 @@ class Finding:
     severity: Severity
     about: str
     """The kind of problem: name server, group, route, leader, quorum, member, disk, clock, archive,
-    settings, definitions, topic, consumers or stable address.
+    settings, definitions, topic, consumers, stable address, protection, file or backup.
     """
     text: str
     broker_name: str = ""

@@ -60,11 +60,11 @@ def test_a_superseded_log_does_not_decide_who_the_voters_are():
     assert 1 == health.groups[0].voters_ready
 
 
-def test_differing_access_modes_are_reported_without_blaming_either_member():
-    standby = lag(differentSettings=["access.mode"])
-    standby["memberSettings"] = '{"access.mode": "enforcing"}'
-    (finding,) = judged(standby, memberSettings='{"access.mode": "permissive"}').findings
-    assert "differ in access.mode (permissive on n0; enforcing on n1)" in finding.text
+def test_differing_settings_are_reported_without_blaming_either_member():
+    standby = lag(differentSettings=["flush"])
+    standby["memberSettings"] = '{"flush": "sync"}'
+    (finding,) = judged(standby, memberSettings='{"flush": "async"}').findings
+    assert "differ in flush (async on n0; sync on n1), and each applies its own" in finding.text
 
 
 def test_a_standby_with_the_stable_address_of_the_active_site_is_noted():

@@ -33,7 +33,11 @@ def test_every_aggregation_in_the_rules_keeps_installations_apart() -> None:
     )
 
     assert aggregations
-    keeping = ("by (job, namespace, cluster, ", "without (instance, node_id)")
+    keeping = (
+        "by (job, namespace, cluster, ",
+        "without (instance, node_id)",
+        "on (job, namespace)",
+    )
     assert [] == [text for text in aggregations if not any(form in text for form in keeping)]
 
 

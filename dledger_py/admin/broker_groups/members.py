@@ -119,7 +119,7 @@ class MemberAdmin(AccessAdmin):
     async def health(
         self, *, groups: Sequence[str] = (), try_stable_addresses: bool = True
     ) -> Health:
-        """Check the leader, the voters and the route of every broker group.
+        """Check the leader, voters and route of every broker group, and every server's protection.
 
         *groups* names broker groups that must exist. This is useful because a restarted name server
         does not know about groups that are completely down. An unresponsive server is reported in
@@ -360,6 +360,7 @@ class MemberAdmin(AccessAdmin):
             info=with_members(info),
             version=settings.get("dledgerVersion", ""),
             stable_addresses=stable_addresses_in(info),
+            settings=settings,
         )
 
     async def _members(

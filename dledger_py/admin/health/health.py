@@ -8,11 +8,17 @@ endpoint uses the same rules.
 
 from collections.abc import Mapping, Sequence
 
-from attrs import evolve, frozen
+from attrs import Factory, evolve, frozen
 
+from dledger_py.admin.health.backup_health import backup_age_s, backup_findings
 from dledger_py.admin.health.consumer_health import waiting_consumers
 from dledger_py.admin.health.disk_health import disk_findings
 from dledger_py.admin.health.expired_transactions import expired_transaction_findings
+from dledger_py.admin.health.protection_health import (
+    FINDING_SUBJECT,
+    Protection,
+    evaluate_protection,
+)
 from dledger_py.admin.health.settings_health import differing_group_counts, settings_findings
 from dledger_py.admin.health.site_health import (
     StandbyHealth,
@@ -96,6 +102,8 @@ class GroupHealth:
     """Whether the broker group is closed because it is being retired."""
     rejects_user: bool = False
     """Whether the broker group does not accept this user, so its leader and voters are unknown."""
+    backup_age_s: int | None = None
+    """The age of the newest backup of a member that responded, or None if there is none."""
 
     @property
     def is_seen_from_outside(self) -> bool:
@@ -113,6 +121,8 @@ class Health:
     """The health of each broker group."""
     findings: tuple[Finding, ...]
     """All problems that were found, with the most severe first."""
+    protection: Protection = Factory(Protection)
+    """How the cluster is protected."""
 
     @property
     def severity(self) -> Severity:
@@ -129,14 +139,23 @@ class Health:
         """Whether every broker group is serving requests, even if some members are down."""
         return self.severity is not Severity.UNAVAILABLE
 
+    @property
+    def allows_restart(self) -> bool:
+        """Like `healthy`, but ignore gaps in the protection, which rolling restarts must pass."""
+        return not any(map(_forbids_restart, self.findings))
+
     def has_healthy_voters_at(self, site: str) -> bool:
-        """Like `healthy`, but ignore inactive members, and groups that are not active at *site*."""
+        """Like `allows_restart`, but ignore inactive members, and groups not active at *site*."""
         groups = {group.broker_name: group for group in self.groups}
         return not any(
             _concerns_voters_at(site, finding, groups.get(finding.broker_name))
             for finding in self.findings
-            if finding.severity is not Severity.NOTE
+            if _forbids_restart(finding)
         )
+
+
+def _forbids_restart(finding: Finding) -> bool:
+    return finding.severity is not Severity.NOTE and finding.about != FINDING_SUBJECT
 
 
 def _concerns_voters_at(site: str, finding: Finding, group: GroupHealth | None) -> bool:
@@ -199,11 +218,14 @@ def evaluate_health(
     findings += unread_topic_findings(members)
     findings += expired_transaction_findings(members)
     findings += waiting_consumers(members)
+    protection, problems = evaluate_protection(name_servers, members)
+    findings += problems
     worst_first = list(Severity)[::-1]
     return Health(
         name_servers=tuple(name_servers),
         groups=tuple(groups),
         findings=tuple(sorted(findings, key=lambda problem: worst_first.index(problem.severity))),
+        protection=protection,
     )
 
 
@@ -223,7 +245,7 @@ def _evaluate_group(
     ready_voters = [voter for voter in voters if voter.is_active and voter.lag <= LAG_ENTRIES_MAX]
     active = [member for member in members if member.belongs_in_routes]
     findings = (*evaluate_group(reports, routes), *settings_findings(members))
-    findings += tuple(disk_findings(members, leader, cluster))
+    findings += (*disk_findings(members, leader, cluster), *backup_findings(members))
     rejections = [member.rejection for member in members if member.rejection and leader is None]
     if rejections:
         reason = "rejects credentials that other broker groups accept"
@@ -246,6 +268,7 @@ def _evaluate_group(
             member.index("retirementStage") for member in ([leader] if leader else active)
         ),
         rejects_user=bool(rejections),
+        backup_age_s=backup_age_s(members),
     )
 
 

@@ -17,7 +17,7 @@ Runtimes = Mapping[str, Mapping[str, str]]
 
 
 def settings_findings(members: Sequence[MemberState]) -> list[Finding]:
-    """Return what the members report, and the settings that a new leader would change.
+    """Return what the members report, and the settings in which their files differ.
 
     A difference is only a note, because a rollout must be able to continue.
     """
@@ -26,11 +26,12 @@ def settings_findings(members: Sequence[MemberState]) -> list[Finding]:
         Finding(
             severity=Severity.NOTE,
             about="settings",
-            text=f"the members of {name} differ in {setting} ({values}), and the leader's value "
-            "applies; give them the same configuration",
+            text=f"the members of {name} differ in {setting} ({values}), and each applies its "
+            "own value; give them the same configuration",
             broker_name=name,
         )
         for setting, values in differences.items()
+        if setting != "access.mode"  # `protection_health` compares it across all servers.
     ]
     return notes + [
         Finding(

@@ -368,7 +368,8 @@ def _exit_if_unavailable(members: Sequence[MemberState]) -> None:
     """
     if not members:
         fail(f"no broker is registered with {selected_name_servers()}")
-    findings = [item for item in evaluate_health((), members).findings if item.about != "disk"]
+    omitted = ("disk", "protection", "file", "backup")
+    findings = [item for item in evaluate_health((), members).findings if item.about not in omitted]
     for finding in findings:
         click.echo(f"dledger: {finding.text}", err=True)
     if any(problem.severity is Severity.UNAVAILABLE for problem in findings) or any(

@@ -139,14 +139,21 @@ def take_backup(
     whole_log: bool = False,
     as_json: bool,
 ) -> TakenBackup:
-    """Back up one member. **Raises** the same errors as `back_up` and `check_archive`."""
+    """Back up one member, and record the time for its metrics.
+
+    **Raises** the same errors as `back_up` and `check_archive`.
+    """
     from dledger_py.backup.backup import back_up
+    from dledger_py.backup.backup_time import record_attempt, record_backup
     from dledger_py.cli.log.backup_archive import check_archive
     from dledger_py.ledger.repair.group_recovery import members_of
     from dledger_py.ledger.repair.log_source import backup_source, source_note
     from dledger_py.storage import RealFiles
+    from dledger_py.storage.hard_state import HARD_STATE_NAME
 
     directory, to = without_trailing_slash(directory), without_trailing_slash(to)
+    if Path(directory, HARD_STATE_NAME).exists():
+        record_attempt(Path(directory))
     with progress_reporter(as_json=as_json) as progress:
         result = back_up(
             RealFiles(),
@@ -163,6 +170,14 @@ def take_backup(
         archive = check_archive(to, None, progress)
     damage = _incompleteness(result.missing_chunks) + (archive.problems if archive.missing else ())
     source = backup_source(RealFiles(), to, result.manifest)
+    if not (damage or source.is_outdated):
+        try:
+            record_backup(Path(directory))
+        except OSError as error:
+            print_warning(
+                f"`{program()} health` and the alerts will not know of this backup, because "
+                f"{directory} cannot be written: {error.strerror}"
+            )
     return TakenBackup(result=result, archive=archive, source=source, damage=damage)
 
 

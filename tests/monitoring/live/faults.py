@@ -15,6 +15,7 @@ from attrs import define
 from chaos.nemesis.disks import SmallDisk
 from dledger_py.admin import groups
 from dledger_py.admin.broker_groups import settings
+from dledger_py.backup import backup_time
 from dledger_py.client import Client, ClientError
 from dledger_py.cluster.local import LocalCluster
 from tests.monitoring.live.prometheus import (
@@ -49,9 +50,13 @@ class Faults:
 
     async def run(self) -> None:
         for fault in (
-            self.main_site_lost,  # First, because it resets the counters that the dashboard shows.
+            # These two come first, because they reset the counters that the dashboard shows.
+            self.brokers_killed,
+            self.main_site_lost,
             self.consumer_stopped,
             self.certificate_expiring,
+            self.certificate_damaged,
+            self.backups_failing,
             self.disk_full,
             self.clock_wrong,
             self.leadership_handed_over,
@@ -71,6 +76,14 @@ class Faults:
             print(fault.__name__.replace("_", " "), flush=True)
             await fault()
         await self.prometheus.wait_quiet()
+
+    async def brokers_killed(self) -> None:
+        for node in (*MAIN, STANDBY):
+            await self.cluster.kill(node)
+        await self.prometheus.fires("ClusterDown", namespace="production")
+        async with trio.open_nursery() as nursery:
+            for node in (*MAIN, STANDBY):
+                nursery.start_soon(self.cluster.start, node)
 
     async def main_site_lost(self) -> None:
         admin = self.cluster.admin()
@@ -110,6 +123,20 @@ class Faults:
         await self.prometheus.fires("CertificateExpiring", host="n0")
         await self._wait_event("tls.certificate_expiring", str(self.certificate))
         write_certificate(self.certificate, days=365)
+
+    async def certificate_damaged(self) -> None:
+        self.certificate.write_text("damaged")
+        await self.prometheus.fires("FileRejected", host="n0")
+        await self.prometheus.fires("FileRejected", host="namesrv")
+        write_certificate(self.certificate, days=365)
+
+    async def backups_failing(self) -> None:
+        directory = self.cluster.layout.data_path("n0")
+        backup_time.record_attempt(directory)
+        await self.prometheus.fires("NeverBackedUp", node_id="broker-a")
+        os.utime(directory / backup_time.FILE_NAME, (1, 1))
+        await self.prometheus.fires("BackupsStopped", node_id="broker-a")
+        backup_time.record_backup(directory)
 
     async def disk_full(self) -> None:
         leader = await self.cluster.wait_leader()
