@@ -61,6 +61,7 @@ import trio
 
 from dledger_py.actors import Child, FailStop, Inbox, Strategy, Supervisor, fail_stop_in
 from dledger_py.broker.admin.closing import ClosingHandler
+from dledger_py.broker.admin.protection import MemberProtection
 from dledger_py.broker.archive.channel import ARCHIVE_CHANNEL
 from dledger_py.broker.archive.garbage import GarbageCollector
 from dledger_py.broker.archive.membership import ArchiveGuard
@@ -202,6 +203,7 @@ class Broker:
                 events=self.monitor.events,
                 counter=self.monitor.counter,
                 lag_meter=self.lag_meter,
+                protection=MemberProtection(context, peer_credentials),
                 peer_receiver=self.peer_receiver,
                 adopter=self.adopter,
             )

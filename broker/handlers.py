@@ -17,6 +17,7 @@ from dledger_py.broker.admin.lost_chunks import LostChunkHandler
 from dledger_py.broker.admin.members import MemberHandler
 from dledger_py.broker.admin.message_states import MessageStateHandler
 from dledger_py.broker.admin.operations import StatusHandler
+from dledger_py.broker.admin.protection import MemberProtection
 from dledger_py.broker.admin.queue_statistics import QueueStatisticsHandler
 from dledger_py.broker.admin.quotas import QuotaHandler
 from dledger_py.broker.admin.relays import RelayHandler
@@ -90,6 +91,7 @@ def request_handlers(
     events: Events,
     counter: MessageCounter,
     lag_meter: LagMeter,
+    protection: MemberProtection,
     peer_receiver: PeerReceiver,
     adopter: Adopter,
 ) -> Routes:
@@ -131,7 +133,7 @@ def request_handlers(
                 BrokerKeyFileHandler(broker),
                 QuotaHandler(broker),
                 DefinitionHandler(broker, adopter, Catalogue(broker)),
-                StatusHandler(broker, RuntimeTable(broker, redelivery, lag_meter)),
+                StatusHandler(broker, RuntimeTable(broker, redelivery, lag_meter, protection)),
                 QueueStatisticsHandler(broker),
                 LiteAdminHandler(broker),
                 ClosingHandler(broker),

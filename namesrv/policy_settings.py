@@ -15,6 +15,7 @@ import structlog
 from attrs import define, evolve, field, fields, frozen
 
 from dledger_py import __version__
+from dledger_py.namesrv.protection import NameServerProtection
 from dledger_py.namesrv.records import RoutePolicy
 from dledger_py.namesrv.routes import RouteTable
 from dledger_py.readers.json_text import parse_json
@@ -86,6 +87,7 @@ class PolicySettings:
     """The settings that override the configuration file, keyed by their RocketMQ names."""
     fixed: Mapping[str, object] = field(factory=dict)
     """The settings that are shown but cannot be changed."""
+    protection: NameServerProtection | None = None
     _initial_policy: RoutePolicy = field(init=False)
     """The policy from the configuration file, the environment and the command line."""
 
@@ -101,7 +103,10 @@ class PolicySettings:
         policy = {
             key: getattr(self.table.policy, name) for key, name in CHANGEABLE_SETTINGS.items()
         }
-        return Response(body=encode_settings({**self.fixed, **policy, VERSION_KEY: __version__}))
+        settings = {**self.fixed, **policy, VERSION_KEY: __version__}
+        if self.protection is not None:
+            settings |= self.protection.to_table()
+        return Response(body=encode_settings(settings))
 
     @handles(UpdateNamesrvConfig)
     def change(self, request: UpdateNamesrvConfig, context: RequestContext) -> Response[None]:

@@ -13,6 +13,7 @@ from typing import Final
 from attrs import define, field
 
 from dledger_py import __version__
+from dledger_py.broker.admin.protection import MemberProtection
 from dledger_py.broker.archive.open_chunks import file_name
 from dledger_py.broker.consume.waiting_reasons import waiting_reasons
 from dledger_py.broker.context import BrokerContext
@@ -57,6 +58,7 @@ class RuntimeTable:
     broker: BrokerContext
     redelivery: Redelivery
     lag_meter: LagMeter
+    protection: MemberProtection
     _started_ms: int = field(init=False)
     _oldest: OldestMessage = field(init=False)
 
@@ -120,6 +122,7 @@ class RuntimeTable:
             | self._archive()
             | self._clock()
             | settings_report(broker)
+            | self.protection.to_table()
             | broker.unread_topics.to_runtime()
             | broker.blocked_keys.to_runtime()
             | self._rates()

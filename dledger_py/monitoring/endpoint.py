@@ -216,7 +216,15 @@ def collect_expiry(samples: Samples, used_for: str, at_s: float) -> None:
     samples.gauge(name, "When the certificate or its issuer expires.", at_s, used_for=used_for)
 
 
-def collect_rejected_files(samples: Samples, *problems: str | None) -> None:
+class LoadedFile(Protocol):
+    """A certificate or a key file."""
+
+    @property
+    def problem(self) -> str: ...
+
+
+def collect_rejected_files(samples: Samples, *files: LoadedFile | None) -> None:
     """Count the files that have a problem, among a server's certificates and its key file."""
     help_text = "The number of certificates and key files that the server cannot use."
-    samples.gauge("dledger_files_rejected", help_text, sum(map(bool, problems)))
+    count = sum(1 for file in files if file is not None and file.problem)
+    samples.gauge("dledger_files_rejected", help_text, count)

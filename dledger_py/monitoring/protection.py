@@ -18,7 +18,7 @@ class ServerProtection(msgspec.Struct, frozen=True, kw_only=True):
     admits_unproven_members: bool = False
     """Whether a process with neither the cluster key nor a certificate can connect as a member."""
     has_plain_text_members: bool | None = None
-    """Whether members connect without TLS, or None if the server has no port for members."""
+    """Whether members connect without TLS, or None if the server has no other members."""
     expires_in_s: dict[str, float] = {}
     """The remaining lifetime of each certificate that an operator must renew, by its purpose."""
     rejected_files: dict[str, str] = {}

@@ -7,6 +7,7 @@ from typing import Any
 
 import pytest
 
+from dledger_py.monitoring.protection import ServerProtection
 from tests.admin.fake_cluster import DOWN_1, FakeCluster
 
 DOWN = f"{DOWN_1} cannot be reached: Connection refused (is the server running?)"
@@ -20,6 +21,8 @@ def test_a_cluster_with_all_members_running_is_healthy(dledger: Any, fake: FakeC
         "healthy",
         f"  n3 of broker-a, a learner, is down: {DOWN}",
         "broker-a: led by n0, 1 of 1 voters, survives no failure",
+        "protection: open to every client that can connect; access control is off, and TLS is off; "
+        "there is no report from n0 of broker-a, n3 of broker-a",
     ] == ended.out.splitlines()
 
 
@@ -41,6 +44,18 @@ def test_the_health_requirement_can_be_relaxed(dledger: Any, fake: FakeCluster) 
 
     assert (1, 0) == (strict.code, serving.code)
     assert "degraded: every broker group is serving requests, but" == strict.out.splitlines()[0]
+
+
+def test_a_half_protected_cluster_is_degraded_but_does_not_hold_up_a_rolling_restart(
+    dledger: Any, fake: FakeCluster
+) -> None:
+    fake.broker.figures = ServerProtection(access_mode="enforcing", tls_mode="disabled").to_table()
+    strict = dledger("health", "-n", fake.name_server, "--json")
+    rolling = dledger("health", "-n", fake.name_server, "--wait", "600")
+
+    assert (1, 0) == (strict.code, rolling.code)
+    assert "half-protected" == json.loads(strict.out)["protection"]["status"]
+    assert f"access.mode is disabled on name server {fake.name_server}" in rolling.out
 
 
 def test_health_as_json(dledger: Any, fake: FakeCluster) -> None:
@@ -72,6 +87,7 @@ def test_health_as_json(dledger: Any, fake: FakeCluster) -> None:
             "reachedNode": None,
             "closed": False,
             "retiring": False,
+            "backupAgeSeconds": None,
             "standby": None,
         }
     ] == document["groups"]
