@@ -45,9 +45,9 @@ log = structlog.get_logger()
 MARK_NAME: Final = "discard"
 
 _FILES: Final = (
+    backup_time.FILE_NAME,
     *(DIRECTORY_ID_NAME, HARD_STATE_NAME, INSTALL_NAME, REJOIN_NAME, REPAIR_NAME),
     *(live.FILE_NAME, losses.FILE_NAME, saved_time.FILE_NAME, removal_record.FILE_NAME),
-    backup_time.FILE_NAME,
 )
 _DIRECTORIES: Final = (
     *(ARCHIVE_NAME, INCOMING_NAME, SNAPSHOTS_NAME),
