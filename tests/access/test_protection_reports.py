@@ -60,6 +60,7 @@ async def test_health_shows_what_each_running_server_enforces_and_rejects(tmp_pa
         assert expected in texts
     assert "need not prove" not in texts
     assert not to_a_stranger.key_fingerprint
+    assert ServerProtection.of_table(health.name_servers[0].settings).key_fingerprint
     assert health.groups[0].backup_age_s is not None
     assert [2, 1] == metrics.values("dledger_files_rejected")
     assert metrics.values("dledger_backup_timestamp_seconds", member="n1")[0] > 0

@@ -3,6 +3,7 @@
 import errno
 import os
 
+from dledger_py.archive.chunk_format import chunk_name
 from dledger_py.backup import backup_time
 from dledger_py.backup.backup_time import last_backup_s
 from tests.cli.data_directories import made
@@ -20,7 +21,7 @@ def test_only_a_complete_backup_records_its_time(dledger, tmp_path):
     assert completed_s >= (tmp_path / "first/manifest.json").stat().st_mtime
 
     (member / "archive").mkdir()
-    (member / "archive/missing").write_text("a.chunk\n")
+    (member / "archive/missing").write_text(f"{chunk_name((2, 1))}\n")
     assert 1 == dledger("log", "backup", str(member), str(tmp_path / "incomplete")).code
     assert completed_s == last_backup_s(member)
 

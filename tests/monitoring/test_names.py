@@ -34,9 +34,9 @@ def test_every_aggregation_in_the_rules_keeps_installations_apart() -> None:
 
     assert aggregations
     keeping = (
-        "by (job, namespace, cluster, ",
+        "by (job, namespace, cluster",
         "without (instance, node_id)",
-        "on (job, namespace)",
+        "on (job, namespace)",  # The series `up` has no cluster.
     )
     assert [] == [text for text in aggregations if not any(form in text for form in keeping)]
 
