@@ -4,10 +4,9 @@ from attrs import frozen
 from msgspec.structs import replace
 
 from dledger_py.access.protection_report import describe_protection
-from dledger_py.backup.backup_time import last_backup_s
 from dledger_py.broker.admin.key_files import BrokerKeyFileHandler
 from dledger_py.broker.context import BrokerContext
-from dledger_py.broker.monitoring.certificates import certificates_of
+from dledger_py.broker.monitoring.own_files import backup_time_of, certificates_of
 from dledger_py.ledger.peers.credentials import PeerCredentials
 
 
@@ -35,6 +34,6 @@ class MemberProtection:
                 admits_unproven_members=not (has_tls or ledger.requires_proof),
             )
         table = report.to_table()
-        if (backup_s := last_backup_s(config.data_dir)) is not None:
+        if (backup_s := backup_time_of(broker)) is not None:
             table["backupAgeSeconds"] = str(max(0, round(now_s - backup_s))) if backup_s else ""
         return table

@@ -189,7 +189,7 @@ def _warnings(reports: Sequence[tuple[str, ServerProtection]]) -> Iterator[_Prob
         if report.locked_out_users:
             remedy = (
                 "; add the earlier key to the key file as a line `retired KEY`, or give each "
-                "user a new secret with `dledger access rotate-secret`"
+                "user a new secret with `dledger access update-user NAME --new-secret`"
             )
             yield name, f"no key decrypts the secret of {listing(report.locked_out_users)}", remedy
 
