@@ -25,6 +25,7 @@ from dledger_py.namesrv.kv_file import KvFile
 from dledger_py.namesrv.monitor import NameServerMonitor
 from dledger_py.namesrv.name_owners import NameOwners
 from dledger_py.namesrv.policy_settings import PolicyFile, PolicySettings
+from dledger_py.namesrv.protection import NameServerProtection
 from dledger_py.namesrv.records import RegistrationOrigin
 from dledger_py.namesrv.registrations import RegistrationHandler, log_removed
 from dledger_py.namesrv.routes import RouteTable
@@ -86,8 +87,10 @@ class NameServer:
         if key_file is not None:
             key_file.on_change(users.use_keys)
             key_file.on_change(lambda keys: guard.use_keys(keys))
+        key_requests = KeyFileHandler(key_file, guard, self.host)
+        tls = ClientTls.of(self.config.tls)
         handlers = [
-            KeyFileHandler(key_file, guard, self.host),
+            key_requests,
             UserRegistrations(guard, users),
             RegistrationHandler(self.table, entries, clock, self._disconnect),
             RouteQueryHandler(
@@ -101,9 +104,8 @@ class NameServer:
             ),
             entries,
             WritePermissionHandler(self.table, self._connection),
-            self._settings(),
+            self._settings(NameServerProtection(self.config, tls, key_requests)),
         ]
-        tls = ClientTls.of(self.config.tls)
         self.server = Server(
             guard.protect(routes(handlers)),
             [self.config.listen_address],
@@ -113,7 +115,7 @@ class NameServer:
             authenticates=self.config.access.enforces and not public_codes,
             proxy_protocol_from=self.config.proxy_protocol_from,
         )
-        self.monitor = NameServerMonitor(self.table, self.server, tls)
+        self.monitor = NameServerMonitor(self.table, self.server, tls, key_file)
 
     async def run(
         self, task_status: trio.TaskStatus[tuple[tuple[str, int], ...]] = trio.TASK_STATUS_IGNORED
@@ -130,7 +132,7 @@ class NameServer:
                 nursery.start_soon(self.key_file.watch, self.host)
             task_status.started(addresses)
 
-    def _settings(self) -> PolicySettings:
+    def _settings(self, protection: NameServerProtection) -> PolicySettings:
         config, file = self.config, PolicyFile(self.config.data_dir)
         host, port = config.listen_address
         fixed_settings = {
@@ -139,7 +141,7 @@ class NameServer:
             "kvConfigPath": KvFile(config.data_dir).path.absolute(),
             "scanNotActiveBrokerInterval": config.expiry_scan_ms,
         }
-        return PolicySettings(self.table, file, fixed_settings)
+        return PolicySettings(self.table, file, fixed_settings, protection)
 
     def _connection(self, connection_id: int) -> Connection | None:
         return self.server.connection_by_id(connection_id)

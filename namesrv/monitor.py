@@ -2,7 +2,8 @@
 
 from attrs import frozen
 
-from dledger_py.monitoring.endpoint import collect_expiry, collect_server
+from dledger_py.access.key_file import KeyFile
+from dledger_py.monitoring.endpoint import collect_expiry, collect_rejected_files, collect_server
 from dledger_py.monitoring.limit_reports import collect_limits
 from dledger_py.monitoring.samples import Samples, Yielder
 from dledger_py.namesrv.routes import RouteTable
@@ -17,6 +18,7 @@ class NameServerMonitor:
     table: RouteTable
     server: Server
     tls: ClientTls | None
+    key_file: KeyFile | None = None
 
     def why_not_ready(self) -> list[str]:
         # Standby members count, because a promotion finds them through this server.
@@ -34,6 +36,8 @@ class NameServerMonitor:
         )
         if self.tls and (expiry := self.tls.status().deadline):
             collect_expiry(writer, "clients", expiry.at.timestamp())
+        certificate = self.tls.status() if self.tls else None
+        collect_rejected_files(writer, certificate, self.key_file)
         registered = {group.broker_name: group for group in self.table.broker_groups()}
         lost_groups = {group.broker_name: group for group in self.table.lost_groups()}
         for name, group in (lost_groups | registered).items():

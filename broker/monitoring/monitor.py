@@ -17,6 +17,7 @@ from dledger_py.broker.monitoring.events import LEVELS, Events
 from dledger_py.broker.monitoring.group_events import GroupEvents
 from dledger_py.broker.monitoring.lag import LagSurvey
 from dledger_py.broker.monitoring.name_metrics import NameMetrics
+from dledger_py.broker.monitoring.own_files import backup_time_of, certificates_of
 from dledger_py.broker.monitoring.site_monitor import LagSource, SiteMonitor
 from dledger_py.broker.monitoring.state_survey import StateSurvey
 from dledger_py.broker.pop.redelivery import Redelivery
@@ -24,7 +25,7 @@ from dledger_py.broker.store.oldest_message import OldestMessage
 from dledger_py.ledger.ledger import LedgerStatistics
 from dledger_py.ledger.machine import RoleView
 from dledger_py.ledger.peers.credentials import PeerCredentials
-from dledger_py.monitoring.endpoint import collect_expiry, collect_server
+from dledger_py.monitoring.endpoint import collect_expiry, collect_rejected_files, collect_server
 from dledger_py.monitoring.health import describe_skew, describe_span
 from dledger_py.monitoring.limit_reports import LimitEvents, collect_limits
 from dledger_py.monitoring.samples import Samples
@@ -132,6 +133,11 @@ class BrokerMonitor(SupervisedTask):
         member_metrics.collect_timers(out, self._deliveries, self._redelivery)
         for purpose, expiry in self._expiries().items():
             collect_expiry(out, purpose, expiry.at.timestamp())
+        certificates = certificates_of(broker, self._shared_credentials)
+        collect_rejected_files(out, broker.key_file, *certificates.values())
+        if (backup_s := backup_time_of(broker)) is not None:
+            help_text = "When the last backup was completed, or 0 if none has succeeded."
+            out.gauge("dledger_backup_timestamp_seconds", help_text, backup_s)
         with trio.CancelScope() as self._scrape_scope:
             await self._collect_name_metrics(NameMetrics(broker, out))
 
@@ -212,12 +218,8 @@ class BrokerMonitor(SupervisedTask):
 
     def _expiries(self) -> dict[str, Expiry]:
         """Return the expiry of each certificate that the broker does not renew by itself."""
-        members = self._shared_credentials or self._broker.ledger.parts.links.credentials
-        return {
-            purpose: expiry
-            for purpose, source in (("clients", self._broker.tls), ("members", members))
-            if source is not None and (expiry := source.status().deadline)
-        }
+        certificates = certificates_of(self._broker, self._shared_credentials).items()
+        return {purpose: expiry for purpose, status in certificates if (expiry := status.deadline)}
 
     def _ledger(self) -> LedgerStatistics | None:
         return self._broker.ledger.statistics() if self._running else None

@@ -10,6 +10,7 @@ from typing import Final
 
 from dledger_py.archive.file_writer import TEMPORARY_SUFFIX
 from dledger_py.archive.folder import ARCHIVE_NAME
+from dledger_py.backup import backup_time
 from dledger_py.broker.clock import saved_time
 from dledger_py.broker.settings import group_identity, live
 from dledger_py.broker.store import queue_files
@@ -32,6 +33,7 @@ MEMBER_DIRECTORIES: Final = (
     *(KEY_INDEX_DIRECTORY, queue_files.DIRECTORY_NAME),
 )
 _FILES: Final = (
+    backup_time.FILE_NAME,
     *(DIRECTORY_ID_NAME, HARD_STATE_NAME, INSTALL_NAME, REJOIN_NAME, REPAIR_NAME),
     *(live.FILE_NAME, losses.FILE_NAME, saved_time.FILE_NAME, removal_record.FILE_NAME),
 )
