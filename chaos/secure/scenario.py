@@ -123,7 +123,8 @@ class Year:
                 self.say(description)
                 load.fault(description)
                 await step()
-                await self.network["mq3"].run(HEALTH)
+                if "protection: closed" not in await self.network["mq3"].run(HEALTH):
+                    self.findings.append(f"{description}: the cluster is not reported as closed")
                 if not await load.wait_recovered():
                     break
                 self._check_last_step(load, limit)

@@ -6,6 +6,7 @@ import os
 import pytest
 
 from dledger_py.archive.chunk_format import chunk_name
+from dledger_py.backup.backup_time import last_backup_s
 from dledger_py.broker.waiting.removal_record import record_removal
 from dledger_py.cli.machine import backup_series
 from dledger_py.ledger.repair.group_recovery import log_extent
@@ -96,6 +97,7 @@ def test_a_daily_backup_does_not_fill_the_brokers_disk(dledger, machine, tmp_pat
 
     assert (1, ["2020-01-01-000000Z"]) == (result.code, os.listdir(series))
     assert "mount another disk" in result.err
+    assert 0 == last_backup_s(tmp_path / "first")
 
 
 def test_a_restore_creates_each_group_where_the_settings_expect_it(dledger, machine, tmp_path):

@@ -58,6 +58,8 @@ def backup(
     not a member of every group, the exit code is 1. Then run the command with the same directory on
     further machines, which add the groups that are missing.
     """
+    from dledger_py.backup.backup_time import record_attempt
+
     machine = load_broker_config(config_file)
     names = _group_names(machine, without)
     stored = nested_directories(str(machine.data_dir))
@@ -72,6 +74,8 @@ def backup(
         if not names:
             hint("this machine has no member of any broker group, so there is nothing to back up")
             return
+        for group in _groups(machine, names):  # An alert must fire if the first one is refused.
+            record_attempt(group.data_dir)
         root = backup_series.start_next(root, machine, names, keep=keep)
     wanted = _missing(root, names)
     if not wanted:

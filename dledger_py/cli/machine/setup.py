@@ -177,7 +177,7 @@ def setup(
     _start(system, config, restart=any(changed))
     say(f"This machine runs as {config.node}, with the settings in {paths.broker_settings.parent}.")
     if placement is not None:
-        say(_next_step(placement, is_first=not members))
+        say(_next_step(placement, is_first=members is None))
 
 
 def _read_secret_file(path: Path) -> ClusterKeys:
