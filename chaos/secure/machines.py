@@ -229,7 +229,7 @@ async def _wait_booted(process: trio.Process, folder: Path) -> int:
     with trio.move_on_after(BOOT_TIMEOUT_S):
         while process.poll() is None:
             for pid in (await children.read_text()).split():
-                if await trio.Path(f"/proc/{pid}/root/run/systemd/journal/stdout").exists():
+                if await trio.Path("/proc", pid, "root", "run/systemd/journal/stdout").exists():
                     return int(pid)
             await trio.sleep(0.1)
     process.kill()

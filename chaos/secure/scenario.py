@@ -39,16 +39,16 @@ LIFETIME_S: Final = 20
 UNNOTICED: Final = Limit(send_s=5.0, consumer_s=10.0, failed_sends=0)
 """What a client may notice of a renewal or a rotation. It allows for a busy machine."""
 
-(INIT, *_), (SETUP,) = commands("install.md", "Create the cluster")
-(ADD_USER,), (_, SEND) = commands("install.md", "Send a message")
-(HEALTH,), _ = commands("install.md", "Check the cluster")
+(INIT, _COPY, _SECOND_COPY), (SETUP,) = commands("install.md", "Create the cluster")
+(ADD_USER,), (_EXPORT, SEND) = commands("install.md", "Send a message")
+(HEALTH,), _KILL = commands("install.md", "Check the cluster")
 ((CHANGE_SETTING,),) = commands("install.md", "Change a setting")
 ((ADD_SECRET, DROP_SECRET),) = commands("access-control.md", "Secrets")
-(ROTATE_KEY,), *_ = commands("cluster-key.md", "Rotate the key")
+(ROTATE_KEY,) = commands("cluster-key.md", "Rotate the key")[0]
 (REBUILD,) = commands("growing.md", "Replace a machine")
 ((PREPARE,),) = commands("growing.md", "Prepare a new machine")
 (MOVE,), (RETIRE,) = commands("growing.md", "Move to a new machine")
-_, (RESTORE,) = commands("backup.md", "Restore a cluster")
+_MOVE_DATA_AWAY, (RESTORE,) = commands("backup.md", "Restore a cluster")
 
 
 async def run(directory: Path, clients: Sequence[str], *, say: Say) -> Report:
@@ -163,7 +163,10 @@ class Year:
     async def _outlive_certificates(self) -> None:
         """Wait until every certificate in use has expired, and then make new connections."""
         addresses = [(name, port) for name in NAMES for port in (9876, 10911, 8081)]
-        read = partial(trio.to_thread.run_sync, ssl.get_server_certificate)
+
+        async def read(address: tuple[str, int]) -> str:
+            return await trio.to_thread.run_sync(partial(ssl.get_server_certificate, address))
+
         before = {await read(address) for address in addresses}
         await trio.sleep(1.5 * LIFETIME_S)
         if before & {await read(address) for address in addresses}:

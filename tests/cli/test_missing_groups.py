@@ -134,6 +134,7 @@ UNCONCERNED = (
 
 NOT_SPANNING = {
     "access ca",  # It sends no request.
+    "access rotate-key",  # It needs every server, which tests/access/test_key_rotation.py checks.
     # These name their broker groups, or run a server.
     *("admin wipeWritePerm", "admin addWritePerm", "admin giveUpChunk", "site resend"),
     *("admin removeBrokerGroup", "admin retireBrokerGroup", "admin runJob", "admin cancelJob"),

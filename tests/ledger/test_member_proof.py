@@ -63,6 +63,7 @@ def proof(node, *secrets, enforced=True, cluster="c", group="g"):
 @pytest.fixture(autouse=True)
 def _frequent_checks(monkeypatch):
     monkeypatch.setattr(member_proof, "UPGRADE_CHECK_INTERVAL_S", 0.01)
+    monkeypatch.setattr(member_proof, "RENEWAL_CHECK_INTERVAL_S", 0.01)
     monkeypatch.setattr(member_proof, "EXPIRY_CHECK_INTERVAL_S", 0.01)
 
 
@@ -230,6 +231,24 @@ async def test_connections_close_when_their_only_secret_is_dropped(port, side):
                 assert await stream.receive() is None
         with pytest.raises(FetchFailed, match="did not prove"):
             await dial()
+
+
+async def test_a_link_survives_rotations_without_a_reported_loss(port):
+    proofs, inbox, lost = {name: proof(name, OLD) for name in "ab"}, Inbox(), []
+    listener = PeerListener(port, lambda hello: inbox, HOST, None, {"g": proofs["b"]})
+    link = link_to(port, lost, proof=proofs["a"])
+
+    async with running(listener=listener, link=link):
+        await wait_until(lambda: inbox.events)
+        for old, new in ((OLD, NEW), (NEW, b"newest")):
+            count = len(inbox.events)
+            proofs["b"].keys.current, proofs["a"].keys.current = [old, new], [new, old]
+            await wait_until(lambda count=count: len(inbox.events) > count)
+            proofs["b"].keys.current = proofs["a"].keys.current = [new]
+        link.send([FRAME], len(FRAME))
+        await wait_until(lambda: inbox.frames)
+
+        assert (["found a"] * 3, []) == (inbox.events, lost)
 
 
 # ---- a data directory

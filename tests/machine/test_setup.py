@@ -12,7 +12,7 @@ from attrs import field, frozen
 from dledger_py.access.cluster_keys import ClusterKeys
 from dledger_py.admin.records import MemberState
 from dledger_py.broker.settings.config import BrokerConfig
-from dledger_py.cli.machine import setup
+from dledger_py.cli.machine import placement, setup
 from dledger_py.cli.machine.placement import place
 from dledger_py.cli.machine.system import HostPaths, System
 from dledger_py.cli.main import main
@@ -50,6 +50,7 @@ def system(tmp_path, monkeypatch):
     system = RecordingSystem(HostPaths(tmp_path / "root"), Path("/srv/my env/dledger"))
     monkeypatch.setattr(setup, "SYSTEM", system)
     monkeypatch.setattr(setup, "_ask_cluster", lambda config, secret_file: None)
+    monkeypatch.setattr(placement, "_is_local", lambda host: host == MACHINES[0])
     monkeypatch.setenv("XDG_CONFIG_HOME", str(tmp_path / "config"))
     monkeypatch.chdir(tmp_path)
     assert machine("init", *MACHINES) == 0
@@ -173,9 +174,9 @@ MOVED = {"n5": "mq9", "n1": "mq2", "n2": "mq3"}
     ],
 )
 def test_a_machine_founds_the_cluster_only_if_it_has_never_had_data(host, members, expected):
-    placement = place(host, ("mq1", "mq2", "mq3", "mq4"), members)
+    result = place(host, ("mq1", "mq2", "mq3", "mq4"), members)
 
-    assert (placement.node, placement.joins, placement.is_rebuilt) == expected
+    assert (result.node, result.joins, result.is_rebuilt) == expected
 
 
 def test_a_new_machine_cannot_take_the_name_of_another():

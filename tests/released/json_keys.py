@@ -38,6 +38,7 @@ from tests.sites.two_sites import two_sites
 RECORD = Path(__file__).with_suffix(".txt")
 
 NOT_RUN = {
+    "access rotate-key": "It takes seconds. test_rotate_key_command reads its JSON.",
     "admin giveUpChunk": "It needs a damaged archive. test_lost_chunks reads its JSON.",
     "admin unreadableChunks": "It needs a damaged archive too.",
     "admin discardTransactions": "It needs an expired transaction.",

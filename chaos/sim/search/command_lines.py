@@ -144,6 +144,8 @@ NOT_DRAWN: dict[str, str] = {
     "log backup": "`BackUp` calls its function, because the command needs a real disk.",
     "log rescue": "The cluster simulator rescues broker groups.",
     "log restore": "`Restore` calls its function, because the command needs a real disk.",
+    "machine init": "It only writes a file.",
+    "machine setup": "It needs systemd. The chaos scenario `first-year` runs it.",
     "machine backup": "It repeats `log backup` for each broker group.",
     "machine restore": "It repeats `log restore` for each broker group.",
     "migrate": "It needs Apache's brokers.",

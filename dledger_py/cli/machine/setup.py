@@ -24,7 +24,7 @@ from dledger_py.cli.machine.backups import restore_members
 from dledger_py.cli.machine.placement import BROKER_PORT, FOUNDERS_MAX, Placement, own_hosts, place
 from dledger_py.cli.machine.system import BACKUP_TIMER, SERVERS, System
 from dledger_py.cli.options.broker_settings import broker_admin, load_broker_config
-from dledger_py.cli.options.declarations import usage_errors
+from dledger_py.cli.options.declarations import Parsed, usage_errors
 from dledger_py.cli.options.selection import select_secret_file
 from dledger_py.cli.terminal.exits import USAGE, fail
 from dledger_py.cli.terminal.output import hint, say
@@ -46,18 +46,18 @@ _HOST_NAME: Final = re.compile(
 )
 
 
-class _Host(click.ParamType):
-    name = "host"
+def _parse_host(text: str) -> str:
+    host = text.lower().removesuffix(".")
+    if not (is_ip(host) or _HOST_NAME.fullmatch(host)):
+        raise ValueError(f"{text!r} is not a host name or an IP address without a port")
+    return host
 
-    def convert(self, value: str, param: click.Parameter | None, ctx: click.Context | None) -> str:
-        host = value.lower().removesuffix(".")
-        if not (is_ip(host) or _HOST_NAME.fullmatch(host)):
-            self.fail(f"{value!r} is not a host name or an IP address without a port", param, ctx)
-        return host
+
+_HOST: Final = Parsed("host", _parse_host)
 
 
 @click.command()
-@click.argument("machines", metavar="HOST...", nargs=-1, required=True, type=_Host())
+@click.argument("machines", metavar="HOST...", nargs=-1, required=True, type=_HOST)
 @click.option(
     "--out",
     default="cluster.secret",
@@ -90,7 +90,7 @@ def init(machines: tuple[str, ...], out: Path) -> None:
 )
 @click.option(
     "--host",
-    type=_Host(),
+    type=_HOST,
     help="The name by which others reach this machine. By default, it is the machine in FILE that "
     "has one of this machine's addresses.",
 )

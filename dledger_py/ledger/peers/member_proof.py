@@ -36,6 +36,9 @@ FILE_NAME: Final = "proof-required"
 UPGRADE_CHECK_INTERVAL_S: Final = 1.0
 """How soon after the end of an upgrade the file is created."""
 
+RENEWAL_CHECK_INTERVAL_S: Final = 1.0
+"""How soon a link notices a new first secret. A rotation drops the old one 5 s later."""
+
 EXPIRY_CHECK_INTERVAL_S: Final = 10.0
 """The longest time for which a connection stays open after its secret has been dropped.
 
@@ -144,6 +147,18 @@ class PeerTrust:
         return (
             proof is None or not proof.is_required or not self.secrets.isdisjoint(proof.secrets())
         )
+
+    @property
+    def is_current(self) -> bool:
+        """Whether the proof includes the first secret, which a rotation is not about to drop."""
+        return self.proof is None or self.secrets.issuperset(self.proof.secrets()[:1])
+
+    async def wait_outdated(self) -> None:
+        """Wait for at least one check, and until `is_current` is false."""
+        while True:
+            await reactor.sleep(RENEWAL_CHECK_INTERVAL_S)
+            if not self.is_current:
+                return
 
     async def cancel_when_expired(self, scope: trio.CancelScope, host: Host) -> None:
         """Cancel `scope` once the connection must be closed."""

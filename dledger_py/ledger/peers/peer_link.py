@@ -12,6 +12,8 @@ Invariants:
   better than delayed ones.
 - A frame is never partially dropped. Once part of a frame has been sent, the rest follows unless
   the connection closes.
+- When the member's first secret changes, the link replaces its connection before that expires.
+  Neither side reports the replacement as a loss, which could cause an election.
 
 The link uses non-blocking sockets directly, because Trio's `send` always yields to the scheduler
 and most sends here do not need to wait.
@@ -108,6 +110,8 @@ class PeerLink(SupervisedTask):
     _address: int = field(default=0, init=False)
     """The index of the current address."""
     _socket: Socket | None = field(default=None, init=False)
+    _replacement: tuple[Socket, PeerTrust] | None = field(default=None, init=False)
+    """A connection with a newer proof, which is about to take the place of `_socket`."""
     _backlog: deque[memoryview] = field(factory=deque, init=False)
     _backlog_bytes: int = field(default=0, init=False)
     _has_backlog: trio.Event = field(factory=trio.Event, init=False)
@@ -161,14 +165,7 @@ class PeerLink(SupervisedTask):
             self._dials += 1
             started_at = trio.current_time()
             try:
-                sock, trust = await dial_peer(
-                    self.peer,
-                    self._addresses[self._address],
-                    self._connect_timeout_s,
-                    self._host,
-                    self._credentials,
-                    self._proof,
-                )
+                sock, trust = await self._dial()
             except OSError as error:
                 if isinstance(error, TlsError | ProofFailed):
                     self._log_refusal(str(error))
@@ -188,7 +185,38 @@ class PeerLink(SupervisedTask):
                 await self._redial_now.wait()
             pause_s = min(2 * pause_s, self._redial_max_s)
 
+    async def _dial(self) -> tuple[Socket, PeerTrust]:
+        address, timeout_s = self._addresses[self._address], self._connect_timeout_s
+        return await dial_peer(
+            self.peer, address, timeout_s, self._host, self._credentials, self._proof
+        )
+
     async def _serve(self, sock: Socket, trust: PeerTrust) -> None:
+        """Use the connection, and then those that replace it, until the current one is lost."""
+        # The previous connection stays open here. If it were closed before the peer had read the
+        # hello of its replacement, the peer would report a loss.
+        previous = None
+        try:
+            while True:
+                reason = await self._use(sock, trust)
+                if self._replacement is None:
+                    break
+                self._close(previous)
+                previous, (sock, trust), self._replacement = sock, self._replacement, None
+        finally:
+            unused, self._replacement = self._replacement, None
+            self._socket = None
+            for opened in (previous, sock, unused[0] if unused else None):
+                self._close(opened)
+        if reason:
+            self._log_refusal(reason)
+            self._address = (self._address + 1) % len(self._addresses)
+            self._on_refused(self.peer, reason)
+        log.info("peer.lost", peer=self.peer, direction="to")
+        self._on_lost(self.peer)
+
+    async def _use(self, sock: Socket, trust: PeerTrust) -> str:
+        """Send on the connection until it ends or has a replacement. Return the peer's reason."""
         self._backlog.clear()
         self._backlog_bytes = 0
         self._has_backlog = trio.Event()
@@ -197,23 +225,33 @@ class PeerLink(SupervisedTask):
         hello = self._hello()
         self.send([hello], len(hello))
         log.info("peer.dialled", peer=self.peer)
-        try:
-            async with trio.open_nursery() as nursery:
-                nursery.start_soon(self._write_backlog, sock, nursery.cancel_scope)
-                if trust.can_expire:
-                    nursery.start_soon(trust.cancel_when_expired, nursery.cancel_scope, self._host)
-                reason = await wait_for_close(sock, self._host)
-                nursery.cancel_scope.cancel()
-        finally:
-            self._socket = None
+        async with trio.open_nursery() as nursery:
+            scope = nursery.cancel_scope
+            nursery.start_soon(self._write_backlog, sock, scope)
+            if trust.can_expire:
+                nursery.start_soon(trust.cancel_when_expired, scope, self._host)
+            if trust.secrets:
+                nursery.start_soon(self._find_replacement, trust, scope)
+            reason = await wait_for_close(sock, self._host)
+            scope.cancel()
+        return reason
+
+    async def _find_replacement(self, trust: PeerTrust, scope: trio.CancelScope) -> None:
+        """Once `trust` is outdated, open a connection that is not, and cancel `scope`."""
+        while self._replacement is None:
+            await trust.wait_outdated()
+            with suppress(OSError):  # The current connection still works, so try again later.
+                sock, new_trust = await self._dial()
+                if new_trust.is_current:
+                    self._replacement = sock, new_trust
+                else:
+                    self._close(sock)
+        scope.cancel()
+
+    def _close(self, sock: Socket | None) -> None:
+        if sock is not None:
             self._host.notify_closing(sock)
             sock.close()
-        if reason:
-            self._log_refusal(reason)
-            self._address = (self._address + 1) % len(self._addresses)
-            self._on_refused(self.peer, reason)
-        log.info("peer.lost", peer=self.peer, direction="to")
-        self._on_lost(self.peer)
 
     def _log_refusal(self, reason: str) -> None:
         host, port = self._addresses[self._address]

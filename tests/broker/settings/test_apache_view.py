@@ -6,6 +6,7 @@ from dledger_py.broker.settings.apache import KEY_MAPPINGS
 from dledger_py.broker.settings.apache_view import rocketmq_settings
 from dledger_py.broker.settings.config import BrokerConfig
 from dledger_py.broker.settings.live import RUNTIME_SETTINGS
+from dledger_py.runtime.property_settings import OWN_KEYS
 
 EXPORTED = {
     *("brokerClusterName", "brokerId", "brokerName", "brokerRole", "fileReservedTime"),
@@ -23,7 +24,7 @@ def test_every_setting_that_tools_read_is_shown() -> None:
 
     assert set() == EXPORTED - shown.keys()
     assert set() == RUNTIME_SETTINGS.keys() - shown.keys()
-    assert set() == KEY_MAPPINGS.keys() - BEFORE_4_8 - shown.keys()
+    assert set() == KEY_MAPPINGS.keys() - BEFORE_4_8 - OWN_KEYS.keys() - shown.keys()
 
 
 def test_shown_settings_load_back_with_the_same_values(tmp_path: Path) -> None:
@@ -31,7 +32,7 @@ def test_shown_settings_load_back_with_the_same_values(tmp_path: Path) -> None:
     shown = rocketmq_settings(config, leads=False)
 
     for name, meaning in KEY_MAPPINGS.items():
-        if name in BEFORE_4_8:
+        if name in BEFORE_4_8 or name in OWN_KEYS:
             continue
         expected: object = config
         for part in meaning.setting.split("."):
