@@ -57,7 +57,7 @@ from dledger_py.remoting.commands.shared_clients import (
     SharedClients,
 )
 from dledger_py.remoting.router import Connection, Refused, RequestContext, Response, handles
-from dledger_py.remoting.wire.codes import RequestCode
+from dledger_py.remoting.wire.codes import RequestCode, ResponseCode
 from dledger_py.remoting.wire.schema import Decode, request_variants
 from dledger_py.runtime import reactor
 
@@ -107,6 +107,8 @@ class ClientSharing(SupervisedTask):
     _changed: trio.Event = field(factory=trio.Event, init=False)
     _nursery: SharedNursery = field(factory=SharedNursery, init=False)
     _run_id: str = field(init=False)
+    _may_have_lost_pulls: bool = field(default=False, init=False)
+    """Whether a Go consumer was disconnected during the shutdown, before this member drained."""
 
     def __attrs_post_init__(self) -> None:
         self._table = SharedTable(self.broker.limits)
@@ -193,8 +195,13 @@ class ClientSharing(SupervisedTask):
 
     def _on_connection_closed(self, name: str) -> None:
         local_connection = self._local_connections.pop(name, None)
-        for identity in local_connection.identities if local_connection else ():
-            self._table.disconnected(identity, name, self.broker.monotonic_ms())
+        if local_connection is None:
+            return
+        for identity in local_connection.identities:
+            if not self.broker.stopping:
+                self._table.disconnected(identity, name, self.broker.monotonic_ms())
+            elif identity.is_consumer and local_connection.client.language == "GO":
+                self._may_have_lost_pulls = True
         self._wake_polls()
 
     def _connection_name(self, connection: Connection) -> str:
@@ -210,13 +217,18 @@ class ClientSharing(SupervisedTask):
     async def changes(self, request: GetSharedClients, context: RequestContext) -> Response[None]:
         """Return the changes to this member's clients, waiting briefly if there are none.
 
-        During shutdown, a member stops reporting changes. The other members therefore keep its
-        clients when it closes their connections.
+        During shutdown, a member reports no disconnections. The other members therefore keep its
+        clients when it or a load balancer closes their connections.
         """
         if self._nursery.current is not None and request.after >= self._table.position:
             with trio.move_on_after(LONG_POLL_WAIT_S):
                 await self._changed.wait()
         if self._nursery.current is None:
+            if self._may_have_lost_pulls:
+                raise Refused(
+                    "this member is stopping, and has lost the connection of a consumer",
+                    code=ResponseCode.CONSUMER_NOT_ONLINE,
+                )
             raise Refused(
                 "cannot share clients: this member is not running, or stable_address is not set"
             )
@@ -273,6 +285,7 @@ class ClientSharing(SupervisedTask):
 
     async def work(self) -> None:
         polled_members: set[str] = set()
+        self._may_have_lost_pulls = False
         async with self._nursery.open() as nursery:
             try:
                 while True:
@@ -339,7 +352,7 @@ class ClientSharing(SupervisedTask):
                 failure = error
                 # If earlier polls succeeded, a rejection means that the member is shutting down.
                 if has_responded:
-                    self.broker.lost_pulls.member_left(planned=isinstance(error, ResponseError))
+                    self.broker.lost_pulls.member_left(planned=_has_drained(error))
             finally:
                 self._mark_unreachable(member)  # Nothing may use the link once `calls` is closed.
                 calls.cancel_scope.cancel()
@@ -400,6 +413,11 @@ class ClientSharing(SupervisedTask):
         if connection is not None:
             connection.end()
             notify_consumers(self.broker, self.broker.client_table.connection_closed(connection))
+
+
+def _has_drained(error: Exception) -> bool:
+    """Check whether a failed poll shows that a member is stopping, and has lost no pulls."""
+    return isinstance(error, ResponseError) and error.code != ResponseCode.CONSUMER_NOT_ONLINE
 
 
 def _is_recorded(broker: BrokerContext, consumers: Sequence[ConsumerData]) -> bool:

@@ -28,6 +28,7 @@ from dledger_py.broker.clients.client_table import ClientTable
 from dledger_py.remoting.commands.clients import NotifyConsumersChanged
 from dledger_py.remoting.commands.heartbeats import ConsumeType
 from dledger_py.remoting.router import Connection, RequestContext
+from dledger_py.remoting.wire.frame import Frame
 
 PLACEHOLDER_CONSUMER_ID: Final = "restarting-lost-pulls"
 """While pulls are being restarted, the consumer list contains only this id."""
@@ -44,10 +45,22 @@ PLANNED_SHUTDOWN_GRACE_S: Final = 10.0
 """How long pull restarts are suppressed after another member has shut down gracefully.
 
 That member's consumers reconnect and commit their offsets within this time. They have not lost any
-pulls, and a restart would delay an ordered consumer by another three seconds.
+pulls, and a restart would delay an ordered consumer by another three seconds. A shutdown does not
+count as graceful if a load balancer has closed a Go consumer's connection during it.
 """
 
+JAVA_5_VERSION: Final = 413
+"""The version number that Java 5.0.0 sends. Earlier clients notice only a TCP reset."""
+
 _CONSUMERS_KEY: Final = "consumers that may have lost pulls"  # the key of a connection attribute
+
+
+def can_lose_pulls(frame: Frame) -> bool:
+    """Check whether a client would miss a closed connection, and pauses after a rejected pull.
+
+    The C++ client would miss it too, but it repeats a rejected pull without any delay.
+    """
+    return frame.language == "GO" or (frame.language == "JAVA" and frame.version < JAVA_5_VERSION)
 
 
 @define(eq=False)

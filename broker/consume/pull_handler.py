@@ -48,6 +48,7 @@ from dledger_py.broker.clients.group_creation import ensure_group
 from dledger_py.broker.consume import rewinds
 from dledger_py.broker.consume.broadcasters import is_broadcaster, reset_for
 from dledger_py.broker.consume.long_polls import HOLD_MS_MAX, HeldPull
+from dledger_py.broker.consume.lost_pulls import can_lose_pulls
 from dledger_py.broker.consume.own_subscriptions import (
     check_may_broadcast,
     is_behind_another_service,
@@ -66,6 +67,7 @@ from dledger_py.broker.consume_checks import (
 )
 from dledger_py.broker.context import BrokerContext
 from dledger_py.broker.errors import (
+    ConnectionClosing,
     ExpressionUnreadable,
     FilterMissing,
     SubscriptionMissing,
@@ -221,6 +223,7 @@ class PullHandler:
             self.broker.proposer.pacer.is_loaded()
             and pull.hold_connection is not None
             and pull.message_filter is None
+            and not self.broker.stopping
             and self.broker.pull_pacer.should_pause(pull.request, pull.owner)
         )
 
@@ -616,6 +619,10 @@ class PullHandler:
                 return None
             status = "OFFSET_OVERFLOW_ONE" if request.queue_offset else "NO_MESSAGE_IN_QUEUE"
             self._respond_empty(pull, NOT_FOUND, status, request.queue_offset)
+            return None
+        if broker.stopping and broker.config.stable_address and can_lose_pulls(pull.context.frame):
+            # The probes are failing, so a load balancer may close the connection at any time.
+            pull.deferred.refuse(ConnectionClosing(f"member {broker.config.node} is stopping"))
             return None
         # `on_close` would run its callback immediately, before the pull has been suspended.
         if connection.closed:

@@ -4,7 +4,8 @@ The supervisor starts this task last and therefore stops it first, while all oth
 still running. If a process leads several broker groups, the transfers run concurrently.
 
 The member's health probes start failing when the shutdown begins. A member behind a load balancer
-keeps serving for another `drain_ms`, so that no new connection arrives at a closed port.
+keeps serving for another `drain_ms`, so that no new connection arrives at a closed port. Some
+load balancers close its connections meanwhile, so it first responds to the pulls that it holds.
 
 See also: `client_listener` performs the next step, which is to close the client connections.
 """
@@ -46,6 +47,9 @@ class LeadershipHandover:
         async with trio.open_nursery() as nursery:
             for member in self.members:
                 member.stopping = True
+                if _drain_s(member):
+                    member.long_polls.end_all()
+                    member.flush()
                 nursery.start_soon(_hand_over_and_drain, member)
 
 

@@ -376,6 +376,30 @@ async def test_a_stopping_member_rejects_the_next_pull_and_resets_the_connection
     assert (ResponseCode.PULL_NOT_FOUND, code, code) == (ended.code, refused.code, last.code)
 
 
+async def test_a_balancer_that_disconnects_a_stopping_member_does_not_stall_go(tmp_path) -> None:
+    async with stable_group(tmp_path, drain_ms=500) as group:
+        leader, (follower, _) = await group.wait_leader(), await group.wait_followers()
+        table = leader.broker.context.client_table
+        await group.wait_until(lambda: "orders" in follower.broker.context.state.topics)
+        async with raw_client(follower, "GO") as client:
+            await client.call(Heartbeat(), heartbeat_of("c1"))
+            await client.send(HELD_PULL)
+            await client.call(CONSUMER_IDS)  # This ensures that the pull is being held.
+            await group.wait_until(lambda: table.producer("c1"))
+            follower.scope.cancel()
+            pulls = [await client.receive(), await client.call(HELD_PULL), await client.call(PULL)]
+        await group.wait_until(lambda: table.producer("c1").connection.closed)
+        async with dial(leader) as other, raw_client(leader, "GO") as client:
+            consumers = decode_body(ConsumerIds, (await other.call(CONSUMER_IDS)).body)
+            await client.send(UpdateConsumerOffset(**QUEUE, commit_offset=1))
+            first = await client.receive()
+
+    codes = [ResponseCode.PULL_NOT_FOUND, ResponseCode.SERVICE_NOT_AVAILABLE, ResponseCode.SUCCESS]
+    assert codes == [pull.code for pull in pulls]
+    assert ("c1",) == consumers.consumer_id_list
+    assert RequestCode.NOTIFY_CONSUMER_IDS_CHANGED == first.code  # This restarts any lost pull.
+
+
 async def test_a_member_isolated_from_its_group_disconnects_its_clients(
     tmp_path, monkeypatch
 ) -> None:
