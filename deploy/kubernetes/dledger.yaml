@@ -1,10 +1,14 @@
 # One group of three brokers, and two name servers: see docs/guide/operations/kubernetes.md.
-# `make manifest` generates this file from deploy/helm/dledger (digest f33b16cafb8c).
+# Access control and TLS are enforced. The pods start once you have created the namespace's Secret:
+#   dledger access keygen cluster.key
+#   echo machines namesrv-0.namesrvs.dledger.svc namesrv-1.namesrvs.dledger.svc >> cluster.key
+#   kubectl create secret generic dledger-cluster-key --namespace dledger --from-file=cluster.key
+# `make manifest` generates this file from deploy/helm/dledger (digest 24f2d53483a0).
 apiVersion: v1
 kind: Namespace
 metadata: {name: dledger}
 ---
-# Members trust every peer that reaches port 10912, unless they use TLS.
+# Without a cluster key or certificates, members trust every peer that reaches port 10912.
 apiVersion: networking.k8s.io/v1
 kind: NetworkPolicy
 metadata: {name: broker, namespace: "dledger"}
@@ -45,6 +49,13 @@ data:
     listen = "0.0.0.0:9876"
     data_dir = "/data/namesrv"
     metrics.listen = "0.0.0.0:5558"
+    access.mode = "enforcing"
+    access.key_file = "/run/dledger/access/cluster.key"
+    tls.mode = "enforcing"
+    tls.issue = true
+    tls.issue_names = ["namesrv","namesrv.dledger","namesrv.dledger.svc","namesrv.dledger.svc.cluster.local","*.namesrvs.dledger.svc","*.namesrvs.dledger.svc.cluster.local"]
+    tls.connect = true
+    tls.client_certificates = "none"
   broker.toml: |
     cluster_name = "DefaultCluster"
     broker_name = "broker-a"
@@ -53,6 +64,13 @@ data:
     namesrv = ["namesrv-0.namesrvs.dledger.svc:9876","namesrv-1.namesrvs.dledger.svc:9876"]
     ledger.listen = "0.0.0.0:10912"
     metrics.listen = "0.0.0.0:5557"
+    access.mode = "enforcing"
+    access.key_file = "/run/dledger/access/cluster.key"
+    tls.mode = "enforcing"
+    tls.issue = true
+    tls.issue_names = ["broker-a","broker-a.dledger","broker-a.dledger.svc","broker-a.dledger.svc.cluster.local","grpc","grpc.dledger","grpc.dledger.svc","grpc.dledger.svc.cluster.local","*.brokers.dledger.svc","*.brokers.dledger.svc.cluster.local"]
+    tls.connect = true
+    tls.client_certificates = "none"
     [members]
     n0 = "broker-0.brokers.dledger.svc:10911"
     n1 = "broker-1.brokers.dledger.svc:10911"
@@ -135,7 +153,7 @@ spec:
         app.kubernetes.io/name: dledger
         app.kubernetes.io/component: broker
       annotations:
-        checksum/settings: 2ba159ceaf2460f027df597812c95ac977dcc819807bddbc383f966bf5643ce0
+        checksum/settings: 38ee39014f62ed7df1947fcaf0dd3fe58639c111f21c172fc0236d238708afcf
         prometheus.io/port: "5557"
         prometheus.io/scrape: "true"
     spec:
@@ -148,6 +166,12 @@ spec:
         fsGroup: 10001
         fsGroupChangePolicy: OnRootMismatch
         seccompProfile: {type: RuntimeDefault}
+      affinity:
+        podAntiAffinity:
+          requiredDuringSchedulingIgnoredDuringExecution:
+            - topologyKey: kubernetes.io/hostname
+              labelSelector:
+                matchLabels: {app: broker}
       topologySpreadConstraints:
         - maxSkew: 1
           topologyKey: kubernetes.io/hostname
@@ -184,6 +208,8 @@ spec:
               valueFrom:
                 fieldRef:
                   fieldPath: metadata.labels['apps.kubernetes.io/pod-index']
+            - name: DLEDGER_KEY_FILE
+              value: /run/dledger/access/cluster.key
           ports: [{name: metrics, containerPort: 5557}]
           livenessProbe:
             httpGet: {path: /livez, port: metrics}
@@ -205,11 +231,14 @@ spec:
             - {name: settings, mountPath: /etc/dledger}
             - {name: data, mountPath: /data}
             - {name: tmp, mountPath: /tmp}
+            - {name: access, mountPath: /run/dledger/access, readOnly: true}
       volumes:
         - name: settings
           configMap: {name: settings}
         - name: tmp
           emptyDir: {}
+        - name: access
+          secret: {secretName: "dledger-cluster-key", defaultMode: 288} # 0440 in octal
   volumeClaimTemplates:
     - metadata: {name: data}
       spec:
@@ -234,7 +263,7 @@ spec:
         app.kubernetes.io/name: dledger
         app.kubernetes.io/component: namesrv
       annotations:
-        checksum/settings: 8f4910265fd2a6b4a79617048f40601701a76bb05f7e71ea903f246a524cc8b2
+        checksum/settings: 0bda180cd4d61162fe5d09d21f8e1f15de30149c34c5a0a483e0da96b9f51262
         prometheus.io/port: "5558"
         prometheus.io/scrape: "true"
     spec:
@@ -298,11 +327,14 @@ spec:
             - {name: settings, mountPath: /etc/dledger}
             - {name: data, mountPath: /data}
             - {name: tmp, mountPath: /tmp}
+            - {name: access, mountPath: /run/dledger/access, readOnly: true}
       volumes:
         - name: settings
           configMap: {name: settings}
         - name: tmp
           emptyDir: {}
+        - name: access
+          secret: {secretName: "dledger-cluster-key", defaultMode: 288} # 0440 in octal
   volumeClaimTemplates:
     - metadata: {name: data}
       spec:

@@ -4,7 +4,7 @@ import json
 from collections import Counter
 
 from tests.kubernetes.control_plane import POLLING, WORKERS, condition_of
-from tests.kubernetes.manifest import CHART, MANIFEST, PREVIOUS_MANIFEST, objects_of
+from tests.kubernetes.manifest import CHART, MANIFEST, PREVIOUS_MANIFEST, helm_template
 from tests.polling import block_until
 
 EVERYTHING = {
@@ -77,16 +77,41 @@ def test_every_option_installs_and_upgrades_under_restricted_pod_security(cluste
 
 def test_the_previous_manifest_upgrades_in_place_and_then_to_a_helm_release(cluster):
     cluster.apply(PREVIOUS_MANIFEST.read_text())
-    assert {None: 1, WORKERS[0]: 1, WORKERS[1]: 1} == wait_placement(cluster, "dledger")
+    wait_placement(cluster, "dledger")
     before = identities(cluster, "dledger")
 
-    cluster.apply(MANIFEST.read_text())
+    cluster.apply(MANIFEST.read_text(), "--dry-run=server")
+    cluster.apply(helm_template({}, "--no-hooks").stdout)
     cluster.helm("install", "dledger", {}, "--take-ownership", "--force-conflicts")
 
-    assert before < identities(cluster, "dledger")
-    assert (
-        objects_of(PREVIOUS_MANIFEST.read_text()).keys() < objects_of(MANIFEST.read_text()).keys()
-    )
+    assert before == identities(cluster, "dledger")
+
+
+def test_the_generated_secret_is_never_replaced(cluster):
+    def secret_file():
+        return cluster.items("generated", "secrets")["dledger-cluster-key"]["data"]["cluster.key"]
+
+    def run(*command):
+        cluster.run(*command, "--namespace=generated")
+
+    values = {"secure": True, "groups": [{"name": "broker-a", "members": 1}]}
+    cluster.helm("install", "generated", values, "--create-namespace")
+    generated = secret_file()
+    block_until(lambda: "broker-0" in cluster.items("generated", "pods"), "a pod exists", **POLLING)
+
+    cluster.helm("upgrade", "generated", values, "--no-hooks")
+    run("helm", "rollback", "dledger", "1")
+    run("helm", "uninstall", "dledger")
+    cluster.helm("install", "generated", values)
+    assert generated == secret_file()
+
+    run("kubectl", "delete", "secret", "dledger-cluster-key")
+    assert "Restore it" in cluster.helm("upgrade", "generated", values, check=False).stderr
+    run("helm", "uninstall", "dledger")
+    assert "Restore it" in cluster.helm("install", "generated", values, check=False).stderr
+
+    cluster.create_secret("generated", "dledger-cluster-key", {"cluster.key": "k" * 43})
+    assert "`authority`" in cluster.helm("install", "generated", values, check=False).stderr
 
 
 def test_three_brokers_are_scheduled_on_two_workers_and_a_tainted_control_plane(cluster):
@@ -98,10 +123,10 @@ def test_three_brokers_are_scheduled_on_two_workers_and_a_tainted_control_plane(
     assert (set(WORKERS), [1, 2]) == (set(placement), sorted(placement.values()))
 
 
-def test_members_that_must_not_share_a_node_stay_pending(cluster):
+def test_by_default_a_member_stays_pending_rather_than_share_a_node(cluster):
     cluster.create_namespace("one-per-node")
 
-    cluster.helm("install", "one-per-node", {"broker": {"onePerNode": True}})
+    cluster.run("helm", "install", "dledger", CHART, "-n", "one-per-node", "--set=secure=true")
 
     assert {None: 1, WORKERS[0]: 1, WORKERS[1]: 1} == wait_placement(cluster, "one-per-node")
 

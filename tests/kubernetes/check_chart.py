@@ -12,11 +12,14 @@ from tests.docs.pages import read
 from tests.kubernetes.manifest import (
     CHART,
     MANIFEST,
+    OWN_SECRET,
+    PREVIOUS_MANIFEST,
     ROOT,
     broker_config_of,
     generate,
     helm_template,
     objects_of,
+    settings_files_of,
 )
 
 
@@ -39,7 +42,7 @@ def test_the_plain_manifest_is_current():
 
 
 def test_the_chart_passes_the_linter():
-    subprocess.run(["helm", "lint", "--strict", CHART], check=True)
+    subprocess.run(["helm", "lint", "--strict", CHART, "--set=access.mode=disabled"], check=True)
 
 
 @pytest.mark.parametrize(
@@ -50,14 +53,41 @@ def test_the_chart_passes_the_linter():
     ],
 )
 def test_the_values_in_the_manual_are_accepted(example):
-    assert render({}, "manual") != render(yaml.safe_load(example), "manual")
+    values = yaml.safe_load(example)
+    if values.get("secure"):  # `helm template` cannot generate the Secret.
+        values = OWN_SECRET | values
+
+    assert render({}, "manual") != render(values, "manual")
+
+
+def test_containers_of_the_previous_release_can_restart_with_the_new_settings_files():
+    previous = settings_files_of(objects_of(PREVIOUS_MANIFEST.read_text()))
+
+    expected = {name: file | {"access": {"mode": "disabled"}} for name, file in previous.items()}
+    assert expected == settings_files_of(render({}))
+
+
+def test_issued_certificates_cover_the_services_the_pods_and_the_external_hosts():
+    values = {
+        "groups": [group(host="mq.example.test", port=30911)],
+        "external": NODE_PORTS,
+        "tls": {"issueNames": ["192.0.2.7"]},
+    }
+
+    files = settings_files_of(render(OWN_SECRET | values))
+
+    for file, services in {
+        "broker.toml": ("broker-a", "grpc", "*.brokers"),
+        "namesrv.toml": ("namesrv", "*.namesrvs"),
+    }.items():
+        names = {f"{name}.dledger.svc{end}" for name in services for end in ("", ".cluster.local")}
+        assert names | {"mq.example.test", "192.0.2.7"} <= set(files[file]["tls"]["issue_names"])
 
 
 def test_additional_settings_keep_their_types(tmp_path):
     settings = {
         "retention_bytes": 1 << 40,
         "auto_create_topics": False,
-        "proxy_protocol_from": ["10.0.0.1", "10.0.0.2"],
         "ledger": {"election_timeout_ms": 2000},
         "metrics.names_max": 10,
     }
@@ -67,7 +97,6 @@ def test_additional_settings_keep_their_types(tmp_path):
 
     assert (1 << 40, False) == (config.retention_bytes, config.auto_create_topics)
     assert "Shop & more" == config.cluster_name
-    assert ("10.0.0.1", "10.0.0.2") == config.proxy_protocol_from
     assert (2000, 10) == (config.ledger.election_timeout_ms, config.metrics.names_max)
 
 
@@ -120,6 +149,7 @@ def test_a_load_balancer_exposes_the_stable_port_and_its_vip_port(tmp_path):
         "external": {
             "type": "LoadBalancer",
             "annotations": {"shared": "1"},
+            "sourceRanges": networks,
             "proxyProtocolFrom": networks,
             "grpc": {"enabled": False},
         },
@@ -144,6 +174,7 @@ def test_a_packaged_chart_contains_the_alerts_and_the_dashboard(tmp_path):
     subprocess.run(["helm", "package", CHART, "--destination", tmp_path], check=True)
     (package,) = tmp_path.glob("*.tgz")
     enabled = "--set=monitoring.rules.enabled=true,monitoring.dashboard.enabled=true"
+    enabled += ",access.mode=disabled"
 
     objects = objects_of(subprocess.check_output(["helm", "template", package, enabled]))
 
@@ -193,6 +224,8 @@ def test_the_optional_values_may_be_missing_as_with_reuse_values():
     values = {"broker": dict.fromkeys([*names, "serviceAccount"]), "namesrv": dict.fromkeys(names)}
 
     assert render({}) == render(values | dict.fromkeys(["site", "userIds", "groupCount"]))
+    tls = dict.fromkeys(["issue", "issueNames", "plainTextFrom"])
+    assert render({}) == render({"secure": None, "access": {"mode": "disabled"}, "tls": tls})
 
 
 @pytest.mark.parametrize(
@@ -245,13 +278,27 @@ def test_the_ids_of_all_pods_are_fixed_unless_the_platform_assigns_them(user_ids
 
 
 NODE_PORTS = {"type": "NodePort"}
+BALANCER = {"type": "LoadBalancer", "sourceRanges": ["192.0.2.0/24"]}
 BAD_VALUES = [
+    ({"secure": False}, "Set secure=true for access control and TLS, or access.mode=disabled"),
+    ({"secure": True}, "every run would generate another cluster key"),
+    ({"secure": True, "access": {"mode": "disabled"}}, "secure is true, but access.mode"),
+    (OWN_SECRET | {"tls": {"mode": "permissive"}}, "secure is true, but tls.mode"),
+    ({"access": {"mode": "enforcing"}, "tls": {"issueNames": ["mq"]}}, "tls.issueNames applies"),
+    (
+        {
+            "groups": [group(host="mq")],
+            "external": {"type": "LoadBalancer"},
+            "access": {"mode": "permissive"},
+        },
+        "list the trusted networks in external.sourceRanges",
+    ),
     ({"brokers": {}}, "'brokers' not allowed"),
     ({"groups": []}, "/groups"),
     ({"groupCount": GROUP_COUNT_MAX + 1}, "/groupCount"),
     (broker(settings={"group_count": 2}), "Use groupCount"),
     (
-        {"groupCount": 2, "groups": [group(host="mq")], "external": {"type": "LoadBalancer"}},
+        {"groupCount": 2, "groups": [group(host="mq")], "external": BALANCER},
         "broker-b needs external.host",
     ),
     ({"groups": [{"name": "Broker_A"}]}, "Broker_A"),
@@ -284,7 +331,7 @@ BAD_VALUES = [
     (broker(serviceAccount={"annotations": {"role": "a"}}), "create is false"),
     ({"tls": {"mode": "enforcing", "connect": False}}, "Set tls.connect to true"),
     ({"tls": {"clientCertificates": "required"}}, "tls.mode is disabled"),
-    ({"external": {"type": "LoadBalancer"}}, "broker-a needs external.host"),
+    ({"external": BALANCER}, "broker-a needs external.host"),
     ({"external": {"proxyProtocolFrom": ["balancer"]}}, "/external/proxyProtocolFrom/0"),
     ({"groups": [group(host="mq")]}, "external.type is None"),
     ({"groups": [group(host="mq:10911")], "external": NODE_PORTS}, "/groups/0/external/host"),
@@ -299,7 +346,7 @@ BAD_VALUES = [
     (
         {
             "groups": [group(host="mq"), group("east", host="mq")],
-            "external": {"type": "LoadBalancer"},
+            "external": BALANCER,
         },
         "broker-a and east both use port 10911 of mq",
     ),

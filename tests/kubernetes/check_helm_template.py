@@ -10,7 +10,7 @@ import yaml
 from tests.docs.pages import read
 from tests.kubernetes.control_plane import POLLING, WAIT_S
 from tests.kubernetes.kubelet import open_kubelet
-from tests.kubernetes.manifest import ROOT, helm_template, objects_of
+from tests.kubernetes.manifest import ROOT, helm_template, objects_of, with_test_defaults
 from tests.kubernetes.operations import health, wait_rolled_out
 from tests.polling import block_until
 
@@ -111,7 +111,7 @@ def test_the_script_in_the_manual_applies_only_safe_changes(cluster, tmp_path):
     environment = {"PATH": os.environ["PATH"], "HOME": tmp_path, "KUBECONFIG": cluster.kubeconfig}
 
     def succeeds(*groups):
-        (tmp_path / "values.yaml").write_text(json.dumps(values_of(*groups)))
+        (tmp_path / "values.yaml").write_text(json.dumps(with_test_defaults(values_of(*groups))))
         done = subprocess.run(["sh", "-c", script], cwd=ROOT, env=environment, timeout=WAIT_S)
         return done.returncode == 0
 

@@ -3,11 +3,13 @@
 import itertools
 import json
 import select
+import shlex
 import signal
 import socket
 import subprocess
 import tomllib
 from contextlib import closing, contextmanager
+from urllib.parse import urlsplit
 
 import pytest
 import trustme
@@ -16,7 +18,7 @@ import yaml
 from tests.dev.running import DLEDGER
 from tests.kubernetes.control_plane import POLLING, WAIT_S
 from tests.kubernetes.kubelet import EXTERNAL_HOST, open_kubelet
-from tests.kubernetes.manifest import MANIFEST, PREVIOUS_MANIFEST, ROOT, helm_template, objects_of
+from tests.kubernetes.manifest import PREVIOUS_MANIFEST, ROOT, helm_template, objects_of
 from tests.kubernetes.operations import as_server, certificate_files, health, wait_rolled_out
 from tests.kubernetes.sandbox import NODE_ADDRESS, SERVICE_NETWORK, Identity, Sandbox, write_hosts
 from tests.polling import block_until
@@ -143,6 +145,32 @@ def test_the_default_values_survive_a_killed_leader_and_an_upgrade(cluster, tmp_
             assert "dledgerVersion" in client.run("dledger", *status)
 
 
+def test_one_value_closes_the_cluster_and_the_notes_give_a_url(cluster, tmp_path):
+    values = {"secure": True, "console": {"enabled": True}, "rollout": {"minReadySeconds": 0}}
+    cluster.create_namespace("closed")
+    with (
+        open_kubelet(cluster, "closed", tmp_path) as kubelet,
+        closing(Sandbox(tmp_path / "client", names=kubelet.names)) as client,
+    ):
+        notes = cluster.helm("install", "closed", values, "--wait").stdout
+        assert "access control is enforced, and TLS is enforced" in helm_test(kubelet)
+        command = notes.partition("broker-0 -- dledger ")[2].splitlines()[0]
+        name, _, url = as_server(kubelet, *shlex.split(command)).strip().partition("=")
+        with pytest.raises(AssertionError, match="TLS"):
+            client.run("dledger", "send", "-n", "namesrv.closed.svc:9876", "shop-orders", "plain")
+
+        client.environment[name] = url
+        client.run("dledger", "send", "shop-orders", "sent before the upgrade")
+        changed = values | {"broker": {"settings": {"retention_bytes": 10 << 30}}}
+        cluster.helm("upgrade", "closed", changed, "--wait")
+
+        consume = ("consume", "shop-orders", "-gshop-billing", "-c1", "--from=first")
+        assert "sent before the upgrade" in client.run("dledger", *consume)
+        user, secret = urlsplit(url).username, urlsplit(url).password
+        console = "http://console.closed.svc:8180"
+        assert "broker-a" in client.run("python", "-c", SIGN_IN, console, user, secret)
+
+
 def test_an_upgrade_needs_a_healthy_group_and_can_add_a_member(cluster, tmp_path):
     quick = {"rollout": {"healthWaitSeconds": 10, "drainSeconds": 1, "minReadySeconds": 0}}
     grown = quick | {"groups": [{"name": "broker-a", "members": 4, "join": True}]}
@@ -169,24 +197,22 @@ def test_an_upgrade_needs_a_healthy_group_and_can_add_a_member(cluster, tmp_path
 
 
 def test_an_upgrade_from_the_previous_manifest_keeps_the_messages(cluster, tmp_path):
-    def in_namespace(path):
-        text = path.read_text().replace(".dledger.svc", ".previous.svc")
-        for spelling in ("namespace: dledger", 'namespace: "dledger"'):
-            text = text.replace(spelling, "namespace: previous")
-        return text.replace("{name: dledger}", "{name: previous}")
-
+    previous = PREVIOUS_MANIFEST.read_text().replace(".dledger.svc", ".previous.svc")
+    previous = previous.replace('namespace: "dledger"', "namespace: previous")
+    previous = previous.replace("{name: dledger}", "{name: previous}")
+    # These pods run the current code too, which needs this setting.
+    previous = previous.replace("    data_dir =", '    access.mode = "disabled"\n    data_dir =')
     name_server = ("-n", "namesrv.previous.svc:9876")
     with (
         open_kubelet(cluster, "previous", tmp_path) as kubelet,
         client_in_cluster(kubelet) as client,
     ):
-        with cluster.third_worker():  # That manifest leaves a broker pending on two workers.
-            cluster.apply(in_namespace(PREVIOUS_MANIFEST))
-            wait_rolled_out(kubelet, "broker", "namesrv")
+        cluster.apply(previous)
+        wait_rolled_out(kubelet, "broker", "namesrv")
         as_server(kubelet, "send", *name_server, "Orders", "sent before the upgrade")
         kubelet.history.clear()
 
-        cluster.apply(in_namespace(MANIFEST))
+        cluster.apply(helm_template({}, "--no-hooks", namespace="previous").stdout)
         wait_rolled_out(kubelet, "broker", "namesrv")
 
         assert_replaced_one_at_a_time(kubelet.history, BROKERS)
@@ -352,3 +378,12 @@ connection = socket.create_connection(sys.argv[1:])
 print(context.wrap_socket(connection, server_hostname=sys.argv[1]).selected_alpn_protocol())
 """
 HTTP_GET = "import sys, urllib.request; print(urllib.request.urlopen(sys.argv[1]).read().decode())"
+SIGN_IN = """
+import re, sys, urllib.parse, urllib.request
+console, user, secret = sys.argv[1:]
+browser = urllib.request.build_opener(urllib.request.HTTPCookieProcessor())
+form = browser.open(f"{console}/sign-in").read().decode()
+token = re.search('name="token" value="(.*?)"', form)[1]
+fields = urllib.parse.urlencode({"token": token, "user": user, "secret": secret})
+print(browser.open(f"{console}/sign-in", fields.encode()).read().decode())
+"""

@@ -13,7 +13,7 @@ from http.client import HTTPSConnection
 
 import trustme
 
-from tests.kubernetes.manifest import CHART
+from tests.kubernetes.manifest import CHART, with_test_defaults
 from tests.kubernetes.sandbox import (
     NODE_ADDRESS,
     NODE_ADDRESS_IPV6,
@@ -109,7 +109,8 @@ class ControlPlane:
     def helm(self, verb, namespace, values, *options, check=True):
         """Install or upgrade the release `dledger`."""
         command = ("helm", verb, "dledger", CHART, f"--namespace={namespace}", "--values=-")
-        return self.run(*command, *options, stdin=json.dumps(values), check=check)
+        text = json.dumps(with_test_defaults(values))
+        return self.run(*command, *options, stdin=text, check=check)
 
     def define_kind(self, group, kind, plural):
         """Define a custom kind that accepts any content."""
@@ -155,14 +156,6 @@ class ControlPlane:
         block_until(
             lambda: self.items(name, "serviceaccounts"), f"{name} has a service account", **POLLING
         )
-
-    @contextmanager
-    def third_worker(self):
-        """Add a node that accepts pods during the block. The pods stay on it afterwards."""
-        self._add_node("worker-3", [])
-        yield
-        taint = {"key": "retired", "effect": "NoSchedule"}
-        self.request("PATCH", "nodes/worker-3", {"spec": {"taints": [taint]}})
 
     def _is_ready(self):
         return self.run("kubectl", "get", "--raw=/readyz", check=False).returncode == 0

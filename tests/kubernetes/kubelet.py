@@ -119,6 +119,11 @@ class RunningPod:
 
     def run(self):
         self._report("Pending", ready=False)
+        for container in self.spec.get("initContainers", []):
+            self._mount_volumes(container)
+            self.sandbox.run(*container["command"], *container["args"])
+            for mount in container["volumeMounts"]:
+                del self.sandbox.mounts[mount["mountPath"]]
         while not self._is_ending():
             exit_code = self._run_container()
             if self.spec["restartPolicy"] == "Never":
@@ -145,7 +150,7 @@ class RunningPod:
         return self.deleted.is_set() or self.kubelet.closed.is_set()
 
     def _run_container(self):
-        self._mount_volumes()
+        self._mount_volumes(self.container)
         variables = self.sandbox.environment
         arguments = [
             re.sub(r"\$\((\w+)\)", lambda match: variables.get(match[1], match[0]), argument)
@@ -204,9 +209,9 @@ class RunningPod:
         self.process.terminate()
         self.process.wait(self.spec["terminationGracePeriodSeconds"])
 
-    def _mount_volumes(self):
+    def _mount_volumes(self, container):
         volumes = {volume["name"]: volume for volume in self.spec["volumes"]}
-        for mount in self.container["volumeMounts"]:
+        for mount in container["volumeMounts"]:
             volume, path = volumes[mount["name"]], mount["mountPath"]
             if "configMap" in volume:
                 self.sandbox.mount_files(path, self._data("configmaps", volume["configMap"]))

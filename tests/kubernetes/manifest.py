@@ -10,16 +10,24 @@ from pathlib import Path
 
 import yaml
 
+from dledger_py.access.cluster_keys import ClusterKeys
 from dledger_py.broker.settings.config import BrokerConfig
 from dledger_py.runtime.settings import load
 
 ROOT = Path(__file__).parents[2]
 CHART = ROOT / "deploy/helm/dledger"
 MANIFEST = ROOT / "deploy/kubernetes/dledger.yaml"
-PREVIOUS_MANIFEST = Path(__file__).with_name("manifest-0.3.yaml")
+PREVIOUS_MANIFEST = Path(__file__).with_name("manifest-0.11.yaml")
+
+OWN_SECRET = {"secure": True, "access": {"secretName": "dledger-cluster-key"}}
+"""The values of the plain manifest."""
 
 HEADER = """\
 # One group of three brokers, and two name servers: see docs/guide/operations/kubernetes.md.
+# Access control and TLS are enforced. The pods start once you have created the namespace's Secret:
+#   dledger access keygen cluster.key
+#   echo machines namesrv-0.namesrvs.dledger.svc namesrv-1.namesrvs.dledger.svc >> cluster.key
+#   kubectl create secret generic dledger-cluster-key --namespace dledger --from-file=cluster.key
 # `make manifest` generates this file from deploy/helm/dledger (digest {digest}).
 apiVersion: v1
 kind: Namespace
@@ -34,15 +42,25 @@ def chart_digest():
     return hashlib.sha256(text.encode()).hexdigest()[:12]
 
 
+def with_test_defaults(values):
+    """Return values for an open cluster that fits on two workers, unless they specify otherwise."""
+    access = {} if "secure" in values else {"access": {"mode": "disabled"}}
+    return access | values | {"broker": {"onePerNode": False} | values.get("broker", {})}
+
+
 def helm_template(values, *options, namespace="dledger"):
     """Run `helm template` with these values, and return the result even if it failed."""
+    return helm_template_exactly(with_test_defaults(values), *options, namespace=namespace)
+
+
+def helm_template_exactly(values, *options, namespace="dledger"):
     command = ["helm", "template", "dledger", CHART, "-n", namespace, "--values=-", *options]
     return subprocess.run(command, input=json.dumps(values), capture_output=True, text=True)
 
 
 def generate():
     """Return the text of the manifest."""
-    rendered = helm_template({}, "--no-hooks")
+    rendered = helm_template_exactly(OWN_SECRET, "--no-hooks")
     if rendered.returncode:
         raise RuntimeError(rendered.stderr)
     lines = [line.rstrip() for line in rendered.stdout.splitlines()]
@@ -67,7 +85,11 @@ def broker_config_of(objects, stateful_set, folder):
     (container,) = objects["StatefulSet", stateful_set]["spec"]["template"]["spec"]["containers"]
     _, config, *overrides = [argument.replace("$(INDEX)", "0") for argument in container["args"]]
     path = folder / config.removeprefix("--config=/etc/dledger/")
-    path.write_text(objects["ConfigMap", "settings"]["data"][path.name])
+    key_file = folder / "cluster.key"
+    if not key_file.exists():
+        ClusterKeys.create(key_file)
+    text = objects["ConfigMap", "settings"]["data"][path.name]
+    path.write_text(text.replace("/run/dledger/access", str(folder)))
     return load(BrokerConfig, path, overrides=[text.removeprefix("--set=") for text in overrides])
 
 

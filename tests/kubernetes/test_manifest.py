@@ -3,11 +3,9 @@
 import yaml
 
 import dledger_py
-from dledger_py.broker.settings.config import BrokerConfig
 from tests.kubernetes.manifest import (
     CHART,
     MANIFEST,
-    PREVIOUS_MANIFEST,
     broker_config_of,
     chart_digest,
     objects_of,
@@ -48,12 +46,10 @@ def test_a_broker_listens_on_both_address_families(tmp_path):
     assert {"[::]"} == {port.listen.rpartition(":")[0] for port in ports}
 
 
-def test_containers_of_the_previous_release_can_restart_with_the_new_settings_files():
-    expected = settings_files_of(objects_of(PREVIOUS_MANIFEST.read_text()))
-    defaults = BrokerConfig()
-    expected["broker.toml"] |= {
-        "cluster_name": defaults.cluster_name,
-        "broker_name": defaults.broker_name,
-    }
-
-    assert expected == settings_files_of(OBJECTS)
+def test_the_manifest_is_closed_and_contains_no_secret():
+    for settings in settings_files_of(OBJECTS).values():
+        access, tls = settings["access"], settings["tls"]
+        assert ("enforcing", "enforcing", True) == (access["mode"], tls["mode"], tls["issue"])
+    assert "Secret" not in {kind for kind, _ in OBJECTS}
+    affinity = OBJECTS["StatefulSet", "broker"]["spec"]["template"]["spec"]["affinity"]
+    assert "requiredDuringSchedulingIgnoredDuringExecution" in affinity["podAntiAffinity"]

@@ -7,6 +7,10 @@ image:
   pullPolicy: IfNotPresent
   pullSecrets: [] # The names of image pull Secrets.
 
+# Set this to true for enforced access control, and TLS with certificates that the servers issue
+# themselves. Otherwise, you must set access.mode.
+secure: false
+
 clusterName: DefaultCluster
 
 # With fixed, the pods' user and fsGroup are 10001. With assigned, the platform must set both.
@@ -44,7 +48,7 @@ broker:
     requests: {cpu: 500m, memory: 1Gi}
     limits: {memory: 1Gi}
   # If true, a pod stays pending rather than share a node with another member of its group.
-  onePerNode: false
+  onePerNode: true
   nodeSelector: {}
   tolerations: []
   priorityClassName: ""
@@ -88,13 +92,18 @@ rollout:
   requireHealthy: true
 
 access:
-  mode: disabled # disabled, permissive or enforcing
-  secretName: dledger-cluster-key # This Secret must contain cluster.key.
+  mode: "" # enforcing, permissive, or disabled for a trusted network. `secure` implies enforcing.
+  # A Secret of your own, which contains cluster.key. The default is dledger-cluster-key, which
+  # `helm install` generates if it does not exist.
+  secretName: ""
 
 # Both Secrets contain tls.crt, tls.key and ca.crt.
 tls:
-  mode: disabled # disabled, permissive or enforcing
-  secretName: dledger-tls
+  mode: "" # enforcing, permissive or disabled. The default is disabled, and `secure` implies enforcing.
+  issue: false # If true, the servers issue their own certificates. `secure` implies this.
+  issueNames: [] # Further hosts for those certificates, such as the external ones of namesrv and grpc.
+  plainTextFrom: [] # The networks whose clients may connect without TLS, which Go's client needs.
+  secretName: dledger-tls # This is ignored if the servers issue their own certificates.
   connect: true # Whether outgoing connections use TLS. This is ignored if mode is disabled.
   clientCertificates: none # none, optional or required
   members:
@@ -107,7 +116,7 @@ external:
   type: None # None, LoadBalancer or NodePort
   trafficPolicy: Cluster # Cluster or Local
   annotations: {} # These annotations apply to all external Services.
-  sourceRanges: [] # The networks that a load balancer allows. An empty list allows all networks.
+  sourceRanges: [] # The networks that a load balancer allows. Only enforced access control makes this optional.
   proxyProtocolFrom: [] # The networks whose connections start with a PROXY protocol header.
   # Both entries also accept `port`, which sets the load balancer port or the node port.
   namesrv: {enabled: true, annotations: {}}

@@ -51,7 +51,7 @@ fi
 {{- range include "dledger.groups" .root | fromJsonArray }}
   {{- $groups = append $groups (printf "%s:%s:%d:%t" .name .app (int .members) .join) }}
 {{- end }}
-{{- $secrets := dict "access" $values.access.secretName "tls" $values.tls.secretName "members" $values.tls.members.secretName -}}
+{{- $secrets := dict "access" (include "dledger.security" .root | fromJson).keySecret "tls" $values.tls.secretName "members" $values.tls.members.secretName -}}
 apiVersion: v1
 kind: Pod
 metadata:

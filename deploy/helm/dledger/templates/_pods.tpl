@@ -64,9 +64,7 @@ and optionally env (the chart's own variables).
 {{- $values := .root.Values }}
 {{- $server := get $values .server }}
 {{- $namespace := .root.Release.Namespace }}
-{{- $secrets := dict }}
-{{- if ne $values.access.mode "disabled" }}{{ $_ := set $secrets "access" $values.access.secretName }}{{ end }}
-{{- if ne $values.tls.mode "disabled" }}{{ $_ := set $secrets "tls" $values.tls.secretName }}{{ end }}
+{{- $secrets := (include "dledger.security" .root | fromJson).secrets }}
 {{- if and $values.tls.members.enabled (eq .server "broker") }}{{ $_ := set $secrets "members" $values.tls.members.secretName }}{{ end -}}
 ---
 apiVersion: v1

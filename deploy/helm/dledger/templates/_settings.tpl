@@ -12,31 +12,17 @@ write integers as floats, which the servers reject.
 {{- end }}
 {{- end }}
 
-{{/* Renders the settings that brokers and name servers have in common. */}}
-{{- define "dledger.securitySettings" -}}
-{{- with .Values.external.proxyProtocolFrom }}
-proxy_protocol_from = {{ toJson . }}
-{{- end }}
-{{- if ne .Values.access.mode "disabled" }}
-access.mode = "{{ .Values.access.mode }}"
-access.key_file = "/run/dledger/access/cluster.key"
-{{- end }}
-{{- if ne .Values.tls.mode "disabled" }}
-tls.mode = "{{ .Values.tls.mode }}"
-tls.certificate = "/run/dledger/tls/tls.crt"
-tls.key = "/run/dledger/tls/tls.key"
-tls.ca = "/run/dledger/tls/ca.crt"
-tls.connect = {{ .Values.tls.connect }}
-tls.client_certificates = "{{ .Values.tls.clientCertificates }}"
-{{- end }}
-{{- end }}
-
 {{/* In both kinds of file, the containers' arguments override the listen addresses with [::]. */}}
 {{- define "dledger.namesrvSettings" -}}
 listen = "0.0.0.0:9876"
 data_dir = "/data/namesrv"
 metrics.listen = "0.0.0.0:5558"
-{{- include "dledger.securitySettings" . }}
+{{- /* With node ports, the groups' external hosts reach the name servers too. */}}
+{{- $hosts := list }}
+{{- if eq .Values.external.type "NodePort" }}
+  {{- range include "dledger.groups" . | fromJsonArray }}{{ $hosts = append $hosts .host }}{{ end }}
+{{- end }}
+{{- include "dledger.securitySettings" (dict "root" . "services" (list "namesrv" "*.namesrvs") "hosts" $hosts) }}
 {{ include "dledger.toml" (dict "table" .Values.namesrv.settings "prefix" "") }}
 {{- end }}
 
@@ -52,7 +38,8 @@ data_dir = "/data/broker"
 namesrv = {{ include "dledger.allNameServers" .root }}
 ledger.listen = "0.0.0.0:10912"
 metrics.listen = "0.0.0.0:5557"
-{{- include "dledger.securitySettings" .root }}
+{{- $services := list .group.name "grpc" (print "*." .group.headless) }}
+{{- include "dledger.securitySettings" (dict "root" .root "services" $services "hosts" (list .group.host)) }}
 {{- if $values.tls.members.enabled }}
 ledger.tls_certificate = "/run/dledger/members/tls.crt"
 ledger.tls_key = "/run/dledger/members/tls.key"

@@ -1,17 +1,12 @@
 {{/* These checks involve several values or installed objects. values.schema.json checks the rest. */}}
 {{- define "dledger.validate" -}}
+{{- include "dledger.validateSecurity" . }}
 {{- include "dledger.validateGroups" . }}
 {{- include "dledger.validateGroupCount" . }}
 {{- include "dledger.validateSite" . }}
 {{- include "dledger.validateExternal" . }}
 {{- include "dledger.validateSettings" . }}
 {{- include "dledger.validateExtras" . }}
-{{- if and (eq .Values.tls.mode "enforcing") (not .Values.tls.connect) }}
-  {{- fail "tls.mode is enforcing and tls.connect is false, so the servers would refuse each other. Set tls.connect to true." }}
-{{- end }}
-{{- if and (eq .Values.tls.mode "disabled") (ne .Values.tls.clientCertificates "none") }}
-  {{- fail (printf "tls.clientCertificates is %s, but tls.mode is disabled. Set tls.mode to permissive or enforcing." .Values.tls.clientCertificates) }}
-{{- end }}
 {{- end }}
 
 {{- define "dledger.validateGroups" -}}

@@ -26,6 +26,11 @@ metadata:
 {{- end }}
 
 {{- $index := dict "fieldRef" (dict "fieldPath" "metadata.labels['apps.kubernetes.io/pod-index']") }}
+{{- $env := list (dict "name" "INDEX" "valueFrom" $index) }}
+{{- /* This gives the commands of `kubectl exec` the name servers, the authority and the key. */}}
+{{- if (include "dledger.security" . | fromJson).issue }}
+  {{- $env = append $env (dict "name" "DLEDGER_KEY_FILE" "value" "/run/dledger/access/cluster.key") }}
+{{- end }}
 {{- $groups := include "dledger.groups" . | fromJsonArray }}
 {{- $site := include "dledger.site" . | fromJson }}
 {{- range $groups }}
@@ -45,11 +50,11 @@ metadata:
   "port" 10911
   "metricsPort" 5557
   "settings" (include "dledger.brokerSettings" $context)
-  "env" (list (dict "name" "INDEX" "valueFrom" $index))
+  "env" $env
   "container" (include "dledger.brokerContainer" $context)) }}
 {{- if $.Values.networkPolicy.enabled }}
 ---
-# Members trust every peer that reaches port 10912, unless they use TLS.
+# Without a cluster key or certificates, members trust every peer that reaches port 10912.
 apiVersion: networking.k8s.io/v1
 kind: NetworkPolicy
 metadata: {name: {{ .app }}, namespace: {{ quote $.Release.Namespace }}}

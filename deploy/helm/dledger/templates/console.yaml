@@ -1,6 +1,8 @@
 {{- if .Values.console.enabled }}
 {{- $console := .Values.console }}
-{{- $tls := and (ne .Values.tls.mode "disabled") .Values.tls.connect }}
+{{- $security := include "dledger.security" . | fromJson }}
+{{- $tls := and (ne $security.tls "disabled") .Values.tls.connect }}
+{{- $derivesCa := and $tls $security.issue }}
 {{- $clientCertificate := and $tls (eq .Values.tls.clientCertificates "required") -}}
 apiVersion: v1
 kind: Service
@@ -25,6 +27,23 @@ spec:
     spec:
       {{- include "dledger.podFields" . | nindent 6 }}
       {{- with include "dledger.placement" .Values.namesrv | trim }}{{ nindent 6 . }}{{ end }}
+      {{- if $derivesCa }}
+      initContainers: # Only this container sees the secret file. The console gets the public part.
+        - name: authority
+          {{- include "dledger.containerFields" . | nindent 10 }}
+          command: [python, -c]
+          args:
+            - |
+              from pathlib import Path
+              from dledger_py.access.cluster_keys import ClusterKeys
+              keys = ClusterKeys.read(Path("/run/dledger/access/cluster.key"))
+              Path("/run/dledger/tls/ca.crt").write_text("".join(ca.certificate for ca in keys.authorities))
+          resources:
+            {{- toYaml $console.resources | nindent 12 }}
+          volumeMounts:
+            - {name: access, mountPath: /run/dledger/access, readOnly: true}
+            - {name: tls, mountPath: /run/dledger/tls}
+      {{- end }}
       containers:
         - name: console
           {{- include "dledger.containerFields" . | nindent 10 }}
@@ -42,11 +61,12 @@ spec:
             - --certificate=/run/dledger/https/tls.crt
             - --key=/run/dledger/https/tls.key
             {{- end }}
-          {{- if $clientCertificate }}
           env:
+            - {name: DLEDGER_ACCESS__MODE, value: {{ $security.access }}}
+            {{- if $clientCertificate }}
             - {name: DLEDGER_TLS_CERTIFICATE, value: /run/dledger/tls/tls.crt}
             - {name: DLEDGER_TLS_KEY, value: /run/dledger/tls/tls.key}
-          {{- end }}
+            {{- end }}
           ports: [{name: http, containerPort: 8180}]
           readinessProbe:
             tcpSocket: {port: http}
@@ -64,7 +84,12 @@ spec:
       volumes:
         - name: tmp
           emptyDir: {}
-        {{- if $tls }}
+        {{- if $derivesCa }}
+        - name: access
+          secret: {secretName: {{ quote $security.keySecret }}, defaultMode: 288} # 0440 in octal
+        - name: tls
+          emptyDir: {}
+        {{- else if $tls }}
         - name: tls
           secret:
             secretName: {{ quote .Values.tls.secretName }}

@@ -1,0 +1,311 @@
+# One group of three brokers, and two name servers: see docs/guide/operations/kubernetes.md.
+# `make manifest` generates this file from deploy/helm/dledger (digest 64c7025f9235).
+apiVersion: v1
+kind: Namespace
+metadata: {name: dledger}
+---
+# Members trust every peer that reaches port 10912, unless they use TLS.
+apiVersion: networking.k8s.io/v1
+kind: NetworkPolicy
+metadata: {name: broker, namespace: "dledger"}
+spec:
+  podSelector:
+    matchLabels: {app: broker}
+  ingress:
+    - ports: [{port: 10911}, {port: 10909}, {port: 8081}, {port: 5557}]
+    - ports: [{port: 10912}]
+      from:
+        - podSelector:
+            matchLabels: {app: broker}
+---
+apiVersion: policy/v1
+kind: PodDisruptionBudget
+metadata: {name: broker, namespace: "dledger"}
+spec:
+  maxUnavailable: 1
+  selector:
+    matchLabels: {app: broker}
+---
+apiVersion: policy/v1
+kind: PodDisruptionBudget
+metadata: {name: namesrv, namespace: "dledger"}
+spec:
+  maxUnavailable: 1
+  selector:
+    matchLabels: {app: namesrv}
+---
+apiVersion: v1
+kind: ConfigMap
+metadata:
+  name: settings
+  namespace: "dledger"
+  annotations: {dledger/group-count: "1"}
+data:
+  namesrv.toml: |
+    listen = "0.0.0.0:9876"
+    data_dir = "/data/namesrv"
+    metrics.listen = "0.0.0.0:5558"
+  broker.toml: |
+    cluster_name = "DefaultCluster"
+    broker_name = "broker-a"
+    listen = "0.0.0.0:10911"
+    data_dir = "/data/broker"
+    namesrv = ["namesrv-0.namesrvs.dledger.svc:9876","namesrv-1.namesrvs.dledger.svc:9876"]
+    ledger.listen = "0.0.0.0:10912"
+    metrics.listen = "0.0.0.0:5557"
+    [members]
+    n0 = "broker-0.brokers.dledger.svc:10911"
+    n1 = "broker-1.brokers.dledger.svc:10911"
+    n2 = "broker-2.brokers.dledger.svc:10911"
+---
+apiVersion: v1
+kind: Service
+metadata:
+  name: broker-a
+  namespace: "dledger"
+spec:
+  selector:
+    app: broker
+  ports:
+    - name: main
+      port: 10911
+      targetPort: 10911
+    - name: vip
+      port: 10909
+      targetPort: 10909
+---
+apiVersion: v1
+kind: Service
+metadata: {name: brokers, namespace: "dledger"}
+spec:
+  clusterIP: None
+  publishNotReadyAddresses: true # Servers must find each other to become ready.
+  selector: {app: broker}
+  ports: [{port: 10911}]
+---
+apiVersion: v1
+kind: Service
+metadata:
+  name: grpc
+  namespace: "dledger"
+spec:
+  selector:
+    app: broker
+  ports:
+    - name: main
+      port: 8081
+      targetPort: 8081
+---
+apiVersion: v1
+kind: Service
+metadata:
+  name: namesrv
+  namespace: "dledger"
+spec:
+  selector:
+    app: namesrv
+  ports:
+    - name: main
+      port: 9876
+      targetPort: 9876
+---
+apiVersion: v1
+kind: Service
+metadata: {name: namesrvs, namespace: "dledger"}
+spec:
+  clusterIP: None
+  publishNotReadyAddresses: true # Servers must find each other to become ready.
+  selector: {app: namesrv}
+  ports: [{port: 9876}]
+---
+apiVersion: apps/v1
+kind: StatefulSet
+metadata: {name: broker, namespace: "dledger"}
+spec:
+  serviceName: brokers
+  replicas: 3 # The brokers' settings list each pod.
+  podManagementPolicy: Parallel # The first pod cannot become ready without the others.
+  minReadySeconds: 10
+  selector:
+    matchLabels: {app: broker}
+  template:
+    metadata:
+      labels:
+        app: broker
+        app.kubernetes.io/name: dledger
+        app.kubernetes.io/component: broker
+      annotations:
+        checksum/settings: 2ba159ceaf2460f027df597812c95ac977dcc819807bddbc383f966bf5643ce0
+        prometheus.io/port: "5557"
+        prometheus.io/scrape: "true"
+    spec:
+      terminationGracePeriodSeconds: 60
+      automountServiceAccountToken: false
+      enableServiceLinks: false
+      securityContext:
+        runAsNonRoot: true
+        runAsUser: 10001
+        fsGroup: 10001
+        fsGroupChangePolicy: OnRootMismatch
+        seccompProfile: {type: RuntimeDefault}
+      topologySpreadConstraints:
+        - maxSkew: 1
+          topologyKey: kubernetes.io/hostname
+          whenUnsatisfiable: DoNotSchedule
+          nodeTaintsPolicy: Honor # Otherwise a tainted control plane counts as an empty node.
+          labelSelector:
+            matchLabels: {app: broker}
+        - maxSkew: 1
+          topologyKey: topology.kubernetes.io/zone
+          whenUnsatisfiable: ScheduleAnyway
+          nodeTaintsPolicy: Honor
+          labelSelector:
+            matchLabels: {app: broker}
+      containers:
+        - name: broker
+          image: "localhost/dledger-py:0.11.0"
+          imagePullPolicy: IfNotPresent
+          terminationMessagePolicy: FallbackToLogsOnError
+          securityContext:
+            allowPrivilegeEscalation: false
+            readOnlyRootFilesystem: true
+            capabilities: {drop: [ALL]}
+          args:
+            - broker
+            - --config=/etc/dledger/broker.toml
+            - --set=node=n$(INDEX)
+            - --set=listen=[::]:10911
+            - --set=ledger.listen=[::]:10912
+            - --set=metrics.listen=[::]:5557
+            - --set=stable_address=broker-a.dledger.svc:10911
+            - --set=drain_ms=5000
+          env:
+            - name: INDEX
+              valueFrom:
+                fieldRef:
+                  fieldPath: metadata.labels['apps.kubernetes.io/pod-index']
+          ports: [{name: metrics, containerPort: 5557}]
+          livenessProbe:
+            httpGet: {path: /livez, port: metrics}
+            periodSeconds: 10
+            timeoutSeconds: 5
+            failureThreshold: 6
+          readinessProbe:
+            httpGet: {path: /readyz, port: metrics}
+            periodSeconds: 3
+            timeoutSeconds: 2
+            failureThreshold: 3 # Three failed probes take longer than an election.
+          resources:
+            limits:
+              memory: 1Gi
+            requests:
+              cpu: 500m
+              memory: 1Gi
+          volumeMounts:
+            - {name: settings, mountPath: /etc/dledger}
+            - {name: data, mountPath: /data}
+            - {name: tmp, mountPath: /tmp}
+      volumes:
+        - name: settings
+          configMap: {name: settings}
+        - name: tmp
+          emptyDir: {}
+  volumeClaimTemplates:
+    - metadata: {name: data}
+      spec:
+        accessModes: [ReadWriteOnce]
+        resources:
+          requests: {storage: 20Gi}
+---
+apiVersion: apps/v1
+kind: StatefulSet
+metadata: {name: namesrv, namespace: "dledger"}
+spec:
+  serviceName: namesrvs
+  replicas: 2 # The brokers' settings list each pod.
+  podManagementPolicy: Parallel # The first pod cannot become ready without the others.
+  minReadySeconds: 10
+  selector:
+    matchLabels: {app: namesrv}
+  template:
+    metadata:
+      labels:
+        app: namesrv
+        app.kubernetes.io/name: dledger
+        app.kubernetes.io/component: namesrv
+      annotations:
+        checksum/settings: 8f4910265fd2a6b4a79617048f40601701a76bb05f7e71ea903f246a524cc8b2
+        prometheus.io/port: "5558"
+        prometheus.io/scrape: "true"
+    spec:
+      terminationGracePeriodSeconds: 60
+      automountServiceAccountToken: false
+      enableServiceLinks: false
+      securityContext:
+        runAsNonRoot: true
+        runAsUser: 10001
+        fsGroup: 10001
+        fsGroupChangePolicy: OnRootMismatch
+        seccompProfile: {type: RuntimeDefault}
+      topologySpreadConstraints:
+        - maxSkew: 1
+          topologyKey: kubernetes.io/hostname
+          whenUnsatisfiable: DoNotSchedule
+          nodeTaintsPolicy: Honor # Otherwise a tainted control plane counts as an empty node.
+          labelSelector:
+            matchLabels: {app: namesrv}
+        - maxSkew: 1
+          topologyKey: topology.kubernetes.io/zone
+          whenUnsatisfiable: ScheduleAnyway
+          nodeTaintsPolicy: Honor
+          labelSelector:
+            matchLabels: {app: namesrv}
+      containers:
+        - name: namesrv
+          image: "localhost/dledger-py:0.11.0"
+          imagePullPolicy: IfNotPresent
+          terminationMessagePolicy: FallbackToLogsOnError
+          securityContext:
+            allowPrivilegeEscalation: false
+            readOnlyRootFilesystem: true
+            capabilities: {drop: [ALL]}
+          args:
+            - namesrv
+            - --config=/etc/dledger/namesrv.toml
+            - --set=listen=[::]:9876
+            - --set=metrics.listen=[::]:5558
+          lifecycle:
+            preStop: # Keep serving until the pod has been removed from the Service.
+              exec: {command: [sleep, "5"]}
+          ports: [{name: metrics, containerPort: 5558}]
+          livenessProbe:
+            httpGet: {path: /livez, port: metrics}
+            periodSeconds: 10
+            timeoutSeconds: 5
+            failureThreshold: 6
+          readinessProbe:
+            httpGet: {path: /readyz, port: metrics}
+            periodSeconds: 3
+            timeoutSeconds: 2
+            failureThreshold: 3 # Three failed probes take longer than an election.
+          resources:
+            limits:
+              memory: 256Mi
+            requests:
+              cpu: 50m
+              memory: 256Mi
+          volumeMounts:
+            - {name: settings, mountPath: /etc/dledger}
+            - {name: data, mountPath: /data}
+            - {name: tmp, mountPath: /tmp}
+      volumes:
+        - name: settings
+          configMap: {name: settings}
+        - name: tmp
+          emptyDir: {}
+  volumeClaimTemplates:
+    - metadata: {name: data}
+      spec:
+        accessModes: [ReadWriteOnce]
+        resources:
+          requests: {storage: 1Gi}
