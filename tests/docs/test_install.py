@@ -82,4 +82,4 @@ def test_the_kubernetes_probes_use_the_ports_that_the_pods_listen_on(tmp_path: P
         spec = named["StatefulSet", server]["spec"]
         (port,) = spec["template"]["spec"]["containers"][0]["ports"]
         assert f"0.0.0.0:{port['containerPort']}" == config.metrics.listen
-        assert spec["replicas"] == files["broker.toml"].count(f".{spec['serviceName']}.dledger.svc")
+        assert spec["replicas"] == files["broker.toml"].count(f"{spec['serviceName']}.dledger.svc:")
