@@ -31,13 +31,8 @@ spec:
       initContainers: # Only this container sees the secret file. The console gets the public part.
         - name: authority
           {{- include "dledger.containerFields" . | nindent 10 }}
-          command: [python, -c]
-          args:
-            - |
-              from pathlib import Path
-              from dledger_py.access.cluster_keys import ClusterKeys
-              keys = ClusterKeys.read(Path("/run/dledger/access/cluster.key"))
-              Path("/run/dledger/tls/ca.crt").write_text("".join(ca.certificate for ca in keys.authorities))
+          command: [sh, -c]
+          args: [dledger access ca --key-file /run/dledger/access/cluster.key > /run/dledger/tls/ca.crt]
           resources:
             {{- toYaml $console.resources | nindent 12 }}
           volumeMounts:
