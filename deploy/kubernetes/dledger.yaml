@@ -3,7 +3,7 @@
 #   dledger access keygen cluster.key
 #   echo machines namesrv-0.namesrvs.dledger.svc namesrv-1.namesrvs.dledger.svc >> cluster.key
 #   kubectl create secret generic dledger-cluster-key --namespace dledger --from-file=cluster.key
-# `make manifest` generates this file from deploy/helm/dledger (digest 24f2d53483a0).
+# `make manifest` generates this file from deploy/helm/dledger (digest 25dc6d88b364).
 apiVersion: v1
 kind: Namespace
 metadata: {name: dledger}

@@ -38,6 +38,7 @@ spec:
           volumeMounts:
             - {name: access, mountPath: /run/dledger/access, readOnly: true}
             - {name: tls, mountPath: /run/dledger/tls}
+            - {name: tmp, mountPath: /tmp}
       {{- end }}
       containers:
         - name: console
