@@ -172,5 +172,6 @@ def test_a_namespace_has_only_one_release_so_it_identifies_the_installation(clus
     cluster.helm("install", "shared", {"groups": [{"name": "broker-a", "members": 1}]})
 
     second = ("helm", "install", "second", CHART, "--namespace=shared", "--set=groups[0].name=east")
+    second += ("--set=access.mode=disabled",)
 
     assert "invalid ownership metadata" in cluster.run(*second, check=False).stderr
