@@ -20,6 +20,7 @@ from dledger_py.access.accounts import Accounts
 from dledger_py.access.cluster_keys import SERVER_USER, ClusterKeys
 from dledger_py.access.forwarding import BORN_HOST, CLIENT_USER
 from dledger_py.access.guard import Guard
+from dledger_py.access.key_file import KeyFile
 from dledger_py.actors import FailStop
 from dledger_py.broker.archive.archive import MemberArchive
 from dledger_py.broker.clients.client_table import ClientTable
@@ -36,6 +37,7 @@ from dledger_py.broker.environment import Environment
 from dledger_py.broker.errors import NoLeader, NotPermitted, UpgradeIncomplete
 from dledger_py.broker.known_users import KnownUsers
 from dledger_py.broker.leadership.leadership import Leadership
+from dledger_py.broker.member_keys import ClusterMemberKeys
 from dledger_py.broker.owners import owner_name
 from dledger_py.broker.pop.batch import PopBatch
 from dledger_py.broker.pop.held_pops import HeldPops
@@ -79,7 +81,7 @@ from dledger_py.monitoring.blocked_keys import BlockedKeysReport
 from dledger_py.monitoring.unread_topics import UnreadTopicsReport
 from dledger_py.remoting.commands.statistics import MessageQueue
 from dledger_py.remoting.connection_reporter import ConnectionReporter
-from dledger_py.remoting.router import RequestContext, ResponseWriter, Routes
+from dledger_py.remoting.router import Connection, RequestContext, ResponseWriter, Routes
 from dledger_py.remoting.server import Server
 from dledger_py.remoting.stale_input import StaleRequest
 from dledger_py.remoting.wire.frame import Frame
@@ -135,6 +137,7 @@ class BrokerContext:
         self.on_timed_work: Callable[[], None] | None = None  # Set while the ticker is idle.
         self.limits = ReachedLimits()
         self.freezes = self._make_freeze_watch()
+        self.key_file = key_file = self._open_key_file()
 
         # The replicated log and the state derived from it.
         self.state = state
@@ -159,14 +162,12 @@ class BrokerContext:
         self._make_client_tables()
 
         # Access control, quotas and TLS.
-        keys = config.access.read_keys()
+        keys = key_file.keys if key_file else None
         self.users = KnownUsers(state, ledger, Accounts(state.users, config.cluster_name, keys))
         self.guard = self._make_guard(keys)
         self.quotas = self._make_quotas()
         self.tls = ClientTls.of(config.tls)
-        self.dialer = Dialer(
-            environment.client.dial, self.guard.keys, self.tls, self.connection_reporter
-        )
+        self.dialer = Dialer(environment.client.dial, key_file, self.tls, self.connection_reporter)
 
         # Statistics.
         self.rates = Rates(names_max=config.metrics.names_max, limits=self.limits)
@@ -218,6 +219,8 @@ class BrokerContext:
         """Create the tables of the clients and their long polls."""
         self.client_table = ClientTable(self.limits)
         self.connection_reporter = ConnectionReporter()
+        self.proxy_keys: dict[int, tuple[str, str, int]] = {}
+        """The host, key fingerprint and time of each proxy's last report, by connection id."""
         self.filter_warnings = FilterWarnings()
         self.long_polls = LongPolls(on_hold=self._wake_ticker)
         self.pull_pacer = PullPacer(self.long_polls, self.queues)
@@ -273,6 +276,16 @@ class BrokerContext:
             monotonic_ns=self.environment.host.monotonic_ns,
             awaits_users=self._awaits_users,
         )
+
+    def _open_key_file(self) -> KeyFile | None:
+        key_file = KeyFile.of(self.config.access)
+        if key_file is not None:
+            key_file.on_change(self._use_keys)
+        return key_file
+
+    def _use_keys(self, keys: ClusterKeys) -> None:
+        self.users.use_keys(keys)
+        self.guard.use_keys(keys)
 
     def _awaits_users(self) -> bool:
         """Check whether users may yet arrive. A group that stays alone never ends its adoption."""
@@ -337,6 +350,13 @@ class BrokerContext:
         """**Raises** NotPermitted with `remark` if there is a cluster key and a user is calling."""
         if self.guard.keys and self.guard.caller(context).name != SERVER_USER:
             raise NotPermitted(remark)
+
+    def record_proxy_keys(self, connection: Connection, fingerprint: str) -> None:
+        """Remember which keys a proxy uses, so that a rotation can wait for it."""
+        is_new = connection.id not in self.proxy_keys
+        self.proxy_keys[connection.id] = (connection.remote[0], fingerprint, self.monotonic_ms())
+        if is_new:
+            connection.on_close(partial(self.proxy_keys.__delitem__, connection.id))
 
     def view(self) -> RoleView:
         """Return this member's role.
@@ -485,7 +505,7 @@ def open_context(
     config = settings.config
     cache = DeduplicationCache(config.deduplication_messages) if config.deduplicates else None
     name, port = split_address(config.routed_address, owner=config.node)
-    return BrokerContext(
+    context = BrokerContext(
         settings,
         environment,
         store_host=pack_host(address_of(name), port),
@@ -502,6 +522,8 @@ def open_context(
         deduplication_cache=cache,
         on_deduplication_loaded=on_deduplication_loaded,
     )
+    context.ledger.use_keys(ClusterMemberKeys(context.guard, state))
+    return context
 
 
 def address_of(host: str) -> str:

@@ -3,12 +3,12 @@
 #   dledger access keygen cluster.key
 #   echo machines namesrv-0.namesrvs.dledger.svc namesrv-1.namesrvs.dledger.svc >> cluster.key
 #   kubectl create secret generic dledger-cluster-key --namespace dledger --from-file=cluster.key
-# `make manifest` generates this file from deploy/helm/dledger (digest 25dc6d88b364).
+# `make manifest` generates this file from deploy/helm/dledger (digest f445f5f91b5a).
 apiVersion: v1
 kind: Namespace
 metadata: {name: dledger}
 ---
-# Without a cluster key or certificates, members trust every peer that reaches port 10912.
+# Without access control or certificates, members trust every peer that reaches port 10912.
 apiVersion: networking.k8s.io/v1
 kind: NetworkPolicy
 metadata: {name: broker, namespace: "dledger"}

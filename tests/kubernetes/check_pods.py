@@ -168,7 +168,7 @@ def test_one_value_closes_the_cluster_and_the_notes_give_a_url(cluster, tmp_path
         assert "sent before the upgrade" in client.run("dledger", *consume)
         user, secret = urlsplit(url).username, urlsplit(url).password
         console = "http://console.closed.svc:8180"
-        assert "broker-a" in client.run("python", "-c", SIGN_IN, console, user, secret)
+        assert "Sign out" in client.run("python", "-c", SIGN_IN, console, user, secret)
 
 
 def test_an_upgrade_needs_a_healthy_group_and_can_add_a_member(cluster, tmp_path):

@@ -54,7 +54,7 @@ metadata:
   "container" (include "dledger.brokerContainer" $context)) }}
 {{- if $.Values.networkPolicy.enabled }}
 ---
-# Without a cluster key or certificates, members trust every peer that reaches port 10912.
+# Without access control or certificates, members trust every peer that reaches port 10912.
 apiVersion: networking.k8s.io/v1
 kind: NetworkPolicy
 metadata: {name: {{ .app }}, namespace: {{ quote $.Release.Namespace }}}
