@@ -130,7 +130,7 @@ def test_apaches_clients_get_settings_in_their_own_form(access, cluster):
     assert '"jvm", "SECRET"' in access("client-settings jvm --client grpc").out
     assert access("ca").out.startswith("-----BEGIN CERTIFICATE-----")
     go = access(f"client-settings jvm --client go -n localhost:{port}").out
-    assert (f'{{"127.0.0.1:{port}"}}' in go, "tls.plain_text_from" in go) == (True, True)
+    assert (f'{{"http://localhost:{port}"}}' in go, "tls.plain_text_from" in go) == (True, True)
 
 
 def test_a_partial_failure_is_reported_and_a_rerun_completes_the_change(access, monkeypatch):

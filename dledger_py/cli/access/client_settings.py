@@ -1,9 +1,7 @@
 """Prints what a client needs to connect: a URL, or the settings of one of Apache's clients."""
 
 import json
-import socket
 from collections.abc import Iterable
-from ipaddress import ip_address
 from typing import Final
 
 import click
@@ -15,8 +13,9 @@ from dledger_py.cli.access.command_group import AccessTarget, access, with_targe
 from dledger_py.cli.options.connection import selected_cluster, selected_key_file
 from dledger_py.cli.options.declarations import JSON
 from dledger_py.cli.terminal.exits import fail
-from dledger_py.cli.terminal.output import hint, print_result
+from dledger_py.cli.terminal.output import print_result
 from dledger_py.client.transport.addresses import parse_address
+from dledger_py.runtime.addresses import is_ip
 from dledger_py.values.cluster_urls import ClusterUrl
 
 GRPC_PORT: Final = 8081
@@ -57,8 +56,8 @@ def read_client_settings(target: AccessTarget, client: str | None) -> ClientSett
     addresses: Iterable[str] = cluster.name_servers
     if client == "grpc":
         addresses = trio.run(_grpc_endpoints, target)
-    if client in ("go", "grpc"):  # Go accepts no host names, and gRPC clients accept only one.
-        addresses = _ip_addresses(addresses)
+    if client == "go":
+        addresses = map(_as_go_accepts, addresses)
     return ClientSettings(client, cluster, ";".join(addresses))
 
 
@@ -116,7 +115,7 @@ def _go(settings: ClientSettings, addresses: str, user: str, secret: str) -> Ite
 
 
 def _grpc(settings: ClientSettings, addresses: str, user: str, secret: str) -> Iterable[str]:
-    yield "// This is Java. The gRPC clients for other languages take the same values."
+    yield "// This is Java. In other languages, use one DNS name for all brokers as the endpoint."
     yield "// If the brokers set grpc.listen, use that port."
     yield "var configuration = ClientConfiguration.newBuilder()"
     yield f"    .setEndpoints({addresses})"
@@ -129,23 +128,9 @@ async def _grpc_endpoints(target: AccessTarget) -> list[str]:
     info = await target.admin.cluster_info()
     groups = [g for g in info.broker_addr_table.values() if target.cluster in (None, g.cluster)]
     members = sorted(address for group in groups for address in group.broker_addrs.values())
-    return [f"{member.rpartition(':')[0]}:{GRPC_PORT}" for member in members]
+    return list(dict.fromkeys(f"{member.rpartition(':')[0]}:{GRPC_PORT}" for member in members))
 
 
-def _ip_addresses(addresses: Iterable[str]) -> list[str]:
-    """Resolve the hosts. Omit this machine's loopback address if other machines are listed."""
-    resolved: dict[str, bool] = {}
-    for address in addresses:
-        host, port = parse_address(address)
-        try:
-            results = socket.getaddrinfo(host, port, type=socket.SOCK_STREAM)
-        except (OSError, UnicodeError):
-            hint(f"{host} is omitted, because its IP address is unknown on this machine")
-            continue
-        ips = [ip_address(found[0]) for *_, found in results]
-        for ip in [ip for ip in ips if ip.version == 4] or ips:
-            resolved[f"{ip}:{port}" if ip.version == 4 else f"[{ip}]:{port}"] = ip.is_loopback
-    remote = [address for address, is_loopback in resolved.items() if not is_loopback]
-    if remote and len(remote) < len(resolved):
-        hint("this machine's name resolves to a loopback address, so add its real address")
-    return remote or list(resolved)
+def _as_go_accepts(address: str) -> str:
+    """Go refuses a host name unless it has this prefix, which it then removes."""
+    return address if is_ip(parse_address(address)[0]) else f"http://{address}"
