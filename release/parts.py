@@ -275,7 +275,7 @@ PARTS: Final = (
         SHARED,
         "test-integrations",
         (needs.JAVA, needs.FRAMEWORKS),
-    ).reading(Area.INTEGRATIONS),
+    ).reading(Area.INTEGRATIONS, "docs/guide/applications/dev.md"),
     Part(
         "django",
         5,

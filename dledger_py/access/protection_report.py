@@ -9,7 +9,7 @@ from collections.abc import Mapping
 from dledger_py.access.settings import AccessSettings
 from dledger_py.monitoring.protection import ServerProtection
 from dledger_py.remoting.commands.key_files import KeyStatus
-from dledger_py.runtime.certificates import CertificateStatus
+from dledger_py.runtime.certificates import DAY_S, WARNING_DAYS, CertificateStatus
 from dledger_py.runtime.client_tls import TlsSettings
 
 
@@ -31,7 +31,7 @@ def describe_protection(
         expires_in_s={
             purpose: expiry.at.timestamp() - now_s
             for purpose, status in certificates.items()
-            if (expiry := status.deadline)
+            if (expiry := status.deadline) and expiry.at.timestamp() - now_s < WARNING_DAYS * DAY_S
         },
         rejected_files={file: problem for file, problem in problems.items() if problem},
         key_fingerprint=disclosed_keys.fingerprint,

@@ -20,7 +20,7 @@ class ServerProtection(msgspec.Struct, frozen=True, kw_only=True):
     has_plain_text_members: bool | None = None
     """Whether members connect without TLS, or None if the server has no other members."""
     expires_in_s: dict[str, float] = {}
-    """The remaining lifetime of each certificate that an operator must renew, by its purpose."""
+    """The remaining lifetime of each certificate that an operator must renew soon, by purpose."""
     rejected_files: dict[str, str] = {}
     """Why the server does not use a changed file, by the file's purpose."""
     key_fingerprint: str = ""

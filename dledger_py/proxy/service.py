@@ -112,7 +112,7 @@ async def open_service(
 
     **Raises** SettingsError if the cluster key cannot be read.
     """
-    key_file = await trio.to_thread.run_sync(KeyFile.of, access)
+    key_file = await trio.to_thread.run_sync(partial(KeyFile.of, access))
     async with trio.open_nursery() as nursery:
         pools = [Connections(nursery, key_file, tls, local_servers, environment) for _ in range(7)]
         registrations, shared_pools, overflow_pools = pools[0], pools[1:4], pools[4:]

@@ -112,8 +112,9 @@ def _provide(request: pytest.FixtureRequest, nodes: int) -> Iterator["RocketMQ |
         pytest.skip("broker settings cannot be applied to the external cluster given by --rocketmq")
     else:
         backend = open_external(address, config.getoption("rocketmq_grpc"))
-    with running(backend, config.getini("rocketmq_timeout")) as handle:
-        _redirect_environment(request.getfixturevalue("monkeypatch"), handle.address)
+    timeout_s = config.getini("rocketmq_timeout")
+    with running(backend, timeout_s) as handle, pytest.MonkeyPatch.context() as monkeypatch:
+        _redirect_environment(monkeypatch, handle.address)
         handles = request.node.stash.setdefault(_RUNNING, [])
         handles.append(handle)
         yield handle.awaitable if request.node.stash.get(_IS_ASYNC, False) else handle

@@ -29,7 +29,7 @@ def judged(*, everywhere=None, learner=None, at_name_server=None, last=None):
 
 
 HEALTHY = {
-    CLOSED: judged(learner={"expires_in_s": {"clients": 31 * DAY_S}}),
+    CLOSED: judged(),
     "open to every client that can connect; access control is off, and TLS is off": judged(
         everywhere=OPEN | {"admits_unproven_members": True, "has_plain_text_members": True}
     ),

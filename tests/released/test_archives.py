@@ -33,7 +33,7 @@ def test_a_wheel_contains_the_servers_under_one_top_level_package(
         files = {name for name in wheel.namelist() if ".dist-info/" not in name}
 
     found = (path.relative_to(ROOT) for folder in FOLDERS for path in (ROOT / folder).rglob("*.*"))
-    suffixes = (".py", ".pyi", ".html", ".css", ".js", ".svg", ".j2")
+    suffixes = (".py", ".pyi", ".html", ".css", ".js", ".svg", ".j2", ".service", ".timer")
     sources = [path for path in found if path.suffix in suffixes]
     expected = {path.as_posix().removeprefix("dledger_py/") for path in sources} | {"py.typed"}
     if compiler == "cc":

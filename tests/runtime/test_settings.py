@@ -340,7 +340,7 @@ def test_printed_settings_can_be_read_back(
 ) -> None:
     sheds = (Shed(colour="blue", gates={name: 3}), Shed())
     config = Config(name=name, members=members, ratio=ratio, limit=4, sheds=sheds)
-    printed = print_config(LoadedSettings(config=config, origins={}))
+    printed = print_config(LoadedSettings(config=config, origins={}, values={}))
 
     with tempfile.NamedTemporaryFile("w", suffix=".toml", encoding="utf-8", newline="") as file:
         file.write(printed)

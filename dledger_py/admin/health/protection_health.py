@@ -17,7 +17,6 @@ from dledger_py.admin.wording import listing
 from dledger_py.monitoring.health import Finding, Severity
 from dledger_py.monitoring.protection import ServerProtection
 from dledger_py.monitoring.succession import Profile
-from dledger_py.runtime.certificates import DAY_S, WARNING_DAYS
 from dledger_py.values.durations import rounded_duration
 
 FINDING_SUBJECT: Final = "protection"
@@ -180,7 +179,7 @@ def _tls_gaps(reports: Sequence[tuple[str, ServerProtection]]) -> Iterator[_Prob
 def _warnings(reports: Sequence[tuple[str, ServerProtection]]) -> Iterator[_Problem]:
     for name, report in reports:
         for purpose, left_s in report.expires_in_s.items():
-            if 0 < left_s < WARNING_DAYS * DAY_S:
+            if left_s > 0:
                 effect = f" expires in {rounded_duration(left_s)}; replace its file"
                 yield name, f"the certificate for {purpose}", effect
         if report.is_rotating_key:

@@ -31,7 +31,6 @@ from dledger_py.cli.terminal.output import hint, say
 from dledger_py.client.errors import AUTH_ERRORS
 from dledger_py.runtime.addresses import is_ip, join_address, look_up
 from dledger_py.runtime.settings import SettingsError
-from dledger_py.storage.hard_state import HARD_STATE_NAME
 
 if TYPE_CHECKING:
     from dledger_py.broker.settings.config import BrokerConfig
@@ -202,6 +201,8 @@ def _current_settings(system: System) -> "BrokerConfig | None":
 
 
 def _has_data(config: "BrokerConfig") -> bool:
+    from dledger_py.storage.hard_state import HARD_STATE_NAME
+
     return next(config.data_dir.rglob(HARD_STATE_NAME), None) is not None
 
 

@@ -1,10 +1,10 @@
 """Changes the operating system for `dledger machine setup`: its account, files and services."""
 
 import os
-import pwd
 import shlex
 import socket
 import subprocess
+import sys
 import sysconfig
 from collections.abc import Iterator
 from contextlib import suppress
@@ -70,6 +70,8 @@ class System:
 
     def check_suitable(self) -> None:
         """Exit unless this process can install services that will be able to start."""
+        if sys.platform != "linux":
+            fail("the servers run only on Linux")
         if os.geteuid() != 0:
             fail("this command installs system services, so run it as root")
         if not (self.paths.root / "run/systemd/system").is_dir():
@@ -86,6 +88,8 @@ class System:
 
     def create_account(self) -> None:
         """Create the servers' account if it is missing, and check that it can run the program."""
+        import pwd  # Windows lacks it, and runs the other commands.
+
         if ACCOUNT not in (entry.pw_name for entry in pwd.getpwall()):
             home = ("--home-dir", str(self.paths.state), "--no-create-home")
             self.run("useradd", "--system", "--user-group", *home, "--shell=/bin/false", ACCOUNT)
@@ -93,6 +97,8 @@ class System:
 
     def owner(self) -> tuple[int, int]:
         """Return the user id and the group id of the servers' account."""
+        import pwd
+
         account = pwd.getpwnam(ACCOUNT)
         return account.pw_uid, account.pw_gid
 
