@@ -16,6 +16,7 @@ from dledger_py.storage.formats import HEADER_BLOCK_BYTES
 from tests.cli.data_directories import flip, made
 
 GROUPS = ["broker-a", "broker-b", "broker-c"]
+NOBODY = 65534
 SETTINGS = """
 node = "{node}"
 cluster_id = "shop"
@@ -81,8 +82,10 @@ def test_daily_backups_keep_the_newest_copies_of_each_group(
     for name in old:
         (series / name).mkdir(parents=True)
 
-    assert 0 == dledger("machine", "backup", config, "--keep=2", str(series)).code
+    result = dledger("machine", "backup", config, "--keep=2", str(series))
 
+    assert (0, False) == (result.code, "every broker group" in result.out)
+    assert "a restore also needs broker-c" in result.err
     *dated, newest, mine = sorted(series.iterdir())
     assert [["broker-b"], ["broker-a"], ["broker-a"]] == [os.listdir(d) for d in (*dated, mine)]
     assert 0 == dledger("machine", "verify", config, str(newest), "--without=broker-c").code
@@ -98,6 +101,22 @@ def test_a_daily_backup_does_not_fill_the_brokers_disk(dledger, machine, tmp_pat
     assert (1, ["2020-01-01-000000Z"]) == (result.code, os.listdir(series))
     assert "mount another disk" in result.err
     assert 0 == last_backup_s(tmp_path / "first")
+
+
+@pytest.mark.skipif(os.geteuid() != 0, reason="only root can write as another user")
+def test_what_root_writes_goes_to_the_owner_of_the_directory(dledger, machine, tmp_path):
+    root, config = str(tmp_path / "backup"), machine("old", "n0", GROUPS)
+    dledger("machine", "backup", config, root)
+    for path in (tmp_path, tmp_path / "old", *(tmp_path / "old").rglob("*")):
+        os.chown(path, NOBODY, NOBODY)
+    (tmp_path / "old/notes").touch()
+
+    assert 0 == dledger("machine", "restore", machine("new", "n1"), root).code
+    rescue = ("log", "rescue", "--accept-data-loss", "--group=broker-a", str(tmp_path / "old"))
+    assert 0 == dledger(*rescue).code
+
+    paths = (tmp_path / "new", *tmp_path.glob("new/**/*"), *tmp_path.glob("old/**/*"))
+    assert [tmp_path / "old/notes"] == [path for path in paths if path.stat().st_uid != NOBODY]
 
 
 def test_a_restore_creates_each_group_where_the_settings_expect_it(dledger, machine, tmp_path):

@@ -7,7 +7,7 @@ import os
 from pathlib import Path
 
 import pytest
-from attrs import field, frozen
+from attrs import evolve, field, frozen
 
 from dledger_py.access.cluster_keys import ClusterKeys
 from dledger_py.admin.records import MemberState
@@ -116,6 +116,7 @@ def test_a_repeated_setup_keeps_edits_and_restarts_only_after_a_change(system):
         ("setup cluster.secret --set retention_hour=1", "retention_hours"),
         ("setup cluster.secret --host 192.0.2.4 --restore .", "add this machine afterwards"),
         ("setup elsewhere.secret", "with --host"),
+        ("setup elsewhere.secret --host 192.0.2.4", "add this machine and a third"),
         ("setup only.key", "only a key file"),
     ],
 )
@@ -127,6 +128,23 @@ def test_bad_input_changes_nothing(system, capsys, arguments, error):
     assert error in capsys.readouterr().err
     assert not system.paths.root.exists()
     assert not Path("other").exists()
+
+
+@pytest.mark.parametrize(
+    ("option", "error"),
+    [
+        ("--set=data_dir=/nowhere", "would start without its data"),
+        ("--node=n7", "already runs as n0"),
+    ],
+)
+def test_a_machine_with_data_keeps_its_directory_and_its_name(system, capsys, option, error):
+    machine("setup", "cluster.secret")
+    add_data(system)
+    before = system.paths.broker_settings.read_text()
+
+    assert machine("setup", "cluster.secret", option) == 1
+    assert error in capsys.readouterr().err
+    assert system.paths.broker_settings.read_text() == before
 
 
 def test_another_secret_file_does_not_replace_the_one_in_use(system, capsys):
@@ -167,6 +185,9 @@ MOVED = {"n5": "mq9", "n1": "mq2", "n2": "mq3"}
         ("mq2", cluster(FOUNDERS, with_data=()), ("n1", False, False)),
         ("mq3", cluster(FOUNDERS, with_data=("n0", "n1")), ("n2", False, False)),
         ("mq3", cluster(FOUNDERS, with_data=FOUNDERS), ("n2", True, True)),
+        ("mq3", [evolve(*cluster(FOUNDERS, with_data=()), runtime={})], ("n2", True, True)),
+        ("mq2", cluster({"n0": "mq1"}, with_data=()), ("n1", True, False)),
+        ("mq3", cluster({"n0": "mq1"}, with_data=()), ("n2", True, False)),
         ("mq4", [], ("n3", True, False)),
         ("mq9", cluster(FOUNDERS, with_data=FOUNDERS), ("n4", True, False)),
         ("mq9", cluster(MOVED, with_data=MOVED), ("n5", True, True)),

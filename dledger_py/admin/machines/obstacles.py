@@ -24,7 +24,7 @@ def obstacles_to_change(layout: Layout, change: Change) -> Iterator[str]:
     """Yield the reasons why a change cannot be planned."""
     machines = layout.by_node
     for name in layout.leaderless:
-        yield f"{name} has no leader; start a majority of its voters"
+        yield f"{name} has no leader; start a majority of its voters, or rescue it if they are lost"
     for name, group in layout.groups.items():
         if "raftReplaces" not in group.leader.runtime:
             yield f"{name} cannot move members before it runs release 0.10.0 or later"
@@ -36,7 +36,10 @@ def obstacles_to_change(layout: Layout, change: Change) -> Iterator[str]:
     for node, count in Counter(machine.node for machine in layout.machines).items():
         if count > 1:
             hosts = listing(machine.host for machine in layout.machines if machine.node == node)
-            yield f"the node name {node} is used on {hosts}, but each machine needs its own name"
+            yield (
+                f"the node name {node} is used on {hosts}, but each machine needs its own name; "
+                "`dledger machine setup --node` chooses one"
+            )
     for node in sorted(change.leaving & machines.keys()):
         processes = machines[node].processes.values()
         if any(p.site_state == "superseded" and not is_rejoining(p) for p in processes):

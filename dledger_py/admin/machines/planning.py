@@ -110,6 +110,9 @@ class _Planner:
                 m for m in moves if m.group == drop.group and (is_standby or m.node == drop.node)
             )
             steps.insert(next(map(steps.index, own), 0) if is_voter else 0, drop)
+            if (discard := Discard(drop.group, drop.node)) in steps:  # A member keeps its data.
+                steps.remove(discard)
+                steps.insert(steps.index(drop) + 1, discard)
         return Plan(
             steps=tuple(steps),
             obstacles=tuple(dict.fromkeys((*self._obstacles, *obstacles_to_moves(layout, moves)))),

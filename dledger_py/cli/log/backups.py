@@ -20,6 +20,7 @@ import click
 from attrs import asdict, evolve, frozen
 
 from dledger_py.cli.log.group_directories import directory_of_group, group_option
+from dledger_py.cli.log.ownership import keeping_owner
 from dledger_py.cli.options.declarations import JSON_WITHOUT_PROGRESS
 from dledger_py.cli.options.quantities import Duration
 from dledger_py.cli.terminal.exits import FAILED, UNREACHABLE, USAGE, fail
@@ -338,7 +339,11 @@ class Restore:
         from dledger_py.storage import RealFiles
 
         directory, original = self.directory, self.archive.identity
-        with reported_errors(self.source), progress_reporter(as_json=self.as_json) as progress:
+        with (
+            reported_errors(self.source),
+            keeping_owner(directory),
+            progress_reporter(as_json=self.as_json) as progress,
+        ):
             self.archive.copy_to(cluster or original.cluster, group or original.group, progress)
             result = self.finished or restore_member(
                 RealFiles(),

@@ -16,6 +16,7 @@ from dledger_py.cli.log.backups import (
     without_trailing_slash,
 )
 from dledger_py.cli.log.group_directories import directory_of_group, group_option
+from dledger_py.cli.log.ownership import keeping_owner
 from dledger_py.cli.options.declarations import JSON_WITHOUT_PROGRESS
 from dledger_py.cli.terminal.exits import fail
 from dledger_py.cli.terminal.output import print_json, print_table, program, say
@@ -126,7 +127,11 @@ def _rescue(extent: "LogExtent", *, as_json: bool) -> None:
 
     if not as_json:
         _warn(extent)
-    with reported_errors(extent.directory), progress_reporter(as_json=as_json) as progress:
+    with (
+        reported_errors(extent.directory),
+        keeping_owner(extent.directory),
+        progress_reporter(as_json=as_json) as progress,
+    ):
         result = rescue_member(RealFiles(), extent.directory, randbits, progress)
     if as_json:
         print_json({"reach": [_extent_document(extent)], "rescued": True, "term": result.end.term})

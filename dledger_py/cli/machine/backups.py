@@ -69,8 +69,10 @@ def backup(
             "nothing was backed up; use the broker's own settings, or leave out a removed group "
             "with --without NAME"
         )
+    elsewhere: list[str] = []
     if keep is not None:
-        names = [group.broker_name for group in _groups(machine, names) if _has_member(group)]
+        own = [group.broker_name for group in _groups(machine, names) if _has_member(group)]
+        names, elsewhere = own, [name for name in names if name not in own]
         if not names:
             hint("this machine has no member of any broker group, so there is nothing to back up")
             return
@@ -83,7 +85,8 @@ def backup(
     if present := [name for name in names if name not in wanted]:
         hint(f"{root} already has {', '.join(present)}, which this run leaves unchanged")
     attempts = [_add(root, group, as_json) for group in _groups(machine, wanted)]
-    _finish(root, names, [document for document in attempts if document], as_json=as_json)
+    documents = [document for document in attempts if document]
+    _finish(root, names, documents, elsewhere, as_json=as_json)
 
 
 def _has_member(group: "BrokerConfig") -> bool:
@@ -191,7 +194,8 @@ def restore_members(
     names = _group_names(machine, without)
     if missing := _missing(root, names):
         fail(
-            f"{root} has no backup of {', '.join(missing)}, so nothing was restored; "
+            f"{root} has no backup of {', '.join(missing)}, so nothing was restored; copy each "
+            "group's subdirectory there from the backup of a machine that had a member of it, or "
             "leave out a removed group with --without NAME"
         )
     for path in sorted(root.iterdir()):
@@ -261,12 +265,19 @@ def _missing(root: Path, names: Sequence[str]) -> list[str]:
 
 
 def _finish(
-    root: Path, names: Sequence[str], documents: Sequence[dict[str, Any]], *, as_json: bool
+    root: Path,
+    names: Sequence[str],
+    documents: Sequence[dict[str, Any]],
+    elsewhere: Sequence[str] = (),
+    *,
+    as_json: bool,
 ) -> None:
+    """Report the result. The groups in `elsewhere` are left to other machines' daily backups."""
     missing = _missing(root, names)
     damaged = [document["identity"]["group"] for document in documents if not document["sound"]]
     if as_json:
-        print_json({"sound": not (missing or damaged), "missing": missing, "groups": documents})
+        lacking = [*missing, *elsewhere]
+        print_json({"sound": not (lacking or damaged), "missing": lacking, "groups": documents})
     if missing:
         fail(
             f"{root} lacks {', '.join(missing)}; complete it by running `dledger machine backup` "
@@ -276,5 +287,10 @@ def _finish(
         )
     if damaged:
         fail(f"{root} has no sound backup of {', '.join(damaged)}", FAILED)
-    if not as_json:
+    if elsewhere:
+        hint(
+            f"{root} has only {', '.join(names)}; a restore also needs {', '.join(elsewhere)} from "
+            "the backup of another machine"
+        )
+    elif not as_json:
         say(f"{root} has every broker group: {', '.join(names)}", style="green")

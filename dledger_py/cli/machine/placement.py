@@ -47,19 +47,20 @@ def place(
     """
     founders = {f"n{number}": name for number, name in enumerate(machines[:FOUNDERS_MAX])}
     views = [Group(member) for member in members if "raftMembership" in member.runtime]
-    # Only a group that has been founded has recorded the data directories of its members.
-    founded = [view for view in views if view.directory_ids]
-    names = {name for view in founded for name in view.memberships}
+    names = {name for view in views for name in view.memberships}
+    # A group records a member's data directory once that member has taken part.
     at_host = {
         name
-        for view in founded
+        for view in views
         for name, address in view.addresses.items()
         if name in view.directory_ids and address.rpartition(":")[0].strip("[]") == host
     }
     founder = next((name for name, machine in founders.items() if machine == host), None)
-    has_had_data = any(founder in view.directory_ids for view in founded)
-    if node in names - at_host:
+    has_had_data = any(founder in view.directory_ids for view in views)
+    if node in names - at_host and (node != founder or has_had_data):
         raise ValueError(f"the cluster already has a node {node} on another machine")
+    if founder and members and not views:  # The cluster exists, but none of its members responds.
+        return Placement(node=founder, hosts={founder: host}, joins=True, is_rebuilt=True)
     if at_host and node in (None, *at_host):
         name = node or min(at_host)
         return Placement(node=name, hosts={name: host}, joins=True, is_rebuilt=True)
@@ -71,9 +72,9 @@ def place(
 
 def _unused_node(host: str, machines: Sequence[str], used: set[str]) -> str:
     """Return the name that the host's position gives it, or else one that no machine has had."""
-    if host in machines[FOUNDERS_MAX:] and (name := f"n{machines.index(host)}") not in used:
-        return name
-    highest = max((int(name[1:]) for name in used), default=0)
+    highest = max((int(name[1:]) for name in used), default=-1)
+    if host in machines and machines.index(host) > highest:
+        return f"n{machines.index(host)}"
     return f"n{max(len(machines), highest + 1)}"
 
 

@@ -69,6 +69,8 @@ def broker_file(
         if len(machines) == 1:  # Without this, a single member cannot accept others later.
             values["ledger.peers"] = {placement.node: join_address(placement.host, BROKER_PORT + 1)}
             values["ledger.listen"] = join_address(ALL_ADDRESSES, BROKER_PORT + 1)
+        elif paths.broker_settings.exists():  # The file may be from such a member.
+            values["ledger.peers"] = {}
     if open_metrics:
         values["metrics.listen"] = join_address(ALL_ADDRESSES, METRICS_PORT)
     own_changes = [change for change in changes if not _is_for_name_server_only(change)]

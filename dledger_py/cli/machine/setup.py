@@ -7,6 +7,7 @@ Invariants:
 See also: docs/decisions/secure-by-default.md.
 """
 
+import os
 import re
 import time
 from collections.abc import Sequence
@@ -114,6 +115,12 @@ def init(machines: tuple[str, ...], out: Path) -> None:
     type=click.Path(exists=True, file_okay=False, path_type=Path),
     help="Start with the data in this backup. Use the same backup on each machine.",
 )
+@click.option(
+    "--without",
+    multiple=True,
+    metavar="NAME",
+    help="With --restore, leave out a broker group that has been removed; repeatable.",
+)
 def setup(
     secret_file: Path,
     host: str | None,
@@ -121,6 +128,7 @@ def setup(
     changes: tuple[str, ...],
     open_metrics: bool,
     backup: Path | None,
+    without: tuple[str, ...],
 ) -> None:
     """Make this machine part of the cluster whose secret file is FILE. Run it as root.
 
@@ -136,8 +144,6 @@ def setup(
         keys = _read_secret_file(secret_file)
     current = _current_settings(system)
     is_placed = current is not None and _has_data(current) and backup is None
-    if is_placed and (host or node):
-        hint("this machine has data, so it keeps its host and node names")
     if backup and system.is_active("dledger-broker"):
         fail("the broker is running; stop it on every machine before you restore a backup")
 
@@ -163,20 +169,25 @@ def setup(
             founders = listing(keys.machines[:FOUNDERS_MAX])
             fail(f"restore the backup on {founders}, and add this machine afterwards")
     config, texts = files(placement)
+    if current is not None and _has_data(current):
+        _check_keeps_data(current, config, node if is_placed else None)
 
     system.create_account()
     for directory in (paths.state, paths.backups, config.data_dir):
         if paths.state not in directory.parents:  # The servers create what is inside it.
             system.create_private_directory(directory)
     if backup is not None:
-        _restore(system, backup, texts[paths.broker_settings], config.data_dir)
+        _restore(system, backup, without, texts[paths.broker_settings])
     system.write(paths.secret_file, keys.text, is_secret=True)
     changed = [system.write(*file) for file in (*texts.items(), *system.units())]
-    select_secret_file(paths.secret_file)
+    if Path.home().stat().st_uid == os.getuid():  # `sudo -E` keeps another user's home.
+        select_secret_file(paths.secret_file)
     _start(system, config, restart=any(changed))
     say(f"This machine runs as {config.node}, with the settings in {paths.broker_settings.parent}.")
+    if current is not None and current.namesrv != config.namesrv:
+        hint(f"the name servers are now those of {secret_file}: {listing(config.namesrv)}")
     if placement is not None:
-        say(_next_step(placement, is_first=members is None))
+        say(_next_step(placement, members))
 
 
 def _read_secret_file(path: Path) -> ClusterKeys:
@@ -206,12 +217,31 @@ def _has_data(config: "BrokerConfig") -> bool:
     return next(config.data_dir.rglob(HARD_STATE_NAME), None) is not None
 
 
+def _check_keeps_data(current: "BrokerConfig", new: "BrokerConfig", node: str | None) -> None:
+    """Exit unless the broker will find its data, under the node name that the data has."""
+    if not _has_data(new):
+        fail(
+            f"the broker would start without its data, so nothing was changed; stop it, move "
+            f"{current.data_dir} to {new.data_dir}, and repeat the command"
+        )
+    if node not in (None, current.node):
+        fail(
+            f"this machine already runs as {current.node}. If it has never had a member, run "
+            f"`systemctl stop dledger-broker`, delete {current.data_dir}, and repeat the command"
+        )
+
+
 def _own_host(machines: Sequence[str], given: str | None) -> str:
     """Return the name by which others reach this machine, or exit if that is not clear."""
     hosts = [given] if given else own_hosts(machines)
     if len(hosts) != 1:
         problem = f"{listing(hosts)} are all" if hosts else f"none of {listing(machines)} is"
         fail(f"{problem} this machine; give the name by which others reach it with --host", USAGE)
+    if hosts[0] not in machines and len(machines) < FOUNDERS_MAX:
+        fail(
+            f"the cluster would still depend on the name server of {listing(machines)}; add this "
+            "machine and a third to the secret file's line `machines` first"
+        )
     try:
         look_up(hosts[0])
     except OSError as error:
@@ -254,15 +284,14 @@ def _check_same_file(keys: ClusterKeys, given: Path, installed: Path) -> None:
         )
 
 
-def _restore(system: System, backup: Path, settings_text: str, data_dir: Path) -> None:
+def _restore(system: System, backup: Path, without: Sequence[str], settings_text: str) -> None:
     """Restore a backup. The machine keeps its old settings if that is refused."""
     settings = system.paths.state / "restore.toml"
     system.write(settings, settings_text, is_secret=True)
     try:
-        restore_members(backup, settings)
+        restore_members(backup, settings, without)
     finally:
         settings.unlink()
-    system.give_to_servers(data_dir)
 
 
 def _start(system: System, config: "BrokerConfig", *, restart: bool) -> None:
@@ -283,8 +312,13 @@ def _start(system: System, config: "BrokerConfig", *, restart: bool) -> None:
         time.sleep(START_POLL_S)
 
 
-def _next_step(placement: Placement, *, is_first: bool) -> str:
+def _next_step(placement: Placement, members: Sequence[MemberState] | None) -> str:
     address = join_address(placement.host, BROKER_PORT)
+    if placement.joins and members and not any(member.role == "leader" for member in members):
+        return (
+            "The cluster exists, but has no leader. Start its other machines. If most of them have "
+            "lost their data,\nrescue it as docs/guide/operations/backup.md describes."
+        )
     if placement.is_rebuilt:
         return (
             "The cluster has this node, but this machine has none of its data. Copy it with:\n"
@@ -297,7 +331,7 @@ def _next_step(placement: Placement, *, is_first: bool) -> str:
             f"  dledger machine replace OLD_NODE {address}"
         )
     others = [host for host in placement.hosts.values() if host != placement.host]
-    if is_first and others:
+    if members is None and others:
         return (
             f"No other machine runs yet. The cluster starts once you set up {' or '.join(others)}."
         )

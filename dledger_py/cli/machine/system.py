@@ -109,16 +109,13 @@ class System:
         directory.chmod(0o700)
         os.chown(directory, *self.owner())
 
-    def give_to_servers(self, directory: Path) -> None:
-        """Make the servers' account the owner of everything that root has put in a directory."""
-        self.run("chown", "--recursive", "{}:{}".format(*self.owner()), str(directory))
-
     def write(self, path: Path, text: str, *, is_secret: bool = False) -> bool:
         """Replace a file atomically, and return whether that has changed it.
 
         An existing file keeps its permissions, because an operator may have put a secret in it.
         """
-        if path.exists() and path.read_bytes() == text.encode():
+        is_same = path.exists() and path.read_bytes() == text.encode()
+        if is_same and not is_secret:  # A secret may have been copied here by root.
             return False
         _create_public_directory(path.parent)
         mode, owner = (0o600, self.owner()) if is_secret else (0o644, (os.getuid(), os.getgid()))
@@ -132,7 +129,7 @@ class System:
             file.flush()
             os.fsync(file.fileno())
         os.replace(file.name, path)
-        return True
+        return not is_same
 
     def units(self) -> Iterator[tuple[Path, str]]:
         """Yield the path and the text of each systemd unit."""

@@ -126,7 +126,7 @@ def test_no_running_voter_moves_while_another_is_down():
 def test_a_group_without_a_leader_blocks_every_change_but_not_a_cancellation():
     layout = evolve(Model.of(1, 4, arrivals={"g00": ("n3", "n0")}).layout(), leaderless=("g01",))
     assert plan(layout, Change()).obstacles == (
-        "g01 has no leader; start a majority of its voters",
+        "g01 has no leader; start a majority of its voters, or rescue it if they are lost",
     )
     assert [str(step) for step in plan_cancellation(layout).steps] == [
         "g00: remove n3, which has no complete copy",
@@ -173,6 +173,14 @@ def test_a_machine_that_lost_its_disk_is_filled_again_one_group_at_a_time():
         "g00: copy 1 GiB to n2",
         "g01: remove n2, which has no complete copy",
         "g01: copy 1 GiB to n2",
+    ]
+
+
+def test_a_member_with_another_copy_of_the_data_is_removed_before_that_is_deleted():
+    assert Model.of(1, wiped={("g00", "n2")}, leftovers={("g00", "n2")}).change() == [
+        "g00: remove n2, which has no complete copy",
+        "g00: delete the old data on n2",
+        "g00: copy 1 GiB to n2",
     ]
 
 
