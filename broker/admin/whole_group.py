@@ -23,6 +23,7 @@ from dledger_py.access.forwarding import FORWARDED_BY
 from dledger_py.broker.clients.client_calls import relayed_response
 from dledger_py.broker.context import BrokerContext
 from dledger_py.broker.errors import NoLeader, OutcomeUnknown
+from dledger_py.remoting.commands.access import UserInfo
 from dledger_py.remoting.commands.json_bodies import decode_body, encode_body
 from dledger_py.remoting.commands.pop import PollingInfoReply
 from dledger_py.remoting.commands.statistics import ConsumeStats, StatisticReply, Sum
@@ -76,7 +77,6 @@ LEADER_READ_CODES: Final = (
     RequestCode.GET_PARENT_TOPIC_INFO,
     RequestCode.GET_LITE_TOPIC_INFO,
     RequestCode.GET_LITE_CLIENT_INFO,
-    RequestCode.AUTH_GET_USER,
     RequestCode.AUTH_LIST_USER,
     RequestCode.AUTH_GET_ACL,
     RequestCode.AUTH_LIST_ACL,
@@ -95,6 +95,7 @@ def with_group_wide_routes(broker: BrokerContext, routes: Routes) -> Routes:
         RequestCode.VIEW_MESSAGE_BY_ID: _read_locally_or_at_leader,
         RequestCode.GET_CONSUME_STATS: partial(combine_responses, _combine_progress),
         RequestCode.VIEW_BROKER_STATS_DATA: partial(combine_responses, _combine_counts),
+        RequestCode.AUTH_GET_USER: partial(combine_responses, _combine_secret_uses),
         RequestCode.POLLING_INFO: _count_all_waiting_pops,
     }
     adapted_routes = {
@@ -231,6 +232,15 @@ def _combine_progress(bodies: Sequence[bytes]) -> bytes:
         table[queue] = evolve(progress, pull_offset=max([progress.consumer_offset, *pull_offsets]))
     consume_tps = sum(report.consume_tps for report in reports)
     return encode_body(evolve(reports[0], offset_table=table, consume_tps=consume_tps))
+
+
+def _combine_secret_uses(bodies: Sequence[bytes]) -> bytes:
+    """Return the leader's record of a user, with the clients that use its old secret anywhere."""
+    records = [decode_body(UserInfo, body or b"{}") for body in bodies]
+    sources = {source for record in records for source in record.old_secret_sources or ()}
+    if not (sources and records[0].has_two_secrets):
+        return bodies[0]
+    return encode_body(evolve(records[0], old_secret_sources=tuple(sorted(sources))))
 
 
 def _combine_counts(bodies: Sequence[bytes]) -> bytes:

@@ -70,7 +70,7 @@ def test_init_prints_the_secret_once_and_replaces_it_only_on_request(access, dle
     assert url.secret == tomllib.loads(Path("old").read_text())["secret_key"]
     assert "--replace" in access("init", 1).err
     assert access("init --replace --save old", 1).out == ""
-    assert dledger("health", "--credentials-file", "old").code == 0
+    assert dledger("health", "--serving", "--credentials-file", "old").code == 0
     access("update-user admin --disable --normal")
     access("init --replace --save new")
     assert dledger("admin", "clusterList", "--credentials-file", "new").code == 0

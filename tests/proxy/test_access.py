@@ -108,6 +108,7 @@ async def test_brokers_authorise_with_the_clients_user_and_address(site, monkeyp
             await connection.call(GetUserTable(), timeout_s=PATIENCE_S)
 
 
+@pytest.mark.not_awkward("groups", "follower", reason="it asks one member which secret is in use")
 async def test_both_secrets_work_during_a_rotation_and_the_old_one_is_seen_in_use(site):
     await site.ask(UpdateUser(username="shop"), UserInfo(added_password="new"))
     await site.service.users.refresh()
