@@ -212,6 +212,7 @@ class Broker:
         self.archive_garbage = GarbageCollector(context)
         self._install_callbacks()
         self.supervisor = self._tree(standalone=peer_acceptor is None)
+        context.tree = self.supervisor.tree
 
     def _install_callbacks(self) -> None:
         context = self.context

@@ -21,7 +21,7 @@ from dledger_py.access.cluster_keys import SERVER_USER, ClusterKeys
 from dledger_py.access.forwarding import BORN_HOST, CLIENT_USER
 from dledger_py.access.guard import Guard
 from dledger_py.access.key_file import KeyFile
-from dledger_py.actors import FailStop
+from dledger_py.actors import FailStop, TreeNode
 from dledger_py.broker.archive.archive import MemberArchive
 from dledger_py.broker.clients.client_table import ClientTable
 from dledger_py.broker.clients.new_subscriptions import NewSubscriptions
@@ -102,6 +102,9 @@ class BrokerContext:
 
     It is created by `serve` and replaced when the listener restarts.
     """
+
+    tree: Callable[[], TreeNode]
+    """Returns the state of this member's supervision tree."""
 
     blocked_keys = BlockedKeysReport()
     """What the leader's last lag survey found."""

@@ -2,11 +2,23 @@
 
 - `actors` provides mailboxes and addresses.
 - `tasks` provides supervised work that has no mailbox.
+- `signals` lets tasks subscribe to changes.
 - `supervision` provides the trees that start, restart and stop actors and tasks.
+- `chores` provides the branches whose tasks (`chore_tasks`) restart alone, after a pause.
 """
 
 from dledger_py.actors.actors import Actor, ActorDown, Inbox, Ref
-from dledger_py.actors.incarnation import Child, FailStop, Restart, TreeNode, fail_stop_in
+from dledger_py.actors.chore_tasks import ChoreTask, FunctionTask
+from dledger_py.actors.chores import Chore, chore_branch
+from dledger_py.actors.incarnation import (
+    Child,
+    FailStop,
+    Restart,
+    TreeNode,
+    fail_stop_in,
+    first_cause,
+)
+from dledger_py.actors.signals import Signal
 from dledger_py.actors.supervision import (
     ChildSet,
     DynamicSupervisor,
@@ -22,17 +34,23 @@ __all__ = [
     "ActorDown",
     "Child",
     "ChildSet",
+    "Chore",
+    "ChoreTask",
     "DynamicSupervisor",
     "FailStop",
+    "FunctionTask",
     "Inbox",
     "Ref",
     "Restart",
     "RestartsExhausted",
     "SharedNursery",
+    "Signal",
     "Strategy",
     "SupervisedTask",
     "Supervisor",
     "SupervisorStatistics",
     "TreeNode",
+    "chore_branch",
     "fail_stop_in",
+    "first_cause",
 ]

@@ -64,6 +64,13 @@ def fail_stop_in(error: BaseException) -> FailStop | None:
     return None
 
 
+def first_cause(error: BaseException) -> BaseException:
+    """Return the first exception in `error` that is not an exception group."""
+    while isinstance(error, BaseExceptionGroup):
+        error = error.exceptions[0]
+    return error
+
+
 class Restart(enum.Enum):
     """The policy for restarting a child that exited without being asked to."""
 
@@ -106,6 +113,7 @@ class State(enum.Enum):
     STOPPING = "stopping"
     RETURNED = "returned"
     CRASHED = "crashed"
+    BACKING_OFF = "backing off"
     STOPPED = "stopped"
 
 
@@ -126,8 +134,11 @@ class TreeNode:
     mailbox_length_max: int
     messages_taken: int
     last_error: str | None
+    """The cause of the latest crash, even if the child has been restarted since."""
     statistics: object | None
     children: tuple[TreeNode, ...]
+    is_failing: bool = False
+    """Whether this is a chore that keeps crashing."""
 
 
 @runtime_checkable
@@ -151,6 +162,7 @@ class Slot:
     state: State = field(default=State.WAITING, init=False)
     incarnations: int = field(default=0, init=False)
     error: BaseException | None = field(default=None, init=False)
+    last_error: str | None = field(default=None, init=False)
     stop_requested: bool = field(default=False, init=False)
     actor: Actor[Any] | None = field(default=None, init=False)
     _scope: trio.CancelScope = field(factory=trio.CancelScope, init=False)
@@ -216,7 +228,7 @@ class Slot:
             mailbox_length=len(mailbox),
             mailbox_length_max=mailbox.length_max,
             messages_taken=mailbox.received_total,
-            last_error=repr(self.error) if self.error is not None else None,
+            last_error=self.last_error,
             statistics=statistics() if statistics is not None else None,
             children=actor.tree().children if isinstance(actor, Parent) else (),
         )
@@ -245,6 +257,7 @@ class Slot:
         self.error = error
         if error is not None:
             self.state = State.CRASHED
+            self.last_error = repr(first_cause(error))
             self._log_crash(error)
         else:
             self.state = State.STOPPED if self.stop_requested else State.RETURNED

@@ -8,8 +8,7 @@ Invariants:
 - After more than `max_restarts` restarts in `period_s` seconds, the supervisor stops its children
   and raises `RestartsExhausted` to its own supervisor. The limits of nested supervisors multiply,
   so deep trees need small limits.
-- Restarts have no backoff. Code that opens connections implements its own backoff, and a delay here
-  would hide faults.
+- Restarts are immediate. Work that may pause after a crash is a chore (see `chores`).
 - A child that raises `FailStop` is never restarted, even if the error is inside an exception group.
   Its siblings are cancelled immediately, because draining them would hit the same failure. Each
   supervisor then unwraps and re-raises the error, up to the top of the tree.
@@ -70,10 +69,10 @@ class RestartsExhausted(Exception):
     """
 
     def __init__(self, supervisor: str, child: str, *, max_restarts: int, period_s: float) -> None:
-        super().__init__(
-            f"supervisor {supervisor!r} gave up on child {child!r}: "
-            f"more than {max_restarts} restarts in {period_s:g} s"
-        )
+        reason = "it cannot be restarted alone"
+        if max_restarts:
+            reason = f"more than {max_restarts} restarts in {period_s:g} s"
+        super().__init__(f"supervisor {supervisor!r} gave up on child {child!r}: {reason}")
 
 
 @frozen(kw_only=True)
@@ -86,8 +85,8 @@ class SupervisorStatistics:
 
 
 @define(eq=False, repr=False)
-class _BaseSupervisor(ABC):
-    """The nursery, restart limit and shutdown logic that both kinds of supervisor share."""
+class BaseSupervisor(ABC):
+    """The nursery, restart limit and shutdown logic that all kinds of supervisor share."""
 
     name: str
     max_restarts: int = field(default=RESTARTS_MAX, kw_only=True)
@@ -195,7 +194,7 @@ class _BaseSupervisor(ABC):
 
 
 @define(eq=False, repr=False)
-class Supervisor(_BaseSupervisor):
+class Supervisor(BaseSupervisor):
     """Supervises a fixed list of children, given in dependency order."""
 
     _children: Sequence[Child[Any]]
@@ -307,7 +306,7 @@ class ChildSet:
 
 
 @define(eq=False, repr=False)
-class DynamicSupervisor(_BaseSupervisor):
+class DynamicSupervisor(BaseSupervisor):
     """Follows a set of children that changes at runtime, and restarts each independently."""
 
     _children: ChildSet

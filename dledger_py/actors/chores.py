@@ -1,0 +1,129 @@
+"""Chores, which are tasks that a server can do without for a while, and their supervisor.
+
+Invariants:
+- A chore's crash affects no other task, unless it raises `FailStop`.
+- A chore that has crashed is replaced by a new object, which starts after a pause. The pause
+  doubles with each crash, and the supervisor never gives up.
+- A chore is *failing* from its third crash in a series until the series ends, which it does after
+  `RECOVERY_S` without a crash.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+from math import inf
+from typing import Any, Final, Generic, Never, TypeVar
+
+import structlog
+import trio
+from attrs import define, evolve, field
+
+from dledger_py.actors.actors import Inbox
+from dledger_py.actors.chore_tasks import ChoreTask
+from dledger_py.actors.incarnation import Child, Slot, State, TreeNode
+from dledger_py.actors.supervision import BaseSupervisor
+
+log = structlog.get_logger()
+
+FIRST_PAUSE_S: Final = 0.1
+LONGEST_PAUSE_S: Final = 30.0
+"""A chore that always crashes logs two tracebacks a minute."""
+
+FAILING_CRASHES: Final = 3
+RECOVERY_S: Final = 300.0
+"""This is longer than the interval at which any chore repeats its work, and long enough for
+monitoring to notice a chore whose crashes have stopped because its member no longer leads.
+"""
+
+TaskT = TypeVar("TaskT", bound=ChoreTask, covariant=True)
+
+
+class Chore(Generic[TaskT]):
+    """The place of one chore in a tree. Code that calls the task holds this, and uses `current`."""
+
+    def __init__(self, name: str, make: Callable[[], TaskT], *, is_duty: bool = False) -> None:
+        """Create the first task. `is_duty` means that clients depend on a leader doing the work."""
+        self.name = name
+        self.is_duty = is_duty
+        self._make = make
+        self._crashes = 0
+        self._recovered_at = -inf
+        self.current = self._new_task()
+        """The task that is running, or that will run next."""
+
+    @property
+    def is_failing(self) -> bool:
+        return self._crashes >= FAILING_CRASHES and trio.current_time() < self._recovered_at
+
+    def replace_crashed(self) -> float:
+        """Replace the task with a new one, and return the pause before that may start."""
+        now = trio.current_time()
+        self._crashes = self._crashes + 1 if now < self._recovered_at else 1
+        self._recovered_at = now + RECOVERY_S
+        self.current = self._new_task()
+        doublings = min(self._crashes - 1, 16)  # This only keeps the number small.
+        return min(FIRST_PAUSE_S * (1 << doublings), LONGEST_PAUSE_S)
+
+    def _new_task(self) -> TaskT:
+        task = self._make()
+        task.subscribe()
+        return task
+
+
+@define(eq=False, repr=False)
+class ChoreSupervisor(BaseSupervisor):
+    """Runs chores, and restarts each of them alone. It can run only once."""
+
+    _chores: Sequence[Chore[Any]]
+    _on_crash: Callable[[], None] = lambda: None
+    """Called after a crash, when `Chore.is_failing` is up to date."""
+    _crashed: dict[str, trio.Event] = field(factory=dict, init=False)
+
+    def __attrs_post_init__(self) -> None:
+        for chore in self._chores:
+            self._slots[chore.name] = Slot(_child_for(chore), self.name, self._on_end)
+            self._crashed[chore.name] = trio.Event()
+
+    async def _supervise(self, inbox: Inbox[Never]) -> None:
+        async with trio.open_nursery() as nursery:
+            for chore in self._chores:
+                await self._slots[chore.name].start(self._nursery)
+                nursery.start_soon(self._restart_after_crashes, chore)
+            inbox.ready()
+            await trio.sleep_forever()
+
+    def _on_end(self, slot: Slot) -> None:
+        if not (self._is_fatal(slot) or self._stopping):
+            self._crashed[slot.child.name].set()
+
+    async def _restart_after_crashes(self, chore: Chore[Any]) -> None:
+        slot = self._slots[chore.name]
+        while True:
+            await self._crashed[chore.name].wait()
+            self._crashed[chore.name] = trio.Event()
+            pause_s = chore.replace_crashed()
+            slot.state = State.BACKING_OFF
+            self._restarts += 1
+            log.info("actor.backing_off", supervisor=self.name, actor=chore.name, pause_s=pause_s)
+            self._on_crash()
+            await trio.sleep(pause_s)
+            slot.spawn(self._nursery)
+
+    def tree(self) -> TreeNode:
+        node = super().tree()
+        children = (
+            evolve(child, is_failing=chore.is_failing)
+            for child, chore in zip(node.children, self._chores, strict=True)
+        )
+        return evolve(node, children=tuple(children))
+
+
+def chore_branch(
+    name: str, children: Sequence[Chore[Any]], on_crash: Callable[[], None] = lambda: None
+) -> Child[Never]:
+    """Return a branch of a tree that consists of chores. Its parent must not restart it."""
+    return Child(name, lambda: ChoreSupervisor(name, children, on_crash))
+
+
+def _child_for(chore: Chore[Any]) -> Child[Never]:
+    return Child(chore.name, lambda: chore.current)
