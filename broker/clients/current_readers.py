@@ -1,7 +1,7 @@
 """Returns the readers that `state.readers` defines, and those that are about to be recorded.
 
 A heartbeat's subscription is missing from the replicated state while it waits for a leader or for
-the other broker groups, and below feature level 7. It must hold messages in the meantime.
+the other broker groups. It must hold messages in the meantime.
 """
 
 from dledger_py.broker.context import BrokerContext

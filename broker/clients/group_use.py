@@ -16,7 +16,7 @@ from dledger_py.broker.proposing.proposer import batched
 from dledger_py.broker.state import names
 from dledger_py.broker.state.commands.idle_groups import RecordGroupUse
 from dledger_py.broker.state.commands.unread_topics import RecordBroadcasts
-from dledger_py.broker.state.feature_level import IDLE_GROUPS, UNREAD_TOPICS
+from dledger_py.broker.state.feature_level import UNREAD_TOPICS
 from dledger_py.remoting.commands.heartbeats import MessageModel
 
 NAMES_PER_ENTRY_MAX: Final = 1000  # With maximum-length names, a full entry is below 1 MB.
@@ -42,8 +42,6 @@ def record_broadcasts(broker: BrokerContext, topics: Iterable[str]) -> None:
 async def record_all_use(broker: BrokerContext) -> None:
     """Compare the log with the client table, and record the changes. **Raises** `LedgerError`."""
     state = broker.state
-    if not state.feature_level.has(IDLE_GROUPS):
-        return
     recorded = state.idle_groups.since_ms.keys()
     groups = list(broker.client_table.consumer_groups())
     record_broadcasts(broker, (topic for group in groups for topic in _broadcast_topics(group)))

@@ -97,7 +97,7 @@ class NewSubscriptions:
     def forget_deleted(self, group: str, monotonic_ms: int) -> None:
         """Forget the subscriptions that precede a group's deletion, which has just been applied.
 
-        The time of the deletion is unknown below feature level 8, and is lost if the group returns.
+        The time of the deletion is lost if the group returns.
         """
         deleted_ms = self._state.change_times.get(GROUP, group)
         for pair in self.unrecorded.keys_with(0, group):

@@ -22,7 +22,7 @@ from dledger_py.broker.clients.subscriptions import Consumer, TopicTag
 from dledger_py.broker.proposing.proposer import Proposer
 from dledger_py.broker.state.codec import encode_command
 from dledger_py.broker.state.commands.tags import RecordTags
-from dledger_py.broker.state.feature_level import FILTERS_IN_FORCE, GROUP_TAGS
+from dledger_py.broker.state.feature_level import FILTERS_IN_FORCE
 from dledger_py.broker.state.group_tags import REMOVED, SUBSCRIBED, TagRow
 from dledger_py.broker.state.tables import Tables
 from dledger_py.limits import ReachedLimits
@@ -138,7 +138,7 @@ class TagsInForce:
         return {(topic, entry) for topic, entry in entries if is_tag(entry)}
 
     def _propose(self, rows: Iterator[TagRow]) -> None:
-        if not self._leads() or not self._state.feature_level.has(GROUP_TAGS):
+        if not self._leads():
             return
         fitting = list(filter(self._fits, rows))
 

@@ -23,7 +23,6 @@ from dledger_py.broker.request_checks import (
     check_not_unsubscribed,
     known_queue,
 )
-from dledger_py.broker.state.feature_level import MODE_CHANGES
 from dledger_py.broker.state.names import group_name_error
 from dledger_py.broker.state.positions import history_end
 from dledger_py.broker.store.consume_queues import Boundary
@@ -163,13 +162,9 @@ class OffsetHandler:
 
     def _receives_pop_retries(self, request: QueryConsumerOffset) -> bool:
         """Check whether a query is from a push consumer, for which `stranded_retries` works."""
-        state = self.broker.state
         group = self.broker.client_table.consumer_group(request.consumer_group)
-        return (
-            request.set_zero_if_not_found is not False
-            and state.feature_level.has(MODE_CHANGES)
-            and request.topic in pushed_topics(state, group)
-        )
+        is_pushed = request.topic in pushed_topics(self.broker.state, group)
+        return is_pushed and request.set_zero_if_not_found is not False
 
     def _starts_at_end(self, name: str) -> bool:
         """Check whether a group's consumers have announced that they skip the history.

@@ -82,7 +82,7 @@ class RetryEncoder:
         code, content = tags_code(tag) if tag else 0, None
         if delay_queue is not None:
             property_map |= {props.REAL_TOPIC: queue[0], props.REAL_QUEUE_ID: str(queue[1])}
-            content = delayed_record_content(property_map, record.body, self.state.feature_level)
+            content = delayed_record_content(property_map, record.body)
         if delay_queue is not None and content is not None:
             queue, code = (delay_queue.topic, delay_queue.queue_id), delay_queue.due_ms
             properties, record = content.properties, evolve(record, body=content.body)

@@ -38,7 +38,6 @@ from dledger_py.broker.state import names
 from dledger_py.broker.state.commands import Command
 from dledger_py.broker.state.commands.offsets import CommitOffsets, EndResets
 from dledger_py.broker.state.commands.topics_and_groups import EnsureTopics
-from dledger_py.broker.state.feature_level import MODE_CHANGES, SEPARATE_RETRIES
 from dledger_py.broker.state.pops import GroupQueue
 from dledger_py.broker.state.positions import was_unsubscribed
 from dledger_py.broker.state.put_messages import Message
@@ -90,7 +89,7 @@ class StrandedRetries(SupervisedTask):
 
     def _stranded_queues(self) -> Iterator[GroupQueue]:
         broker = self.broker
-        if not broker.leadership.leads or not broker.state.feature_level.has(SEPARATE_RETRIES):
+        if not broker.leadership.leads:
             return
         for group in broker.client_table.consumer_groups():
             for topic in self._unread_topics(group):
@@ -172,7 +171,6 @@ class StrandedRetries(SupervisedTask):
             self.broker.leadership.leads
             and group in state.groups
             and self._offset(group_queue) == offset
-            and (popped is None or state.feature_level.has(MODE_CHANGES))
             and not (popped and popped.order.has_lease(self.broker.now_ms()))
             and state.resets.get(*group_queue) is None
             and not was_unsubscribed(state, group, topic)
@@ -216,7 +214,7 @@ class StrandedRetries(SupervisedTask):
         if config is None or names.is_retry_topic(original):
             target = dead_letter_topic(group)
         else:
-            target = pop_retry_topic(group, original, state.feature_level)
+            target = pop_retry_topic(group, original)
             if add_read_queue := read_queue_for(broker, config):
                 commands.append(add_read_queue)
         if target.name not in state.topics:

@@ -4,8 +4,6 @@ The record needs additional properties for the message's destination, but the ex
 may already be at the size limit. In that case, the message is *packed*: its properties are moved to
 the start of the body, and the record's properties contain only the destination.
 
-Invariant: Records are not packed until every member can unpack them.
-
 See also: `record_copies` defines which properties are dropped first.
 """
 
@@ -15,7 +13,6 @@ from typing import Final, NamedTuple
 from attrs import evolve
 
 from dledger_py.broker.record_copies import fit_properties
-from dledger_py.broker.state.feature_level import PACKED_PROPERTIES, FeatureLevel
 from dledger_py.remoting.wire import properties as props
 from dledger_py.remoting.wire.message import Record
 
@@ -40,20 +37,15 @@ class Content(NamedTuple):
     body: bytes
 
 
-def delayed_record_content(
-    properties: Mapping[str, str], body: bytes, level: FeatureLevel
-) -> Content | None:
+def delayed_record_content(properties: Mapping[str, str], body: bytes) -> Content | None:
     """Return the properties and the body to store for a delayed message.
 
-    `properties` must include the destination. Return None if the message needs to be packed but the
-    feature level does not allow that yet.
+    `properties` must include the destination. Return None if they are too large even to be packed.
     """
     properties = {key: value for key, value in properties.items() if key != PACKED_SIZE_PROPERTY}
     encoded_properties = fit_properties(properties, required=_REQUIRED_PROPERTIES)
     if encoded_properties is not None:
         return Content(encoded_properties, body)
-    if not level.has(PACKED_PROPERTIES):
-        return None
     packed_properties = fit_properties(properties)
     if packed_properties is None:
         return None

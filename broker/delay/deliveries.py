@@ -25,8 +25,7 @@ Invariants:
   to read or move. It also waits while a recall could decline an earlier move without declining its
   own. It never waits for the other lanes (see `lanes`).
 
-See also: `state.moves` explains why no message is moved twice. `retention` calls
-`first_needed_position` to keep delayed messages in the log.
+See also: `state.moves` explains why no message is moved twice.
 """
 
 from collections.abc import Iterable, Iterator
@@ -45,7 +44,6 @@ from dledger_py.broker.leadership.scheduler import SLEEP_MAX_S, Scheduler
 from dledger_py.broker.record_copies import copy_record
 from dledger_py.broker.state.archive import ChunkId
 from dledger_py.broker.state.commands.delays import encode_move
-from dledger_py.broker.state.feature_level import ARCHIVE, LOST_CHUNKS
 from dledger_py.broker.state.machine import ReplicatedState
 from dledger_py.broker.state.moves import Move
 from dledger_py.broker.state.recalls import MINUTE_MS
@@ -165,18 +163,6 @@ class Deliveries(Scheduler[Queue]):
         if (topic, queue_id) not in self.due or self._unreadable.retry_ms((topic, queue_id)):
             self.schedule((topic, queue_id))
 
-    def first_needed_position(self) -> int | None:
-        """Return the position of the oldest delayed message in the log, or None."""
-        broker = self.broker
-        positions = []
-        for topic in DELAY_TOPICS:
-            for queue_id in broker.state.queues.queue_ids(topic):
-                in_log = broker.queues.log_bounds(topic, queue_id)
-                waiting = broker.state.moves.waiting(topic, queue_id, in_log)
-                if waiting and (unit := broker.queues.range(topic, queue_id, waiting[0][0], 1)):
-                    positions.append(unit.location()[0])
-        return min(positions, default=None)
-
     def may_start(self) -> bool:
         return (
             super().may_start()
@@ -266,8 +252,6 @@ class Deliveries(Scheduler[Queue]):
                     self._unreadable.add(queue, stretch.chunk_id, self.broker.now_ms())
                 else:
                     return stretch, units.before(stretch.next_offset)
-            if not self.broker.state.feature_level.has(LOST_CHUNKS):
-                break
         return None
 
     def _stretches(self, queue: Queue, offset: int) -> Iterator[_Stretch]:
@@ -382,8 +366,6 @@ class Deliveries(Scheduler[Queue]):
                 self.delivered += copy_count - rescheduled_count
                 self.rescheduled += rescheduled_count
                 self.dropped += due_range.count - copy_count
-                if not broker.state.feature_level.has(ARCHIVE):  # Trimming may have deleted some.
-                    self.dropped += due_range.next_offset - due_range.first_offset - due_range.count
             self._finish(due_range.queue)
 
         def failed(_error: Exception) -> None:

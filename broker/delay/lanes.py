@@ -12,7 +12,6 @@ from collections.abc import Iterator
 from attrs import define, field
 
 from dledger_py.broker.leadership.scheduler import DueList
-from dledger_py.broker.state.feature_level import TIMER_LANES
 from dledger_py.broker.state.machine import ReplicatedState
 from dledger_py.broker.state.names import TIMER_TOPIC
 from dledger_py.broker.state.timer_wheel import (
@@ -28,8 +27,7 @@ Queue = tuple[str, int]
 def timer_lane(state: ReplicatedState, topic: str) -> int:
     """Return the lane for a new timer whose destination is this topic."""
     wheel = state.topics.get(TIMER_TOPIC)
-    has_queues = wheel is not None and wheel.queues >= QUEUES_WITH_LANES
-    has_lanes = has_queues and state.feature_level.has(TIMER_LANES)
+    has_lanes = wheel is not None and wheel.queues >= QUEUES_WITH_LANES
     return lane_of_topic(topic) if has_lanes else COMMON_LANE
 
 

@@ -295,7 +295,7 @@ class HeartbeatHandler:
         notify_consumers(self.broker, self.broker.client_table.expire(self.broker.monotonic_ms()))
         self.pop_owners.expire_orphaned()
         self.relayed.check_links()
-        self._record_subscriptions()  # A proposal may have failed, or the feature level has risen.
+        self._record_subscriptions()  # A proposal may have failed.
 
     def _record_subscriptions(self) -> None:
         if self.broker.leadership.leads:

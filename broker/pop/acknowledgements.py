@@ -18,13 +18,7 @@ from typing import Any, Final, TypeVar
 from attrs import define, evolve
 
 from dledger_py.broker.context import BrokerContext
-from dledger_py.broker.errors import (
-    HandleOutdated,
-    IllegalMessage,
-    InvalidParameter,
-    NothingFound,
-    NotSupported,
-)
+from dledger_py.broker.errors import HandleOutdated, IllegalMessage, InvalidParameter, NothingFound
 from dledger_py.broker.pop.invisible_time import check_invisible_time
 from dledger_py.broker.pop.owners import PopOwners, consumer_on
 from dledger_py.broker.pop.redelivered_copies import Delivery
@@ -34,12 +28,6 @@ from dledger_py.broker.request_checks import check_group_name, known_topic
 from dledger_py.broker.state import names
 from dledger_py.broker.state.commands.pops import HandleChange
 from dledger_py.broker.state.failures import exceeds_group_limit, is_retried, policy_delay_ms
-from dledger_py.broker.state.feature_level import (
-    EXACT_ATTEMPTS,
-    FAILURE_REPORTS,
-    LAST_ERRORS,
-    POP_FAILURES,
-)
 from dledger_py.broker.state.groups import GroupConfig
 from dledger_py.broker.state.handles import PopHandle, PopId
 from dledger_py.broker.state.replies import Reason
@@ -192,8 +180,6 @@ class AckHandler:
         broker = self.broker
         if not broker.leadership.leads:
             return broker.leadership.relay(context)
-        if not broker.state.feature_level.has(FAILURE_REPORTS):
-            raise NotSupported(f"failure reports below feature level {FAILURE_REPORTS}")
         request, handle = self._resolve(request)
         group = broker.state.groups.get_or_default(request.consumer_group)
         attempts_max, ordered = request.attempts_max, handle.revive_qid == IN_ORDER
@@ -288,7 +274,7 @@ class AckHandler:
         # A failed message could move to the dead letters before its consumer has sent it back.
         outcome = Outcome.RENEW if is_exhausted else self._replicated_outcome(request, connection)
         reason = b""
-        if request.reason and self.broker.state.feature_level.has(LAST_ERRORS):
+        if request.reason:
             reason = clean_reason(request.reason, LAST_ERROR_BYTES_MAX).encode()
         self.broker.pop_batch.change(outcome, change, on_changed, deferred.refuse, reason)
 
@@ -299,18 +285,11 @@ class AckHandler:
         return HandleOutdated(request.topic, request.queue_id, request.offset)
 
     def _replicated_outcome(self, request: ChangeInvisibleTime, connection: Connection) -> Outcome:
-        """Return the outcome to propose.
-
-        A renewal only changes the time, so it stands in for an outcome that is unknown or that the
-        feature level cannot store.
-        """
-        outcome, level = request.outcome, self.broker.state.feature_level
-        if outcome is Outcome.UNSTATED and self._is_java_push_consumer(request, connection):
-            outcome = Outcome.FAIL  # That consumer changes the time only after a failure.
-        if outcome is Outcome.FAIL and level.has(POP_FAILURES):
-            return outcome
-        if outcome is Outcome.RELEASE and level.has(EXACT_ATTEMPTS):
-            return outcome
+        """Return the outcome to propose. An unknown one is a renewal, which only sets the time."""
+        if request.outcome is not Outcome.UNSTATED:
+            return request.outcome
+        if self._is_java_push_consumer(request, connection):
+            return Outcome.FAIL  # That consumer changes the time only after a failure.
         return Outcome.RENEW
 
     def _is_java_push_consumer(self, request: ChangeInvisibleTime, connection: Connection) -> bool:

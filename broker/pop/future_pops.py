@@ -12,7 +12,6 @@ from attrs import define
 
 from dledger_py.broker.leadership.scheduler import Scheduler
 from dledger_py.broker.state.commands.pops import ExpirePops
-from dledger_py.broker.state.feature_level import LIFECYCLES
 from dledger_py.broker.state.handles import PopHandle, PopId
 from dledger_py.broker.state.pops import PopQueue
 
@@ -26,8 +25,6 @@ class FuturePops(Scheduler[PopHandle]):
 
     def all_keys(self) -> Iterable[PopHandle]:
         state, now_ms = self.broker.state, self.broker.now_ms()
-        if not state.feature_level.has(LIFECYCLES):
-            return
         for group_queue, queue in state.pops.queues():
             ordered_ids = dict.fromkeys(
                 PopId(message.first_offset or 0, message.pop_ms) for message in queue.order.popped()

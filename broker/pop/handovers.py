@@ -16,7 +16,6 @@ from dledger_py.broker.pop.selected import (
     skip_to,
     spans_of,
 )
-from dledger_py.broker.state.feature_level import MODE_CHANGES
 from dledger_py.broker.state.lease_requests import DeferringLeaseRequest, offsets_to_runs
 from dledger_py.broker.state.mode_changes import waiting_sequences
 from dledger_py.broker.state.pops import PopQueue
@@ -25,11 +24,7 @@ from dledger_py.broker.state.pops import PopQueue
 def needs_handover(broker: BrokerContext, query: QueueQuery, queue: PopQueue) -> bool:
     """Check whether an ordered message blocks this pop, although the pop need not wait for it."""
     is_other_kind = not query.ordered or (query.keyed and not queue.order.allows_keyed_pops)
-    return (
-        is_other_kind
-        and broker.state.feature_level.has(MODE_CHANGES)
-        and bool(waiting_sequences(queue.order, broker.now_ms()))
-    )
+    return is_other_kind and bool(waiting_sequences(queue.order, broker.now_ms()))
 
 
 def needs_early_move(broker: BrokerContext, query: QueueQuery, queue: PopQueue) -> bool:

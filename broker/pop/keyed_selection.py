@@ -39,7 +39,6 @@ from dledger_py.broker.pop.selected import (
     leading_offsets,
     spans_of,
 )
-from dledger_py.broker.state.feature_level import POP_FAILURES
 from dledger_py.broker.state.lease_requests import DeferringLeaseRequest, offsets_to_runs
 from dledger_py.broker.state.ordered_pops import (
     OrderedMessage,
@@ -232,10 +231,8 @@ class KeyedSelection:
         group = self.query.group_queue[0]
         return admission_room(self.broker.state.pops, group, self.order) - pending
 
-    def _share(self, room: int) -> float:
+    def _share(self, room: int) -> int:
         """Return how many admitted messages one key may have."""
-        if not self.broker.state.feature_level.has(POP_FAILURES):
-            return math.inf
         return KEY_SHARE if room > KEYED_MESSAGES_MAX // 2 else 1
 
     def _refill_offset(self) -> int | None:

@@ -45,23 +45,14 @@ from dledger_py.broker.state.commands.pops import (
     ExpirePops,
     HandleChange,
     InterruptCohort,
-    InterruptPops,
     ReleaseMessages,
     RenewPops,
-)
-from dledger_py.broker.state.feature_level import (
-    COHORTS,
-    EXACT_ATTEMPTS,
-    LIFECYCLES,
-    POP_FAILURES,
-    FeatureLevel,
 )
 from dledger_py.broker.state.handles import PopHandle
 from dledger_py.remoting.commands.connection_reports import ReportedConsumer
 from dledger_py.remoting.commands.pop import (
     ALONE_DEATHS,
     HOLD_INTERVAL_FRACTION,
-    SUSPECT_DEATHS,
     ChangeInvisibleTime,
     PopMessage,
 )
@@ -234,7 +225,7 @@ class PopOwners(Scheduler[Owner]):
             self._prune(owned_pops)
             invisible_ms = owned_pops.invisible_ms
             owned_pops.silent_at_ms = now_ms + int(invisible_ms * SILENCE_FRACTION)
-            for rows in self._rows(owned_pops.pops, POP_FAILURES):
+            for rows in self._rows(owned_pops.pops):
                 command = RenewPops(stamped_ms=now_ms, invisible_ms=invisible_ms, pops=rows)
                 self.broker.proposer.propose(command)
         self.finish(owner)
@@ -256,17 +247,14 @@ class PopOwners(Scheduler[Owner]):
             if suspect is not None and self.is_leased(suspect):
                 self.release_undelivered([suspect])
             owned_pops = self._owned_pops.pop(owner).pops
-            for rows in self._rows(filter(self.is_leased, owned_pops), POP_FAILURES):
-                self.broker.proposer.propose(self._interruption(rows))
+            for rows in self._rows(filter(self.is_leased, owned_pops)):
+                command = InterruptCohort(
+                    stamped_ms=self.broker.now_ms(), pops=rows, alone_deaths=ALONE_DEATHS
+                )
+                self.broker.proposer.propose(command)
             pops = [pop for pop, is_renewed in owned_pops.items() if not is_renewed]
             if client := consumer_on(self.broker.client_table, connection, owner[1]):
                 self._orphaned_pops.append(_OrphanedPops(due_ms, client.client_id, owner[1], pops))
-
-    def _interruption(self, pops: tuple[PopHandle, ...]) -> InterruptPops | InterruptCohort:
-        level, now_ms = self.broker.state.feature_level, self.broker.now_ms()
-        if not level.has(COHORTS):
-            return InterruptPops(stamped_ms=now_ms, pops=pops)
-        return InterruptCohort(stamped_ms=now_ms, pops=pops, alone_deaths=alone_deaths(level))
 
     def forget(self, connection: Connection) -> None:
         """Stop tracking a connection whose consumers may still be running."""
@@ -283,14 +271,13 @@ class PopOwners(Scheduler[Owner]):
 
     def expire(self, pops: Iterable[PopHandle]) -> None:
         """Expire the leases of these pops. A message that has been returned keeps its delay."""
-        for rows in self._rows(filter(self.is_leased, pops), LIFECYCLES):
+        for rows in self._rows(filter(self.is_leased, pops)):
             self.broker.proposer.propose(ExpirePops(stamped_ms=self.broker.now_ms(), pops=rows))
 
     def release_undelivered(self, pops: Iterable[PopHandle]) -> None:
         """Release popped messages that never reached a consumer, without counting an attempt."""
         broker = self.broker
-        if not broker.leadership.leads or not broker.state.feature_level.has(EXACT_ATTEMPTS):
-            self.expire(pops)
+        if not broker.leadership.leads:
             return
         changes = tuple(
             HandleChange(*pop, offset, 0)
@@ -300,9 +287,9 @@ class PopOwners(Scheduler[Owner]):
         )
         broker.proposer.propose(ReleaseMessages(stamped_ms=broker.now_ms(), changes=changes))
 
-    def _rows(self, pops: Iterable[PopHandle], level: int) -> Iterator[tuple[PopHandle, ...]]:
-        """Yield the rows for each log entry, if this member can propose commands of this level."""
-        if self.broker.leadership.leads and self.broker.state.feature_level.has(level):
+    def _rows(self, pops: Iterable[PopHandle]) -> Iterator[tuple[PopHandle, ...]]:
+        """Yield the rows for each log entry, if this member is the leader."""
+        if self.broker.leadership.leads:
             yield from batched(list(pops), POPS_PER_ENTRY_MAX)
 
     def _prune(self, owned_pops: _OwnedPops) -> None:
@@ -321,11 +308,6 @@ class PopOwners(Scheduler[Owner]):
 def is_tracked(connection: Connection) -> bool:
     """Check whether the end of a connection is that of a consumer."""
     return CLOSE_CALLBACK_KEY in connection.attributes
-
-
-def alone_deaths(level: FeatureLevel) -> int:
-    """Return after how many deaths a suspect is delivered alone, so that further deaths count."""
-    return ALONE_DEATHS if level.has(COHORTS) else SUSPECT_DEATHS
 
 
 def consumer_on(

@@ -36,7 +36,6 @@ from dledger_py.broker.pop.selected import QueueQuery
 from dledger_py.broker.pop.selection import PopSelection
 from dledger_py.broker.produce.message_types import PRIORITY, topic_type
 from dledger_py.broker.state import names
-from dledger_py.broker.state.feature_level import KEYED_POPS
 from dledger_py.broker.state.names import DERIVED_TOPIC_LENGTH_MAX
 from dledger_py.broker.state.pops import GroupQueue
 from dledger_py.broker.state.positions import needs_subscription
@@ -292,12 +291,9 @@ class PopQueues:
 
     def _is_keyed(self, request: PopMessage | Notification) -> bool:
         """Check whether an ordered request needs order only within each message group."""
-        state = self.broker.state
-        if not state.feature_level.has(KEYED_POPS):
-            return False
         if isinstance(request, PopMessage) and request.by_message_group is not None:
             return request.by_message_group
-        return state.groups.options(request.consumer_group).by_message_group
+        return self.broker.state.groups.options(request.consumer_group).by_message_group
 
     def _draws_priority(self, group: str, topic: str) -> bool:
         """Decide whether this pop searches by priority. The other pops prevent starvation."""

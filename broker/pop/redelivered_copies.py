@@ -17,16 +17,13 @@ from attrs import define, evolve, field, frozen
 from dledger_py.broker.consume.retry_filters import own_retries_filter
 from dledger_py.broker.consume.retry_messages import RetryEncoder, failed_properties
 from dledger_py.broker.original_topics import with_retried_topic
-from dledger_py.broker.pop.owners import alone_deaths
 from dledger_py.broker.pop.retry_queues import FIRST_PRIORITY, ORDINARY, SUSPECTS, retry_queue_count
 from dledger_py.broker.produce.message_types import PRIORITY, topic_type
 from dledger_py.broker.state import names
 from dledger_py.broker.state.failures import is_retried, recorded_attempts_max
-from dledger_py.broker.state.feature_level import POP_FAILURES
 from dledger_py.broker.state.pops import GroupQueue
 from dledger_py.broker.state.put_messages import Message
-from dledger_py.broker.state.topics import pop_retry_topic
-from dledger_py.remoting.commands.pop import SUSPECT_DEATHS, parse_count
+from dledger_py.remoting.commands.pop import ALONE_DEATHS, SUSPECT_DEATHS, parse_count
 from dledger_py.remoting.consumed_topics import failed_pops
 from dledger_py.remoting.wire import properties as props
 from dledger_py.remoting.wire.message import Record
@@ -70,12 +67,11 @@ class RedeliveredCopies:
     """Whether the retry topic may have queues for suspects and priorities."""
 
     def __attrs_post_init__(self) -> None:
-        (group, topic, _queue_id), level = self.group_queue, self.encoder.state.feature_level
+        group, topic, _queue_id = self.group_queue
         self.original_topic = self._retry_topic = names.popped_topic(group, topic)
-        self._has_queues = False
-        if not names.is_retry_topic(self.original_topic):  # A group can pop one directly.
-            self._retry_topic = pop_retry_topic(group, self.original_topic, level).name
-            self._has_queues = level.has(POP_FAILURES)
+        self._has_queues = not names.is_retry_topic(self.original_topic)
+        if self._has_queues:  # Otherwise, the group has popped a retry topic directly.
+            self._retry_topic = names.pop_retry_topic_name(group, self.original_topic)
 
     def copy_all(self, ended: Sequence[tuple[Record, Delivery]]) -> list[Message]:
         """Return the retries and dead letters that replace the messages."""
@@ -99,7 +95,7 @@ class RedeliveredCopies:
             deaths = 0
         counts = delivery.was_attempted
         if delivery.was_interrupted and self._has_queues:
-            counts, deaths = deaths >= alone_deaths(state.feature_level), deaths + 1
+            counts, deaths = deaths >= ALONE_DEATHS, deaths + 1
         attempts = failed_pops(record) + delivery.earlier_attempts + counts
         record = evolve(record, reconsume_times=attempts - 1)  # The copy increments the count.
         settings, attempts_max = state.groups.get_or_default(group), delivery.attempts_max

@@ -16,7 +16,6 @@ Invariants:
   entry, and the task proposes the remaining messages again.
 
 See also: `state.pops` explains why a message is never both acknowledged and redelivered.
-`retention` calls `first_needed_position` to avoid trimming messages that are in flight.
 
 Source: PopReviveService.java.
 """
@@ -47,7 +46,6 @@ from dledger_py.broker.state.commands.pops import (
     encode_replacement,
 )
 from dledger_py.broker.state.commands.topics_and_groups import EnsureTopics, PutTopic
-from dledger_py.broker.state.feature_level import LOST_CHUNKS
 from dledger_py.broker.state.handles import PopHandle, PopId, StoredError
 from dledger_py.broker.state.lease_requests import offsets_to_runs
 from dledger_py.broker.state.pop_checkpoints import Checkpoint
@@ -144,21 +142,6 @@ class Redelivery(Scheduler[GroupQueue]):
         self._unreadable.clear()
         self._moving_early.clear()
         super().role_changed()
-
-    def first_needed_position(self) -> int | None:
-        """Return the first position in the log that messages in flight need, or None."""
-        broker = self.broker
-        now_ms = broker.now_ms()
-        positions = []
-        for (_group, topic, queue_id), queue in broker.state.pops.queues():
-            offset = queue.first_needed_offset(now_ms)
-            index = index_of(broker, topic)
-            if offset is None:
-                continue
-            offset = max(offset, broker.state.queues.min_offset(topic, queue_id))
-            if offset < queue.next_offset and (unit := index.range(topic, queue_id, offset, 1)):
-                positions.append(unit.location()[0])
-        return min(positions, default=None)
 
     def begin(self, group_queue: GroupQueue, now_ms: int) -> None:
         """Read the due messages of a queue, and then propose moving them."""
@@ -266,9 +249,7 @@ class Redelivery(Scheduler[GroupQueue]):
         for offset in offsets:
             found = state.archive.find(topic, queue_id, offset) if offset < first_in_log else None
             parts[frozenset([found[1].id] if found else ())].append(offset)
-        if state.feature_level.has(LOST_CHUNKS):
-            return list(parts.items())
-        return [(frozenset[ChunkId]().union(*parts), offsets)]
+        return list(parts.items())
 
     def _read(self, batch: _DueBatch, *, nowait: bool) -> list[tuple[Record, Delivery]]:
         """Read the records and the errors of the due messages.

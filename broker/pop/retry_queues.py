@@ -8,7 +8,7 @@ from dledger_py.broker.state.topics import TopicConfig, Topics
 from dledger_py.remoting.commands.attribute_names import PRIORITY_LOWEST
 
 ORDINARY: Final = 0
-"""The queue of all other retries, and the only queue below feature level 7."""
+"""The queue of all other retries."""
 
 SUSPECTS: Final = 1
 """The queue of the messages that may have killed their consumers (see `suspects`)."""

@@ -28,7 +28,6 @@ from dledger_py.broker.pop.selected import (
 )
 from dledger_py.broker.pop.selection import OFFSET_SPREAD_MAX, PopSelection
 from dledger_py.broker.state import pops
-from dledger_py.broker.state.feature_level import GROUP_TAGS
 from dledger_py.broker.state.lease_requests import Aside, SortingLeaseRequest, offsets_to_runs
 from dledger_py.broker.state.tables import Tables
 from dledger_py.broker.store.message_reader import matching_indexes
@@ -125,11 +124,7 @@ def was_tried(record: Record) -> bool:
 
 def _is_possible(state: Tables, queue: pops.PopQueue) -> bool:
     """Check whether the broker can keep other consumers' messages from an unordered pop."""
-    return (
-        state.feature_level.has(GROUP_TAGS)
-        and not queue.order.is_active
-        and state.pops.count < pops.CHECKPOINTS_MAX // 2
-    )
+    return not queue.order.is_active and state.pops.count < pops.CHECKPOINTS_MAX // 2
 
 
 @define(eq=False)

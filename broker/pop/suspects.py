@@ -22,10 +22,11 @@ from typing import Final
 
 from attrs import define, field
 
-from dledger_py.broker.pop.owners import PopOwners, alone_deaths, is_tracked
+from dledger_py.broker.pop.owners import PopOwners, is_tracked
 from dledger_py.broker.pop.selected import SelectedMessages
 from dledger_py.broker.state.handles import PopHandle
 from dledger_py.remoting.commands.pop import (
+    ALONE_DEATHS,
     COHORT_SIZES,
     SUSPECT_ALONE_MS_MAX,
     SUSPECT_DEATHS,
@@ -86,11 +87,11 @@ class SuspectGate:
         if not size and now_ms >= self._turn_until_ms:
             return inf
         cohorts_with_room = sum(size < size_max for size_max in COHORT_SIZES)
-        return min(SUSPECT_DEATHS + cohorts_with_room, self._alone_deaths) - 1
+        return min(SUSPECT_DEATHS + cohorts_with_room, ALONE_DEATHS) - 1
 
     def must_be_alone(self, part: SelectedMessages) -> bool:
         """Check whether the consumer's death would count as an attempt for this suspect."""
-        return part.is_suspect and part.deaths >= self._alone_deaths
+        return part.is_suspect and part.deaths >= ALONE_DEATHS
 
     def isolate(self, request: PopMessage) -> bool:
         """Return whether a pop may lease a suspect that must be alone. If not, start to drain."""
@@ -109,10 +110,6 @@ class SuspectGate:
         """Add a suspect to the cohort, once its lease request has been applied."""
         if is_tracked(self._connection):
             self._cohort.append(pop)
-
-    @property
-    def _alone_deaths(self) -> int:
-        return alone_deaths(self._owners.broker.state.feature_level)
 
 
 def gate_of(owners: PopOwners, connection: Connection) -> SuspectGate:

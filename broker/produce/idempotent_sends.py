@@ -17,7 +17,6 @@ from dledger_py.broker.errors import IllegalMessage, TooManyIdempotencyKeys
 from dledger_py.broker.produce.duplicate_lookup import IncomingSend, Original
 from dledger_py.broker.produce.resent_dead_letters import is_resent
 from dledger_py.broker.state import names
-from dledger_py.broker.state.feature_level import IDEMPOTENCY
 from dledger_py.broker.state.idempotency_keys import GENERATION_MS, hash_key
 from dledger_py.broker.state.put_messages import encode_put_messages, with_idempotent_version
 from dledger_py.broker.state.replies import MessageReply, Reason
@@ -45,9 +44,8 @@ class IdempotentSends:
     def key_of(self, request: SendMessage) -> str:
         """Return the key of a request.
 
-        **Raises** `IllegalMessage` if the request is invalid, or `UpgradeIncomplete`.
+        **Raises** `IllegalMessage` if the request is invalid.
         """
-        self.broker.require_level(IDEMPOTENCY, "an idempotency key")
         properties = props.decode(request.properties)
         if request.batch or props.TRANSACTION_PREPARED in properties:
             raise IllegalMessage("a batch or a transaction cannot have an idempotency key")

@@ -49,11 +49,9 @@ from dledger_py.broker.produce.routing import (
 from dledger_py.broker.produce.topic_checks import SendTarget
 from dledger_py.broker.record_copies import fit_properties
 from dledger_py.broker.state import names
-from dledger_py.broker.state.feature_level import LITE_BATCHES
 from dledger_py.broker.state.put_messages import Message
 from dledger_py.broker.state.topics import TopicConfig
 from dledger_py.client.produce.unique_ids import UniqueIds
-from dledger_py.remoting.commands.lite import NO_LITE_BATCHES
 from dledger_py.remoting.commands.recall_handles import RecallHandle
 from dledger_py.remoting.commands.send import SendMessage
 from dledger_py.remoting.wire import message as records
@@ -248,7 +246,7 @@ class MessageEncoder:
         if checks_types(config, topic):
             check_type(topic, properties)
         if topic.attributes and is_compacted(topic):
-            check_key(topic, properties, self.broker.state.feature_level)
+            check_key(topic, properties)
         is_retry = is_retry or (reconsume_times > 0 and parse_delay_level(properties) > 0)
         is_half = self._is_half(topic, sys_flag, properties, is_retry=is_retry)
         delay = None
@@ -308,7 +306,7 @@ class MessageEncoder:
         if delay is not None:
             if not names.is_retry_topic(topic.name):
                 return None  # The delay is new, so the sender can shorten the message.
-            content = delayed_record_content(properties, body, self.broker.state.feature_level)
+            content = delayed_record_content(properties, body)
             if content is not None:
                 return content, delay
         # Dropping the delay is better than losing the retry.
@@ -351,8 +349,6 @@ class MessageEncoder:
         check_batchable(batch_properties, lite_topic)
         unique_id = props.find(request.properties, props.UNIQ_KEY) or self.new_unique_id()
         is_lite = lite_topic is not None
-        if is_lite and not broker.state.feature_level.has(LITE_BATCHES):
-            raise IllegalMessage(NO_LITE_BATCHES)
         if not is_lite and (fast_messages := self._fast_batch(request, target, body, born_host)):
             return EncodedMessages(unique_id, fast_messages)
         queue = (topic.name, target.queue_id)
@@ -381,7 +377,7 @@ class MessageEncoder:
             if checks_types(config, topic):
                 check_type(topic, properties)
             if is_compacted(topic):
-                check_key(topic, properties, self.broker.state.feature_level)
+                check_key(topic, properties)
             record = self._record(
                 request,
                 topic,

@@ -15,7 +15,6 @@ from dledger_py.broker.errors import IllegalMessage
 from dledger_py.broker.produce.half_records import is_marked_as_half
 from dledger_py.broker.settings.config import BrokerConfig
 from dledger_py.broker.state import names
-from dledger_py.broker.state.feature_level import ARCHIVE, FeatureLevel
 from dledger_py.broker.state.topics import TopicConfig
 from dledger_py.remoting.commands.attribute_names import CLEANUP_POLICY
 from dledger_py.remoting.commands.retention_rules import COMPACTION
@@ -100,14 +99,14 @@ def is_compacted(topic: TopicConfig) -> bool:
     return (CLEANUP_POLICY, COMPACTION) in topic.attributes
 
 
-def check_key(topic: TopicConfig, properties: Mapping[str, str], level: FeatureLevel) -> None:
+def check_key(topic: TopicConfig, properties: Mapping[str, str]) -> None:
     """Check that a message for a compacted topic has a key, as `SendMessageProcessor.java` does.
 
     **Raises** `IllegalMessage` if it has none. Dead letters are exempt, because their sender cannot
     add one.
     """
     has_key = bool(properties.get(props.KEYS, "").strip())
-    if not has_key and level.has(ARCHIVE) and not names.is_dead_letter_topic(topic.name):
+    if not has_key and not names.is_dead_letter_topic(topic.name):
         raise IllegalMessage(f"Required message key is missing: topic '{topic.name}' is compacted")
 
 

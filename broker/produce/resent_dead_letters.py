@@ -69,7 +69,7 @@ def pop_retry_topic_for(
             f"letters but not the original topic {topic!r:.130}; send the message to a topic "
             "that the group consumes"
         )
-    default_config = pop_retry_topic(group.name, topic, state.feature_level)
+    default_config = pop_retry_topic(group.name, topic)
     return state.topics.get(default_config.name) or default_config
 
 

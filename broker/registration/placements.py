@@ -7,7 +7,6 @@ from attrs import evolve
 
 from dledger_py.broker.settings.config import BrokerConfig
 from dledger_py.broker.state import names
-from dledger_py.broker.state.feature_level import PEERS
 from dledger_py.broker.state.tables import Tables
 from dledger_py.broker.state.topics import PERM_READ, PERM_WRITE, TopicConfig
 from dledger_py.broker.wire_records import topic_on_wire
@@ -22,8 +21,6 @@ def is_shared(config: BrokerConfig, topic: str) -> bool:
 
 def with_placements(body: RegisterBody, state: Tables, config: BrokerConfig) -> RegisterBody:
     """Add the peers and the topics' placements. Make the topics of a closed group read-only."""
-    if not state.feature_level.has(PEERS):
-        return body
     table, placements = body.topic_config_serialize_wrapper, {}
     topics = [state.topics.by_name[name] for name in table.topic_config_table]
     if state.peers.topics or state.closure.is_closed:

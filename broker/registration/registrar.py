@@ -47,7 +47,6 @@ from dledger_py.broker.registration.name_server_addresses import (
 from dledger_py.broker.registration.placements import placement_bytes, with_placements
 from dledger_py.broker.registration.topic_updates import TopicUpdates
 from dledger_py.broker.settings.config import BrokerConfig
-from dledger_py.broker.state.feature_level import PEERS
 from dledger_py.broker.state.tables import Tables
 from dledger_py.client.errors import ClientError, ResponseError, Unreachable
 from dledger_py.client.transport.connection import Connection, OnRequest
@@ -523,7 +522,7 @@ class Registrar:
             body_crc32=registration_crc(body),
             ledger_cluster=self.config.cluster_id,
             ledger_stable_address=self.config.stable_address or None,
-            ledger_closed=state.closure.is_closed if state.feature_level.has(PEERS) else None,
+            ledger_closed=state.closure.is_closed,
             ledger_folders=self.broker.ledger.members.fingerprint(),
             ledger_members=self._member_addresses(),
             ledger_has_messages=self.reservation.has_messages,

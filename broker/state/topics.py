@@ -13,7 +13,6 @@ from attrs import define, field, frozen
 from dledger_py.broker.state import names
 from dledger_py.broker.state.attributes import Attributes
 from dledger_py.broker.state.config_tables import ConfigTable
-from dledger_py.broker.state.feature_level import SEPARATE_RETRIES, FeatureLevel
 from dledger_py.broker.state.timer_wheel import LEVELS_MS, WHEEL_QUEUES
 
 PERM_READ: Final = 4
@@ -155,10 +154,9 @@ def retry_topic(group: str, queues: int = 1) -> TopicConfig:
     return _topic(names.retry_topic_name(group), max(1, queues), PERM_READ | PERM_WRITE)
 
 
-def pop_retry_topic(group: str, topic: str, level: FeatureLevel) -> TopicConfig:
+def pop_retry_topic(group: str, topic: str) -> TopicConfig:
     """Return the settings of the topic that receives new pop retries for a group and a topic."""
-    name, legacy_name = names.pop_retry_topic_names(group, topic)
-    return _topic(name if level.has(SEPARATE_RETRIES) else legacy_name, 1, PERM_READ | PERM_WRITE)
+    return _topic(names.pop_retry_topic_name(group, topic), 1, PERM_READ | PERM_WRITE)
 
 
 def dead_letter_topic(group: str) -> TopicConfig:

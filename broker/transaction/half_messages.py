@@ -28,11 +28,9 @@ from dledger_py.broker.errors import TooManyHalfMessages
 from dledger_py.broker.produce.put_batch import BYTES_MAX, MESSAGES_MAX, Completed, Failed
 from dledger_py.broker.proposing.proposer import Proposer
 from dledger_py.broker.state import transactions
-from dledger_py.broker.state.codec import encode_command
 from dledger_py.broker.state.commands.transaction_batches import encode_end_transactions
-from dledger_py.broker.state.commands.transactions import EndTransaction, Verdict
-from dledger_py.broker.state.feature_level import VERDICT_BATCHES, FeatureLevel
-from dledger_py.broker.state.put_messages import Message, encode_put_messages
+from dledger_py.broker.state.commands.transactions import Verdict
+from dledger_py.broker.state.put_messages import Message
 from dledger_py.broker.state.replies import Declined, Ended, MessageReply, Reply
 from dledger_py.broker.state.tables import Tables
 from dledger_py.broker.state.transactions import Transactions
@@ -108,7 +106,6 @@ class HalfMessages:
     """Tracks half messages that are being stored or ended. Each member has a single instance."""
 
     pending: Transactions
-    feature_level: FeatureLevel
     proposer: Proposer
     rates: Rates
     now_ms: Callable[[], int]
@@ -213,29 +210,14 @@ class HalfMessages:
     def propose(self) -> None:
         """Propose the batched verdicts, if there are any."""
         batch, self._batch, self._batch_bytes, self.waiting = self._batch, [], 0, 0
-        if not self.feature_level.has(VERDICT_BATCHES):
-            for ending in batch:
-                self._propose_alone(ending)
-        elif batch:
-            payload = encode_end_transactions(
-                self.now_ms(),
-                [ending.position for ending in batch],
-                [ending.verdict for ending in batch],
-                [ending.message for ending in batch if ending.message is not None],
-            )
-            self._submit(payload, batch)
-
-    def _propose_alone(self, ending: _Ending) -> None:
-        now_ms, message = self.now_ms(), ending.message
-        command = EndTransaction(
-            stamped_ms=now_ms,
-            half_position=ending.position,
-            verdict=ending.verdict,
-            put=b"" if message is None else encode_put_messages(now_ms, [message]),
+        if not batch:
+            return
+        payload = encode_end_transactions(
+            self.now_ms(),
+            [ending.position for ending in batch],
+            [ending.verdict for ending in batch],
+            [ending.message for ending in batch if ending.message is not None],
         )
-        self._submit(encode_command(command), [ending])
-
-    def _submit(self, payload: bytes, batch: list[_Ending]) -> None:
         self.proposer.submit(payload, partial(self._applied, batch), partial(self._complete, batch))
 
     def _applied(self, batch: list[_Ending], reply: Reply) -> None:

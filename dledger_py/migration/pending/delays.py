@@ -21,7 +21,6 @@ from attrs import evolve
 from dledger_py.broker.delay.delayed_records import delayed_record_content
 from dledger_py.broker.record_copies import copy_record
 from dledger_py.broker.state import names
-from dledger_py.broker.state.feature_level import HIGHEST, FeatureLevel
 from dledger_py.broker.state.put_messages import Message
 from dledger_py.broker.state.timer_wheel import (
     LEVELS_MS,
@@ -175,7 +174,7 @@ class Delays:
             properties.pop(key, None)
         if deliver_ms is not None:
             properties[props.TIMER_OUT_MS] = str(deliver_ms)
-        content = delayed_record_content(properties, record.body, FeatureLevel(HIGHEST))
+        content = delayed_record_content(properties, record.body)
         assert content is not None  # The producer's properties fit, because Apache stored them.
         copy = copy_record(
             evolve(record, body=content.body),
