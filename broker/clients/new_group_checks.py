@@ -1,7 +1,7 @@
 """Asks a topic's other broker groups whether a consumer group is new, before it skips history.
 
 The other groups report their subscriptions by themselves (see `broker.peers`). However, a report
-may be in flight, and Apache's brokers and earlier releases send none.
+may be in flight, and Apache's brokers send none.
 
 Invariant: A consumer group may skip history only if each other host of the topic has responded, or
 has no leader and has reported the topic's subscribers earlier.
@@ -147,7 +147,7 @@ class NewGroupChecks(SupervisedTask):
                 await copy_subscriptions(broker, topic, self._times_in(reply), clock_offset_ms)
 
     def _times_in(self, reply: GroupList) -> Mapping[str, int]:
-        """Return when each group subscribed. Apache's brokers and older releases list no times."""
+        """Return when each group subscribed. Apache's brokers list no times."""
         if reply.subscribed_ms is not None:
             return reply.subscribed_ms
         connected = self.broker.client_table.consumer_groups()

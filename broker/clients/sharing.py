@@ -5,9 +5,7 @@ must list the same consumers and know their subscriptions, and the leader must b
 every producer. Each member therefore long-polls the other members and copies their clients into its
 own client table. The leader also learns how far the others have served pulls.
 
-This data is not part of the replicated state, because it is rebuilt from heartbeats within 30 s. A
-member that runs an earlier release shares nothing, so name servers do not advertise the stable
-address while such a member is registered.
+This data is not part of the replicated state, because it is rebuilt from heartbeats within 30 s.
 
 See also: `shared_table` decides between conflicting reports, `remote_connections` sends requests to
 other members' clients, and docs/decisions/stable-address.md explains the design.

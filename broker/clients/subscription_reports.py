@@ -11,7 +11,6 @@ See also: `new_subscriptions` remembers the subscriptions.
 """
 
 from collections.abc import Sequence
-from contextlib import suppress
 from typing import Any, Final
 
 import structlog
@@ -28,17 +27,15 @@ from dledger_py.broker.context import BrokerContext
 from dledger_py.broker.errors import NoLeader
 from dledger_py.broker.proposing.proposer import batched
 from dledger_py.broker.state.subscribers import SubscriberRow
-from dledger_py.client.errors import ClientError, ResponseError
+from dledger_py.client.errors import ClientError
 from dledger_py.client.transport.connection import Connection
 from dledger_py.remoting.commands.json_bodies import MalformedBody, decode_body, encode_body
-from dledger_py.remoting.commands.offsets import QueryConsumerOffset
 from dledger_py.remoting.commands.shared_clients import (
     ReportedSubscription,
     ReportSubscriptions,
     SubscriptionReport,
 )
 from dledger_py.remoting.router import RequestContext, Response, handles
-from dledger_py.remoting.wire.codes import ResponseCode
 from dledger_py.remoting.wire.signatures import ACCESS_KEY
 
 log = structlog.get_logger()
@@ -84,37 +81,11 @@ class SubscriptionReporter(SupervisedTask):
         origins = {pair: unrecorded[pair] for pair in pairs if pair in unrecorded}
         subscriptions = tuple(_describe(self.broker, *item) for item in origins.items())
         body = encode_body(SubscriptionReport(subscriptions=subscriptions))
-        try:
-            reply = await link.call(ReportSubscriptions(), body, timeout_s=TIMEOUT_S)
-        except ResponseError as error:
-            if error.code != ResponseCode.REQUEST_CODE_NOT_SUPPORTED:
-                raise
-            await self._query_offsets(link, pairs)
-            return
+        reply = await link.call(ReportSubscriptions(), body, timeout_s=TIMEOUT_S)
         for rejected in decode_body(SubscriptionReport, reply.body).subscriptions:
             pair = rejected.group, rejected.topic
             if pair in origins and unrecorded.get(pair) is origins[pair]:  # No newer heartbeat.
                 del unrecorded[pair]
-
-    async def _query_offsets(self, link: Connection, pairs: Sequence[tuple[str, str]]) -> None:
-        """Subscribe at a leader that runs an earlier release, with a consumer's first query.
-
-        The query has no effect unless the group and the topic exist, so the other subscriptions
-        wait. That leader does not know who has subscribed or when, so this member checks them.
-        """
-        broker, state = self.broker, self.broker.state
-        for group, topic in pairs:
-            origin = broker.new_subscriptions.unrecorded.get((group, topic))
-            if (
-                origin is not None
-                and broker.has_caught_up()
-                and group in state.groups
-                and topic in state.topics
-                and _is_valid(broker, _describe(broker, (group, topic), origin))
-            ):
-                query = QueryConsumerOffset(consumer_group=group, topic=topic, queue_id=0)
-                with suppress(ResponseError):  # The offset is not needed.
-                    await link.call(query, timeout_s=TIMEOUT_S)
 
 
 @define(eq=False)

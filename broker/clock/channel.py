@@ -16,7 +16,6 @@ from attrs import define, field
 
 from dledger_py.broker.clock.group_clock import ClockReading, GroupClock
 from dledger_py.ledger.ledger import Ledger
-from dledger_py.ledger.peers.admission import is_unknown_channel_rejection
 from dledger_py.ledger.peers.frame_stream import FrameStream
 from dledger_py.ledger.peers.peer_frames import (
     Hello,
@@ -68,8 +67,6 @@ class PeerClock:
     peer: str
     ledger: Ledger
     clock: GroupClock
-    unsupported: bool = field(default=False, init=False)
-    """Whether the member runs an older release that does not support the clock channel."""
     _stream: FrameStream | None = field(default=None, init=False)
 
     async def read(self) -> ClockReading | None:
@@ -79,7 +76,6 @@ class PeerClock:
                 return await self._request()
         except (FetchFailed, PeerFrameError, OSError, trio.TooSlowError) as error:
             log.debug("clock.not_read", peer=self.peer, reason=str(error))
-            self.unsupported |= is_unknown_channel_rejection(str(error))
             self.close()
             return None
 
@@ -99,7 +95,6 @@ class PeerClock:
         if frame is None:
             raise PeerFrameError("the peer closed the connection before reporting its clock")
         wall_ns, now_ns, agreed = _decode_response(*frame)
-        self.unsupported = False
         return ClockReading(
             wall_min_ns=wall_ns - received_ns,
             wall_max_ns=wall_ns - sent_ns,

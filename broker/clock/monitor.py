@@ -110,11 +110,8 @@ class ClockMonitor(SupervisedTask):
         step_ms = clock.synchronise(
             [readings[name] for name in voters if name in readings], len(voters)
         )
-        earlier_releases = sum(peer.unsupported for peer in self._peers.values())
-        if not clock.initialised and (
-            2 * earlier_releases >= len(voters) or self._has_been_leader_for(RESPONSE_TIMEOUT_S)
-        ):
-            log.warning("clock.not_compared", voters=len(voters), earlier_releases=earlier_releases)
+        if not clock.initialised and self._has_been_leader_for(RESPONSE_TIMEOUT_S):
+            log.warning("clock.not_compared", voters=len(voters))
             clock.initialise_without_majority()
         if not was_initialised and clock.initialised:
             self.on_initialised()

@@ -9,7 +9,6 @@ Invariants:
 - A stand-in closes only if the relay reports that the client's connection has closed. If the link
   closes or the relay stops responding, the stand-in is forgotten, and no message is blamed.
 - A report affects only the stand-ins that were created for the link on which it arrives.
-- The clients of a relay that runs an earlier release are not tracked.
 
 See also: `dledger_py.remoting.connection_reporter` sends the reports, and
 docs/decisions/connection-reports.md explains the design.
@@ -36,7 +35,6 @@ from dledger_py.remoting.commands.connection_reports import (
 from dledger_py.remoting.commands.json_bodies import decode_body
 from dledger_py.remoting.commands.pop import ChangeInvisibleTime, PopMessage
 from dledger_py.remoting.router import Connection, RequestContext, Response, handles
-from dledger_py.remoting.wire.codes import ResponseCode
 from dledger_py.remoting.wire.frame import Frame
 
 STAND_INS_MAX: Final = 100_000
@@ -70,7 +68,6 @@ class _Link:
     origins: dict[str, _Origin] = field(factory=dict)
     """The connections on which this link reports, by the client's address."""
     is_probing: bool = False
-    is_supported: bool = True
 
 
 @define(eq=False)
@@ -98,7 +95,7 @@ class RelayedConnections:
         if connection.closed or is_too_long or len(self._stand_ins) >= STAND_INS_MAX:
             return connection
         link = self._links.get(connection.id) or self._add_link(connection)
-        if not link.is_supported or origin.address in link.origins:
+        if origin.address in link.origins:
             return connection
         stand_in = self._stand_ins[origin] = RemoteConnection(origin.address, connection.remote)
         stand_in.closed = False
@@ -158,9 +155,6 @@ class RelayedConnections:
                 self._forget_all(link)
             return
         link.is_probing, link.responded_ms = False, self.broker.monotonic_ms()
-        if response.code == ResponseCode.REQUEST_CODE_NOT_SUPPORTED:
-            link.is_supported = False
-            self._forget_all(link)
         for address in list(islice(link.origins, RECHECKED_MAX)):
             link.origins[address] = link.origins.pop(address)
             link.connection.request(WatchConnection(address=address))

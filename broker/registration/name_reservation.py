@@ -71,7 +71,7 @@ class NameReservation:
         """Check that a name server does not object. **Raises** ClientError if it is unreachable."""
         objection = None
         if not self.has_messages and not await _is_apache(connection):
-            with suppress(ResponseError):  # Earlier releases reserve no names.
+            with suppress(ResponseError):  # If access is denied, the registration reports that.
                 objection = (await connection.call(request)).header.objection
         self.responded(name_server, objection if request.ledger_folders else objection and "")
         return objection is None

@@ -2,9 +2,9 @@
 
 If the whole table were sent after each change, creating n topics would take O(n²) time. This
 project's name servers therefore confirm in their response that they have the complete table, and
-the next registration on that connection is partial. Apache's name servers and earlier releases
-never confirm this, so they always receive the whole table. With `deleteTopicWithBrokerRegistration`
-enabled, they would delete every topic missing from a partial registration.
+the next registration on that connection is partial. Apache's name servers never confirm this, so
+they always receive the whole table. With `deleteTopicWithBrokerRegistration` enabled, they would
+delete every topic missing from a partial registration.
 
 A table that does not fit in one frame is sent in parts. All parts but the first are partial.
 
