@@ -50,18 +50,26 @@ class RetryEncoder:
         return self._encode(record, property_map, (names.dead_letter_topic_name(group), 0), None)
 
     def retry(
+        self, record: Record, property_map: dict[str, str], queue: tuple[str, int]
+    ) -> Message:
+        """Return a retry that is stored in `queue` immediately."""
+        return self._encode(record, property_map, queue, None)
+
+    def delayed_retry(
         self,
         record: Record,
         property_map: dict[str, str],
         queue: tuple[str, int],
+        delay_ms: int,
         *,
-        delay_ms: int = 0,
-        level: int | None = None,
+        level: int = 0,
     ) -> Message:
-        """Return a retry for `queue`, which waits for `delay_ms`, or else for a delay `level`."""
+        """Return a retry that moves to `queue` after `delay_ms`, or else after a delay `level`.
+
+        For both, 0 means none. The retry's properties state the level even if `delay_ms` applies.
+        """
+        _set_delay_level(property_map, level)
         now_ms, delay_queue = self.now_ms, None
-        if delay_ms or level is not None:
-            _set_delay_level(property_map, level or 0)
         if delay_ms:
             property_map[props.TIMER_OUT_MS] = str(now_ms + delay_ms)
             lane = timer_lane(self.state, queue[0])

@@ -181,7 +181,7 @@ class SendBackHandler:
         attempts_max = stated_attempts_max(request.max_reconsume_times, context)
         is_last = request.delay_level < 0 or group.retry_queues == 0
         encoder = RetryEncoder(broker.state, broker.now_ms(), broker.store_host)
-        if is_retried(group, record.reconsume_times + 1, 0 if is_last else attempts_max):
+        if not is_last and is_retried(group, record.reconsume_times + 1, attempts_max):
             topic = self._retry_topic(group)
             queue_id = random.randrange(min(group.retry_queues, topic.write_queues))
             message = self._retry(encoder, record, group, (topic.name, queue_id), request)
@@ -268,7 +268,7 @@ class SendBackHandler:
         if delay_ms is None:
             level = min(level or retry_level(record.reconsume_times), len(levels_ms))
             delay_ms = custom_level_delay_ms(level, levels_ms)
-        return encoder.retry(record, property_map, queue, delay_ms=delay_ms, level=level)
+        return encoder.delayed_retry(record, property_map, queue, delay_ms, level=level)
 
     def _retry_topic(self, group: GroupConfig) -> TopicConfig:
         broker = self.broker

@@ -27,7 +27,7 @@ from dledger_py.broker.pop.relayed_connections import RelayedConnections
 from dledger_py.broker.request_checks import check_group_name, known_topic
 from dledger_py.broker.state import names
 from dledger_py.broker.state.commands.pops import HandleChange
-from dledger_py.broker.state.failures import exceeds_group_limit, is_retried, policy_delay_ms
+from dledger_py.broker.state.failures import Judgement, is_retried, judge_report, policy_delay_ms
 from dledger_py.broker.state.groups import GroupConfig
 from dledger_py.broker.state.handles import PopHandle, PopId
 from dledger_py.broker.state.replies import Reason
@@ -182,12 +182,39 @@ class AckHandler:
             return broker.leadership.relay(context)
         request, handle = self._resolve(request)
         group = broker.state.groups.get_or_default(request.consumer_group)
-        attempts_max, ordered = request.attempts_max, handle.revive_qid == IN_ORDER
-        is_dead = not is_retried(group, request.attempt, attempts_max, ordered=ordered)
-        delay_ms = 0 if is_dead else _retry_delay_ms(request, group)
+        ordered = handle.revive_qid == IN_ORDER
+        judgement = judge_report(group, request.attempt, request.attempts_max, ordered=ordered)
+        delay_ms = 0 if judgement.is_dead_letter else _retry_delay_ms(request, group)
+        deferred = context.deferred()
+        self._store_failure(request, _with_queue(request, handle), judgement, delay_ms, deferred)
+        return deferred
+
+    def _store_failure(
+        self,
+        request: ReportFailure,
+        handle: PopHandle,
+        judgement: Judgement,
+        delay_ms: int,
+        deferred: DeferredResponse[Any],
+    ) -> None:
+        """Store what has been decided, and then respond.
+
+        A retry normally waits in the table of pops. That table can record neither a dead letter nor
+        the consumer's limit, so in those cases a copy replaces the message immediately.
+        """
         reason = request.reason or ""
-        popped, deferred = _with_queue(request, handle), context.deferred()
-        respond = partial(deferred.respond, Response(FailureReply(is_dead_letter=is_dead)))
+        reply = FailureReply(is_dead_letter=judgement.is_dead_letter)
+        respond = partial(deferred.respond, Response(reply))
+        if judgement.is_dead_letter or judgement.attempts_max is not None:
+            delivery = Delivery(
+                pop_ms=handle.pop_ms,
+                until_ms=self.broker.now_ms() + delay_ms,
+                error=reason,
+                traceback=request.traceback or "",
+                judgement=judgement,
+            )
+            self.redelivery.replace(handle, request.offset, delivery, respond, deferred.refuse)
+            return
 
         def on_changed(result: Reason | int) -> None:
             if isinstance(result, Reason):
@@ -195,21 +222,9 @@ class AckHandler:
             else:
                 respond()
 
-        # A retry normally waits in the table of pops, which cannot record the consumer's limit.
-        if is_dead or (not ordered and exceeds_group_limit(group, attempts_max)):
-            delivery = Delivery(
-                pop_ms=handle.pop_ms,
-                until_ms=broker.now_ms() + delay_ms,
-                error=reason,
-                traceback=request.traceback or "",
-                attempts_max=0 if is_dead else attempts_max,
-            )
-            self.redelivery.replace(popped, request.offset, delivery, respond, deferred.refuse)
-        else:
-            change = HandleChange(*popped, request.offset, delay_ms)
-            error = clean_reason(reason, LAST_ERROR_BYTES_MAX).encode()
-            broker.pop_batch.change(Outcome.FAIL, change, on_changed, deferred.refuse, error)
-        return deferred
+        change = HandleChange(*handle, request.offset, delay_ms)
+        error = clean_reason(reason, LAST_ERROR_BYTES_MAX).encode()
+        self.broker.pop_batch.change(Outcome.FAIL, change, on_changed, deferred.refuse, error)
 
     @handles(ChangeInvisibleTime)
     def change(

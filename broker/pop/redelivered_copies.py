@@ -20,7 +20,7 @@ from dledger_py.broker.original_topics import with_retried_topic
 from dledger_py.broker.pop.retry_queues import FIRST_PRIORITY, ORDINARY, SUSPECTS, retry_queue_count
 from dledger_py.broker.produce.message_types import PRIORITY, topic_type
 from dledger_py.broker.state import names
-from dledger_py.broker.state.failures import is_retried, recorded_attempts_max
+from dledger_py.broker.state.failures import Judgement, is_retried, recorded_attempts_max
 from dledger_py.broker.state.pops import GroupQueue
 from dledger_py.broker.state.put_messages import Message
 from dledger_py.remoting.commands.pop import ALONE_DEATHS, SUSPECT_DEATHS, parse_count
@@ -46,8 +46,8 @@ class Delivery:
     error: str = ""
     """The reason that the consumer gave."""
     traceback: str = ""
-    attempts_max: int | None = None
-    """The limit that the consumer reported."""
+    judgement: Judgement | None = None
+    """The final judgement of the consumer's report. Without one, the record's attempts decide."""
     earlier_attempts: int = 0
     """The attempts of an ordered message, which its record does not count."""
 
@@ -87,7 +87,7 @@ class RedeliveredCopies:
         return copies
 
     def _copy(self, record: Record, delivery: Delivery) -> Message | None:
-        state, (group, topic, _queue_id) = self.encoder.state, self.group_queue
+        _group, topic, _queue_id = self.group_queue
         property_map = failed_properties(record)
         property_map.setdefault(props.FIRST_POP_TIME, str(delivery.pop_ms))
         deaths = parse_count(record.property(props.CONSUMER_DEATHS))
@@ -98,20 +98,26 @@ class RedeliveredCopies:
             counts, deaths = deaths >= ALONE_DEATHS, deaths + 1
         attempts = failed_pops(record) + delivery.earlier_attempts + counts
         record = evolve(record, reconsume_times=attempts - 1)  # The copy increments the count.
-        settings, attempts_max = state.groups.get_or_default(group), delivery.attempts_max
-        if attempts_max is None:
-            attempts_max = recorded_attempts_max(settings, record)
-        if counts and not is_retried(settings, attempts, attempts_max):
+        judgement = delivery.judgement or self._judge(record, attempts, counts=counts)
+        if judgement.is_dead_letter:
             return self._dead_letter(record, property_map, delivery)
         if delivery.has_failed or delivery.error:
             error = props.clean_reason(delivery.error, props.LAST_ERROR_BYTES_MAX)
             property_map[props.LAST_ERROR] = error
-        if attempts_max:
-            property_map[props.ATTEMPTS_MAX] = str(attempts_max)
+        if judgement.attempts_max is not None:
+            property_map[props.ATTEMPTS_MAX] = str(judgement.attempts_max)
         if deaths:
             property_map[props.CONSUMER_DEATHS] = str(deaths)
         queue_id = SUSPECTS if deaths >= SUSPECT_DEATHS else self._queue_id(property_map)
         return self._retry(record, property_map, queue_id, delivery.until_ms)
+
+    def _judge(self, record: Record, attempts: int, *, counts: bool) -> Judgement:
+        """Judge a delivery by what the broker has recorded. If it does not count, it is retried."""
+        group = self.encoder.state.groups.get_or_default(self.group_queue[0])
+        attempts_max = recorded_attempts_max(group, record)
+        if counts and not is_retried(group, attempts, attempts_max):
+            return Judgement(is_dead_letter=True)
+        return Judgement(is_dead_letter=False, attempts_max=attempts_max)
 
     def _queue_id(self, property_map: dict[str, str]) -> int:
         """Return the retry queue of a message that is not a suspect."""
@@ -134,7 +140,9 @@ class RedeliveredCopies:
     ) -> Message:
         topic, delay_ms = self._retry_topic, max(0, due_ms - self.encoder.now_ms)
         self.queue_counts[topic] = max(self.queue_counts.get(topic, 0), queue_id + 1)
-        return self.encoder.retry(record, property_map, (topic, queue_id), delay_ms=delay_ms)
+        if delay_ms == 0:
+            return self.encoder.retry(record, property_map, (topic, queue_id))
+        return self.encoder.delayed_retry(record, property_map, (topic, queue_id), delay_ms)
 
     def _dead_letter(
         self, record: Record, property_map: dict[str, str], delivery: Delivery

@@ -180,7 +180,7 @@ class TopicChecks:
             return SendTarget(pop_topic, 0, creations)
         attempts_max = stated_attempts_max(request.max_reconsume_times, context)
         in_order = broker.state.locks.consumes_in_order(group_name, broker.now_ms())
-        if is_retried(group, request.reconsume_times, 0 if in_order else attempts_max):
+        if not in_order and is_retried(group, request.reconsume_times, attempts_max):
             return SendTarget(topic, self._writable_queue(topic, request.queue_id), creations)
         dead_letters = broker.state.topics.get(names.dead_letter_topic_name(group_name))
         if dead_letters is None:

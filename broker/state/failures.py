@@ -3,6 +3,7 @@
 See also: `consume.retry_messages` creates both, and docs/decisions/one-retry-rule.md has reasons.
 """
 
+from attrs import frozen
 from msgspec.json import decode as json_decode
 
 from dledger_py.broker.state import names
@@ -12,6 +13,25 @@ from dledger_py.remoting.consumed_topics import failed_pops
 from dledger_py.remoting.retry_policies import stored_policy
 from dledger_py.remoting.wire import properties as props
 from dledger_py.remoting.wire.message import Record
+
+
+@frozen(kw_only=True)
+class Judgement:
+    """What follows a failed attempt of a popped message."""
+
+    is_dead_letter: bool
+    attempts_max: int | None = None
+    """The consumer's limit, if the retry must record it because it is higher than the group's."""
+
+
+def judge_report(
+    group: GroupConfig, attempt: int, attempts_max: int | None, *, ordered: bool
+) -> Judgement:
+    """Judge a failure that a pop consumer has reported together with its own limit."""
+    if not is_retried(group, attempt, attempts_max, ordered=ordered):
+        return Judgement(is_dead_letter=True)
+    must_record = not ordered and _exceeds_group_limit(group, attempts_max)
+    return Judgement(is_dead_letter=False, attempts_max=attempts_max if must_record else None)
 
 
 def is_retried(
@@ -33,8 +53,8 @@ def policy_delay_ms(group: GroupConfig, attempt: int) -> int | None:
     return None if policy is None else policy.delay_ms(attempt - 1)
 
 
-def exceeds_group_limit(group: GroupConfig, attempts_max: int | None) -> bool:
-    """Check whether a consumer allows more attempts than its group. Its retries then record it."""
+def _exceeds_group_limit(group: GroupConfig, attempts_max: int | None) -> bool:
+    """Check whether a consumer allows more attempts than its group."""
     return attempts_max is not None and attempts_max > 1 + group.retry_max_times
 
 
@@ -43,7 +63,7 @@ def recorded_attempts_max(group: GroupConfig, record: Record) -> int | None:
     if not names.is_retry_topic(record.topic):  # A forwarded message may have inherited one.
         return None
     attempts_max = parse_count(record.property(props.ATTEMPTS_MAX))
-    return attempts_max if exceeds_group_limit(group, attempts_max) else None
+    return attempts_max if _exceeds_group_limit(group, attempts_max) else None
 
 
 def is_last_pop(group: GroupConfig, record: Record) -> bool:

@@ -77,9 +77,14 @@ def test_a_higher_limit_also_applies_to_attempts_whose_leases_expire(harness) ->
     assert [4] == harness.pop(topic=DEAD_LETTERS).times
 
 
-def test_below_level_9_the_consumer_must_use_the_older_requests(harness) -> None:
-    harness.machine.feature_level.number = 8
+@pytest.mark.parametrize(("attempt", "is_dead"), [(1, False), (3, True)])
+def test_the_copy_agrees_with_the_response_whatever_its_record_counts(harness, attempt, is_dead):
+    earlier_attempts = 0 if is_dead else 2
+    for _ in range(earlier_attempts):
+        fail(harness, harness.pop().handles[0], 1, 3)
 
-    response = fail(harness, harness.pop().handles[0], 1, 0)
+    response = fail(harness, harness.pop().handles[0], attempt, 3)
 
-    assert ResponseCode.REQUEST_CODE_NOT_SUPPORTED == response.code
+    assert str(is_dead).lower() == response.fields["isDeadLetter"]
+    assert is_dead == (DEAD_LETTERS in harness.machine.topics)
+    assert ([] if is_dead else [b"job"]) == harness.pop().bodies
