@@ -158,14 +158,6 @@ def test_a_body_that_exceeds_a_lowered_size_limit_can_be_sent_back(tmp_path) -> 
     assert [body] == [record.body for record in stored(shop.harness, shop.dead_letters, 0)]
 
 
-def test_no_record_is_packed_while_a_member_may_be_unable_to_unpack_it(tmp_path) -> None:
-    shop = LargeMessageHarness(tmp_path, "longest")
-    shop.harness.machine.feature_level.number = 2
-    shop.send_back(shop.send_largest("batch"))
-
-    assert 1 == shop.only(shop.retries).reconsume_times  # The retry is not delayed.
-
-
 def test_a_producer_cannot_pass_its_body_off_as_properties(tmp_path) -> None:
     shop = LargeMessageHarness(tmp_path, "short")
     shop.send("orders", props.encode({PACKED_SIZE_PROPERTY: "2", "DELAY": "1"}))

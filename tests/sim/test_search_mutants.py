@@ -13,7 +13,7 @@ from chaos.sim.search.story import Story
 from dledger_py.broker.clients.tags_in_force import TagsInForce
 from dledger_py.broker.consume import own_subscriptions
 from dledger_py.broker.consume.stranded_retries import StrandedRetries
-from dledger_py.broker.pop import handovers, selection
+from dledger_py.broker.pop import selection
 from dledger_py.broker.settings.config import BrokerConfig
 from dledger_py.broker.state import pop_resets
 from dledger_py.broker.state.commands import locks
@@ -96,7 +96,7 @@ MUTANTS = {
         """,
     ),
     "a waiting retry blocks another kind of pop": (
-        (handovers, "MODE_CHANGES", HIGHEST + 1),
+        (selection, "needs_handover", lambda *_args: False),
         "stall",
         """
         0 Layout

@@ -16,11 +16,10 @@ from random import Random
 import trio
 from attrs import define, field
 
-from chaos.sim.nodes.clients import RETRY_DELAY_S, TOPIC, Clients, wait_for_level
+from chaos.sim.nodes.clients import RETRY_DELAY_S, TOPIC, Clients
 from chaos.sim.nodes.event_log import Violation
 from chaos.sim.nodes.pop_clients import ACCEPTED_CODES, Delivery, deliveries_of
 from chaos.sim.nodes.steadiness import INTERVAL_S, Steadiness
-from dledger_py.broker.state.feature_level import COHORTS
 from dledger_py.client import ClientError, ResponseError
 from dledger_py.client.transport.connection import Connection
 from dledger_py.remoting.commands.clients import Heartbeat
@@ -98,7 +97,6 @@ class LeaseClients:
         consumer = ConsumerData(group_name=GROUP, consume_type=ConsumeType.CONSUME_POP)
         heartbeat = HeartbeatData(client_id=client_id, consumer_data_set=(consumer,))
         async with clients.dial(member) as connection:
-            await wait_for_level(COHORTS, connection)
             await connection.call(Heartbeat(), encode_heartbeat(heartbeat))
             while not clients.stopped:
                 began_s = trio.current_time()

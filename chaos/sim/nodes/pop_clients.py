@@ -14,9 +14,8 @@ from random import Random
 import trio
 from attrs import define, field, frozen
 
-from chaos.sim.nodes.clients import RETRY_DELAY_S, TOPIC, Clients, wait_for_level
+from chaos.sim.nodes.clients import RETRY_DELAY_S, TOPIC, Clients
 from chaos.sim.nodes.event_log import Violation
-from dledger_py.broker.state.feature_level import EXACT_ATTEMPTS
 from dledger_py.client.transport.connection import Connection, Reply
 from dledger_py.remoting.commands.pop import (
     ANY_QUEUE,
@@ -96,7 +95,6 @@ class PopClient:
         await self.clients.keep_trying(self._pop_until_stopped, self.members, self.random)
 
     async def _pop_until_stopped(self, connection: Connection) -> None:
-        await wait_for_level(EXACT_ATTEMPTS, connection)
         while not self.clients.stopped:
             await self._pop(connection)
 

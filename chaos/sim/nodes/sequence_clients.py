@@ -25,11 +25,10 @@ from chaos.checkers.sequences import (
     LITE_TOPIC,
     SHARED_GROUP,
 )
-from chaos.sim.nodes.clients import Clients, wait_for_level
+from chaos.sim.nodes.clients import Clients
 from chaos.sim.nodes.lite_checks import EXPIRATION_S, LiteChecks
 from chaos.sim.nodes.pop_clients import ACCEPTED_CODES
 from chaos.workloads.sequences import LITE_GROUPS
-from dledger_py.broker.state.feature_level import LITE_TOPICS
 from dledger_py.client import ClientError
 from dledger_py.client.transport.connection import Connection, Reply
 from dledger_py.remoting.commands.attribute_names import LITE_EXPIRATION, MESSAGE_TYPE
@@ -115,7 +114,6 @@ class SequenceClients:
         await clients.keep_trying(work, self.members, self.random)
 
     async def _set_up(self, connection: Connection) -> None:
-        await wait_for_level(LITE_TOPICS, connection)
         lite_attributes = f"+{MESSAGE_TYPE}=LITE,+{LITE_EXPIRATION}={EXPIRATION_S}"
         for topic, attributes in ((KEYED_TOPIC, ""), (LITE_TOPIC, lite_attributes)):
             await connection.call(

@@ -14,9 +14,8 @@ from random import Random
 import trio
 from attrs import define, evolve, field
 
-from chaos.sim.nodes.clients import Clients, wait_for_level
+from chaos.sim.nodes.clients import Clients
 from chaos.sim.nodes.event_log import Violation
-from dledger_py.broker.state.feature_level import ARCHIVE
 from dledger_py.client import ClientError
 from dledger_py.client.transport.connection import Connection
 from dledger_py.remoting.commands.send import SendMessage
@@ -52,7 +51,6 @@ class TransactionClient:
         await self.clients.keep_trying(self._produce, self.members, self.random)
 
     async def _produce(self, connection: Connection) -> None:
-        await wait_for_level(ARCHIVE, connection)
         await connection.call(KEPT_TOPIC)
         while not self.clients.stopped:
             for _ in range(self.random.randint(1, 4)):

@@ -169,8 +169,8 @@ async def test_an_absent_peer_raises_doubt_only_if_it_may_know_the_group(
     assert start == await cluster.start()
 
 
-async def test_a_group_that_an_older_release_knows_skips_nothing(cluster, autojump_clock):
-    cluster.other.machine.feature_level.number = ARCHIVE
+async def test_a_group_that_a_peer_lists_without_a_time_skips_nothing(cluster, autojump_clock):
+    cluster.other.machine.feature_level.number = ARCHIVE  # Like Apache's, it records no times.
     cluster.other.beat(GROUP, TOPIC)
     cluster.fill()
 

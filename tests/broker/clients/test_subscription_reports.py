@@ -13,7 +13,6 @@ from dledger_py.client.credentials import Credentials
 from dledger_py.client.errors import ResponseError
 from dledger_py.remoting.commands.access import CreateAcl, CreateUser, DeleteAcl, UserInfo
 from dledger_py.remoting.commands.clients import Heartbeat
-from dledger_py.remoting.commands.groups import CreateGroup, GroupConfig
 from dledger_py.remoting.commands.heartbeats import (
     ConsumerData,
     HeartbeatData,
@@ -26,8 +25,6 @@ from dledger_py.remoting.commands.shared_clients import (
     ReportSubscriptions,
     SubscriptionReport,
 )
-from dledger_py.remoting.router import Refused
-from dledger_py.remoting.wire.codes import ResponseCode
 from tests.access.acls import acl
 from tests.broker.archive.archive_harness import ArchiveHarness
 from tests.broker.running_brokers import brokers, dial, send
@@ -78,28 +75,6 @@ async def test_a_stopped_consumer_subscribes_if_another_member_is_elected(
         await group.wait_until(lambda: not remembered(follower))
 
         assert ["brief"] == readers(follower)
-
-
-async def test_an_earlier_release_records_the_groups_that_exist(tmp_path, monkeypatch):
-    def reject(_handler):
-        raise Refused("unknown request", code=ResponseCode.REQUEST_CODE_NOT_SUPPORTED)
-
-    monkeypatch.setattr(subscription_reports, "INTERVAL_MAX_S", 0.05)
-    async with brokers(tmp_path, 3, drain_ms=0) as group:
-        leader, follower, _ = await start(group)
-        async with dial(leader) as admin:
-            body = encode_body(GroupConfig(group_name="known"))
-            await admin.call(CreateGroup(), body, timeout_s=PATIENCE_S)
-        await group.wait_all_applied()
-        with monkeypatch.context() as earlier:
-            earlier.setattr(subscription_reports.SubscriptionReportHandler, "_check_leads", reject)
-            await visit(group, follower, "new")
-            await visit(group, follower, "known")
-            await group.wait_until(lambda: remembered(follower) == ["new"])
-            assert ["known"] == readers(follower)
-
-        await group.wait_until(lambda: not remembered(follower))
-        assert ["known", "new"] == readers(follower)
 
 
 @pytest.mark.parametrize("is_visited_member_elected", [False, True])

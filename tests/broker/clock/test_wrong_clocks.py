@@ -110,7 +110,7 @@ async def test_an_upgraded_member_never_uses_timestamps_earlier_than_its_last_en
             await group.stop(name)
             (tmp_path / name / FILE_NAME).unlink(missing_ok=True)
 
-        # Behave like release 0.2.
+        # No time has been saved, as in the data of release 0.2, and no clocks can be compared.
         monkeypatch.setattr(Ledger, "serve_channel", lambda *arguments: None)
         for host in hosts.values():
             host.error_ms = -FOUR_DAYS_MS

@@ -567,7 +567,6 @@ def test_a_cold_read_that_timed_out_in_the_queue_is_retried(harness) -> None:
 
 
 def test_a_trimmed_delayed_message_does_not_block_others(harness, monkeypatch) -> None:
-    harness.machine.feature_level.number = 5
     send(harness, b"1", DELAY="1")
 
     def gone(*_args: object, **_how: object) -> None:
@@ -583,7 +582,6 @@ def test_a_trimmed_delayed_message_does_not_block_others(harness, monkeypatch) -
     advance_clock(harness, 1000)
 
     assert [b"2"] == bodies(harness)
-    assert 1 == harness.deliveries.dropped
 
 
 async def test_a_new_delayed_message_wakes_the_task(harness, autojump_clock) -> None:
@@ -676,19 +674,6 @@ def test_a_retry_uses_its_delay_level_instead_of_its_original_delivery_time(harn
 
     assert [b"1"] == immediate
     assert [b"1", b"2"] == bodies(harness, retry, 0)
-
-
-def test_the_log_is_retained_for_delayed_messages(harness) -> None:
-    initially = harness.deliveries.first_needed_position()
-    send(harness, b"1", DELAY="1")
-    send(harness, b"2", DELAY="2")
-    first = harness.deliveries.first_needed_position()
-    advance_clock(harness, 1000)
-    second = harness.deliveries.first_needed_position()
-    advance_clock(harness, 5000)
-
-    assert (None, None) == (initially, harness.deliveries.first_needed_position())
-    assert first < second
 
 
 # --- recalls ---

@@ -28,6 +28,11 @@ async def bodies(member: Member) -> list[bytes]:
     return found
 
 
+def is_waiting(member) -> bool:
+    deliveries = member.broker.deliveries
+    return any(deliveries.due_ms(queue) is not None for queue in deliveries.all_keys())
+
+
 @pytest.mark.parametrize("stopped_at", [0, COUNT // 3])
 async def test_a_leader_change_neither_loses_nor_repeats_delayed_messages(tmp_path, stopped_at):
     async with brokers(tmp_path, 3) as group:
@@ -43,11 +48,11 @@ async def test_a_leader_change_neither_loses_nor_repeats_delayed_messages(tmp_pa
         await group.start(first.node)
         await group.wait_all_applied()
         found = [await bodies(member) for member in group.members.values()]
-        waiting = [m.broker.deliveries.first_needed_position() for m in group.members.values()]
+        waiting = [is_waiting(member) for member in group.members.values()]
 
     assert sorted(b"%d" % number for number in range(COUNT)) == sorted(found[0])
     assert [found[0]] * 3 == found
-    assert [None] * 3 == waiting
+    assert [False] * 3 == waiting
 
 
 async def test_delayed_messages_survive_a_restart_from_snapshots(tmp_path):

@@ -2,9 +2,8 @@
 
 import pytest
 
-from dledger_py.broker.delay import deliveries
+from dledger_py.broker.delay import deliveries, lanes
 from dledger_py.broker.leadership.scheduler import IN_FLIGHT_MAX
-from dledger_py.broker.state.feature_level import TIMER_LANES
 from dledger_py.broker.state.names import TIMER_TOPIC
 from dledger_py.broker.state.timer_wheel import (
     COMMON_LANE,
@@ -33,6 +32,13 @@ def send(harness: BrokerHarness, topic: str, number: int, delay_ms: int) -> None
     properties = encode({"UNIQ_KEY": f"U{number}", "TIMER_DELAY_MS": str(delay_ms)})
     request = SendMessage(topic=topic, queue_id=1, producer_group="pg", properties=properties)
     assert 0 == harness.ask(request, b"%d" % number, code=310).code
+
+
+def send_without_lanes(harness: BrokerHarness, topic: str, number: int, delay_ms: int) -> None:
+    """Store a timer where it waited below feature level 7."""
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(lanes, "lane_of_topic", lambda _topic: COMMON_LANE)
+        send(harness, topic, number, delay_ms)
 
 
 def used_lanes(harness: BrokerHarness) -> set[int | None]:
@@ -78,11 +84,10 @@ def test_the_leader_does_not_rest_while_a_flood_is_being_moved(harness, monkeypa
 @pytest.mark.parametrize("old_parity", [0, 1])
 def test_timers_from_before_the_upgrade_stay_in_order_with_new_ones(harness, old_parity) -> None:
     """Each slot needs two moves, and the slots alternate between the two lanes."""
-    for level, parity in ((TIMER_LANES - 1, old_parity), (TIMER_LANES, 1 - old_parity)):
-        harness.machine.feature_level.number = level
+    for sender, parity in ((send_without_lanes, old_parity), (send, 1 - old_parity)):
         for number in range(12):
             if number // 2 % 2 == parity:
-                send(harness, "orders", number, 100 + number // 2 * 50)
+                sender(harness, "orders", number, 100 + number // 2 * 50)
     harness.now_ms += 1000
     advance_clock(harness)
 
@@ -91,10 +96,8 @@ def test_timers_from_before_the_upgrade_stay_in_order_with_new_ones(harness, old
 
 
 def test_an_old_timer_changes_to_its_lane_when_it_leaves_an_outer_ring(harness) -> None:
-    harness.machine.feature_level.number = TIMER_LANES - 1
-    send(harness, "orders", 1, 60_000)
+    send_without_lanes(harness, "orders", 1, 60_000)
     before = used_lanes(harness)
-    harness.machine.feature_level.number = TIMER_LANES
     advance_clock(harness, 60_000)
 
     assert ({COMMON_LANE}, {COMMON_LANE, lane_of_topic("orders")}) == (before, used_lanes(harness))

@@ -75,14 +75,6 @@ def test_a_trim_keeps_the_deferred_messages_that_still_exist(harness):
     assert backlog("a", 40).split()[30:] == drain(harness, order=True, by_message_group=True)
 
 
-def test_no_key_is_deferred_below_level_7(harness):
-    harness.machine.feature_level.number = 6
-    harness.send_keyed(backlog("a", 20) + " b0")
-    harness.pop_keyed(1)
-
-    assert [] == harness.pop_keyed().bodies
-
-
 @pytest.mark.parametrize("seed", range(12))
 def test_each_key_stays_complete_and_in_order(harness, seed):
     random, sent, done, in_flight = Random(seed), defaultdict(list), defaultdict(list), []

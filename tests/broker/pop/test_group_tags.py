@@ -116,14 +116,6 @@ def test_tags_beyond_the_limits_are_not_recorded(harness, monkeypatch) -> None:
     assert {"c", "d"} == in_force_after(harness, 0)
 
 
-def test_tags_are_not_recorded_during_an_upgrade(harness) -> None:
-    harness.machine.feature_level.number = 7
-    join(harness, "b")
-
-    assert {"b"} == in_force_after(harness, 0)
-    assert not harness.machine.group_tags.rows()
-
-
 KEYED = {"order": True, "by_message_group": True}
 
 
@@ -238,10 +230,8 @@ def test_a_retry_passes_the_backlog_of_a_connected_consumer_gradually(harness, m
 APACHE = {"returns_other_tags": None}
 
 
-@pytest.mark.parametrize("level", [7, 8])
-def test_a_waiting_backlog_does_not_reach_a_client_that_cannot_return_it(harness, level) -> None:
+def test_a_waiting_backlog_does_not_reach_a_client_that_cannot_return_it(harness) -> None:
     park(harness, 70)
-    harness.machine.feature_level.number = level
 
     assert [] == drain(harness, **APACHE)
     assert 70 == len(drain(harness, exp="b", **APACHE))

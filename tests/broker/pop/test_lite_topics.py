@@ -12,7 +12,6 @@ from dledger_py.broker.state.names import LITE_INDEX
 from dledger_py.broker.state.snapshot import encode_snapshot, restore_snapshot
 from dledger_py.ledger.machine import AppliedPoint
 from dledger_py.remoting.commands.lite import (
-    NO_LITE_BATCHES,
     OffsetOption,
     OffsetType,
     SubscriptionAction,
@@ -144,11 +143,6 @@ def test_a_batch_joins_its_lite_topic_in_order(harness):
     assert harness.consume_lite("x") == [b"a1", b"0", b"1", b"2"]
 
 
-def test_a_batch_is_refused_in_the_words_of_earlier_releases_below_level_8(harness):
-    harness.machine.feature_level.number = 7
-    assert NO_LITE_BATCHES == send_batch(harness, "a", {LITE_TOPIC: "a"}).remark
-
-
 @pytest.mark.parametrize(
     "topic, name, properties, remark",
     [
@@ -183,13 +177,6 @@ def test_a_resent_message_is_stored_once_in_each_lite_topic(tmp_path):
         assert harness.send_with(PARENT, b"x", {LITE_TOPIC: name, "UNIQ_KEY": "U1"}).code == 0
     harness.subscribe("x", "a", "b")
     assert [delivery.name for delivery in harness.pop_lite("x")] == ["a", "b"]
-
-
-def test_retention_keeps_a_lite_message_that_is_in_flight(harness):
-    harness.send_lite("a1")
-    harness.subscribe("x", "a")
-    harness.pop_lite("x")
-    assert harness.redelivery.first_needed_position() is not None
 
 
 def test_one_log_entry_wakes_a_waiting_pop_once(harness):

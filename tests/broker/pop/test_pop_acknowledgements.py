@@ -9,6 +9,7 @@ from dledger_py.broker.state.codec import decode_command, encode_command
 from dledger_py.broker.state.commands.log import TrimLog
 from dledger_py.broker.state.commands.pops import AcknowledgeMessages
 from dledger_py.broker.state.names import DERIVED_TOPIC_LENGTH_MAX, GROUP_LENGTH_MAX
+from dledger_py.broker.state.needs import pending_ranges
 from dledger_py.ledger.config import LedgerConfig
 from dledger_py.ledger.errors import Indefinite, NotLeader
 from dledger_py.remoting.commands.groups import CreateGroup, DeleteGroup, GroupConfig
@@ -520,28 +521,29 @@ def test_a_lost_redelivery_is_proposed_again(harness) -> None:
     assert [b"0"] == harness.pop().bodies
 
 
-def test_the_log_is_retained_for_popped_messages_in_flight(harness) -> None:
-    assert harness.redelivery.first_needed_position() is None
+def retained(harness):
+    return pending_ranges(harness.machine, "orders", 0, (0, 10), harness.now_ms)
+
+
+def test_popped_messages_are_retained_while_they_are_in_flight(harness) -> None:
     harness.send(b"0", b"1")
+    assert [] == retained(harness)
     handles = harness.pop().handles
-    positions = [harness.queues.first_at("orders", 0, 0)]
-    held = [harness.redelivery.first_needed_position()]
+    assert [(0, 2)] == retained(harness)
     harness.ack(handles[0])
-    held.append(harness.redelivery.first_needed_position())
+    assert [(1, 2)] == retained(harness)
     harness.ack(handles[1])
 
-    assert [0] == positions
-    assert 0 < held[0] < held[1]
-    assert harness.redelivery.first_needed_position() is None
+    assert [] == retained(harness)
 
 
-def test_the_log_is_not_retained_for_abandoned_ordered_pops(harness) -> None:
+def test_abandoned_ordered_pops_are_not_retained(harness) -> None:
     harness.send(b"0")
     harness.pop(order=True)
-    assert harness.redelivery.first_needed_position() is not None
+    assert [(0, 1)] == retained(harness)
     harness.advance(INVISIBLE_MS)
 
-    assert harness.redelivery.first_needed_position() is None
+    assert [] == retained(harness)
 
 
 # --- changing the invisible time ------------------------------------------------------------------

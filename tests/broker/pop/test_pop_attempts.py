@@ -2,7 +2,6 @@
 
 import pytest
 
-from dledger_py.broker.state.codec import COMMANDS
 from dledger_py.remoting.commands.clients import UnregisterClient
 from dledger_py.remoting.commands.groups import CreateGroup, GroupConfig
 from dledger_py.remoting.commands.json_bodies import encode_body
@@ -39,17 +38,6 @@ def test_a_suspended_delivery_is_not_an_attempt(harness, order) -> None:
 
     assert [0, 0, 0, 1, 1] == seen
     assert "%DLQ%shop" not in harness.machine.topics
-
-
-@pytest.mark.parametrize("order", [False, True])
-def test_below_level_3_every_delivery_counts(harness, monkeypatch, order) -> None:
-    monkeypatch.delitem(COMMANDS, 30)  # An older release would stop at `ReleaseMessages`.
-    harness.machine.feature_level.number = 2
-    harness.send(b"0", b"1")
-    harness.change(harness.pop(order=order).handles[0], 0, suspend=True)
-    harness.advance(INVISIBLE_MS)
-
-    assert [1, 1] == attempts(harness.pop(order=order))
 
 
 def test_an_ordered_pop_counts_an_attempt_only_for_the_message_that_failed(harness) -> None:

@@ -3,8 +3,8 @@
 import pytest
 from attrs import evolve
 
+from dledger_py.broker.state import names
 from dledger_py.broker.state.codec import encode_command
-from dledger_py.broker.state.commands.log import RaiseFeatureLevel
 from dledger_py.broker.state.commands.topics_and_groups import EnsureTopics
 from dledger_py.broker.state.topics import TopicConfig
 from dledger_py.remoting.commands.groups import DeleteGroup
@@ -19,10 +19,8 @@ from tests.broker.pop.pop_harness import (
     GROUP,
     INVISIBLE_MS,
     PopHarness,
-    PopResult,
     ack,
     pop,
-    waiting,
 )
 
 PAIRS = (("shop", "eu_orders"), ("shop_eu", "orders"))
@@ -38,19 +36,18 @@ def harness(tmp_path) -> PopHarness:
     return harness
 
 
-def at_level_2(harness: PopHarness) -> None:
-    harness.machine.feature_level.number = 2
-
-
-def upgrade(harness: PopHarness) -> None:
-    harness.ledger.apply(encode_command(RaiseFeatureLevel(stamped_ms=harness.now_ms, level=3)))
-
-
 def fail_one_of_each(harness: PopHarness) -> None:
     for group, topic in PAIRS:
         harness.ask(SendMessage(producer_group="p", topic=topic, queue_id=0), topic.encode())
         harness.pop(consumer_group=group, topic=topic)
     harness.advance(INVISIBLE_MS)
+
+
+def store_legacy_retries(harness: PopHarness) -> None:
+    """Store a retry of each group under the name that feature levels 1 and 2 used."""
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(names, "pop_retry_topic_name", names.legacy_pop_retry_topic_name)
+        fail_one_of_each(harness)
 
 
 def popped_by_each(harness: PopHarness) -> list[list[bytes]]:
@@ -69,10 +66,8 @@ def test_groups_with_similar_names_have_separate_retry_topics(harness) -> None:
 
 
 def test_retries_stored_before_the_upgrade_reach_only_their_group(harness) -> None:
-    at_level_2(harness)
-    fail_one_of_each(harness)
+    store_legacy_retries(harness)
     assert {SHARED} == retry_topics(harness)
-    upgrade(harness)
 
     assert [[b"eu_orders"], [b"orders"]] == popped_by_each(harness)
     harness.advance(INVISIBLE_MS)
@@ -81,9 +76,8 @@ def test_retries_stored_before_the_upgrade_reach_only_their_group(harness) -> No
     assert [2, 2] == [harness.machine.offsets.get(group, SHARED, 0) for group, _topic in PAIRS]
 
 
-def test_the_shared_topic_is_filtered_before_the_upgrade_and_when_popped_by_name(harness) -> None:
-    at_level_2(harness)
-    fail_one_of_each(harness)
+def test_the_shared_topic_is_filtered_when_popped_by_name(harness) -> None:
+    store_legacy_retries(harness)
     by_name = harness.ask(pop(consumer_group="shop", topic=SHARED))
 
     assert [b"eu_orders"] == [record.body for record in decode_records(by_name.body)]
@@ -91,15 +85,13 @@ def test_the_shared_topic_is_filtered_before_the_upgrade_and_when_popped_by_name
 
 
 def test_pull_retries_and_pop_retries_of_the_same_name_stay_apart(harness) -> None:
-    at_level_2(harness)
     harness.beat("shop_eu_orders", "orders")
-    fail_one_of_each(harness)
+    store_legacy_retries(harness)
     sent_back = props.encode({props.RETRY_TOPIC: "orders", props.REAL_TOPIC: SHARED})
     retry = SendMessage(
         producer_group="p", topic=SHARED, queue_id=0, properties=sent_back, reconsume_times=1
     )
     harness.ask(retry, b"pulled")
-    upgrade(harness)
     pull = PullMessage(
         consumer_group="shop_eu_orders",
         topic=SHARED,
@@ -115,17 +107,6 @@ def test_pull_retries_and_pop_retries_of_the_same_name_stay_apart(harness) -> No
 
     assert [b"pulled"] == [record.body for record in decode_records(harness.ask(pull).body)]
     assert [[b"eu_orders"], [b"orders"]] == popped_by_each(harness)
-
-
-def test_a_pop_that_waits_during_the_upgrade_gets_the_next_retry(harness) -> None:
-    at_level_2(harness)
-    harness.send(b"0")
-    harness.pop(invisible_time=1_000)
-    poll = waiting(harness)
-    upgrade(harness)
-    harness.advance(1_000)
-
-    assert [Origin.RETRY_V2] == [handle.origin for handle in PopResult(poll()).handles]
 
 
 @pytest.mark.parametrize(

@@ -126,15 +126,11 @@ def test_a_death_during_leasing_releases_the_messages_immediately(harness, relay
     assert [0] == harness.pop().times
 
 
-@pytest.mark.parametrize("fault", ["closes", "stops", "is old", "does not know the client"])
+@pytest.mark.parametrize("fault", ["closes", "stops", "does not know the client"])
 def test_the_faults_of_a_relay_are_not_deaths_and_leave_nothing_behind(harness, relay, fault):
     client = "10.0.0.99:1" if fault == "does not know the client" else ALICE
     harness.pop(**relay.on_behalf_of(client))
-    if fault == "is old":
-        relay.link.awaited.pop(1)(Frame(code=ResponseCode.REQUEST_CODE_NOT_SUPPORTED))
-        harness.pop(**relay.on_behalf_of(BOB))
-    else:
-        relay.serve()
+    relay.serve()
     if fault == "closes":
         relay.link.close()
     elif fault == "stops":

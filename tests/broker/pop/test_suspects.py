@@ -26,9 +26,7 @@ MODES = {
 
 
 @pytest.fixture
-def harness(tmp_path, monkeypatch, request):
-    if hasattr(request, "param"):
-        monkeypatch.setattr("tests.broker.harness.HIGHEST", request.param)
+def harness(tmp_path):
     harness = OrderingHarness(tmp_path).populate()
     harness.ask(CreateGroup(), encode_body(GroupConfig(group_name=GROUP, retry_max_times=2)))
     return harness
@@ -146,32 +144,6 @@ def test_other_messages_get_a_turn_between_suspects_that_are_alone(harness):
     harness.advance(TURN_MS_MAX)
 
     assert ([b"c0"], [b"b0"]) == (other.bodies, harness.pop().bodies)
-
-
-@pytest.mark.parametrize("how", MODES.values(), ids=MODES)
-@pytest.mark.parametrize("harness", [7], indirect=True)
-def test_below_level_8_every_suspect_is_alone_and_its_deaths_are_attempts(harness, how):
-    make_suspects(harness, "a0 b0 X0 c0", SUSPECT_DEATHS, **how)
-    deliveries = []
-    while len(deliveries) < 6:
-        got = harness.pop(**how)
-        assert [] == harness.pop(**how).bodies
-        deaths = got.records[0].property(props.CONSUMER_DEATHS)
-        deliveries.append((*got.bodies, got.counts[0] + got.times[0], int(deaths)))
-        if got.bodies == [b"X0"] and (deaths != "4" or not how):
-            crash(harness)
-        else:
-            harness.ack(got.handles[0])
-
-    good = [(b"a0", 0, 2), (b"b0", 0, 2), (b"c0", 0, 2)]
-    assert [(b"X0", 0, 2), (b"X0", 1, 3), (b"X0", 2, 4), *good] == sorted(deliveries)
-    assert [] == harness.pop(**how).bodies
-    if not how:
-        (letter,) = harness.pop(topic=f"%DLQ%{GROUP}", consumer_group="reader").records
-        assert (b"X0", "its consumer died while handling it") == (
-            letter.body,
-            letter.property(props.DEAD_LETTER_REASON),
-        )
 
 
 @pytest.mark.parametrize("finishes", [True, False])

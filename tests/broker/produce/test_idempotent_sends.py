@@ -137,9 +137,3 @@ def test_an_invalid_send_is_rejected(harness, arguments, properties, error):
 
     assert ResponseCode.MESSAGE_ILLEGAL == response.code
     assert error in response.remark
-
-
-def test_a_key_is_rejected_until_all_members_are_upgraded(harness):
-    harness.machine.feature_level.number = 7
-
-    assert "requires feature level 8" in send(harness, "k", "U1").remark

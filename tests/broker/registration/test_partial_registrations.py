@@ -6,14 +6,15 @@ They are used only if the name server supports them, and must produce the same r
 import json
 
 import pytest
+from attrs import evolve
 
 from dledger_py.admin import Admin
 from dledger_py.admin.requests.config_tables import read_groups, read_topics
 from dledger_py.broker import wire_records
 from dledger_py.broker.admin import groups as group_handler
 from dledger_py.broker.registration import registrar, topic_updates
+from dledger_py.broker.registration.registrar import Registrar
 from dledger_py.broker.registration.topic_updates import TopicUpdates
-from dledger_py.broker.state.feature_level import HIGHEST
 from dledger_py.broker.state.topics import TopicConfig, Topics
 from dledger_py.embedded import Options, open_cluster
 from dledger_py.remoting.commands.groups import GetAllGroups
@@ -82,12 +83,18 @@ async def test_only_deleted_topics_lose_their_routes_where_registrations_delete_
 
 
 @pytest.fixture
-def earlier_level(monkeypatch):
-    """Keep the broker group at a level at which only the name server's memory records a wipe."""
-    monkeypatch.setattr(registrar, "PEERS", HIGHEST + 1)
+def like_apaches_broker(monkeypatch):
+    """Register no closure, so that only the name server's memory records a wipe."""
+    registration = Registrar._registration
+
+    def without_closure(self, updates):
+        request, body = registration(self, updates)
+        return evolve(request, ledger_closed=None), body
+
+    monkeypatch.setattr(Registrar, "_registration", without_closure)
 
 
-async def test_a_topic_change_restores_a_permission_that_the_log_cannot_record(earlier_level):
+async def test_a_topic_change_restores_a_permission_that_the_log_cannot_record(like_apaches_broker):
     async with open_cluster() as cluster:
         admin = Admin(cluster.address, PATIENCE_S)
         await admin.update_topic("old")
@@ -99,7 +106,7 @@ async def test_a_topic_change_restores_a_permission_that_the_log_cannot_record(e
 
 
 async def test_a_table_that_is_larger_than_a_frame_is_registered_in_parts(
-    monkeypatch, earlier_level
+    monkeypatch, like_apaches_broker
 ):
     monkeypatch.setattr(wire_records, "TABLE_BYTES_MAX", 0)
     for module in (topic_updates, wire_records):

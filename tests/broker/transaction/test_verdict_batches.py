@@ -4,8 +4,6 @@ import pytest
 
 from dledger_py.broker.produce.put_batch import BYTES_MAX
 from dledger_py.broker.state.commands.transaction_batches import BATCH_TAG
-from dledger_py.broker.state.commands.transactions import END_TAG
-from dledger_py.broker.state.feature_level import VERDICT_BATCHES
 from dledger_py.broker.store.message_lookup import candidate_at, confirm_record
 from dledger_py.broker.transaction import half_messages
 from dledger_py.broker.transaction.half_messages import RecentEntries
@@ -34,16 +32,12 @@ def last_codes(harness: BrokerHarness, count: int) -> list[int]:
     return [answer.code for answer in answers]
 
 
-@pytest.mark.parametrize(
-    "level, tags", [(VERDICT_BATCHES, [BATCH_TAG]), (VERDICT_BATCHES - 1, [END_TAG] * 4)]
-)
-def test_verdicts_share_an_entry_if_the_feature_level_allows_it(harness, level, tags) -> None:
-    harness.machine.feature_level.number = level
+def test_verdicts_share_an_entry(harness) -> None:
     first, rolled_back, *others = [prepared(harness, body) for body in (b"a", b"b", b"c", b"dd")]
     for request in (verdict(first), verdict(rolled_back, ROLLBACK), *map(verdict, others)):
         harness.put(request)
 
-    assert tags == proposed_tags(harness)
+    assert [BATCH_TAG] == proposed_tags(harness)
     harness.ledger.complete()
     assert [0, 0, 0, 0] == last_codes(harness, 4)
     assert [b"a", b"c", b"dd"] == [record.body for record in stored(harness)]
@@ -53,9 +47,7 @@ def test_verdicts_share_an_entry_if_the_feature_level_allows_it(harness, level, 
     assert [3, 1, 4] == [tally.of("orders").total for tally in tallies]
 
 
-@pytest.mark.parametrize("level", [VERDICT_BATCHES, VERDICT_BATCHES - 1])
-def test_a_declined_verdict_does_not_affect_the_others(harness, level) -> None:
-    harness.machine.feature_level.number = level
+def test_a_declined_verdict_does_not_affect_the_others(harness) -> None:
     replies = [prepared(harness, b"a"), prepared(harness, b"b", "doomed"), prepared(harness, b"c")]
     harness.put(DeleteTopic(topic="doomed"))
     for reply in replies:
