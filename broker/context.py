@@ -50,7 +50,7 @@ from dledger_py.broker.quotas.throttles import Throttles
 from dledger_py.broker.registration.registrar import Registrar
 from dledger_py.broker.settings.config import BrokerConfig
 from dledger_py.broker.settings.live import LiveSettings
-from dledger_py.broker.state.feature_level import UNFINISHED
+from dledger_py.broker.state.feature_level import LOWEST_SERVED, UNFINISHED
 from dledger_py.broker.state.machine import ReplicatedState
 from dledger_py.broker.statistics.durations import Durations
 from dledger_py.broker.statistics.rates import Rates
@@ -364,7 +364,8 @@ class BrokerContext:
         A leader is ready once it knows the group time and has loaded the deduplication cache. The
         cache is needed to detect resent messages. The writes that it has forwarded to an earlier
         leader must also have their responses, because newer writes would overtake rejected ones.
-        An empty group must be allowed to use its broker name.
+        An empty group must be allowed to use its broker name, and the feature level must be one
+        that this release serves.
         """
         view = self.ledger.view
         loader = self.deduplication_loader
@@ -373,6 +374,7 @@ class BrokerContext:
             and (loader is None or loader.loaded)
             and not self.leadership.in_flight
             and self.registrar.reservation.is_granted
+            and self.state.feature_level.has(LOWEST_SERVED)
         ):
             return view
         return evolve(view, ready=False)

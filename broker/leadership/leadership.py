@@ -56,8 +56,7 @@ class Leadership(Forwarder):
     async def prepare(self, successor: str, timeout_s: float = PREPARE_TIMEOUT_S) -> None:
         """Ask the successor to prepare for leadership.
 
-        Preparation only shortens the pause in writes, so failures are ignored. Earlier releases
-        reject the request.
+        Preparation only shortens the pause in writes, so failures are ignored.
         """
         address = self.broker.client_address_of(successor)
         if address is None or successor == self.node:
@@ -81,6 +80,10 @@ class Leadership(Forwarder):
         self._changed.set()
         self._changed = trio.Event()
         super().role_changed()
+
+    def check_readiness(self) -> None:
+        """Have the role evaluated again, because a condition in `BrokerContext.view` is met."""
+        self.on_forwarding_ended()
 
     def next_role_change(self) -> trio.Event:
         """Return an event that is set the next time this member's role or the leader changes."""

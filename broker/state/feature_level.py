@@ -179,6 +179,9 @@ MEMBER_PROOF: Final = 10
 TWO_SECRETS: Final = 10
 """A user's encrypted text can contain two secrets (see `access.users.split_secrets`)."""
 
+LOWEST_SERVED: Final = 9
+"""The level below which a leader is not ready. Lower levels occur only in new logs and old data."""
+
 HIGHEST: Final = 10
 """The highest level that this build supports."""
 
