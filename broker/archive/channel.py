@@ -9,11 +9,12 @@ names, separated by line feeds. A response's header is `[0]`, or `[1, reason]` a
 | 1 | read the files, starting at `offset` in the first | pieces of the first few files |
 | 2 | copy the files from the sender, durably | empty |
 | 3 | report which of the files are stored | one byte per file: 1 if it is stored |
-| 4 | list the writers whose objects a member of release 0.8 may delete | empty |
-| 5 | verify the files soon, because copying them failed (feature level 7) | empty |
+| 5 | verify the files soon, because copying them failed | empty |
 | 6 | read the files to their end (between sites) | like kind 1, in as many responses as it takes |
 | 7 | list the recorded files after the named one (to the leader) | the next few names |
-| 8 | check that the bucket can be read (feature level 8) | empty |
+| 8 | check that the bucket can be read | empty |
+
+Kind 4 was used by release 0.8, and must not be reused.
 
 A piece is the file's size (8 bytes, 0 if it is missing), a length (4 bytes) and that many bytes.
 
@@ -64,7 +65,6 @@ class Kind(IntEnum):
     READ = 1
     HOLD = 2
     INVENTORY = 3
-    WRITERS = 4
     VERIFY = 5
     STREAM = 6
     LIST = 7

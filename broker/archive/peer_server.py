@@ -83,10 +83,9 @@ class PeerServer:
                 return b""
             case Kind.LIST:
                 return "\n".join(self._recorded_after(sender, request.names)).encode()
-            case Kind.PROBE:
-                await archive.probe_bucket()
-                return b""
             case _:
+                assert request.kind is Kind.PROBE, "reads are handled by the caller"
+                await archive.probe_bucket()
                 return b""
 
     def _recorded_after(self, sender: str, names: Sequence[str]) -> list[str]:

@@ -1,7 +1,6 @@
 """Asks the members what their files say about the broker group's settings. The leader does this.
 
-From feature level 8, the responses are recorded in the log, so the next leader knows them even if a
-member is down. Below that level, they are kept only in the leader's memory. The responses
+The responses are recorded in the log, so the next leader knows them even if a member is down. They
 also give the room on each member's disk, which is never recorded.
 
 See also: `settings.agreement` decides which values apply.
@@ -15,21 +14,16 @@ from attrs import define, field
 
 from dledger_py.actors import SupervisedTask
 from dledger_py.broker.context import BrokerContext
-from dledger_py.broker.errors import InvalidParameter
-from dledger_py.broker.settings.live import files_from_shown_settings
 from dledger_py.broker.state import cbor
 from dledger_py.broker.state.commands.settings import RecordMemberFiles
 from dledger_py.broker.state.errors import MalformedCommand
-from dledger_py.broker.state.feature_level import FIRST, SETTINGS
+from dledger_py.broker.state.feature_level import FIRST
 from dledger_py.broker.state.recorded_settings import MemberFiles
 from dledger_py.broker.store.disk_monitor import Space
-from dledger_py.client.errors import ClientError, ResponseError
+from dledger_py.client.errors import ClientError
 from dledger_py.client.transport.connection import Connection
 from dledger_py.ledger.errors import LedgerError
-from dledger_py.remoting.commands.json_bodies import MalformedBody
-from dledger_py.remoting.commands.operations import GetBrokerConfig, GetMemberFiles
-from dledger_py.remoting.commands.settings_text import decode_settings
-from dledger_py.remoting.wire.codes import ResponseCode
+from dledger_py.remoting.commands.operations import GetMemberFiles
 
 log = structlog.get_logger()
 
@@ -118,8 +112,8 @@ class SettingsSurvey(SupervisedTask):
         async def query(node: str, address: str) -> None:
             try:
                 async with broker.dialer.open_as_server(address, node) as connection:
-                    files, space = await _request_files(connection, node)
-            except (ClientError, InvalidParameter, MalformedBody, MalformedCommand) as error:
+                    files, space = await _request_files(connection)
+            except (ClientError, MalformedCommand) as error:
                 log.debug("settings.not_surveyed", member=node, reason=str(error))
             else:
                 responses[files.node] = files
@@ -145,7 +139,7 @@ class SettingsSurvey(SupervisedTask):
     async def _record(self) -> bool:
         """Record any news in the log, and return whether the log is up to date."""
         broker, agreement = self.broker, self.broker.settings.agreement()
-        if not (broker.leadership.leads and broker.state.feature_level.has(SETTINGS)):
+        if not broker.leadership.leads:
             return False
         names = broker.ledger.members.names
         members = {node: files for node, files in agreement.members.items() if node in names}
@@ -165,15 +159,8 @@ class SettingsSurvey(SupervisedTask):
         return True
 
 
-async def _request_files(connection: Connection, node: str) -> tuple[MemberFiles, Space | None]:
-    try:
-        reply = await connection.call(GetMemberFiles())
-    except ResponseError as error:
-        if error.code != ResponseCode.REQUEST_CODE_NOT_SUPPORTED:
-            raise
-        # An earlier release shows only the values that apply.
-        shown = await connection.call(GetBrokerConfig())
-        return files_from_shown_settings(node, decode_settings(shown.body)), None
+async def _request_files(connection: Connection) -> tuple[MemberFiles, Space | None]:
+    reply = await connection.call(GetMemberFiles())
     room_bytes, used_bytes = reply.header.room_bytes, reply.header.used_bytes or 0
     space = None if room_bytes is None else Space(room_bytes, used_bytes)
     return MEMBER_FILES.from_primitives(cbor.decode(reply.body)), space

@@ -10,7 +10,6 @@ from dledger_py.broker.registration.registrar import LEADER_ID
 from dledger_py.client.errors import ClientError, Refused, Unreachable
 from dledger_py.client.transport.connection import Connection
 from dledger_py.remoting.commands.definitions import (
-    SUPPORT_KEY,
     DefinitionSummary,
     GetDefinitions,
     GetDefinitionSummary,
@@ -19,7 +18,6 @@ from dledger_py.remoting.commands.json_bodies import MalformedBody, decode_body
 from dledger_py.remoting.commands.operations import GetBrokerRuntime
 from dledger_py.remoting.commands.routes import ClusterInfo
 from dledger_py.remoting.commands.routing import GetClusterInfo
-from dledger_py.remoting.commands.statistics import KeyValueTable
 from dledger_py.remoting.definition_tables import Table, read_table
 
 TIMEOUT_S: Final = 5.0  # A page can have several megabytes.
@@ -40,11 +38,9 @@ class Source:
     async def summary(self) -> DefinitionSummary | None:
         """Return the group's summary, or None if it consists of Apache's brokers."""
         async with self._connect() as connection:
-            reply = await connection.call(GetBrokerRuntime(), timeout_s=TIMEOUT_S)
+            await connection.call(GetBrokerRuntime(), timeout_s=TIMEOUT_S)  # Apache's know it too.
             if connection.software is not None and connection.software.is_apache:
                 return None
-            if SUPPORT_KEY not in decode_body(KeyValueTable, reply.body).table:
-                raise Refused("it must be upgraded to release 0.10.0")
             reply = await connection.call(GetDefinitionSummary(), timeout_s=TIMEOUT_S)
         return decode_body(DefinitionSummary, reply.body)
 

@@ -1,8 +1,8 @@
 """Holds the settings that are in effect, and the changes that a member keeps in `settings.json`.
 
-From feature level 8, a change to a setting of the broker group is in the log, and the file receives
-only changes to `MEMBER_SETTINGS`. Below that level, it receives all changes. A change is validated
-as a whole, and an empty value restores the value from the configuration file.
+A change to a setting of the broker group is in the log, and the file receives only changes to
+`MEMBER_SETTINGS`. In old data, it can also contain the group's settings. A change is validated as a
+whole, and an empty value restores the value from the configuration file.
 
 See also: `config` defines the settings and their limits, `agreement` decides which values apply,
 and `admin.settings` handles the request.
@@ -118,16 +118,6 @@ def _with_values(config: BrokerConfig, values: Mapping[str, int]) -> BrokerConfi
     if keep_unused_s := values.get("archive.keep_unused_s"):
         fields["archive"] = evolve(config.archive, keep_unused_s=keep_unused_s)
     return evolve(config, **fields)
-
-
-def files_from_shown_settings(node: str, shown: Mapping[str, str]) -> MemberFiles:
-    """Interpret the settings that a member of an earlier release shows as its configuration."""
-    values = (
-        (setting, _parse(name, shown[name]))
-        for name, setting in RUNTIME_SETTINGS.items()
-        if name in shown and name not in MEMBER_SETTINGS
-    )
-    return MemberFiles(node, configured=tuple(sorted(values)), saved=())
 
 
 @define(eq=False, kw_only=True)

@@ -183,7 +183,7 @@ class GroupWatch(SupervisedTask):
     def _compare(self, table: Mapping[str, str]) -> None:
         """Compare the log with the runtime table of a member that has a leader."""
         ledger, node = self.broker.ledger, self.broker.config.node
-        index = int(table.get("raftConfigurationIndex", 0))  # Earlier releases do not report it.
+        index = int(table["raftConfigurationIndex"])
         if ledger.view.leader is not None or not 0 < index <= int(table["raftCommittedIndex"]):
             return
         if epoch_of(int(table["raftTerm"])) < epoch_of(ledger.log.last_term):
