@@ -25,9 +25,7 @@ from dledger_py.remoting.wire.schema import Request
 
 USER: Final = "bench"
 SETUP_TIMEOUT_S: Final = 60
-RETRY_DELAY_S: Final = (
-    0.1  # A new broker group rejects new users until it has raised its feature level.
-)
+RETRY_DELAY_S: Final = 0.1  # A new broker group rejects new users until it has a leader.
 
 
 def enforcing_settings(key_file: Path) -> list[str]:

@@ -50,7 +50,7 @@ from dledger_py.broker.quotas.throttles import Throttles
 from dledger_py.broker.registration.registrar import Registrar
 from dledger_py.broker.settings.config import BrokerConfig
 from dledger_py.broker.settings.live import LiveSettings
-from dledger_py.broker.state.feature_level import LOWEST_SERVED, UNFINISHED
+from dledger_py.broker.state.feature_level import LOWEST_SERVED
 from dledger_py.broker.state.machine import ReplicatedState
 from dledger_py.broker.statistics.durations import Durations
 from dledger_py.broker.statistics.rates import Rates
@@ -256,7 +256,6 @@ class BrokerContext:
         )
         self.half_messages = HalfMessages(
             pending=state.transactions,
-            feature_level=state.feature_level,
             proposer=proposer,
             rates=self.rates,
             now_ms=now_ms,
@@ -341,8 +340,8 @@ class BrokerContext:
 
     @property
     def keeps_unfinished(self) -> bool:
-        """Whether `keep_unfinished` applies. An earlier release would delete what it keeps."""
-        return self.state.feature_level.has(UNFINISHED) and bool(self.config.keep_unfinished)
+        """Whether the setting `keep_unfinished` is on."""
+        return bool(self.config.keep_unfinished)
 
     def require_level(self, level: int, feature: str) -> None:
         """**Raises** UpgradeIncomplete if the group is below the level that a feature needs."""

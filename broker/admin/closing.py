@@ -17,7 +17,6 @@ from dledger_py.broker.errors import InvalidParameter
 from dledger_py.broker.state.change_times import CLOSURE
 from dledger_py.broker.state.commands import Command
 from dledger_py.broker.state.commands.closing import AdvanceRetirement, SetClosed
-from dledger_py.broker.state.feature_level import PEERS
 from dledger_py.broker.state.replies import Done, Reply
 from dledger_py.client.transport.connection import Connection
 from dledger_py.remoting.commands.json_bodies import decode_body
@@ -91,7 +90,6 @@ class ClosingHandler:
         broker = self.broker
         if not broker.leadership.leads:
             return broker.leadership.relay(context)
-        broker.require_level(PEERS, "retiring a broker group")
         if not Stage.OPEN <= request.stage <= Stage.RETIRED:
             raise InvalidParameter(f"invalid stage {request.stage} (expected 0 to {Stage.RETIRED})")
         command: Command

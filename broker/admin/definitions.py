@@ -24,7 +24,6 @@ from dledger_py.broker.peers.catalogue import USER_COPY, Catalogue
 from dledger_py.broker.peers.sources import FAILURES, TIMEOUT_S, find_sources
 from dledger_py.broker.state.cbor import decode
 from dledger_py.broker.state.commands.copies import ReplaceUsers
-from dledger_py.broker.state.feature_level import ADOPTION
 from dledger_py.broker.state.replies import Declined
 from dledger_py.ledger.errors import LedgerError
 from dledger_py.remoting.commands.definitions import (
@@ -95,7 +94,6 @@ class DefinitionHandler:
             raise NotPermitted("only a super user may repair users")
         if not broker.leadership.leads:
             return await relay_to_leader(broker, context, TIMEOUT_S)
-        broker.require_level(ADOPTION, "repairing users")
         names = decode_body(UserNames, context.frame.body).names
         if len(names) > USERS_PER_REQUEST_MAX:
             raise InvalidParameter(

@@ -21,7 +21,6 @@ from dledger_py.broker.errors import InvalidParameter
 from dledger_py.broker.request_checks import known_group
 from dledger_py.broker.state import names
 from dledger_py.broker.state.attributes import (
-    QUOTA_ATTRIBUTES,
     Attributes,
     Change,
     InvalidAttributes,
@@ -31,7 +30,6 @@ from dledger_py.broker.state.change_times import GROUP
 from dledger_py.broker.state.commands import Command
 from dledger_py.broker.state.commands import topics_and_groups as commands
 from dledger_py.broker.state.commands.offsets import ResetOffsets
-from dledger_py.broker.state.feature_level import LITE_TOPICS, QUOTAS
 from dledger_py.broker.state.group_attributes import GROUP_ATTRIBUTES, group_options
 from dledger_py.broker.state.groups import Groups
 from dledger_py.broker.state.machine import ReplicatedState
@@ -151,15 +149,9 @@ class GroupHandler:
         **Raises** Refused if a change is invalid.
         """
         try:
-            attributes = apply_changes(current, changes, GROUP_ATTRIBUTES)
+            return apply_changes(current, changes, GROUP_ATTRIBUTES)
         except InvalidAttributes as error:
             raise Refused(str(error)) from error  # RocketMQ also uses SYSTEM_ERROR.
-        sets_quota = any(key in QUOTA_ATTRIBUTES for key, _value in changes)
-        if sets_quota:
-            self.broker.require_level(QUOTAS, "setting the quota of a consumer group")
-        if changes:
-            self.broker.require_level(LITE_TOPICS, "setting the attributes of a consumer group")
-        return attributes
 
     @handles(DeleteGroup)
     def delete(

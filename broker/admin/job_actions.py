@@ -25,7 +25,7 @@ from dledger_py.broker.retention.sizes import stored_messages
 from dledger_py.broker.state import names
 from dledger_py.broker.state.codec import encode_command
 from dledger_py.broker.state.commands.jobs import MarkDeadLetters
-from dledger_py.broker.state.feature_level import EXPIRED_MARKS, JOB_ACTIONS
+from dledger_py.broker.state.feature_level import EXPIRED_MARKS
 from dledger_py.broker.state.replies import Completed, Declined, Done, Reason, Reply
 from dledger_py.broker.store.queue_scans import read_record
 from dledger_py.remoting.commands.job_actions import (
@@ -68,7 +68,6 @@ class JobActionHandler:
         broker = self.broker
         if not broker.leadership.leads:
             return await relay_to_leader(broker, context, RELAY_S)
-        broker.require_level(JOB_ACTIONS, "running or cancelling a job")
         owner, deadline = broker.owner_of(context), trio.current_time() + SEARCH_S
         search = JobSearch(broker, request.consumer_group, self._job_id(request), owner)
         for _ in range(ATTEMPTS_MAX):
@@ -90,7 +89,6 @@ class JobActionHandler:
         broker, queue = self.broker, (request.topic, request.queue_id)
         if not broker.leadership.leads:
             return await relay_to_leader(broker, context, RELAY_S)
-        broker.require_level(JOB_ACTIONS, "discarding dead letters")
         if request.topic == names.CHECKS_EXHAUSTED_TOPIC:
             broker.require_level(EXPIRED_MARKS, "discarding expired transactions")
         elif not names.is_dead_letter_topic(request.topic):
@@ -117,7 +115,6 @@ class JobActionHandler:
         broker, queue = self.broker, (request.topic, request.queue_id)
         if not broker.leadership.leads:
             return await relay_to_leader(broker, context, RELAY_S)
-        broker.require_level(JOB_ACTIONS, "marking dead letters as resent")
         offsets = decode_body(ResentOffsets, context.frame.body).offsets
         if request.topic != names.dead_letter_topic_name(request.consumer_group):
             raise InvalidParameter(f"topic {request.topic!r:.130} is not the group's dead letters")
@@ -137,7 +134,6 @@ class JobActionHandler:
     @handles(GetDeadLetterMarks)
     def marks(self, request: GetDeadLetterMarks, context: RequestContext) -> Response[None]:
         """Return the marks of a dead-letter queue."""
-        self.broker.require_level(JOB_ACTIONS, "marking dead letters")
         marks = self.broker.state.dead_letter_marks.get(request.topic, request.queue_id)
         return Response(body=encode_body(marks))
 

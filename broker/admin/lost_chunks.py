@@ -23,7 +23,6 @@ from dledger_py.broker.retention.sizes import stored_messages
 from dledger_py.broker.state import names, needs
 from dledger_py.broker.state.archive import Chunk
 from dledger_py.broker.state.commands import lost_chunks as commands
-from dledger_py.broker.state.feature_level import LOST_CHUNKS
 from dledger_py.broker.state.timer_wheel import DELAY_TOPICS
 from dledger_py.monitoring.samples import Yielder
 from dledger_py.remoting.commands.json_bodies import decode_body, encode_body
@@ -66,7 +65,6 @@ class LostChunkHandler:
         """Replace a chunk with its intact messages, and report the loss of the others."""
         if not self.broker.leadership.leads:
             return await relay_to_leader(self.broker, context, EXAMINATION_TIMEOUT_S)
-        self.broker.require_level(LOST_CHUNKS, "giving up a chunk")
         async with self._examining:
             examination = await examine(self.broker, self._chunk(request.chunk))
             loss = await self._loss(examination)

@@ -6,8 +6,8 @@ from typing import Any, Final
 from attrs import define
 
 from dledger_py.broker.context import BrokerContext
-from dledger_py.broker.errors import InvalidParameter, NoLeader, OutcomeUnknown, UpgradeIncomplete
-from dledger_py.broker.state.feature_level import HIGHEST, MOVES, REPLACEMENTS, SITES
+from dledger_py.broker.errors import InvalidParameter, NoLeader, OutcomeUnknown
+from dledger_py.broker.state.feature_level import HIGHEST
 from dledger_py.broker.waiting.discarding import discard
 from dledger_py.ledger.errors import ChangeRefused, Indefinite, NotLeader, TransferFailed
 from dledger_py.remoting.commands.operations import (
@@ -20,7 +20,6 @@ from dledger_py.remoting.commands.operations import (
 )
 from dledger_py.remoting.commands.peers import Stage
 from dledger_py.remoting.router import Refused, RequestContext, Response, handles
-from dledger_py.terms import MAIN_SITE
 
 _NODE: Final = re.compile(r"[a-z][0-9]{1,6}")  # The digits determine the broker id.
 
@@ -80,8 +79,6 @@ class MemberHandler:
                 "such as n3"
             )
         self._require_leadership()
-        if request.site not in (None, MAIN_SITE):
-            self.broker.require_level(SITES, "a standby site")
         try:
             await self._change(request)
         except NotLeader as error:
@@ -101,7 +98,6 @@ class MemberHandler:
         elif request.change == "remove":
             await ledger.remove_member(node, only_silent=request.only_silent)
         elif request.change == "replace":
-            self.broker.require_level(REPLACEMENTS, "replacing a member in one change")
             await ledger.replace_member(node, request.address, only_silent=request.only_silent)
         elif request.change == "add" and not request.replaces:
             await ledger.add_member(
@@ -109,10 +105,8 @@ class MemberHandler:
                 request.address,
                 stays_learner=request.stays_learner,
                 site=request.site,
-                may_arrive=self.broker.state.feature_level.has(MOVES),
+                may_arrive=True,
             )
-        elif not self.broker.state.feature_level.has(MOVES):
-            raise UpgradeIncomplete("moving a member or its leadership", MOVES)
         elif request.change == "add" and request.replaces:
             await self._move(request, request.replaces)
         elif request.change == "site":

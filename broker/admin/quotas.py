@@ -17,7 +17,6 @@ from dledger_py.broker.state.attributes import Attributes, Change, apply_changes
 from dledger_py.broker.state.change_times import GROUP, TOPIC
 from dledger_py.broker.state.commands.topics_and_groups import PutGroup, PutTopic
 from dledger_py.broker.state.commands.users import PutUserQuota
-from dledger_py.broker.state.feature_level import QUOTAS
 from dledger_py.broker.state.group_attributes import GROUP_ATTRIBUTES
 from dledger_py.remoting.commands.attribute_names import (
     QUOTA_BYTES_ATTRIBUTE,
@@ -49,7 +48,6 @@ class QuotaHandler:
         _validate(request)
         if not broker.leadership.leads:
             return broker.leadership.relay(context)
-        broker.require_level(QUOTAS, "setting a quota")
         if request.kind == "user":
             return propose_authorised(broker, [self._user_command(request, context)], context)
         put: PutTopic | PutGroup

@@ -6,9 +6,9 @@ to that offset (`state.resets`). If `server_side_reset` is off, the broker behav
 before 5.0 and stores nothing. Instead, it sends the new offsets to the connected consumers, which
 pause, seek and commit.
 
-A purge is a reset to the end of a topic that also drops the group's retries. From feature level 8,
-a request to reset all queues to their end is a purge too, except that it keeps the retries of pull
-consumers, as in RocketMQ.
+A purge is a reset to the end of a topic that also drops the group's retries. A request to reset
+all queues to their end is a purge too, except that it keeps the retries of pull consumers, as in
+RocketMQ.
 
 Only the leader handles these requests, using its own consume queues. It searches a few queues at a
 time, so that a topic with thousands of queues does not delay other requests.
@@ -48,7 +48,6 @@ from dledger_py.broker.state.commands import Command
 from dledger_py.broker.state.commands import offsets as commands
 from dledger_py.broker.state.commands.jobs import PurgeMessages
 from dledger_py.broker.state.commands.lite import ResetLiteOffsets
-from dledger_py.broker.state.feature_level import JOB_ACTIONS, LITE_TOPICS
 from dledger_py.broker.state.lite_topics import LiteTopic
 from dledger_py.broker.state.names import LITE_INDEX, is_retry_topic
 from dledger_py.broker.state.topics import QUEUES_MAX, TopicConfig
@@ -168,7 +167,6 @@ class ResetHandler:
             broker.guard.require(context, on_topic(topic, PUB))
         if not broker.leadership.leads:
             return broker.leadership.relay(context)
-        broker.require_level(JOB_ACTIONS, "purging a queue")
         if is_retry_topic(topic):
             raise InvalidParameter("a retry topic cannot be purged; purge the original topic")
         known_topic(broker.state, topic)
@@ -249,7 +247,6 @@ class ResetHandler:
         self, request: ResetOffsets, context: RequestContext
     ) -> DeferredResponse[Any]:
         check_lite_reset(self.broker, request)
-        self.broker.require_level(LITE_TOPICS, "resetting a lite group")
 
         def reset(search: _Search) -> None:
             LiteReset(self.broker, request, search.deferred, search.offsets[0]).start()
@@ -337,8 +334,7 @@ class ResetHandler:
             topic=topic,
             queues=tuple(sorted(search.offsets.items())),
         )
-        is_skip = request.timestamp < 0 and request.queue_id < 0 and not is_retry_topic(topic)
-        if is_skip and self.broker.state.feature_level.has(JOB_ACTIONS):
+        if request.timestamp < 0 and request.queue_id < 0 and not is_retry_topic(topic):
             command = PurgeMessages(
                 stamped_ms=now_ms, group=group, topic=topic, pull_retries=False, scheduled=False
             )

@@ -18,7 +18,6 @@ from dledger_py.broker.registration.placements import is_shared
 from dledger_py.broker.request_checks import known_topic
 from dledger_py.broker.state import names
 from dledger_py.broker.state.commands.resizes import RecordResize
-from dledger_py.broker.state.feature_level import PEERS
 from dledger_py.broker.state.readers import readers_of
 from dledger_py.broker.state.resizes import ResizeRow
 from dledger_py.broker.state.topics import TopicConfig
@@ -91,7 +90,6 @@ class ResizeHandler:
         return Response(body=encode_body(status))
 
     def _topic(self, name: str) -> TopicConfig:
-        self.broker.require_level(PEERS, "resizing a topic")
         topic = known_topic(self.broker.state, name)
         if name == names.TEMPLATE_TOPIC or not is_shared(self.broker.config, name):
             raise InvalidParameter(f"{name!r} is a system or retry topic, and cannot be resized")

@@ -27,7 +27,6 @@ from dledger_py.broker.settings.agreement import CAUTIOUS_SETTINGS
 from dledger_py.broker.settings.live import FILE_NAME, ROCKETMQ_NAMES, LiveSettings
 from dledger_py.broker.sites.lag import LagMeter
 from dledger_py.broker.state.archive import WARNING_SHARE
-from dledger_py.broker.state.feature_level import REPLACEMENTS, SETTINGS
 from dledger_py.broker.state.names import SCHEDULE_TOPIC, TIMER_TOPIC
 from dledger_py.broker.store.oldest_message import OldestMessage
 from dledger_py.remoting.commands.clients import WAITING_CONSUMERS_KEY
@@ -228,7 +227,7 @@ class RuntimeTable:
             archive_bytes = sum(c.disk_bytes for c in chunks if file_name(c) in broker.archive.held)
         return {
             "raftReplaces": ",".join(f"{new}={old}" for new, old in ledger.members.moves.items()),
-            "raftRecordsReplacements": str(broker.state.feature_level.has(REPLACEMENTS)).lower(),
+            "raftRecordsReplacements": "true",  # The tools of release 0.11 read this.
             "raftArrivals": ",".join(ledger.members.arrivals),
             "raftPermanentLearners": ",".join(
                 filter(ledger.members.stays_learner, ledger.members.learners)
@@ -373,12 +372,7 @@ def settings_report(broker: BrokerContext) -> dict[str, str]:
     """
     problems, notes = [], []
     if broker.settings.is_file_unreadable:
-        if broker.state.feature_level.has(SETTINGS):
-            notes.append(f"its {FILE_NAME} is unreadable; delete that file, and restart the member")
-        else:
-            problems.append(
-                f"its {FILE_NAME} is unreadable; repeat your changes with updateBrokerConfig"
-            )
+        notes.append(f"its {FILE_NAME} is unreadable; delete that file, and restart the member")
     if broker.leadership.leads:
         problems += _unknown_limits(broker.settings)
         notes += _setting_differences(broker.settings)

@@ -1,8 +1,8 @@
 """Handles requests that show a member's settings or change them at runtime.
 
-From feature level 8, a change to the broker group's settings is committed to the log. Any other
-change is saved in each member's file. The member that receives it forwards it to all the others,
-and it succeeds only if every member saved it. Changes are idempotent.
+A change to the broker group's settings is committed to the log. A change to `MEMBER_SETTINGS` is
+saved in each member's file. The member that receives it forwards it to all the others, and it
+succeeds only if every member saved it. Changes are idempotent.
 
 Source: docs/internals/protocol/admin.md; AdminBrokerProcessor.java.
 """
@@ -23,7 +23,6 @@ from dledger_py.broker.settings.live import MEMBER_SETTINGS
 from dledger_py.broker.sites.peers import connect_to_member
 from dledger_py.broker.state import cbor
 from dledger_py.broker.state.commands.settings import ChangeSettings
-from dledger_py.broker.state.feature_level import SETTINGS
 from dledger_py.client.errors import ClientError, Indefinite, ResponseError
 from dledger_py.remoting.commands.json_bodies import encode_body
 from dledger_py.remoting.commands.operations import (
@@ -104,12 +103,11 @@ class SettingsHandler:
             )
         freezes_before = self.broker.freezes.count
         self.broker.settings.validate(changes)
-        if self.broker.state.feature_level.has(SETTINGS):
-            for_log = {name: text for name, text in changes.items() if name not in MEMBER_SETTINGS}
-            changes = {name: text for name, text in changes.items() if name in MEMBER_SETTINGS}
-            if for_log:
-                await self._commit(for_log, freezes_before)
-                log.info("settings.changed", **for_log)
+        for_log = {name: text for name, text in changes.items() if name not in MEMBER_SETTINGS}
+        changes = {name: text for name, text in changes.items() if name in MEMBER_SETTINGS}
+        if for_log:
+            await self._commit(for_log, freezes_before)
+            log.info("settings.changed", **for_log)
         if not changes:
             return Response()
         async with self._change_lock:

@@ -19,7 +19,6 @@ from dledger_py.broker.peers.missed_deletions import MissedDeletions
 from dledger_py.broker.produce.placement import creation_of
 from dledger_py.broker.request_checks import known_topic
 from dledger_py.broker.state.attributes import (
-    QUOTA_ATTRIBUTES,
     Change,
     InvalidAttributes,
     parse_changes,
@@ -27,13 +26,6 @@ from dledger_py.broker.state.attributes import (
 from dledger_py.broker.state.change_times import TOPIC
 from dledger_py.broker.state.commands import Command
 from dledger_py.broker.state.commands import topics_and_groups as commands
-from dledger_py.broker.state.feature_level import (
-    ARCHIVE,
-    FIRST,
-    LITE_TOPICS,
-    PRIORITY_NUMBERS,
-    QUOTAS,
-)
 from dledger_py.broker.state.topics import Topics
 from dledger_py.broker.wire_records import (
     exceeds_frame,
@@ -41,16 +33,8 @@ from dledger_py.broker.wire_records import (
     topic_on_wire,
     topic_table_on_wire,
 )
-from dledger_py.remoting.commands.attribute_names import (
-    LITE_EXPIRATION,
-    MESSAGE_TYPE,
-    PRIORITY_LOWEST,
-    RESERVE_BYTES,
-    RESERVE_MODE,
-)
 from dledger_py.remoting.commands.json_bodies import decode_body, encode_body
 from dledger_py.remoting.commands.operations import GetSystemTopics
-from dledger_py.remoting.commands.retention_rules import parse_rule
 from dledger_py.remoting.commands.routes import TopicList
 from dledger_py.remoting.commands.topics import (
     CreateTopic,
@@ -239,15 +223,13 @@ class TopicHandler:
         except InvalidAttributes as error:
             raise Refused(str(error)) from error  # RocketMQ also uses SYSTEM_ERROR.
         for change in changes:
-            attribute = f"{change[0]}={change[1]}"
             if change == ("message.type", "MIXED") and not self.broker.config.mixed_topics:
                 raise InvalidParameter(
                     "message.type=MIXED is not allowed because mixed topics are not enabled; "
                     "set mixed_topics = true"
                 )
-            self.broker.require_level(_needed_level(change), f"the attribute {attribute}")
             if change in UNSUPPORTED_ATTRIBUTES:
-                raise NotSupported(f"{UNSUPPORTED_ATTRIBUTES[change]} ({attribute})")
+                raise NotSupported(f"{UNSUPPORTED_ATTRIBUTES[change]} ({change[0]}={change[1]})")
         return changes
 
 
@@ -256,17 +238,3 @@ def _format_attributes(attributes: Mapping[str, str]) -> str:
     return ",".join(
         key if key.startswith("-") else f"{key}={value}" for key, value in attributes.items()
     )
-
-
-def _needed_level(change: Change) -> int:
-    """Return the feature level from which a change is possible."""
-    key, value = change
-    if key == LITE_EXPIRATION or (key == MESSAGE_TYPE and value in ("LITE", "PRIORITY")):
-        return LITE_TOPICS
-    if value is None:
-        return FIRST
-    if key == PRIORITY_LOWEST:
-        return PRIORITY_NUMBERS
-    if key in QUOTA_ATTRIBUTES:
-        return QUOTAS
-    return ARCHIVE if key in (RESERVE_BYTES, RESERVE_MODE) or parse_rule({key: value}) else FIRST

@@ -16,7 +16,6 @@ from dledger_py.broker.retention.sizes import stored_messages
 from dledger_py.broker.state import names
 from dledger_py.broker.state.commands.offsets import Unsubscribe
 from dledger_py.broker.state.commands.topics_and_groups import DeleteTopic
-from dledger_py.broker.state.feature_level import UNSUBSCRIBING
 from dledger_py.remoting.commands.groups import UnsubscribeGroup, UnsubscribePreview
 from dledger_py.remoting.router import DeferredResponse, Refused, RequestContext, Response, handles
 
@@ -62,7 +61,6 @@ class UnsubscribeHandler:
     def _check(self, group: str, topic: str) -> None:
         """Check that the subscription can end. **Raises** Refused otherwise."""
         state = self.broker.state
-        self.broker.require_level(UNSUBSCRIBING, "unsubscribing a consumer group")
         if names.is_retry_topic(topic) and names.group_of_retry_topic(topic) == group:
             raise InvalidParameter(
                 f"consumer group {group!r:.130} always reads its own retry topics; to discard the "

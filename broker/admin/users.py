@@ -28,7 +28,7 @@ from dledger_py.broker.errors import InvalidParameter, NotPermitted
 from dledger_py.broker.state.change_times import USER
 from dledger_py.broker.state.commands import users as commands
 from dledger_py.broker.state.commands.copies import ReplaceUsers, UserCopy
-from dledger_py.broker.state.feature_level import TWO_SECRETS, USERS
+from dledger_py.broker.state.feature_level import TWO_SECRETS
 from dledger_py.broker.state.replies import Done, Reply
 from dledger_py.remoting.commands.access import (
     AclInfo,
@@ -300,12 +300,6 @@ class UserHandler:
         broker = self.broker
         if not broker.leadership.leads:
             return broker.leadership.relay(context)
-        if not broker.state.feature_level.has(USERS):
-            raise Refused(
-                "cannot store users yet: all members of the broker group must first be running "
-                "release 0.2 or newer at the same time",
-                code=ResponseCode.SERVICE_NOT_AVAILABLE,
-            )
         deferred = context.deferred()
         name = _changed_user(command)
 

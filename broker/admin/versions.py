@@ -11,7 +11,6 @@ from dledger_py.broker.errors import IllegalOperation
 from dledger_py.broker.state.commands import Command
 from dledger_py.broker.state.commands.topics_and_groups import PutGroup, PutTopic
 from dledger_py.broker.state.commands.versions import IfUnchanged, Subject, version_conflict
-from dledger_py.broker.state.feature_level import VERSIONS
 from dledger_py.broker.state.tables import Tables
 
 
@@ -24,7 +23,7 @@ def if_unchanged(
 
     **Raises** IllegalOperation if the version is already outdated, which saves the log entries.
     """
-    if version is None or not state.feature_level.has(VERSIONS):
+    if version is None:
         return commands
     if conflict := version_conflict(state, subject, version):
         raise IllegalOperation(conflict)

@@ -35,7 +35,7 @@ _OBJECT_NAME: Final = re.compile(r"([0-9a-f]{16})-(.*)")
 
 
 def writer_of(directory_id: int, contact: str) -> int:
-    """Return the writer that a member uses below feature level 7. It is never 0."""
+    """Return the writer that a member used below feature level 7. It is never 0."""
     digest = blake2b(f"{directory_id:x} {contact}".encode(), digest_size=8).digest()
     return 1 + (int.from_bytes(digest, "big") >> 2)
 

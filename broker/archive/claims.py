@@ -39,7 +39,6 @@ from dledger_py.broker.archive.claim_format import (
 from dledger_py.broker.archive.errors import StoreFailed
 from dledger_py.broker.state.archive import Archive, Chunk
 from dledger_py.broker.state.commands.writers import RecordWriters
-from dledger_py.broker.state.feature_level import CLAIMS
 from dledger_py.ledger.errors import LedgerError
 from dledger_py.ledger.machine import RoleView
 from dledger_py.storage.directory_id import DIRECTORY_ID_NAME
@@ -115,11 +114,7 @@ class Claims:
 
     async def writer(self) -> int:
         """Return the writer for the leader's uploads."""
-        broker = self._broker
-        if not broker.state.feature_level.has(CLAIMS):
-            own = broker.ledger.members.own
-            return writer_of(own.directory_id, own.contact)
-        if self._term != broker.ledger.view.term:
+        if self._term != self._broker.ledger.view.term:
             await self.renew()
         return self._writer
 
@@ -134,8 +129,6 @@ class Claims:
             listing = await archive.run_read(_list, archive.bucket, table, self._known)
             self._known = listing.claims
             self._check_leads(term)  # Otherwise the listing may include a later leader's claim.
-            if not broker.state.feature_level.has(CLAIMS):
-                return Survey(missing=listing.missing)
             own = self._own_claims(listing, note.inherited_term)
             self._report_others(listing, own)
             unused, garbage = await broker.run_in_thread(

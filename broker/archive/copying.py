@@ -23,7 +23,6 @@ from dledger_py.broker.archive.channel import (
     PeerSilent,
     open_peer,
 )
-from dledger_py.broker.state.feature_level import LOST_CHUNKS
 from dledger_py.ledger.membership.members import Members
 from dledger_py.ledger.repair.fetch_client import FetchFailed
 
@@ -183,7 +182,7 @@ async def copy_from(broker: "BrokerContext", peer: str, names: Sequence[str]) ->
                 offset = 0 if pieces[-1].is_last else pieces[-1].end
             # The member may believe that it has these files, which would block membership changes.
             failed = sorted(set(names).difference(copied))[:NAMES_MAX]
-            if failed and broker.state.feature_level.has(LOST_CHUNKS):
+            if failed:
                 await connection.call(PeerRequest(Kind.VERIFY, failed))
     except (FetchFailed, OSError, trio.Cancelled):
         with trio.move_on_after(CLEANUP_TIMEOUT_S, shield=True), suppress(OSError):

@@ -133,13 +133,13 @@ class GarbageCollector(SupervisedTask):
         interval_s = min(LIST_INTERVAL_S, broker.config.archive.keep_unused_s / LISTS_PER_KEEP_TIME)
         due_at, checked = 0.0, None
         while True:
-            epoch = (broker.ledger.view.term, broker.state.feature_level.number)
+            term = broker.ledger.view.term
             try:
                 if broker.ledger.view.leader is not None:
                     await claims.load_note()
-                if broker.leadership.leads and (epoch != checked or trio.current_time() >= due_at):
+                if broker.leadership.leads and (term != checked or trio.current_time() >= due_at):
                     await self._collect_objects()
-                    due_at, checked = trio.current_time() + interval_s, epoch
+                    due_at, checked = trio.current_time() + interval_s, term
                 await claims.release_superseded()
             except (OSError, StoreFailed) as error:
                 log.debug("archive.objects_not_deleted", reason=str(error))

@@ -20,7 +20,6 @@ from attrs import define, field
 from dledger_py.archive.chunk_format import chunk_name
 from dledger_py.broker.archive.channel import Kind, PeerRequest, open_peer
 from dledger_py.broker.context import BrokerContext
-from dledger_py.broker.state.feature_level import MOVES
 from dledger_py.ledger.repair.fetch_client import FetchFailed
 
 log = structlog.get_logger()
@@ -98,7 +97,7 @@ class ArchiveGuard:
 
     async def _bucket_objection(self, learner: str) -> str | None:
         broker, members = self.broker, self.broker.ledger.members
-        if not (broker.archive.has_bucket and broker.state.feature_level.has(MOVES)):
+        if not broker.archive.has_bucket:
             return None
         if learner in members.standbys:  # Its site may use a replica (see `standby_objects`).
             return None

@@ -23,7 +23,7 @@ from dledger_py.broker.peers.sources import FAILURES, Source, find_sources
 from dledger_py.broker.state.cbor import decode
 from dledger_py.broker.state.commands.copies import AdoptDefinitions
 from dledger_py.broker.state.errors import MalformedCommand
-from dledger_py.broker.state.feature_level import ADOPTION, FIRST
+from dledger_py.broker.state.feature_level import FIRST
 from dledger_py.broker.state.names import PREDEFINED_GROUPS
 from dledger_py.broker.state.recorded_settings import Change
 from dledger_py.ledger.errors import Indefinite, LedgerError, NotLeader
@@ -79,7 +79,7 @@ class Adopter(SupervisedTask):
     async def work(self) -> None:
         broker, pause_s = self.broker, PAUSE_S_MIN
         while self.is_pending:
-            if not (broker.leadership.leads and broker.state.feature_level.has(ADOPTION)):
+            if not broker.leadership.leads:
                 self.waits_for, self._has_settled = "", False
             elif broker.state.peers.members() or trio.current_time() + pause_s > self._alone_until:
                 await self._try_once()

@@ -25,7 +25,6 @@ from dledger_py.broker.state.commands.peers import (
     RecordPeerTopics,
     RemovePeer,
 )
-from dledger_py.broker.state.feature_level import PEERS
 from dledger_py.broker.state.peers import PeerTopic
 from dledger_py.broker.state.replies import Declined
 from dledger_py.broker.wire_records import topic_from_wire
@@ -92,7 +91,6 @@ class PeerReceiver(SupervisedTask):
         return broker.proposer.propose_and_respond([command], context)
 
     def _check_peer(self, name: str) -> None:
-        self.broker.require_level(PEERS, "recording another broker group")
         if name == self.broker.config.broker_name or not 0 < len(name) <= 255:
             raise InvalidParameter(f"{name!r:.80} is not the name of another broker group")
 

@@ -23,7 +23,6 @@ from dledger_py.broker.peers.reports import Reports
 from dledger_py.broker.registration.placements import is_shared
 from dledger_py.broker.registration.registrar import LEADER_ID, PROPAGATION_TIMEOUT_S
 from dledger_py.broker.state.commands.peers import EndPlans
-from dledger_py.broker.state.feature_level import PEERS
 from dledger_py.client.errors import ClientError
 from dledger_py.client.transport.connection import Connection
 from dledger_py.ledger.errors import LedgerError
@@ -49,7 +48,7 @@ class _Link:
 
     reports: Reports
     is_established: bool = False
-    """Whether the peer has responded. Apache's brokers and earlier releases never do."""
+    """Whether the peer has responded. Apache's brokers never do."""
     changed: trio.Event = field(factory=trio.Event)
     caught_up: trio.Event = field(factory=trio.Event)
     """Set when the peer has everything, or the link has ended. A change then replaces the event."""
@@ -77,7 +76,7 @@ class PeerReporter(SupervisedTask):
         return self.is_linked(peer) and self._links[peer].caught_up.is_set()
 
     def restart(self) -> None:
-        """Start or stop reporting, because the role, feature level or closure has changed."""
+        """Start or stop reporting, because the role or the closure has changed."""
         self._term_scope.cancel()
 
     def heard_from(self, peer: str) -> None:
@@ -121,11 +120,7 @@ class PeerReporter(SupervisedTask):
                 with trio.CancelScope() as self._term_scope:
                     # A retired group's report would undo its removal.
                     has_reports = broker.state.closure.stage != Stage.RETIRED
-                    if (
-                        has_reports
-                        and broker.leadership.leads
-                        and broker.state.feature_level.has(PEERS)
-                    ):
+                    if has_reports and broker.leadership.leads:
                         await self._link_to_peers()
                     await trio.sleep_forever()
 

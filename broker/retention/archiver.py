@@ -1,4 +1,4 @@
-"""Trims the log at feature level 6, after copying the messages that must stay into the archive.
+"""Trims the log, after copying the messages that must stay into the archive.
 
 A trim proceeds in steps of about one segment:
 
@@ -75,8 +75,8 @@ DROPPED_MAX: Final = 1000
 """The number of chunks of a topic that one command drops by id."""
 
 ATTEMPTS_MAX: Final = 4
-"""How often one topic may be declined in a step before the check gives up. From feature level 7,
-no change in the state gets it declined that often.
+"""How often one topic may be declined in a step before the check gives up. No change in the
+state gets it declined that often.
 """
 
 

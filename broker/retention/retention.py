@@ -2,10 +2,9 @@
 
 The leader periodically checks the age and size of its log. Entries may be deleted if they are older
 than `retention_hours` or if the log is larger than `retention_bytes`. Only whole segment files are
-deleted. The decision is an ordinary log entry (`TrimLog`) that gives the new first offset of each
-queue. From feature level 6, `archiver` first copies the messages that must stay, and the entry is
-`TrimMessages`. Each member deletes the entries as soon as it has a snapshot that does not need them
-(`Ledger.trim`).
+deleted. `archiver` first copies the messages that must stay. The decision is an ordinary log entry
+(`TrimMessages`) that gives the new first offset of each queue. Each member deletes the entries as
+soon as it has a snapshot that does not need them (`Ledger.trim`).
 
 Invariants:
 
@@ -15,8 +14,8 @@ Invariants:
 - A check starts as soon as a segment can be deleted for the size limit. The log therefore exceeds
   `retention_bytes` by at most one segment, plus what is written until the trim is complete.
 - Delayed, half and popped messages are retained until they have been delivered, resolved or
-  acknowledged. Below level 6, they hold the log. From level 6, they move to the archive, and only
-  popped messages of lite topics hold the log, for at most `LITE_MARGIN` of `retention_bytes`.
+  acknowledged. They move to the archive, and only popped messages of lite topics hold the log, for
+  at most `LITE_MARGIN` of `retention_bytes`.
 - Ages are measured in group time. A forward clock step counts towards a message's age only if a
   majority confirms the step (`GroupClock.age_limit_ms`), so one member's wall clock cannot make
   messages expire.
@@ -43,19 +42,13 @@ from dledger_py.broker.archive.rewriter import Rewriter
 from dledger_py.broker.clients.group_use import record_all_use
 from dledger_py.broker.clock.group_clock import SKEW_MAX_MS
 from dledger_py.broker.context import BrokerContext
-from dledger_py.broker.delay.deliveries import Deliveries
-from dledger_py.broker.pop.redelivery import Redelivery
 from dledger_py.broker.retention.archiver import Archiver, TableFull, TrimDelayed
 from dledger_py.broker.retention.holders import Holders
 from dledger_py.broker.retention.rules import Rules
 from dledger_py.broker.retention.unfinished import Unfinished
-from dledger_py.broker.retention.unread_losses import Losses, UnreadLosses
+from dledger_py.broker.retention.unread_losses import UnreadLosses
 from dledger_py.broker.retention.unread_topics import UnreadTopicSurvey
-from dledger_py.broker.state.commands.log import TrimLog
-from dledger_py.broker.state.commands.trims import QueueTrim
-from dledger_py.broker.state.feature_level import ARCHIVE, LITE_ARCHIVE
-from dledger_py.broker.state.names import LITE_INDEX
-from dledger_py.broker.state.replies import Declined
+from dledger_py.broker.state.feature_level import LITE_ARCHIVE
 from dledger_py.broker.store.entry_times import timestamp_after
 from dledger_py.ledger.errors import LedgerError
 from dledger_py.remoting.commands.lite import QUEUE_NAME_PREFIX
@@ -74,9 +67,6 @@ LITE_MARGIN: Final = 0.25
 """How far popped lite messages may hold the log beyond `retention_bytes`, as a share of it. This
 applies only without `keep_unfinished`, because they otherwise move to the archive.
 """
-
-QUEUES_MAX: Final = 100
-"""The number of queues per `TrimLog` command. Each needs a binary search on the event loop."""
 
 
 @frozen(kw_only=True)
@@ -133,8 +123,6 @@ class Retention(SupervisedTask):
     """Periodically applies the retention limits while this member is the leader."""
 
     broker: BrokerContext
-    deliveries: Deliveries
-    redelivery: Redelivery
     losses: UnreadLosses
     rules: Rules = field(init=False)
     unfinished: Unfinished = field(init=False)
@@ -237,13 +225,12 @@ class Retention(SupervisedTask):
         """Enforce the topics' rules, and trim the log at the latest boundary that is allowed."""
         async with self._checking:
             try:
-                if self._has_archive:
-                    await record_all_use(self.broker)
-                    await self._unread_topics.run_if_due()
-                    await self._archiver.expire()
+                await record_all_use(self.broker)
+                await self._unread_topics.run_if_due()
+                await self._archiver.expire()
                 trim_point = self._choose(boundaries, timestamps)
                 if trim_point is not None:
-                    await self._trim(trim_point)
+                    await self._archiver.trim(trim_point)
             except (StoreFailed, TrimDelayed) as error:
                 log.warning("retention.put_off", reason=str(error))
                 self._set_delay(error)
@@ -269,10 +256,6 @@ class Retention(SupervisedTask):
         if trim_point is not None:
             trim_point = self._limit_for_lagging_members(entry_log, boundaries, trim_point)
         return trim_point
-
-    @property
-    def _has_archive(self) -> bool:
-        return self.broker.state.feature_level.has(ARCHIVE)
 
     def _set_delay(self, cause: Exception | None) -> None:
         if cause is not None:
@@ -305,29 +288,15 @@ class Retention(SupervisedTask):
                 return
 
     def _keep_needed_messages(self, boundaries: tuple[End, ...], trim_point: End) -> End | None:
-        needed_position = self._first_needed_position()
+        needed_position = self._first_popped_lite_position()
         if needed_position is None or needed_position >= trim_point.position:
             return trim_point
         log.info("retention.waits_for_messages", needs_from=needed_position)
         candidates = [boundary for boundary in boundaries if boundary.position <= needed_position]
         return candidates[-1] if candidates else None
 
-    def _first_needed_position(self) -> int | None:
-        """Return the position of the first message that must stay in the log, or None.
-
-        A message must be kept until it has been delivered or acknowledged, or its transaction has
-        ended.
-        """
-        if self._has_archive:
-            return self._first_popped_lite_position()
-        positions = (
-            self.deliveries.first_needed_position(),
-            self.redelivery.first_needed_position(),
-            self.broker.state.transactions.lowest_position(),
-        )
-        return min((position for position in positions if position is not None), default=None)
-
     def _first_popped_lite_position(self) -> int | None:
+        """Return the position of the first message that must stay in the log, or None."""
         broker, limit_bytes = self.broker, self.broker.config.retention_bytes
         if broker.keeps_unfinished and broker.state.feature_level.has(LITE_ARCHIVE):
             return None
@@ -367,47 +336,3 @@ class Retention(SupervisedTask):
             return trim_point
         log.info("retention.waits_for_a_member", member=name, needs_from=needed_index + 1)
         return last_safe_boundary(boundaries, trim_point, needed_index)
-
-    async def _trim(self, trim_point: End) -> None:
-        if not self._has_archive:
-            await self._trim_without_archive(trim_point)
-            return
-        await self._archiver.trim(trim_point)
-
-    async def _trim_without_archive(self, trim_point: End) -> None:
-        """Commit the new first offsets of the queues. The last command also drops the entries."""
-        readers, losses = await self.losses.find_readers(), Losses()
-        lite_losses = await self.losses.count_lite(trim_point.position)
-        starts: list[QueueTrim] = []
-
-        async def commit(index: int) -> None:
-            batch_losses = self.losses.count_trimmed(readers, starts)
-            if any(start.topic == LITE_INDEX for start in starts):
-                batch_losses.update(lite_losses)
-            await self._commit(index, trim_point, starts)
-            losses.update(batch_losses)
-            starts.clear()
-
-        try:
-            for number, (topic, queue_id) in enumerate(self.broker.state.queues.all(), 1):
-                first = self.broker.queues.first_at(topic, queue_id, trim_point.position)
-                if first > (old_first := self.broker.state.queues.min_offset(topic, queue_id)):
-                    starts.append(QueueTrim(topic, queue_id, old_first, first))
-                if number % QUEUES_MAX == 0:
-                    # Commit before yielding, because another task may delete and re-create a topic.
-                    if starts:
-                        await commit(0)
-                    await trio.lowlevel.checkpoint()
-            await commit(trim_point.index)
-        finally:
-            self.losses.report(losses)
-
-    async def _commit(self, index: int, trim_point: End, starts: list[QueueTrim]) -> None:
-        command = TrimLog(
-            stamped_ms=self.broker.now_ms(),
-            index=index,
-            position=trim_point.position,
-            queues=tuple((start.topic, start.queue_id, start.next_offset) for start in starts),
-        )
-        if isinstance(reply := await self.broker.proposer.commit(command), Declined):
-            raise TrimDelayed(reply.detail)

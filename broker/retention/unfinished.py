@@ -30,7 +30,7 @@ from dledger_py.broker.retention.sizes import stored_messages
 from dledger_py.broker.state import archive, names
 from dledger_py.broker.state.archive import Chunk, count_rows
 from dledger_py.broker.state.commands.trims import without_pending
-from dledger_py.broker.state.feature_level import LITE_ARCHIVE, UNFINISHED
+from dledger_py.broker.state.feature_level import LITE_ARCHIVE
 from dledger_py.broker.state.readers import is_lite_parent
 from dledger_py.broker.state.retention_rules import can_have_rule, rule_sources
 from dledger_py.monitoring.samples import Yielder
@@ -82,8 +82,6 @@ class Unfinished:
     async def cuts_for_expiry(self) -> Cuts:
         """Return what stays in the archive."""
         cuts, state = await self.rules.cuts(), self.broker.state
-        if not state.feature_level.has(UNFINISHED):
-            return cuts
         kept, spare = await self._cuts_of(state.archive.topics()), {}
         for topic in kept:
             by_rule = cuts.by_topic.get(topic) or TopicCut(unneeded=state.queues.ends(topic))

@@ -18,7 +18,6 @@ from dledger_py.broker.produce.routing import check_lite_message
 from dledger_py.broker.sites.sent_messages import is_recalled
 from dledger_py.broker.state import recalls
 from dledger_py.broker.state.change_times import BACKLOG_SKIP, subscription_name
-from dledger_py.broker.state.feature_level import IDEMPOTENCY
 from dledger_py.broker.state.idempotency_keys import hash_key
 from dledger_py.broker.state.log_losses import OFFSETS_PER_MS
 from dledger_py.broker.state.readers import readers_of
@@ -73,7 +72,7 @@ class ResendRules:
     def _records_key(self, message: ExportedMessage) -> bool:
         state, now_ms, properties = self.broker.state, self.broker.now_ms(), message.properties
         key = properties.get(props.IDEMPOTENCY_KEY)
-        if key is None or message.transaction or not state.feature_level.has(IDEMPOTENCY):
+        if key is None or message.transaction:
             return False
         # If the old site stored the message despite knowing the key, it was only a property.
         first = state.idempotency_keys.find(hash_key(message.topic, key), now_ms)
@@ -102,7 +101,7 @@ class ResendRules:
             if message_types.checks_types(broker.config, topic):
                 message_types.check_type(topic, properties)
             if message_types.is_compacted(topic):
-                message_types.check_key(topic, properties, broker.state.feature_level)
+                message_types.check_key(topic, properties)
         except IllegalMessage:
             return "the topic does not accept this type of message"
         if message_types.is_compacted(topic) and message.queue_id >= topic.write_queues:

@@ -44,23 +44,14 @@ EXACT_ATTEMPTS: Final = 3
 ordered pop, only the first unacknowledged message uses up an attempt.
 """
 
-PACKED_PROPERTIES: Final = 3
-"""A delayed message may store its properties in its body (see `delayed_record_content`)."""
-
 KEYED_POPS: Final = 4
 """Pops can keep order per message group (`PopKeyedMessages`)."""
 
 LITE_TOPICS: Final = 4
 """Topics can have the message types `LITE` and `PRIORITY`, and groups can have attributes."""
 
-VERDICT_BATCHES: Final = 5
-"""One entry can end many transactions (`EndTransactions`)."""
-
 ARCHIVE: Final = 6
 """Topics can have retention rules, and messages can be kept in chunks (see `archive`)."""
-
-QUOTAS: Final = 6
-"""Topics, consumer groups and users can have quotas."""
 
 SUBSCRIPTIONS: Final = 7
 """A consumer group that has subscribed to a topic has a position in each of its queues."""
@@ -80,17 +71,11 @@ CLAIMS: Final = 7
 TRIMMED_ATTEMPTS: Final = 7
 """If a trim deletes the failed message of an ordered pop, the next one uses up no attempt."""
 
-TIMER_LANES: Final = 7
-"""The timers of different topics wait in separate lanes (see `timer_wheel`)."""
-
 POP_FAILURES: Final = 7
 """Pops record failures and deaths, defer long message groups, and have several retry queues."""
 
 FAIR_SHARES: Final = 7
 """A full table has a reserve for the owners that did not fill it (see `dledger_py.limits`)."""
-
-SITES: Final = 7
-"""Members can be at a standby site."""
 
 PEERS: Final = 8
 """The group records the other broker groups' topics, and can be closed to producers."""
@@ -104,9 +89,6 @@ COHORTS: Final = 8
 SETTINGS: Final = 8
 """Changes to the group's settings are in the log (see `recorded_settings`)."""
 
-UNSUBSCRIBING: Final = 8
-"""An operator can unsubscribe a consumer group from one topic."""
-
 ADOPTION: Final = 8
 """A new group obtains the users and consumer groups of older ones, and users can be copied."""
 
@@ -118,9 +100,6 @@ LAST_ERRORS: Final = 8
 
 JOB_ACTIONS: Final = 8
 """An operator can run, cancel and purge jobs, and resent and discarded dead letters are marked."""
-
-UNFINISHED: Final = 8
-"""The leader can keep the unfinished messages of topics without a rule (`keep_unfinished`)."""
 
 GROUP_TAGS: Final = 8
 """The tags of a group's pop consumers are recorded, and pops can set other tags aside."""
@@ -136,9 +115,6 @@ MODE_CHANGES: Final = 8
 
 KEPT_LEASES: Final = 8
 """A running ordered message keeps its lease when its group is reset or deleted."""
-
-LITE_BATCHES: Final = 8
-"""A batch can contain lite messages. A client relies on a rejection applying to every leader."""
 
 FAILURE_REPORTS: Final = 9
 """A pop consumer's own limit on attempts applies (`ReportFailure` and `ReplaceMessage`)."""

@@ -5,10 +5,9 @@ until it is committed, rolled back or expired. Each half message is resolved exa
 that records the outcome (the *verdict*) also stores the resulting message, if any. A repeated
 verdict therefore cannot store the message twice.
 
-Invariants: A half message is identified by the log position of its record. The log retains the
-record while the half message is pending, because retention respects `lowest_position`. The leader
-enforces `HALF_MESSAGES_MAX` before it accepts a half message. The limit is not checked when the
-entry is applied.
+Invariants: A half message is identified by the log position of its record. The record stays in the
+log or in the archive while the half message is pending. The leader enforces `HALF_MESSAGES_MAX`
+before it accepts a half message. The limit is not checked when the entry is applied.
 
 See also: `transaction.half_messages` builds and converts half messages, and
 `transaction.check_back` decides when to query their producers.
@@ -60,10 +59,6 @@ class Transactions:
     def get(self, position: int) -> PendingHalfMessage | None:
         """Return the pending half message at this log position, or None."""
         return self._pending.get(position)
-
-    def lowest_position(self) -> int | None:
-        """Return the log position of the oldest pending half message, or None if there is none."""
-        return next(iter(self._pending), None)
 
     def lowest_offset(self) -> int | None:
         """Return the queue offset of the oldest pending half message, or None if there is none."""

@@ -7,7 +7,6 @@ import pytest
 from dledger_py.access.cluster_keys import SERVER_USER, ClusterKeys
 from dledger_py.access.settings import AccessSettings
 from dledger_py.access.users import User, Users
-from dledger_py.broker.state.feature_level import USERS
 from dledger_py.client.credentials import Credentials
 from dledger_py.client.errors import ResponseError
 from dledger_py.client.transport.connection import open_connection
@@ -42,7 +41,7 @@ async def test_all_servers_make_the_same_access_decisions_before_and_after_failo
     async with brokers(tmp_path, 3, access=access, namesrv=(f"{host}:{port}",)) as group:
         await group.start()
         leader, followers = await group.wait_leader(), await group.wait_followers()
-        await group.wait_until(lambda: leader.broker.context.state.feature_level.has(USERS))
+        await group.wait_upgraded()
         async with dial(followers[0], credentials=server) as admin:
             for request, body in (
                 (CreateUser(username="shop"), UserInfo(password=SHOP.secret_key)),

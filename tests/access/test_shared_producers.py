@@ -4,7 +4,6 @@ import pytest
 
 from dledger_py.access.cluster_keys import SERVER_USER, ClusterKeys
 from dledger_py.access.settings import AccessSettings
-from dledger_py.broker.state.feature_level import USERS
 from dledger_py.client.credentials import Credentials
 from dledger_py.client.errors import ResponseError
 from dledger_py.remoting.commands.access import CreateAcl, CreateUser, UserInfo
@@ -40,7 +39,7 @@ async def test_no_member_delivers_a_reply_to_a_client_id_that_two_users_claim(tm
     async with brokers(tmp_path, 3, access=access, stable_address=STABLE, drain_ms=0) as group:
         await group.start()
         leader, (first, second) = await group.wait_leader(), await group.wait_followers()
-        await group.wait_until(lambda: leader.broker.context.state.feature_level.has(USERS))
+        await group.wait_upgraded()
         async with dial(leader, credentials=server) as admin:
             for user in ("alice", "eve"):
                 password = encode_body(UserInfo(password=f"secret-{user}"))

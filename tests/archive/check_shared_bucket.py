@@ -42,7 +42,7 @@ class Shop:
         for topic, attributes in (("Clicks", ""), ("Orders", "+reserve.mode=forever")):
 
             async def attempt(topic: str = topic, attributes: str = attributes) -> bool:
-                with suppress(ClientError):  # The feature level may not have been raised yet.
+                with suppress(ClientError):  # The group may have no leader yet.
                     await self.cluster.admin().update_topic(
                         topic, read_queues=1, write_queues=1, attributes=attributes
                     )

@@ -34,7 +34,7 @@ class Scene:
     async def create(self, topic: str, broker: str, attributes: str = "") -> None:
         async def attempt() -> bool:
             admin = self.cluster.admin()
-            try:  # The attributes are rejected until the group has raised its feature level.
+            try:  # The group may have no leader yet.
                 await admin.update_topic(
                     topic,
                     read_queues=QUEUES,

@@ -42,7 +42,7 @@ class Scene:
 
     async def create(self, topic: str, attributes: str = "") -> None:
         async def attempt() -> bool:
-            try:  # The attributes are rejected until the group has raised its feature level.
+            try:  # The group may have no leader yet.
                 await self.cluster.admin().update_topic(
                     topic, read_queues=2, write_queues=2, attributes=attributes
                 )

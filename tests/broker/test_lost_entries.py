@@ -6,7 +6,7 @@ from random import Random
 import pytest
 
 from dledger_py.backup.backup import back_up
-from dledger_py.broker.state.feature_level import ARCHIVE, GAPS
+from dledger_py.broker.state.feature_level import ARCHIVE
 from dledger_py.client.errors import ResponseError
 from dledger_py.ledger.errors import FellBehind
 from dledger_py.ledger.repair.group_recovery import members_of, rescue_member, restore_member
@@ -14,6 +14,7 @@ from dledger_py.remoting.commands.queries import ViewMessage
 from dledger_py.remoting.commands.topics import CreateTopic
 from dledger_py.remoting.wire.message import decode_records, parse_offset_message_id
 from dledger_py.storage import RealFiles
+from tests.broker.old_data import write_old_data
 from tests.broker.running_brokers import brokers, dial, pull, send
 
 
@@ -79,7 +80,6 @@ def rescue(folder, name):
 async def test_a_running_consumer_receives_everything_sent_after_a_loss(tmp_path, go_back):
     async with brokers(tmp_path, 1) as group:
         leader = await start(group)
-        await group.wait_until(lambda: leader.broker.context.state.feature_level.has(GAPS))
         kept = await send_all(leader, range(10))
         await stop_all(group)
         copy_of(tmp_path, "n0")
@@ -110,6 +110,19 @@ async def test_a_running_consumer_receives_everything_sent_after_a_loss(tmp_path
                     await client.call(ViewMessage(offset=position))
 
 
+async def test_restoring_a_backup_of_an_earlier_release_leaves_a_gap(tmp_path):
+    async with brokers(tmp_path, 1) as group:
+        await write_old_data(group, ARCHIVE, [b"0", b"1", b"2"])
+        copy_of(tmp_path, "n0")
+        restore(tmp_path, "n0")
+        leader = await start(group)
+        await send_all(leader, range(100, 115))
+
+        assert list(range(100, 115)) == (await read_from(leader, 10))[0]
+        assert [0, 1, 2, *range(100, 115)] == (await read_from(leader, 0))[0]
+        assert "log.gap_left" in [event.key for event in leader.broker.monitor.events.all()]
+
+
 async def test_a_second_restore_of_a_backup_clears_the_offsets_of_the_first(tmp_path):
     async with brokers(tmp_path, 1) as group:
         await send_all(await start(group), range(3))
@@ -127,22 +140,6 @@ async def test_a_second_restore_of_a_backup_clears_the_offsets_of_the_first(tmp_
 
         assert list(range(100, 115)) == (await read_from(leader, offset))[0]
         assert min(new) > max(lost)
-
-
-async def test_restoring_a_backup_of_an_earlier_release_leaves_a_gap(tmp_path, monkeypatch):
-    async with brokers(tmp_path, 1) as group:
-        with monkeypatch.context() as patches:
-            patches.setattr("dledger_py.broker.leadership.feature_levels.HIGHEST", ARCHIVE)
-            leader = await start(group)
-            await send_all(leader, range(3))
-            await stop_all(group)
-            assert not leader.broker.context.state.feature_level.has(GAPS)
-            copy_of(tmp_path, "n0")
-            restore(tmp_path, "n0")
-            leader = await start(group)
-            await send_all(leader, range(100, 115))
-
-            assert list(range(100, 115)) == (await read_from(leader, 10))[0]
 
 
 @pytest.mark.parametrize("damage", ["none", "consumequeue"])

@@ -4,7 +4,6 @@ import pytest
 
 from dledger_py.broker.admin.whole_group import _combine_progress
 from dledger_py.broker.state.commands.offsets import CommitOffsets
-from dledger_py.broker.state.feature_level import ARCHIVE
 from dledger_py.broker.state.readers import readers_of, topics_read_by
 from dledger_py.remoting.commands.groups import CreateGroup, DeleteGroup, GroupConfig
 from dledger_py.remoting.commands.heartbeats import MessageModel
@@ -59,11 +58,6 @@ def becomes_a_lite_group(broker):
     assert 0 == broker.answer(CreateGroup(), encode_body(config)).code
 
 
-def runs_before_subscriptions_are_recorded(broker):
-    broker.machine.feature_level.number = ARCHIVE
-    broker.beat(GROUP, TOPIC)
-
-
 def is_deleted_without_its_offsets(broker):
     stops(broker)
     commit(broker, GROUP, 0)
@@ -112,7 +106,6 @@ async def opinions(broker) -> dict[str, bool]:
         (moves_to_another_topic, True),
         (starts_to_broadcast, True),
         (becomes_a_lite_group, True),
-        (runs_before_subscriptions_are_recorded, True),
         (is_deleted_without_its_offsets, False),
         (only_ever_broadcasts, False),
     ],

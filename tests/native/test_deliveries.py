@@ -8,7 +8,7 @@ import pytest
 
 from dledger_py.broker.delay.deliveries import MoveBuilder
 from dledger_py.broker.state.deletions import Deletion
-from dledger_py.broker.state.feature_level import TIMER_LANES
+from dledger_py.broker.state.feature_level import HIGHEST
 from dledger_py.broker.state.machine import ReplicatedState
 from dledger_py.broker.state.names import TIMER_TOPIC
 from dledger_py.broker.state.timer_wheel import QUEUES_WITH_LANES
@@ -58,7 +58,7 @@ def state() -> ReplicatedState:
     machine.topics.put([TopicConfig(name="empty", read_queues=0, write_queues=0)], 0)
     wheel = TopicConfig(name=TIMER_TOPIC, read_queues=1, write_queues=QUEUES_WITH_LANES)
     machine.topics.put([wheel], 0)
-    machine.feature_level.number = TIMER_LANES
+    machine.feature_level.number = HIGHEST
     machine.deletions.put("re-created", Deletion(1000, {}))
     machine.deletions.put("deleted later", Deletion(1001, {}))
     machine.moves.recall("orders", "RECALLED", NOW_MS, machine.feature_level)

@@ -32,10 +32,9 @@ from chaos.sim.nodes.archive_history import (
     Queue,
     SentMessage,
 )
-from chaos.sim.nodes.clients import RETRY_DELAY_S, Clients, value_of, wait_for_level
+from chaos.sim.nodes.clients import RETRY_DELAY_S, Clients, value_of
 from chaos.sim.nodes.event_log import Violation
 from chaos.sim.nodes.pop_clients import ACCEPTED_CODES
-from dledger_py.broker.state.feature_level import ARCHIVE, SUBSCRIPTIONS
 from dledger_py.client import ClientError, ResponseError
 from dledger_py.client.transport.connection import Connection
 from dledger_py.remoting.commands.groups import CreateGroup, GroupConfig
@@ -45,7 +44,6 @@ from dledger_py.remoting.commands.offsets import (
     QueryConsumerOffset,
     UpdateConsumerOffset,
 )
-from dledger_py.remoting.commands.operations import GetFeatureLevel
 from dledger_py.remoting.commands.pop import ANY_QUEUE, PopMessage
 from dledger_py.remoting.commands.pull import CARRIES_SUBSCRIPTION, PullMessage
 from dledger_py.remoting.commands.send import SendMessage, SendReply
@@ -129,7 +127,6 @@ class ArchiveClients:
         return not self.clients.stopped
 
     async def _set_up(self, connection: Connection) -> None:
-        await wait_for_level(ARCHIVE, connection)
         for topic, queues in QUEUE_COUNTS.items():
             has_rule = topic in RULES and not (topic == UNTIL_CONSUMED and self.keeps_unfinished)
             attributes = RULES[topic].attributes() if has_rule else {}
@@ -246,8 +243,6 @@ class ArchiveClients:
     async def _subscribe_late(self, connection: Connection) -> None:
         """Check W18 for new groups: none starts after a message that followed its subscription."""
         while await self._continues(2 * PENDING_INTERVAL_S):
-            if (await connection.call(GetFeatureLevel())).header.level < SUBSCRIPTIONS:
-                continue
             group = self._next_value("sim-late")
             await connection.call(CreateGroup(), encode_body(GroupConfig(group_name=group)))
             await _start_offset(connection, group)

@@ -27,7 +27,7 @@ from dledger_py.broker.state.codec import decode_command
 from dledger_py.broker.state.commands.offsets import CommitOffsets
 from dledger_py.broker.state.commands.pops import PopMessages
 from dledger_py.broker.state.commands.trims import TrimMessages
-from dledger_py.broker.state.feature_level import UNFINISHED
+from dledger_py.broker.state.feature_level import LOWEST_SERVED
 from dledger_py.broker.state.machine import ReplicatedState
 from dledger_py.broker.state.retention_rules import can_have_rule, rule_sources
 from dledger_py.client.transport.connection import Connection
@@ -108,7 +108,7 @@ class Backlogs:
     def _is_checked(self, state: ReplicatedState) -> bool:
         brokers = (member.broker for member in self.members.values() if member.broker)
         is_member = any(broker.context.state is state for broker in brokers)
-        return is_member and state.feature_level.has(UNFINISHED)
+        return is_member and state.feature_level.has(LOWEST_SERVED)
 
     def _check_loss(self, need: Need, position: int, now_ms: int) -> None:
         group, topic, queue_id, offset = need

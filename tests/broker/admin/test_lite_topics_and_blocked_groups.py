@@ -1,7 +1,6 @@
 """Tests of the administrative requests and metrics for lite topics and blocked message groups."""
 
 from types import SimpleNamespace
-from unittest.mock import AsyncMock
 
 import pytest
 from attrs import evolve
@@ -13,7 +12,6 @@ from dledger_py.broker.monitoring.lag import LagSurvey
 from dledger_py.broker.monitoring.name_metrics import NameMetrics
 from dledger_py.broker.pop import keyed_selection
 from dledger_py.broker.pop.retry_queues import shown_priority
-from dledger_py.broker.proposing.proposer import Proposer
 from dledger_py.broker.retention.retention import Retention
 from dledger_py.broker.retention.unread_losses import UnreadLosses
 from dledger_py.broker.state.names import LITE_INDEX
@@ -188,23 +186,16 @@ async def test_a_lite_group_is_stuck_only_in_subscribed_lite_topics(broker):
         assert is_stuck == (await gauges(broker, survey))["dledger_consumer_stuck", PARENT, None]
 
 
-async def test_retention_counts_only_the_unconsumed_messages_of_a_lite_group(broker, monkeypatch):
+async def test_retention_counts_only_the_unconsumed_messages_of_a_lite_group(broker):
     broker.beat(LITE_GROUP, PARENT, model=MessageModel.LITE_SELECTIVE)
     broker.send_lite("a1 a2 b1 c1 b2 a3")
     broker.subscribe("c1", "a")
     broker.consume_lite("c1")
-    events = Events(broker.context)
-    retention = Retention(broker.context, None, None, UnreadLosses(broker.context, events))
-    monkeypatch.setattr(Proposer, "commit", AsyncMock())
-    entry_log = SimpleNamespace(boundaries=(), start=SimpleNamespace(position=0))
-    monkeypatch.setattr(type(broker.context.ledger), "log", entry_log)
-    monkeypatch.setattr(type(broker.context), "keeps_unfinished", False)
     position, _size, _link = UNIT.unpack(broker.context.queues.range(LITE_INDEX, 0, 4, 1).data)
 
-    await retention._trim(SimpleNamespace(index=1, position=position))
+    losses = await UnreadLosses(broker.context, None).count_lite(position)
 
-    (event,) = events.all()
-    assert f"deleted 2 messages of {PARENT} that {LITE_GROUP}" in event.text
+    assert {(PARENT, LITE_GROUP): 2} == losses
 
 
 @pytest.mark.parametrize("log_bytes,is_held", [(12_400, True), (12_600, False)])
@@ -222,7 +213,7 @@ def test_a_popped_lite_message_holds_the_log_within_a_margin(
     monkeypatch.setattr(type(context), "config", config)
     monkeypatch.setattr(type(context), "keeps_unfinished", False)
 
-    needed = Retention(context, None, None, None)._first_needed_position()
+    needed = Retention(context, None)._first_popped_lite_position()
 
     assert (position if is_held else position + 100) == needed
 

@@ -13,7 +13,6 @@ from dledger_py.broker.state.commands.offsets import (
     Unsubscribe,
 )
 from dledger_py.broker.state.commands.topics_and_groups import DeleteGroup
-from dledger_py.broker.state.feature_level import CHANGE_TIMES, SUBSCRIPTIONS, UNSUBSCRIBING
 from dledger_py.broker.state.readers import readers_of, topics_read_by
 from dledger_py.broker.state.subscribers import SubscriberRow
 from dledger_py.client import ResponseError
@@ -32,7 +31,6 @@ from dledger_py.remoting.commands.pop import FROM_FIRST
 from dledger_py.remoting.commands.resets import CloneOffsets
 from dledger_py.remoting.commands.send import SendMessage
 from dledger_py.remoting.commands.topics import CreateTopic, DeleteTopic
-from dledger_py.remoting.wire.codes import ResponseCode
 from tests.broker.harness import header
 from tests.broker.pop.pop_harness import GROUP, INVISIBLE_MS, RETRIES, PopHarness
 from tests.broker.running_brokers import dial
@@ -176,12 +174,6 @@ def test_a_subscription_that_would_continue_is_not_ended(harness, refused, reaso
     assert before == state_digest(harness.machine)
 
 
-def test_unsubscribing_needs_its_feature_level(harness):
-    harness.machine.feature_level.number = UNSUBSCRIBING - 1
-
-    assert ResponseCode.VERSION_NOT_SUPPORTED == harness.ask(request("new")).code
-
-
 async def test_every_broker_group_is_changed_unless_one_of_them_refuses(tmp_path):
     async with open_site(tmp_path) as first, open_other_group(first, "broker-b") as second:
         states = [(await site.broker()).state for site in (first, second)]
@@ -259,9 +251,7 @@ def test_a_new_leader_does_not_record_a_subscription_that_was_ended_beforehand(h
     assert "brief" not in harness.machine.groups
 
 
-@pytest.mark.parametrize("level", [SUBSCRIPTIONS, CHANGE_TIMES])
-def test_a_new_leader_does_not_re_create_a_deleted_group(harness, level):
-    harness.machine.feature_level.number = level
+def test_a_new_leader_does_not_re_create_a_deleted_group(harness):
     harness.ask(CreateGroup(), encode_body(GroupConfig(group_name="brief")))
     visit_follower(harness, "brief")
     harness.ledger.apply(encode_command(DeleteGroup(stamped_ms=harness.now_ms, name="brief")))

@@ -16,7 +16,6 @@ from dledger_py.broker.environment import Environment
 from dledger_py.broker.errors import ArchiveUnavailable
 from dledger_py.broker.state.archive import Chunk
 from dledger_py.broker.state.commands.archive import DropChunks, RecordChunk
-from dledger_py.broker.state.feature_level import CLAIMS
 from dledger_py.client.transport.connection import open_connection
 from dledger_py.storage import RealFiles
 from tests.broker.running_brokers import BrokerGroup, brokers, send
@@ -50,8 +49,7 @@ class World:
             group.environments = {name: Environment(**environment) for name in group.names}
             await group.start()
             assert not any(member.error for member in group.members.values())
-            state = (await group.wait_leader()).broker.context.state
-            await group.wait_until(lambda: state.feature_level.has(CLAIMS))
+            await group.wait_leader()
             if size > 1:
                 await group.wait_initialised()
             yield Incarnation(group, self)

@@ -65,8 +65,7 @@ async def running(folder, size, bucket=None, founders=(), **settings):
             name: Environment(files=Disk(), bucket=bucket) for name in group.names
         }
         await group.start(*founders, **(group.settings_of(*founders) if founders else {}))
-        leader = await group.wait_leader()
-        await group.wait_until(lambda: leader.broker.context.state.feature_level.has(6))
+        leader = await group.wait_upgraded()
         yield group, leader
 
 

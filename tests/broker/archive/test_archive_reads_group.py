@@ -4,7 +4,6 @@ import pytest
 from attrs import evolve
 
 from dledger_py.broker.retention import retention
-from dledger_py.broker.state.feature_level import ARCHIVE
 from dledger_py.client.errors import ResponseError
 from dledger_py.ledger.persistence import snapshotter
 from dledger_py.remoting.commands.offsets import GetMinOffset, SearchOffset
@@ -24,8 +23,7 @@ async def test_every_lookup_reaches_messages_that_have_left_the_log(tmp_path, mo
     monkeypatch.setattr(snapshotter, "CHECK_INTERVAL_S", 0.01)
     async with brokers(tmp_path, 1, retention_bytes=20_000, retention_hours=0) as group:
         await group.start(ledger=evolve(group.config("n0").ledger, segment_size_bytes=10_000))
-        leader = await group.wait_leader()
-        await group.wait_until(lambda: leader.broker.context.state.feature_level.has(ARCHIVE))
+        leader = await group.wait_upgraded()
         async with dial(leader) as client:
             queues = {"read_queue_nums": 1, "write_queue_nums": 1}
             await client.call(

@@ -60,8 +60,7 @@ async def test_a_first_read_downloads_little_more_than_it_returns(tmp_path, monk
         group.ledger_settings["segment_size_bytes"] = 50_000
         group.environments = {"n0": Environment(bucket=MemoryStore())}
         await group.start()
-        leader = await group.wait_leader()
-        await group.wait_until(lambda: leader.broker.context.state.feature_level.has(6))
+        leader = await group.wait_upgraded()
         async with dial(leader) as client:
             queues = {"read_queue_nums": 1, "write_queue_nums": 1}
             await client.call(

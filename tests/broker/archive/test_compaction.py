@@ -16,7 +16,6 @@ from dledger_py.broker.state.archive import Archive, Chunk
 from dledger_py.broker.state.commands.archive import ExpireMessages, RecordChunk
 from dledger_py.broker.state.commands.pops import Ack, AcknowledgeMessages, Pop, PopMessages
 from dledger_py.broker.state.commands.topics_and_groups import PutTopic
-from dledger_py.broker.state.feature_level import ARCHIVE
 from dledger_py.broker.state.lease_requests import LeaseRequest
 from dledger_py.broker.store.chunk_runs import key_hash, run_of
 from dledger_py.client.errors import ResponseError
@@ -84,7 +83,6 @@ async def open_topic(tmp_path, attribute=COMPACTED, name="t"):
         await group.start("n0")
         member = await group.wait_leader()
         broker = member.broker.context
-        await group.wait_until(lambda: broker.state.feature_level.has(ARCHIVE))
         put = PutTopic(stamped_ms=broker.now_ms(), name=name, attribute_changes=(attribute,))
         await broker.proposer.commit(put)
         async with dial(member) as connection:

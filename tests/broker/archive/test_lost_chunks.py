@@ -27,7 +27,6 @@ from dledger_py.broker.retention import retention
 from dledger_py.broker.retention.retention import Retention
 from dledger_py.broker.state.commands.offsets import CommitOffsets
 from dledger_py.broker.state.commands.topics_and_groups import EnsureGroups
-from dledger_py.broker.state.feature_level import LOST_CHUNKS
 from dledger_py.broker.state.groups import GroupConfig
 from dledger_py.broker.state.names import HALF_TOPIC, SCHEDULE_TOPIC
 from dledger_py.cli.main import main
@@ -140,8 +139,7 @@ async def running(folder, size=1, bucket=None, founders=()):
         group.ledger_settings |= {"segment_size_bytes": 100_000, "scrub_max_bytes_per_s": 0}
         group.environments = {name: Environment(bucket=bucket) for name in group.names}
         await group.start(*founders, **(group.settings_of(*founders) if founders else {}))
-        leader = await group.wait_leader()
-        await group.wait_until(lambda: leader.broker.context.state.feature_level.has(LOST_CHUNKS))
+        leader = await group.wait_upgraded()
         async with dial(leader) as client:
             yield Session(group, leader, client)
 

@@ -7,7 +7,6 @@ import pytest
 from chaos.doubles.memory_store import Fault
 from dledger_py.broker.archive import claims
 from dledger_py.broker.archive.bucket import object_name, writer_of
-from dledger_py.broker.archive.channel import Kind, PeerRequest, open_peer
 from dledger_py.broker.archive.claim_format import claim_name
 from dledger_py.broker.archive.errors import StoreFailed
 from dledger_py.ledger.repair.group_recovery import rescue_member
@@ -248,6 +247,3 @@ async def test_only_the_objects_of_the_group_s_own_members_of_0_8_are_deleted(wo
         await group.drop(await group.archive(b"dropped"))
         await world.pass_days(8, group)
         assert {object_name(stranger, (0, 1))} == world.chunks()
-
-        async with open_peer(context.ledger, follower.node) as connection:
-            assert b"" == await connection.call(PeerRequest(Kind.WRITERS))

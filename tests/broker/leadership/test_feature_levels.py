@@ -14,10 +14,12 @@ from dledger_py.broker.leadership import feature_levels
 from dledger_py.broker.leadership.feature_levels import FeatureLevelUpgrader
 from dledger_py.broker.state.feature_level import FIRST, HIGHEST, LOWEST_SERVED, FeatureLevel
 from dledger_py.broker.state.timer_wheel import COMMON_LANE
+from dledger_py.client.errors import ResponseError
 from dledger_py.remoting.commands.operations import FeatureLevelReply, GetFeatureLevel
 from dledger_py.remoting.router import Refused, Response, handles, routes
 from dledger_py.remoting.server import Server
-from tests.broker.running_brokers import brokers
+from tests.broker.old_data import level_held, write_old_data
+from tests.broker.running_brokers import bodies, brokers, dial, pull, send
 from tests.polling import wait_until
 
 
@@ -123,8 +125,7 @@ async def test_a_leader_is_not_ready_while_a_member_runs_an_old_release(
     monkeypatch.setattr(member_requests, "HIGHEST", LOWEST_SERVED - 1)
     async with brokers(tmp_path, 2) as group:
         with capture_logs() as logs:
-            with monkeypatch.context() as patches:  # A new log waits for no member to listen.
-                patches.setattr(FeatureLevelUpgrader, "_can_propose", lambda self: False)
+            with level_held():  # A new log waits for no member to listen.
                 await group.start()
             report = await wait_until(
                 lambda: next((x for x in logs if x["event"].endswith("member_outdated")), None)
@@ -137,6 +138,25 @@ async def test_a_leader_is_not_ready_while_a_member_runs_an_old_release(
 
         monkeypatch.setattr(member_requests, "HIGHEST", HIGHEST)
         await group.wait_upgraded()
+
+
+async def test_old_data_can_be_read_without_a_majority_and_written_with_one(tmp_path) -> None:
+    async with brokers(tmp_path, 3) as group:
+        await write_old_data(group, 4, [b"old"])
+        await group.start("n0", join_wait_ms=0, forward_wait_ms=0)
+        async with dial(group.members["n0"]) as client:
+            assert [b"old"] == bodies(await pull(client, "orders", 0))
+            with pytest.raises(ResponseError, match="no leader"):
+                await send(client, "orders", b"refused")
+
+        await group.start("n1")
+        leader = await group.wait_leader()
+        async with dial(leader) as client:
+            await send(client, "orders", b"new")
+            assert [b"old", b"new"] == bodies(await pull(client, "orders", 0))
+        state = leader.broker.context.state
+        assert state.feature_level.number == LOWEST_SERVED
+        await wait_until(lambda: timer_lane(state, "orders") != COMMON_LANE)
 
 
 async def test_a_new_group_uses_the_highest_feature_level(tmp_path) -> None:

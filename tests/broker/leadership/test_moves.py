@@ -8,8 +8,6 @@ from attrs import evolve
 from dledger_py.broker.admin.runtime_table import RuntimeTable
 from dledger_py.broker.leadership import leadership, move_guard, preferred_leader
 from dledger_py.broker.produce.deduplication_loader import DeduplicationLoader
-from dledger_py.broker.state.feature_level import HIGHEST
-from dledger_py.client.errors import ResponseError
 from dledger_py.remoting.commands.json_bodies import decode_body
 from dledger_py.remoting.commands.operations import ChangeMembers, GetBrokerRuntime
 from dledger_py.remoting.commands.statistics import KeyValueTable
@@ -139,12 +137,3 @@ async def test_a_learner_that_could_not_serve_clients_is_not_swapped_in(tmp_path
     assert "n3:learner" in table["raftMembership"]
     assert "n3:voter" in after["raftMembership"]
     assert "" == after["raftMoveBlockedBy"]
-
-
-async def test_moves_need_the_feature_level(tmp_path, monkeypatch):
-    monkeypatch.setattr("dledger_py.broker.admin.members.MOVES", HIGHEST + 1)
-    async with group_and_spare(tmp_path, 1) as (group, leader, _):
-        with pytest.raises(ResponseError, match="moving a member"):
-            await move(group, leader, "n1", "n0")
-        with pytest.raises(ResponseError, match="moving a member"):
-            await change(leader, change="prefer", node="n0")

@@ -37,11 +37,10 @@ def quiet_leader():
         ({}, QUIET_INTERVAL_S),
         ({"ledger.is_connected_to.return_value": False}, INTERVAL_S),
         ({"dialer.open_as_server.side_effect": ClientError("it is starting")}, INTERVAL_S),
-        ({"state.feature_level.has.return_value": False}, INTERVAL_S),
         ({"state.settings.members": {}}, INTERVAL_S),
         ({"disk.is_short": True}, INTERVAL_S),
     ],
-    ids=["quiet", "member down", "no response", "low feature level", "not recorded", "disk fills"],
+    ids=["quiet", "member down", "no response", "not recorded", "disk fills"],
 )
 async def test_the_survey_is_rare_only_while_nothing_depends_on_it(
     differences, interval_s, monkeypatch, autojump_clock

@@ -1,5 +1,7 @@
 """Tests that a new broker group obtains the cluster's users and consumer groups."""
 
+from unittest.mock import AsyncMock
+
 import pytest
 import trio
 from structlog.testing import capture_logs
@@ -9,7 +11,7 @@ from dledger_py.admin.broker_groups import settings
 from dledger_py.admin.requests.missing_groups import NO_USERS
 from dledger_py.broker.peers import adoption, catalogue, sources
 from dledger_py.broker.state.peers import Peer
-from dledger_py.client.errors import AccessDenied, ResponseError
+from dledger_py.client.errors import AccessDenied, ClientError, ResponseError
 from dledger_py.ledger.errors import NotLeader
 from dledger_py.remoting.commands.access import DeleteUser
 from dledger_py.remoting.commands.definitions import AWAITING_USERS
@@ -174,18 +176,6 @@ async def test_a_group_adopts_neither_from_another_cluster_nor_twice(tmp_path, m
         assert "billing" not in (await cluster.state("other-b")).groups
 
 
-async def test_a_new_group_waits_until_an_earlier_release_is_upgraded(tmp_path, monkeypatch):
-    async with growing_cluster(tmp_path, monkeypatch) as cluster:
-        await cluster.admin.create_user("shop", "a secret")
-        with monkeypatch.context() as old_release:
-            old_release.setattr(sources, "SUPPORT_KEY", "a key that no broker reports")
-            await cluster.add("broker-b")
-            adopter = (await cluster.leader("broker-b")).adopter
-            await wait_until(lambda: "broker-a (it must be upgraded" in adopter.waits_for)
-
-        assert ["shop"] == users(await cluster.wait_adopted("broker-b"))
-
-
 async def test_a_new_group_obtains_the_settings_on_which_the_others_agree(tmp_path, monkeypatch):
     async with growing_cluster(tmp_path, monkeypatch) as cluster:
         changes = {"fileReservedTime": "720", "autoCreateTopicEnable": "false"}
@@ -212,7 +202,7 @@ async def test_a_group_that_waits_for_its_users_says_so_and_counts_as_missing(
             await root.ask(first.config.advertised, GetBrokerRuntime())
         await cluster.admin.create_user("root", "a secret", super_user=True)
         with monkeypatch.context() as delay:
-            delay.setattr(sources, "SUPPORT_KEY", "a key that no broker reports")
+            delay.setattr(sources.Source, "summary", AsyncMock(side_effect=ClientError("is down")))
             await cluster.add("broker-b")
             new = (await cluster.leader("broker-b")).context
             await wait_until(new.state.peers.members)

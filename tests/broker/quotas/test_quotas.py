@@ -316,12 +316,6 @@ def test_an_invalid_quota_is_rejected(broker, arguments, code):
     assert code == limit(broker, *arguments).code
 
 
-def test_quotas_need_feature_level_6(broker):
-    user(broker)
-    broker.machine.feature_level.number = 5
-    assert Code.VERSION_NOT_SUPPORTED == limit(broker, "user", "shop", 1).code
-
-
 async def test_the_metric_has_bounded_labels_and_forgets_removed_quotas(broker):
     async def series():
         out = Samples()

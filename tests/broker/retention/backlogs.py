@@ -30,8 +30,7 @@ async def open_session(folder, size=1, **settings):
     async with brokers(folder, size, disk_floor_bytes=FLOOR_BYTES, **settings) as group:
         group.ledger_settings["segment_size_bytes"] = SEGMENT_BYTES
         await group.start()
-        leader = await group.wait_leader()
-        await group.wait_until(lambda: leader.broker.context.keeps_unfinished)
+        leader = await group.wait_upgraded()
         async with dial(leader) as client:
             session = Session(leader, client)
             await session.put_topic("Jobs")

@@ -10,7 +10,6 @@ from dledger_py.broker.archive.errors import StoreFailed
 from dledger_py.broker.archive.rewriter import Rewriter
 from dledger_py.broker.retention import archiver, copier, retention, sizes
 from dledger_py.broker.retention.retention import Retention
-from dledger_py.broker.state.feature_level import ARCHIVE
 from dledger_py.broker.state.names import HALF_TOPIC, retry_topic_name
 from dledger_py.client.errors import ClientError
 from dledger_py.embedded import open_cluster
@@ -30,8 +29,7 @@ async def open_group(folder, size=1):
     async with brokers(folder, size, retention_bytes=LIMIT_BYTES, keep_unfinished=False) as group:
         group.ledger_settings["segment_size_bytes"] = SEGMENT_BYTES
         await group.start()
-        leader = await group.wait_leader()
-        await group.wait_until(lambda: leader.broker.context.state.feature_level.has(ARCHIVE))
+        leader = await group.wait_upgraded()
         async with dial(leader) as client:
             yield group, Session(leader, client)
 

@@ -1,6 +1,7 @@
 """Tests that all members delete the same oldest messages and continue to serve the rest."""
 
 from types import SimpleNamespace
+from unittest.mock import AsyncMock
 
 import pytest
 import trio
@@ -14,19 +15,11 @@ from dledger_py.broker.retention.retention import (
     choose_trim_point,
     last_safe_boundary,
 )
-from dledger_py.broker.retention.unread_losses import UnreadLosses
 from dledger_py.broker.settings.config import LedgerSettings
-from dledger_py.broker.state.archive import Archive
-from dledger_py.broker.state.commands.log import TrimLog
-from dledger_py.broker.state.feature_level import ARCHIVE, FeatureLevel
-from dledger_py.broker.state.groups import Groups
-from dledger_py.broker.state.lite_topics import LiteTopics
-from dledger_py.broker.state.offsets import Offsets
-from dledger_py.broker.state.subscribers import Subscribers
+from dledger_py.broker.state.machine import ReplicatedState
 from dledger_py.broker.store.entry_times import first_message
 from dledger_py.ledger.errors import NotLeader, Reopen
 from dledger_py.ledger.persistence import snapshotter
-from dledger_py.remoting.commands.gaps import NO_GAPS
 from dledger_py.remoting.commands.offsets import GetMinOffset
 from dledger_py.remoting.wire.codes import ResponseCode
 from dledger_py.storage import Corrupt
@@ -101,105 +94,78 @@ class FakeLog:
 
 @define(eq=False)
 class FakeDependencies:
-    """Fakes for the dependencies of `Retention`, at the last feature level without an archive."""
+    """Fakes for the dependencies of `Retention`, which record the indexes of its trims."""
 
-    proposed: list[TrimLog] = field(factory=list)
+    trimmed: list[int] = field(factory=list)
     behind: tuple[str, int] = ("n1", 99)
     refuse: bool = False
     log: FakeLog = field(factory=FakeLog)
     held: int | None = None
-    queues: tuple[tuple[str, int], ...] = (("a", 0), ("a", 1), ("b", 0))
 
     def make(self, limits):
         config = SimpleNamespace(
             retention_hours=limits.age_ms / HOUR_MS, retention_bytes=limits.bytes
         )
-        queues = SimpleNamespace(
-            all=lambda: self.queues,
-            gaps=lambda topic, queue_id: NO_GAPS,
-            min_offset=lambda topic, queue_id: 3,
-            first_at=lambda topic, queue_id, position: position // 1000 if topic == "a" else 3,
-        )
         broker = SimpleNamespace(
             config=config,
-            keeps_unfinished=False,
             disk=SimpleNamespace(own_space=lambda: None),
             settings=SimpleNamespace(limit=lambda name: getattr(config, name)),
             ledger=SimpleNamespace(
                 log=self.log, furthest_behind=lambda: self.behind, applied_index=99
             ),
-            proposer=SimpleNamespace(commit=self._commit),
             leadership=SimpleNamespace(leads=True),
-            state=SimpleNamespace(
-                queues=queues,
-                feature_level=FeatureLevel(ARCHIVE - 1),
-                offsets=Offsets(),
-                archive=Archive(),
-                subscribers=Subscribers(),
-                groups=Groups(),
-                lite_topics=LiteTopics(),
-                transactions=SimpleNamespace(lowest_position=lambda: None),
-            ),
-            queues=queues,
+            state=ReplicatedState(),
             run_in_thread=trio.to_thread.run_sync,
             now_ms=lambda: 1,
             clock=SimpleNamespace(age_limit_ms=lambda age_ms: age_ms),
-            client_table=SimpleNamespace(consumer_groups=tuple),
         )
-        needs = SimpleNamespace(first_needed_position=lambda: self.held)
-        return Retention(broker, needs, needs, UnreadLosses(broker, None))
+        held = self.held
 
-    async def _commit(self, command):
+        class HeldRetention(Retention):
+            def _first_popped_lite_position(self):
+                return held
+
+        task = HeldRetention(broker, None)
+        task._archiver = SimpleNamespace(expire=AsyncMock(), trim=self._trim)
+        task._unread_topics = SimpleNamespace(run_if_due=AsyncMock())
+        return task
+
+    async def _trim(self, trim_point):
         if self.refuse:
             raise NotLeader("n1")
-        self.proposed.append(command)
+        self.trimmed.append(trim_point.index)
 
 
-async def test_the_trim_command_lists_the_queues_whose_first_offset_changes():
-    fakes = FakeDependencies(log=FakeLog(boundaries=(End(10, 1, 7000, 0),), end_position=9000))
-    await fakes.make(RetentionLimits(age_ms=0, bytes=1000)).check()
-
-    assert fakes.proposed == [
-        TrimLog(stamped_ms=1, index=10, position=7000, queues=(("a", 0, 7), ("a", 1, 7)))
-    ]
+@pytest.fixture
+def fakes(monkeypatch):
+    monkeypatch.setattr(retention, "record_all_use", AsyncMock())
+    return FakeDependencies()
 
 
-async def test_many_queues_need_several_commands_and_only_the_last_trims_entries(monkeypatch):
-    monkeypatch.setattr(retention, "QUEUES_MAX", 2)
-    fakes = FakeDependencies(
-        log=FakeLog(boundaries=(End(10, 1, 7000, 0),), end_position=9000),
-        queues=tuple(("a", number) for number in range(5)),
-    )
-    await fakes.make(RetentionLimits(age_ms=0, bytes=1000)).check()
-
-    assert [(0, 2), (0, 2), (10, 1)] == [
-        (command.index, len(command.queues)) for command in fakes.proposed
-    ]
-
-
-async def test_a_lagging_member_is_waited_for_and_eventually_ignored(monkeypatch, capsys):
-    fakes = FakeDependencies(behind=("n2", 12))
+async def test_a_lagging_member_is_waited_for_and_eventually_ignored(fakes, monkeypatch, capsys):
+    fakes.behind = ("n2", 12)
     await fakes.make(RetentionLimits(age_ms=0, bytes=100)).check()
-    assert [10] == [command.index for command in fakes.proposed]
+    assert [10] == fakes.trimmed
     assert "retention.waits_for_a_member" in capsys.readouterr().out
 
     monkeypatch.setattr(retention, "LAGGING_MEMBER_BYTES_MAX", 2999)
     await fakes.make(RetentionLimits(age_ms=0, bytes=100)).check()
-    assert [10, 30] == [command.index for command in fakes.proposed]
+    assert [10, 30] == fakes.trimmed
     assert "retention.passed_a_member" in capsys.readouterr().out
 
 
 @pytest.mark.parametrize("held, trimmed", [(999, []), (1000, [10]), (2500, [20]), (3500, [30])])
-async def test_messages_that_are_not_yet_due_are_retained(held, trimmed, capsys):
-    fakes = FakeDependencies(held=held)
+async def test_the_log_is_kept_from_the_first_message_that_holds_it(fakes, held, trimmed, capsys):
+    fakes.held = held
     await fakes.make(RetentionLimits(age_ms=0, bytes=100)).check()
 
-    assert trimmed == [command.index for command in fakes.proposed]
+    assert trimmed == fakes.trimmed
     assert (trimmed != [30]) == ("retention.waits_for_messages" in capsys.readouterr().out)
 
 
-async def test_a_deposed_leader_postpones_trimming(capsys):
-    await FakeDependencies(refuse=True).make(RetentionLimits(age_ms=0, bytes=100)).check()
+async def test_a_deposed_leader_postpones_trimming(fakes, capsys):
+    fakes.refuse = True
+    await fakes.make(RetentionLimits(age_ms=0, bytes=100)).check()
 
     assert "retention.put_off" in capsys.readouterr().out
 

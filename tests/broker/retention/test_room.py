@@ -289,7 +289,7 @@ async def test_consumers_stop_writing_before_the_group_loses_its_leader(tmp_path
         broker = session.leader.broker
         await session.send("Jobs", range(3))
         await send(session.client, "Jobs", b"3", properties="DELAY\x0118\x02")
-        schedulers = broker.retention.redelivery, broker.retention.deliveries
+        schedulers = broker.redelivery, broker.deliveries
         for percent, may_copy in ((70, True), (60, False)):
             await check_with(session, FLOOR_BYTES * percent // 100)
             await session.pop("Jobs")

@@ -15,7 +15,6 @@ from dledger_py.broker.retention.copier import Copier
 from dledger_py.broker.state.commands.offsets import ResetOffsets
 from dledger_py.broker.state.commands.topics_and_groups import DeleteTopic
 from dledger_py.broker.state.commands.trims import TrimMessages
-from dledger_py.broker.state.feature_level import ARCHIVE, TOPIC_GUARDS
 from dledger_py.ledger.errors import LedgerError
 from dledger_py.remoting.commands.pop import PopMessage
 from tests.broker.archive.bucket_broker import FOREVER, UNTIL_CONSUMED, open_bucket_broker
@@ -51,12 +50,8 @@ def during_replication(monkeypatch, action):
     before_each(monkeypatch, Proposer, "commit", action, lambda c: isinstance(c, TrimMessages))
 
 
-@pytest.mark.parametrize(
-    ("level", "moment"),
-    [(TOPIC_GUARDS, during_uploads), (TOPIC_GUARDS, during_replication), (ARCHIVE, during_uploads)],
-)
-async def test_new_topics_with_rules_do_not_repeat_an_upload(broker, monkeypatch, level, moment):
-    broker.state.feature_level.number = level
+@pytest.mark.parametrize("moment", [during_uploads, during_replication])
+async def test_new_topics_with_rules_do_not_repeat_an_upload(broker, monkeypatch, moment):
     moment(monkeypatch, lambda number: broker.put_topic(f"New{number}", FOREVER))
 
     assert await broker.push_out()

@@ -4,15 +4,12 @@ import pytest
 
 from dledger_py.admin import Admin
 from dledger_py.broker.clients.tags_in_force import IN_FORCE_MS
-from dledger_py.broker.leadership import feature_levels
 from dledger_py.broker.settings.apache import broker_conf
 from dledger_py.broker.settings.config import BrokerConfig
 from dledger_py.broker.settings.live import LiveSettings
 from dledger_py.broker.state.commands.jobs import MarkDeadLetters
-from dledger_py.broker.state.commands.log import RaiseFeatureLevel
 from dledger_py.broker.state.commands.tags import RecordTags
 from dledger_py.broker.state.commands.topics_and_groups import EnsureTopics
-from dledger_py.broker.state.feature_level import UNFINISHED
 from dledger_py.broker.state.group_tags import TagRow
 from dledger_py.broker.state.recorded_settings import MemberFiles, RecordedSettings
 from dledger_py.broker.state.topics import pop_retry_topic
@@ -31,7 +28,6 @@ from tests.broker.retention.backlogs import (
     open_session,
     push_out,
 )
-from tests.broker.running_brokers import brokers
 from tests.polling import wait_until
 
 
@@ -128,17 +124,6 @@ async def test_turning_it_off_deletes_only_what_the_limits_do_not_allow(tmp_path
         assert await session.read("Jobs") == []
 
 
-async def test_an_upgraded_group_keeps_unfinished_work(tmp_path, monkeypatch):
-    monkeypatch.setattr(feature_levels, "HIGHEST", UNFINISHED - 1)
-    async with brokers(tmp_path, 1) as group:
-        await group.start()
-        leader = await group.wait_leader()
-        context = leader.broker.context
-        await group.wait_until(lambda: context.state.feature_level.has(UNFINISHED - 1))
-        await context.proposer.commit(RaiseFeatureLevel(stamped_ms=1, level=UNFINISHED))
-        assert context.keeps_unfinished
-
-
 @pytest.mark.parametrize(
     ("text", "changes", "keeps"),
     [
@@ -179,7 +164,7 @@ async def test_messages_that_wait_for_a_tag_in_force_outlast_the_size_limit(tmp_
     async with open_session(tmp_path) as session:
         broker = session.leader.broker.context
         await change(session, keepUnfinished="false")
-        retries = pop_retry_topic("workers", "Jobs", session.state.feature_level)
+        retries = pop_retry_topic("workers", "Jobs")
         await broker.proposer.commit(EnsureTopics(stamped_ms=1, topics=(retries,)))
         rows = tuple(TagRow("workers", "Jobs", tag, broker.now_ms() + IN_FORCE_MS) for tag in tags)
         await broker.proposer.commit(RecordTags(stamped_ms=1, rows=rows))

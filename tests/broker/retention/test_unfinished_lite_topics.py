@@ -213,7 +213,7 @@ async def test_a_message_in_flight_neither_holds_the_log_nor_is_lost(tmp_path):
     async with open_session(tmp_path) as session:
         await session.send_lite("a", range(2))
         (delivery,) = await session.pop_lite("a", count=1)
-        assert session.leader.broker.retention._first_needed_position() is None
+        assert session.leader.broker.retention._first_popped_lite_position() is None
         await push_out(session)
 
         assert await session.tidy() == 2

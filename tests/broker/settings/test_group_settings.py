@@ -9,9 +9,9 @@ from attrs import evolve
 
 from dledger_py.admin.health.settings_health import settings_findings
 from dledger_py.admin.records import MemberState
-from dledger_py.broker.leadership import feature_levels, settings_survey
+from dledger_py.broker.leadership import settings_survey
 from dledger_py.broker.retention import retention
-from dledger_py.broker.state.feature_level import HIGHEST, SETTINGS
+from dledger_py.broker.state.feature_level import SETTINGS
 from dledger_py.client.errors import ClientError, ResponseError
 from dledger_py.monitoring.health import Severity
 from dledger_py.remoting.commands.json_bodies import decode_body
@@ -20,11 +20,11 @@ from dledger_py.remoting.commands.operations import (
     ChangeMembers,
     GetBrokerConfig,
     GetBrokerRuntime,
-    GetMemberFiles,
     UpdateBrokerConfig,
 )
 from dledger_py.remoting.commands.settings_text import decode_settings, encode_settings
 from dledger_py.remoting.commands.statistics import KeyValueTable
+from tests.broker.old_data import write_old_data
 from tests.broker.running_brokers import BrokerGroup, Member, brokers, dial, send
 from tests.polling import PATIENCE_S, wait_until
 
@@ -44,13 +44,6 @@ def _impatient(monkeypatch):
     monkeypatch.setattr(retention, "LAGGING_MEMBER_BYTES_MAX", 0)
 
 
-@pytest.fixture
-def support_level(monkeypatch):
-    """Keep groups below the level that has settings in the log, until this is called."""
-    monkeypatch.setattr(feature_levels, "HIGHEST", SETTINGS - 1)
-    return lambda: monkeypatch.setattr(feature_levels, "HIGHEST", HIGHEST)
-
-
 @asynccontextmanager
 async def small_log(folder: Path, size: int = 3):
     async with brokers(folder, size, retention_bytes=LOW, join_wait_ms=0) as group:
@@ -59,11 +52,9 @@ async def small_log(folder: Path, size: int = 3):
 
 
 async def start(group: BrokerGroup, *names: str, **settings) -> Member:
-    """Start members, and wait until they have the highest level that they support."""
+    """Start members, and wait until they have the highest feature level."""
     await group.start(*names, **settings)
-    leader = await group.wait_leader()
-    context = leader.broker.context
-    await group.wait_until(lambda: context.state.feature_level.has(feature_levels.HIGHEST))
+    leader = await group.wait_upgraded()
     await group.wait_followers()
     return leader
 
@@ -200,7 +191,6 @@ async def test_the_disk_floor_can_be_changed_without_a_leader(tmp_path):
 async def test_a_change_without_a_majority_is_refused(tmp_path):
     async with small_log(tmp_path) as group:
         await group.start("n0", forward_wait_ms=0)
-        group.members["n0"].broker.context.state.feature_level.number = SETTINGS
         with pytest.raises(ResponseError) as caught:
             await change(group.members["n0"], retentionBytes=HIGH)
 
@@ -237,21 +227,13 @@ async def test_the_most_cautious_configuration_applies_while_its_member_is_down(
         assert 0 < await deleted_by(leader)
 
 
-async def test_the_upgrade_carries_the_files_over_although_the_leader_lost_its_own(
-    tmp_path, support_level
-):
+async def test_the_upgrade_carries_the_files_over_although_a_member_lost_its_own(tmp_path):
     async with small_log(tmp_path) as group:
-        await change(await start(group), retentionBytes=HIGH, autoCreateSubscriptionGroup="false")
-        await lead(group, "n0")
-        await group.stop("n2")
-        flip_a_bit(tmp_path, "n2")
-        await group.start("n2")
-        leader = await lead(group, "n2")
-
-        assert 0 == await deleted_by(leader)
-        assert Severity.DEGRADED is await wait_finding(leader, "settings.json is unreadable")
-        support_level()
-        leader = await restart(group)
+        await write_old_data(group, SETTINGS - 1)
+        for name in group.names:
+            save(tmp_path, name, retentionBytes=HIGH, autoCreateSubscriptionGroup="false")
+        (tmp_path / "n2" / "settings.json").write_text('{"retentionBytes":"1000000"|')
+        leader = await start(group)
         await wait_until(lambda: leader.broker.context.state.settings.changes)
         for name in ("n0", "n1"):
             (tmp_path / name / "settings.json").unlink()
@@ -303,15 +285,12 @@ async def test_a_sole_member_with_an_unreadable_file_deletes_nothing_until_the_l
         assert {} == await findings(leader)
 
 
-@pytest.mark.usefixtures("support_level", "_impatient")
-async def test_below_the_level_a_leader_waits_for_a_member_that_it_has_not_heard(tmp_path):
-    save(tmp_path, "n2", retentionBytes=HIGH)
+@pytest.mark.usefixtures("_impatient")
+async def test_a_leader_of_old_data_deletes_nothing_until_every_member_has_reported(tmp_path):
     async with small_log(tmp_path) as group:
-        await start(group)
-        members = (await lead(group, "n0")).broker.context.ledger.members
-        await wait_until(lambda: members.directory_id_of("n2"))
-        await group.stop("n2")
-        leader = await lead(group, "n1")
+        await write_old_data(group, SETTINGS - 1)
+        await group.start("n0", "n1")
+        leader = await group.wait_leader()
 
         assert 0 == await deleted_by(leader)
         assert Severity.DEGRADED is await wait_finding(leader, "until n2 has reported")
@@ -320,7 +299,7 @@ async def test_below_the_level_a_leader_waits_for_a_member_that_it_has_not_heard
 async def test_a_new_group_does_not_wait_for_a_member_whose_files_never_applied(
     tmp_path, monkeypatch
 ):
-    async def no_response(connection, node):
+    async def no_response(connection):
         raise ClientError("it stopped before the first survey")
 
     monkeypatch.setattr(settings_survey, "_request_files", no_response)
@@ -331,30 +310,16 @@ async def test_a_new_group_does_not_wait_for_a_member_whose_files_never_applied(
         assert await deleted_by(leader) > 0
 
 
-@pytest.mark.usefixtures("support_level")
-async def test_the_settings_of_a_member_of_an_earlier_release_count(tmp_path):
-    save(tmp_path, "n1", retentionBytes=HIGH)
-    async with small_log(tmp_path, 2) as group:
-        await start(group)
-        await lead(group, "n1")
-        del group.members["n1"].broker.context.routes.by_code[GetMemberFiles.code]
-        leader = await lead(group, "n0")
-
-        assert await wait_finding(leader, f"(n0: {LOW}, n1: {HIGH})")
-        assert 0 == await deleted_by(leader)
-
-
-@pytest.mark.usefixtures("support_level")
-async def test_below_the_level_a_change_is_saved_on_every_member_that_responds(tmp_path):
+async def test_a_change_of_the_disk_floor_is_saved_on_every_member_that_responds(tmp_path):
     async with small_log(tmp_path) as group:
         await start(group)
         await lead(group, "n0")
         await group.stop("n2")
         with pytest.raises(ResponseError, match="of broker-a: n2 did not respond"):
-            await change(group.members["n1"], maxMessageSize=77)
+            await change(group.members["n1"], diskFloorBytes=77)
 
         for node in ("n0", "n1"):
-            assert '"maxMessageSize":"77"' in (tmp_path / node / "settings.json").read_text()
+            assert '"diskFloorBytes":"77"' in (tmp_path / node / "settings.json").read_text()
 
 
 async def test_a_flag_about_which_the_members_disagree_is_shown_as_a_flag(tmp_path):

@@ -451,7 +451,7 @@ class ScriptRunner:
             yield f"at {position}+{size}: offset {offset}, stored at {stored_ms}{checked}"
         if not len(self.machine.transactions):
             yield "no halves"
-        yield f"needed from {self.machine.transactions.lowest_position()}"
+        yield f"needed from {min(dict(self.machine.transactions.newest_first()), default=None)}"
 
     def _end_half(self, verdict: Verdict, position: str, queue: str = "") -> Iterator[str]:
         put = b""

@@ -15,7 +15,6 @@ from dledger_py.broker.state.commands.transaction_batches import encode_end_tran
 from dledger_py.broker.state.commands.transactions import EndTransaction, Verdict
 from dledger_py.broker.state.effects import DropQueues, IndexMessages
 from dledger_py.broker.state.errors import MalformedCommand, UnknownCommand
-from dledger_py.broker.state.feature_level import VERDICT_BATCHES
 from dledger_py.broker.state.machine import ReplicatedState
 from dledger_py.broker.state.names import HALF_TOPIC
 from dledger_py.broker.state.put_messages import encode_put_messages
@@ -92,7 +91,7 @@ class Member:
             TopicConfig(name=name, read_queues=2, write_queues=2) for name in (HALF_TOPIC, "a", "b")
         )
         self.apply(encode_command(EnsureTopics(stamped_ms=1, topics=topics)))
-        self.apply(encode_command(RaiseFeatureLevel(stamped_ms=1, level=VERDICT_BATCHES)))
+        self.apply(encode_command(RaiseFeatureLevel(stamped_ms=1, level=5)))
         halves, declined = [], []
         for step in ["halves", *steps]:
             self.data += bytes(-len(self.data) % STEP_BYTES)

@@ -53,4 +53,3 @@ def test_only_the_first_verdict_takes_effect_and_stores_its_message(steps) -> No
     waiting = [at for at in half_positions if at not in ended]
     assert len(put) == machine.queues.next_offset("orders", 0)
     assert waiting == [row[0] for row in machine.transactions.state()]
-    assert min(waiting, default=None) == machine.transactions.lowest_position()

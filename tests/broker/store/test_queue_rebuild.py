@@ -93,7 +93,7 @@ def units_of(queues: ConsumeQueues, topic: str, queue_id: int, first: int) -> by
 
 def end_of(machine: ReplicatedState, topic: str, queue_id: int) -> EndTransaction | None:
     """Return the command that commits the oldest pending half message to this queue."""
-    oldest = machine.transactions.lowest_position()
+    oldest = min(dict(machine.transactions.newest_first()), default=None)
     if oldest is None:
         return None
     put = proposable(machine, [(topic, queue_id, 0, b"final")])

@@ -202,7 +202,7 @@ def test_a_commit_puts_the_message_into_its_topic(harness) -> None:
     assert STORE_HOST == final.store_host
     units = harness.queues.range("orders", 1, 0, 1).data
     assert tags_code("TagA") == int.from_bytes(units[12:], "big", signed=True)
-    assert None is harness.machine.transactions.lowest_position()
+    assert 0 == len(harness.machine.transactions)
     assert 1 == harness.rates.transactions_committed.total
     assert 1 == harness.rates.put_by_topic.of("orders").total
     assert len(b"pay") == harness.rates.put_bytes_by_topic.of("orders").total
