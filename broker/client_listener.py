@@ -108,9 +108,13 @@ class ClientListener:
 
     broker: BrokerContext
     on_ready: Callable[[], None] | None
-    """Called once, when the member first starts serving clients."""
+    """Called when the member starts serving clients."""
     _refusal: str | None = None
     _name_conflict: str | None = None
+
+    def __attrs_post_init__(self) -> None:
+        self.broker.changes.members.subscribe(self.check_admission)
+        self.broker.changes.admission.subscribe(self.check_admission)
 
     async def run(self, inbox: Inbox[Never]) -> None:
         broker = self.broker
@@ -129,12 +133,9 @@ class ClientListener:
                 await nursery.start(broker.server.run)
             except AddressUnavailable as error:
                 raise FailStop(str(error)) from error
-            if broker.key_file is not None:
-                nursery.start_soon(broker.key_file.watch, broker.environment.host)
             inbox.ready()
-            on_ready, self.on_ready = self.on_ready, None
-            if on_ready is not None:
-                on_ready()
+            if self.on_ready is not None:
+                self.on_ready()
             async with trio.open_nursery() as watcher_nursery:
                 if broker.config.stable_address:
                     watcher_nursery.start_soon(self._drain_when_isolated)

@@ -4,7 +4,8 @@ The context is created once and passed to each handler, as in `TopicHandler(brok
 from it on every use: `self.broker.state` is the current replicated state, and `self.broker.config`
 contains the current settings.
 
-See also: `app` creates the handlers and tasks, and `effects` reacts to applied entries.
+See also: `parts` creates the chores, `handlers` the handlers, and `effects` reacts to applied
+entries.
 """
 
 from collections.abc import Callable
@@ -16,6 +17,8 @@ import structlog
 import trio
 from attrs import evolve
 
+from dledger_py.broker.changes import Changes
+from dledger_py.broker.leadership.fitness import Fitness
 from dledger_py.access.accounts import Accounts
 from dledger_py.access.cluster_keys import SERVER_USER, ClusterKeys
 from dledger_py.access.forwarding import BORN_HOST, CLIENT_USER
@@ -119,7 +122,7 @@ class BrokerContext:
         queue_files: QueueFiles,
         make_ledger: Callable[[BrokerStateMachine], Ledger],
         deduplication_cache: DeduplicationCache | None = None,
-        on_deduplication_loaded: Callable[[], None] | None = None,
+        loads_deduplication_cache: bool = False,
         leadership: Leadership | None = None,
         cold_reads: ColdReads | None = None,
     ) -> None:
@@ -139,6 +142,8 @@ class BrokerContext:
         self.restart_scope = trio.CancelScope()  # Cancel it to restart the member gracefully.
         self.on_timed_work: Callable[[], None] | None = None  # Set while the ticker is idle.
         self.limits = ReachedLimits()
+        self.changes = Changes()
+        self.fitness = Fitness()
         self.freezes = self._make_freeze_watch()
         self.key_file = key_file = self._open_key_file()
 
@@ -151,14 +156,14 @@ class BrokerContext:
         self.lite_index = LiteIndex(state.lite_topics, queues)
         self.deduplication_cache = deduplication_cache  # None if deduplication is disabled.
         self.deduplication_loader: DeduplicationLoader | None = None
-        if deduplication_cache is not None and on_deduplication_loaded is not None:
+        if deduplication_cache is not None and loads_deduplication_cache:
             self.deduplication_loader = DeduplicationLoader(
                 cache=deduplication_cache,
                 age_max_ms=config.deduplication_s * 1000,
                 ledger=ledger,
                 losses=state.log_losses,
                 host=environment.host,
-                on_loaded=on_deduplication_loaded,
+                on_loaded=self.changes.readiness.publish,
             )
 
         self._make_readers(cold_reads)
@@ -485,7 +490,6 @@ def open_context(
     environment: Environment,
     *,
     perform: Callable[[Committed, Applied], None],
-    on_deduplication_loaded: Callable[[], None],
     peer_acceptor: PeerAcceptor | None,
 ) -> BrokerContext:
     """Create the context of a production member.
@@ -525,7 +529,7 @@ def open_context(
             peer_acceptor=peer_acceptor,
         ),
         deduplication_cache=cache,
-        on_deduplication_loaded=on_deduplication_loaded,
+        loads_deduplication_cache=True,
     )
     context.ledger.use_keys(ClusterMemberKeys(context.guard, state))
     return context

@@ -4,12 +4,15 @@ Applying an entry changes only the replicated state. Any other work, such as ind
 responding to long polls, is returned as a list of effects (`state.effects`).
 """
 
-from collections.abc import Sequence
+from collections.abc import Collection, Sequence
+from contextlib import suppress
 from typing import Final
 
 from attrs import define
 from msgspec.structs import replace
 
+from dledger_py.actors import Chore
+from dledger_py.broker.retention.retention import Retention
 from dledger_py.broker.context import BrokerContext
 from dledger_py.broker.delay.deliveries import Deliveries
 from dledger_py.broker.formats import UNIT_TAGS_CODE
@@ -56,14 +59,21 @@ class EffectPerformer:
     """Provides the `perform` callback for a broker's ledger."""
 
     broker: BrokerContext
-    deliveries: Deliveries
-    redelivery: Redelivery
+    retention: Chore[Retention]
     lite_clients: LiteClients
     events: Events
-    peers: PeerReporter
 
     def perform(self, committed: Committed, applied: Applied) -> None:
         """Execute the effects of one entry in order. There must be at least one."""
+        self._perform_all(committed, applied)
+        retention, disk = self.retention.current, self.broker.disk
+        if committed.position >= retention.due_position:
+            retention.check_soon()
+        if committed.position >= disk.due_position:
+            with suppress(OSError):  # The periodic check reports the error.
+                disk.update_refusal()
+
+    def _perform_all(self, committed: Committed, applied: Applied) -> None:
         broker = self.broker
         if shift := broker.state.log_losses.shift:
             committed = replace(committed, position=committed.position + shift)
@@ -91,7 +101,7 @@ class EffectPerformer:
                 codes = (code for (code,) in UNIT_TAGS_CODE.iter_unpack(effect.units))
                 broker.long_polls.wake(topic, effect.queue_id, codes)
             if topic in DELAY_TOPICS:
-                self.deliveries.indexed(topic, effect.queue_id)
+                broker.changes.delay_queue.publish(topic, effect.queue_id)
 
     def _perform(self, effect: object) -> None:
         broker = self.broker
@@ -101,7 +111,7 @@ class EffectPerformer:
                 if broker.held_pops.polls.busy:
                     broker.held_pops.arrived(effect.topic, effect.queue_id)
             case DueTimeAdvanced(group, topic, queue_id):
-                self.redelivery.schedule((group, topic, queue_id))
+                broker.changes.pop_due.publish((group, topic, queue_id))
             case QueueFreed(group, topic, queue_id):
                 if lite_name := split_lite_queue_name(topic):
                     self.lite_clients.add_candidate(*lite_name, group)
@@ -127,10 +137,10 @@ class EffectPerformer:
             case PeersEnabled():
                 broker.settings.refresh()  # The group may have been founded.
                 broker.registrar.changed()
-                self.peers.restart()
+                broker.changes.reporting.publish()
             case ClosureChanged():
                 broker.registrar.changed()
-                self.peers.restart()
+                broker.changes.reporting.publish()
             case DropEntries(index):
                 broker.ledger.trim(index)
             case ChunksChanged():
@@ -145,18 +155,18 @@ class EffectPerformer:
                 broker.long_polls.wake_topics(topics)
                 broker.held_pops.polls.wake_topics(topics)
                 broker.registrar.changed(topics)
-                self.peers.changed(topics)
+                self._report(topics)
             case PeerChanged(peer, topics):
                 shared = [topic for topic in topics if topic in broker.state.topics]
                 broker.registrar.changed(shared)
-                self.peers.changed(shared, peer=peer)  # It may now need their subscribers.
+                self._report(shared, peer)  # It may now need their subscribers.
             case SubscribersAdded(topics):
                 broker.new_subscriptions.forget_recorded(topics)
-                self.peers.changed(topics)
+                self._report(topics)
             case GroupsChanged(groups):
                 for group in groups:
                     self.lite_clients.group_changed(group)
-                    self.peers.changed(broker.state.subscribed_topics(group))
+                    self._report(broker.state.subscribed_topics(group))
                     if group not in broker.state.groups:
                         broker.rates.forget_group(group)
                         broker.new_subscriptions.forget_deleted(group, broker.monotonic_ms())
@@ -166,8 +176,11 @@ class EffectPerformer:
                 broker.settings.refresh()
             case OffsetsReset(group, topic):
                 broker.client_table.forget_pulled(group, topic)
-                self.peers.changed((topic,))
+                self._report((topic,))
                 broker.long_polls.wake_topics((topic,))
                 broker.held_pops.polls.wake_topics((topic,))
             case LimitReached(limit, owner) if broker.leadership.leads:
                 broker.limits.record(limit, owner)
+
+    def _report(self, topics: Collection[str], peer: str | None = None) -> None:
+        self.broker.changes.reports_due.publish(topics, peer)

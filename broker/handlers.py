@@ -4,6 +4,7 @@ Each handler serves a set of related request codes. Requests with unsupported Ro
 rejected with an explanation.
 """
 
+from dledger_py.broker.parts import Parts
 from dledger_py.broker.admin.blocked_groups import BlockedGroupHandler
 from dledger_py.broker.admin.cleanup import CleanupHandler
 from dledger_py.broker.admin.closing import ClosingHandler
@@ -78,26 +79,14 @@ from dledger_py.remoting.router import Routes, routes
 
 
 def request_handlers(
-    broker: BrokerContext,
-    *,
-    heartbeats: HeartbeatHandler,
-    encoder: MessageEncoder,
-    pop_owners: PopOwners,
-    pop_queues: PopQueues,
-    lite_clients: LiteClients,
-    redelivery: Redelivery,
-    retention: Retention,
-    key_index: KeyIndex,
-    events: Events,
-    counter: MessageCounter,
-    lag_meter: LagMeter,
-    protection: MemberProtection,
-    peer_receiver: PeerReceiver,
-    adopter: Adopter,
+    broker: BrokerContext, parts: Parts, encoder: MessageEncoder, protection: MemberProtection
 ) -> Routes:
     """Create all handlers, and return their routes by request code."""
-    lookups = LookupHandler(broker, KeySearch(broker, key_index))
-    calls, relayed = heartbeats.sharing.calls, heartbeats.relayed
+    heartbeats, pop_owners, pop_queues = parts.heartbeats, parts.pop_owners, parts.pop_queues
+    redelivery, retention, lag_meter = parts.redelivery, parts.retention, parts.lag_meter
+    lite_clients, counter = parts.lite_clients, parts.monitor.counter
+    lookups = LookupHandler(broker, KeySearch(broker, parts.key_index))
+    calls, relayed = parts.sharing.calls, parts.relayed
     topic_checks = TopicChecks(broker)
     lite_queues = LiteQueues(broker, pop_queues.selection, clients=lite_clients)
     cache = broker.deduplication_cache
@@ -113,7 +102,7 @@ def request_handlers(
                 RecallHandler(broker),
                 PullHandler(broker),
                 OffsetHandler(broker),
-                LockHandler(broker, heartbeats.abandoned_locks),
+                LockHandler(broker, parts.abandoned_locks),
                 AssignmentHandler(broker, TopicQueues(broker)),
                 PopHandler(broker, pop_queues, lite_queues, pop_owners, relayed),
                 PeekHandler(broker, pop_queues, lite_queues),
@@ -121,18 +110,18 @@ def request_handlers(
                 AckHandler(broker, pop_owners, relayed, redelivery),
                 relayed,
                 heartbeats,
-                heartbeats.sharing,
+                parts.sharing,
                 SubscriptionReportHandler(broker),
                 ReplyHandler(broker, calls),
                 RelayHandler(broker, calls, lookups),
                 lookups,
-                TopicHandler(broker, peer_receiver.missed_deletions),
+                TopicHandler(broker, parts.peer_receiver.missed_deletions),
                 GroupHandler(broker),
                 UnsubscribeHandler(broker),
                 UserHandler(broker),
                 BrokerKeyFileHandler(broker),
                 QuotaHandler(broker),
-                DefinitionHandler(broker, adopter, Catalogue(broker)),
+                DefinitionHandler(broker, parts.adopter, Catalogue(broker)),
                 StatusHandler(broker, RuntimeTable(broker, redelivery, lag_meter, protection)),
                 QueueStatisticsHandler(broker),
                 LiteAdminHandler(broker),
@@ -152,9 +141,9 @@ def request_handlers(
                 ReplicationStatusHandler(broker),
                 CleanupHandler(broker, retention),
                 StorageHandler(broker, retention),
-                LostChunkHandler(broker, retention),
-                events,
-                peer_receiver,
+                LostChunkHandler(broker, parts.losses),
+                parts.monitor.events,
+                parts.peer_receiver,
             )
         )
     )

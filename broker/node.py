@@ -30,6 +30,7 @@ from dledger_py.actors import (
     Supervisor,
     TreeNode,
     fail_stop_in,
+    first_cause,
 )
 from dledger_py.broker.app import Broker
 from dledger_py.broker.components import Components
@@ -67,9 +68,15 @@ REOPENINGS_MAX: Final = 5
 REOPENING_WINDOW_S: Final = 600
 """A process may reopen its ledgers at most `REOPENINGS_MAX` times per group within this period.
 
-A ledger is reopened as part of a repair. If the limit is exceeded, the process assumes that the
-repair is not working and exits.
+A ledger is reopened as part of a repair, or after a crash in a member's core. If the limit is
+exceeded, the process assumes that reopening does not help and exits.
 """
+
+
+class CoreCrashed(FailStop):
+    """A task in a member's core has crashed. The member's data is intact, but its state is not."""
+
+    is_recoverable = True
 
 
 class Node:
@@ -162,8 +169,8 @@ class _Member:
             except Exception as error:
                 if fail_stop_in(error):
                     raise
-                # A broker runs only once, so the node's supervisor must not restart it.
-                raise FailStop(f"broker group {group} failed on this node: {error}") from error
+                cause = first_cause(error.__cause__ or error)
+                raise CoreCrashed(f"broker group {group} failed: {error}: {cause!r}") from error
 
     def tree(self) -> TreeNode:
         return self.broker.supervisor.tree()
@@ -175,8 +182,9 @@ async def live(
     *,
     groups: int = 1,
 ) -> None:
-    """Run a node until cancelled, and replace it if it discards a member or must reopen a ledger.
+    """Run a node until cancelled, and replace it whenever one of its members cannot continue.
 
+    That is the case if a member is discarded, its ledger must be reopened, or its core crashes.
     A new node is needed because neither the replicated state nor the consume queue files can be
     rewound.
 
@@ -187,7 +195,7 @@ async def live(
         try:
             if not await create_node().run(task_status):
                 return
-        except Reopen as error:
+        except (Reopen, CoreCrashed) as error:
             if (
                 len(reopened_at) == reopened_at.maxlen
                 and reopened_at[0] > trio.current_time() - REOPENING_WINDOW_S

@@ -16,7 +16,7 @@ from typing import Final
 import trio
 from attrs import define, field
 
-from dledger_py.actors import SupervisedTask
+from dledger_py.actors import ChoreTask
 from dledger_py.broker.context import BrokerContext
 from dledger_py.broker.settings.membership import vip_port
 from dledger_py.ledger.config import split_address
@@ -47,15 +47,15 @@ def listeners_of(broker: BrokerContext) -> list[Socket]:
 
 
 @define(eq=False)
-class SharedListeners(SupervisedTask):
+class SharedListeners(ChoreTask):
     """Accepts connections at the stable address while this member is the leader or a standby."""
 
     broker: BrokerContext
     _until_change: trio.CancelScope = field(factory=trio.CancelScope, init=False)
 
-    def members_changed(self) -> None:
-        """Decide again, because a new member becomes a standby member without a change of role."""
-        self._until_change.cancel()
+    def subscribe(self) -> None:
+        # A new member becomes a standby member without a change of role.
+        self.listen(self.broker.changes.members, lambda: self._until_change.cancel())
 
     async def work(self) -> None:
         broker, leaderless_since = self.broker, inf

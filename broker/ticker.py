@@ -1,8 +1,7 @@
-"""Runs the periodic work that does not affect the replicated state.
+"""Runs the timers that requests wait for.
 
-The ticker expires long polls and inactive clients, releases throttled requests, flushes batched
-offset commits, samples rates, and checks the free disk space. Every wake-up costs CPU time, so the
-ticker wakes only a few times per second unless something is waiting for a deadline.
+The ticker expires long polls, releases throttled requests and flushes batched offset commits. Every
+wake-up costs CPU time, so it wakes only once per second unless something is waiting for a deadline.
 """
 
 import time
@@ -19,19 +18,13 @@ from dledger_py.runtime import reactor
 from dledger_py.runtime.alarm import Alarm
 
 TICK_S: Final = 0.025  # The maximum delay of an offset commit or a long poll timeout.
-# The number of meters to sample before yielding to the event loop. One batch takes up to 2 ms.
-METERS_PER_SLICE: Final = 250
-# How often to check for expired clients, as in RocketMQ. Clients expire after 120 s.
-CLIENT_CHECK_INTERVAL_S: Final = 10
-RESEND_DELAY_S: Final = 3  # Apache's clients resend a message after this time.
 
 
 @define(eq=False)
 class Ticker(SupervisedTask):
-    """Expires long polls that have timed out, and runs periodic maintenance once per second."""
+    """Expires long polls that have timed out, and proposes the batches that are due."""
 
     broker: BrokerContext
-    heartbeats: HeartbeatHandler
 
     async def work(self) -> None:
         broker = self.broker
@@ -62,19 +55,15 @@ class Ticker(SupervisedTask):
         await reactor.repeat(reactor.next_period(progress.INTERVAL_S), check)
 
     async def _tick(self) -> None:
-        broker, last_s = self.broker, 0
+        broker = self.broker
         while True:
             if broker.has_timed_work():
                 await reactor.sleep(TICK_S)
             else:
-                await self._wait_idle(last_s + 1)
+                await self._wait_idle(int(trio.current_time()) + 1)
             broker.long_polls.expire(broker.monotonic_ms())
             broker.held_pops.polls.expire(broker.monotonic_ms())
             broker.quotas.release_due()
-            now_s = int(trio.current_time())
-            if now_s != last_s:
-                last_s = now_s
-                await self._run_maintenance(now_s)
             broker.flush()
 
     async def _wait_idle(self, until_s: float) -> None:
@@ -91,27 +80,3 @@ class Ticker(SupervisedTask):
             await alarm.wait()
         finally:
             broker.on_timed_work = None
-
-    async def _run_maintenance(self, now_s: int) -> None:
-        """Sample the rates, check the disk and expire clients. This runs once per second."""
-        broker = self.broker
-        broker.rates.logged_bytes.total = broker.ledger.log.end_position
-        for steps, _ in enumerate(broker.rates.sample_steps(now_s), 1):
-            if steps % METERS_PER_SLICE == 0:
-                await trio.lowlevel.checkpoint()
-        broker.rates.set_date(time.localtime(broker.now_ms() // 1000)[:3])
-        broker.disk.check()
-        if now_s % CLIENT_CHECK_INTERVAL_S == 0:
-            self.heartbeats.expire()
-            broker.quotas.prune()
-            self.check_deduplication_window()
-
-    def check_deduplication_window(self) -> None:
-        """Report the busiest topic if messages are forgotten before a client would resend them."""
-        cache, rates = self.broker.deduplication_cache, self.broker.rates
-        window_s, meters = CLIENT_CHECK_INTERVAL_S, rates.put_by_topic.meters
-        if cache is None or not cache.enabled or not meters:
-            return
-        if rates.put.per_second(window_s) * RESEND_DELAY_S > cache.count:
-            topic = max(meters, key=lambda name: meters[name].per_second(window_s))
-            self.broker.limits.record("deduplication_messages", f"topic {topic}")

@@ -8,6 +8,7 @@ from typing import Any
 
 from attrs import define
 
+from dledger_py.actors import Chore
 from dledger_py.broker.context import BrokerContext
 from dledger_py.broker.retention.retention import Retention
 from dledger_py.remoting.commands.maintenance import (
@@ -23,7 +24,7 @@ class CleanupHandler:
     """Handles cleanup requests (codes 306, 316 and 329)."""
 
     broker: BrokerContext
-    retention: Retention
+    retention: Chore[Retention]
 
     @handles(DeleteExpiredCommitLog)
     def delete_expired(
@@ -35,7 +36,7 @@ class CleanupHandler:
         """
         if not self.broker.leadership.leads:
             return self.broker.leadership.relay(context)
-        self.retention.check_soon()
+        self.retention.current.check_soon()
         return Response()
 
     @handles(CleanExpiredConsumeQueues)

@@ -10,6 +10,7 @@ import msgspec
 import structlog
 from attrs import define
 
+from dledger_py.actors import Chore
 from dledger_py.access.cluster_keys import SERVER_USER
 from dledger_py.access.permissions import LIST, on_group
 from dledger_py.broker.admin.whole_group import relay_to_leader
@@ -49,7 +50,7 @@ class DefinitionHandler:
     """Handles requests about the definitions of a whole broker group (codes 59130 to 59132)."""
 
     broker: BrokerContext
-    adopter: Adopter
+    adopter: Chore[Adopter]
     catalogue: Catalogue
 
     @handles(GetDefinitionSummary)
@@ -60,9 +61,9 @@ class DefinitionHandler:
         if not self.broker.leadership.leads:
             return await relay_to_leader(self.broker, context, TIMEOUT_S)
         summary = DefinitionSummary(
-            age_ms=self.adopter.age_ms(),
-            is_adopting=self.adopter.is_pending,
-            waits_for=self.adopter.waits_for,
+            age_ms=self.adopter.current.age_ms(),
+            is_adopting=self.adopter.current.is_pending,
+            waits_for=self.adopter.current.waits_for,
             has_topics=self.catalogue.has_topics(),
             digests={kind: self.catalogue.digest(kind) for kind in NOUNS if request.with_digests},
             changed_settings=self.broker.settings.changed_in_log(),

@@ -18,7 +18,7 @@ from dledger_py.broker.archive.errors import StoreFailed
 from dledger_py.broker.archive.examination import Examination, examine
 from dledger_py.broker.context import BrokerContext
 from dledger_py.broker.errors import InvalidParameter
-from dledger_py.broker.retention.retention import Retention
+from dledger_py.broker.retention.unread_losses import UnreadLosses
 from dledger_py.broker.retention.sizes import stored_messages
 from dledger_py.broker.state import names, needs
 from dledger_py.broker.state.archive import Chunk
@@ -48,7 +48,7 @@ class LostChunkHandler:
     """Handles the requests about unreadable chunks (codes 59020 and 59021)."""
 
     broker: BrokerContext
-    retention: Retention
+    losses: UnreadLosses
     _examining: trio.Lock = field(factory=trio.Lock, init=False)
     """An examination has all copies of a chunk in memory, so only one runs at a time."""
 
@@ -115,7 +115,7 @@ class LostChunkHandler:
     async def _loss(self, examination: Examination) -> ChunkLoss:
         """Find out how many of the lost messages are pending, and who has not consumed them."""
         state, topic, yielder = self.broker.state, examination.chunk.topic, Yielder()
-        losses = self.retention.losses
+        losses = self.losses
         readers = await losses.find_readers()
         counted, unread = [], Counter[str]()
         for part in examination.lost:
@@ -185,7 +185,7 @@ class LostChunkHandler:
 
     def _report(self, loss: ChunkLoss) -> None:
         label, topic = loss.chunk.chunk, loss.chunk.topic
-        report = self.retention.losses.events.report
+        report = self.losses.events.report
         text = (
             f"an operator gave up chunk {label} of {topic}: {loss.lost_messages} of its messages "
             f"are lost, and {loss.intact_messages} were kept"

@@ -12,6 +12,7 @@ from typing import Final
 
 from attrs import define, field
 
+from dledger_py.actors import Chore
 from dledger_py import __version__
 from dledger_py.broker.admin.protection import MemberProtection
 from dledger_py.broker.archive.open_chunks import file_name
@@ -56,8 +57,8 @@ class RuntimeTable:
     """Collects the runtime statistics of one member."""
 
     broker: BrokerContext
-    redelivery: Redelivery
-    lag_meter: LagMeter
+    redelivery: Chore[Redelivery]
+    lag_meter: Chore[LagMeter]
     protection: MemberProtection
     _started_ms: int = field(init=False)
     _oldest: OldestMessage = field(init=False)
@@ -193,7 +194,7 @@ class RuntimeTable:
                 "isRejoining": str(broker.ledger.sites.is_rejoining).lower(),
                 **self._moves(),
             }
-            if lag := self.lag_meter.lag():
+            if lag := self.lag_meter.current.lag():
                 table["standbyLag"] = encode_body(lag).decode()
         return table
 
@@ -306,8 +307,8 @@ class RuntimeTable:
             "popInFlight": str(sum(queue.in_flight for _key, queue in pops.queues())),
             "popCheckpoints": str(pops.count),
             "popsWaiting": str(self.broker.held_pops.waiting),
-            "popRetried": str(self.redelivery.retried),
-            "popGivenUp": str(self.redelivery.dead_lettered),
+            "popRetried": str(self.redelivery.current.retried),
+            "popGivenUp": str(self.redelivery.current.dead_lettered),
         }
 
     def _rates(self) -> dict[str, str]:

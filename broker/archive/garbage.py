@@ -19,7 +19,7 @@ import structlog
 import trio
 from attrs import define, field
 
-from dledger_py.actors import SupervisedTask
+from dledger_py.actors import ChoreTask
 from dledger_py.archive.chunk_format import parse_name
 from dledger_py.archive.object_store import has_size
 from dledger_py.broker.archive.bucket import object_name
@@ -51,7 +51,7 @@ SLICE_NAMES: Final = 1024  # The number of names that are checked without yieldi
 
 
 @define(eq=False)
-class GarbageCollector(SupervisedTask):
+class GarbageCollector(ChoreTask):
     """Deletes this member's unused files and, on the leader, the unused objects."""
 
     broker: BrokerContext

@@ -17,7 +17,7 @@ import structlog
 import trio
 from attrs import define, field
 
-from dledger_py.actors import SupervisedTask
+from dledger_py.actors import ChoreTask
 from dledger_py.archive.chunk_format import CorruptChunk
 from dledger_py.archive.chunks import ChunkReader, ObjectSource
 from dledger_py.archive.folder import MISSING_NAME, Piece
@@ -52,7 +52,7 @@ SCRUB_FILE_BYTES_MIN: Final = 64 << 10  # A small file costs about as much as th
 
 
 @define(eq=False)
-class Repair(SupervisedTask):
+class Repair(ChoreTask):
     """Keeps an intact local file for every recorded chunk. It also runs the read-ahead."""
 
     broker: BrokerContext

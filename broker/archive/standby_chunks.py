@@ -18,7 +18,8 @@ import structlog
 import trio
 from attrs import define, field
 
-from dledger_py.actors import SupervisedTask
+from dledger_py.actors import Chore
+from dledger_py.actors import ChoreTask
 from dledger_py.archive.chunk_format import chunk_name
 from dledger_py.broker.archive.channel import open_peer
 from dledger_py.broker.archive.copying import check_terms, copy_available, sources
@@ -46,8 +47,8 @@ _RECORDING_TAGS: Final = frozenset(
 
 
 @define(eq=False)
-class StandbyChunks(SupervisedTask):
-    """The ledger's `StandbyGuard`, and the task that fetches the chunks that it waits for."""
+class StandbyChunks(ChoreTask):
+    """Decides which entries must wait for their chunks, and fetches those chunks."""
 
     broker: BrokerContext
     _wanted: set[str] = field(factory=set, init=False)
@@ -115,6 +116,19 @@ class StandbyChunks(SupervisedTask):
         if isinstance(error, OSError):
             self.broker.archive.health.failed("standby", str(error))
         await trio.sleep(RETRY_INTERVAL_S)
+
+
+@define(eq=False)
+class ChunkGuard:
+    """The ledger's `StandbyGuard`. It consults the task that is current at the time."""
+
+    chore: Chore[StandbyChunks]
+
+    def accepts(self, entries: Sequence[Entry]) -> bool:
+        return self.chore.current.accepts(entries)
+
+    async def prefetch(self) -> None:
+        await self.chore.current.prefetch()
 
 
 def _recorded_by(payload: bytes | memoryview) -> Sequence[Chunk]:

@@ -15,7 +15,7 @@ from typing import Final
 import trio
 from attrs import define, field
 
-from dledger_py.actors import SupervisedTask
+from dledger_py.actors import ChoreTask
 from dledger_py.archive.object_store import ObjectStore, ObjectStoreError
 from dledger_py.broker.archive.bucket import object_name
 from dledger_py.broker.context import BrokerContext
@@ -32,15 +32,15 @@ LOOKUPS_MAX: Final = 8
 
 
 @define(eq=False)
-class StandbyObjects(SupervisedTask):
+class StandbyObjects(ChoreTask):
     """Looks for the objects while this member is a standby member."""
 
     broker: BrokerContext
     _found: set[ChunkId] = field(factory=set, init=False)
     _pause: trio.CancelScope = field(factory=trio.CancelScope, init=False)
 
-    def members_changed(self) -> None:
-        self._pause.cancel()
+    def subscribe(self) -> None:
+        self.listen(self.broker.changes.members, lambda: self._pause.cancel())
 
     def missing(self) -> set[ChunkId]:
         """Return the chunks whose object this standby member has not found."""

@@ -18,7 +18,7 @@ import structlog
 import trio
 from attrs import define
 
-from dledger_py.actors import SupervisedTask
+from dledger_py.actors import ChoreTask
 from dledger_py.broker.clients.copied_subscriptions import copy_subscriptions
 from dledger_py.broker.clients.new_subscriptions import WaitingSubscription
 from dledger_py.broker.context import BrokerContext
@@ -45,7 +45,7 @@ _FAILURES: Final = (ClientError, MalformedBody, LedgerError, ValueError)
 
 
 @define(eq=False)
-class NewGroupChecks(SupervisedTask):
+class NewGroupChecks(ChoreTask):
     """Decides the waiting subscriptions."""
 
     broker: BrokerContext

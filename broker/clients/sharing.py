@@ -21,7 +21,7 @@ import structlog
 import trio
 from attrs import define, evolve, field
 
-from dledger_py.actors import SharedNursery, SupervisedTask
+from dledger_py.actors import SharedNursery
 from dledger_py.broker.clients.client_calls import ClientCalls
 from dledger_py.broker.clients.client_table import ConnectedClient
 from dledger_py.broker.clients.group_creation import ensure_groups, group_exists
@@ -94,7 +94,7 @@ class _LocalConnection:
 
 
 @define(eq=False)
-class ClientSharing(SupervisedTask):
+class ClientSharing:
     """Polls the other members for their clients, and serves their requests (59006 and 59007)."""
 
     broker: BrokerContext
@@ -137,10 +137,12 @@ class ClientSharing(SupervisedTask):
         """
 
         async def wait() -> None:
-            with trio.move_on_after(LEADER_WAIT_S):
-                while not _is_recorded(self.broker, consumers):
-                    await reactor.sleep(POLL_PAUSE_S)
-            respond()
+            try:
+                with trio.move_on_after(LEADER_WAIT_S):
+                    while not _is_recorded(self.broker, consumers):
+                        await reactor.sleep(POLL_PAUSE_S)
+            finally:
+                respond()
 
         if self._nursery.current is None or _is_recorded(self.broker, consumers):
             respond()

@@ -18,7 +18,7 @@ import trio
 from attrs import define
 
 from dledger_py.access.permissions import SUB, on_group, on_topic
-from dledger_py.actors import SupervisedTask
+from dledger_py.actors import ChoreTask
 from dledger_py.broker.clients.client_table import ConnectedClient
 from dledger_py.broker.clients.copied_subscriptions import history_ends_at, is_missing
 from dledger_py.broker.clients.group_creation import ensure_groups
@@ -46,7 +46,7 @@ TIMEOUT_S: Final = 10.0  # The leader may have to search the archive for the end
 
 
 @define(eq=False)
-class SubscriptionReporter(SupervisedTask):
+class SubscriptionReporter(ChoreTask):
     """Reports a follower's unrecorded subscriptions after each election, and then periodically."""
 
     broker: BrokerContext

@@ -13,7 +13,7 @@ import structlog
 import trio
 from attrs import define, field
 
-from dledger_py.actors import SupervisedTask
+from dledger_py.actors import ChoreTask
 from dledger_py.broker.clock.channel import RESPONSE_TIMEOUT_S, PeerClock
 from dledger_py.broker.clock.group_clock import SKEW_MAX_MS, ClockReading
 from dledger_py.broker.clock.saved_time import SavedTime, load_time, newest_timestamp, save_time
@@ -40,14 +40,10 @@ timeout.
 
 
 @define(eq=False)
-class ClockMonitor(SupervisedTask):
+class ClockMonitor(ChoreTask):
     """Keeps `broker.clock` up to date."""
 
     broker: BrokerContext
-    on_initialised: Callable[[], None]
-    """Called once the clock has been initialised and may be used."""
-    on_step: Callable[[int], None]
-    """Called after each large step of the group time, with the size of the step in milliseconds."""
     _peers: dict[str, PeerClock] = field(factory=dict, init=False)
     _readings: dict[str, ClockReading] = field(factory=dict, init=False)
     """The wall clocks of the other voters in the last round."""
@@ -56,7 +52,10 @@ class ClockMonitor(SupervisedTask):
     _save_at: float = field(default=0.0, init=False)
     _handover_at: float = field(default=0.0, init=False)
 
-    def role_changed(self) -> None:
+    def subscribe(self) -> None:
+        self.listen(self.broker.changes.ledger_role, self._role_changed)
+
+    def _role_changed(self) -> None:
         """Start the next round immediately if the clock has not been initialised yet."""
         if not self.broker.clock.initialised:
             self._wakeup.set()
@@ -114,10 +113,11 @@ class ClockMonitor(SupervisedTask):
             log.warning("clock.not_compared", voters=len(voters))
             clock.initialise_without_majority()
         if not was_initialised and clock.initialised:
-            self.on_initialised()
+            broker.changes.readiness.publish()
         elif abs(step_ms) > SKEW_MAX_MS:
             self._save_at = 0.0
-            self.on_step(step_ms)
+            broker.held_pops.polls.wake_all()
+            broker.changes.clock_stepped.publish(step_ms)
 
     async def _read_peers(self) -> None:
         broker, ledger = self.broker, self.broker.ledger

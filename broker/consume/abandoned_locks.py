@@ -17,7 +17,7 @@ from typing import Final
 import trio
 from attrs import define, field
 
-from dledger_py.actors import SharedNursery, SupervisedTask
+from dledger_py.actors import SharedNursery, ChoreTask
 from dledger_py.broker.clients.client_calls import ClientCalls
 from dledger_py.broker.clients.client_table import ConnectedClient
 from dledger_py.broker.context import BrokerContext
@@ -45,7 +45,7 @@ TASKS_MAX: Final = 1_000
 
 
 @define(eq=False)
-class AbandonedLocks(SupervisedTask):
+class AbandonedLocks(ChoreTask):
     """Examines the locks of owners that may have given them up."""
 
     broker: BrokerContext
@@ -56,7 +56,6 @@ class AbandonedLocks(SupervisedTask):
     _nursery: SharedNursery = field(factory=SharedNursery, init=False)
 
     async def work(self) -> None:
-        self._queried, self._given_up = set(), {}
         async with self._nursery.open():
             await trio.sleep_forever()
 

@@ -12,6 +12,7 @@ from typing import Any, Final
 
 from attrs import define
 
+from dledger_py.actors import Chore
 from dledger_py.broker.consume.abandoned_locks import AbandonedLocks
 from dledger_py.broker.context import BrokerContext
 from dledger_py.broker.errors import InvalidParameter
@@ -32,7 +33,7 @@ class LockHandler:
     """Handles requests to lock and unlock queues (codes 41 and 42)."""
 
     broker: BrokerContext
-    abandoned: AbandonedLocks
+    abandoned: Chore[AbandonedLocks]
 
     @handles(LockQueues)
     def lock(self, request: LockQueues, context: RequestContext) -> DeferredResponse[Any]:
@@ -49,13 +50,13 @@ class LockHandler:
         # Apache's proxy sends no heartbeat before this request.
         check_group_name(broker.state, group)
         deferred, queues = context.deferred(), self._local_queues(lock_request)
-        self.abandoned.requested(group, lock_request.client_id, queues)
+        self.abandoned.current.requested(group, lock_request.client_id, queues)
 
         def on_reply(reply: Reply) -> None:
             assert isinstance(reply, LocksGranted)
             owned_queues = tuple(broker.message_queue(*queue) for queue in reply.queues)
             deferred.respond(Response(body=encode_body(LockedQueues(queues=owned_queues))))
-            self.abandoned.denied(group, set(queues).difference(reply.queues))
+            self.abandoned.current.denied(group, set(queues).difference(reply.queues))
 
         command = commands.LockQueues(
             stamped_ms=broker.now_ms(),

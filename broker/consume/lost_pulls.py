@@ -23,7 +23,7 @@ import trio
 from attrs import define, field
 
 from dledger_py.access.forwarding import FORWARDED_BY
-from dledger_py.actors import SharedNursery, SupervisedTask
+from dledger_py.actors import SharedNursery
 from dledger_py.broker.clients.client_table import ClientTable
 from dledger_py.remoting.commands.clients import NotifyConsumersChanged
 from dledger_py.remoting.commands.heartbeats import ConsumeType
@@ -74,7 +74,7 @@ class _Consumer:
 
 
 @define(eq=False)
-class LostPulls(SupervisedTask):
+class LostPulls:
     """Detects consumers that have lost their pulls, and makes them rebalance.
 
     This class has no effect unless its task is running, which requires a stable address.
@@ -140,16 +140,18 @@ class LostPulls(SupervisedTask):
 
 async def _restart(connection: Connection, group: str, consumer: _Consumer) -> None:
     rebalance = NotifyConsumersChanged(consumer_group=group)
-    for _ in range(ATTEMPTS_MAX):
-        if connection.closed or not consumer.stalled_topics:
-            break
-        consumer.is_omitted = True
-        connection.request(rebalance)
-        try:
-            await trio.sleep(OMISSION_DURATION_S)
-        finally:
-            consumer.is_omitted = False
+    try:
+        for _ in range(ATTEMPTS_MAX):
+            if connection.closed or not consumer.stalled_topics:
+                break
+            consumer.is_omitted = True
             connection.request(rebalance)
-        await trio.sleep(REACQUIRE_TIMEOUT_S)
-    consumer.stalled_topics.clear()
-    consumer.is_restarting = False
+            try:
+                await trio.sleep(OMISSION_DURATION_S)
+            finally:
+                consumer.is_omitted = False
+                connection.request(rebalance)
+            await trio.sleep(REACQUIRE_TIMEOUT_S)
+    finally:
+        consumer.stalled_topics.clear()
+        consumer.is_restarting = False

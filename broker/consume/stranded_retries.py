@@ -21,7 +21,7 @@ from typing import Final
 import trio
 from attrs import define, evolve, field
 
-from dledger_py.actors import SupervisedTask
+from dledger_py.actors import ChoreTask
 from dledger_py.broker.clients.active_consumers import (
     pushed_topics,
     retried_topics,
@@ -64,7 +64,7 @@ NO_TOPIC_REASON: Final = "its topic does not exist, so pop consumers cannot rece
 
 
 @define(eq=False)
-class StrandedRetries(SupervisedTask):
+class StrandedRetries(ChoreTask):
     """Moves stranded retries while this member is the leader."""
 
     broker: BrokerContext

@@ -129,7 +129,7 @@ class Deliveries(Scheduler[Queue]):
     delivered: int = field(default=0, init=False)
     rescheduled: int = field(default=0, init=False)
     dropped: int = field(default=0, init=False)
-    """These three count messages since this process started."""
+    """These three count messages since this task started."""
     _moving: dict[Queue, _DueRange] = field(factory=dict, init=False)
     """The messages that are being read or moved."""
     _unproposed_offsets: dict[Queue, int] = field(factory=dict, init=False)
@@ -152,6 +152,10 @@ class Deliveries(Scheduler[Queue]):
         if (retry_ms := self._unreadable.retry_ms(key)) is None:
             return due_ms
         return retry_ms if due_ms is None else min(due_ms, retry_ms)
+
+    def subscribe(self) -> None:
+        super().subscribe()
+        self.listen(self.broker.changes.delay_queue, self.indexed)
 
     def role_changed(self) -> None:
         self._paused_until_ms = 0
@@ -311,7 +315,7 @@ class Deliveries(Scheduler[Queue]):
             recalls_seen=broker.state.moves.recalls_count,
         )
         self._unproposed_offsets[queue] = first
-        broker.cold_reads.read(
+        self.read(
             partial(self._read, due_range),
             partial(self._propose, due_range),
             partial(self._on_read_failed, due_range),
@@ -374,7 +378,8 @@ class Deliveries(Scheduler[Queue]):
         self._unproposed_offsets[due_range.queue] = due_range.next_offset
         if copies.times_ms:
             self._unapplied[due_range.queue] = move
-        broker.proposer.submit_with_round(encode_move(move, copies.messages), complete, failed)
+        payload = encode_move(move, copies.messages)
+        broker.proposer.submit_with_round(payload, self.guarded(complete), self.guarded(failed))
 
     def _earliest_due_ms(self) -> int:
         """Return the earliest due time in all queues. At least one move must be in flight."""

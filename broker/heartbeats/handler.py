@@ -22,6 +22,7 @@ from typing import Any, Final
 import structlog
 from attrs import define, evolve
 
+from dledger_py.actors import Chore
 from dledger_py.access.forwarding import BORN_HOST, FORWARDED_BY
 from dledger_py.broker.clients.active_consumers import sharing_ids
 from dledger_py.broker.clients.client_table import (
@@ -104,7 +105,7 @@ class HeartbeatHandler:
     pop_owners: PopOwners
     relayed: RelayedConnections
     sharing: ClientSharing
-    abandoned_locks: AbandonedLocks
+    abandoned_locks: Chore[AbandonedLocks]
 
     @handles(Heartbeat)
     def beat(
@@ -222,7 +223,7 @@ class HeartbeatHandler:
             self._release_long_polls(consumer, request.consumer_group)
             self.pop_owners.left(consumer, request.consumer_group)
             if self.broker.leadership.leads:
-                self.abandoned_locks.unregistered(request.consumer_group, request.client_id)
+                self.abandoned_locks.current.unregistered(request.consumer_group, request.client_id)
         if FORWARDED_BY in context.frame.fields:
             return Response()
         notify_consumers(

@@ -17,7 +17,7 @@ import structlog
 import trio
 from attrs import define, field
 
-from dledger_py.actors import SupervisedTask
+from dledger_py.actors import ChoreTask
 from dledger_py.broker.context import BrokerContext
 from dledger_py.broker.state.commands.log import RaiseFeatureLevel
 from dledger_py.broker.state.feature_level import ARCHIVE, FIRST, GAPS, HIGHEST, LOWEST_SERVED
@@ -37,9 +37,6 @@ INITIAL_INTERVAL_S: Final = 0.1
 
 INITIAL_ROUNDS: Final = 20
 
-ELECTED_POLL_INTERVAL_S: Final = 0.002
-"""How often a new leader checks whether it can propose. A new group's first send waits for this."""
-
 REMEDY: Final = (
     "this release cannot lead while that member runs; upgrade it or stop it, or run release 0.11 "
     "on all members until the log shows feature_level.raised"
@@ -49,25 +46,25 @@ LOGGED_TOPICS_MAX: Final = 100  # This keeps the warning to one readable line.
 
 
 @define(eq=False)
-class FeatureLevelUpgrader(SupervisedTask):
+class FeatureLevelUpgrader(ChoreTask):
     """Queries the other members and proposes the new feature level."""
 
     broker: BrokerContext
-    on_raised: Callable[[], None]
     _changed: trio.Event = field(factory=trio.Event, init=False)
     _outdated: set[str] = field(factory=set, init=False)
     """The members that were below `LOWEST_SERVED` in the last round."""
 
-    def role_changed(self) -> None:
-        """Wake the task, because this member may have become the leader."""
-        self._changed.set()
+    def subscribe(self) -> None:
+        changes = self.broker.changes
+        for signal in (changes.ledger_role, changes.readiness, changes.leading):
+            self.listen(signal, lambda: self._changed.set())
 
     async def work(self) -> None:
         broker, level = self.broker, self.broker.state.feature_level
         if level.has(GAPS):  # The level may come from a snapshot.
             broker.ledger.track_losses()
         await self._reach(LOWEST_SERVED)
-        broker.leadership.check_readiness()
+        broker.changes.readiness.publish()
         await self._reach(HIGHEST)
 
     async def _reach(self, level: int) -> None:
@@ -82,13 +79,9 @@ class FeatureLevelUpgrader(SupervisedTask):
                     await trio.sleep(
                         INITIAL_INTERVAL_S if rounds < INITIAL_ROUNDS else QUERY_INTERVAL_S
                     )
-            elif broker.ledger.view.role != "leader":
+            else:
                 rounds = 0
                 await self._changed.wait()
-            else:  # The role does not change while the level keeps the leader from being ready.
-                await trio.sleep(
-                    INITIAL_INTERVAL_S if self._is_served() else ELECTED_POLL_INTERVAL_S
-                )
 
     def _is_served(self) -> bool:
         return self.broker.state.feature_level.has(LOWEST_SERVED)
@@ -115,7 +108,7 @@ class FeatureLevelUpgrader(SupervisedTask):
             log.debug("feature_level.not_raised", to_level=level, reason=str(error))
         else:
             log.info("feature_level.raised", to_level=level)
-            self.on_raised()
+            self.broker.changes.level_raised.publish()
             if ignored_rules:
                 log.warning(
                     "feature_level.ignored_rules_removed",

@@ -40,8 +40,6 @@ class LeadershipHandover:
     members: tuple[BrokerContext, ...]
 
     async def run(self, inbox: Inbox[Never]) -> None:
-        for member in self.members:
-            member.stopping = False  # This task is also stopped when other tasks restart.
         inbox.ready()
         await inbox.wait_closed()
         async with trio.open_nursery() as nursery:

@@ -81,10 +81,6 @@ class Leadership(Forwarder):
         self._changed = trio.Event()
         super().role_changed()
 
-    def check_readiness(self) -> None:
-        """Have the role evaluated again, because a condition in `BrokerContext.view` is met."""
-        self.on_forwarding_ended()
-
     def next_role_change(self) -> trio.Event:
         """Return an event that is set the next time this member's role or the leader changes."""
         return self._changed

@@ -12,6 +12,7 @@ from typing import Final
 import trio
 from attrs import define, field
 
+from dledger_py.actors import Chore
 from dledger_py.broker.context import BrokerContext
 from dledger_py.broker.leadership.preferred_leader import PreferredLeader
 from dledger_py.broker.leadership.profile import profile_of
@@ -41,12 +42,15 @@ class MoveGuard:
 
     broker: BrokerContext
     archive: MembershipGuard
-    handovers: PreferredLeader
+    handovers: Chore[PreferredLeader]
     _leader: str | None = field(default=None, init=False)
     _led_until: dict[str, float] = field(factory=dict, init=False)
     """When the successor of each former leader became known."""
     _objections: dict[str, tuple[float, str]] = field(factory=dict, init=False)
     """For each waiting learner, the time of the next check and the last objection."""
+
+    def __attrs_post_init__(self) -> None:
+        self.broker.changes.members.subscribe(self.members_changed)
 
     def members_changed(self) -> None:
         """Note a change of leader, and forget the members that have been removed."""
@@ -90,7 +94,7 @@ class MoveGuard:
         if old == broker.config.node:
             if members.voters == (old,):
                 return None  # A sole voter needs the learner as its successor.
-            self.handovers.leave()
+            self.handovers.current.leave()
             return (
                 f"{old} has not handed over leadership yet, which needs an up-to-date voter with "
                 "a correct clock"

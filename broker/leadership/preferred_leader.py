@@ -6,7 +6,8 @@ settings do (see `ledger.membership.moves`). Leadership is transferred once the 
 have held for a waiting period:
 
 - This member is the leader, and another member is preferred.
-- The preferred member is a voter, is connected, and has a correct clock and room on its disk.
+- The preferred member is a voter, is connected, has a correct clock and room on its disk, and can
+  do a leader's duties (see `fitness`).
 - The preferred member's log is close to the commit index.
 
 The waiting period is short in a new group, and is `FAILURE_PAUSE_S` after the preferred member has
@@ -18,9 +19,9 @@ leadership to a faulty preferred member; see DLedger's issue 287.)
 
 A failed transfer blocks writes for an election timeout, which is why the waiting periods are long.
 
-A change of preference resets the back-off. A leader whose replacement is ready, or whose disk is
-full while a majority has room, hands over to any voter that meets the conditions, with a back-off
-of its own.
+A change of preference resets the back-off. A leader whose replacement is ready, whose disk is full
+while a majority has room, or that keeps failing at a duty hands over to any voter that meets the
+conditions, with a back-off of its own.
 
 `HandoverPolicy` makes the decisions and reads no clock. `PreferredLeader` observes the group and
 performs the transfer.
@@ -33,7 +34,8 @@ import structlog
 import trio
 from attrs import define, field, frozen
 
-from dledger_py.actors import SupervisedTask
+from dledger_py.actors import Chore
+from dledger_py.actors import ChoreTask
 from dledger_py.broker.clock.monitor import ClockMonitor
 from dledger_py.broker.context import BrokerContext
 from dledger_py.broker.settings.group_count import default_leader
@@ -158,15 +160,21 @@ def preferred_leader_of(broker: BrokerContext) -> str:
 
 
 @define(eq=False)
-class PreferredLeader(SupervisedTask):
+class PreferredLeader(ChoreTask):
     """Transfers leadership to the preferred member, and away from one that cannot keep it."""
 
     broker: BrokerContext
-    clocks: ClockMonitor
+    clocks: Chore[ClockMonitor]
     policy: HandoverPolicy = field(factory=lambda: HandoverPolicy(""), init=False)
     _is_leaving: bool = field(default=False, init=False)
-    _lacks_room: bool = field(default=False, init=False)
+    _is_unable: bool = field(default=False, init=False)
     _changed: trio.Event = field(factory=trio.Event, init=False)
+
+    def subscribe(self) -> None:
+        changes = self.broker.changes
+        self.listen(changes.members, self.group_changed)
+        self.listen(changes.role, lambda _view: self.group_changed())
+        self.listen(changes.fitness, self.group_changed)
 
     def leave(self) -> None:
         """Hand over to any voter, for as long as this member is being replaced."""
@@ -221,11 +229,13 @@ class PreferredLeader(SupervisedTask):
         preferred = preferred_leader_of(broker)
         self._is_leaving &= broker.config.node in broker.ledger.members.moves.values()
         lacks_room = broker.disk.low_on_space and not broker.disk.refuses_sends
-        if preferred != self.policy.preferred or (lacks_room and not self._lacks_room):
+        is_unable = lacks_room or not broker.fitness.is_fit
+        if preferred != self.policy.preferred or (is_unable and not self._is_unable):
             self.policy = HandoverPolicy(preferred)
-        self._lacks_room = lacks_room
+        self._is_unable = is_unable
         ready = list(filter(self._can_take_over, self._candidates()))
-        leads = view.role == "leader" and view.ready
+        # A failing duty may be the reason why a leader is not ready.
+        leads = view.role == "leader" and (view.ready or not broker.fitness.is_fit)
         observation = Observation(leader=view.leader, leads=leads, can_take_over=bool(ready))
         if not self.policy.update(observation, trio.current_time()):
             return None
@@ -237,7 +247,7 @@ class PreferredLeader(SupervisedTask):
         if broker.view().role != "leader":
             return []
         voters = sorted(broker.ledger.members.voters, key=lambda voter: voter != preferred)
-        must_leave = self._is_leaving or self._lacks_room
+        must_leave = self._is_leaving or self._is_unable
         return [
             voter
             for voter in voters
@@ -250,7 +260,8 @@ class PreferredLeader(SupervisedTask):
         silence_ticks_max = ledger.config.election_timeout_ms // ledger.config.tick_ms // 2
         return (
             statistics is not None
-            and not self.clocks.is_wrong(voter)
+            and not self.clocks.current.is_wrong(voter)
             and self.broker.disk.has_room(voter)
+            and self.broker.fitness.others.get(voter, True)
             and can_take_over(statistics, voter, silence_ticks_max=silence_ticks_max)
         )

@@ -16,9 +16,11 @@ from typing import Final, Generic, TypeVar
 import trio
 from attrs import define, field
 
-from dledger_py.actors import SupervisedTask
+from dledger_py.actors import ChoreTask
 from dledger_py.broker.context import BrokerContext
-from dledger_py.broker.owners import Turns
+from dledger_py.broker.owners import BROKER, Turns
+from dledger_py.broker.store.cold_reads import ErrorCallback, Read, ResultCallback
+from dledger_py.remoting.router import Refused
 
 IN_FLIGHT_MAX: Final = 8
 """The maximum number of in-flight operations per scheduler. Each one needs a log entry."""
@@ -116,7 +118,7 @@ class DueTurns(DueList[KeyT]):
 
 
 @define(eq=False)
-class Scheduler(SupervisedTask, Generic[KeyT]):
+class Scheduler(ChoreTask, Generic[KeyT]):
     """Sleeps until a key is due, and then starts the work for that key.
 
     Subclasses implement `all_keys`, `due_ms` and `begin`.
@@ -139,6 +141,10 @@ class Scheduler(SupervisedTask, Generic[KeyT]):
     def begin(self, key: KeyT, now_ms: int) -> None:
         """Start the work that is due for a key. Call `finish` when it has completed."""
         raise NotImplementedError
+
+    def subscribe(self) -> None:
+        self.listen(self.broker.changes.leading, self.role_changed)
+        self.listen(self.broker.changes.clock_stepped, lambda _step_ms: self.role_changed())
 
     async def work(self) -> None:
         """Run the scheduler. Exceptions from `begin` propagate."""
@@ -173,6 +179,19 @@ class Scheduler(SupervisedTask, Generic[KeyT]):
         self._without_slot.discard(key)
         self.schedule(key, not_before_ms)
         self._wakeup.set()
+
+    def read(
+        self, read: Read, on_result: ResultCallback, on_error: ErrorCallback, owner: str = BROKER
+    ) -> None:
+        """Like `ColdReads.read`, but an exception in a callback crashes only this task."""
+
+        def deliver(result: object) -> None:
+            try:
+                on_result(result)
+            except Refused as error:
+                on_error(error)
+
+        self.broker.cold_reads.read(read, self.guarded(deliver), self.guarded(on_error), owner)
 
     def free_slot(self, key: KeyT) -> None:
         """Stop counting a key's work towards `IN_FLIGHT_MAX`, because it may wait for long."""

@@ -13,7 +13,7 @@ import structlog
 import trio
 from attrs import define, field
 
-from dledger_py.actors import SupervisedTask
+from dledger_py.actors import ChoreTask
 from dledger_py.broker.context import BrokerContext
 from dledger_py.broker.errors import InvalidParameter
 from dledger_py.broker.settings.live import files_from_shown_settings
@@ -44,12 +44,19 @@ MEMBER_FILES: Final = cbor.converter(MemberFiles)
 
 
 @define(eq=False)
-class SettingsSurvey(SupervisedTask):
+class SettingsSurvey(ChoreTask):
     """Keeps `broker.settings` informed of the members and their files."""
 
     broker: BrokerContext
     _wakeup: trio.Event = field(factory=trio.Event, init=False)
     _is_quiet: bool = field(default=False, init=False)
+
+    def subscribe(self) -> None:
+        changes = self.broker.changes
+        self.listen(changes.members, self.members_changed)
+        self.listen(changes.leading, self.members_changed)
+        self.listen(changes.level_raised, self.run_soon)
+        self.listen(changes.fitness, self.run_soon)
 
     def run_soon(self) -> None:
         """Start the next round immediately."""
@@ -91,6 +98,7 @@ class SettingsSurvey(SupervisedTask):
             if not broker.leadership.leads:
                 settings.surveyed, settings.is_survey_late, retries = {}, False, 0
                 broker.disk.stop_leading()
+                broker.fitness.others.clear()
                 settings.refresh()
                 await self._wakeup.wait()
                 continue

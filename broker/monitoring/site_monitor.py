@@ -1,6 +1,6 @@
 """Reports the metrics and events of a broker group that has two sites."""
 
-from typing import Protocol
+from collections.abc import Callable
 
 from attrs import define, field
 
@@ -12,10 +12,8 @@ from dledger_py.remoting.commands.sites import StandbyLag
 from dledger_py.terms import epoch_of, first_term_of
 
 
-class LagSource(Protocol):
-    """The part of `sites.lag.LagMeter` that this lower layer uses."""
-
-    def lag(self) -> StandbyLag | None: ...
+LagSource = Callable[[], StandbyLag | None]
+"""Returns the lag that `sites.lag` has measured."""
 
 
 @define(eq=False)
@@ -24,7 +22,7 @@ class SiteMonitor:
 
     broker: BrokerContext
     events: Events
-    meter: LagSource
+    lag: LagSource
     _state: str = field(default="", init=False)
     _followed: tuple[str | None, int] = field(default=(None, 0), init=False)  # Leader and term.
     _awaits_first_leader: bool = field(default=False, init=False)
@@ -73,7 +71,7 @@ class SiteMonitor:
             "1 if the other site was promoted, and this member has not rejoined.",
             state == "superseded",
         )
-        if state == "superseded" or (lag := self.meter.lag()) is None:
+        if state == "superseded" or (lag := self.lag()) is None:
             return
         gauge(
             "dledger_standby_lag_seconds",

@@ -16,7 +16,7 @@ import structlog
 import trio
 from attrs import define, field
 
-from dledger_py.actors import SupervisedTask
+from dledger_py.actors import ChoreTask
 from dledger_py.broker.context import BrokerContext
 from dledger_py.broker.peers.catalogue import GROUP_COPY, USER_COPY
 from dledger_py.broker.peers.sources import FAILURES, Source, find_sources
@@ -52,7 +52,7 @@ BATCH_SIZE: Final = 500  # Applying this many definitions takes a few millisecon
 
 
 @define(eq=False)
-class Adopter(SupervisedTask):
+class Adopter(ChoreTask):
     """Adopts the definitions while this member is the leader, and then ends."""
 
     broker: BrokerContext

@@ -9,7 +9,8 @@ from typing import Any
 import trio
 from attrs import define, field
 
-from dledger_py.actors import SharedNursery, SupervisedTask
+from dledger_py.actors import Chore
+from dledger_py.actors import SharedNursery
 from dledger_py.broker.clients.copied_subscriptions import copy_subscriptions, restore_groups
 from dledger_py.broker.context import BrokerContext
 from dledger_py.broker.errors import (
@@ -41,11 +42,11 @@ from dledger_py.remoting.router import DeferredResponse, Refused, RequestContext
 
 
 @define(eq=False)
-class PeerReceiver(SupervisedTask):
+class PeerReceiver:
     """Handles codes 59100 and 59101. Each report is applied in a task of its own."""
 
     broker: BrokerContext
-    reporter: PeerReporter
+    reporter: Chore[PeerReporter]
     _nursery: SharedNursery = field(factory=SharedNursery, init=False)
     missed_deletions: MissedDeletions = field(init=False)
 
@@ -66,7 +67,7 @@ class PeerReceiver(SupervisedTask):
         if not broker.leadership.leads:
             return broker.leadership.relay(context)
         self._check_peer(request.broker_name)
-        self.reporter.heard_from(request.broker_name)
+        self.reporter.current.heard_from(request.broker_name)
         peer = broker.state.peers.by_name.get(request.broker_name)
         latest = peer.sequence if peer else 0
         if request.sequence == 0:
@@ -86,7 +87,7 @@ class PeerReceiver(SupervisedTask):
         if not broker.leadership.leads:
             return broker.leadership.relay(context)
         self._check_peer(name)
-        if self.reporter.is_linked(name) and not request.is_retired:
+        if self.reporter.current.is_linked(name) and not request.is_retired:
             raise IllegalOperation(f"broker group {name!r} is running; stop it first")
         command = RemovePeer(stamped_ms=broker.now_ms(), name=name)
         return broker.proposer.propose_and_respond([command], context)
@@ -126,7 +127,8 @@ class PeerReceiver(SupervisedTask):
                 )
                 await broker.proposer.commit(placement)
         planned = [plan.config.topic_name for plan in report.planned]
-        self.reporter.changed(planned, peer=request.broker_name)  # It learns what was declined.
+        # The peer learns what was declined.
+        broker.changes.reports_due.publish(planned, request.broker_name)
         rows = []
         for name, topic in report.topics.items():
             is_copied = topic.subscribed_ms is not None and name in broker.state.topics

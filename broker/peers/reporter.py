@@ -17,7 +17,7 @@ import structlog
 import trio
 from attrs import define, field
 
-from dledger_py.actors import SharedNursery, SupervisedTask
+from dledger_py.actors import SharedNursery, ChoreTask
 from dledger_py.broker.context import BrokerContext
 from dledger_py.broker.peers.reports import Reports
 from dledger_py.broker.registration.placements import is_shared
@@ -56,7 +56,7 @@ class _Link:
 
 
 @define(eq=False)
-class PeerReporter(SupervisedTask):
+class PeerReporter(ChoreTask):
     """Sends the reports while this member is the leader."""
 
     broker: BrokerContext
@@ -65,8 +65,11 @@ class PeerReporter(SupervisedTask):
     _term_scope: trio.CancelScope = field(factory=trio.CancelScope, init=False)
     _wake: trio.Event = field(factory=trio.Event, init=False)
 
-    def __attrs_post_init__(self) -> None:
-        self.broker.proposer.report_again = self.changed
+    def subscribe(self) -> None:
+        changes = self.broker.changes
+        self.listen(changes.reports_due, self.changed)
+        self.listen(changes.leading, self.restart)
+        self.listen(changes.reporting, self.restart)
 
     def is_linked(self, peer: str) -> bool:
         """Check whether a peer is accepting this member's reports."""
@@ -85,7 +88,7 @@ class PeerReporter(SupervisedTask):
         if not self.is_linked(peer):
             self._wake.set()
 
-    def changed(self, topics: Collection[str], *, peer: str | None = None) -> None:
+    def changed(self, topics: Collection[str], peer: str | None = None) -> None:
         """Report these topics again, to one peer or to all."""
         for name, link in self._links.items():
             if peer in (None, name):

@@ -17,6 +17,7 @@ from typing import Any, Final, TypeVar
 
 from attrs import define, evolve
 
+from dledger_py.actors import Chore
 from dledger_py.broker.context import BrokerContext
 from dledger_py.broker.errors import HandleOutdated, IllegalMessage, InvalidParameter, NothingFound
 from dledger_py.broker.pop.invisible_time import check_invisible_time
@@ -89,7 +90,7 @@ class AckHandler:
     broker: BrokerContext
     owners: PopOwners
     relayed: RelayedConnections
-    redelivery: Redelivery
+    redelivery: Chore[Redelivery]
 
     @handles(AckMessage)
     def ack(self, request: AckMessage, context: RequestContext) -> DeferredResponse[Any]:
@@ -213,7 +214,7 @@ class AckHandler:
                 traceback=request.traceback or "",
                 judgement=judgement,
             )
-            self.redelivery.replace(handle, request.offset, delivery, respond, deferred.refuse)
+            self.redelivery.current.replace(handle, request.offset, delivery, respond, deferred.refuse)
             return
 
         def on_changed(result: Reason | int) -> None:

@@ -51,7 +51,7 @@ class FuturePops(Scheduler[PopHandle]):
         def finish(_outcome: object) -> None:
             self.finish(pop, not_before_ms=now_ms + PAUSE_MS)
 
-        self.broker.proposer.propose(command, finish, finish)
+        self.broker.proposer.propose(command, self.guarded(finish), self.guarded(finish))
 
 
 def _until_ms(queue: PopQueue, pop_id: PopId) -> int:

@@ -16,7 +16,7 @@ import structlog
 import trio
 from attrs import define, field
 
-from dledger_py.actors import SupervisedTask
+from dledger_py.actors import ChoreTask
 from dledger_py.broker.context import BrokerContext
 from dledger_py.broker.errors import ArchiveUnavailable
 from dledger_py.broker.pop.lite_readers import LiteReaders, count_unread
@@ -60,7 +60,7 @@ ReportLosses = Callable[[Counter[tuple[str, str]]], None]
 
 
 @define(eq=False)
-class LiteCleanup(SupervisedTask):
+class LiteCleanup(ChoreTask):
     """Periodically deletes expired lite topics and subscriptions while this member is the
     leader.
     """

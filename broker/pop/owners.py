@@ -38,7 +38,8 @@ from dledger_py.broker.clients.client_table import (
     ConnectedClient,
 )
 from dledger_py.broker.indexed_dict import IndexedDict
-from dledger_py.broker.leadership.scheduler import Scheduler
+from dledger_py.actors import Signal
+from dledger_py.broker.context import BrokerContext
 from dledger_py.broker.pop.invisible_time import INVISIBLE_MS_MAX
 from dledger_py.broker.proposing.proposer import batched
 from dledger_py.broker.state.commands.pops import (
@@ -105,9 +106,12 @@ class _OrphanedPops:
 
 
 @define(eq=False)
-class PopOwners(Scheduler[Owner]):
-    """Tracks the owners of popped messages, and schedules the renewals for silent consumers."""
+class PopOwners:
+    """Tracks the owners of popped messages. `held_leases` schedules their renewals."""
 
+    broker: BrokerContext
+    heard: Signal[Owner] = field(factory=Signal, init=False)
+    """A consumer whose leases may be held has sent a request."""
     _owned_pops: IndexedDict[Owner, _OwnedPops] = field(factory=IndexedDict, init=False)
     _orphaned_pops: list[_OrphanedPops] = field(factory=list, init=False)
     """The pops of disconnected clients, ordered by `due_ms`."""
@@ -177,8 +181,7 @@ class PopOwners(Scheduler[Owner]):
         now_ms = self.broker.now_ms()
         owned_pops.silent_at_ms = now_ms + int(owned_pops.invisible_ms * SILENCE_FRACTION)
         owned_pops.held_until_ms = now_ms + owned_pops.hold_ms
-        if owner not in self.due:
-            self.schedule(owner)
+        self.heard.publish(owner)
 
     def skip_time(self, skipped_ms: int) -> None:
         """Do not count the time that a test's clock skips as the silence of any consumer."""
@@ -207,28 +210,26 @@ class PopOwners(Scheduler[Owner]):
         ]
         return any(map(self.is_leased, (pop, *renewed)))
 
-    def all_keys(self) -> Iterable[Owner]:
+    def all(self) -> list[Owner]:
         return list(self._owned_pops)
 
-    def due_ms(self, owner: Owner) -> int | None:
+    def renewal_due_ms(self, owner: Owner) -> int | None:
+        """Return when a consumer counts as silent, or None if its leases are not held."""
         owned_pops = self._owned_pops.get(owner)
         if owned_pops is None or not owned_pops.pops:
             return None
         is_held = owned_pops.silent_at_ms < owned_pops.held_until_ms
         return owned_pops.silent_at_ms if is_held else None
 
-    def begin(self, owner: Owner, now_ms: int) -> None:
-        """Renew the leases of a consumer if it is still silent."""
-        due_ms = self.due_ms(owner)
-        if due_ms is not None and due_ms <= now_ms:
-            owned_pops = self._owned_pops[owner]
-            self._prune(owned_pops)
-            invisible_ms = owned_pops.invisible_ms
-            owned_pops.silent_at_ms = now_ms + int(invisible_ms * SILENCE_FRACTION)
-            for rows in self._rows(owned_pops.pops):
-                command = RenewPops(stamped_ms=now_ms, invisible_ms=invisible_ms, pops=rows)
-                self.broker.proposer.propose(command)
-        self.finish(owner)
+    def renew(self, owner: Owner, now_ms: int) -> None:
+        """Renew the leases of a silent consumer."""
+        owned_pops = self._owned_pops[owner]
+        self._prune(owned_pops)
+        invisible_ms = owned_pops.invisible_ms
+        owned_pops.silent_at_ms = now_ms + int(invisible_ms * SILENCE_FRACTION)
+        for rows in self._rows(owned_pops.pops):
+            command = RenewPops(stamped_ms=now_ms, invisible_ms=invisible_ms, pops=rows)
+            self.broker.proposer.propose(command)
 
     def left(self, connection: Connection, group: str) -> None:
         """Expire the leases of a consumer that is leaving its group."""

@@ -110,7 +110,7 @@ class Redelivery(Scheduler[GroupQueue]):
     due: DueTurns[GroupQueue] = field(factory=lambda: DueTurns(itemgetter(0)), init=False)
     retried: int = field(default=0, init=False)
     dead_lettered: int = field(default=0, init=False)
-    """This and `retried` count messages since this process started, for the metrics."""
+    """This and `retried` count messages since this task started, for the metrics."""
     _unreadable: PassedOver = field(factory=PassedOver, init=False)
     _moving_early: set[GroupQueue] = field(factory=set, init=False)
 
@@ -138,6 +138,10 @@ class Redelivery(Scheduler[GroupQueue]):
     def may_start(self) -> bool:
         return super().may_start() and not self.broker.disk.is_below(COPIES_SHARE)
 
+    def subscribe(self) -> None:
+        super().subscribe()
+        self.listen(self.broker.changes.pop_due, self.schedule)
+
     def role_changed(self) -> None:
         self._unreadable.clear()
         self._moving_early.clear()
@@ -147,7 +151,7 @@ class Redelivery(Scheduler[GroupQueue]):
         """Read the due messages of a queue, and then propose moving them."""
         self._unreadable.expire(group_queue, self.broker.now_ms())
         if (batch := self._due_batch(group_queue, now_ms)) is not None:
-            self.broker.cold_reads.read(
+            self.read(
                 partial(self._read, batch),
                 partial(self._propose, batch),
                 partial(self._on_read_failed, batch),
@@ -301,7 +305,8 @@ class Redelivery(Scheduler[GroupQueue]):
         def on_error(_error: Exception) -> None:
             self._finish(batch.group_queue, pause_ms=PAUSE_MS)
 
-        broker.proposer.submit(encode_redelivery(due_messages, messages), complete, on_error)
+        payload = encode_redelivery(due_messages, messages)
+        broker.proposer.submit(payload, self.guarded(complete), self.guarded(on_error))
 
     def replace(
         self,

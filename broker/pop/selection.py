@@ -22,6 +22,7 @@ from typing import Final
 
 from attrs import define, evolve, field
 
+from dledger_py.actors import Chore
 from dledger_py.broker.consume.reserved_messages import RESERVED_RECHECK_MS
 from dledger_py.broker.context import BrokerContext
 from dledger_py.broker.filters.sql import SqlFilter
@@ -83,7 +84,7 @@ class PopSelection:
     """Searches queues for messages that a pop can lease."""
 
     broker: BrokerContext
-    redelivery: Redelivery
+    redelivery: Chore[Redelivery]
     own_messages: OwnMessages = field(factory=OwnMessages, init=False)
     _cursors: dict[GroupQueue, Cursor] = field(factory=dict, init=False)
     _proposals: dict[tuple[str, str], list[SelectedMessages]] = field(factory=dict, init=False)
@@ -160,7 +161,7 @@ class PopSelection:
         if query.ordered and self._locked_until_ms(query):
             return None
         if needs_early_move(broker, query, queue):
-            self.redelivery.move_early(query.group_queue)
+            self.redelivery.current.move_early(query.group_queue)
         if needs_handover(broker, query, queue):
             return handover(broker.queues, query, queue)
         return None

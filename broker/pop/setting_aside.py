@@ -62,7 +62,7 @@ def set_aside(
     if isinstance(codes, SqlFilter) or part.is_suspect or not _is_possible(broker.state, queue):
         return part
     if queue.in_flight > pops.IN_FLIGHT_MAX // 2:
-        selection.redelivery.move_early(query.group_queue)
+        selection.redelivery.current.move_early(query.group_queue)
     first = part.offsets[0]
     units = broker.queues.range(lease.topic, lease.queue_id, first, WINDOW)
     units = units.before(first + OFFSET_SPREAD_MAX)

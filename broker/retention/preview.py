@@ -7,6 +7,7 @@ from typing import Any
 import trio
 from attrs import define, evolve
 
+from dledger_py.actors import Chore
 from dledger_py.broker.context import BrokerContext
 from dledger_py.broker.errors import InvalidParameter
 from dledger_py.broker.request_checks import known_topic
@@ -39,7 +40,7 @@ class StorageHandler:
     """Responds from this member's state, with the same rules as the leader (code 59010)."""
 
     broker: BrokerContext
-    retention: Retention
+    retention: Chore[Retention]
 
     @handles(GetTopicStorage)
     async def storage(self, request: GetTopicStorage, context: RequestContext) -> Response[None]:
@@ -49,11 +50,11 @@ class StorageHandler:
         is_change = bool(request.attributes or request.without_rule)
         retry_topics = self._inheriting_retry_topics(topic) if is_change else []
         rules = self._rules_after(request, context.frame.body)
-        readers, positions = await self.retention.losses.find_readers(), ExpiredPositions()
+        readers, positions = await self.retention.current.losses.find_readers(), ExpiredPositions()
         excluded = {*rules, topic} if request.without_rule else rules.keys()
 
         async def deletion(name: str) -> Deletion:
-            unfinished, cut = self.retention.unfinished, await self._cut(name, rules, positions)
+            unfinished, cut = self.retention.current.unfinished, await self._cut(name, rules, positions)
             if self.broker.keeps_unfinished and (kept := unfinished.cut(name, excluded)):
                 cut = kept
             return await self._deletion(name, cut, readers)
@@ -114,21 +115,21 @@ class StorageHandler:
     ) -> TopicCut:
         cut = None
         if topic in rules:
-            cut = await self.retention.rules.cut(topic, rules[topic], positions)
+            cut = await self.retention.current.rules.cut(topic, rules[topic], positions)
         elif names.is_retry_topic(topic):
-            cut = await self.retention.rules.cut_retries(topic, rules, positions)
+            cut = await self.retention.current.rules.cut_retries(topic, rules, positions)
         return cut or TopicCut(unneeded=self.broker.state.queues.ends(topic))
 
     async def _deletion(self, topic: str, cut: TopicCut, readers: Readers) -> Deletion:
         """Count what a cut deletes. Pending messages count, because they only delay it."""
-        broker, sizes = self.broker, self.retention.rules.sizes
+        broker, sizes = self.broker, self.retention.current.rules.sizes
         messages = size_bytes = 0
         unread: Counter[str] = Counter()
         for queue_id, end in broker.state.queues.ends(topic).items():
             await trio.lowlevel.checkpoint()
             first = broker.state.queues.min_offset(topic, queue_id)
             kept = min(cut.first_readable(queue_id, first), end)
-            for item in self.retention.losses.find_unread(readers, {(topic, queue_id): kept}):
+            for item in self.retention.current.losses.find_unread(readers, {(topic, queue_id): kept}):
                 unread[item.group] += item.messages
             messages += stored_messages(broker, topic, queue_id, (0, kept))
             size_bytes += archived_size(broker, topic, queue_id, (0, kept)).size_bytes
@@ -144,7 +145,7 @@ class StorageHandler:
             archived = archived_size(broker, topic, queue_id, (0, end))
             totals.update(
                 log_messages=stored_messages(broker, topic, queue_id, in_log),
-                log_bytes=await self.retention.rules.sizes.size_bytes(topic, queue_id, in_log),
+                log_bytes=await self.retention.current.rules.sizes.size_bytes(topic, queue_id, in_log),
                 archive_messages=archived.messages,
                 archive_bytes=archived.size_bytes,
             )

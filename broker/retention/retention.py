@@ -37,7 +37,7 @@ import structlog
 import trio
 from attrs import define, field, frozen
 
-from dledger_py.actors import SupervisedTask
+from dledger_py.actors import ChoreTask
 from dledger_py.broker.archive.errors import StoreFailed
 from dledger_py.broker.archive.rewriter import Rewriter
 from dledger_py.broker.clients.group_use import record_all_use
@@ -129,7 +129,7 @@ def last_safe_boundary(
 
 
 @define(eq=False)
-class Retention(SupervisedTask):
+class Retention(ChoreTask):
     """Periodically applies the retention limits while this member is the leader."""
 
     broker: BrokerContext
@@ -160,6 +160,9 @@ class Retention(SupervisedTask):
         self.holders = Holders(self.broker, self.unfinished)
         self._archiver = Archiver(self.broker, self.unfinished, self.losses)
         self._unread_topics = UnreadTopicSurvey(self.broker)
+
+    def subscribe(self) -> None:
+        self.listen(self.broker.changes.settings, self.watch_size)
 
     async def work(self) -> None:
         async with trio.open_nursery() as nursery:

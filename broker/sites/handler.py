@@ -8,6 +8,7 @@ from typing import Final
 import trio
 from attrs import define, field
 
+from dledger_py.actors import Chore
 from dledger_py.broker.context import BrokerContext
 from dledger_py.broker.errors import NoLeader, OutcomeUnknown
 from dledger_py.broker.leadership.profile import profile_of
@@ -42,7 +43,7 @@ class SiteHandler:
     """Handles requests about sites (codes 59031 to 59036 and 59140). None of them is forwarded."""
 
     broker: BrokerContext
-    meter: LagMeter
+    meter: Chore[LagMeter]
     _moving: trio.Lock = field(factory=trio.Lock, init=False)
 
     @handles(GetSiteStatus)
@@ -142,7 +143,7 @@ class SiteHandler:
             arrivals=() if ledger.members.is_newcomer else ledger.members.arrivals,
             settings=profile.settings,
             is_registered=profile.is_registered,
-            lag=self.meter.lag(),
+            lag=self.meter.current.lag(),
             fork=LogPlace(index=fork.index, term=fork.term) if fork else None,
             fork_commit_index=fork.commit if fork else 0,
             epoch_ends=tuple(

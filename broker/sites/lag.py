@@ -13,7 +13,8 @@ import structlog
 import trio
 from attrs import define, field, frozen
 
-from dledger_py.actors import SupervisedTask
+from dledger_py.actors import Chore
+from dledger_py.actors import ChoreTask
 from dledger_py.broker.archive.open_chunks import file_name
 from dledger_py.broker.archive.standby_objects import StandbyObjects
 from dledger_py.broker.clock.saved_time import newest_timestamp
@@ -42,18 +43,18 @@ class _Measurement:
 
 
 @define(eq=False)
-class LagMeter(SupervisedTask):
+class LagMeter(ChoreTask):
     """Polls the leader while this member's site is not the active one."""
 
     broker: BrokerContext
-    _objects: StandbyObjects
+    _objects: Chore[StandbyObjects]
     _complete_at: float | None = field(default=None, init=False)
     """The Trio time up to which the local log has every acknowledged write."""
     _last: _Measurement | None = field(default=None, init=False)
     _changed: trio.Event = field(factory=trio.Event, init=False)
 
-    def members_changed(self) -> None:
-        self._changed.set()
+    def subscribe(self) -> None:
+        self.listen(self.broker.changes.members, lambda: self._changed.set())
 
     def lag(self) -> StandbyLag | None:
         """Return the current lag, or None if this is not a standby member or it has no command.
@@ -75,7 +76,7 @@ class LagMeter(SupervisedTask):
             behind_ms=max(0, round((now - self._complete_at) * 1000)),
             messages=max(0, last.leader.messages - own_messages) if last else None,
             missing_chunks=len(
-                self._objects.missing().union(health.missing, health.damaged_objects, unseen)
+                self._objects.current.missing().union(health.missing, health.damaged_objects, unseen)
             ),
             in_contact=in_contact,
             copying=broker.ledger.parts.background_copy.is_running,

@@ -30,7 +30,7 @@ import structlog
 import trio
 from attrs import define, field
 
-from dledger_py.actors import SupervisedTask
+from dledger_py.actors import ChoreTask
 from dledger_py.broker.context import BrokerContext
 from dledger_py.broker.store.key_files import KeyFile, key_files, remove, write_key_file
 from dledger_py.broker.store.key_ranges import RANGE_BYTES, KeyRange, read_range
@@ -78,7 +78,7 @@ ERROR_PAUSE_S: Final = 60.0
 
 
 @define(eq=False)
-class KeyIndex(SupervisedTask):
+class KeyIndex(ChoreTask):
     """The task that maintains the index. Only the event loop changes `files` and `ranges`."""
 
     broker: BrokerContext

@@ -24,6 +24,7 @@ import structlog
 import trio
 from attrs import define, field, frozen
 
+from dledger_py.actors import Chore
 from dledger_py.broker.context import BrokerContext
 from dledger_py.broker.errors import (
     ArchiveUnavailable,
@@ -89,7 +90,7 @@ class KeySearch:
     """Searches the log of one member by key."""
 
     broker: BrokerContext
-    index: KeyIndex
+    index: Chore[KeyIndex]
     _log_searches: FairSemaphore = field(factory=lambda: FairSemaphore(1), init=False)
     _archive_searches: FairSemaphore = field(
         factory=lambda: FairSemaphore(ARCHIVE_SEARCHES_MAX), init=False
@@ -146,7 +147,7 @@ class KeySearch:
     async def _search_log(self, query: KeyQuery, results: "_ResultCollector") -> bool:
         """Add records from the log. Return False if the search had to skip a part of it."""
         # Copy both lists together, because indexing continues while the search awaits.
-        files, ranges = self.index.files[:], self.index.ranges[:]
+        files, ranges = self.index.current.files[:], self.index.current.ranges[:]
         newest_index, end = await self._search_end(query)
         complete = await self._search_newest(query, results, newest_index, end)
         budget = INDEXED_BYTES_MAX
@@ -181,9 +182,9 @@ class KeySearch:
         self, query: KeyQuery, results: "_ResultCollector", last_index: int, end: int
     ) -> bool:
         """Scan the unindexed entries up to `last_index`. Return False if some were skipped."""
-        first_index = max(self.index.next_index, self.broker.ledger.log.first_index)
+        first_index = max(self.index.current.next_index, self.broker.ledger.log.first_index)
         complete = True
-        if end - self.index.next_position > UNINDEXED_BYTES_MAX:
+        if end - self.index.current.next_position > UNINDEXED_BYTES_MAX:
             scan_from = end - UNINDEXED_BYTES_MAX
             skipped_to = await self._read_log(_entry_at, scan_from, first_index, last_index)
             complete = skipped_to == first_index
@@ -222,9 +223,9 @@ class KeySearch:
         try:
             return await self._in_thread(candidate_ranges_in_file, source, *criteria)
         except (CorruptKeyFile, OSError):
-            if source not in self.index.files:
+            if source not in self.index.current.files:
                 return []  # The file was removed because its entries were trimmed.
-            self.index.drop_from(source)
+            self.index.current.drop_from(source)
             return None
 
     async def _collect(self, positions: Iterable[int], results: "_ResultCollector") -> None:

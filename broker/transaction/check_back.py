@@ -38,7 +38,7 @@ import structlog
 import trio
 from attrs import define, evolve, field, frozen
 
-from dledger_py.actors import SupervisedTask
+from dledger_py.actors import ChoreTask
 from dledger_py.broker.clients.client_table import ConnectedClient
 from dledger_py.broker.context import BrokerContext
 from dledger_py.broker.leadership.scheduler import DueList
@@ -127,7 +127,7 @@ class _HalfMetadata:
 
 
 @define(eq=False)
-class CheckBack(SupervisedTask):
+class CheckBack(ChoreTask):
     """A supervised task that checks due half messages while this member is the leader."""
 
     broker: BrokerContext
@@ -156,6 +156,9 @@ class CheckBack(SupervisedTask):
             age_max_ms=self.broker.clock.age_limit_ms(age_max_ms),
         )
 
+    def subscribe(self) -> None:
+        self.listen(self.broker.changes.clock_stepped, lambda _step_ms: self.clock_stepped())
+
     def clock_stepped(self) -> None:
         """Recompute all due times in the next scan."""
         self._newest_position = -1
@@ -172,7 +175,7 @@ class CheckBack(SupervisedTask):
 
         **Raises** `FailStop` if the log cannot be read.
         """
-        self._forget()  # If this task was restarted, its schedule may be incomplete.
+        self.broker.half_messages.overdue = Usage()  # A predecessor may have counted some.
         while True:
             await reactor.wait_period(SCAN_INTERVAL_S)
             await self.scan_if_leader()

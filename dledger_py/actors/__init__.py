@@ -23,7 +23,6 @@ from dledger_py.actors.supervision import (
     ChildSet,
     DynamicSupervisor,
     RestartsExhausted,
-    Strategy,
     Supervisor,
     SupervisorStatistics,
 )
@@ -45,7 +44,6 @@ __all__ = [
     "RestartsExhausted",
     "SharedNursery",
     "Signal",
-    "Strategy",
     "SupervisedTask",
     "Supervisor",
     "SupervisorStatistics",

@@ -45,7 +45,7 @@ class ActorDown(Exception):
 class Actor(Protocol[M]):
     """An object that a supervisor runs with an inbox.
 
-    The instance holds the actor's state, and a restart creates a new instance.
+    The instance holds the actor's state. For a restart, the supervisor calls `Child.make` again.
     """
 
     async def run(self, inbox: Inbox[M]) -> None:

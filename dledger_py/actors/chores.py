@@ -41,10 +41,8 @@ TaskT = TypeVar("TaskT", bound=ChoreTask, covariant=True)
 class Chore(Generic[TaskT]):
     """The place of one chore in a tree. Code that calls the task holds this, and uses `current`."""
 
-    def __init__(self, name: str, make: Callable[[], TaskT], *, is_duty: bool = False) -> None:
-        """Create the first task. `is_duty` means that clients depend on a leader doing the work."""
+    def __init__(self, name: str, make: Callable[[], TaskT]) -> None:
         self.name = name
-        self.is_duty = is_duty
         self._make = make
         self._crashes = 0
         self._recovered_at = -inf

@@ -3,7 +3,7 @@
 Invariants:
 - Each child starts only after the previous one is ready. This has to be enforced, because Trio
   starts tasks in random order.
-- A crash during startup is treated like any other crash: the restart strategy applies, and the
+- A crash during startup is treated like any other crash: the child is restarted, and the
   restart counts towards the limit.
 - After more than `max_restarts` restarts in `period_s` seconds, the supervisor stops its children
   and raises `RestartsExhausted` to its own supervisor. The limits of nested supervisors multiply,
@@ -21,7 +21,6 @@ See also: `incarnation` runs the incarnations of one child.
 
 from __future__ import annotations
 
-import enum
 from abc import ABC, abstractmethod
 from collections import deque
 from collections.abc import Sequence
@@ -33,7 +32,6 @@ from attrs import define, field, frozen
 
 from dledger_py.actors.actors import Inbox, Mailbox
 from dledger_py.actors.incarnation import (
-    ALIVE_STATES,
     Child,
     Restart,
     Slot,
@@ -51,15 +49,6 @@ This limit tolerates a transient fault, but not a fault that recurs immediately.
 """
 
 PERIOD_S = 60.0
-
-
-class Strategy(enum.Enum):
-    """The strategy that determines which children are restarted when one exits."""
-
-    ONE_FOR_ONE = "one for one"
-    """Restart only the child that exited."""
-    REST_FOR_ONE = "rest for one"
-    """Restart the child that exited and all later children, because they depend on it."""
 
 
 class RestartsExhausted(Exception):
@@ -195,10 +184,12 @@ class BaseSupervisor(ABC):
 
 @define(eq=False, repr=False)
 class Supervisor(BaseSupervisor):
-    """Supervises a fixed list of children, given in dependency order."""
+    """Supervises a fixed list of children, given in dependency order, and restarts each alone.
+
+    With `max_restarts=0` the children live and die together, which suits those that share state.
+    """
 
     _children: Sequence[Child[Any]]
-    strategy: Strategy = Strategy.ONE_FOR_ONE
     _pending_starts: set[Slot] = field(factory=set, init=False)
     _exited_slots: deque[Slot] = field(factory=deque, init=False)
     _child_exited: trio.Event = field(factory=trio.Event, init=False)
@@ -258,34 +249,12 @@ class Supervisor(BaseSupervisor):
         self._child_exited.set()
 
     async def _handle_exit(self, exited_slot: Slot) -> None:
-        if (
-            exited_slot.state in ALIVE_STATES
-            or exited_slot in self._pending_starts
-            or exited_slot.child.restart is Restart.NEVER
-        ):
+        if exited_slot.child.restart is Restart.NEVER:
             return
         if not self._may_restart(exited_slot):
             await trio.sleep_forever()  # The enclosing scope has been cancelled.
-        log.info(
-            "actor.restart_decided",
-            supervisor=self.name,
-            actor=exited_slot.child.name,
-            strategy=self.strategy.value,
-        )
+        log.info("actor.restarted", supervisor=self.name, actor=exited_slot.child.name)
         self._pending_starts.add(exited_slot)
-        for slot in reversed(self._restarted_with(exited_slot)):
-            await slot.stop()
-            if slot.child.restart is not Restart.NEVER:
-                self._pending_starts.add(slot)
-
-    def _restarted_with(self, exited_slot: Slot) -> list[Slot]:
-        """Return the other children that must be restarted with `exited_slot`, in start order."""
-        slots = list(self._slots.values())
-        match self.strategy:
-            case Strategy.ONE_FOR_ONE:
-                return []
-            case Strategy.REST_FOR_ONE:
-                return slots[slots.index(exited_slot) + 1 :]
 
 
 @define(eq=False)

@@ -180,7 +180,7 @@ class Clock:
         step_end_ms = context.now_ms() + step_ms
         expiring = [queue for queue, until_ms in _tag_expiries(broker) if until_ms <= step_end_ms]
         self._offset.advance(step_ms)
-        broker.pop_owners.skip_time(step_ms)
+        broker.parts.pop_owners.skip_time(step_ms)
         self.watch.advanced_to_ms = context.now_ms()
         await self._expire_lite_topics(broker)
         blocked_queues = [key for key, queue in context.state.pops.queues() if queue.order.held]
@@ -196,7 +196,7 @@ class Clock:
         if broker.context.state.lite_topics.count:
             self.journal.catch_up(broker.context)  # Their offsets are about to be deleted.
             with suppress(LedgerError):  # After a leader change, the next step deletes them.
-                await broker.lite_cleanup.expire_topics()
+                await broker.parts.lite_cleanup.current.expire_topics()
 
     async def _run_due(self) -> Broker:
         """Make the leader run all due work immediately, and return the leader."""
@@ -204,7 +204,7 @@ class Clock:
             while True:
                 broker = await self._leader()
                 now_ms = broker.context.now_ms()
-                await broker.check_back.scan_if_leader()
+                await broker.parts.check_back.current.scan_if_leader()
                 schedulers = time_controls(broker).schedulers
                 for scheduler in schedulers:
                     scheduler.clock_moved()

@@ -223,9 +223,13 @@ class TimeControls:
 
 def time_controls(broker: Broker) -> TimeControls:
     """Return the components through which the clock controls an embedded broker."""
+    parts = broker.parts
     return TimeControls(
-        cast(PausableSelection, broker.pop_queues.selection),
-        (cast(SteppedDeliveries, broker.deliveries), cast(SteppedRedelivery, broker.redelivery)),
-        cast(SteppedCheckBack, broker.check_back),
-        cast(MarkedRetention, broker.retention),
+        cast(PausableSelection, parts.pop_queues.selection),
+        (
+            cast(SteppedDeliveries, parts.deliveries.current),
+            cast(SteppedRedelivery, parts.redelivery.current),
+        ),
+        cast(SteppedCheckBack, parts.check_back.current),
+        cast(MarkedRetention, parts.retention.current),
     )

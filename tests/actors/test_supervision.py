@@ -18,7 +18,6 @@ from dledger_py.actors import (
     Inbox,
     Restart,
     RestartsExhausted,
-    Strategy,
     Supervisor,
     fail_stop_in,
 )
@@ -62,14 +61,12 @@ async def crash_and_complete(
     await trio.testing.wait_all_tasks_blocked()
 
 
-async def events_after_crash(
-    strategy: Strategy, victim: str, *, restart_of_c: Restart = Restart.ALWAYS
-) -> list[str]:
+async def events_after_crash(victim: str, *, restart_of_c: Restart = Restart.ALWAYS) -> list[str]:
     """Crash `victim` once, and return the starts and stops of the children a, b and c."""
     lifecycle: list[str] = []
     children = {name: recorder(name, lifecycle) for name in "ab"}
     children["c"] = recorder("c", lifecycle, restart=restart_of_c)
-    tree = Supervisor("tree", tuple(children.values()), strategy)
+    tree = Supervisor("tree", tuple(children.values()))
     async with trio.open_nursery() as nursery:
         await nursery.start(tree.serve)
         lifecycle.clear()
@@ -126,27 +123,12 @@ async def test_actor_that_never_reads_its_inbox_reports_readiness_explicitly(
     assert stopping_at == trio.current_time()
 
 
-@pytest.mark.parametrize(
-    "strategy, victim, expected",
-    [
-        (Strategy.ONE_FOR_ONE, "a", ["+a"]),
-        (Strategy.REST_FOR_ONE, "a", ["-c", "-b", "+a", "+b", "+c"]),
-        (Strategy.REST_FOR_ONE, "b", ["-c", "+b", "+c"]),
-        (Strategy.REST_FOR_ONE, "c", ["+c"]),
-    ],
-)
-async def test_crash_restarts_the_affected_children_in_order(
-    strategy: Strategy, victim: str, expected: list[str], autojump_clock: Any
-) -> None:
-    assert expected == await events_after_crash(strategy, victim)
+async def test_a_crash_restarts_only_the_child_that_crashed(autojump_clock: Any) -> None:
+    assert ["+a"] == await events_after_crash("a")
 
 
-async def test_never_restarted_child_stays_down_when_its_siblings_restart(
-    autojump_clock: Any,
-) -> None:
-    lifecycle = await events_after_crash(Strategy.REST_FOR_ONE, "a", restart_of_c=Restart.NEVER)
-
-    assert ["-c", "-b", "+a", "+b"] == lifecycle
+async def test_a_child_that_is_never_restarted_stays_down(autojump_clock: Any) -> None:
+    assert [] == await events_after_crash("c", restart_of_c=Restart.NEVER)
 
 
 @pytest.mark.parametrize(
@@ -248,16 +230,16 @@ async def test_trees_nest_and_refs_survive_the_restart_of_a_subtree(autojump_clo
     lifecycle: list[str] = []
     leaf = recorder("leaf", lifecycle)
     inner = Child("inner", lambda: Supervisor("inner", (leaf,), max_restarts=0))
-    outer = Supervisor("outer", (inner, recorder("last", lifecycle)), Strategy.REST_FOR_ONE)
+    outer = Supervisor("outer", (inner, recorder("last", lifecycle)))
     async with trio.open_nursery() as nursery:
         await nursery.start(outer.serve)
-        # This exceeds the restart limit of `inner`, so `outer` restarts it and all later children.
+        # This exceeds the restart limit of `inner`, so `outer` restarts it.
         await crash_and_complete(leaf)
         await crash_and_complete(leaf)
         seen = list(lifecycle)
         nursery.cancel_scope.cancel()
 
-    assert ["+leaf", "+last", *2 * ["-last", "+leaf", "+last"]] == seen
+    assert ["+leaf", "+last", "+leaf", "+leaf"] == seen
 
 
 async def test_nested_supervisor_gets_the_combined_grace_period_of_its_children(
