@@ -19,8 +19,6 @@ from dledger_py.actors import (
 )
 from dledger_py.actors.chores import LONGEST_PAUSE_S, RECOVERY_S
 
-pytestmark = pytest.mark.usefixtures("autojump_clock")
-
 
 @define(eq=False)
 class Divider(ChoreTask):
@@ -46,7 +44,7 @@ async def running(*chores, on_crash=lambda: None):
         nursery.cancel_scope.cancel()
 
 
-async def test_a_crash_in_a_subscriber_replaces_only_its_own_task():
+async def test_a_crash_in_a_subscriber_replaces_only_its_own_task(autojump_clock):
     numbers, heard = Signal(), []
     divider = Chore("divider", partial(Divider, numbers))
     other = Chore("other", partial(FunctionTask, trio.sleep_forever))
@@ -68,7 +66,7 @@ async def test_a_crash_in_a_subscriber_replaces_only_its_own_task():
         assert 2 == len(numbers._subscribers)
 
 
-async def test_a_chore_that_always_crashes_backs_off_and_is_never_given_up():
+async def test_a_chore_that_always_crashes_backs_off_and_is_never_given_up(autojump_clock):
     starts, failing = [], []
 
     async def crash():
@@ -87,7 +85,7 @@ async def test_a_chore_that_always_crashes_backs_off_and_is_never_given_up():
     assert [False, False, True, True] == failing[:4]
 
 
-async def test_a_chore_recovers_once_it_has_stopped_crashing():
+async def test_a_chore_recovers_once_it_has_stopped_crashing(autojump_clock):
     numbers = Signal()
     chore = Chore("divider", partial(Divider, numbers))
     async with running(chore):
@@ -103,7 +101,7 @@ async def test_a_chore_recovers_once_it_has_stopped_crashing():
         assert not chore.is_failing
 
 
-async def test_a_fatal_error_in_a_chore_stops_the_tree():
+async def test_a_fatal_error_in_a_chore_stops_the_tree(autojump_clock):
     async def fail():
         raise FailStop("the log is corrupt")
 
