@@ -19,6 +19,7 @@ A separate key for each purpose is derived with HMAC-SHA256.
 """
 
 import hmac
+import re
 import secrets
 from base64 import b64decode, b64encode
 from collections.abc import Sequence
@@ -47,6 +48,8 @@ KEY_CHARS_MIN: Final = 32
 _NONCE_BYTES: Final = 12
 _FINGERPRINT_CHARS: Final = 16
 _RECOGNISED_KEYS_MAX: Final = 4  # Each costs a signature for a request that is not authenticated.
+_HOST: Final = re.compile(r"[\w.:%\[\]-]+")
+
 _SECRET_KINDS: Final = ("key", "next", "retired", "authority")
 _SEALED_FILE: Final = "dledger:key file"  # It takes the place of a user name, which has no colon.
 _COMMENT: Final = (
@@ -91,7 +94,14 @@ class ClusterKeys:
             words = line.split()
             if not words or words[0] == "#":
                 continue
+            if words[0].startswith("#"):  # This could be a comment or a key.
+                raise ValueError(f"line {number}: a comment must start with # and a space")
             kind = words.pop(0) if words[0] in values else "key"
+            if kind == "machines" and not all(map(_HOST.fullmatch, words)):
+                raise ValueError(
+                    f"line {number}: separate the machines with spaces, without commas, quotes "
+                    "or a comment"
+                )
             if kind in _SECRET_KINDS and any(len(word) < KEY_CHARS_MIN for word in words):
                 raise ValueError(
                     f"the key on line {number} is shorter than {KEY_CHARS_MIN} characters; "
