@@ -22,6 +22,7 @@ from __future__ import annotations
 import math
 import os
 import re
+import ssl
 import threading
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
@@ -42,7 +43,7 @@ from dledger_py.archive.object_store import (
     is_stored,
 )
 from dledger_py.archive.settings import ArchiveSettings, Credentials, read_credentials
-from dledger_py.readers.pem_files import explain_pem
+from dledger_py.readers.text_files import PEM_ADVICE, decode_text, read_file
 
 if TYPE_CHECKING:
     from obstore.store import ClientConfig, S3Config, S3Credential
@@ -118,7 +119,7 @@ class S3Store:
         self._settings = settings
         self._prefix = prefix
         self._environ = environ
-        self._ca = _read_ca(settings.ca_file)
+        self._ca = _read_ca(settings.ca_file) if settings.ca_file else b""
         self._lock = threading.Lock()
         self._supports_conditions = True
         self._is_virtual_hosted = settings.virtual_hosted
@@ -282,15 +283,16 @@ def _provider(credentials: Credentials) -> Callable[[], S3Credential]:
 
 
 def _read_ca(path: str) -> bytes:
+    """Read a CA file, and check it, because the library parses it only for the first request."""
     try:
-        content = Path(path).read_bytes() if path else b""
+        # Only a byte-order mark and the comments between the blocks can be other than ASCII.
+        pem = decode_text(read_file(Path(path)), errors="replace").encode("ascii", "ignore")
+        ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT).load_verify_locations(cadata=pem.decode())
+    except (ssl.SSLError, ValueError) as error:
+        raise ValueError(f"archive.ca_file {path} is invalid; {PEM_ADVICE}") from error
     except OSError as error:
         raise ValueError(f"cannot read archive.ca_file {path}: {error.strerror}") from error
-    if path and b"-----BEGIN CERTIFICATE-----" not in content:
-        raise ValueError(
-            f"archive.ca_file {path} does not contain a PEM certificate{explain_pem(path)}"
-        )
-    return content
+    return pem
 
 
 def _status_of(text: str) -> str:

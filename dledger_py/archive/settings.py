@@ -154,7 +154,7 @@ def _read_profile(path: str) -> Mapping[str, str]:
         interpolation=None, strict=False, inline_comment_prefixes=("#", ";")
     )
     try:
-        parser.read_string("[default]\n" + read_text(Path(path), is_secret=True))
+        parser.read_string("[default]\n" + read_text(Path(path)))
         return {name: value.strip("\"'") for name, value in parser["default"].items()}
     except OSError as error:
         problem = error.strerror

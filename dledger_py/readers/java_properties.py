@@ -1,26 +1,20 @@
-"""Parses Java property files, the format of RocketMQ's server settings.
+"""Reads Java property files, the format of RocketMQ's server settings.
 
-**Source**: `java.util.Properties.load(Reader)`. Unlike Java, this parser skips an XML comment at
-the start of the file. One of RocketMQ's sample files has its licence in such a comment, and Java
-treats those lines as keys.
+The syntax is that of `java.util.Properties.load`. Java reads every byte as a character of
+ISO 8859-1, so it accepts comments in any code page, and so does this module. An entry that is used
+must be Unicode, like any other text file, because its code page cannot be known.
 """
 
 import re
-from collections.abc import Iterator
 from typing import Final
 
 from attrs import frozen
 
-from dledger_py.readers.code_pages import likely_code_pages
-from dledger_py.readers.text_files import NotText, decode_text
+from dledger_py.readers.text_files import decode_text
 
-BLANKS: Final = " \t\f"
-_ESCAPED: Final = {"t": "\t", "n": "\n", "r": "\r", "f": "\f"}
-_KEY: Final = re.compile(r"(?:\\.|[^\\:= \t\f])*", re.DOTALL)
-_SEPARATOR: Final = re.compile(r"[ \t\f]*[:=]?[ \t\f]*")
 _TRAILING_COMMENT: Final = re.compile(r"\s(#|//)")
 _QUOTED: Final = re.compile(r"""(["']).*\1""")
-_XML_COMMENT: Final = re.compile(r"\s*<!--.*?-->", re.DOTALL)
+_UNDECODED: Final = re.compile(r"[\ud800-\udfff]")
 
 
 @frozen
@@ -31,10 +25,10 @@ class Property:
     value: str
     line: int
 
-    @property
-    def is_ascii(self) -> bool:
-        """Whether the entry is the same in every code page."""
-        return self.key.isascii() and self.value.isascii()
+    def check_encoding(self) -> None:
+        """Raise ValueError if the entry contains bytes that could not be decoded."""
+        if _UNDECODED.search(self.key + self.value):
+            raise ValueError(f"line {self.line}: invalid UTF-8; save the file as UTF-8")
 
     def check_value(self) -> None:
         """Raise ValueError if the value has a comment or quotes, which Java keeps in the value."""
@@ -45,26 +39,9 @@ class Property:
             raise ValueError(f"{location}: remove the quotes, which would be a part of the value")
 
 
-def decode_properties(data: bytes) -> tuple[str, NotText | None]:
-    """Decode a property file, and return the text and an optional error.
-
-    Java reads these files as ISO 8859-1, in which every byte is a character. Comments may therefore
-    use any code page, but keys and values must not depend on one. The caller must raise the
-    returned error if an entry that it uses is not ASCII.
-    """
-    try:
-        return decode_text(data), None
-    except NotText as not_text:
-        if b"\0" in data:
-            raise
-        text = data.decode("iso-8859-1").replace("\r\n", "\n").replace("\r", "\n")
-        # A file that contains some valid UTF-8 is treated as corrupt UTF-8.
-        is_western = (
-            data.decode("utf-8", "ignore").isascii()
-            and likely_code_pages(data) == ("cp1252",)
-            and not re.search("[\x80-\x9f]", text)
-        )
-        return text, None if is_western else not_text
+def decode_properties(data: bytes) -> str:
+    """Decode a property file. Call `Property.check_encoding` before using one of its entries."""
+    return decode_text(data, errors="surrogateescape")
 
 
 def parse_properties(text: str) -> tuple[Property, ...]:
@@ -74,52 +51,17 @@ def parse_properties(text: str) -> tuple[Property, ...]:
 
     **Raises** ValueError if a Unicode escape does not have four hexadecimal digits.
     """
-    head = _XML_COMMENT.match(text)
-    if head:
-        text = "\n" * head[0].count("\n") + text[head.end() :]
-    return tuple(_property(line, number) for number, line in _logical_lines(text))
+    import javaproperties  # Imported late, because most servers are configured with TOML.
 
-
-def _logical_lines(text: str) -> Iterator[tuple[int, str]]:
-    """Yield the logical lines, skipping blanks and comments and joining continuation lines."""
-    lines = enumerate(text.split("\n"), 1)
-    for number, line in lines:
-        line = line.lstrip(BLANKS)
-        if not line or line[0] in "#!":
-            continue
-        while _continues(line):
-            _, next_line = next(lines, (0, ""))
-            line = line[:-1] + next_line.lstrip(BLANKS)
-        yield number, line
-
-
-def _continues(line: str) -> bool:
-    return (len(line) - len(line.rstrip("\\"))) % 2 == 1
-
-
-def _property(line: str, number: int) -> Property:
-    key_match = _KEY.match(line)
-    key = key_match[0] if key_match else ""
-    separator = _SEPARATOR.match(line, len(key))
-    value = line[separator.end() if separator else len(key) :]
-    return Property(_unescape(key, number), _unescape(value, number), number)
-
-
-def _unescape(text: str, number: int) -> str:
-    if "\\" not in text:
-        return text
-
-    def unescape_match(match: re.Match[str]) -> str:
-        escape = match[1]
-        if escape[0] != "u":
-            return _ESCAPED.get(escape, escape)
-        if len(escape) != 5:
-            raise ValueError(
-                f"line {number}: \\u must be followed by four hexadecimal digits; in a path, "
-                "write \\\\ for \\"
-            )
-        return chr(int(escape[1:], 16))
-
-    text = re.sub(r"\\(u[0-9a-fA-F]{4}|.|$)", unescape_match, text, flags=re.DOTALL)
-    # Java uses UTF-16, so two escapes may form one character.
-    return text.encode("utf-16", "surrogatepass").decode("utf-16", "replace")
+    entries, line = [], 1
+    try:
+        for element in javaproperties.parse(text):
+            if isinstance(element, javaproperties.KeyValue):
+                entries.append(Property(element.key, element.value, line))
+            line += element.source.count("\n")
+    except javaproperties.InvalidUEscapeError as error:
+        raise ValueError(
+            f"line {line}: \\u must be followed by four hexadecimal digits; in a path, "
+            "write \\\\ for \\"
+        ) from error
+    return tuple(entries)

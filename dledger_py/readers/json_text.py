@@ -10,8 +10,6 @@ from collections import deque
 from collections.abc import Callable, Sequence
 from typing import Any, Final
 
-from dledger_py.readers.lookalikes import FENCES, LOOKALIKES
-
 SHOWN_MAX: Final = 60
 """The maximum number of characters of a key or value that an error message quotes."""
 
@@ -25,7 +23,7 @@ _TOKEN: Final = re.compile(
 )
 
 _ADVICE: Final = (
-    (r"'", "JSON allows only double quotes"),
+    (r"['\u2018-\u201f]", 'JSON allows only straight double quotes (")'),
     (r"(True|False|None|TRUE|FALSE|NULL)\b", "write true, false or null in lower case"),
     (r"/\*", "this comment is not closed; add */"),
     (r"[A-Za-z]", "strings must be in double quotes"),
@@ -117,12 +115,7 @@ def _standardise(text: str) -> tuple[str, deque[list[int]]]:
 
 def _explain(error: json.JSONDecodeError) -> str:
     rest = error.doc[error.pos :]
-    line = error.doc.split("\n")[error.lineno - 1]
     location = f"line {error.lineno}, column {error.colno}"
-    if line.lstrip().startswith(FENCES):
-        return f"{location}: this line is a Markdown code fence; delete the line"
-    if rest[:1] in LOOKALIKES:
-        return f"{location}: {rest[0]!r} (U+{ord(rest[0]):04X}) is {LOOKALIKES[rest[0]]}"
     if not rest.strip():
         advice = "the file is truncated, or a closing bracket is missing"
     elif _GROUPED_NUMBER.search(error.doc, max(0, error.pos - SHOWN_MAX), error.pos):
@@ -136,6 +129,6 @@ def _explain(error: json.JSONDecodeError) -> str:
     else:
         matching_advice = (advice for start, advice in _ADVICE if re.match(start, rest))
         advice = next(matching_advice, "this is not valid JSON")
-    excerpt = rest.partition("\n")[0].strip()[:SHOWN_MAX]
+    excerpt = rest.partition("\n")[0].strip(" \t")[:SHOWN_MAX]
     found_text = f", found {excerpt!r}" if excerpt else ""
     return f"{location}: {error.msg.removesuffix(' at')}{found_text}; {advice}"

@@ -125,7 +125,7 @@ class PropertyFormat:
 
         **Raises** ValueError if it is a property file but is invalid.
         """
-        text, decode_error = decode_properties(data)
+        text = decode_properties(data)
         if _ONLY_TOML.search(text):
             return None
         try:
@@ -137,8 +137,8 @@ class PropertyFormat:
         # A key with a dot is one of our own, so it may equally be TOML.
         if not any("." not in entry.key and self._is_known(entry.key) for entry in entries):
             return None
-        if decode_error and not all(entry.is_ascii for entry in entries):
-            raise decode_error
+        for entry in entries:
+            entry.check_encoding()
         properties = Properties(entries={entry.key: entry for entry in entries})
         properties.notes += _duplicate_key_notes(entries)
         self._translate(properties)

@@ -42,7 +42,6 @@ import cattrs
 from attrs import define, field, frozen
 
 from dledger_py.readers.text_files import decode_text, read_file
-from dledger_py.readers.toml_text import parse_toml
 from dledger_py.runtime.property_settings import PropertyFormat
 from dledger_py.values.quantities import quantity_of
 
@@ -182,6 +181,16 @@ def print_config(loaded: LoadedSettings[Any]) -> str:
     return "\n".join(_print_class(config, type(config)(), (), loaded.origins)).strip() + "\n"
 
 
+def _parse_toml(text: str) -> dict[str, Any]:
+    try:
+        return tomllib.loads(text)
+    except (ValueError, RecursionError) as error:
+        raise ValueError(
+            f"invalid TOML: {error}; write name = value with ordinary spaces, and put straight "
+            'quotes around text and around a value with a unit, as in "10 GB"'
+        ) from error
+
+
 @define
 class _Merge:
     """Collects and validates the values from all sources. Later sources override earlier ones."""
@@ -199,7 +208,7 @@ class _Merge:
             data = read_file(path)
             properties = self.other_format.translate(data, path) if self.other_format else None
             if properties is None:
-                table = parse_toml(decode_text(data))
+                table = _parse_toml(decode_text(data))
                 self.apply_table(table, source)
                 return () if table else (f"{source}: the file has no settings, so defaults apply",)
         except OSError as error:

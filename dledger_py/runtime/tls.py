@@ -34,8 +34,7 @@ from typing import Any, Final
 
 from attrs import evolve, frozen
 
-from dledger_py.readers.pem_files import explain_pem
-from dledger_py.readers.text_files import check_private
+from dledger_py.readers.text_files import PEM_ADVICE, check_private
 from dledger_py.runtime import system
 from dledger_py.runtime.certificates import Expiry, Scope, first_expiry
 from dledger_py.runtime.host import Host, Socket
@@ -232,8 +231,7 @@ class TlsFiles:
         except ssl.SSLError as error:
             raise ValueError(
                 f"{self._label('certificate')} and {self._label('key')} are not a matching "
-                f"certificate and key in PEM format: {_error_text(error)}"
-                + explain_pem(self.certificate, self.key)
+                f"certificate and key in PEM format: {_error_text(error)}; {PEM_ADVICE}"
             ) from error
 
     def load_trust(self, context: ssl.SSLContext, issued: Issued | None) -> None:
@@ -247,8 +245,8 @@ class TlsFiles:
                 context.load_verify_locations(cafile=self.ca)
         except ssl.SSLError as error:
             raise ValueError(
-                f"{self._label('ca')} contains no certificates in PEM format: {_error_text(error)}"
-                + explain_pem(self.ca)
+                f"{self._label('ca')} contains no certificates in PEM format: "
+                f"{_error_text(error)}; {PEM_ADVICE}"
             ) from error
         for authority in issued.authorities if issued else ():
             context.load_verify_locations(cadata=authority.certificate)

@@ -83,8 +83,3 @@ def test_a_topic_with_two_permissions_is_reported():
     (note,) = plain_acl.from_text(f"accounts:\n{account}").notes
 
     assert "line 6: this name appears twice; the last permission is used" == note
-
-
-def test_a_markdown_code_fence_in_the_file_is_reported():
-    with pytest.raises(plain_acl.InvalidAclFile, match=r"line 1, .*Markdown code fence"):
-        plain_acl.from_text("```yaml\naccounts: []\n```\n")

@@ -89,7 +89,8 @@ def test_a_damaged_saved_address_is_reported(dledger, tmp_path) -> None:
     (tmp_path / "config" / "dledger").mkdir(parents=True)
     (tmp_path / "config" / "dledger" / "namesrv").write_bytes(b"\0" * 9)
 
-    assert "only NUL bytes" in dledger("use").err
+    result = dledger("use")
+    assert (2, True) == (result.code, "damaged. `dledger use --forget`" in result.err)
 
 
 def test_a_saved_address_edited_on_windows_can_be_read(monkeypatch, tmp_path) -> None:

@@ -3,19 +3,25 @@
 import json
 from collections.abc import Callable
 from pathlib import Path
+from unittest.mock import patch
 
 from attrs import frozen
 
 from dledger_py.access.cluster_keys import ClusterKeys
 from dledger_py.admin.access import plain_acl
 from dledger_py.admin.definitions import definition_files
+from dledger_py.admin.sites.export_files import read_export
 from dledger_py.archive.settings import ArchiveSettings, read_credentials
 from dledger_py.broker.settings.apache import broker_conf
 from dledger_py.broker.settings.config import BrokerConfig
+from dledger_py.cli.log.rescue_reports import read_report
+from dledger_py.cli.options import selection
 from dledger_py.client.credentials import Credentials
 from dledger_py.cluster.state import read_state
 from dledger_py.migration.metadata.reader import read_metadata
 from dledger_py.migration.offline.broker_conf import read_broker_conf
+from dledger_py.namesrv.apache_settings import NAMESRV_CONF
+from dledger_py.namesrv.config import NamesrvConfig
 from dledger_py.namesrv.kv import KvTable
 from dledger_py.readers.text_files import read_text
 from dledger_py.runtime.settings import load_with_origins
@@ -37,6 +43,16 @@ def _json(**document):
 def _broker_settings(path):
     other_format = broker_conf({}, address=lambda: "192.168.1.5")
     return load_with_origins(BrokerConfig, path, {}, other_format=other_format).config
+
+
+def _name_server_settings(path):
+    return load_with_origins(NamesrvConfig, path, {}, other_format=NAMESRV_CONF).config
+
+
+def _saved_url(path):
+    with patch.object(selection, "saved_path", return_value=path):
+        saved = selection._saved()
+    return saved and saved.cluster
 
 
 def _read_offsets(path):
@@ -61,6 +77,24 @@ _SERVER = {
     "log_path": "log",
     "process": None,
 }
+_EXPORTED = {
+    "brokerName": "broker-b",
+    "topic": "Orders",
+    "queueId": 0,
+    "bornTimestamp": 1_800_000_000_000,
+    "properties": {"TAGS": "Größe"},
+    "bodyBase64": "eA==",
+}
+_RESCUED_LOG = {
+    "directory": "/data/n0",
+    "cluster": "Shop",
+    "group": "broker-b",
+    "member": "n0",
+    "lastIndex": 7,
+    "committed": 5,
+    "members": ["n0", "n1"],
+    "terms": [[1, 1]],
+}
 
 FORMATS = {
     "definitions": Format(
@@ -81,6 +115,9 @@ FORMATS = {
     ),
     "broker.conf as settings": Format("broker.conf", _BROKER_CONF, _broker_settings),
     "broker.conf for an import": Format("broker.conf", _BROKER_CONF, read_broker_conf),
+    "namesrv.properties": Format(
+        "namesrv.properties", "listenPort=9877\nbindAddress=127.0.0.1\n", _name_server_settings
+    ),
     "plain_acl": Format(
         "plain_acl.yml",
         f"accounts:\n  - accessKey: shop\n    secretKey: {SECRET}\n    admin: false\n"
@@ -91,6 +128,18 @@ FORMATS = {
         "shop.toml", f'access_key = "shop"\nsecret_key = "{SECRET}"\n', Credentials.read
     ),
     "cluster key": Format("cluster.key", f"{SECRET}\n{SECRET}2\n", ClusterKeys.read),
+    "secret file": Format(
+        "cluster.secret",
+        f"# The shop\nmachines mq1 mq2\n{SECRET}\nretired {SECRET}2\nauthority {SECRET}3\n",
+        ClusterKeys.read,
+    ),
+    "saved URL": Format("namesrv", f"dledger://shop:{SECRET}@mq1:9876\n", _saved_url),
+    "site export": Format(
+        "export.jsonl",
+        json.dumps(_EXPORTED, ensure_ascii=False) + '\n{"exportVersion": 1, "site": "main"}\n',
+        lambda path: [value for _line, value in read_export(path)],
+    ),
+    "rescue report": Format("report.json", _json(reach=[_RESCUED_LOG]), read_report),
     "bucket credentials": Format(
         "bucket.ini",
         f"[default]\naws_access_key_id = shop\naws_secret_access_key = {SECRET}\n",

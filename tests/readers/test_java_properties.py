@@ -54,8 +54,8 @@ def test_entries_record_their_line_numbers() -> None:
     )
 
 
-def test_licence_in_an_xml_comment_is_not_an_entry() -> None:
-    assert (Property("a", "1", 4),) == parse_properties("<!--\n to You under\n-->\na=1")
+def test_an_xml_comment_is_not_a_comment() -> None:
+    assert Property("a", "1", 2) in parse_properties("<!--\na=1\n-->")
 
 
 def test_invalid_escape_is_reported_with_its_line_number() -> None:

@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-import re
-
 import pytest
 
 from dledger_py.readers.text_files import NotText, decode_text, read_text
@@ -33,11 +31,14 @@ def test_empty_file_is_an_empty_string() -> None:
     assert "" == decode_text(b"") == decode_text(b"\xef\xbb\xbf") == decode_text(b"\xff\xfe")
 
 
+def test_byte_order_marks_of_joined_files_are_removed() -> None:
+    assert "a\nb\n" == decode_text("a\r\n".encode("utf-16") + "b\r\n".encode("utf-16"))
+
+
 @pytest.mark.parametrize(
     "line, page",
     [
         ('name = "Café"', "cp1252"),
-        ('name = "Größe Übergröße"', "cp1252"),
         ("name = “broker-a”", "cp1252"),
         ("# имя кластера", "cp1251"),
         ("# 消息队列集群的名字", "gbk"),
@@ -45,32 +46,22 @@ def test_empty_file_is_an_empty_string() -> None:
         ("# 클러스터 이름", "cp949"),
     ],
 )
-def test_legacy_code_page_is_rejected_with_the_line_number_and_likely_encoding(line, page) -> None:
-    data = f"vip = true\r\n{line}\r\nnode = 'n0'\r\n".encode(page)
+def test_legacy_code_page_is_rejected_with_the_line_number(line, page) -> None:
     with pytest.raises(NotText) as refusal:
-        decode_text(data)
+        decode_text(f"vip = true\r\n{line}\r\nnode = 'n0'\r\n".encode(page))
 
-    message = str(refusal.value)
-    assert re.match(r"line 2: byte 0x[89a-f]. is not UTF-8", message)
-    assert f"code page {page} (the line reads {line!r})" in message
-    assert f"iconv -f {page} -t UTF-8" in message
-
-
-def test_short_texts_that_fit_two_code_pages_are_shown_in_both() -> None:
-    with pytest.raises(NotText, match=r"'name = \"订单\"'\)") as refusal:
-        decode_text('name = "订单"'.encode("gbk"))
-
-    assert "cp949 (the line reads" in str(refusal.value)
+    assert str(refusal.value).startswith("line 2: invalid UTF-8; save the file as UTF-8")
 
 
 @pytest.mark.parametrize(
     "data, reason",
     [
-        (b"a = 1\nb = 2\n\0\0\0\0", "line 3: the rest of the file consists of NUL bytes"),
-        (b"\0" * 512, "only NUL bytes, so its content was lost"),
+        (b"a = 1\nb = 2\n\0\0\0\0", "line 3: found a NUL byte"),
+        (b"\0" * 512, "line 1: found a NUL byte"),
         (b"a = 1\nb\0 = 2\n", "line 2: found a NUL byte"),
-        ("a = 1\n".encode("utf-16")[:-1], "invalid UTF-16-LE at byte 12"),
-        (b"a = \x81\n", "line 1: byte 0x81 is not UTF-8"),
+        (b"a = 1\n" + "b = 2\n".encode("utf-16-le"), "line 2: found a NUL byte"),
+        ("a = 1\nb\n".encode("utf-16")[:-1], "line 2: invalid UTF-16-LE"),
+        (b"\xef\xbb\xbfa\rb\r\x81", "line 3: invalid UTF-8"),
     ],
 )
 def test_corrupt_file_is_rejected_with_the_position_of_the_error(data: bytes, reason: str) -> None:

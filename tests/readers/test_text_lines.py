@@ -13,7 +13,6 @@ def split(data, chunk_bytes=1 << 16):
     splitter = LineSplitter()
     chunks = [data[at : at + chunk_bytes] for at in range(0, len(data), chunk_bytes)]
     lines = [line for chunk in (*chunks, b"") for line in splitter.feed(chunk)]
-    splitter.check()
     return [line.rstrip(b"\r") for line in lines]
 
 
@@ -26,11 +25,6 @@ def test_unicode_lines_become_utf8_without_a_byte_order_mark(encoding, mark):
             assert [line.encode() for line in LINES] == split(data, chunk_bytes)
 
 
-@pytest.mark.parametrize("encoding", ["utf-16-le", "utf-16-be"])
-def test_utf16_without_a_byte_order_mark_may_start_with_any_script(encoding):
-    assert ["订单".encode(), b"b"] == split("订单\nb\n".encode(encoding))
-
-
 def test_byte_order_marks_of_concatenated_files_are_removed():
     assert [b"a", b"b"] == split("\ufeffa\n\ufeffb\n".encode())
 
@@ -40,8 +34,6 @@ def test_byte_order_marks_of_concatenated_files_are_removed():
     [
         ["größe".encode("latin-1"), "订单".encode("gbk")],
         [b"\xff", b"\xfe\x00\x01"],
-        [b"\x00\x01\x00\x02", b"\x00\x03\x00"],
-        [b"a\x00b\x00", b"c\x00d\x00"],
         [b"ab\x00", b"cd\x00"],
         [b"10%\r100%", b"10%\r50%"],
     ],
@@ -57,8 +49,7 @@ def test_a_short_first_line_is_not_held_back():
 @pytest.mark.parametrize("damage", [b"x", b"\x00\xd8x\x00\n\x00"])
 def test_corrupt_utf16_is_rejected_after_the_preceding_lines_are_returned(damage):
     splitter = LineSplitter()
-    lines = splitter.feed("\ufeffgood\nbad".encode("utf-16-le") + damage) + splitter.feed(b"")
 
-    assert [b"good"] == lines
-    with pytest.raises(NotText, match="line 2: invalid UTF-16-LE"):
-        splitter.check()
+    assert [b"good"] == splitter.feed("\ufeffgood\nbad".encode("utf-16-le"))
+    with pytest.raises(NotText, match="line 2 or later: invalid UTF-16-LE"):
+        splitter.feed(damage) + splitter.feed(b"")

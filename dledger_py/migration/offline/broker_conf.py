@@ -67,11 +67,10 @@ def read_broker_conf(path: Path) -> BrokerConf:
 
 def _read_properties(path: Path) -> Properties:
     """Read the entries for `_KEYS`. Mistakes in the other entries do not affect an import."""
-    text, decode_error = decode_properties(read_file(path))
+    text = decode_properties(read_file(path))
     entries = {entry.key: entry for entry in parse_properties(text) if entry.key in _KEYS}
     for entry in entries.values():
-        if decode_error and not entry.is_ascii:
-            raise decode_error
+        entry.check_encoding()
         entry.check_value()
     return Properties(entries=entries)
 

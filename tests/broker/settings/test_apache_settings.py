@@ -216,13 +216,18 @@ def test_a_mixture_of_both_formats_is_rejected(load) -> None:
 
 def test_comments_may_use_any_encoding_but_values_may_not(load) -> None:
     assert "a" == load("# 所属集群名字\r\nbrokerName=a\r\n".encode("gbk")).config.broker_name
-    assert "Café" == load("brokerClusterName=Café".encode("latin-1")).config.cluster_name
     assert "Café" == load("brokerClusterName=Café").config.cluster_name
     assert "Café" == load("brokerClusterName=Caf\\u00e9").config.cluster_name
-    with pytest.raises(SettingsError, match="line 1: byte 0xeb is not UTF-8"):
-        load("brokerClusterName=Größe ".encode() + "Zoë".encode("latin-1"))
-    with pytest.raises(SettingsError, match=r"line 1: byte 0x.. is not UTF-8.*gbk"):
-        load("brokerClusterName=订单集群".encode("gbk"))
+    for data in ("Café".encode("latin-1"), "订单集群".encode("gbk")):
+        with pytest.raises(SettingsError, match="line 2: invalid UTF-8; save the file as UTF-8"):
+            load(b"brokerName=a\nbrokerClusterName=" + data)
+
+
+def test_a_licence_in_an_xml_comment_is_only_noted(load) -> None:
+    loaded = load("<!--\n  Licensed to the Apache Software Foundation\n-->\nbrokerName=a")
+
+    assert "a" == loaded.config.broker_name
+    assert any("not RocketMQ server settings: <!--, Licensed" in note for note in loaded.notes)
 
 
 def test_a_repeated_key_is_reported(load) -> None:

@@ -43,7 +43,7 @@ def test_an_ambiguous_setting_names_its_source_and_the_cause(text):
 
 @pytest.mark.parametrize(
     ("text", "advice"),
-    [("10 GB", 'quotes: "10 GB"'), ("5,000", "quotes"), ("5.000", "decimal mark")],
+    [("10 GB", "quotes"), ("5,000", "quotes"), ("5.000", "decimal mark")],
 )
 def test_an_unquoted_value_in_a_file_gets_advice(tmp_path, text, advice):
     (tmp_path / "broker.toml").write_text(f"retention_bytes = {text}\n")
