@@ -179,7 +179,6 @@ async def input_lines() -> AsyncIterator[bytes]:
                 )
                 warned = True
             yield line
-        splitter.check()
         if not data:
             return
 

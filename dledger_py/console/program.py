@@ -15,7 +15,7 @@ from dledger_py.access.settings import MODES
 from dledger_py.client.transport.routes import parse_name_servers
 from dledger_py.client.transport.tls import Tls, find_context
 from dledger_py.console.server import load, serve
-from dledger_py.readers.pem_files import explain_pem
+from dledger_py.readers.text_files import PEM_ADVICE
 from dledger_py.runtime import descriptors, logs, process
 from dledger_py.runtime.addresses import join_address
 from dledger_py.runtime.certificates import Expiry, WatchedFiles, first_expiry
@@ -151,6 +151,6 @@ def _load_https(certificate: str, key: str | None) -> _Https:
     except OSError as error:
         raise ValueError(
             f"cannot load certificate {certificate}: expected a PEM certificate and a key "
-            f"without a passphrase ({error.strerror}){explain_pem(certificate, key)}"
+            f"without a passphrase ({error.strerror}); {PEM_ADVICE}"
         ) from error
     return _Https(context, first_expiry(certificate, ""))

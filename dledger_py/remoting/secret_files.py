@@ -24,7 +24,7 @@ def read_secret_file(path: Path) -> str:
     if len(data) > SIZE_MAX_BYTES:
         raise ValueError(f"{path} is larger than {SIZE_MAX_BYTES} bytes")
     try:
-        return decode_text(data, is_secret=True)
+        return decode_text(data)
     except NotText as error:
         raise ValueError(f"{path}, {error}") from None
 

@@ -27,7 +27,6 @@ from dledger_py.admin.access.policy_changes import becoming_super, by_user, vers
 from dledger_py.admin.access.records import PolicyEntry, entries_for
 from dledger_py.admin.access.users import AccessAdmin
 from dledger_py.admin.costs.check import Cost
-from dledger_py.readers.lookalikes import FENCES
 from dledger_py.readers.text_files import NotText, read_text
 
 ACTIONS: Final[dict[str, tuple[str, ...]]] = {
@@ -78,7 +77,7 @@ def read(path: Path) -> PlainAcl:
     **Raises** InvalidAclFile if the file is invalid, or OSError if it cannot be read.
     """
     try:
-        return from_text(read_text(path, is_secret=True))
+        return from_text(read_text(path))
     except NotText as error:
         raise InvalidAclFile(str(error)) from None
 
@@ -92,10 +91,6 @@ def from_text(text: str) -> PlainAcl:
     except (yaml.YAMLError, RecursionError) as error:  # PyYAML's messages quote the file.
         mark = getattr(error, "problem_mark", None)
         location = f"line {mark.line + 1}, column {mark.column + 1}: " if mark else ""
-        if mark and "".join(text.split("\n")[mark.line : mark.line + 1]).startswith(FENCES):
-            raise InvalidAclFile(
-                f"{location}this line is a Markdown code fence; delete it"
-            ) from None
         raise InvalidAclFile(
             f"{location}invalid YAML; check for tabs and no-break spaces, and quote values that "
             "contain special characters"

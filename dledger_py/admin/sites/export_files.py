@@ -123,12 +123,11 @@ def _lines(path: Path) -> Iterator[bytes]:
     with path.open("rb") as file:
         while unfinished_bytes <= LINE_BYTES_MAX:
             data = file.read(READ_BYTES)
-            lines = splitter.feed(data)
-            yield from lines
             try:
-                splitter.check()
+                lines = splitter.feed(data)
             except NotText as error:
                 raise InvalidExport(f"{path}, {error}") from error
+            yield from lines
             if not data:
                 return
             unfinished_bytes = 0 if lines else unfinished_bytes + len(data)

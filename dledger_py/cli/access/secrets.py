@@ -106,7 +106,7 @@ def _read_secret() -> str:
     else:
         try:
             data = sys.stdin.buffer.read(STDIN_BYTES_MAX)
-            secret = decode_text(data, is_secret=True).rstrip("\n")
+            secret = decode_text(data).rstrip("\n")
         except NotText as error:
             raise click.UsageError(f"standard input, {error}") from None
     check_secret(secret)

@@ -154,8 +154,10 @@ def _saved() -> Selection | None:
         text = read_text(path).strip()
     except FileNotFoundError:
         return None
-    except (OSError, NotText) as error:
-        hint(f"ignoring the saved address in {path}: {getattr(error, 'strerror', error)}")
+    except NotText as error:
+        raise ValueError(f"{path}, {error}. `dledger use --forget` deletes it") from None
+    except OSError as error:
+        hint(f"ignoring the saved address in {path}: {error.strerror}")
         return None
     try:
         if os.path.isabs(text):

@@ -16,7 +16,7 @@ from anyio.streams.tls import TLSStream
 from dledger_py.client.credentials import FilePath
 from dledger_py.client.errors import InvalidSetting, TlsFailed, Unreachable
 from dledger_py.readers.environment import CA_VARIABLE as CA_VARIABLE
-from dledger_py.readers.pem_files import explain_pem
+from dledger_py.readers.text_files import PEM_ADVICE
 
 CERTIFICATE_VARIABLE: Final = "DLEDGER_TLS_CERTIFICATE"
 KEY_VARIABLE: Final = "DLEDGER_TLS_KEY"
@@ -81,18 +81,18 @@ def make_context(
     try:
         context = ssl.create_default_context(cafile=None if ca == SYSTEM else ca, cadata=anchors)
     except OSError as error:
-        reason = "no PEM certificate found" if isinstance(error, ssl.SSLError) else error.strerror
-        raise InvalidSetting(f"cannot load the CA file {ca}: {reason}{explain_pem(ca)}") from error
+        expected = f"no PEM certificate found; {PEM_ADVICE}"
+        reason = expected if isinstance(error, ssl.SSLError) else error.strerror
+        raise InvalidSetting(f"cannot load the CA file {ca}: {reason}") from error
     if certificate is not None:
         try:
             context.load_cert_chain(certificate, key, password="")  # Prevents a passphrase prompt.
         except OSError as error:
             expected = "expected a PEM certificate and its matching key, without a passphrase"
-            reason = expected if isinstance(error, ssl.SSLError) else error.strerror
+            is_invalid = isinstance(error, ssl.SSLError)
+            reason = f"{expected}; {PEM_ADVICE}" if is_invalid else error.strerror
             files = f"client certificate {certificate} with key {key or certificate}"
-            raise InvalidSetting(
-                f"cannot load {files}: {reason}{explain_pem(certificate, key)}"
-            ) from error
+            raise InvalidSetting(f"cannot load {files}: {reason}") from error
     return context
 
 
