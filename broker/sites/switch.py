@@ -100,7 +100,7 @@ async def _clock_objection(broker: BrokerContext, node: str) -> str | None:
     with closing(PeerClock(node, broker.ledger, broker.clock)) as peer:
         reading = await peer.read()
     if reading is None:
-        return None if peer.unsupported else "its clock could not be read"
+        return "its clock could not be read"
     if broker.clock.is_wrong(reading):
         return f"the clock of {node} {describe_skew(broker.clock.skew_ms(reading))}"
     return None
