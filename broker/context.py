@@ -253,7 +253,6 @@ class BrokerContext:
         )
         self.half_messages = HalfMessages(
             pending=state.transactions,
-            feature_level=state.feature_level,
             proposer=proposer,
             rates=self.rates,
             now_ms=now_ms,

@@ -102,7 +102,7 @@ class ResendRules:
             if message_types.checks_types(broker.config, topic):
                 message_types.check_type(topic, properties)
             if message_types.is_compacted(topic):
-                message_types.check_key(topic, properties, broker.state.feature_level)
+                message_types.check_key(topic, properties)
         except IllegalMessage:
             return "the topic does not accept this type of message"
         if message_types.is_compacted(topic) and message.queue_id >= topic.write_queues:

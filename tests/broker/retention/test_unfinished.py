@@ -179,7 +179,7 @@ async def test_messages_that_wait_for_a_tag_in_force_outlast_the_size_limit(tmp_
     async with open_session(tmp_path) as session:
         broker = session.leader.broker.context
         await change(session, keepUnfinished="false")
-        retries = pop_retry_topic("workers", "Jobs", session.state.feature_level)
+        retries = pop_retry_topic("workers", "Jobs")
         await broker.proposer.commit(EnsureTopics(stamped_ms=1, topics=(retries,)))
         rows = tuple(TagRow("workers", "Jobs", tag, broker.now_ms() + IN_FORCE_MS) for tag in tags)
         await broker.proposer.commit(RecordTags(stamped_ms=1, rows=rows))
