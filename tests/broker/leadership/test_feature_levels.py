@@ -8,6 +8,7 @@ from structlog.testing import capture_logs
 
 from dledger_py.broker.admin import members as member_requests
 from dledger_py.broker.admin.unsupported import with_unsupported_routes
+from dledger_py.broker.changes import Changes
 from dledger_py.broker.delay.lanes import timer_lane
 from dledger_py.broker.dialer import Dialer
 from dledger_py.broker.leadership import feature_levels
@@ -56,6 +57,7 @@ def leader_of(addresses, level: FeatureLevel, topics) -> SimpleNamespace:
         proposer=SimpleNamespace(commit=commit),
         now_ms=lambda: 1,
         dialer=Dialer(),
+        changes=Changes(),
     )
 
 
@@ -103,7 +105,7 @@ async def test_the_feature_level_rises_as_far_as_the_members_allow(
             addresses[name] = f"{host}:{port}"
         peers = {name: addresses[name] for name in members.split()}
         leader = leader_of(peers, level, topics=() if start == FIRST else ("orders",))
-        await FeatureLevelUpgrader(leader, on_raised=lambda: None).check()
+        await FeatureLevelUpgrader(leader).check()
         nursery.cancel_scope.cancel()
 
     assert reached == level.number
@@ -127,6 +129,8 @@ async def test_a_leader_is_not_ready_while_a_member_runs_an_old_release(
         with capture_logs() as logs:
             with level_held():  # A new log waits for no member to listen.
                 await group.start()
+            for member in group.members.values():
+                member.broker.context.changes.readiness.publish()
             report = await wait_until(
                 lambda: next((x for x in logs if x["event"].endswith("member_outdated")), None)
             )
