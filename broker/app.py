@@ -97,7 +97,7 @@ class Broker:
         consumers = (parts.held_leases, parts.abandoned_locks, parts.stranded_retries)
         archive = (parts.archive_repair, parts.archive_garbage)
         peers = (parts.peer_reports, parts.peer_reporter, parts.new_group_checks, parts.adopter)
-        stable = [parts.client_sharing, parts.lost_pulls]
+        stable: list[Chore[Any]] = [parts.client_sharing, parts.lost_pulls]
         if listeners_of(context):
             stable.append(parts.shared_listeners)
         children = [

@@ -17,8 +17,6 @@ import structlog
 import trio
 from attrs import evolve
 
-from dledger_py.broker.changes import Changes
-from dledger_py.broker.leadership.fitness import Fitness
 from dledger_py.access.accounts import Accounts
 from dledger_py.access.cluster_keys import SERVER_USER, ClusterKeys
 from dledger_py.access.forwarding import BORN_HOST, CLIENT_USER
@@ -26,6 +24,7 @@ from dledger_py.access.guard import Guard
 from dledger_py.access.key_file import KeyFile
 from dledger_py.actors import FailStop, TreeNode
 from dledger_py.broker.archive.archive import MemberArchive
+from dledger_py.broker.changes import Changes
 from dledger_py.broker.clients.client_table import ClientTable
 from dledger_py.broker.clients.new_subscriptions import NewSubscriptions
 from dledger_py.broker.clients.tags_in_force import TagsInForce
@@ -39,6 +38,7 @@ from dledger_py.broker.dialer import Dialer
 from dledger_py.broker.environment import Environment
 from dledger_py.broker.errors import NoLeader, NotPermitted, UpgradeIncomplete
 from dledger_py.broker.known_users import KnownUsers
+from dledger_py.broker.leadership.fitness import Fitness
 from dledger_py.broker.leadership.leadership import Leadership
 from dledger_py.broker.member_keys import ClusterMemberKeys
 from dledger_py.broker.owners import owner_name

@@ -12,14 +12,11 @@ from attrs import define
 from msgspec.structs import replace
 
 from dledger_py.actors import Chore
-from dledger_py.broker.retention.retention import Retention
 from dledger_py.broker.context import BrokerContext
-from dledger_py.broker.delay.deliveries import Deliveries
 from dledger_py.broker.formats import UNIT_TAGS_CODE
 from dledger_py.broker.monitoring.events import Events
-from dledger_py.broker.peers.reporter import PeerReporter
 from dledger_py.broker.pop.lite_clients import LiteClients
-from dledger_py.broker.pop.redelivery import Redelivery
+from dledger_py.broker.retention.retention import Retention
 from dledger_py.broker.state import put_messages
 from dledger_py.broker.state.effects import (
     BeginQueues,

@@ -4,7 +4,6 @@ Each handler serves a set of related request codes. Requests with unsupported Ro
 rejected with an explanation.
 """
 
-from dledger_py.broker.parts import Parts
 from dledger_py.broker.admin.blocked_groups import BlockedGroupHandler
 from dledger_py.broker.admin.cleanup import CleanupHandler
 from dledger_py.broker.admin.closing import ClosingHandler
@@ -42,22 +41,14 @@ from dledger_py.broker.consume.send_back import SendBackHandler
 from dledger_py.broker.consume.topic_queues import TopicQueues
 from dledger_py.broker.context import BrokerContext
 from dledger_py.broker.delay.recall import RecallHandler
-from dledger_py.broker.heartbeats.handler import HeartbeatHandler
 from dledger_py.broker.jobs.listing import JobListHandler
-from dledger_py.broker.message_states.counter import MessageCounter
-from dledger_py.broker.monitoring.events import Events
-from dledger_py.broker.peers.adoption import Adopter
+from dledger_py.broker.parts import Parts
 from dledger_py.broker.peers.catalogue import Catalogue
-from dledger_py.broker.peers.receiver import PeerReceiver
 from dledger_py.broker.pop.acknowledgements import AckHandler
-from dledger_py.broker.pop.lite_clients import LiteClients
 from dledger_py.broker.pop.lite_queues import LiteQueues
 from dledger_py.broker.pop.lite_subscriptions import LiteSubscriptionHandler
-from dledger_py.broker.pop.owners import PopOwners
 from dledger_py.broker.pop.peek import PeekHandler
 from dledger_py.broker.pop.pop_handler import PopHandler
-from dledger_py.broker.pop.queues import PopQueues
-from dledger_py.broker.pop.redelivery import Redelivery
 from dledger_py.broker.produce.duplicate_lookup import DuplicateLookup
 from dledger_py.broker.produce.fast_sends import FastSends
 from dledger_py.broker.produce.idempotent_sends import IdempotentSends
@@ -66,12 +57,9 @@ from dledger_py.broker.produce.replies import ReplyHandler
 from dledger_py.broker.produce.send_handler import SendHandler
 from dledger_py.broker.produce.topic_checks import TopicChecks
 from dledger_py.broker.retention.preview import StorageHandler
-from dledger_py.broker.retention.retention import Retention
 from dledger_py.broker.sites.export import ExportHandler
 from dledger_py.broker.sites.handler import SiteHandler
-from dledger_py.broker.sites.lag import LagMeter
 from dledger_py.broker.sites.resend import ResendHandler
-from dledger_py.broker.store.key_index import KeyIndex
 from dledger_py.broker.store.key_search import KeySearch
 from dledger_py.broker.transaction.end_handler import EndTransactionHandler
 from dledger_py.broker.transaction.resume_handler import ResumeHandler

@@ -64,7 +64,11 @@ class Parts:
         self._make_group_parts()
         self._make_delivery_parts(components)
         self.monitor = BrokerMonitor(
-            context, self.deliveries, self.redelivery, lambda: self.lag_meter.current.lag(), peer_credentials
+            context,
+            self.deliveries,
+            self.redelivery,
+            lambda: self.lag_meter.current.lag(),
+            peer_credentials,
         )
         self.event_checks = Chore("event checks", partial(EventChecks, context, self.monitor))
         self._make_storage_parts(components)

@@ -4,7 +4,6 @@ The ticker expires long polls, releases throttled requests and flushes batched o
 wake-up costs CPU time, so it wakes only once per second unless something is waiting for a deadline.
 """
 
-import time
 from typing import Final
 
 import trio
@@ -12,7 +11,6 @@ from attrs import define
 
 from dledger_py.actors import SupervisedTask
 from dledger_py.broker.context import BrokerContext
-from dledger_py.broker.heartbeats.handler import HeartbeatHandler
 from dledger_py.remoting.wire import progress
 from dledger_py.runtime import reactor
 from dledger_py.runtime.alarm import Alarm

@@ -10,9 +10,9 @@ import msgspec
 import structlog
 from attrs import define
 
-from dledger_py.actors import Chore
 from dledger_py.access.cluster_keys import SERVER_USER
 from dledger_py.access.permissions import LIST, on_group
+from dledger_py.actors import Chore
 from dledger_py.broker.admin.whole_group import relay_to_leader
 from dledger_py.broker.context import BrokerContext
 from dledger_py.broker.errors import (

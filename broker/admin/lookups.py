@@ -87,7 +87,7 @@ class LookupHandler:
             raise MessageNotFound(request.topic) if result.complete else SearchAborted()
         body = b"".join(result.records)
         await self.broker.quotas.wait_for_user(context, "receive", len(result.records), len(body))
-        index = self.search.index
+        index = self.search.index.current
         return Response(
             QueryReply(
                 index_last_update_timestamp=index.last_ms,

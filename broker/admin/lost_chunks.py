@@ -18,8 +18,8 @@ from dledger_py.broker.archive.errors import StoreFailed
 from dledger_py.broker.archive.examination import Examination, examine
 from dledger_py.broker.context import BrokerContext
 from dledger_py.broker.errors import InvalidParameter
-from dledger_py.broker.retention.unread_losses import UnreadLosses
 from dledger_py.broker.retention.sizes import stored_messages
+from dledger_py.broker.retention.unread_losses import UnreadLosses
 from dledger_py.broker.state import names, needs
 from dledger_py.broker.state.archive import Chunk
 from dledger_py.broker.state.commands import lost_chunks as commands

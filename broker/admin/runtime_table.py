@@ -12,8 +12,8 @@ from typing import Final
 
 from attrs import define, field
 
-from dledger_py.actors import Chore
 from dledger_py import __version__
+from dledger_py.actors import Chore
 from dledger_py.broker.admin.protection import MemberProtection
 from dledger_py.broker.archive.open_chunks import file_name
 from dledger_py.broker.consume.waiting_reasons import waiting_reasons
@@ -371,7 +371,8 @@ def settings_report(broker: BrokerContext) -> dict[str, str]:
     RocketMQ does not have these keys. A difference is only a note, because every rolling change of
     the configuration causes one.
     """
-    problems, notes = [], []
+    problems: list[str] = []
+    notes = []
     if broker.settings.is_file_unreadable:
         notes.append(f"its {FILE_NAME} is unreadable; delete that file, and restart the member")
     if broker.leadership.leads:

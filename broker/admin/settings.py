@@ -69,7 +69,9 @@ class SettingsHandler:
         """Return what this member's files say about the group's settings, and its disk's room."""
         files = self.broker.settings.own_files()
         room_bytes, used_bytes = self.broker.disk.own_space() or (None, None)
-        header = GetMemberFilesReply(room_bytes=room_bytes, used_bytes=used_bytes)
+        header = GetMemberFilesReply(
+            room_bytes=room_bytes, used_bytes=used_bytes, is_unfit=not self.broker.fitness.is_fit
+        )
         return Response(header, body=cbor.encode(MEMBER_FILES.to_primitives(files)))
 
     @handles(ChangeGroupSettings)

@@ -18,8 +18,7 @@ import structlog
 import trio
 from attrs import define, field
 
-from dledger_py.actors import Chore
-from dledger_py.actors import ChoreTask
+from dledger_py.actors import Chore, ChoreTask
 from dledger_py.archive.chunk_format import chunk_name
 from dledger_py.broker.archive.channel import open_peer
 from dledger_py.broker.archive.copying import check_terms, copy_available, sources

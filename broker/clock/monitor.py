@@ -5,7 +5,6 @@ election, because it may have the only complete log. Such a member can safely be
 it uses the group time. Even so, it transfers leadership to a member with a correct clock if it can.
 """
 
-from collections.abc import Callable
 from functools import partial
 from typing import Final
 

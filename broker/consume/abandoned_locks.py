@@ -17,7 +17,7 @@ from typing import Final
 import trio
 from attrs import define, field
 
-from dledger_py.actors import SharedNursery, ChoreTask
+from dledger_py.actors import ChoreTask, SharedNursery
 from dledger_py.broker.clients.client_calls import ClientCalls
 from dledger_py.broker.clients.client_table import ConnectedClient
 from dledger_py.broker.context import BrokerContext

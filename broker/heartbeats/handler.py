@@ -22,8 +22,8 @@ from typing import Any, Final
 import structlog
 from attrs import define, evolve
 
-from dledger_py.actors import Chore
 from dledger_py.access.forwarding import BORN_HOST, FORWARDED_BY
+from dledger_py.actors import Chore
 from dledger_py.broker.clients.active_consumers import sharing_ids
 from dledger_py.broker.clients.client_table import (
     CLOSE_CALLBACK_KEY,

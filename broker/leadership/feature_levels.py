@@ -10,7 +10,7 @@ release. A disconnected standby site is the exception, because the group does no
 See also: `state.feature_level` lists the features of each level.
 """
 
-from collections.abc import Callable, Mapping
+from collections.abc import Mapping
 from typing import Final
 
 import structlog

@@ -34,8 +34,7 @@ import structlog
 import trio
 from attrs import define, field, frozen
 
-from dledger_py.actors import Chore
-from dledger_py.actors import ChoreTask
+from dledger_py.actors import Chore, ChoreTask
 from dledger_py.broker.clock.monitor import ClockMonitor
 from dledger_py.broker.context import BrokerContext
 from dledger_py.broker.settings.group_count import default_leader

@@ -1,7 +1,7 @@
 """Asks the members what their files say about the broker group's settings. The leader does this.
 
 The responses are recorded in the log, so the next leader knows them even if a member is down. They
-also give the room on each member's disk, which is never recorded.
+also give the room on each member's disk and its fitness to lead, which are never recorded.
 
 See also: `settings.agreement` decides which values apply.
 """
@@ -21,7 +21,6 @@ from dledger_py.broker.state.feature_level import FIRST
 from dledger_py.broker.state.recorded_settings import MemberFiles
 from dledger_py.broker.store.disk_monitor import Space
 from dledger_py.client.errors import ClientError
-from dledger_py.client.transport.connection import Connection
 from dledger_py.ledger.errors import LedgerError
 from dledger_py.remoting.commands.operations import GetMemberFiles
 
@@ -120,13 +119,17 @@ class SettingsSurvey(ChoreTask):
         async def query(node: str, address: str) -> None:
             try:
                 async with broker.dialer.open_as_server(address, node) as connection:
-                    files, space = await _request_files(connection)
+                    reply = await connection.call(GetMemberFiles())
+                files = MEMBER_FILES.from_primitives(cbor.decode(reply.body))
             except (ClientError, MalformedCommand) as error:
                 log.debug("settings.not_surveyed", member=node, reason=str(error))
             else:
                 responses[files.node] = files
-                if space is not None:
-                    spaces[files.node] = space
+                broker.fitness.others[files.node] = not reply.header.is_unfit
+                if reply.header.room_bytes is not None:
+                    spaces[files.node] = Space(
+                        reply.header.room_bytes, reply.header.used_bytes or 0
+                    )
 
         others = broker.other_members()
         connected = list(filter(broker.ledger.is_connected_to, others))
@@ -165,10 +168,3 @@ class SettingsSurvey(ChoreTask):
             log.debug("settings.not_recorded", reason=str(error))  # The next round tries again.
             return False
         return True
-
-
-async def _request_files(connection: Connection) -> tuple[MemberFiles, Space | None]:
-    reply = await connection.call(GetMemberFiles())
-    room_bytes, used_bytes = reply.header.room_bytes, reply.header.used_bytes or 0
-    space = None if room_bytes is None else Space(room_bytes, used_bytes)
-    return MEMBER_FILES.from_primitives(cbor.decode(reply.body)), space

@@ -5,12 +5,12 @@ from typing import Final
 
 from attrs import define, field
 
-from dledger_py.ledger.machine import RoleView
 from dledger_py.actors import ChoreTask
 from dledger_py.broker.context import BrokerContext
 from dledger_py.broker.monitoring import readiness
 from dledger_py.broker.monitoring.events import Events
 from dledger_py.broker.monitoring.monitor import BrokerMonitor
+from dledger_py.ledger.machine import RoleView
 from dledger_py.monitoring.health import describe_skew, describe_span
 from dledger_py.monitoring.limit_reports import LimitEvents
 from dledger_py.runtime import reactor
@@ -82,7 +82,9 @@ class EventChecks(ChoreTask):
             self._disk_low = disk.low_on_space
             free, floor = disk.free_bytes >> 20, disk.floor_bytes >> 20
             text = f"{node} has {free} MiB of free disk space; the required minimum is {floor} MiB"
-            self._monitor.events.keep("disk.ran_low" if disk.low_on_space else "disk.recovered", node, text)
+            self._monitor.events.keep(
+                "disk.ran_low" if disk.low_on_space else "disk.recovered", node, text
+            )
 
     def _check_certificates(self) -> None:
         warn_before_s = self._broker.now_ms() / 1000 + WARNING_DAYS * DAY_S

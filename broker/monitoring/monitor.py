@@ -1,11 +1,8 @@
 """Provides a member's metrics and readiness. `checks` reports its events."""
 
-from itertools import count
 from typing import Final
 
-import structlog
 import trio
-from attrs import define, field
 
 from dledger_py.actors import Chore, SupervisedTask
 from dledger_py.broker.context import BrokerContext
@@ -23,14 +20,11 @@ from dledger_py.broker.monitoring.state_survey import StateSurvey
 from dledger_py.broker.pop.redelivery import Redelivery
 from dledger_py.broker.store.oldest_message import OldestMessage
 from dledger_py.ledger.ledger import LedgerStatistics
-from dledger_py.ledger.machine import RoleView
 from dledger_py.ledger.peers.credentials import PeerCredentials
 from dledger_py.monitoring.endpoint import collect_expiry, collect_rejected_files, collect_server
-from dledger_py.monitoring.health import describe_skew, describe_span
-from dledger_py.monitoring.limit_reports import LimitEvents, collect_limits
+from dledger_py.monitoring.limit_reports import collect_limits
 from dledger_py.monitoring.samples import Samples
-from dledger_py.runtime import reactor
-from dledger_py.runtime.certificates import DAY_S, WARNING_DAYS, Expiry
+from dledger_py.runtime.certificates import Expiry
 
 SCRAPE_STEP_TIMEOUT_S: Final = 2.0
 """The timeout for each slow step of a scrape: the two surveys, and reading the message ages.

@@ -11,7 +11,6 @@ from dledger_py.monitoring.samples import Samples
 from dledger_py.remoting.commands.sites import StandbyLag
 from dledger_py.terms import epoch_of, first_term_of
 
-
 LagSource = Callable[[], StandbyLag | None]
 """Returns the lag that `sites.lag` has measured."""
 

@@ -9,8 +9,7 @@ from typing import Any
 import trio
 from attrs import define, field
 
-from dledger_py.actors import Chore
-from dledger_py.actors import SharedNursery
+from dledger_py.actors import Chore, SharedNursery
 from dledger_py.broker.clients.copied_subscriptions import copy_subscriptions, restore_groups
 from dledger_py.broker.context import BrokerContext
 from dledger_py.broker.errors import (

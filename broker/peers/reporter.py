@@ -17,7 +17,7 @@ import structlog
 import trio
 from attrs import define, field
 
-from dledger_py.actors import SharedNursery, ChoreTask
+from dledger_py.actors import ChoreTask, SharedNursery
 from dledger_py.broker.context import BrokerContext
 from dledger_py.broker.peers.reports import Reports
 from dledger_py.broker.registration.placements import is_shared

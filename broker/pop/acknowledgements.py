@@ -214,7 +214,9 @@ class AckHandler:
                 traceback=request.traceback or "",
                 judgement=judgement,
             )
-            self.redelivery.current.replace(handle, request.offset, delivery, respond, deferred.refuse)
+            self.redelivery.current.replace(
+                handle, request.offset, delivery, respond, deferred.refuse
+            )
             return
 
         def on_changed(result: Reason | int) -> None:

@@ -31,15 +31,15 @@ from typing import Final
 
 from attrs import define, field, frozen
 
+from dledger_py.actors import Signal
 from dledger_py.broker.clients.client_table import (
     CLOSE_CALLBACK_KEY,
     RECONNECT_GRACE_MS,
     ClientTable,
     ConnectedClient,
 )
-from dledger_py.broker.indexed_dict import IndexedDict
-from dledger_py.actors import Signal
 from dledger_py.broker.context import BrokerContext
+from dledger_py.broker.indexed_dict import IndexedDict
 from dledger_py.broker.pop.invisible_time import INVISIBLE_MS_MAX
 from dledger_py.broker.proposing.proposer import batched
 from dledger_py.broker.state.commands.pops import (

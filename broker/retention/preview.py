@@ -54,7 +54,10 @@ class StorageHandler:
         excluded = {*rules, topic} if request.without_rule else rules.keys()
 
         async def deletion(name: str) -> Deletion:
-            unfinished, cut = self.retention.current.unfinished, await self._cut(name, rules, positions)
+            unfinished, cut = (
+                self.retention.current.unfinished,
+                await self._cut(name, rules, positions),
+            )
             if self.broker.keeps_unfinished and (kept := unfinished.cut(name, excluded)):
                 cut = kept
             return await self._deletion(name, cut, readers)
@@ -129,7 +132,9 @@ class StorageHandler:
             await trio.lowlevel.checkpoint()
             first = broker.state.queues.min_offset(topic, queue_id)
             kept = min(cut.first_readable(queue_id, first), end)
-            for item in self.retention.current.losses.find_unread(readers, {(topic, queue_id): kept}):
+            for item in self.retention.current.losses.find_unread(
+                readers, {(topic, queue_id): kept}
+            ):
                 unread[item.group] += item.messages
             messages += stored_messages(broker, topic, queue_id, (0, kept))
             size_bytes += archived_size(broker, topic, queue_id, (0, kept)).size_bytes
@@ -145,7 +150,9 @@ class StorageHandler:
             archived = archived_size(broker, topic, queue_id, (0, end))
             totals.update(
                 log_messages=stored_messages(broker, topic, queue_id, in_log),
-                log_bytes=await self.retention.current.rules.sizes.size_bytes(topic, queue_id, in_log),
+                log_bytes=await self.retention.current.rules.sizes.size_bytes(
+                    topic, queue_id, in_log
+                ),
                 archive_messages=archived.messages,
                 archive_bytes=archived.size_bytes,
             )

@@ -13,8 +13,7 @@ import structlog
 import trio
 from attrs import define, field, frozen
 
-from dledger_py.actors import Chore
-from dledger_py.actors import ChoreTask
+from dledger_py.actors import Chore, ChoreTask
 from dledger_py.broker.archive.open_chunks import file_name
 from dledger_py.broker.archive.standby_objects import StandbyObjects
 from dledger_py.broker.clock.saved_time import newest_timestamp
@@ -76,7 +75,9 @@ class LagMeter(ChoreTask):
             behind_ms=max(0, round((now - self._complete_at) * 1000)),
             messages=max(0, last.leader.messages - own_messages) if last else None,
             missing_chunks=len(
-                self._objects.current.missing().union(health.missing, health.damaged_objects, unseen)
+                self._objects.current.missing().union(
+                    health.missing, health.damaged_objects, unseen
+                )
             ),
             in_contact=in_contact,
             copying=broker.ledger.parts.background_copy.is_running,

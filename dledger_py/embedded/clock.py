@@ -291,10 +291,10 @@ def _tag_expiries(broker: Broker) -> Iterator[tuple[GroupQueue, int]]:
 def _wake_blocked_pops(broker: Broker, queues: list[GroupQueue]) -> None:
     for group, topic, queue_id in queues:
         if lite_name := split_lite_queue_name(topic):
-            broker.lite_clients.add_candidate(*lite_name, group)
+            broker.parts.lite_clients.add_candidate(*lite_name, group)
         else:
             broker.context.held_pops.wake_unblocked(group, topic, queue_id)
-    broker.lite_clients.wake()
+    broker.parts.lite_clients.wake()
 
 
 def _finished_work(broker: Broker) -> int:
@@ -305,9 +305,7 @@ def _next_due_in_ms(broker: Broker, limit_ms: int) -> int:
     """Return the milliseconds until more work is due, clamped to the range 1 to *limit_ms*."""
     now_ms = broker.context.now_ms()
     times_ms = [
-        scheduler.due.first()[0]
-        for scheduler in (broker.deliveries, broker.redelivery)
-        if scheduler.due
+        scheduler.due.first()[0] for scheduler in time_controls(broker).schedulers if scheduler.due
     ]
     if (check_ms := time_controls(broker).check_back.next_check_ms()) is not None:
         times_ms.append(check_ms)

@@ -127,7 +127,7 @@ class Group:
             broker = (await self.wait_leader()).broker
             if broker.context.state.feature_level.has(HIGHEST):
                 return
-            await broker.feature_levels.check()
+            await broker.parts.feature_levels.current.check()
 
     def _has_majority(self, member: Member) -> bool:
         return 2 * len(self.reachable_from(member)) > len(self.members)

@@ -169,7 +169,7 @@ class MarkedRetention(Retention):
     async def trim_at(self, end: End) -> None:
         """Trim the log up to `end`, regardless of the retention limits."""
         if end.index > self.broker.ledger.log.start.index:
-            await self._trim(end)
+            await self._archiver.trim(end)
 
 
 def log_end(broker: BrokerContext) -> End:

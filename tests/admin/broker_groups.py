@@ -50,11 +50,13 @@ class Groups:
     async def wait_adopted(self):
         """Wait until neither broker group will copy anything from the other."""
         leaders = [await group.wait_leader() for group in self.groups.values()]
-        await wait_until(lambda: not any(leader.broker.adopter.is_pending for leader in leaders))
+        await wait_until(
+            lambda: not any(leader.broker.parts.adopter.current.is_pending for leader in leaders)
+        )
 
     async def stop(self, name):
         """Stop a broker group once the other one knows its topics."""
-        reporter = (await self.groups[name].wait_leader()).broker.peer_reporter
+        reporter = (await self.groups[name].wait_leader()).broker.parts.peer_reporter.current
         await wait_until(lambda: all(map(reporter.has_reported_to, self.groups.keys() - {name})))
         for node in self.groups[name].names:
             await self.groups[name].stop(node)

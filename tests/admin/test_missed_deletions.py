@@ -150,7 +150,7 @@ async def test_only_an_update_of_the_remaining_group_keeps_a_deleted_topic(tmp_p
         assert "T (in b)" in await notes(site)
 
         await site.create("T", "b")
-        reporter = (await site.groups["b"].wait_leader()).broker.peer_reporter
+        reporter = (await site.groups["b"].wait_leader()).broker.parts.peer_reporter.current
         await wait_until(lambda: reporter.has_reported_to("a"))
         await site.create("T", "a")
 

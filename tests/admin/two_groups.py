@@ -93,7 +93,7 @@ class TwoGroups:
 
 def _has_reported(group, other):
     leader = group.leader()  # There is none during a handover to the preferred leader.
-    return leader is not None and leader.broker.peer_reporter.has_reported_to(other)
+    return leader is not None and leader.broker.parts.peer_reporter.current.has_reported_to(other)
 
 
 @asynccontextmanager

@@ -11,7 +11,7 @@ def have_reported(leaders: Collection[Broker | None]) -> bool:
     Until they know each other, a topic that a send creates is placed on only one of them.
     """
     return all(leaders) and all(
-        leader.peer_reporter.has_reported_to(other.context.config.broker_name)
+        leader.parts.peer_reporter.current.has_reported_to(other.context.config.broker_name)
         for leader in leaders
         for other in leaders
         if other is not leader

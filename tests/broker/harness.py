@@ -413,10 +413,13 @@ class BrokerHarness:
         self.batch, self.pop_batch = context.put_batch, context.pop_batch
         self.commits, self.halves = context.offset_commits, context.half_messages
         self.table, self.rates, self.disk = context.client_table, context.rates, context.disk
-        self.deliveries, self.redelivery = broker.deliveries, broker.redelivery
-        self.pop_owners = broker.pop_owners
-        self.heartbeats, self.pop_owners = broker.heartbeats, broker.pop_owners
-        self.pop_queues = broker.pop_queues
+        self.deliveries, self.redelivery = (
+            broker.parts.deliveries.current,
+            broker.parts.redelivery.current,
+        )
+        self.pop_owners = broker.parts.pop_owners
+        self.heartbeats, self.pop_owners = broker.parts.heartbeats, broker.parts.pop_owners
+        self.pop_queues = broker.parts.pop_queues
         self.sending: Any = self.handler_of(SendMessage)
         self.calls: ClientCalls = self.handler_of(SendReplyMessage).calls
         self.sending.encoder.new_unique_id = lambda: (

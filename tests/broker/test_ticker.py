@@ -17,7 +17,7 @@ from tests.broker.pop.pop_harness import PopHarness, pop
 async def test_an_idle_ticker_sleeps_until_there_is_timed_work(tmp_path, mock_clock) -> None:
     harness = BrokerHarness(tmp_path)
     async with trio.open_nursery() as nursery:
-        nursery.start_soon(Ticker(harness.context, harness.broker.heartbeats).work)
+        nursery.start_soon(Ticker(harness.context, harness.broker.parts.heartbeats).work)
         await trio.testing.wait_all_tasks_blocked()
         assert trio.lowlevel.current_statistics().seconds_to_next_deadline > 10 * TICK_S
 

@@ -115,7 +115,7 @@ async def test_the_archived_chunks_of_other_topics_are_not_searched(monkeypatch)
 
         async def is_archived():
             await client.send("Other", bytes(50_000), compression=None)
-            await broker.retention.check()
+            await broker.parts.retention.current.check()
             return {"Other", "%RETRY%billing"} <= broker.context.state.archive.topics()
 
         await wait_until(is_archived)

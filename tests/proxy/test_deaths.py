@@ -77,7 +77,7 @@ async def test_only_the_machines_of_consumers_are_probed(site):
 
 async def test_a_consumer_that_shuts_down_has_not_died(site):
     await site.create_topic(one_group=True)
-    client, owners = site.client(), (await site.group.wait_leader()).broker.pop_owners
+    client, owners = site.client(), (await site.group.wait_leader()).broker.parts.pop_owners
     await send(client, b"a")
     await receive(client)
     assert owners.all_keys()

@@ -32,14 +32,14 @@ async def trim_log(sites):
     await sites.send(*[bytes(4000)] * 6, topic="filler")
 
     def is_trimmed():
-        broker.retention.check_soon()
+        broker.parts.retention.current.check_soon()
         return log.first_index > end + 1
 
     await wait_until(is_trimmed, interval_s=0.05)
 
 
 async def wait_missing_chunks(sites: TwoSites, name: str, count: int) -> None:
-    meter = sites.nodes[name].brokers[0].lag_meter
+    meter = sites.nodes[name].brokers[0].parts.lag_meter.current
     await wait_until(lambda: (lag := meter.lag()) and lag.missing_chunks == count)
 
 

@@ -33,7 +33,7 @@ async def counted_by_health(sites):
 
 async def test_permanent_learners_do_not_make_a_site_ready(tmp_path):
     async with with_permanent_learners(tmp_path) as sites:
-        await wait_until(lambda: sites.nodes["n2"].brokers[0].lag_meter.lag())
+        await wait_until(lambda: sites.nodes["n2"].brokers[0].parts.lag_meter.current.lag())
         await sites.stop("n0", "n1")
         assert (0, 1) == await counted_by_health(sites)
         assert "needs a majority of the 1 members" in _summary(await sites.status())

@@ -72,7 +72,7 @@ async def test_a_setting_that_changed_while_the_standby_was_down_survives_a_prom
         await sites.stop("n1")
         await settings.update(sites.admin, {"fileReservedTime": "500"})
         await sites.start("n1", max_message_bytes=1000)
-        meter = sites.nodes["n1"].brokers[0].lag_meter
+        meter = sites.nodes["n1"].brokers[0].parts.lag_meter.current
         await sites.wait_replicated()
         await wait_until(lambda: meter.lag() and meter.lag().in_contact)
         assert meter.lag().different_settings == ("max_message_bytes",)
@@ -90,11 +90,11 @@ async def test_a_standby_that_is_down_does_not_hold_back_the_feature_level(tmp_p
 
         monkeypatch.setattr(feature_levels, "HIGHEST", feature_levels.HIGHEST + 1)
         monkeypatch.setattr(type(leader.context.proposer), "commit", commit)
-        await leader.feature_levels.check()
+        await leader.parts.feature_levels.current.check()
         assert proposed == []  # The standby member runs, and supports only the current level.
         await sites.stop("n1")
         await wait_until(lambda: not leader.context.ledger.is_connected_to("n1"))
-        await leader.feature_levels.check()
+        await leader.parts.feature_levels.current.check()
         assert set(proposed) == {feature_levels.HIGHEST}
 
 

@@ -97,7 +97,7 @@ async def test_a_standby_that_could_not_serve_clients_is_not_ready(
         async with two_sites(tmp_path) as sites:
             await sites.stop("n1")
             await sites.start("n1", **{name: (value,) if name == "namesrv" else value})
-            meter = sites.nodes["n1"].brokers[0].lag_meter
+            meter = sites.nodes["n1"].brokers[0].parts.lag_meter.current
             await wait_until(lambda: meter.lag() and meter.lag().in_contact)
 
             with pytest.raises((Refused, ResponseError), match=reason):

@@ -100,8 +100,8 @@ async def test_advancing_expires_idle_lite_topics_but_not_live_subscriptions(roc
 async def test_the_periodic_cleanup_keeps_a_consumers_state_after_the_clock_has_moved(rocketmq):
     async def clean_up():
         broker = (await rocketmq._target.backend.cluster.group.wait_leader()).broker
-        await broker.lite_cleanup.expire_subscriptions()
-        await broker.lite_cleanup.expire_topics()
+        await broker.parts.lite_cleanup.current.expire_subscriptions()
+        await broker.parts.lite_cleanup.current.expire_topics()
         return broker.context.state.lite_subscriptions.count
 
     async with consumer(rocketmq, "lite_topic") as (send, messages):

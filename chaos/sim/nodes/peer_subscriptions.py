@@ -38,7 +38,7 @@ class PeerSubscriptions:
             return
         own, now_s = member.config.broker_name, trio.current_time()
         other = SECOND_GROUP if own == FIRST_GROUP else FIRST_GROUP
-        if member.broker.peer_reporter.has_reported_to(other):
+        if member.broker.parts.peer_reporter.current.has_reported_to(other):
             self._reported_s[own] = now_s
         current, known = member.broker.context.state.subscribers.by_pair, self._recorded_s[own]
         if len(current) == len(known):

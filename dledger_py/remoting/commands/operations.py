@@ -35,6 +35,7 @@ class UpdateBrokerConfig(Request[None]):
 class GetMemberFilesReply(Reply):
     room_bytes: int | None = None  # The free disk space above the floor, which can be negative.
     used_bytes: int | None = None  # The size of all files on the file system, from release 0.12.
+    is_unfit: bool | None = None  # Whether one of its duties as a leader is failing, from 0.12.
 
 
 @frozen(kw_only=True)

@@ -70,7 +70,7 @@ class BucketBroker:
 
     @property
     def retention(self):
-        return self.member.broker.retention
+        return self.member.broker.parts.retention.current
 
     async def put_topic(self, topic, attributes=""):
         changes = tuple(tuple(pair.split("=")) for pair in attributes.split())

@@ -114,7 +114,7 @@ class Incarnation:
         await context.proposer.commit(DropChunks(stamped_ms=1, rules_version=version, chunks=ids))
 
     async def collect(self) -> None:
-        await (await self.leader()).archive_garbage._collect_objects()
+        await (await self.leader()).parts.archive_garbage.current._collect_objects()
 
     async def read(self, chunk: Chunk) -> bytes | None:
         try:

@@ -71,7 +71,7 @@ async def test_a_first_read_downloads_little_more_than_it_returns(tmp_path, monk
                 await send(
                     client, "Orders", bytes(RECORD_BYTES), properties=properties.encode(keys)
                 )
-            await leader.broker.retention.check()
+            await leader.broker.parts.retention.current.check()
 
             records = [
                 record for reply in await read(client) for record in decode_records(reply.body)

@@ -267,7 +267,7 @@ async def test_every_member_serves_the_compacted_topic_after_trims_and_a_leader_
                     await send(connection, "clicks", bytes(SEGMENT_BYTES // 2))
                 while broker.state.queues.min_offset("t", 0) <= reply.header.queue_offset:
                     await send(connection, "clicks", bytes(SEGMENT_BYTES // 2))
-            leader.broker.retention.check_soon()
+            leader.broker.parts.retention.current.check_soon()
             chunks = broker.state.archive.chunks
             await group.wait_until(lambda c=chunks: sum(item.messages for item in c.values()) == 3)
             await broker.ledger.transfer_leadership((await group.wait_followers())[0].node)

@@ -120,6 +120,6 @@ async def test_a_listing_does_not_prove_that_an_object_is_missing(broker, monkey
     monkeypatch.setattr(MemoryStore, "list", lambda _: [])
     broker.lose(lost := chunk_of(broker, "Bad"))
 
-    await broker.member.broker.archive_garbage._collect_objects()
+    await broker.member.broker.parts.archive_garbage.current._collect_objects()
 
     assert [lost.id] == list(broker.context.archive.health.damaged_objects)

@@ -28,7 +28,7 @@ async def wait_trimmed(broker):
     """Let the broker's own tasks trim all earlier messages from the log."""
     end = broker.state.queues.next_offset("Clicks", 0)
     await broker.flood()
-    broker.retention.check_soon()
+    broker.parts.retention.current.check_soon()
     await broker.group.wait_until(lambda: broker.state.queues.min_offset("Clicks", 0) > end)
 
 

@@ -78,7 +78,7 @@ class Session:
         """Trim all messages from the log, and return a topic's newest chunk."""
         for _ in range(12):
             await send(self.client, "clicks", bytes(20_000))
-        await self.leader.broker.retention.check()
+        await self.leader.broker.parts.retention.current.check()
         await self.group.wait_all_applied()
         chunk = self.context.state.archive.of_topic(topic)[-1]
         running = [member for member in self.group.members.values() if not member.ended.is_set()]

@@ -48,7 +48,7 @@ async def test_a_reply_reaches_a_requester_that_reconnects_after_it_was_sent(tmp
             trio.open_nursery() as nursery,
         ):
             nursery.start_soon(lambda: replier.call(REPLY, b"late", timeout_s=PATIENCE_S))
-            await group.wait_until(lambda: leader.broker.sharing.calls._in_flight)
+            await group.wait_until(lambda: leader.broker.parts.sharing.calls._in_flight)
             await second.call(Heartbeat(), BEAT, timeout_s=PATIENCE_S)
 
     assert [b"late"] == pushed

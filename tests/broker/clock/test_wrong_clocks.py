@@ -53,7 +53,7 @@ async def test_a_leader_whose_clock_jumps_deletes_nothing_and_hands_over(tmp_pat
         await fill_some_files(leader)
 
         hosts[leader.node].error_ms = FOUR_DAYS_MS
-        assert await leader.broker.retention.check() is None
+        assert await leader.broker.parts.retention.current.check() is None
         assert error_s(leader) < 1
         await group.wait_until(lambda: not leader.leads and events_of(leader, "clock.went_wrong"))
         assert await group.wait_leader() is not leader
@@ -79,7 +79,7 @@ async def test_messages_expire_according_to_a_majority_of_the_clocks(tmp_path):
         await group.wait_until(lambda: all(events_of(m, "clock.stepped") for m in members))
         leader = await group.wait_leader()
 
-        assert await leader.broker.retention.check() is not None
+        assert await leader.broker.parts.retention.current.check() is not None
 
 
 async def test_a_single_node_deletes_nothing_after_a_clock_jump_or_a_wrong_start_time(tmp_path):
@@ -91,11 +91,11 @@ async def test_a_single_node_deletes_nothing_after_a_clock_jump_or_a_wrong_start
 
         hosts["n0"].error_ms = FOUR_DAYS_MS
         await group.wait_until(lambda: events_of(node, "clock.went_wrong"))
-        assert await node.broker.retention.check() is None
+        assert await node.broker.parts.retention.current.check() is None
 
         await group.stop("n0")
         await group.start()
-        assert await (await group.wait_leader()).broker.retention.check() is None
+        assert await (await group.wait_leader()).broker.parts.retention.current.check() is None
 
 
 async def test_an_upgraded_member_never_uses_timestamps_earlier_than_its_last_entry(
@@ -119,4 +119,4 @@ async def test_an_upgraded_member_never_uses_timestamps_earlier_than_its_last_en
 
         assert error_s(leader) < 60
         assert not leader.broker.context.clock.agreed
-        assert await leader.broker.retention.check() is None
+        assert await leader.broker.parts.retention.current.check() is None

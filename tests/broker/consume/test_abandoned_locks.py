@@ -21,7 +21,7 @@ UNREADABLE = ()  # Go's client responds with an empty body if it cannot encode i
 async def harness(tmp_path, nursery) -> BrokerHarness:
     harness = BrokerHarness(tmp_path)
     harness.ask(CreateTopic(topic="orders", read_queue_nums=2, write_queue_nums=2, perm=6))
-    nursery.start_soon(harness.broker.abandoned_locks.work)
+    nursery.start_soon(harness.broker.parts.abandoned_locks.current.work)
     await trio.testing.wait_all_tasks_blocked()
     return harness
 

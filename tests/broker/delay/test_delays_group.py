@@ -29,7 +29,7 @@ async def bodies(member: Member) -> list[bytes]:
 
 
 def is_waiting(member) -> bool:
-    deliveries = member.broker.deliveries
+    deliveries = member.broker.parts.deliveries.current
     return any(deliveries.due_ms(queue) is not None for queue in deliveries.all_keys())
 
 

@@ -329,7 +329,7 @@ async def test_leadership_returns_to_the_preferred_member_after_an_outage(
         other = await group.wait_leader()
         await group.start("n1")
         await group.wait_until(lambda: group.members["n1"].leads)
-        failures = other.broker.preferred_leader.policy.failures
+        failures = other.broker.parts.preferred_leader.current.policy.failures
 
     assert "n1" != other.node
     assert failures >= 1
@@ -343,7 +343,7 @@ async def test_a_preferred_member_that_may_not_lead_does_not_stop_the_others(tmp
         leader = await group.wait_leader()
         await group.start("n1")
         group.members["n1"].broker.context.ledger.set_electable(False)
-        policy = leader.broker.preferred_leader.policy
+        policy = leader.broker.parts.preferred_leader.current.policy
         await wait_until(lambda: policy.failures)
         async with dial(leader) as client:
             stored = await send(client, "orders")

@@ -111,7 +111,7 @@ class Cluster:
             and self.name_server.table.can_be_closed(name)
             and self.name_server.table.leader_connection(name) is not None
             and leader.context.registrar.statistics().registered == 1
-            and all(map(leader.peer_reporter.has_reported_to, self._running - {name}))
+            and all(map(leader.parts.peer_reporter.current.has_reported_to, self._running - {name}))
         )
 
 

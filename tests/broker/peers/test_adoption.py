@@ -136,8 +136,8 @@ async def test_a_new_group_waits_for_a_peer_that_no_name_server_lists(tmp_path, 
         broker = await cluster.leader("broker-a")
         broker.context.state.peers.by_name["broker-x"] = Peer("broker-x", "DefaultCluster")
 
-        await wait_until(lambda: "broker-x" in broker.adopter.waits_for)
-        assert broker.adopter.is_pending
+        await wait_until(lambda: "broker-x" in broker.parts.adopter.current.waits_for)
+        assert broker.parts.adopter.current.is_pending
 
 
 async def test_a_deletion_that_is_in_flight_to_the_old_groups_is_respected(tmp_path, monkeypatch):
@@ -172,7 +172,7 @@ async def test_a_group_adopts_neither_from_another_cluster_nor_twice(tmp_path, m
         await cluster.ask("other-a", CreateGroup(), BILLING)
         await cluster.groups["other-b"].stop("n0")
         await cluster.start("other-b")
-        assert not (await cluster.leader("other-b")).adopter.is_pending
+        assert not (await cluster.leader("other-b")).parts.adopter.current.is_pending
         assert "billing" not in (await cluster.state("other-b")).groups
 
 

@@ -63,7 +63,7 @@ async def test_a_worker_keeps_its_lease_while_it_is_silent_and_its_polls_are_hea
     async with consumer_on(follower) as worker:
         got = await popped(worker, invisible_time=4_000, hold_time=LONG_MS)
         await group.wait_until(lambda: lease_on(leader).until_ms > got.reply.pop_time + 4_000)
-        (owned_pops,) = leader.broker.pop_owners._owned_pops.values()
+        (owned_pops,) = leader.broker.parts.pop_owners._owned_pops.values()
         held_until_ms = owned_pops.held_until_ms
         await group.wait_all_applied()
         await popped(worker, invisible_time=4_000, hold_time=LONG_MS, poll_time=1)
@@ -76,13 +76,13 @@ async def test_a_follower_that_closes_its_connections_reports_no_deaths(group, s
     leader, (follower, _other) = await group.wait_leader(), await group.wait_followers()
     async with consumer_on(follower) as consumer:
         await popped(consumer, invisible_time=LONG_MS)
-        assert leader.broker.pop_owners.all_keys()
+        assert leader.broker.parts.pop_owners.all_keys()
         if stops:
             await group.stop(follower.node)
         else:
             follower.broker.context.server.closes_after_responses = True
             follower.broker.context.server.close_idle()
-        await group.wait_until(lambda: not leader.broker.pop_owners.all_keys())
+        await group.wait_until(lambda: not leader.broker.parts.pop_owners.all_keys())
     async with dial(leader) as client:
         await populate(client, 1)  # Any entry about the lease precedes this message.
 

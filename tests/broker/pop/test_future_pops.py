@@ -12,7 +12,7 @@ FOUR_DAYS_MS = 4 * 86_400_000
 
 def bodies_after(harness, ms, **how):
     harness.advance(ms)
-    harness.broker.future_pops.start_due()
+    harness.broker.parts.future_pops.current.start_due()
     harness.end_iteration()
     harness.advance(0)
     return [record.body for record in harness.pop(**how).records]
@@ -24,7 +24,7 @@ def popped_in_the_future(tmp_path, **how):
     harness.now_ms += FOUR_DAYS_MS
     (handle,) = harness.pop(**how).handles
     harness.now_ms -= FOUR_DAYS_MS
-    harness.broker.future_pops.role_changed()
+    harness.broker.parts.future_pops.current.role_changed()
     return harness, handle
 
 

@@ -209,7 +209,7 @@ async def test_a_pop_skips_exactly_the_trimmed_messages(harness, first):
     harness.pop_lite("x")
     harness.advance(INVISIBLE_MS)
     harness.trim(LITE_INDEX, first)
-    await harness.broker.lite_cleanup.expire_topics()
+    await harness.broker.parts.lite_cleanup.current.expire_topics()
     assert harness.consume_lite("x") == [b"a%d" % number for number in range(first, 140)]
 
 
@@ -221,7 +221,7 @@ async def test_a_recreated_parent_starts_without_lite_topics(harness):
     harness.advance(1)
     harness.with_lite().send_lite("a2")
     assert harness.pop_lite("x") == []
-    await harness.broker.lite_cleanup.expire_topics()
+    await harness.broker.parts.lite_cleanup.current.expire_topics()
     harness.subscribe("x", "a")
     harness.ack_lite(*stale)
     assert harness.consume_lite("x") == [b"a2"]
@@ -258,7 +258,7 @@ async def test_idle_lite_topics_subscriptions_and_pops_expire(harness):
     harness.subscribe("x", "a")
     harness.subscribe("y", "b")
     harness.pop_lite("x")
-    state, cleanup, remaining = harness.machine, harness.broker.lite_cleanup, []
+    state, cleanup, remaining = harness.machine, harness.broker.parts.lite_cleanup.current, []
     for minutes in (2, 2, 10, 2):
         harness.advance(minutes * 60_000)
         harness.send_lite("b2")
@@ -275,7 +275,7 @@ async def test_nothing_expires_before_a_majority_has_confirmed_the_time(harness)
     harness.subscribe("x", "a")
     harness.context.clock._majority_offset_ns = None
     harness.advance(3_600_000)
-    await harness.broker.lite_cleanup.expire_subscriptions()
+    await harness.broker.parts.lite_cleanup.current.expire_subscriptions()
     assert harness.machine.lite_subscriptions.count == 1
 
 

@@ -136,7 +136,7 @@ def test_the_faults_of_a_relay_are_not_deaths_and_leave_nothing_behind(harness, 
     elif fault == "stops":
         relay.reporter.remove(ALICE, may_have_died=False)
 
-    assert ({}, []) == (harness.broker.relayed._stand_ins, harness.pop_owners.all_keys())
+    assert ({}, []) == (harness.broker.parts.relayed._stand_ins, harness.pop_owners.all_keys())
     assert COUNTED == next_delivery(harness)
 
 
@@ -163,7 +163,7 @@ def test_consumers_beyond_the_limit_are_served_without_a_stand_in(harness, relay
     relay.pop(BOB, queue_id=1)
 
     assert [b"x"] == relay.pop(ALICE).bodies
-    assert 1 == len(harness.broker.relayed._stand_ins)
+    assert 1 == len(harness.broker.parts.relayed._stand_ins)
 
 
 @pytest.mark.parametrize("reconnects", [False, True])

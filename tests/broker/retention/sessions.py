@@ -46,7 +46,7 @@ class Session:
             )
 
     async def check(self):
-        return await self.leader.broker.retention.check()
+        return await self.leader.broker.parts.retention.current.check()
 
     async def push_out(self):
         """Trim all earlier messages from the log."""

@@ -11,6 +11,8 @@ import structlog
 import trio
 from attrs import define
 from click.testing import CliRunner
+from tests.broker.parts.retention.current.backlogs import check_only_on_request
+from tests.broker.parts.retention.current.sessions import Session
 
 from dledger_py.admin import Admin
 from dledger_py.broker.archive import garbage
@@ -22,8 +24,6 @@ from dledger_py.namesrv.app import NameServer
 from dledger_py.namesrv.config import NamesrvConfig
 from dledger_py.storage.files import RealFiles, Usage
 from tests.addresses import name_server_address
-from tests.broker.retention.backlogs import check_only_on_request
-from tests.broker.retention.sessions import Session
 from tests.broker.running_brokers import BrokerGroup, brokers, dial, first_position, send
 from tests.polling import wait_until
 
@@ -81,10 +81,10 @@ class Site:
             member.broker.context.disk.check()
         for member in self.running():
             if member.leads:
-                await member.broker.settings_survey._query_members()
+                await member.broker.parts.settings_survey.current._query_members()
                 member.broker.context.disk.check()
                 member.broker.context.disk.holdings = (
-                    await member.broker.retention.holders.measure()
+                    await member.broker.parts.retention.current.holders.measure()
                 )
 
     async def settle(self):
@@ -97,8 +97,8 @@ class Site:
         await wait_until(self._is_routed)
         await self.measure()
         for _ in range(2):  # The second check expires what the first one has archived in vain.
-            await leader.broker.retention.check()
-        position = leader.broker.retention._trimmed_position
+            await leader.broker.parts.retention.current.check()
+        position = leader.broker.parts.retention.current._trimmed_position
         for context in (member.broker.context for member in self.running()):
             await wait_until(partial(_has_deleted, context, position))
         await self.measure()

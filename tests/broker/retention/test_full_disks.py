@@ -3,14 +3,14 @@
 import time
 
 import pytest
+from tests.broker.parts.retention.current.sessions import Session
+from tests.broker.parts.retention.current.small_disks import BODY, SEGMENT_BYTES, open_site
 
 from dledger_py.client import ResponseError
 from dledger_py.console.cluster_status import Disk
 from dledger_py.remoting.commands.groups import CreateGroup, GroupConfig
 from dledger_py.remoting.commands.json_bodies import encode_body
 from dledger_py.remoting.wire import properties as props
-from tests.broker.retention.sessions import Session
-from tests.broker.retention.small_disks import BODY, SEGMENT_BYTES, open_site
 from tests.broker.running_brokers import dial, pull, send
 from tests.monitoring.scraping import scrape
 from tests.polling import wait_until
@@ -200,7 +200,7 @@ async def test_a_follower_without_room_for_chunks_still_serves_their_messages(
         follower = (await site.group.wait_followers())[0]
         site.disks[follower.node].fill_until(0.2)
         await site.measure()
-        await (await site.group.wait_leader()).broker.retention.check()
+        await (await site.group.wait_leader()).broker.parts.retention.current.check()
         await wait_until(lambda: follower.broker.context.archive.health.missing)
 
         async with dial(follower) as client:
@@ -221,7 +221,7 @@ async def test_a_leader_with_a_full_disk_hands_over_without_refusing(tmp_path, m
             await session.send("Jobs", [1])
 
         await site.measure()
-        handover = (await site.group.wait_leader()).broker.preferred_leader
+        handover = (await site.group.wait_leader()).broker.parts.preferred_leader.current
         assert not handover._can_take_over("n0")
 
 
@@ -237,7 +237,7 @@ async def test_a_stopped_member_does_not_fill_the_others_disks(tmp_path, monkeyp
         assert (
             f"{node} of broker-a stopped with a full" in (await site.run("dledger health")).output
         )
-        assert await (await site.group.wait_leader()).broker.retention.check()
+        assert await (await site.group.wait_leader()).broker.parts.retention.current.check()
 
 
 async def test_the_advice_frees_a_lite_backlog(tmp_path, monkeypatch):

@@ -90,11 +90,11 @@ class Site:
         position = self.broker.context.ledger.committed_position
         for _ in range(6):
             await send(self.connection, "Clicks", bytes(20_000))
-        assert position <= (await self.broker.retention.check()).position
+        assert position <= (await self.broker.parts.retention.current.check()).position
 
     async def readable(self):
         """Apply the rules, and return the topic and the offset of each readable message."""
-        await self.broker.retention.check()
+        await self.broker.parts.retention.current.check()
         found = set()
         for topic in set(self.state.queues.by_topic) - {"Clicks"}:
             offset = self.state.first_readable_offset(topic, 0)

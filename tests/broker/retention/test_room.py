@@ -4,6 +4,15 @@ from functools import partial
 from unittest.mock import AsyncMock
 
 import pytest
+from tests.broker.parts.retention.current import backlogs
+from tests.broker.parts.retention.current.backlogs import (
+    FLOOR_BYTES,
+    JOB_BYTES,
+    abandon_a_job,
+    archive_jobs,
+    check_only_on_request,
+    push_out,
+)
 
 from dledger_py.admin import Admin
 from dledger_py.broker.archive.archive import MemberArchive
@@ -19,15 +28,6 @@ from dledger_py.broker.store.disk_monitor import DiskMonitor, Space
 from dledger_py.client import ResponseError, connect
 from dledger_py.embedded import open_cluster
 from dledger_py.storage.files import RealFiles
-from tests.broker.retention import backlogs
-from tests.broker.retention.backlogs import (
-    FLOOR_BYTES,
-    JOB_BYTES,
-    abandon_a_job,
-    archive_jobs,
-    check_only_on_request,
-    push_out,
-)
 from tests.broker.running_brokers import send
 from tests.monitoring.scraping import scrape
 from tests.polling import wait_until
@@ -53,7 +53,7 @@ def check_with(monkeypatch):
         disk = session.leader.broker.context.disk
         disk.check()
         await session.check()
-        disk.holdings = await session.leader.broker.retention.holders.measure()
+        disk.holdings = await session.leader.broker.parts.retention.current.holders.measure()
 
     return check
 
@@ -166,8 +166,8 @@ async def test_a_full_disk_in_a_group_of_two_refuses_sends_until_the_backlog_is_
 
         async def check():
             await session.check()
-            await broker.settings_survey._query_members()
-            broker.context.disk.holdings = await broker.retention.holders.measure()
+            await broker.parts.settings_survey.current._query_members()
+            broker.context.disk.holdings = await broker.parts.retention.current.holders.measure()
             broker.context.disk.check()
             broker.monitor._archive.check()
 
@@ -235,14 +235,14 @@ async def test_a_consumer_that_finds_nothing_between_two_checks_counts_as_use():
         broker = (await cluster.group.wait_leader()).broker
         idle = broker.context.state.idle_groups.since_ms
         await wait_until(lambda: not broker.context.client_table.consumer_group("workers"))
-        await broker.retention.check()
+        await broker.parts.retention.current.check()
         since_ms = idle["workers"]
         await cluster.clock.advance(days=1)
         assert idle == {"workers": since_ms}
 
         async with mq.pop_consumer("workers", "Empty"):
             await wait_until(lambda: not idle)
-            await broker.retention.check()
+            await broker.parts.retention.current.check()
             assert not idle
 
 
@@ -252,7 +252,7 @@ async def test_health_names_the_backlogs_that_fill_the_archive_table(monkeypatch
         broker = (await cluster.group.wait_leader()).broker
         await cluster.clock.advance(days=4)
         monkeypatch.setattr(archive.Archive, "used_share", 0.8)
-        broker.context.disk.holdings = await broker.retention.holders.measure()
+        broker.context.disk.holdings = await broker.parts.retention.current.holders.measure()
 
         findings = (await Admin(cluster.address).health()).findings
 
@@ -289,7 +289,7 @@ async def test_consumers_stop_writing_before_the_group_loses_its_leader(tmp_path
         broker = session.leader.broker
         await session.send("Jobs", range(3))
         await send(session.client, "Jobs", b"3", properties="DELAY\x0118\x02")
-        schedulers = broker.redelivery, broker.deliveries
+        schedulers = broker.parts.redelivery.current, broker.parts.deliveries.current
         for percent, may_copy in ((70, True), (60, False)):
             await check_with(session, FLOOR_BYTES * percent // 100)
             await session.pop("Jobs")

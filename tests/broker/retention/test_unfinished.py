@@ -1,6 +1,13 @@
 """Tests that unfinished messages outlive the log's limits."""
 
 import pytest
+from tests.broker.parts.retention.current.backlogs import (
+    abandon_a_job,
+    archive_jobs,
+    check_only_on_request,
+    open_session,
+    push_out,
+)
 
 from dledger_py.admin import Admin
 from dledger_py.broker.clients.tags_in_force import IN_FORCE_MS
@@ -21,13 +28,6 @@ from dledger_py.remoting.commands.settings_text import encode_settings
 from dledger_py.runtime.host import RealHost
 from dledger_py.runtime.settings import load, load_with_origins, print_config
 from dledger_py.storage.files import RealFiles
-from tests.broker.retention.backlogs import (
-    abandon_a_job,
-    archive_jobs,
-    check_only_on_request,
-    open_session,
-    push_out,
-)
 from tests.polling import wait_until
 
 

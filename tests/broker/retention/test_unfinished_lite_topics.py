@@ -7,6 +7,8 @@ from unittest.mock import Mock
 import pytest
 from attrs import define, evolve
 from click.testing import CliRunner
+from tests.broker.parts.retention.current.backlogs import check_only_on_request, push_out
+from tests.broker.parts.retention.current.sessions import LIMIT_BYTES, SEGMENT_BYTES, Session
 
 from dledger_py.admin import Admin
 from dledger_py.broker.archive import lite_release
@@ -45,8 +47,6 @@ from tests.broker.pop.ordering_harness import (
     lite_deliveries,
     lite_pop,
 )
-from tests.broker.retention.backlogs import check_only_on_request, push_out
-from tests.broker.retention.sessions import LIMIT_BYTES, SEGMENT_BYTES, Session
 from tests.broker.running_brokers import brokers, dial
 
 REWRITE = Rewriter.run
@@ -105,9 +105,9 @@ class LiteSession(Session):
 
     async def tidy(self):
         """Release what is finished, and return the number of archived lite messages."""
-        while await REWRITE(self.leader.broker.retention.rewriter):
+        while await REWRITE(self.leader.broker.parts.retention.current.rewriter):
             pass
-        await self.leader.broker.lite_cleanup.expire_topics()
+        await self.leader.broker.parts.lite_cleanup.current.expire_topics()
         return self.archived()
 
     def archived(self):
@@ -140,7 +140,7 @@ async def open_session(folder):
 
 
 async def holders_of(session):
-    holdings = await session.leader.broker.retention.holders.measure()
+    holdings = await session.leader.broker.parts.retention.current.holders.measure()
     return [(holder.topic, holder.groups) for holder in holdings.holders]
 
 
@@ -213,7 +213,7 @@ async def test_a_message_in_flight_neither_holds_the_log_nor_is_lost(tmp_path):
     async with open_session(tmp_path) as session:
         await session.send_lite("a", range(2))
         (delivery,) = await session.pop_lite("a", count=1)
-        assert session.leader.broker.retention._first_popped_lite_position() is None
+        assert session.leader.broker.parts.retention.current._first_popped_lite_position() is None
         await push_out(session)
 
         assert await session.tidy() == 2

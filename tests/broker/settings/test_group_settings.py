@@ -90,7 +90,7 @@ async def deleted_by(leader: Member) -> int:
     async with dial(leader) as client:
         for _ in range(40):
             await send(client, "orders", b"x" * 1000)
-    await leader.broker.retention.check()
+    await leader.broker.parts.retention.current.check()
     return leader.broker.context.state.queues.min_offset("orders", 0)
 
 
@@ -213,7 +213,7 @@ async def test_the_most_cautious_configuration_applies_while_its_member_is_down(
 
         assert 0 == await deleted_by(leader)
         assert ("0", "500") == (await shown(leader), await shown(leader, "fileReservedTime"))
-        assert 99 == leader.broker.check_back.times.checks_max
+        assert 99 == leader.broker.parts.check_back.current.times.checks_max
         text = "retention_hours (n0: 72, n1: 72, n2: 500), so the most cautious value, 500, applies"
         assert Severity.NOTE is await wait_finding(leader, text)
         if end == "removed":
@@ -277,7 +277,7 @@ async def test_a_sole_member_with_an_unreadable_file_deletes_nothing_until_the_l
         await change(leader, diskFloorBytes=0)  # This replaces the file.
 
         assert 0 == await deleted_by(leader)
-        assert 10**6 < leader.broker.check_back.times.checks_max
+        assert 10**6 < leader.broker.parts.check_back.current.times.checks_max
         text = "does not enforce fileReservedTime, retentionBytes, transactionCheckMax"
         assert Severity.DEGRADED is await wait_finding(leader, text)
         await change(leader, fileReservedTime="", retentionBytes="", transactionCheckMax="")

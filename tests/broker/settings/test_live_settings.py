@@ -85,10 +85,10 @@ async def test_each_setting_takes_effect(tmp_path: Path) -> None:
             assert 13 == await send_v2(client, "first", sharded)
             assert 0 == await code_of(client.call(mixed))
             assert 0 == await code_of(send(client, "any", properties=sharded))
-        limits = broker.retention.limits
+        limits = broker.parts.retention.current.limits
         assert (3_600_000, 1_000_000) == (limits.age_ms, limits.bytes)
         assert 4096 == broker.context.disk.floor_bytes
-        times = broker.check_back.times
+        times = broker.parts.check_back.current.times
         assert (1000, 2000, 3) == (times.timeout_ms, times.interval_ms, times.checks_max)
         found = await shown(leader)
 

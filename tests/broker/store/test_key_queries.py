@@ -31,7 +31,7 @@ def small_index(monkeypatch):
 
 async def wait_indexed(member) -> None:
     """Wait until less than one range remains unindexed."""
-    index, broker = member.broker.key_index, member.broker
+    index, broker = member.broker.parts.key_index.current, member.broker
     await wait_until(
         lambda: (
             broker.context.applied_index_and_position()[1] - index.next_position < 1000
