@@ -116,15 +116,15 @@ class Client:
         check: Check | None,
         trace: bool,
         timeout_s: float,
-        surroundings: ClientEnvironment,
+        environment: ClientEnvironment,
         metrics: ClientMetrics | None = None,
     ) -> None:
         members = MemberChooser()
         requester = self._requester = QueueRequester(pool, routes, members)
         self.client_id = client_id
         self._timeout_s = timeout_s
-        self._now_s = surroundings.now_s
-        self._ids = UniqueIds(address, surroundings)
+        self._now_s = environment.now_s
+        self._ids = UniqueIds(address, environment)
         self._tracer: Tracer | None = None
         transport = (pool, routes, members)
         if trace:

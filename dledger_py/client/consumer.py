@@ -93,14 +93,11 @@ class Consumer:
         tasks: Starter,
         group: str,
         subscriptions: Mapping[str, Subscription],
-        manner: ConsumeOptions,
+        options: ConsumeOptions,
         metrics: ClientMetrics | None = None,
     ) -> None:
-        options = manner  # The parameter name is part of the released API.
         self.group = group
-        self._readers_by_queue: dict[
-            Queue, QueueReader
-        ] = {}  # Populated only if a probe is attached.
+        self._readers_by_queue: dict[Queue, QueueReader] = {}  # It stays empty without a probe.
         self._probe: Probe | None = None
         self._services = services
         self._tasks = tasks
@@ -247,8 +244,6 @@ class Consumer:
         """Redeliver an unhandled message to this consumer, without counting a failure."""
         if (delivery := self._end_delivery(message, "released")) is not None:
             self._deliver_again(*delivery, None, failed=False)
-
-    give_back, put_back, give_up = fail_message, release, reject  # These aliases are public.
 
     def _end_delivery(
         self, message: Received, status: Status = "failure"
@@ -406,8 +401,6 @@ class Consumer:
             owner is reader for owner in self._sending_back.values()
         ):
             await self._wait()
-
-    wait_settled = wait_completed  # This alias is part of the released API.
 
     def fail(self, error: ConsumerFailed) -> None:
         """Fail the consumer, so that every loop over it raises *error*."""

@@ -68,10 +68,6 @@ def format_response(code: int, remark: str | None) -> str:
     return f"{code_text}: {text}" if text else code_text
 
 
-worded = format_response
-"""An alias for `format_response`, kept for backward compatibility."""
-
-
 class ResponseError(Refused):
     """A server responded with an error. `code` is the response code, and `remark` is the error
     text.

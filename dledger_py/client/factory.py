@@ -50,7 +50,6 @@ async def connect(
     credentials_file: FilePath | None = None,
     tls: Tls = None,
     environment: ClientEnvironment | None = None,
-    surroundings: ClientEnvironment | None = None,
 ) -> AsyncIterator[Client]:
     """Return a context manager that connects to a cluster and yields a `Client`.
 
@@ -76,7 +75,7 @@ async def connect(
     - *credentials_file*: a file that contains the access key and secret key.
     - *tls*: True, False, the path of a CA file, or an `ssl.SSLContext`.
     - *environment*: a `ClientEnvironment` that replaces the clock, network and randomness in
-      simulations. *surroundings* is an older name for this argument.
+      simulations.
 
     **Raises** on entry: NoNameServer if no name server responds, InvalidAddress if an address is
     malformed, InvalidSetting if the credentials or TLS files are unusable, AccessDenied if the
@@ -86,9 +85,7 @@ async def connect(
     addresses = cluster.name_servers
     _check_options(producer_group, check, client_id, timeout_s, startup_wait_s)
     checked_flag("trace", trace)
-    if environment is not None and surroundings is not None:
-        raise TypeError("surroundings= is an older name for environment=; pass only environment=")
-    environment = environment or surroundings or DEFAULT_ENVIRONMENT
+    environment = environment or DEFAULT_ENVIRONMENT
     credentials = find_credentials(cluster.access_key, cluster.secret_key, credentials_file)
     context = find_context(cluster.tls)
     clients: list[Client] = []
@@ -114,7 +111,7 @@ async def connect(
             trace=trace,
             metrics=client_metrics,
             timeout_s=timeout_s,
-            surroundings=environment,
+            environment=environment,
         )
         clients.append(client)
         tasks.start_soon(routes.run, name="routes")

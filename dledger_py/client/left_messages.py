@@ -43,7 +43,7 @@ async def leave_message(message: Message, invisible_s: float) -> PoppedMessage |
             error,
         )
     # The times of this event loop mean nothing in another one.
-    return evolve(popped, message=evolve(message, settlement=None, stored_body=b""), until=math.inf)
+    return evolve(popped, message=evolve(message, source=None, stored_body=b""), until=math.inf)
 
 
 def fail_left_message(consumer: PopConsumer, popped: PoppedMessage, report: FailureReport) -> None:

@@ -284,7 +284,7 @@ class Received(_OutcomeSlot):
     """The body as the broker stores it, possibly compressed."""
 
     sys_flag: int = field(default=0, repr=False)
-    _source: MessageSource | None = field(default=None, repr=False, eq=False, alias="settlement")
+    _source: MessageSource | None = field(default=None, repr=False, eq=False)
 
     @property
     def body(self) -> bytes:
@@ -439,8 +439,6 @@ class Received(_OutcomeSlot):
             )
         return self._source
 
-    settled_by = _checked_source  # This alias is part of the released API.
-
 
 @frozen(kw_only=True)
 class Message(Received):
@@ -518,7 +516,7 @@ def as_message(record: Record, queue: Queue, source: MessageSource | None = None
         delivery_attempt=record.reconsume_times + 1,
         stored_body=record.body,
         sys_flag=record.sys_flag,
-        settlement=source,
+        source=source,
     )
 
 

@@ -234,7 +234,7 @@ _FIELDS = tuple(attribute.name for attribute in fields(Received) if attribute.na
 def _to_sync_message(message: async_messages.Message, thread: LoopThread) -> Message:
     values = {name: getattr(message, name) for name in _FIELDS}
     source = None if message._source is None else _ThreadedSource(thread, message._source, message)
-    return Message(**values, settlement=source)
+    return Message(**values, source=source)
 
 
 class _Messages:

@@ -109,7 +109,6 @@ class Ledger:
         listener: Socket | None = None,
         host: Host | None = None,
         peer_acceptor: PeerAcceptor | None = None,
-        reception: PeerAcceptor | None = None,
     ) -> None:
         """Create a ledger for the member that `config` describes, without starting it.
 
@@ -119,20 +118,13 @@ class Ledger:
         - `listener` is an existing listening socket to use for peer connections. The ledger closes
           the socket at shutdown.
         - `peer_acceptor` lets ledgers of several groups share one peer port. If it is given, the
-          ledger has no listener of its own. `reception` is an older name for this argument.
+          ledger has no listener of its own.
         - `files` and `host` replace the file system and the operating system in tests and
           simulations.
 
         **Raises** ValueError if another ledger of the same group is waiting to register with the
-        acceptor, and TypeError if both `peer_acceptor` and `reception` are given.
+        acceptor.
         """
-        if reception is not None:
-            if peer_acceptor is not None:
-                raise TypeError(
-                    "Ledger() received both peer_acceptor and reception; pass only peer_acceptor"
-                    " (reception is an older name for it)"
-                )
-            peer_acceptor = reception
         self.config = config
         self._machine = machine
         self._hooks = Hooks(perform=perform)
@@ -152,18 +144,11 @@ class Ledger:
 
     # ---- writing and reading
 
-    def propose(
-        self,
-        payload: bytes,
-        settle: Callable[[Any], None] | None = None,
-        *,
-        on_complete: Callable[[Any], None] | None = None,
-    ) -> None:
+    def propose(self, payload: bytes, on_complete: Callable[[Any], None]) -> None:
         """Propose appending `payload` to the log, without blocking.
 
-        Pass the callback as `on_complete` (formerly `settle`) or as the second positional argument.
-        The callback is called exactly once, and never before this method has returned. Its argument
-        is one of the following:
+        The callback `on_complete` is called exactly once, and never before this method has
+        returned. Its argument is one of the following:
 
         - The state machine's reply, if the command was committed and applied.
         - A `NotLeader`, `Busy` or `TooLarge` exception, if the command was definitely not
@@ -175,14 +160,7 @@ class Ledger:
 
         **Durability**: a reply means that the entry is committed. With `flush="sync"`, a majority
         of the voters have also synced it to disk.
-
-        **Raises** TypeError unless exactly one of `on_complete` and `settle` is given.
         """
-        # The check is inline because a function call would slow down every proposal.
-        if on_complete is None and settle is not None:
-            on_complete = settle
-        elif on_complete is None or settle is not None:
-            raise _callback_error("propose", on_complete)
         size, size_max = len(payload), self.config.payload_max_bytes
         if size > size_max:
             self._pending_proposals.refuse(on_complete, TooLarge(size, size_max))
@@ -219,25 +197,13 @@ class Ledger:
         self.propose(payload, on_complete=waiter.complete)
         return await waiter.wait()
 
-    def read_barrier_nowait(
-        self,
-        settle: Callable[[LedgerError | None], None] | None = None,
-        *,
-        on_complete: Callable[[LedgerError | None], None] | None = None,
-    ) -> None:
+    def read_barrier_nowait(self, on_complete: Callable[[LedgerError | None], None]) -> None:
         """Start a read barrier (see `read_barrier`) without blocking.
 
-        Pass the callback as `on_complete` (formerly `settle`) or as the first positional argument.
-        The callback is called exactly once, and never before this method has returned. It receives
-        None once the state machine is up to date, or a `NotLeader` exception if this member is not
-        the leader.
-
-        **Raises** TypeError unless exactly one of `on_complete` and `settle` is given.
+        The callback `on_complete` is called exactly once, and never before this method has
+        returned. It receives None once the state machine is up to date, or a `NotLeader` exception
+        if this member is not the leader.
         """
-        if on_complete is None and settle is not None:
-            on_complete = settle
-        elif on_complete is None or settle is not None:
-            raise _callback_error("read_barrier_nowait", on_complete)
         if self._parts is None:
             self._pending_proposals.refuse(on_complete, NotLeader(None))
             return
@@ -748,16 +714,6 @@ class Ledger:
             raise FailStop(
                 f"{config.node} cannot listen for its peers at {address}: {error}"
             ) from error
-
-
-def _callback_error(method: str, on_complete: object) -> TypeError:
-    """Return the error for a call that passed either no callback or two."""
-    if on_complete is None:
-        return TypeError(f"{method}() requires a callback; pass it as on_complete")
-    return TypeError(
-        f"{method}() received two callbacks; pass only on_complete (settle and the positional "
-        "argument are aliases for it)"
-    )
 
 
 def _reject_while_opening(hello: Hello) -> str:

@@ -57,7 +57,7 @@ def test_the_api_matches_the_async_client() -> None:
         assert parameters(getattr(sync.Message, name)) == parameters(getattr(Message, name)), name
     assert "queues" in public(Consumer) & public(sync.Consumer)
     sync_parameters, async_parameters = parameters(sync.connect), parameters(connect)
-    assert set(async_parameters) - set(sync_parameters) == {"environment", "surroundings"}
+    assert set(async_parameters) - set(sync_parameters) == {"environment"}
     assert set(sync_parameters) - set(async_parameters) == {"backend"}
 
 

@@ -147,14 +147,6 @@ async def test_a_grpc_port_is_not_mistaken_for_a_tls_port(rocketmq) -> None:
     assert not caught.value.retryable
 
 
-@pytest.mark.parametrize("name", ["environment", "surroundings"])
-async def test_the_environment_is_accepted_under_both_names(rocketmq, name) -> None:
-    async with connect(rocketmq.address, **{name: ClientEnvironment(pid=lambda: 4242)}) as mq:
+async def test_the_environment_supplies_the_process_id(rocketmq) -> None:
+    async with connect(rocketmq.address, environment=ClientEnvironment(pid=lambda: 4242)) as mq:
         assert "@4242#" in mq.client_id
-
-
-async def test_the_environment_cannot_be_passed_twice(rocketmq) -> None:
-    environment = ClientEnvironment()
-    with raises(TypeError, "pass only environment="):
-        async with connect(rocketmq.address, environment=environment, surroundings=environment):
-            pass

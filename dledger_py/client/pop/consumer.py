@@ -367,8 +367,6 @@ class PopConsumer:
         """Send *message* to the consumer group's dead-letter queue."""
         self._fail(message, FailureReport(reason=reason, attempts_max=0))
 
-    give_back, put_back, give_up = fail_message, release, reject  # These aliases are public.
-
     async def extend(self, message: Received, invisible_s: float | None) -> None:
         """Hide *message* from other consumers for at least *invisible_s* seconds from now."""
         await anyio.lowlevel.checkpoint()
