@@ -53,6 +53,9 @@ SUBPAGES = {
 }
 """The pages that the sidebar shows below another page."""
 
+PRIVATE_CONSTRUCTOR = ":meta private-constructor:"
+"""Marks a class docstring in the way that autodoc's `:meta private:` marks a member's."""
+
 project = "dledger-py"
 release = dledger_py.__version__
 root_doc = "README"
@@ -112,9 +115,17 @@ def replace_directory_links(app, doctree):
 
 def render_docstring(app, kind, name, value, options, lines):
     """Render a docstring as Markdown, because autodoc would read it as reStructuredText."""
-    html = MarkdownIt("commonmark", {"html": False}).enable("table").render("\n".join(lines))
+    text = "\n".join(line for line in lines if line != PRIVATE_CONSTRUCTOR)
+    html = MarkdownIt("commonmark", {"html": False}).enable("table").render(text)
     if html:
         lines[:] = [".. raw:: html", "", *(f"   {line}" for line in html.splitlines()), ""]
+
+
+def hide_private_constructor(app, kind, name, value, options, signature, return_annotation):
+    """Omit the arguments of a class that only the library instantiates."""
+    if kind == "class" and PRIVATE_CONSTRUCTOR in (value.__doc__ or ""):
+        return "", None
+    return None
 
 
 def copy_home_page(app, error):
@@ -128,4 +139,5 @@ def setup(app):
     app.connect("source-read", add_navigation)
     app.connect("doctree-read", replace_directory_links)
     app.connect("autodoc-process-docstring", render_docstring)
+    app.connect("autodoc-process-signature", hide_private_constructor)
     app.connect("build-finished", copy_home_page)

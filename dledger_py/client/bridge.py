@@ -1,4 +1,7 @@
-"""Lets threads use an async client through the synchronous interface."""
+"""Lets threads use an async client through the synchronous interface.
+
+Only `dledger_py.worker` uses this module. It is not part of the public API.
+"""
 
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager

@@ -102,6 +102,8 @@ class Client:
 
     Every method that talks to a server raises ClientClosed after the `connect` block has exited.
     Invalid arguments raise ValueError or TypeError before anything is sent.
+
+    :meta private-constructor:
     """
 
     def __init__(

@@ -85,6 +85,8 @@ class Consumer:
 
     Any number of tasks may iterate over it. Iteration ends after `stop`, or when the `async with`
     block exits. ConsumerFailed is raised if the consumer cannot continue.
+
+    :meta private-constructor:
     """
 
     def __init__(
@@ -187,7 +189,7 @@ class Consumer:
         self._stopping = True
         self._changed.set()
 
-    async def drain(self) -> None:
+    async def _drain(self) -> None:
         """Wait for the messages that are still being handled after `stop`."""
         with anyio.move_on_after(DRAIN_TIMEOUT_S):
             while self._stopping and self._in_progress:
@@ -198,7 +200,7 @@ class Consumer:
             self._changed = anyio.Event()
         await self._changed.wait()
 
-    def acknowledge(self, message: Received) -> None:
+    def _acknowledge(self, message: Received) -> None:
         """Record that *message* was handled. Only the first outcome of a delivery takes effect."""
         if self._tracer is not None:
             self._tracer.completed(message, self.group, success=True)
@@ -214,7 +216,7 @@ class Consumer:
         uses_levels = self._by_queue is None and not self._options.broadcast
         return DELAY_LEVELS_S[-1] if uses_levels else EXTENSION_S_MAX
 
-    def fail_message(
+    def _fail_message(
         self, message: Received, after_s: float | None, reason: str | None = None
     ) -> None:
         """Redeliver a failed message after *after_s* seconds, or after a backoff if it is None."""
@@ -231,16 +233,16 @@ class Consumer:
         else:
             self._dead_letter(*delivery, after_s, reason)
 
-    def reject(self, message: Received, reason: str | None = None) -> None:
+    def _reject(self, message: Received, reason: str | None = None) -> None:
         """Send *message* to the consumer group's dead-letter queue."""
         if (delivery := self._end_delivery(message)) is not None:
             self._dead_letter(*delivery, None, reason)
 
-    async def extend(self, message: Received, invisible_s: float | None) -> None:
+    async def _extend(self, message: Received, invisible_s: float | None) -> None:
         """Do nothing, because the messages of an assigned queue do not expire."""
         await anyio.lowlevel.checkpoint()
 
-    def release(self, message: Received) -> None:
+    def _release(self, message: Received) -> None:
         """Redeliver an unhandled message to this consumer, without counting a failure."""
         if (delivery := self._end_delivery(message, "released")) is not None:
             self._deliver_again(*delivery, None, failed=False)
@@ -259,7 +261,7 @@ class Consumer:
         self._stall.completed += 1
         return self._in_progress.pop(id(message), None)
 
-    async def reply(
+    async def _reply(
         self,
         message: Received,
         body: bytes,
@@ -332,7 +334,7 @@ class Consumer:
             del self._sending_back[id(message)]
             self._changed.set()
 
-    async def return_stragglers(self, reader: QueueReader) -> None:
+    async def _return_stragglers(self, reader: QueueReader) -> None:
         """Send back the unfinished messages that precede acknowledged ones in their queue.
 
         The offset can then advance, so the acknowledged messages are not redelivered. If the broker
@@ -374,7 +376,7 @@ class Consumer:
         heapq.heappush(self._redeliveries, (due, next(self._sequence), redelivery, reader))
         self._redelivery_added.set()
 
-    def deliver(self, reader: QueueReader, messages: Sequence[Message]) -> None:
+    def _deliver(self, reader: QueueReader, messages: Sequence[Message]) -> None:
         """Accept the *messages* that *reader* has fetched."""
         if self._probe is not None:
             self._readers_by_queue[reader.queue] = reader
@@ -386,7 +388,7 @@ class Consumer:
         self._ready.extend((message, reader) for message in messages)
         self._changed.set()
 
-    def forget(self, reader: QueueReader) -> None:
+    def _forget(self, reader: QueueReader) -> None:
         """Stop delivering the messages that *reader* has fetched."""
         if self._by_queue is not None:
             self._by_queue.forget(reader)
@@ -395,14 +397,14 @@ class Consumer:
         self._ready.extend(others)
         self._changed.set()
 
-    async def wait_completed(self, reader: QueueReader) -> None:
+    async def _wait_completed(self, reader: QueueReader) -> None:
         """Wait until no message from *reader* is being handled or sent back to the broker."""
         while any(owner is reader for _, owner in self._in_progress.values()) or any(
             owner is reader for owner in self._sending_back.values()
         ):
             await self._wait()
 
-    def fail(self, error: ConsumerFailed) -> None:
+    def _abort(self, error: ConsumerFailed) -> None:
         """Fail the consumer, so that every loop over it raises *error*."""
         self._failure = self._failure or error
         self._changed.set()
@@ -418,11 +420,11 @@ class Consumer:
 
     # --- the tasks -------------------------------------------------------------------------------
 
-    def rebalance_soon(self) -> None:
+    def _rebalance_soon(self) -> None:
         """Trigger a rebalance."""
         self._assignment.rebalance_soon()
 
-    async def run(self) -> None:
+    async def _run(self) -> None:
         """Rebalance, commit offsets and redeliver messages until cancelled."""
         async with anyio.create_task_group() as loops:
             loops.start_soon(self._redeliver)
@@ -440,7 +442,7 @@ class Consumer:
             self._ready.append((message, reader))
             self._changed.set()
 
-    async def close(self) -> None:
+    async def _close(self) -> None:
         """Finish sending back failed messages, commit the offsets, and leave the group."""
         self._ended = True
         self._changed.set()
@@ -476,16 +478,16 @@ async def open_consumer(
         if (start := consumer._assignment.start).skips_history:
             data = evolve(data, skips_history=True)
             await start.open(subscriptions)
-        on_id_conflict = None if options.broadcast else consumer.fail
+        on_id_conflict = None if options.broadcast else consumer._abort
         services.membership.join(
-            data, consumer.rebalance_soon, on_id_conflict, offsets=consumer._assignment
+            data, consumer._rebalance_soon, on_id_conflict, offsets=consumer._assignment
         )
-        tasks.start_soon(consumer.run, name=f"consumer {group}")
+        tasks.start_soon(consumer._run, name=f"consumer {group}")
         try:
             with anyio.move_on_after(SUBSCRIBE_TIMEOUT_S):
                 await consumer._assignment.wait_opened()
             with watched(services.pool.watch, consumer, group, subscriptions) as consumer._probe:
                 yield consumer
-                await consumer.drain()
+                await consumer._drain()
         finally:
-            await consumer.close()
+            await consumer._close()

@@ -14,6 +14,36 @@ from collections.abc import Sequence
 from dledger_py.client.queues import Queue
 from dledger_py.remoting.wire.codes import ResponseCode
 
+__all__ = [
+    "AccessDenied",
+    "CallTimedOut",
+    "ClientClosed",
+    "ClientError",
+    "ClientForked",
+    "ClientIdTaken",
+    "CommitUncertain",
+    "ConnectionLost",
+    "ConsumerFailed",
+    "GarbageReceived",
+    "Indefinite",
+    "InvalidAddress",
+    "InvalidSetting",
+    "MalformedAnswer",
+    "NeedsForce",
+    "NoNameServer",
+    "NoQueue",
+    "NoReply",
+    "NoRoute",
+    "QuotaExceeded",
+    "Refused",
+    "ResponseError",
+    "SendRefused",
+    "SendUncertain",
+    "TlsFailed",
+    "Unreachable",
+    "UnsupportedCompression",
+]
+
 ONLY_TLS = "this server accepts only TLS"
 
 _DENIAL = re.compile(

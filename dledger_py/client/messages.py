@@ -130,7 +130,8 @@ class Receipt(Struct, frozen=True, kw_only=True, gc=False):
 class MessageSource(Protocol):
     """The consumer that delivered a message and receives its outcome.
 
-    Only the first outcome reported for a delivery takes effect.
+    Only the first outcome reported for a delivery takes effect. The methods are private, because
+    applications see the consumers, but must settle a message with the message's own methods.
     """
 
     @property
@@ -139,26 +140,26 @@ class MessageSource(Protocol):
 
     @property
     def _retry_after_s_max(self) -> float:
-        """The longest delay that `fail_message` can honour."""
+        """The longest delay that `_fail_message` can honour."""
 
-    def acknowledge(self, message: "Received") -> None:
+    def _acknowledge(self, message: "Received") -> None:
         """Record that *message* was handled successfully."""
 
-    def fail_message(
+    def _fail_message(
         self, message: "Received", after_s: float | None, reason: str | None = None
     ) -> None:
         """Redeliver a failed message after *after_s* seconds, or after a backoff if it is None."""
 
-    def release(self, message: "Received") -> None:
+    def _release(self, message: "Received") -> None:
         """Redeliver an unhandled message to this consumer, without counting a failure."""
 
-    def reject(self, message: "Received", reason: str | None = None) -> None:
+    def _reject(self, message: "Received", reason: str | None = None) -> None:
         """Send *message* to the consumer group's dead-letter queue."""
 
-    async def extend(self, message: "Received", invisible_s: float | None) -> None:
+    async def _extend(self, message: "Received", invisible_s: float | None) -> None:
         """Hide *message* from other consumers for *invisible_s* seconds from now."""
 
-    async def reply(
+    async def _reply(
         self,
         message: "Received",
         body: bytes,
@@ -208,14 +209,14 @@ def report_outcome(
     """Report a handler's outcome to the consumer, and return whether to suppress *error*."""
     if error is None:
         message._settle("ack")
-        source.acknowledge(message)
+        source._acknowledge(message)
         return False
     if not isinstance(error, Exception):  # The task was cancelled, or the program is exiting.
         message._settle("release")
-        source.release(message)
+        source._release(message)
         return False
     first = message._settle("nack")
-    source.fail_message(message, after_s, as_reason(error))
+    source._fail_message(message, after_s, as_reason(error))
     logger.warning(
         "handling message %s from %s failed on attempt %d%s",
         message.message_id,
@@ -358,7 +359,7 @@ class Received(_OutcomeSlot):
 
         The message is not redelivered once the broker has recorded the acknowledgement.
         """
-        (self._source or self._checked_source()).acknowledge(self)
+        (self._source or self._checked_source())._acknowledge(self)
         if first := self._settle("ack"):
             self._warn_if_contradictory(first, "ack")
 
@@ -384,7 +385,7 @@ class Received(_OutcomeSlot):
         source, text = self._checked_source(), as_reason(reason)
         after_s = None if retry_after is None else as_retry_delay_s(retry_after, source)
         self._warn_if_contradictory(self._settle("nack"), "nack")
-        source.fail_message(self, after_s, text)
+        source._fail_message(self, after_s, text)
 
     def reject(self, reason: str | BaseException | None = None) -> None:
         """Send the message to the consumer group's dead-letter queue, without any retries.
@@ -395,13 +396,13 @@ class Received(_OutcomeSlot):
         """
         source, text = self._checked_source(), as_reason(reason)
         self._warn_if_contradictory(self._settle("reject"), "reject")
-        source.reject(self, text)
+        source._reject(self, text)
 
     def release(self) -> None:
         """Return an unhandled message, so that it is redelivered without counting a failure."""
         source = self._checked_source()
         self._warn_if_contradictory(self._settle("release"), "release")
-        source.release(self)
+        source._release(self)
 
     def _delivered(self) -> "Received":
         """Return the consumer's own message, of which this one may be a synchronous view."""
@@ -442,7 +443,10 @@ class Received(_OutcomeSlot):
 
 @frozen(kw_only=True)
 class Message(Received):
-    """A message received by the async client. See `Received` for its fields."""
+    """A message received by the async client. See `Received` for its fields.
+
+    :meta private-constructor:
+    """
 
     def ack_on_success(
         self, retry_after: float | timedelta | None = None
@@ -474,7 +478,7 @@ class Message(Received):
         **Raises** ResponseError with code 208 if the message has expired and is being redelivered,
         and another ClientError if the broker did not confirm the extension within 5 s.
         """
-        await self._checked_source().extend(self, as_extension_s(duration))
+        await self._checked_source()._extend(self, as_extension_s(duration))
 
     async def reply(
         self,
@@ -491,7 +495,7 @@ class Message(Received):
         **Raises** ResponseError if the requester has disconnected or stopped waiting, and
         ValueError if this message is not a request.
         """
-        await self._checked_source().reply(self, encode_body(body, json), properties, timeout_s)
+        await self._checked_source()._reply(self, encode_body(body, json), properties, timeout_s)
 
 
 def as_message(record: Record, queue: Queue, source: MessageSource | None = None) -> Message:

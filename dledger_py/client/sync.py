@@ -75,6 +75,8 @@ from dledger_py.client.transport.tls import Tls
 from dledger_py.client.usage import SyncContext
 from dledger_py.readers.environment import DEFAULT_NAME_SERVERS
 
+__all__ = ["Client", "Consumer", "LiteConsumer", "Message", "PopConsumer", "connect"]
+
 P = ParamSpec("P")
 T = TypeVar("T")
 
@@ -128,32 +130,32 @@ class _ThreadedSource:
     def _retry_after_s_max(self) -> float:
         return self.source._retry_after_s_max
 
-    def acknowledge(self, _message: Received) -> None:
+    def _acknowledge(self, _message: Received) -> None:
         self.thread.check()  # Later calls follow this one, so the thread need not wait for it.
-        self.thread.call_soon(partial(self.source.acknowledge, self.message))
+        self.thread.call_soon(partial(self.source._acknowledge, self.message))
 
-    def fail_message(
+    def _fail_message(
         self, _message: Received, after_s: float | None, reason: str | None = None
     ) -> None:
-        self.thread.call(self.source.fail_message, self.message, after_s, reason)
+        self.thread.call(self.source._fail_message, self.message, after_s, reason)
 
-    def release(self, _message: Received) -> None:
-        self.thread.call(self.source.release, self.message)
+    def _release(self, _message: Received) -> None:
+        self.thread.call(self.source._release, self.message)
 
-    def reject(self, _message: Received, reason: str | None = None) -> None:
-        self.thread.call(self.source.reject, self.message, reason)
+    def _reject(self, _message: Received, reason: str | None = None) -> None:
+        self.thread.call(self.source._reject, self.message, reason)
 
-    async def extend(self, _message: Received, invisible_s: float | None) -> None:
-        await self.source.extend(self.message, invisible_s)
+    async def _extend(self, _message: Received, invisible_s: float | None) -> None:
+        await self.source._extend(self.message, invisible_s)
 
-    async def reply(
+    async def _reply(
         self,
         _message: Received,
         body: bytes,
         properties: Mapping[str, str] | None,
         timeout_s: float | None,
     ) -> None:
-        await self.source.reply(self.message, body, properties, timeout_s)
+        await self.source._reply(self.message, body, properties, timeout_s)
 
 
 @frozen
@@ -181,7 +183,10 @@ class _AckScope:
 
 @frozen(kw_only=True)
 class Message(Received):
-    """A message received by the synchronous client. See `Received` for its fields."""
+    """A message received by the synchronous client. See `Received` for its fields.
+
+    :meta private-constructor:
+    """
 
     def ack_on_success(
         self, retry_after: float | timedelta | None = None
@@ -209,7 +214,7 @@ class Message(Received):
         """
         source = self._checked_source()
         assert isinstance(source, _ThreadedSource)
-        source.thread.call(source.extend, self, as_extension_s(duration))
+        source.thread.call(source._extend, self, as_extension_s(duration))
 
     def reply(
         self,
@@ -225,7 +230,7 @@ class Message(Received):
         """
         source = self._checked_source()
         assert isinstance(source, _ThreadedSource)
-        source.thread.call(source.reply, self, encode_body(body, json), properties, timeout_s)
+        source.thread.call(source._reply, self, encode_body(body, json), properties, timeout_s)
 
 
 _FIELDS = tuple(attribute.name for attribute in fields(Received) if attribute.name != "_source")
@@ -286,7 +291,10 @@ class _Messages:
 
 
 class Consumer(_Messages):
-    """An iterator over the messages of a consumer, created by `Client.consumer`."""
+    """An iterator over the messages of a consumer, created by `Client.consumer`.
+
+    :meta private-constructor:
+    """
 
     _messages: async_consumer.Consumer
 
@@ -301,7 +309,10 @@ class Consumer(_Messages):
 
 
 class PopConsumer(_Messages):
-    """An iterator over popped messages, created by `Client.pop_consumer`."""
+    """An iterator over popped messages, created by `Client.pop_consumer`.
+
+    :meta private-constructor:
+    """
 
     _messages: async_pop_consumer.PopConsumer
 
@@ -314,10 +325,6 @@ class PopConsumer(_Messages):
         """Wait like the async `PopConsumer.wait_ready`. Return False if *timeout_s* expires."""
         return bool(self._thread.call(self._wait_ready, checked_timeout(timeout_s)))
 
-    def set_concurrency(self, concurrency: int) -> None:
-        """Change the limit on unsettled messages, like the async `PopConsumer.set_concurrency`."""
-        self._thread.call(self._messages.set_concurrency, concurrency)
-
     async def _wait_ready(self, timeout_s: float | None) -> bool:
         with anyio.move_on_after(timeout_s):
             await self._messages.wait_ready()
@@ -329,7 +336,10 @@ class PopConsumer(_Messages):
 
 
 class LiteConsumer(PopConsumer):
-    """An iterator over the messages of lite topics, created by `Client.lite_consumer`."""
+    """An iterator over the messages of lite topics, created by `Client.lite_consumer`.
+
+    :meta private-constructor:
+    """
 
     _messages: async_lite_consumer.LiteConsumer
 
@@ -348,7 +358,10 @@ class LiteConsumer(PopConsumer):
 
 
 class Client:
-    """A connected synchronous client, created by `connect`. Any number of threads may share it."""
+    """A connected synchronous client, created by `connect`. Any number of threads may share it.
+
+    :meta private-constructor:
+    """
 
     _direct: DirectSender | None = None
 

@@ -127,6 +127,8 @@ class Transaction:
     """An open transaction with a stored half message, created by `Client.transaction`.
 
     `rolled_back` is true once `roll_back` has been called.
+
+    :meta private-constructor:
     """
 
     receipt: Receipt

@@ -15,6 +15,7 @@ import anyio
 from attrs import asdict, evolve
 
 from dledger_py.client import sync
+from dledger_py.client.arguments import checked_integer
 from dledger_py.client.client import Client
 from dledger_py.client.consume.queue_reader import find_offset
 from dledger_py.client.errors import ClientError
@@ -89,13 +90,13 @@ class WorkerConsumer(PopConsumer):
             release=self._release_waiting,
         )
 
-    def release(
+    def _release(
         self, message: Received, after_s: float = RELEASE_DELAY_S, reason: str | None = None
     ) -> None:
         popped = self._in_progress.get(id(message))
         if self.on_released and popped and not popped.has_other_tag:
             self.on_released(popped.message)
-        super().release(message, after_s, reason)
+        super()._release(message, after_s, reason)
 
     def _fail(self, message: Received, report: FailureReport) -> None:
         popped = self._in_progress.get(id(message))
@@ -103,10 +104,18 @@ class WorkerConsumer(PopConsumer):
             report = self.amend(popped.message, report)
         super()._fail(message, report)
 
+    def set_concurrency(self, concurrency: int) -> None:
+        """Change the limit on unsettled messages. The prefetch window keeps its initial limit."""
+        self._concurrency = checked_integer("concurrency", concurrency, 1)
+        self._notify()
+
     async def close(self) -> None:
         """Close the consumer, which a worker may do before it exits the consumer's block."""
+        await self._close()
+
+    async def _close(self) -> None:
         if not self._ended:
-            await super().close()
+            await super()._close()
 
     async def acquire_or_release(self, message: Message, slots: anyio.Semaphore) -> bool:
         """Acquire a slot for *message*, or return False if it was released to an idle worker."""
@@ -132,7 +141,7 @@ class WorkerConsumer(PopConsumer):
     def _release_waiting(self, messages: Sequence[PoppedMessage]) -> None:
         for popped in messages:
             self._slot_waits.pop(popped).cancel()
-            self.release(popped.message, after_s=0.0)
+            self._release(popped.message, after_s=0.0)
 
 
 @asynccontextmanager
@@ -170,6 +179,16 @@ async def open_worker_consumer(
             yield consumer
 
 
+class BlockingWorkerConsumer(sync.PopConsumer):
+    """The synchronous view of a `WorkerConsumer`."""
+
+    _messages: WorkerConsumer
+
+    def set_concurrency(self, concurrency: int) -> None:
+        """Change the limit on unsettled messages, like `WorkerConsumer.set_concurrency`."""
+        self._thread.call(self._messages.set_concurrency, concurrency)
+
+
 def open_blocking_worker_consumer(
     client: sync.Client,
     group: str,
@@ -178,7 +197,7 @@ def open_blocking_worker_consumer(
     concurrency: int,
     invisible_s: float,
     acks_late: bool,
-) -> AbstractContextManager[sync.PopConsumer]:
+) -> AbstractContextManager[BlockingWorkerConsumer]:
     """Like `open_worker_consumer`, for unordered tasks of any duration."""
     manager = open_worker_consumer(
         client._client,
@@ -190,7 +209,7 @@ def open_blocking_worker_consumer(
         ordered=False,
         hold_s=HOLD_S_MAX,
     )
-    return client._open_consumer(_holding_acks(manager, acks_late), sync.PopConsumer)
+    return client._open_consumer(_holding_acks(manager, acks_late), BlockingWorkerConsumer)
 
 
 @asynccontextmanager
@@ -212,7 +231,7 @@ def report_failure(message: Message, report: FailureReport) -> None:
 def acknowledge_unsettled(message: Message) -> None:
     """Like `Message.ack`, without a warning if the handler has chosen another outcome."""
     message._settle("ack")
-    message._checked_source().acknowledge(message)
+    message._checked_source()._acknowledge(message)
 
 
 def was_acknowledged(message: Message) -> bool:

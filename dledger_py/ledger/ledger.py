@@ -10,6 +10,9 @@ because a state machine cannot apply the same log twice. The ledger opens the da
 replays the committed entries after the latest snapshot, and runs the tasks in `assembly`. It
 retries failed connections, and raises FailStop for any error that could violate a guarantee.
 
+The members that are marked `:meta private:` are the broker's hooks. They are not part of the public
+API, and the reference omits them.
+
 See also: `pending_proposals` for when callbacks are called, and `dledger_py.raft` for the consensus
 algorithm.
 """
@@ -94,9 +97,10 @@ A shorter silence could be caused by a stall of this process or its machine.
 class Ledger:
     """One member of a replicated log, which applies the committed commands to a state machine.
 
-    A new ledger does nothing until it is run. The simplest way to create and run one is
-    `open_ledger`. A ledger can be run only once, and it must be used only from the Trio event loop
-    that runs it.
+    `open_ledger` creates and runs a ledger. A ledger can be run only once, and it must be used only
+    from the Trio event loop that runs it.
+
+    :meta private-constructor:
     """
 
     def __init__(
@@ -112,15 +116,9 @@ class Ledger:
     ) -> None:
         """Create a ledger for the member that `config` describes, without starting it.
 
-        - `machine` is the state machine, which must not have applied any command yet.
-        - `perform` is called for each applied command that has effects. It is called on every
-          member, in log order, before the proposer receives the reply.
-        - `listener` is an existing listening socket to use for peer connections. The ledger closes
-          the socket at shutdown.
-        - `peer_acceptor` lets ledgers of several groups share one peer port. If it is given, the
-          ledger has no listener of its own.
-        - `files` and `host` replace the file system and the operating system in tests and
-          simulations.
+        `peer_acceptor` lets ledgers of several groups share one peer port. If it is given, the
+        ledger has no listener of its own. `host` replaces the operating system in simulations. The
+        other arguments are the same as for `open_ledger`.
 
         **Raises** ValueError if another ledger of the same group is waiting to register with the
         acceptor.
@@ -342,20 +340,31 @@ class Ledger:
 
         `unless` returns whether anybody is waiting for a change of this member's state. It is
         called for every append, so it must be fast. Call this method before running the ledger.
+
+        :meta private:
         """
         self._hooks.is_state_awaited = unless
 
     def apply_postponed(self) -> None:
-        """Apply the entries that `apply_in_groups` has held back. Call this before any read."""
+        """Apply the entries that `apply_in_groups` has held back. Call this before any read.
+
+        :meta private:
+        """
         if self._parts is not None and self._parts.driver.postponement.is_active:
             self._parts.driver.apply_postponed()
 
     def guard_membership(self, guard: MembershipGuard) -> None:
-        """Consult `guard` before adding or removing a voter. Call this before the ledger runs."""
+        """Consult `guard` before adding or removing a voter. Call this before the ledger runs.
+
+        :meta private:
+        """
         self._guard = guard
 
     def guard_standby(self, guard: StandbyGuard) -> None:
-        """Consult `guard` while this is a standby member. Call this before the ledger runs."""
+        """Consult `guard` while this is a standby member. Call this before the ledger runs.
+
+        :meta private:
+        """
         self._hooks.standby_guard = guard
 
     def _still_active_reason(self, name: str) -> str | None:
@@ -387,6 +396,8 @@ class Ledger:
         This can happen only with `flush="async"`. A state machine that has the attribute
         `accepts_loss_command` then receives `dledger_py.ledger.machine.LOSS_COMMAND`. All members
         must run release 0.9.0 or later. Tracking stays enabled after a restart.
+
+        :meta private:
         """
         self._losses.enabled.set()
 
@@ -394,6 +405,8 @@ class Ledger:
         """Return the name and the last replicated index of the follower that is furthest behind.
 
         If this member is not the leader or has no followers, return its own name and last index.
+
+        :meta private:
         """
         core = self.parts.core.statistics()
         matches = [(peer.match, peer.peer) for peer in core.peers]
@@ -403,13 +416,19 @@ class Ledger:
     # ---- the proof of membership
 
     def use_keys(self, keys: MemberKeys) -> None:
-        """Prove a shared secret on every peer connection. Call this before running the ledger."""
+        """Prove a shared secret on every peer connection. Call this before running the ledger.
+
+        :meta private:
+        """
         assert not self._has_run, "the keys must be set before the ledger runs"
         self._proof.keys = keys
 
     @property
     def requires_proof(self) -> bool:
-        """Whether this member refuses the peers that do not prove one of its secrets."""
+        """Whether this member refuses the peers that do not prove one of its secrets.
+
+        :meta private:
+        """
         return self._proof.is_required
 
     # ---- application-defined channels
@@ -422,6 +441,8 @@ class Ledger:
         Whenever another member connects with `dial_channel`, the handler is called with that
         member's hello and the stream. The handler may raise PeerFrameError or OSError to close the
         connection.
+
+        :meta private:
         """
         self._hooks.channels[channel] = RequestServer(serve)
 
@@ -431,6 +452,8 @@ class Ledger:
         The caller must close the returned stream.
 
         **Raises** FetchFailed if the member cannot be reached.
+
+        :meta private:
         """
         hello = evolve(self.parts.driver.hello(peer), channel=channel)
         addresses = [
@@ -440,7 +463,10 @@ class Ledger:
         return await dial_channel(hello, addresses, self._host, credentials, self._proof)
 
     def is_connected_to(self, peer: str) -> bool:
-        """Check whether this member's outgoing Raft connection to `peer` is open."""
+        """Check whether this member's outgoing Raft connection to `peer` is open.
+
+        :meta private:
+        """
         link = self.parts.links.by_peer.get(peer)
         return link is not None and link.statistics().connected
 
@@ -460,22 +486,34 @@ class Ledger:
 
     @property
     def sites(self) -> SiteControl:
-        """The operations of a group that has a standby site. The ledger must be open."""
+        """The operations of a group that has a standby site. The ledger must be open.
+
+        :meta private:
+        """
         return self.parts.sites
 
     @property
     def moves(self) -> MoveControl:
-        """The operations that move a member or choose a leader. The ledger must be open."""
+        """The operations that move a member or choose a leader. The ledger must be open.
+
+        :meta private:
+        """
         return self.parts.moves
 
     @property
     def has_pending_proposals(self) -> bool:
-        """Whether any proposal that was made on this member is still waiting for its outcome."""
+        """Whether any proposal that was made on this member is still waiting for its outcome.
+
+        :meta private:
+        """
         return bool(self._pending_proposals.waiting)
 
     @property
     def pending_payloads(self) -> list[bytes]:
-        """The payloads of this member's proposals that are still waiting for their outcome."""
+        """The payloads of this member's proposals that are still waiting for their outcome.
+
+        :meta private:
+        """
         return self._pending_proposals.payloads
 
     @property
@@ -529,6 +567,8 @@ class Ledger:
 
         The callback runs only if the iteration has completed a request or performed an effect. A
         server can use it to flush all of its responses together.
+
+        :meta private:
         """
         self._pending_proposals.on_iteration_end(callback)
 
@@ -562,12 +602,18 @@ class Ledger:
 
     @property
     def state_version(self) -> int:
-        """A number that grows with `applied_index`, and also when a promotion lowers that index."""
+        """A number that grows with `applied_index`, and also when a promotion lowers that index.
+
+        :meta private:
+        """
         return state_version(self.parts.applier.applied_term, self.applied_index)
 
     @property
     def frozen_until(self) -> float:
-        """The Trio time at which the event loop last resumed after a freeze (see `ticker`)."""
+        """The Trio time at which the event loop last resumed after a freeze (see `ticker`).
+
+        :meta private:
+        """
         return self.parts.ticker.frozen_until
 
     @property
@@ -578,7 +624,10 @@ class Ledger:
 
     @property
     def parts(self) -> Parts:
-        """The internal components of the running ledger, exposed only for tests and metrics."""
+        """The internal components of the running ledger, exposed only for tests and metrics.
+
+        :meta private:
+        """
         assert self._parts is not None, "the ledger is not open yet"
         return self._parts
 
@@ -587,7 +636,10 @@ class Ledger:
         return collect_statistics(self._parts, self._pending_proposals) if self._parts else None
 
     def tree(self) -> TreeNode:
-        """Return the supervision tree, which shows the ledger's tasks and their states."""
+        """Return the supervision tree, which shows the ledger's tasks and their states.
+
+        :meta private:
+        """
         return self.parts.supervisor.tree()
 
     # ---- running
@@ -600,6 +652,8 @@ class Ledger:
 
         **Raises** FailStop if the ledger cannot start or cannot continue safely, for example after
         a failed disk write.
+
+        :meta private:
         """
         config = self.config
         assert not self._has_run, (
@@ -732,7 +786,15 @@ async def open_ledger(
     """Create a `Ledger` and run it for the duration of an `async with` block.
 
     The block starts as soon as the ledger's tasks are running, so there may not be a leader yet.
-    Leaving the block stops the ledger. The arguments are the same as for `Ledger`.
+    Leaving the block stops the ledger.
+
+    - `config` describes the member and its group.
+    - `machine` is the state machine, which must not have applied any command yet.
+    - `perform` is called for each applied command that has effects. It is called on every member,
+      in log order, before the proposer receives the reply.
+    - `files` replaces the file system in tests and simulations.
+    - `listener` is an existing listening socket to use for peer connections. The ledger closes the
+      socket at shutdown.
 
     **Raises** FailStop if the ledger fails. If the block has already been entered, the error is
     wrapped in an exception group.

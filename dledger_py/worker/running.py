@@ -47,6 +47,8 @@ class RunningWorker:
     """A started worker, which `Worker.running` yields.
 
     `statistics`, `is_ready` and `is_live` may be used from any thread.
+
+    :meta private-constructor:
     """
 
     client: Client

@@ -136,7 +136,7 @@ def test_unknown_tasks_of_a_higher_priority_do_not_starve_known_ones(rocketmq, m
 
 @pytest.mark.parametrize("order", [{}, {"ordered": True, "order_by": "message_group"}], ids=str)
 def test_the_backlog_of_an_absent_tag_does_not_reach_the_consumer(rocketmq, monkeypatch, order):
-    release, releases = PopConsumer.release, []
+    release, releases = PopConsumer._release, []
     rocketmq.create_topic("Orders", queues=1)
     with connect(rocketmq.address) as mq:
         with mq.pop_consumer("billing", {"Orders": "b"}, **order):
@@ -144,7 +144,7 @@ def test_the_backlog_of_an_absent_tag_does_not_reach_the_consumer(rocketmq, monk
         for number, tag in enumerate("b" * 100 + "a"):
             mq.send("Orders", tag, tag=tag, group=str(number))
         monkeypatch.setattr(
-            PopConsumer, "release", lambda *how: releases.append(1) or release(*how)
+            PopConsumer, "_release", lambda *how: releases.append(1) or release(*how)
         )
         with mq.pop_consumer("billing", {"Orders": "a"}, concurrency=1, **order) as messages:
             message = messages.receive(PATIENCE_S)
@@ -156,8 +156,8 @@ def test_the_backlog_of_an_absent_tag_does_not_reach_the_consumer(rocketmq, monk
 
 def test_only_the_first_return_of_an_ordered_message_is_brief(rocketmq, monkeypatch):
     monkeypatch.setattr(postponements._Spacing, "next_s", lambda _self: 0)
-    release, delays_s = PopConsumer.release, SimpleQueue()
-    monkeypatch.setattr(PopConsumer, "release", lambda *how: delays_s.put(how[2]) or release(*how))
+    release, delays_s = PopConsumer._release, SimpleQueue()
+    monkeypatch.setattr(PopConsumer, "_release", lambda *how: delays_s.put(how[2]) or release(*how))
     with connect(rocketmq.address) as mq:
         mq.create_topic("Orders", queues=1)
         with mq.pop_consumer("billing", {"Orders": "b"}, ordered=True):

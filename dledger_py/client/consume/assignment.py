@@ -225,7 +225,7 @@ class QueueAssignment:
         if self._handover is not None:
             async with anyio.create_task_group() as tasks:
                 for reader in readers:
-                    tasks.start_soon(self._consumer.return_stragglers, reader)
+                    tasks.start_soon(self._consumer._return_stragglers, reader)
         for reader in readers:
             reader.stop()
         try:
@@ -256,11 +256,11 @@ class QueueAssignment:
                 ):
                     await self._rebalance_needed.wait()
         except ClientClosed:
-            self._consumer.fail(ConsumerFailed("the client was closed before its consumer"))
+            self._consumer._abort(ConsumerFailed("the client was closed before its consumer"))
         except AUTH_ERRORS as error:
-            self._consumer.fail(consumer_not_admitted(self.group, error))
+            self._consumer._abort(consumer_not_admitted(self.group, error))
         except ConsumerFailed as error:
-            self._consumer.fail(error)
+            self._consumer._abort(error)
         finally:
             self._opened.set()
 
@@ -498,12 +498,12 @@ class QueueAssignment:
 
     async def _retire(self, reader: QueueReader) -> None:
         if self._locks is not None:
-            await self._consumer.wait_completed(reader)
+            await self._consumer._wait_completed(reader)
             reader.stop()
             await self._commit_one(reader)
         else:
             await self._hand_over(reader)
-        self._consumer.forget(reader)
+        self._consumer._forget(reader)
         await self._release([reader.queue])
         del self._retiring_readers[reader.queue]
         self.rebalance_soon()
@@ -511,8 +511,8 @@ class QueueAssignment:
     async def _hand_over(self, reader: QueueReader) -> None:
         await self._commit_one(reader)  # Other client libraries do not wait for a handover.
         with anyio.move_on_after(DRAIN_TIMEOUT_S):
-            await self._consumer.wait_completed(reader)
-        await self._consumer.return_stragglers(reader)
+            await self._consumer._wait_completed(reader)
+        await self._consumer._return_stragglers(reader)
         reader.stop()
         with self._logging_failed_commit(reader.queue):
             await reader.commit_unless_superseded()

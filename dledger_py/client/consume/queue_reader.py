@@ -121,11 +121,11 @@ class MessageSink(MessageSource, Protocol):
 
     _budget: PullBudget
 
-    def deliver(self, reader: "QueueReader", messages: Sequence[Message]) -> None: ...
-    def forget(self, reader: "QueueReader") -> None: ...
-    async def wait_completed(self, reader: "QueueReader") -> None: ...
-    async def return_stragglers(self, reader: "QueueReader") -> None: ...
-    def fail(self, error: ConsumerFailed) -> None: ...
+    def _deliver(self, reader: "QueueReader", messages: Sequence[Message]) -> None: ...
+    def _forget(self, reader: "QueueReader") -> None: ...
+    async def _wait_completed(self, reader: "QueueReader") -> None: ...
+    async def _return_stragglers(self, reader: "QueueReader") -> None: ...
+    def _abort(self, error: ConsumerFailed) -> None: ...
 
 
 @define(eq=False)
@@ -255,10 +255,10 @@ class QueueReader:
                 except ClientClosed:
                     return
                 except AUTH_ERRORS as error:
-                    self._consumer.fail(consumer_not_admitted(self._group, error))
+                    self._consumer._abort(consumer_not_admitted(self._group, error))
                     return
                 except ConsumerFailed as error:
-                    self._consumer.fail(error)
+                    self._consumer._abort(error)
                     return
                 except ClientError as error:
                     failures += 1
@@ -281,8 +281,8 @@ class QueueReader:
         self._unfinished.clear()
         self._budget.clear()
         if self._locks is not None:  # An ordered queue has at most one message in progress.
-            await self._consumer.wait_completed(self)
-        self._consumer.forget(self)
+            await self._consumer._wait_completed(self)
+        self._consumer._forget(self)
 
     async def _detect_backlog(self, offset: int) -> None:
         """Find out whether the first pull must wait for its turn, without receiving a message."""
@@ -368,7 +368,7 @@ class QueueReader:
         progress.record_read([message.queue_offset for message in matching_messages], next_offset)
         if matching_messages:
             self._filter_monitor.record_match()
-            self._consumer.deliver(self, matching_messages)
+            self._consumer._deliver(self, matching_messages)
 
     def _skip_to(self, progress: OffsetTracker, next_offset: int) -> None:
         # A broker that lags behind its leader may return an offset that was already read.

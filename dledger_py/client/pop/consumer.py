@@ -40,7 +40,6 @@ import anyio
 import anyio.lowlevel
 from attrs import asdict, evolve
 
-from dledger_py.client.arguments import checked_integer
 from dledger_py.client.consume.advice import StallDetector
 from dledger_py.client.consume.assignment import Services
 from dledger_py.client.consume.filter_check import check_filters
@@ -144,6 +143,8 @@ class PopConsumer:
 
     Any number of tasks may iterate over it. Iteration ends after `stop`, or when the `async with`
     block exits. ConsumerFailed is raised if the consumer cannot continue.
+
+    :meta private-constructor:
     """
 
     _retry_after_s_max: float = EXTENSION_S_MAX
@@ -288,11 +289,6 @@ class PopConsumer:
         prefetch = self._prefetch
         return prefetch.ready_count > 0 and not prefetch.renewing and self._free_slots() > 0
 
-    def set_concurrency(self, concurrency: int) -> None:
-        """Change the limit on unsettled messages. The prefetch window keeps its initial limit."""
-        self._concurrency = checked_integer("concurrency", concurrency, 1)
-        self._notify()
-
     def _next_message(self) -> Message | None:
         if self._failure is not None:
             raise self._failure
@@ -335,25 +331,25 @@ class PopConsumer:
         self._stopping = True
         self._notify()
 
-    async def drain(self) -> None:
+    async def _drain(self) -> None:
         """Wait for the messages that are still being handled after `stop`."""
         with anyio.move_on_after(DRAIN_TIMEOUT_S):
             while self._stopping and self._in_progress:
                 await self._wait()
 
-    def acknowledge(self, message: Received) -> None:
+    def _acknowledge(self, message: Received) -> None:
         """Acknowledge *message* to the broker."""
         if (popped := self._end_delivery(message, "success")) is not None:
             self._outcomes.acknowledge(popped)
             self._advance(popped)
 
-    def fail_message(
+    def _fail_message(
         self, message: Received, after_s: float | None, reason: str | None = None
     ) -> None:
         """Redeliver a failed message after *after_s* seconds, or else as the retry policy says."""
         self._fail(message, FailureReport(reason=reason, delay_s=after_s))
 
-    def release(
+    def _release(
         self, message: Received, after_s: float = RELEASE_DELAY_S, reason: str | None = None
     ) -> None:
         """Redeliver an unhandled message after *after_s* seconds, without counting a failure."""
@@ -363,11 +359,11 @@ class PopConsumer:
             if reason:  # This consumer cannot handle the message.
                 self._postponing_until = self._now() + POSTPONING_S
 
-    def reject(self, message: Received, reason: str | None = None) -> None:
+    def _reject(self, message: Received, reason: str | None = None) -> None:
         """Send *message* to the consumer group's dead-letter queue."""
         self._fail(message, FailureReport(reason=reason, attempts_max=0))
 
-    async def extend(self, message: Received, invisible_s: float | None) -> None:
+    async def _extend(self, message: Received, invisible_s: float | None) -> None:
         """Hide *message* from other consumers for at least *invisible_s* seconds from now."""
         await anyio.lowlevel.checkpoint()
         # A shorter lease could expire before its next renewal.
@@ -381,7 +377,7 @@ class PopConsumer:
                     return
                 await self._wait()
 
-    async def reply(
+    async def _reply(
         self,
         message: Received,
         body: bytes,
@@ -481,7 +477,7 @@ class PopConsumer:
 
     # --- popping ---------------------------------------------------------------------------------
 
-    async def run(self) -> None:
+    async def _run(self) -> None:
         """Pop from every broker group that hosts a subscribed topic, until cancelled."""
         with self._loops:
             async with anyio.create_task_group() as loops:
@@ -696,19 +692,19 @@ class PopConsumer:
         try:
             with watched(self._services.pool.watch, self, self.group, subscriptions) as self._probe:
                 yield
-                await self.drain()
+                await self._drain()
         finally:
-            await self.close()
+            await self._close()
 
     @asynccontextmanager
     async def _popping(self, tasks: Starter) -> AsyncIterator[None]:
         """Join the consumer group, and pop for the duration of the block."""
         async with self._in_group():
             await self._routes.register()
-            tasks.start_soon(self.run, name=f"{self.group} pops")
+            tasks.start_soon(self._run, name=f"{self.group} pops")
             yield
 
-    async def close(self) -> None:
+    async def _close(self) -> None:
         """Return undelivered messages, wait for pending acknowledgements, and leave the group.
 
         If a broker still holds a long poll from this consumer, that poll would immediately pop the

@@ -47,6 +47,8 @@ class LiteConsumer(PopConsumer):
     """An async iterator over the messages of lite topics, created by `Client.lite_consumer`.
 
     Any number of tasks may iterate over it and change its subscriptions.
+
+    :meta private-constructor:
     """
 
     def __init__(
@@ -102,7 +104,7 @@ class LiteConsumer(PopConsumer):
         with within(self._services.timeout_s, "unsubscribe()"):
             await self._lite_topics.remove(checked_names((name, *more_names)))
 
-    async def close(self) -> None:
+    async def _close(self) -> None:
         """Unsubscribe from all lite topics, return undelivered messages, and leave the group."""
         self.stop()
         try:
@@ -113,7 +115,7 @@ class LiteConsumer(PopConsumer):
                 was_subscribed = bool(self._lite_topics.names)
                 self._is_unsubscribed = await self._lite_topics.close() and was_subscribed
         finally:
-            await super().close()
+            await super()._close()
 
     def _may_pop_again(self) -> bool:
         return not self._is_unsubscribed and super()._may_pop_again()
@@ -187,5 +189,5 @@ async def open_lite_consumer(
                 # process with the same client id.
                 await lite_topics.refresh()
             tasks.start_soon(lite_topics.run, name=f"{group} lite subscriptions")
-            tasks.start_soon(consumer.run, name=f"{group} pops")
+            tasks.start_soon(consumer._run, name=f"{group} pops")
             yield consumer

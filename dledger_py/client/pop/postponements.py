@@ -73,7 +73,7 @@ def return_other_tag(
         handed_over.append(popped.message.message_id)
         delay_s = HANDOVER_DELAY_S
     if blocks_in_vain or not postpone_popped(consumer, popped, reason, delay_s):
-        consumer.reject(popped.message, reason)
+        consumer._reject(popped.message, reason)
 
 
 def postpone_popped(
@@ -89,7 +89,7 @@ def postpone_popped(
         # If all tasks returned together, an idle old worker would receive most of them again.
         delay_s *= random.uniform(0.5, 1.5)
     reason = f"{since or as_datetime(popped.since_ms):{_SINCE}}: {reason}"
-    consumer.release(popped.message, delay_s + _spacing.next_s(), reason)
+    consumer._release(popped.message, delay_s + _spacing.next_s(), reason)
     return True
 
 

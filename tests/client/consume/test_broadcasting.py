@@ -88,11 +88,11 @@ async def test_reading_resumes_when_a_queue_reappears() -> None:
             cluster.names.route("t", cluster.broker, queues=1)
             await again("t", routes.get_cached("t"))
             while len(messages.queues) != 1:
-                messages.rebalance_soon()
+                messages._rebalance_soon()
                 await anyio.lowlevel.checkpoint()
             cluster.names.route("t", cluster.broker, queues=2)
             await again("t", routes.get_cached("t"))
-            messages.rebalance_soon()
+            messages._rebalance_soon()
 
             assert (await anext(messages)).queue_offset == 2
 
@@ -114,14 +114,14 @@ def test_a_queue_that_appears_later_is_read_from_the_time_when_the_consumer_open
                 while len(messages.queues) != queues_at_start:
                     await anyio.lowlevel.checkpoint()
                 while not queues_at_start and len(cluster.names.requests_of(ROUTE)) < 3:
-                    messages.rebalance_soon()
+                    messages._rebalance_soon()
                     await anyio.lowlevel.checkpoint()
                 for number in range(4):
                     cluster.store.append("t", 1, b"%d" % number)
                 cluster.names.route("t", cluster.broker, queues=2)
                 if queues_at_start:
                     await routes.refresh("t", routes.get_cached("t"))
-                messages.rebalance_soon()
+                messages._rebalance_soon()
 
                 with anyio.fail_after(2):
                     message = await anext(messages)

@@ -597,7 +597,6 @@ async def test_an_invalid_delay_is_refused_when_it_is_given(autojump_clock, valu
 
 @pytest.mark.parametrize("value", [0, -1, 1.5, math.nan, "2", True])
 async def test_an_invalid_concurrency_is_refused(autojump_clock, value) -> None:
-    async with client(Broker()) as consumer, consumer() as messages:
-        for call in (messages.set_concurrency, lambda count: consumer(concurrency=count)):
-            with pytest.raises((TypeError, ValueError), match="concurrency must"):
-                call(value)
+    async with client(Broker()) as consumer:
+        with pytest.raises((TypeError, ValueError), match="concurrency must"):
+            consumer(concurrency=value)
