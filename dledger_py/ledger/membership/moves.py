@@ -71,7 +71,8 @@ def first_step(
         raise ChangeRefused(f"{old} is not a member")
     if old in (*members.arrivals, *members.replacements):  # It has no seat to hand over.
         raise ChangeRefused(f"{old} has not finished joining; remove it, and add {new}")
-    for other_new, other_old in members.moves.items():
+    if members.moves:
+        other_new, other_old = next(iter(members.moves.items()))
         raise _move_in_progress(members, other_new, other_old)
     site = members.site_of(old)
     details = Details(
@@ -126,7 +127,8 @@ def next_step(members: Members, new: str) -> MakeVoter | Remove | Replace:
 
 def last_step(members: Members) -> Describe | Reset | None:
     """Return the change that ends a replacement, or a move whose old member has left, if any."""
-    for name in members.replacements:
+    if members.replacements:
+        name = members.replacements[0]  # A change resets one member, so the others follow later.
         details = evolve(members.details[name], replaces="", directory_id=0, contact="", fork=None)
         return _reset(members, name, details)
     for new, old in members.moves.items():
