@@ -73,7 +73,9 @@ class DirectSender:
         self.is_busy = admission.is_busy
         self._thread, self._producer = thread, producer
         self._ids = ids.for_another_thread()
-        self._sockets: dict[Connection, _Socket | None] = {}
+        self._idle_sockets: dict[Connection, _Socket] = {}
+        self._dialled: set[Connection] = set()
+        """The connections whose server has had its one attempt until `_sockets_until`."""
         self._sockets_until = -math.inf
 
     def send(
@@ -86,12 +88,11 @@ class DirectSender:
         is_suitable = len(encoded.body) <= BODY_BYTES_MAX and timeout_s > 2 * CONNECT_TIMEOUT_S
         if is_suitable and (target := self._producer.healthy_target(encoded)):
             route, queue, connection = target
-            if (link := self._socket_beside(connection)) is not None:
+            if (link := self._take_socket(connection)) is not None:
                 data = self._producer.head(encoded, queue, 1) + encoded.body
-                self._sockets[connection] = None  # After any failure, a response may still arrive.
                 outcome = _exchange(link, data, connection.address, deadline - time.monotonic())
-                if isinstance(outcome, Frame):
-                    self._sockets[connection] = link
+                if isinstance(outcome, Frame):  # After any failure, a response may still arrive.
+                    self._idle_sockets[connection] = link
                     if self._thread.ended:  # Another thread has closed the client meanwhile.
                         self.close()
                     if outcome.code in retry.STORED_CODES:
@@ -109,19 +110,24 @@ class DirectSender:
 
     def close(self) -> None:
         """Close the idle sockets."""
-        sockets, self._sockets = self._sockets, {}
-        for link in filter(None, list(sockets.values())):
+        sockets, self._idle_sockets = self._idle_sockets, {}
+        for link in list(sockets.values()):
             link.close()
 
-    def _socket_beside(self, connection: Connection) -> _Socket | None:
+    def _take_socket(self, connection: Connection) -> _Socket | None:
+        """Return a socket to the server of *connection*, or None if the event loop must send.
+
+        A socket that could not connect or was not put back is replaced only with all the others.
+        """
         if (now := time.monotonic()) > self._sockets_until:
             self.close()
+            self._dialled.clear()
             self._sockets_until = now + SOCKET_S_MAX
-        if connection not in self._sockets:
-            self._sockets[connection] = None
-            if addresses := connection.socket_addresses():
-                self._sockets[connection] = _connect(addresses[1])
-        return self._sockets[connection]
+        if connection in self._dialled:
+            return self._idle_sockets.pop(connection, None)
+        self._dialled.add(connection)
+        addresses = connection.socket_addresses()
+        return _connect(addresses[1]) if addresses else None
 
 
 def _connect(address: tuple[str, int]) -> _Socket | None:

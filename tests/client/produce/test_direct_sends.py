@@ -203,7 +203,7 @@ with connect(sys.argv[1]) as mq, ThreadPoolExecutor(1) as thread:
     for _ in range(2):
         mq.send("t", b"from the main thread")
     thread.submit(mq.send, "t", b"from another thread").result()
-    assert any(mq._direct._sockets.values())
+    assert mq._direct._idle_sockets
 """
 
 DAEMON = """
