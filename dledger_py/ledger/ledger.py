@@ -257,15 +257,13 @@ class Ledger:
         *,
         stays_learner: bool = False,
         site: str | None = None,
-        may_arrive: bool = False,
     ) -> None:
         """Add a new member to the group, and wait until the change is committed.
 
         The new member must have an empty data directory and listen for its peers at `address`
         (`host:port`). It joins as a learner and becomes a voter once it has caught up,
-        unless `stays_learner` is true or its `site` is not that of the voters. Sites require that
-        all members run release 0.9.0 or later. With `may_arrive`, which requires 0.10.0, a standby
-        member counts in a promotion only once it and a majority of its site have caught up.
+        unless `stays_learner` is true or its `site` is not that of the voters. A standby member
+        counts in a promotion only once it and a majority of its site have caught up.
 
         **Raises** `NotLeader` if this member is not the leader, `ChangeRefused` if the change is
         not allowed, and ValueError if the address or the site is invalid. If the outcome is
@@ -275,7 +273,7 @@ class Ledger:
         site = self.members.active_site if site is None else site
         check_site(site, [member.site for member in self.members.views()])
         details = Details(address=address, stays_learner=stays_learner, site=site)
-        details = evolve(details, arriving=may_arrive and needs_admission(self.members, details))
+        details = evolve(details, arriving=needs_admission(self.members, details))
         await record_sole_member(self.parts.driver, self.members)
         await commit_change(self.parts.driver, lambda: addition(self.members, name, details))
 
@@ -299,8 +297,7 @@ class Ledger:
     async def replace_member(self, name: str, address: str, *, only_silent: bool = False) -> None:
         """Let a member rejoin as a learner with a new data directory, at the peer `address`.
 
-        Once this returns, any leader completes the replacement (see `membership.moves`). All
-        members must run release 0.11.0 or later.
+        Once this returns, any leader completes the replacement (see `membership.moves`).
 
         **Raises** ValueError if the address is invalid, `ChangeRefused` if the member is part of a
         move, and otherwise the same errors as `remove_member`.
@@ -394,8 +391,8 @@ class Ledger:
         """Report to the state machine when acknowledged entries may have been lost.
 
         This can happen only with `flush="async"`. A state machine that has the attribute
-        `accepts_loss_command` then receives `dledger_py.ledger.machine.LOSS_COMMAND`. All members
-        must run release 0.9.0 or later. Tracking stays enabled after a restart.
+        `accepts_loss_command` then receives `dledger_py.ledger.machine.LOSS_COMMAND`. Tracking
+        stays enabled after a restart.
 
         :meta private:
         """

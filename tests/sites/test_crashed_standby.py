@@ -92,7 +92,7 @@ async def test_a_member_is_joining_until_a_power_failure_cannot_undo_its_admissi
         await wait_until(lambda: sites.context("n0").state.feature_level.number > 1)
         await sites.context("n0").ledger.add_member("n1", sites.group.peer("n1"), site="west")
         ledger = sites.context("n1").ledger
-        await wait_until(lambda: ledger.members.is_recorded)
+        await wait_until(lambda: ledger.members.is_recorded and not ledger.members.arrivals)
         await sites.wait_replicated()
         assert ledger.sites.state == "joining"
         ledger.log.sync()

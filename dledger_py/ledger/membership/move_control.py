@@ -1,7 +1,5 @@
 """Starts and cancels moves, and chooses preferred leaders: `Ledger.moves`.
 
-All members must run release 0.10.0 or later, because earlier ones stop at the metadata.
-
 See also: `moves` for the rules.
 """
 

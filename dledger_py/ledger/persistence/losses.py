@@ -6,8 +6,7 @@ it has caught up with a leader. A leader that needed such a vote starts its term
 `machine.LOSS_COMMAND`. Restore and rescue append the same command (see `group_recovery`).
 
 The file `flush-state` contains `open` while the member may have acknowledged unsynced entries, and
-`closed` after a clean stop. It exists only once the application has called `Ledger.track_losses`,
-because earlier releases understand neither these votes nor the command.
+`closed` after a clean stop. It exists only once the application has called `Ledger.track_losses`.
 
 Invariants: If an acknowledged entry is missing from the log, `LOSS_COMMAND` precedes every command
 that was proposed after the loss. The command may also appear when nothing was lost.
