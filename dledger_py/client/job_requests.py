@@ -1,7 +1,7 @@
 """The requests about jobs that tools send through a client. This is not part of the public API.
 
-Each function reports when a broker group lacks the feature, as RocketMQ and feature level 7 do, so
-that its caller can do without.
+Each function reports when a broker group lacks the feature, as Apache's brokers do, so that its
+caller can do without.
 """
 
 from collections.abc import Sequence
@@ -33,8 +33,7 @@ FUTURE_DEAD_LETTER_KEY: Final = "kombu-dead-letter"
 
 _UNAVAILABLE = (
     ResponseCode.REQUEST_CODE_NOT_SUPPORTED,
-    ResponseCode.VERSION_NOT_SUPPORTED,
-    ResponseCode.NO_PERMISSION,  # Older brokers deny the requests that they do not know.
+    ResponseCode.NO_PERMISSION,  # Access control also denies a request that it does not know.
     ResponseCode.SUBSCRIPTION_GROUP_NOT_EXIST,
 )
 

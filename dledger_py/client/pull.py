@@ -49,7 +49,7 @@ PULL_CODES = (
 """The response codes for which a pull response includes the next offset."""
 
 FALLBACK_GROUP = "DEFAULT_CONSUMER"
-"""The group that Apache's brokers, and releases up to 0.8.0, use for a pull without a group."""
+"""The group that Apache's brokers use for a pull without a group."""
 
 LONG_POLL_MARGIN_S = 7.0
 """The timeout margin for long polls. Apache's brokers may respond up to 5 s late."""

@@ -60,8 +60,10 @@ class ApacheBroker(FakeBroker):
         answer = super()._answer(peer, frame)
         if answer is None or self.is_frozen:
             return None
-        (response,) = Framer().feed(answer)
-        return encode_frame(replace(response, language="JAVA", version=self.version))
+        return b"".join(
+            encode_frame(replace(response, language="JAVA", version=self.version))
+            for response in Framer().feed(answer)
+        )
 
 
 @define
@@ -119,15 +121,27 @@ async def test_an_ordinary_send_needs_no_probe():
         assert not cluster.slave.requests
 
 
-async def test_the_concurrent_sends_of_a_lite_topic_do_not_share_a_batch():
+async def test_the_concurrent_sends_of_a_lite_topic_are_pipelined_instead_of_batched():
     async def send(body, task_status):
         task_status.started()
         await mq.send("t", body, lite_topic="a")
 
-    bodies = [b"%d" % number for number in range(20)]
+    def hold_the_first(peer, frame):
+        held.extend((peer, cluster.master.store_one(peer, frame)))
+        cluster.master.handlers[SEND] = respond_to_the_others_together
+
+    def respond_to_the_others_together(peer, frame):
+        responses.append(cluster.master.store_one(peer, frame))
+        return b"".join(responses) if len(responses) == len(bodies) - 1 else None
+
+    bodies, held, responses = [b"%d" % number for number in range(20)], [], []
     async with apache(RELEASE_5) as (cluster, mq), anyio.create_task_group() as tasks:
+        cluster.master.handlers[SEND] = hold_the_first
         for body in bodies:
             await tasks.start(send, body)
+        await cluster.master.wait_for(lambda: held)
+        await anyio.wait_all_tasks_blocked()
+        await held[0].send(held[1])
 
     assert not cluster.master.requests_of(SEND_BATCH)
     assert bodies == [frame.body for frame in cluster.master.requests_of(SEND)]

@@ -1,4 +1,4 @@
-"""Reports a failure to brokers that lack `ReportFailure`: Apache's, and ours below feature level 9.
+"""Reports a failure to Apache's brokers, which lack `ReportFailure`.
 
 The consumer then decides in their place. It requests the group's settings for each failure, so that
 a change takes effect immediately. For a dead letter, it sends the message back as a push consumer

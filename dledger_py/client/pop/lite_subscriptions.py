@@ -257,7 +257,7 @@ def lite_refusal(group: str, parent: str, error: ClientError) -> ConsumerFailed 
     if not isinstance(error, ResponseError):
         return None
     if error.code == ResponseCode.REQUEST_CODE_NOT_SUPPORTED:
-        hint = "lite topics require dledger-py 0.5 or RocketMQ 5.5 on all brokers"
+        hint = "lite topics require dledger-py or RocketMQ 5.5 on all brokers"
     elif error.code == ResponseCode.SUBSCRIPTION_GROUP_NOT_EXIST or "bind" in (error.remark or ""):
         hint = (
             "bind the group to the topic with `dledger admin updateSubGroup "

@@ -99,7 +99,7 @@ def _unknown_since(message: Received) -> datetime | None:
         with suppress(ValueError):
             return datetime.strptime(error.partition(": ")[0], _SINCE).replace(tzinfo=UTC)
         return None  # A worker that knows the task has tried it since.
-    # Older brokers store no errors. A resent dead letter is a new message, but keeps the property.
+    # Apache's brokers store no errors. A resent dead letter is new, but keeps the property.
     text = message.properties.get(FIRST_POP_TIME, "")
     is_time = text.isascii() and text.isdecimal() and len(text) < 20
     return max(as_datetime(int(text)), message.born_at) if is_time else None

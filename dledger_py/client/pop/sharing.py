@@ -23,7 +23,7 @@ from dledger_py.client.transport.tasks import Starter
 from dledger_py.remoting.commands.pop import ANY_QUEUE, PollingInfo
 
 REFUSAL_PAUSE_S = 60.0
-"""How long not to ask a broker again after a refusal. Release 0.8 requires the `Get` permission."""
+"""How long not to ask a broker again after a refusal."""
 
 
 @define(eq=False, kw_only=True)

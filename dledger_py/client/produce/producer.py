@@ -64,7 +64,6 @@ from dledger_py.client.transport.route_tables import (
     TopicRoute,
 )
 from dledger_py.client.transport.routes import RouteCache
-from dledger_py.remoting.commands.lite import NO_LITE_BATCHES
 from dledger_py.remoting.commands.quotas import is_throttled
 from dledger_py.remoting.wire.codes import RequestCode, ResponseCode
 from dledger_py.remoting.wire.frame import ONE_WAY, Frame
@@ -82,7 +81,7 @@ A silent group uses all of it, and a group without a majority most of it. An ord
 causes only quick failures, which cost too little to justify an uneven load.
 """
 
-_NO_IDEMPOTENCY = "idempotency keys require the brokers of dledger-py 0.10.0 or later"
+_NO_IDEMPOTENCY = "idempotency keys require the brokers of dledger-py"
 
 
 class _Obstacle(IntEnum):
@@ -518,8 +517,6 @@ class Producer:
         )
         attempts.rejection = attempts.reason
         attempts.throttled = is_throttled(frame.code, frame.remark)
-        if frame.remark == NO_LITE_BATCHES:
-            attempts.unsuitable_brokers |= {queue.broker}
         broker_groups = {writable.broker for writable in route.write_queues}
         has_no_alternative = encoded.key is not None or len(broker_groups) == 1
         if decision is RetryDecision.GIVE_UP or (

@@ -36,12 +36,6 @@ READ_AND_WRITE: Final = 6
 RETRY_PAUSE_S: Final = 0.1
 """The pause between attempts, and between checks for the new route."""
 
-_UNSUPPORTED_ATTRIBUTE_CODES: Final = (
-    ResponseCode.SYSTEM_ERROR,
-    ResponseCode.VERSION_NOT_SUPPORTED,
-)
-"""How Apache's brokers, earlier releases and groups below feature level 8 reject an attribute."""
-
 
 async def create_topic(
     services: Services,
@@ -212,6 +206,7 @@ async def _create_on(services: Services, group: BrokerData, request: CreateTopic
         if is_overtaken(error.remark) or reported_version(error.remark) is not None:
             error.retryable = True  # The next attempt starts from the other request's settings.
         essential, _, optional = (request.attributes or "").partition(",")
-        if not optional or error.code not in _UNSUPPORTED_ATTRIBUTE_CODES:
+        # Apache's brokers reject an unknown attribute with this code.
+        if not optional or error.code != ResponseCode.SYSTEM_ERROR:
             raise
         await _create_on(services, group, evolve(request, attributes=essential))

@@ -539,7 +539,7 @@ class FailureReply(Reply):
 class ReportFailure(Request[FailureReply]):
     """Report a failed attempt, which the broker follows with a retry or a dead letter. Code 59230.
 
-    The message is identified as in `AckMessage`. This extension requires feature level 9.
+    The message is identified as in `AckMessage`. This request is an extension.
     """
 
     code = RequestCode.REPORT_FAILURE

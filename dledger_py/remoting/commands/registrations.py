@@ -63,7 +63,7 @@ class RegisterBody:
     but missing from the table has been deleted. This is an extension to RocketMQ's protocol.
     """
     known_groups: Mapping[str, KnownGroup] | None = None
-    """The other broker groups. Only groups at feature level 8 or higher send this extension."""
+    """The other broker groups. Apache's brokers do not send this extension."""
     placements: Mapping[str, TopicPlacement] | None = None
     """The placements of those topics in the table whose queue lists differ from their routes."""
 

@@ -165,7 +165,7 @@ class SiteStatus:
     members: tuple[SiteMember, ...] = ()
     """The members at both sites."""
     voters: tuple[str, ...] = ()
-    """The members that count in a promotion of this member's site. Release 0.9 omits them."""
+    """The members that count in a promotion of this member's site."""
     arrivals: tuple[str, ...] = ()
     """The new members that do not count in a promotion yet. It is empty without a usable log."""
     settings: Mapping[str, str] = Factory(dict)
@@ -185,9 +185,9 @@ class SiteStatus:
     fingerprint: str = ""
     """The `ledgerFolders` of the member's registration, or empty if they are unknown."""
     directory_id: str = ""
-    """The id of the member's data directory, in hexadecimal. Release 0.9 omits it."""
+    """The id of the member's data directory, in hexadecimal."""
     roster: SiteRoster | None = None
-    """The configuration in the member's log. Release 0.9 omits it."""
+    """The configuration in the member's log."""
     knows_of_removal: bool = False
     """Whether the member has learned that it was removed after its log ends."""
     has_caught_up: bool = False

@@ -56,7 +56,7 @@ class TopicStorage:
     """For each consumer group, the number of deleted messages that it has not consumed."""
     deleted_retries: dict[str, Deletion] | None = None
     """The share of each retry topic that has archived messages and inherits from the topic's rule.
-    It is None if no change was previewed, or if the broker is of release 0.8.0.
+    It is None if no change was previewed.
     """
     keeps_unfinished: bool = False
     """Whether the topic keeps its unfinished messages while it has no rule."""

@@ -2,7 +2,7 @@
 
 A request with the field `ledger_version` takes effect only if its subject still has that version.
 Otherwise it is refused, and the remark reports the current version. The field is an extension to
-RocketMQ's protocol, and is optional. Apache's servers and earlier releases ignore it.
+RocketMQ's protocol, and is optional. Apache's servers ignore it.
 
 A request that sends back settings which the tool has read also carries those as `ledger_base`. The
 broker then changes only the settings that differ from them.

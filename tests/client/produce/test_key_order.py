@@ -17,7 +17,6 @@ from dledger_py.client.produce.encoded_send import encode_send
 from dledger_py.client.produce.key_order import KeyOrder
 from dledger_py.client.transport import retry
 from dledger_py.client.transport.connection import Connection
-from dledger_py.remoting.commands.lite import NO_LITE_BATCHES
 from dledger_py.remoting.wire.compression import compression_of
 from dledger_py.remoting.wire.frame import Frame, encode_response
 from dledger_py.remoting.wire.message import batch_items, decode_record
@@ -321,29 +320,6 @@ async def test_a_steady_stream_shares_batches_again_after_an_upgrade(autojump_cl
     assert not broker.errors
     assert [*range(60)] == broker.numbers
     assert len(broker.requests) < 30
-
-
-@pytest.mark.parametrize("is_first_lost", [False, True])
-async def test_lite_messages_are_pipelined_if_the_brokers_refuse_their_batch(is_first_lost):
-    def refuse(_peer, frame):
-        if is_first_lost and len(broker.requests_of(SEND_BATCH)) == 1:
-            return encode_response(frame, 1)
-        broker.handlers[SEND] = respond_to_all_together
-        return encode_response(frame, 13, remark=NO_LITE_BATCHES)
-
-    def respond_to_all_together(peer, frame):
-        responses.append(broker.store_one(peer, frame))
-        return b"".join(responses) if len(responses) == 6 else None
-
-    responses = []
-    async with connected() as (cluster, mq), behind_a_send(cluster, mq, **LITE) as burst:
-        broker = cluster.broker
-        broker.handlers[SEND_BATCH] = refuse
-        for body in "123456":
-            await burst.start(mq.send, body, **LITE)
-
-    assert "0123456" == stored(cluster)
-    assert [*range(7)] == [burst.outcomes[body].queue_offset for body in "0123456"]
 
 
 @on_both_loops
