@@ -36,8 +36,6 @@ If a peer connects during this time and lists this member as part of a larger gr
 single-member group is assumed to be an unused group that was started by mistake.
 """
 
-_UNKNOWN_CHANNEL: Final = "asks for channel"  # Every release sends this exact text.
-
 
 @define(eq=False)
 class Admission:
@@ -74,7 +72,7 @@ class Admission:
             return self.driver
         if hello.channel == CHANNEL_FETCH:
             return RequestServer(self.fetch_server.serve)
-        unknown_channel_reason = f"{hello.sender!r} {_UNKNOWN_CHANNEL} {hello.channel!r}"
+        unknown_channel_reason = f"{hello.sender!r} asks for channel {hello.channel!r}"
         return self.channels.get(hello.channel, unknown_channel_reason)
 
     def _report_unknown_directory(self, peer: str) -> None:
@@ -118,11 +116,6 @@ class Admission:
             self.driver.fail(
                 settings_conflict_error(config.node, config.data_dir, reason, alone=alone)
             )
-
-
-def is_unknown_channel_rejection(reason: str) -> bool:
-    """Check whether `reason` means that the peer does not serve the requested channel."""
-    return _UNKNOWN_CHANNEL in reason
 
 
 def already_running_error(node: str, directory: str, detail: str) -> MemberRejected:

@@ -25,11 +25,6 @@ NAME_LENGTH_MAX: Final = 64
 
 QUEUE_NAME_PREFIX: Final = "%LMQ%$"
 
-NO_LITE_BATCHES: Final = (
-    "a batch cannot contain messages with a priority or a lite topic; send them separately"
-)
-"""The remark of a broker group below feature level 8, which clients recognise by its exact text."""
-
 _LEGAL_NAME: Final = re.compile(rf"[A-Za-z0-9_-]{{1,{NAME_LENGTH_MAX}}}")
 
 
