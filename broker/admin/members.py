@@ -109,7 +109,6 @@ class MemberHandler:
                 request.address,
                 stays_learner=request.stays_learner,
                 site=request.site,
-                may_arrive=self.broker.state.feature_level.has(MOVES),
             )
         elif not self.broker.state.feature_level.has(MOVES):
             raise UpgradeIncomplete("moving a member or its leadership", MOVES)

@@ -31,7 +31,6 @@ MODULES = (
     "dledger_py.admin.job_actions",
     "dledger_py.admin.message_states",
     "dledger_py.client",
-    "dledger_py.client.bridge",
     "dledger_py.client.errors",
     "dledger_py.client.shared",
     "dledger_py.client.sync",
