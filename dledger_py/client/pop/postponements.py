@@ -73,7 +73,7 @@ def return_other_tag(
         handed_over.append(popped.message.message_id)
         delay_s = HANDOVER_DELAY_S
     if blocks_in_vain or not postpone_popped(consumer, popped, reason, delay_s):
-        consumer.reject(popped.message, reason)
+        consumer._reject(popped.message, reason)
 
 
 def postpone_popped(
@@ -89,7 +89,7 @@ def postpone_popped(
         # If all tasks returned together, an idle old worker would receive most of them again.
         delay_s *= random.uniform(0.5, 1.5)
     reason = f"{since or as_datetime(popped.since_ms):{_SINCE}}: {reason}"
-    consumer.release(popped.message, delay_s + _spacing.next_s(), reason)
+    consumer._release(popped.message, delay_s + _spacing.next_s(), reason)
     return True
 
 
@@ -99,7 +99,7 @@ def _unknown_since(message: Received) -> datetime | None:
         with suppress(ValueError):
             return datetime.strptime(error.partition(": ")[0], _SINCE).replace(tzinfo=UTC)
         return None  # A worker that knows the task has tried it since.
-    # Older brokers store no errors. A resent dead letter is a new message, but keeps the property.
+    # Apache's brokers store no errors. A resent dead letter is new, but keeps the property.
     text = message.properties.get(FIRST_POP_TIME, "")
     is_time = text.isascii() and text.isdecimal() and len(text) < 20
     return max(as_datetime(int(text)), message.born_at) if is_time else None
