@@ -105,7 +105,6 @@ class MemberHandler:
                 request.address,
                 stays_learner=request.stays_learner,
                 site=request.site,
-                may_arrive=True,
             )
         elif request.change == "add" and request.replaces:
             await self._move(request, request.replaces)

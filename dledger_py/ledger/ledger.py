@@ -10,6 +10,9 @@ because a state machine cannot apply the same log twice. The ledger opens the da
 replays the committed entries after the latest snapshot, and runs the tasks in `assembly`. It
 retries failed connections, and raises FailStop for any error that could violate a guarantee.
 
+The members that are marked `:meta private:` are the broker's hooks. They are not part of the public
+API, and the reference omits them.
+
 See also: `pending_proposals` for when callbacks are called, and `dledger_py.raft` for the consensus
 algorithm.
 """
@@ -94,9 +97,10 @@ A shorter silence could be caused by a stall of this process or its machine.
 class Ledger:
     """One member of a replicated log, which applies the committed commands to a state machine.
 
-    A new ledger does nothing until it is run. The simplest way to create and run one is
-    `open_ledger`. A ledger can be run only once, and it must be used only from the Trio event loop
-    that runs it.
+    `open_ledger` creates and runs a ledger. A ledger can be run only once, and it must be used only
+    from the Trio event loop that runs it.
+
+    :meta private-constructor:
     """
 
     def __init__(
@@ -109,30 +113,16 @@ class Ledger:
         listener: Socket | None = None,
         host: Host | None = None,
         peer_acceptor: PeerAcceptor | None = None,
-        reception: PeerAcceptor | None = None,
     ) -> None:
         """Create a ledger for the member that `config` describes, without starting it.
 
-        - `machine` is the state machine, which must not have applied any command yet.
-        - `perform` is called for each applied command that has effects. It is called on every
-          member, in log order, before the proposer receives the reply.
-        - `listener` is an existing listening socket to use for peer connections. The ledger closes
-          the socket at shutdown.
-        - `peer_acceptor` lets ledgers of several groups share one peer port. If it is given, the
-          ledger has no listener of its own. `reception` is an older name for this argument.
-        - `files` and `host` replace the file system and the operating system in tests and
-          simulations.
+        `peer_acceptor` lets ledgers of several groups share one peer port. If it is given, the
+        ledger has no listener of its own. `host` replaces the operating system in simulations. The
+        other arguments are the same as for `open_ledger`.
 
         **Raises** ValueError if another ledger of the same group is waiting to register with the
-        acceptor, and TypeError if both `peer_acceptor` and `reception` are given.
+        acceptor.
         """
-        if reception is not None:
-            if peer_acceptor is not None:
-                raise TypeError(
-                    "Ledger() received both peer_acceptor and reception; pass only peer_acceptor"
-                    " (reception is an older name for it)"
-                )
-            peer_acceptor = reception
         self.config = config
         self._machine = machine
         self._hooks = Hooks(perform=perform)
@@ -152,18 +142,11 @@ class Ledger:
 
     # ---- writing and reading
 
-    def propose(
-        self,
-        payload: bytes,
-        settle: Callable[[Any], None] | None = None,
-        *,
-        on_complete: Callable[[Any], None] | None = None,
-    ) -> None:
+    def propose(self, payload: bytes, on_complete: Callable[[Any], None]) -> None:
         """Propose appending `payload` to the log, without blocking.
 
-        Pass the callback as `on_complete` (formerly `settle`) or as the second positional argument.
-        The callback is called exactly once, and never before this method has returned. Its argument
-        is one of the following:
+        The callback `on_complete` is called exactly once, and never before this method has
+        returned. Its argument is one of the following:
 
         - The state machine's reply, if the command was committed and applied.
         - A `NotLeader`, `Busy` or `TooLarge` exception, if the command was definitely not
@@ -175,14 +158,7 @@ class Ledger:
 
         **Durability**: a reply means that the entry is committed. With `flush="sync"`, a majority
         of the voters have also synced it to disk.
-
-        **Raises** TypeError unless exactly one of `on_complete` and `settle` is given.
         """
-        # The check is inline because a function call would slow down every proposal.
-        if on_complete is None and settle is not None:
-            on_complete = settle
-        elif on_complete is None or settle is not None:
-            raise _callback_error("propose", on_complete)
         size, size_max = len(payload), self.config.payload_max_bytes
         if size > size_max:
             self._pending_proposals.refuse(on_complete, TooLarge(size, size_max))
@@ -219,25 +195,13 @@ class Ledger:
         self.propose(payload, on_complete=waiter.complete)
         return await waiter.wait()
 
-    def read_barrier_nowait(
-        self,
-        settle: Callable[[LedgerError | None], None] | None = None,
-        *,
-        on_complete: Callable[[LedgerError | None], None] | None = None,
-    ) -> None:
+    def read_barrier_nowait(self, on_complete: Callable[[LedgerError | None], None]) -> None:
         """Start a read barrier (see `read_barrier`) without blocking.
 
-        Pass the callback as `on_complete` (formerly `settle`) or as the first positional argument.
-        The callback is called exactly once, and never before this method has returned. It receives
-        None once the state machine is up to date, or a `NotLeader` exception if this member is not
-        the leader.
-
-        **Raises** TypeError unless exactly one of `on_complete` and `settle` is given.
+        The callback `on_complete` is called exactly once, and never before this method has
+        returned. It receives None once the state machine is up to date, or a `NotLeader` exception
+        if this member is not the leader.
         """
-        if on_complete is None and settle is not None:
-            on_complete = settle
-        elif on_complete is None or settle is not None:
-            raise _callback_error("read_barrier_nowait", on_complete)
         if self._parts is None:
             self._pending_proposals.refuse(on_complete, NotLeader(None))
             return
@@ -293,15 +257,13 @@ class Ledger:
         *,
         stays_learner: bool = False,
         site: str | None = None,
-        may_arrive: bool = False,
     ) -> None:
         """Add a new member to the group, and wait until the change is committed.
 
         The new member must have an empty data directory and listen for its peers at `address`
         (`host:port`). It joins as a learner and becomes a voter once it has caught up,
-        unless `stays_learner` is true or its `site` is not that of the voters. Sites require that
-        all members run release 0.9.0 or later. With `may_arrive`, which requires 0.10.0, a standby
-        member counts in a promotion only once it and a majority of its site have caught up.
+        unless `stays_learner` is true or its `site` is not that of the voters. A standby member
+        counts in a promotion only once it and a majority of its site have caught up.
 
         **Raises** `NotLeader` if this member is not the leader, `ChangeRefused` if the change is
         not allowed, and ValueError if the address or the site is invalid. If the outcome is
@@ -311,7 +273,7 @@ class Ledger:
         site = self.members.active_site if site is None else site
         check_site(site, [member.site for member in self.members.views()])
         details = Details(address=address, stays_learner=stays_learner, site=site)
-        details = evolve(details, arriving=may_arrive and needs_admission(self.members, details))
+        details = evolve(details, arriving=needs_admission(self.members, details))
         await record_sole_member(self.parts.driver, self.members)
         await commit_change(self.parts.driver, lambda: addition(self.members, name, details))
 
@@ -335,8 +297,7 @@ class Ledger:
     async def replace_member(self, name: str, address: str, *, only_silent: bool = False) -> None:
         """Let a member rejoin as a learner with a new data directory, at the peer `address`.
 
-        Once this returns, any leader completes the replacement (see `membership.moves`). All
-        members must run release 0.11.0 or later.
+        Once this returns, any leader completes the replacement (see `membership.moves`).
 
         **Raises** ValueError if the address is invalid, `ChangeRefused` if the member is part of a
         move, and otherwise the same errors as `remove_member`.
@@ -376,20 +337,31 @@ class Ledger:
 
         `unless` returns whether anybody is waiting for a change of this member's state. It is
         called for every append, so it must be fast. Call this method before running the ledger.
+
+        :meta private:
         """
         self._hooks.is_state_awaited = unless
 
     def apply_postponed(self) -> None:
-        """Apply the entries that `apply_in_groups` has held back. Call this before any read."""
+        """Apply the entries that `apply_in_groups` has held back. Call this before any read.
+
+        :meta private:
+        """
         if self._parts is not None and self._parts.driver.postponement.is_active:
             self._parts.driver.apply_postponed()
 
     def guard_membership(self, guard: MembershipGuard) -> None:
-        """Consult `guard` before adding or removing a voter. Call this before the ledger runs."""
+        """Consult `guard` before adding or removing a voter. Call this before the ledger runs.
+
+        :meta private:
+        """
         self._guard = guard
 
     def guard_standby(self, guard: StandbyGuard) -> None:
-        """Consult `guard` while this is a standby member. Call this before the ledger runs."""
+        """Consult `guard` while this is a standby member. Call this before the ledger runs.
+
+        :meta private:
+        """
         self._hooks.standby_guard = guard
 
     def _still_active_reason(self, name: str) -> str | None:
@@ -419,8 +391,10 @@ class Ledger:
         """Report to the state machine when acknowledged entries may have been lost.
 
         This can happen only with `flush="async"`. A state machine that has the attribute
-        `accepts_loss_command` then receives `dledger_py.ledger.machine.LOSS_COMMAND`. All members
-        must run release 0.9.0 or later. Tracking stays enabled after a restart.
+        `accepts_loss_command` then receives `dledger_py.ledger.machine.LOSS_COMMAND`. Tracking
+        stays enabled after a restart.
+
+        :meta private:
         """
         self._losses.enabled.set()
 
@@ -428,6 +402,8 @@ class Ledger:
         """Return the name and the last replicated index of the follower that is furthest behind.
 
         If this member is not the leader or has no followers, return its own name and last index.
+
+        :meta private:
         """
         core = self.parts.core.statistics()
         matches = [(peer.match, peer.peer) for peer in core.peers]
@@ -437,13 +413,19 @@ class Ledger:
     # ---- the proof of membership
 
     def use_keys(self, keys: MemberKeys) -> None:
-        """Prove a shared secret on every peer connection. Call this before running the ledger."""
+        """Prove a shared secret on every peer connection. Call this before running the ledger.
+
+        :meta private:
+        """
         assert not self._has_run, "the keys must be set before the ledger runs"
         self._proof.keys = keys
 
     @property
     def requires_proof(self) -> bool:
-        """Whether this member refuses the peers that do not prove one of its secrets."""
+        """Whether this member refuses the peers that do not prove one of its secrets.
+
+        :meta private:
+        """
         return self._proof.is_required
 
     # ---- application-defined channels
@@ -456,6 +438,8 @@ class Ledger:
         Whenever another member connects with `dial_channel`, the handler is called with that
         member's hello and the stream. The handler may raise PeerFrameError or OSError to close the
         connection.
+
+        :meta private:
         """
         self._hooks.channels[channel] = RequestServer(serve)
 
@@ -465,6 +449,8 @@ class Ledger:
         The caller must close the returned stream.
 
         **Raises** FetchFailed if the member cannot be reached.
+
+        :meta private:
         """
         hello = evolve(self.parts.driver.hello(peer), channel=channel)
         addresses = [
@@ -474,7 +460,10 @@ class Ledger:
         return await dial_channel(hello, addresses, self._host, credentials, self._proof)
 
     def is_connected_to(self, peer: str) -> bool:
-        """Check whether this member's outgoing Raft connection to `peer` is open."""
+        """Check whether this member's outgoing Raft connection to `peer` is open.
+
+        :meta private:
+        """
         link = self.parts.links.by_peer.get(peer)
         return link is not None and link.statistics().connected
 
@@ -494,22 +483,34 @@ class Ledger:
 
     @property
     def sites(self) -> SiteControl:
-        """The operations of a group that has a standby site. The ledger must be open."""
+        """The operations of a group that has a standby site. The ledger must be open.
+
+        :meta private:
+        """
         return self.parts.sites
 
     @property
     def moves(self) -> MoveControl:
-        """The operations that move a member or choose a leader. The ledger must be open."""
+        """The operations that move a member or choose a leader. The ledger must be open.
+
+        :meta private:
+        """
         return self.parts.moves
 
     @property
     def has_pending_proposals(self) -> bool:
-        """Whether any proposal that was made on this member is still waiting for its outcome."""
+        """Whether any proposal that was made on this member is still waiting for its outcome.
+
+        :meta private:
+        """
         return bool(self._pending_proposals.waiting)
 
     @property
     def pending_payloads(self) -> list[bytes]:
-        """The payloads of this member's proposals that are still waiting for their outcome."""
+        """The payloads of this member's proposals that are still waiting for their outcome.
+
+        :meta private:
+        """
         return self._pending_proposals.payloads
 
     @property
@@ -563,6 +564,8 @@ class Ledger:
 
         The callback runs only if the iteration has completed a request or performed an effect. A
         server can use it to flush all of its responses together.
+
+        :meta private:
         """
         self._pending_proposals.on_iteration_end(callback)
 
@@ -596,12 +599,18 @@ class Ledger:
 
     @property
     def state_version(self) -> int:
-        """A number that grows with `applied_index`, and also when a promotion lowers that index."""
+        """A number that grows with `applied_index`, and also when a promotion lowers that index.
+
+        :meta private:
+        """
         return state_version(self.parts.applier.applied_term, self.applied_index)
 
     @property
     def frozen_until(self) -> float:
-        """The Trio time at which the event loop last resumed after a freeze (see `ticker`)."""
+        """The Trio time at which the event loop last resumed after a freeze (see `ticker`).
+
+        :meta private:
+        """
         return self.parts.ticker.frozen_until
 
     @property
@@ -612,7 +621,10 @@ class Ledger:
 
     @property
     def parts(self) -> Parts:
-        """The internal components of the running ledger, exposed only for tests and metrics."""
+        """The internal components of the running ledger, exposed only for tests and metrics.
+
+        :meta private:
+        """
         assert self._parts is not None, "the ledger is not open yet"
         return self._parts
 
@@ -621,7 +633,10 @@ class Ledger:
         return collect_statistics(self._parts, self._pending_proposals) if self._parts else None
 
     def tree(self) -> TreeNode:
-        """Return the supervision tree, which shows the ledger's tasks and their states."""
+        """Return the supervision tree, which shows the ledger's tasks and their states.
+
+        :meta private:
+        """
         return self.parts.supervisor.tree()
 
     # ---- running
@@ -634,6 +649,8 @@ class Ledger:
 
         **Raises** FailStop if the ledger cannot start or cannot continue safely, for example after
         a failed disk write.
+
+        :meta private:
         """
         config = self.config
         assert not self._has_run, (
@@ -750,16 +767,6 @@ class Ledger:
             ) from error
 
 
-def _callback_error(method: str, on_complete: object) -> TypeError:
-    """Return the error for a call that passed either no callback or two."""
-    if on_complete is None:
-        return TypeError(f"{method}() requires a callback; pass it as on_complete")
-    return TypeError(
-        f"{method}() received two callbacks; pass only on_complete (settle and the positional "
-        "argument are aliases for it)"
-    )
-
-
 def _reject_while_opening(hello: Hello) -> str:
     return f"{hello.sender!r} connected while this member is still opening its log"
 
@@ -776,7 +783,15 @@ async def open_ledger(
     """Create a `Ledger` and run it for the duration of an `async with` block.
 
     The block starts as soon as the ledger's tasks are running, so there may not be a leader yet.
-    Leaving the block stops the ledger. The arguments are the same as for `Ledger`.
+    Leaving the block stops the ledger.
+
+    - `config` describes the member and its group.
+    - `machine` is the state machine, which must not have applied any command yet.
+    - `perform` is called for each applied command that has effects. It is called on every member,
+      in log order, before the proposer receives the reply.
+    - `files` replaces the file system in tests and simulations.
+    - `listener` is an existing listening socket to use for peer connections. The ledger closes the
+      socket at shutdown.
 
     **Raises** FailStop if the ledger fails. If the block has already been entered, the error is
     wrapped in an exception group.
