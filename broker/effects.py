@@ -126,7 +126,7 @@ class EffectPerformer:
             case GapsChanged(queues_with_gaps):
                 for topic, queue_id, gaps in queues_with_gaps:
                     broker.queues.set_gaps(topic, queue_id, gaps)
-            case LossCovered(offset) if broker.leadership.leads:
+            case LossCovered(offset) if broker.ledger.view.ready:  # It may be raising the level.
                 text = f"acknowledged writes may have been lost, so offsets continue at {offset}"
                 self.events.report("log.gap_left", broker.config.broker_name, text, offset=offset)
             case GapsEnabled():

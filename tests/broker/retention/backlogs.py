@@ -3,7 +3,7 @@
 from contextlib import asynccontextmanager
 from unittest.mock import AsyncMock
 
-from tests.broker.parts.retention.current.sessions import LIMIT_BYTES, SEGMENT_BYTES, Session
+from tests.broker.retention.sessions import LIMIT_BYTES, SEGMENT_BYTES, Session
 
 from dledger_py.broker.archive.rewriter import Rewriter
 from dledger_py.broker.retention import retention

@@ -11,8 +11,8 @@ import structlog
 import trio
 from attrs import define
 from click.testing import CliRunner
-from tests.broker.parts.retention.current.backlogs import check_only_on_request
-from tests.broker.parts.retention.current.sessions import Session
+from tests.broker.retention.backlogs import check_only_on_request
+from tests.broker.retention.sessions import Session
 
 from dledger_py.admin import Admin
 from dledger_py.broker.archive import garbage

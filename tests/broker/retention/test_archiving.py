@@ -4,7 +4,7 @@ from contextlib import asynccontextmanager
 from unittest.mock import AsyncMock
 
 import pytest
-from tests.broker.parts.retention.current.sessions import LIMIT_BYTES, SEGMENT_BYTES, Session
+from tests.broker.retention.sessions import LIMIT_BYTES, SEGMENT_BYTES, Session
 
 from dledger_py.broker.archive.archive import MemberArchive
 from dledger_py.broker.archive.errors import StoreFailed

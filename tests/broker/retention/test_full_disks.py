@@ -3,8 +3,8 @@
 import time
 
 import pytest
-from tests.broker.parts.retention.current.sessions import Session
-from tests.broker.parts.retention.current.small_disks import BODY, SEGMENT_BYTES, open_site
+from tests.broker.retention.sessions import Session
+from tests.broker.retention.small_disks import BODY, SEGMENT_BYTES, open_site
 
 from dledger_py.client import ResponseError
 from dledger_py.console.cluster_status import Disk

@@ -4,8 +4,8 @@ from functools import partial
 from unittest.mock import AsyncMock
 
 import pytest
-from tests.broker.parts.retention.current import backlogs
-from tests.broker.parts.retention.current.backlogs import (
+from tests.broker.retention import backlogs
+from tests.broker.retention.backlogs import (
     FLOOR_BYTES,
     JOB_BYTES,
     abandon_a_job,

@@ -1,7 +1,7 @@
 """Tests that unfinished messages outlive the log's limits."""
 
 import pytest
-from tests.broker.parts.retention.current.backlogs import (
+from tests.broker.retention.backlogs import (
     abandon_a_job,
     archive_jobs,
     check_only_on_request,

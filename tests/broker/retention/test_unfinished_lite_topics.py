@@ -7,8 +7,8 @@ from unittest.mock import Mock
 import pytest
 from attrs import define, evolve
 from click.testing import CliRunner
-from tests.broker.parts.retention.current.backlogs import check_only_on_request, push_out
-from tests.broker.parts.retention.current.sessions import LIMIT_BYTES, SEGMENT_BYTES, Session
+from tests.broker.retention.backlogs import check_only_on_request, push_out
+from tests.broker.retention.sessions import LIMIT_BYTES, SEGMENT_BYTES, Session
 
 from dledger_py.admin import Admin
 from dledger_py.broker.archive import lite_release

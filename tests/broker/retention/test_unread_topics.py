@@ -1,7 +1,7 @@
 """Tests that a topic keeps its messages until it has a reader, and that `health` names it."""
 
 import pytest
-from tests.broker.parts.retention.current.backlogs import (
+from tests.broker.retention.backlogs import (
     check_only_on_request,
     open_session,
     push_out,

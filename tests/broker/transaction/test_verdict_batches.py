@@ -56,7 +56,9 @@ def test_a_declined_verdict_does_not_affect_the_others(harness) -> None:
 
     assert [0, 1, 0] == last_codes(harness, 3)
     assert [b"a", b"c"] == [record.body for record in stored(harness)]
-    assert position_of(replies[1]) == harness.machine.transactions.lowest_position()
+    assert position_of(replies[1]) == min(
+        dict(harness.machine.transactions.newest_first()), default=None
+    )
     assert 2 == harness.rates.transactions_committed.total
     assert 0 == harness.ask(verdict(replies[1], ROLLBACK)).code
 
