@@ -170,7 +170,7 @@ class _Member:
                 if fail_stop_in(error):
                     raise
                 cause = first_cause(error.__cause__ or error)
-                raise CoreCrashed(f"broker group {group} failed: {error}: {cause!r}") from error
+                raise CoreCrashed(f"broker group {group} failed on this node: {cause!r}") from error
 
     def tree(self) -> TreeNode:
         return self.broker.supervisor.tree()

@@ -48,7 +48,6 @@ from dledger_py.remoting.wire.message import (
     parse_offset_message_id,
 )
 from tests.broker.running_brokers import GROUP, brokers, dial, pull, send
-from tests.polling import wait_until
 
 
 async def refused(awaitable) -> tuple[int, str]:
@@ -367,38 +366,14 @@ async def test_a_cold_read_that_finds_corruption_stops_the_process(tmp_path, mon
     assert isinstance(member.error, FailStop)
 
 
-async def test_a_crashed_actor_is_restarted_together_with_its_dependants(
-    tmp_path, monkeypatch
-) -> None:
-    async with brokers(tmp_path, 1) as group:
-        await group.start()
-        member = await group.wait_leader()
-        broker = member.broker
-        server = broker.context.server
-        async with dial(member) as client:
-            await send(client, "orders", b"before")
-            with monkeypatch.context() as broken:
-                broken.setattr(LongPolls, "expire", _crash)  # The ticker calls this method.
-                await client.wait_closed()
-        await wait_until(
-            lambda: broker.context.server is not server and broker.context.server.addresses
-        )
-        async with dial(member) as client:
-            await send(client, "orders", b"after")
-            pulled = await pull(client, "orders")
-
-    assert [b"before", b"after"] == bodies(pulled)
-    assert member.error is None
-
-
-async def test_a_ledger_that_exits_unexpectedly_stops_the_process(tmp_path) -> None:
+async def test_a_ledger_that_exits_unexpectedly_stops_the_member(tmp_path) -> None:
     async with brokers(tmp_path, 1) as group:
         await group.start()
         member = await group.wait_leader()
         member.broker.context.ledger.parts.supervisor._scope.cancel()
         await member.ended.wait()
 
-    assert isinstance(member.error, FailStop)
+    assert "gave up on child 'ledger'" in str(member.error)
 
 
 async def test_a_port_in_use_is_reported(tmp_path) -> None:

@@ -77,7 +77,7 @@ async def query(broker, request, body_type):
 
 async def opinions(broker) -> dict[str, bool]:
     """Ask each feature whether the group reads the topic."""
-    retention, survey = broker.broker.parts.retention.current, broker.broker.monitor._survey
+    retention, survey = broker.broker.parts.retention.current, broker.broker.monitor.lag_survey
     cut = await retention.rules.cut(TOPIC, RetentionRule(until_consumed=True), {})
     await survey.refresh()
     groups = await query(broker, QueryTopicGroups(topic=TOPIC), GroupList)

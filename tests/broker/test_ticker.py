@@ -17,7 +17,7 @@ from tests.broker.pop.pop_harness import PopHarness, pop
 async def test_an_idle_ticker_sleeps_until_there_is_timed_work(tmp_path, mock_clock) -> None:
     harness = BrokerHarness(tmp_path)
     async with trio.open_nursery() as nursery:
-        nursery.start_soon(Ticker(harness.context, harness.broker.parts.heartbeats).work)
+        nursery.start_soon(Ticker(harness.context).work)
         await trio.testing.wait_all_tasks_blocked()
         assert trio.lowlevel.current_statistics().seconds_to_next_deadline > 10 * TICK_S
 
@@ -50,6 +50,6 @@ def test_the_topic_that_shortens_the_deduplication_window_is_reported(tmp_path, 
             harness.ask(CreateTopic(topic=topic, read_queue_nums=1, write_queue_nums=1, perm=6))
             harness.ask(SendMessage(producer_group="p", topic=topic, queue_id=0), b"x")
         list(harness.rates.sample_steps(now_s))
-    Ticker(harness.context, harness.heartbeats).check_deduplication_window()
+    harness.broker.parts.housekeeping.current.check_deduplication_window()
 
     assert reported == harness.context.limits.counts.get("deduplication_messages", {})

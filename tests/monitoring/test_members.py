@@ -17,7 +17,7 @@ from tests.transactional import TRANSACTIONAL
 @pytest.fixture(autouse=True)
 def _test_timings(monkeypatch) -> None:
     monkeypatch.setattr("dledger_py.broker.monitoring.monitor.SCRAPE_STEP_TIMEOUT_S", PATIENCE_S)
-    monkeypatch.setattr("dledger_py.broker.monitoring.monitor.CHECK_INTERVAL_S", 0.05)
+    monkeypatch.setattr("dledger_py.broker.monitoring.checks.CHECK_INTERVAL_S", 0.05)
 
 
 @pytest.fixture

@@ -12,7 +12,7 @@ async def cluster(tmp_path, monkeypatch, instant_syncs):
     limits = partial(ServerLimits, connections_max=LIMIT)
     monkeypatch.setattr("dledger_py.remoting.server.ServerLimits", limits)
     monkeypatch.setattr("dledger_py.broker.state.transactions.HALF_MESSAGES_MAX", LIMIT)
-    monkeypatch.setattr("dledger_py.broker.monitoring.monitor.CHECK_INTERVAL_S", 0.05)
+    monkeypatch.setattr("dledger_py.broker.monitoring.checks.CHECK_INTERVAL_S", 0.05)
     async with open_cluster(tmp_path) as opened:
         yield opened
 

@@ -19,7 +19,7 @@ from dledger_py.broker.archive.channel import Kind, PeerRequest, open_peer
 from dledger_py.broker.archive.errors import StoreFailed
 from dledger_py.broker.environment import Environment
 from dledger_py.broker.errors import ArchiveUnavailable
-from dledger_py.broker.monitoring import monitor
+from dledger_py.broker.monitoring import checks
 from dledger_py.broker.state.archive import Chunk
 from dledger_py.broker.state.commands.archive import DropChunks, RecordChunk
 from dledger_py.ledger.errors import ChangeRefused
@@ -43,7 +43,7 @@ def short_intervals(monkeypatch):
         (repair, "OBJECT_CHECK_INTERVAL_S"),
         (membership, "RETRY_INTERVAL_S"),
         (membership, "REMOVAL_WAIT_S"),
-        (monitor, "CHECK_INTERVAL_S"),
+        (checks, "CHECK_INTERVAL_S"),
     ):
         monkeypatch.setattr(module, name, 0.05)
 

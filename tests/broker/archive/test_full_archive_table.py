@@ -6,7 +6,7 @@ from attrs import evolve
 from dledger_py.archive.chunk_format import CHUNK_BYTES_TARGET
 from dledger_py.broker.archive import merging
 from dledger_py.broker.archive.merging import choose_merge, choose_policy
-from dledger_py.broker.monitoring import monitor
+from dledger_py.broker.monitoring import checks
 from dledger_py.broker.state import archive
 from dledger_py.broker.state.archive import Archive, Chunk, ChunkId, Span
 from dledger_py.broker.state.feature_level import FeatureLevel
@@ -19,7 +19,7 @@ from tests.broker.running_brokers import send
 
 @pytest.fixture
 async def broker(tmp_path, monkeypatch):
-    monkeypatch.setattr(monitor, "CHECK_INTERVAL_S", 0.02)
+    monkeypatch.setattr(checks, "CHECK_INTERVAL_S", 0.02)
     async with open_bucket_broker(tmp_path, monkeypatch) as broker:
         yield broker
 
@@ -28,7 +28,7 @@ async def wait_trimmed(broker):
     """Let the broker's own tasks trim all earlier messages from the log."""
     end = broker.state.queues.next_offset("Clicks", 0)
     await broker.flood()
-    broker.parts.retention.current.check_soon()
+    broker.retention.check_soon()
     await broker.group.wait_until(lambda: broker.state.queues.min_offset("Clicks", 0) > end)
 
 

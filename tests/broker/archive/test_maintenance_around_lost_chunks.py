@@ -84,7 +84,7 @@ async def test_an_object_that_always_fails_does_not_hold_up_another_topic(broker
     name = broker.name_of(failing)
     broker.bucket.choose_fault = lambda _operation, other: Fault.DENIED if other == name else None
 
-    assert not await broker.parts.retention.current.rewriter.run()
+    assert not await broker.retention.rewriter.run()
     broker.context.archive.health.succeeded("read")  # The pause after a failed read has ended.
     await broker.rewrite(rounds=1)
 
@@ -102,11 +102,11 @@ async def test_a_read_that_hangs_does_not_hold_up_trimming(broker):
 
     broker.bucket.choose_fault = hang
     try:
-        broker.parts.retention.current.check_soon()
+        broker.retention.check_soon()
         await broker.group.wait_until(is_reading.is_set)
         await broker.send("Table", "b")
         await broker.flood()
-        broker.parts.retention.current.check_soon()
+        broker.retention.check_soon()
         await broker.group.wait_until(lambda: [2, 1] == sizes(broker, "Table"))
     finally:
         may_continue.set()
@@ -117,7 +117,7 @@ async def test_a_size_limit_expires_a_lost_chunk(broker):
     broker.lose(chunks[0])
     await broker.put_topic("Kept", "reserve.mode=limits reserve.bytes=1")
 
-    await broker.parts.retention.current.check()
+    await broker.retention.check()
 
     assert "c" == await broker.read("Kept")
 
@@ -129,7 +129,7 @@ async def test_a_chunk_that_expires_during_a_merge_wastes_no_upload(broker, monk
     async def read_and_expire(self, *arguments):
         result = await read(self, *arguments)
         await broker.put_topic("Kept", f"reserve.mode=limits reserve.bytes={limit_bytes}")
-        await broker.parts.retention.current.check()
+        await broker.retention.check()
         return result
 
     monkeypatch.setattr(Rewriter, "_read", read_and_expire)

@@ -9,7 +9,7 @@ from dledger_py.broker.clock import group_clock
 from dledger_py.broker.clock import monitor as clock_monitor
 from dledger_py.broker.clock.saved_time import FILE_NAME
 from dledger_py.broker.environment import Environment
-from dledger_py.broker.monitoring import monitor
+from dledger_py.broker.monitoring import checks
 from dledger_py.ledger.ledger import Ledger
 from dledger_py.remoting.commands.operations import GetBrokerRuntime
 from tests.broker.clock.skewed_host import FOUR_DAYS_MS, SkewedHost
@@ -19,7 +19,7 @@ from tests.broker.running_brokers import brokers, dial, send
 @pytest.fixture(autouse=True)
 def quick_rounds(monkeypatch):
     monkeypatch.setattr(clock_monitor, "ROUND_INTERVAL_S", 0.02)
-    monkeypatch.setattr(monitor, "CHECK_INTERVAL_S", 0.02)
+    monkeypatch.setattr(checks, "CHECK_INTERVAL_S", 0.02)
     monkeypatch.setattr(group_clock, "GROUP_STEP_DELAY_MS", 100)
 
 

@@ -10,6 +10,7 @@ import trio.testing
 from attrs import define, evolve, field
 
 from dledger_py.actors import Child, Supervisor
+from dledger_py.broker.leadership.fitness import Fitness
 from dledger_py.broker.leadership.preferred_leader import (
     BACKOFF_RESET_S,
     FAILURE_PAUSE_S,
@@ -209,6 +210,7 @@ class Member:
         broker = SimpleNamespace(
             config=SimpleNamespace(broker_name="broker-a", node="n1", preferred_leader="n0"),
             view=lambda: self.view,
+            fitness=Fitness(),
             leadership=SimpleNamespace(hand_over=self._transfer),
             disk=SimpleNamespace(
                 low_on_space=False, has_room=lambda _node: True, wait_short=trio.sleep_forever
@@ -226,7 +228,8 @@ class Member:
             ),
         )
         self.actor = PreferredLeader(
-            broker, SimpleNamespace(is_wrong=self.wrong_clocks.__contains__)
+            broker,
+            SimpleNamespace(current=SimpleNamespace(is_wrong=self.wrong_clocks.__contains__)),
         )
 
     async def _transfer(self, to: str, prepare_s: float) -> None:

@@ -7,7 +7,9 @@ import pytest
 import trio
 
 from dledger_py.broker.leadership import settings_survey
+from dledger_py.broker.leadership.fitness import Fitness
 from dledger_py.broker.leadership.settings_survey import INTERVAL_S, QUIET_INTERVAL_S
+from dledger_py.broker.state import cbor
 from dledger_py.broker.state.recorded_settings import MemberFiles
 from dledger_py.client.errors import ClientError
 from dledger_py.ledger.errors import LedgerError
@@ -22,7 +24,10 @@ def quiet_leader():
     broker.ledger.members.names = broker.ledger.members.voters = tuple(FILES)
     broker.other_members.return_value = ["n1"]
     broker.client_address_of.return_value = "n1:10911"
-    broker.dialer.open_as_server.return_value = nullcontext()
+    body = cbor.encode(settings_survey.MEMBER_FILES.to_primitives(FILES["n1"]))
+    connection = Mock(call=AsyncMock(return_value=Mock(body=body)))
+    broker.dialer.open_as_server.return_value = nullcontext(connection)
+    broker.fitness = Fitness()
     broker.settings.surveyed = broker.state.settings.members = FILES
     broker.settings.agreement.return_value = Mock(members=FILES, to_carry_over=tuple)
     broker.disk.is_short = False
@@ -43,9 +48,8 @@ def quiet_leader():
     ids=["quiet", "member down", "no response", "not recorded", "disk fills"],
 )
 async def test_the_survey_is_rare_only_while_nothing_depends_on_it(
-    differences, interval_s, monkeypatch, autojump_clock
+    differences, interval_s, autojump_clock
 ):
-    monkeypatch.setattr(settings_survey, "_request_files", AsyncMock(return_value=(FILES["n1"], 1)))
     broker = quiet_leader()
     broker.configure_mock(**differences)
 

@@ -68,7 +68,7 @@ class PopHarness(BrokerHarness):
         self.now_ms += ms
         self.ticks_ms += ms
         self.held_pops.polls.expire(self.ticks_ms)
-        self.pop_owners.start_due()
+        self.broker.parts.held_leases.current.start_due()
         self.redelivery.start_due()
         self.end_iteration()
 

@@ -76,13 +76,13 @@ async def test_a_follower_that_closes_its_connections_reports_no_deaths(group, s
     leader, (follower, _other) = await group.wait_leader(), await group.wait_followers()
     async with consumer_on(follower) as consumer:
         await popped(consumer, invisible_time=LONG_MS)
-        assert leader.broker.parts.pop_owners.all_keys()
+        assert leader.broker.parts.pop_owners.all()
         if stops:
             await group.stop(follower.node)
         else:
             follower.broker.context.server.closes_after_responses = True
             follower.broker.context.server.close_idle()
-        await group.wait_until(lambda: not leader.broker.parts.pop_owners.all_keys())
+        await group.wait_until(lambda: not leader.broker.parts.pop_owners.all())
     async with dial(leader) as client:
         await populate(client, 1)  # Any entry about the lease precedes this message.
 

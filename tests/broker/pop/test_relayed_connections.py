@@ -136,7 +136,7 @@ def test_the_faults_of_a_relay_are_not_deaths_and_leave_nothing_behind(harness, 
     elif fault == "stops":
         relay.reporter.remove(ALICE, may_have_died=False)
 
-    assert ({}, []) == (harness.broker.parts.relayed._stand_ins, harness.pop_owners.all_keys())
+    assert ({}, []) == (harness.broker.parts.relayed._stand_ins, harness.pop_owners.all())
     assert COUNTED == next_delivery(harness)
 
 

@@ -4,15 +4,6 @@ from functools import partial
 from unittest.mock import AsyncMock
 
 import pytest
-from tests.broker.retention import backlogs
-from tests.broker.retention.backlogs import (
-    FLOOR_BYTES,
-    JOB_BYTES,
-    abandon_a_job,
-    archive_jobs,
-    check_only_on_request,
-    push_out,
-)
 
 from dledger_py.admin import Admin
 from dledger_py.broker.archive.archive import MemberArchive
@@ -28,6 +19,15 @@ from dledger_py.broker.store.disk_monitor import DiskMonitor, Space
 from dledger_py.client import ResponseError, connect
 from dledger_py.embedded import open_cluster
 from dledger_py.storage.files import RealFiles
+from tests.broker.retention import backlogs
+from tests.broker.retention.backlogs import (
+    FLOOR_BYTES,
+    JOB_BYTES,
+    abandon_a_job,
+    archive_jobs,
+    check_only_on_request,
+    push_out,
+)
 from tests.broker.running_brokers import send
 from tests.monitoring.scraping import scrape
 from tests.polling import wait_until
@@ -169,7 +169,7 @@ async def test_a_full_disk_in_a_group_of_two_refuses_sends_until_the_backlog_is_
             await broker.parts.settings_survey.current._query_members()
             broker.context.disk.holdings = await broker.parts.retention.current.holders.measure()
             broker.context.disk.check()
-            broker.monitor._archive.check()
+            broker.monitor.archive.check()
 
         monkeypatch.setattr(DiskMonitor, "own_space", space)
         await check()

@@ -137,7 +137,7 @@ async def test_a_change_in_one_topic_does_not_delay_the_expiry_of_another(broker
         await broker.send(topic, "xyz", size=1000)
     during_replication(monkeypatch, lambda number: broker.put_topic("A", f"reserve.time={number}"))
 
-    await broker.parts.retention.current.check()
+    await broker.retention.check()
 
     assert ("xyz", "z") == (await broker.read("A"), await broker.read("B"))
 
@@ -150,7 +150,7 @@ async def test_expiry_continues_between_the_steps_of_a_long_trim(broker, monkeyp
     rule = "reserve.mode=limits reserve.bytes=1000"
     during_uploads(monkeypatch, lambda _number: broker.put_topic("Small", rule))
 
-    assert await broker.parts.retention.current.check()
+    assert await broker.retention.check()
     assert "z" == await broker.read("Small")
 
 
@@ -198,7 +198,7 @@ async def test_nothing_is_uploaded_while_the_leaders_disk_fails(broker, monkeypa
     monkeypatch.setattr(ArchiveFolder, "write", Mock(side_effect=OSError("the disk is full")))
     await broker.flood()
 
-    assert await broker.parts.retention.current.check() is None
+    assert await broker.retention.check() is None
     assert not broker.bucket.uploads
 
 

@@ -9,6 +9,7 @@ import trio
 import trio.testing
 from attrs import define, evolve
 
+from dledger_py.actors import Chore
 from dledger_py.broker.errors import LogUnreadable, TooManyQueries
 from dledger_py.broker.state.tables import Tables
 from dledger_py.broker.store import key_index, key_search
@@ -218,7 +219,7 @@ class Bytes:
 
 
 def search_of(index: KeyIndex) -> KeySearch:
-    return KeySearch(index.broker, index)
+    return KeySearch(index.broker, Chore("key index", lambda: index))
 
 
 async def test_an_incomplete_search_is_marked_as_incomplete(
