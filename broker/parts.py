@@ -79,7 +79,7 @@ class Parts:
         context = self._context
         self.clock_monitor = self._duty("clock watch", partial(ClockMonitor, context))
         self.settings_survey = Chore("settings survey", partial(SettingsSurvey, context))
-        self.feature_levels = Chore("feature level", partial(FeatureLevelUpgrader, context))
+        self.feature_levels = self._duty("feature level", partial(FeatureLevelUpgrader, context))
         self.preferred_leader = Chore(
             "preferred leader", partial(PreferredLeader, context, self.clock_monitor)
         )

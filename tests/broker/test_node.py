@@ -215,5 +215,5 @@ async def test_an_unexpected_error_of_a_member_stops_the_node_and_is_named(tmp_p
 
     monkeypatch.setattr(Broker, "live", fail)
     async with cluster(tmp_path) as running:
-        with pytest.raises(FailStop, match="failed on this node: .*the first error"):
+        with pytest.raises(FailStop, match=r"failed on this node: .*the first error"):
             await running.make("n0").run()

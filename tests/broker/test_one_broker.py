@@ -9,7 +9,6 @@ import trio
 
 from dledger_py import __version__
 from dledger_py.actors import FailStop
-from dledger_py.broker.consume.long_polls import LongPolls
 from dledger_py.broker.formats import UNIT, UNIT_LOCATION
 from dledger_py.broker.settings.config import LedgerSettings
 from dledger_py.client.errors import ConnectionLost, ResponseError
@@ -406,7 +405,3 @@ async def test_the_vip_port_also_serves_requests(tmp_path) -> None:
 
 def _broken(*_given: object, **_more: object) -> None:
     raise OSError(errno.EIO, os.strerror(errno.EIO))
-
-
-def _crash(_polls: LongPolls, _now_ms: int) -> None:
-    raise ValueError("a bug")
