@@ -26,7 +26,7 @@ from dledger_py.client import Outgoing, connect
 from dledger_py.cluster.local import LocalCluster
 from dledger_py.remoting.commands.operations import GetFeatureLevel
 from dledger_py.remoting.commands.pop import ANY_QUEUE, PopMessage
-from tests.released import level_6, level_7, level_8
+from tests.released import level_4, level_6, level_7, level_8
 from tests.released.ordered_pops import pop_one, send_ordered
 from tests.transactional import undecided
 
@@ -84,7 +84,8 @@ async def store(cluster):
         await send_ordered(mq, admin)
         await update_group(admin, "kept-ordered", {}, cluster="DefaultCluster")
         await pop_one(admin, leader, "kept-ordered")
-        await level_6.store_lite_topics_and_message_groups(mq, admin, leader)
+        await level_4.store(mq, admin, leader)
+        await level_6.store_quotas(admin)
         await let_pops_expire(mq, admin)
         await delete_a_topic(mq, admin)
         transaction = mq.transaction("KeptHalf", b"half", keys=["half-1"])

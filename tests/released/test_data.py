@@ -17,23 +17,34 @@ from dledger_py.broker.state.feature_level import HIGHEST
 from dledger_py.broker.state.snapshot import restore_snapshot
 from dledger_py.client import AccessDenied, SendRefused, TransactionState, connect
 from dledger_py.cluster.local import LocalCluster
+from dledger_py.remoting.commands.gaps import OFFSET_GAP_MIN
 from dledger_py.remoting.commands.operations import GetFeatureLevel
 from dledger_py.storage.snapshot_format import HEADER_BLOCK_BYTES
-from tests.polling import wait_next_poll
-from tests.released import level_6, level_7, level_8
+from tests.e2e.commands import dledger
+from tests.e2e.feature_levels import wait_level
+from tests.released import level_4, level_6, level_7, level_8
 from tests.released.make_data import KEY_FILE, POPPED_PAIRS, access_settings, keys_of
 from tests.released.ordered_pops import BODIES, pop_one
 
 pytestmark = pytest.mark.e2e
 
 DEADLINE_S = 120
-ARCHIVES = sorted(Path(__file__).parent.glob("*.tar.xz"))
+HERE = Path(__file__).parent
+ARCHIVES = sorted(HERE.glob("*.tar.xz"))
+BACKUPS = sorted(HERE.glob("backups/*.tar.xz"))
+"""Each has the release's own `dledger log backup` of the member n1 in its stopped data set. That of
+0.5.0 has a whole log, and that of 0.8.0 has a trimmed log and chunks of the archive.
+"""
 AS_OLD_AS_IT_IS = {
     "retention_hours": "0",
     "transaction_hours_max": "1000000",
     "transaction_check_max": "1000",
     "transaction_check_interval_ms": "500",  # The first check may precede the producer.
 }
+
+
+def release_of(archive):
+    return archive.name.removesuffix(".tar.xz")
 
 
 def archives_since(*version):
@@ -118,20 +129,19 @@ async def check_pop_retries(mq):
         assert (topic, f"retry of {topic}".encode()) == (message.topic, message.body)
 
 
-async def check_feature_level_2(mq, admin):
+async def check_feature_level_2(mq, admin, has_gap):
     """Check that the feature level and the end offset of a deleted topic are preserved."""
     (leader,) = await admin.masters(None, None)
     assert (await admin.ask(leader, GetFeatureLevel())).header.level >= 2
     await admin.update_topic("KeptDeleted", read_queues=1, write_queues=1)
-    assert 3 == (await mq.send("KeptDeleted", b"in the new topic")).queue_offset
+    offset = (await mq.send("KeptDeleted", b"in the new topic")).queue_offset
+    assert offset >= OFFSET_GAP_MIN if has_gap else offset == 3
     assert [b"in the new topic"] == bodies(await read_all(mq, "KeptDeleted"))
 
 
 async def check_ordered_pops(admin):
     """Check that the message in flight is redelivered first, and that it blocks its whole queue."""
     (leader,) = await admin.masters(None, None)
-    while (await admin.ask(leader, GetFeatureLevel())).header.level < HIGHEST:
-        await wait_next_poll()
     for expected in BODIES:
         body, ack = await pop_one(admin, leader, "kept-ordered")
         assert expected == body
@@ -157,47 +167,48 @@ def unpack(archive, folder):
     return folder
 
 
-@pytest.mark.parametrize("ended", ["killed", "stopped"])
-@pytest.mark.parametrize("archive", ARCHIVES, ids=lambda path: path.name.removesuffix(".tar.xz"))
-async def test_all_data_stored_by_a_release_is_preserved(archive, ended, tmp_path) -> None:
-    folder = unpack(archive, tmp_path) / ended
-    expected = json.loads((folder / "expected.json").read_text())
-    secured = (folder / KEY_FILE).exists()  # since 0.2.0
-    settings = AS_OLD_AS_IT_IS | (access_settings(folder) if secured else {})
-    keys = keys_of("root") if secured else {}
+def settings_for(folder):
+    is_secured = (folder / KEY_FILE).exists()  # since 0.2.0
+    return AS_OLD_AS_IT_IS | (access_settings(folder) if is_secured else {})
+
+
+async def check_all_data(cluster, *, has_gap=False):
+    """Check everything that `make_data.store` has stored. This consumes the messages."""
+    expected = json.loads((cluster.directory / "expected.json").read_text())
+    level = expected.get("feature_level", 1)
+    keys = keys_of("root") if "access.mode" in cluster.settings else {}
 
     async def check(message):
         return TransactionState.COMMIT
 
-    with trio.fail_after(DEADLINE_S):
-        async with LocalCluster(folder, settings=settings).running() as cluster:
-            await cluster.wait_leader()
-            address, admin = cluster.namesrv_address, cluster.admin()
-            async with connect(
-                address, producer_group="kept-orders", check=check, timeout_s=30, **keys
-            ) as mq:
-                kept = await read_all(mq, "Kept")
-                rest = await read(mq, "kept-reader", "Kept", 16 - 7)
-                batch = await read_all(mq, "KeptBatch")
-                due = await read(mq, "new", "KeptDelayed", 1)
-                again = await read(mq, "kept-retry", "KeptRetry", 1)
-                dead = await read_all(mq, "%DLQ%kept-retry")
-                popped = await read_popped(mq, "kept-pop", "KeptPop", 3)
-                half = await read(mq, "new", "KeptHalf", 1)
-                delayed = await read_all(mq, "KeptDelayed")
-                await mq.send("Kept", b"new beside the old")
-                if expected.get("feature_level", 1) >= 2:
-                    await check_users(cluster)
-                    await check_feature_level_2(mq, admin)
-                    await check_pop_retries(mq)
-                if expected.get("feature_level", 1) >= 3:
-                    await check_ordered_pops(admin)
-                if expected.get("feature_level", 1) >= 6:
-                    (leader,) = await admin.masters(None, None)
-                    await level_6.check_archive(mq, admin)
-                    await level_6.check_lite_topics_and_message_groups(mq, admin, leader)
-            route = await admin.topic_route("KeptSettings")
-            (group,) = await group_settings(admin, "kept-settings")
+    address, admin = cluster.namesrv_address, cluster.admin()
+    async with connect(
+        address, producer_group="kept-orders", check=check, timeout_s=30, **keys
+    ) as mq:
+        kept = await read_all(mq, "Kept")
+        rest = await read(mq, "kept-reader", "Kept", 16 - 7)
+        batch = await read_all(mq, "KeptBatch")
+        due = await read(mq, "new", "KeptDelayed", 1)
+        again = await read(mq, "kept-retry", "KeptRetry", 1)
+        dead = await read_all(mq, "%DLQ%kept-retry")
+        popped = await read_popped(mq, "kept-pop", "KeptPop", 3)
+        half = await read(mq, "new", "KeptHalf", 1)
+        delayed = await read_all(mq, "KeptDelayed")
+        await mq.send("Kept", b"new beside the old")
+        if level >= 2:
+            await check_users(cluster)
+            await check_feature_level_2(mq, admin, has_gap)
+            await check_pop_retries(mq)
+        if level >= 3:
+            await check_ordered_pops(admin)
+        if level >= 4:
+            (leader,) = await admin.masters(None, None)
+            await level_4.check(mq, admin, leader)
+        if level >= 6:
+            await level_6.check_archive(mq, admin)
+            await level_6.check_quotas(admin)
+    route = await admin.topic_route("KeptSettings")
+    (group,) = await group_settings(admin, "kept-settings")
 
     assert sorted(expected["messages"]) == sorted(
         [message.message_id, message.body.decode(), message.tag, message.keys[0]]
@@ -214,6 +225,51 @@ async def test_all_data_stored_by_a_release_is_preserved(archive, ended, tmp_pat
     assert [b"half"] == bodies(half)
     assert {(3, 4)} == {(queue.read_queue_nums, queue.perm) for queue in route.queue_datas}
     assert 5 == group.config.retry_max_times
+
+
+@pytest.mark.parametrize("ended", ["killed", "stopped"])
+@pytest.mark.parametrize("archive", ARCHIVES, ids=release_of)
+async def test_all_data_stored_by_a_release_is_preserved(archive, ended, tmp_path) -> None:
+    folder = unpack(archive, tmp_path) / ended
+    with trio.fail_after(DEADLINE_S):
+        async with LocalCluster(folder, settings=settings_for(folder)).running() as cluster:
+            await cluster.wait_leader()
+            await wait_level(cluster, HIGHEST)
+            await check_all_data(cluster)
+
+
+@pytest.mark.parametrize("release", ["0.1.0", "0.8.0", "0.11.0"])
+async def test_old_data_opens_while_a_member_is_missing(release, tmp_path, monkeypatch) -> None:
+    folder = unpack(HERE / f"{release}.tar.xz", tmp_path) / "killed"
+    start = LocalCluster._start
+
+    async def start_all_but_one(cluster, server):
+        if server.name != "n2":
+            await start(cluster, server)
+
+    monkeypatch.setattr(LocalCluster, "_start", start_all_but_one)
+    with trio.fail_after(DEADLINE_S):
+        async with LocalCluster(folder, settings=settings_for(folder)).running() as cluster:
+            await cluster.wait_leader()
+            await check_all_data(cluster)
+            assert "down" == cluster.members["n2"].state
+
+            monkeypatch.setattr(LocalCluster, "_start", start)
+            await cluster.start("n2")
+            await wait_level(cluster, HIGHEST)
+
+
+@pytest.mark.parametrize("archive", BACKUPS, ids=release_of)
+async def test_a_backup_made_by_a_release_is_restored(archive, tmp_path) -> None:
+    backup = unpack(archive, tmp_path) / "backup"
+    assert "sound" in await dledger("verify", backup)
+    for node in ("n0", "n1", "n2"):
+        await dledger("restore", backup, tmp_path / node, "--member", node, "--members", "n0,n1,n2")
+    with trio.fail_after(DEADLINE_S):
+        async with LocalCluster(tmp_path, settings=settings_for(tmp_path)).running() as cluster:
+            await cluster.wait_leader()
+            await wait_level(cluster, HIGHEST)
+            await check_all_data(cluster, has_gap=True)
 
 
 @pytest.mark.parametrize("archive", archives_since(0, 9), ids=lambda path: path.name)
