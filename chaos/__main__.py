@@ -484,7 +484,7 @@ def _mixed(options: argparse.Namespace) -> tuple[str, Run]:
         drawn = situations.draw(seed)
         plan = mixed.Plan(seed=seed, nodes=options.nodes, situations=drawn, rounds=rounds)
         seaweed.find_program()
-        release.install(plan.first_release)
+        release.install()
     except (ValueError, FileNotFoundError, programs.BuildFailed) as error:
         sys.exit(f"chaos: {error}")
     _build(() if options.no_build else tuple(programs.DRIVERS))

@@ -31,8 +31,6 @@ class Stream:
     """The time of each key's first delivery, in delivery order."""
     deliveries: Counter[str] = field(factory=Counter)
     errors: list[str] = field(factory=list)
-    ordered_since_s: float = -inf
-    """Messages that were acknowledged before this time may be overtaken."""
 
     @property
     def name(self) -> str:
@@ -72,7 +70,7 @@ class Stream:
         highest: dict[tuple[str, int], int] = {}
         late = []
         for key in self.delivered:
-            if self.acknowledged.get(key, -inf) <= self.ordered_since_s:
+            if key not in self.acknowledged:
                 continue
             producer, number = _parse(key)
             group = producer, number % MESSAGE_GROUPS

@@ -39,11 +39,7 @@ class Backlog:
     )
 
     async def start_and_stop(self) -> None:
-        """Let the groups that will stop consume for a moment, and then stop them.
-
-        A group stops only when it has an offset in every queue, because release 0.8.0 does not
-        keep a place for it in the other queues.
-        """
+        """Let the groups that will stop consume for a moment, and then stop them."""
         with trio.fail_after(RECOVERY_TIMEOUT_S):
             async with trio.open_nursery() as session:
                 session.start_soon(self._consume, STOPPED_GROUP)

@@ -14,7 +14,6 @@ from chaos.nemesis.bucket import BucketProxy, Failure
 from chaos.nemesis.groups import restart_name_server, without_group
 from chaos.nemesis.network import Network
 from chaos.nemesis.server import set_clock, set_release
-from chaos.workloads.attempts import now_ms
 from dledger_py.cluster.layout import NAMESRV
 from dledger_py.cluster.local import LocalCluster
 
@@ -32,8 +31,6 @@ class Nemesis:
     load: Load
     random: Random
     spans: list[Span] = field(factory=list)
-    upgraded_ms: int = 0
-    """The wall-clock time at which a process of the old release last stopped."""
     _taken: set[str] = field(factory=set)
     """The members that a fault of this round kills, freezes or upgrades."""
     _leader: str = ""
@@ -132,7 +129,6 @@ class Nemesis:
         node = fault.variant
         description = self._record("upgraded", [node])
         await self.cluster.stop(node)
-        self.upgraded_ms = now_ms()
         yield description
         set_release(self.cluster.directory, node, None)
         await self.cluster.start(node)

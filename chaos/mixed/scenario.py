@@ -1,13 +1,13 @@
 """Runs every workload on a small log with a bucket, and injects rounds of overlapping faults.
 
-The cluster starts on an earlier release and is upgraded during the faults.
+The cluster starts on the previous release and is upgraded during the faults.
 
 See also: docs/internals/chaos.md
 """
 
 import logging
 import time
-from collections.abc import AsyncIterator, Mapping, Sequence
+from collections.abc import AsyncIterator, Sequence
 from contextlib import asynccontextmanager, suppress
 from pathlib import Path
 from random import Random
@@ -19,7 +19,7 @@ from attrs import frozen
 from chaos import semantics
 from chaos.apache.kinds import KindWorkload, java_load, open_java_clients
 from chaos.checkers import order, pops, retries, sequences, timers, transactions
-from chaos.checkers.history import Enqueued, History
+from chaos.checkers.history import History
 from chaos.checkers.kinds import KindStream, batches_torn, kind_findings
 from chaos.load import QUEUES, TOPIC, Say, under_load
 from chaos.mixed import release, schedule, situations
@@ -87,11 +87,6 @@ class Plan:
     def groups(self) -> int:
         return 2 if Situation.TWO_GROUPS in self.situations else 1
 
-    @property
-    def first_release(self) -> release.Release:
-        has_gap = Situation.INITIAL_GAP in self.situations
-        return release.FIRST_WITH_GAPS if has_gap else release.OLDEST
-
 
 async def run(directory: Path, plan: Plan, *, say: Say) -> Verdict:
     """Run the scenario on a new cluster. The release and the Java programs must already be built.
@@ -101,7 +96,7 @@ async def run(directory: Path, plan: Plan, *, say: Say) -> Verdict:
     recorder, exits = Recorder(), list[str]()
     log_client_warnings(directory)
     for server in (NAMESRV, *node_names(plan.nodes)):
-        set_release(directory, server, plan.first_release.folder)
+        set_release(directory, server, release.FOLDER)
     if Situation.FOLLOWERS in plan.situations:
         connect_clients_to_followers(directory)
     async with (
@@ -129,6 +124,7 @@ async def run(directory: Path, plan: Plan, *, say: Say) -> Verdict:
             async with cluster.running():
                 await cluster.wait_leaders()
                 await cluster.wait_preferred()
+                await cluster.wait_peers()
                 result = await _run_workloads(cluster, network, bucket, recorder, plan, say)
         except Exception:
             for finding in (*exits, *unexpected_errors(directory)):
@@ -136,7 +132,7 @@ async def run(directory: Path, plan: Plan, *, say: Say) -> Verdict:
             raise
         finally:
             semantics.write_history(directory, recorder.history())
-    return _check(recorder.history(), plan, result, [*exits, *unexpected_errors(directory)])
+    return _check(recorder.history(), result, [*exits, *unexpected_errors(directory)])
 
 
 @frozen(kw_only=True)
@@ -146,9 +142,6 @@ class _Result:
     streams: Sequence[KindStream]
     backlog: Backlog
     coverage: Coverage
-    upgraded_ms: int
-    unordered: Mapping[str, int]
-    """For each of our client's topics, the number of the last message whose key may have moved."""
 
 
 async def _run_workloads(
@@ -175,10 +168,10 @@ async def _run_workloads(
                 cluster=cluster, network=network, bucket=bucket, load=load, random=Random(plan.seed)
             )
             await backlog.start_and_stop()
-            say(f"all clients are running on release {plan.first_release.version}")
+            say(f"all clients are running on release {release.VERSION}")
             sends, forwarded = len(recorder.acknowledged), await situations.count_forwarded(cluster)
             async with _filling(client, java):
-                unordered = await _run_rounds(plan, nemesis, backlog, background, java)
+                await _run_rounds(plan, nemesis, backlog, background)
             features_stopped.set()
             java_stopped.set()
             downloads = bucket.served["GET"]  # The final inspection reads the bucket too.
@@ -187,7 +180,7 @@ async def _run_workloads(
         background.cancel_scope.cancel()
     topics = (TOPIC, *(workload.name for workload in stopping))
     coverage = Coverage(
-        first_version=plan.first_release.version,
+        first_version=release.VERSION,
         situations=plan.situations,
         evidence=situations.observe(recorder.history(), sends=sends, forwarded=forwarded),
         levels=await situations.feature_levels(cluster),
@@ -202,16 +195,11 @@ async def _run_workloads(
         streams=[workload.stream for workload in java],
         backlog=backlog,
         coverage=coverage,
-        upgraded_ms=nemesis.upgraded_ms,
-        unordered=unordered,
     )
 
 
-def _check(history: History, plan: Plan, result: _Result, errors: Sequence[str]) -> Verdict:
+def _check(history: History, result: _Result, errors: Sequence[str]) -> Verdict:
     history = with_trimmed_reads_as_final(history, TOPICS_WITHOUT_RULE)
-    if plan.first_release == release.OLDEST:
-        history = release.excuse_known_faults(history, until_ms=result.upgraded_ms)
-    history = release.excuse_moved_keys(history, result.unordered)
     return semantics.check(
         history,
         findings=[
@@ -232,30 +220,18 @@ def log_client_warnings(directory: Path) -> None:
 
 
 async def _run_rounds(
-    plan: Plan,
-    nemesis: Nemesis,
-    backlog: Backlog,
-    background: trio.Nursery,
-    java: Sequence[KindWorkload],
-) -> Mapping[str, int]:
-    """Run the rounds. With two broker groups, keys must keep their order only after the upgrade."""
-    load, unordered = nemesis.load, {}
-    upgrades = [n for n, faults in enumerate(plan.rounds, 1) for f in faults if f.kind == "upgrade"]
+    plan: Plan, nemesis: Nemesis, backlog: Backlog, background: trio.Nursery
+) -> None:
+    load = nemesis.load
     for number, faults in enumerate(plan.rounds, 1):
         if number - 1 == schedule.resume_round(len(plan.rounds)):
             background.start_soon(backlog.resume)
         descriptions = await nemesis.run_round(faults)
         load.say(f"round {number} of {len(plan.rounds)}: {', '.join(descriptions)}")
         await load.wait_for_sends()
-        if plan.groups > 1 and number == upgrades[-1]:
-            await situations.wait_for_queue_lists(nemesis.cluster)
-            unordered = {sent.topic: sent.number for sent in load.recorder.history().of(Enqueued)}
-            for workload in java:
-                workload.stream.ordered_since_s = time.time()
     if plan.groups > 1:
         load.say(f"outage: {await nemesis.run_outage()}")
         await load.wait_for_sends()
-    return unordered
 
 
 async def _set_rules(admin: Admin) -> None:

@@ -6,11 +6,10 @@ from typing import Final
 
 import trio
 
-from chaos.apache.limits import ROUTE_REFRESH_INTERVAL_S
 from chaos.checkers.history import GapLeft, History, Stored
 from chaos.load import RECOVERY_TIMEOUT_S
 from chaos.recorder import Recorder
-from dledger_py.broker.state.feature_level import GAPS, PEERS
+from dledger_py.broker.state.feature_level import GAPS
 from dledger_py.client import connect
 from dledger_py.cluster.local import LocalCluster
 from dledger_py.remoting.commands.gaps import OFFSET_GAP_MIN
@@ -19,8 +18,6 @@ from dledger_py.remoting.commands.operations import GetFeatureLevel
 PROBABILITY: Final = 0.5
 PROBE_TOPIC: Final = "ChaosGap"
 POLL_INTERVAL_S: Final = 0.2
-EXCHANGE_S: Final = 3.0
-"""The time in which the leaders tell each other and the name server about their topics."""
 
 
 class Situation(StrEnum):
@@ -59,12 +56,6 @@ async def leave_gaps(cluster: LocalCluster, recorder: Recorder) -> None:
     cluster.flush = flush
     for broker, offset in first_offsets.items():
         recorder.add(GapLeft(broker=broker, next_offset=offset))
-
-
-async def wait_for_queue_lists(cluster: LocalCluster) -> None:
-    """Wait until the upgraded broker groups know each other, and all clients have new routes."""
-    await _wait_for_level(cluster, PEERS)
-    await trio.sleep(EXCHANGE_S + ROUTE_REFRESH_INTERVAL_S)
 
 
 async def _wait_for_level(cluster: LocalCluster, level: int) -> None:

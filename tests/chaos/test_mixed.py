@@ -3,23 +3,14 @@
 import pytest
 from attrs import evolve
 
-from chaos.checkers import positions, sequences, timers
+from chaos.checkers import positions
 from chaos.checkers.history import (
-    Enqueued,
-    Fault,
     Found,
     History,
-    Leased,
-    OffsetCommitted,
-    OffsetRead,
-    Outcome,
     Sent,
     Stored,
-    Timed,
-    Tried,
 )
 from chaos.checkers.kinds import BATCH_PRODUCER, KindStream, batches_torn, kind_findings
-from chaos.checkers.messages import rewound
 from chaos.mixed import release, schedule, situations
 from chaos.mixed.coverage import Coverage, with_trimmed_reads_as_final
 from chaos.mixed.schedule import KINDS, PAIRS, Span
@@ -106,9 +97,9 @@ def started(version: str):
 
 TRIMMED = ("n0", {"event": "retention.trimmed"})
 WRONG_CLOCK = ("n0", {"event": "clock.went_wrong"})
-OLD, NEW = started(release.OLDEST.version), started(__version__)
+OLD, NEW = started(release.VERSION), started(__version__)
 COMPLETE = Coverage(
-    first_version=release.OLDEST.version,
+    first_version=release.VERSION,
     situations=[Situation.FOLLOWERS],
     evidence={Situation.FOLLOWERS: "1 request forwarded"},
     log=[OLD, OLD, TRIMMED, NEW, WRONG_CLOCK, NEW],
@@ -171,31 +162,6 @@ def test_only_the_beginning_of_a_topic_without_a_rule_may_disappear(events, pass
     assert passes == (not positions.moved(history) and not positions.gaps(history))
 
 
-@pytest.mark.parametrize(("upgraded_ms", "count"), [(900, 1), (1300, 0)])
-def test_only_the_old_release_may_reorder_delivery_times(upgraded_ms, count) -> None:
-    events = []
-    for value, due_ms, offset in (("first", 1000, 1), ("second", 1200, 0)):
-        events += [
-            Timed(value=value, queue_id=0, earliest_ms=due_ms, exact=True),
-            Tried(at_ms=0, topic=timers.TOPIC, value=value, outcome=Outcome.DONE),
-            found(offset, topic=timers.TOPIC, value=value),
-        ]
-    history = release.excuse_known_faults(History(events), until_ms=upgraded_ms)
-
-    assert count == len(timers.timers_reordered(history))
-
-
-@pytest.mark.parametrize(("upgraded_ns", "count"), [(1, 1), (3, 0)])
-def test_an_outdated_offset_is_excused_only_before_the_last_upgrade(upgraded_ns, count) -> None:
-    events = (
-        OffsetCommitted(at_ns=0, group="g", queue_id=0, offset=9),
-        OffsetRead(began_ns=2, at_ns=2, group="g", queue_id=0, offset=4),
-        Fault(at_ns=upgraded_ns, what="upgraded", nodes=("n0",)),
-    )
-
-    assert count == len(rewound(release.excuse_known_faults(History(events), until_ms=0)))
-
-
 @pytest.mark.parametrize(
     ("values", "offsets", "count"),
     [
@@ -244,19 +210,3 @@ def test_a_java_stream_reports_missing_and_forbidden_deliveries(change, text) ->
     findings = kind_findings(KindStream(client="grpc-delayed", ordered=False, **fields))
 
     assert ([True] if text else []) == [text in finding for finding in findings]
-
-
-@pytest.mark.parametrize(("last_number", "count"), [(-1, 1), (0, 0)])
-def test_a_key_may_move_only_before_the_upgrade_is_complete(last_number, count) -> None:
-    sends = [Enqueued(topic=sequences.KEYED_TOPIC, key="k", number=number) for number in (0, 1)]
-    times = {"began_ms": 0, "popped_ms": 0, "until_ms": 1}
-    lease = Leased(
-        group=sequences.KEYED_GROUP, consumer="c", key="k", numbers=(1,), sent_keys=("k",), **times
-    )
-
-    history = release.excuse_moved_keys(
-        History((*sends, lease)), {sequences.KEYED_TOPIC: last_number}
-    )
-
-    assert count == len(sequences.sequences_reordered(history))
-    assert len(sequences.sequences_lost(history)) == 2

@@ -125,11 +125,3 @@ def test_the_message_groups_of_a_running_broker_group_must_flow():
     stalled = spread_stream(*"aabba").stalled(["p"], since_s=4, absent="b")
 
     assert stalled == ["p could not send to message group 1"]
-
-
-@pytest.mark.parametrize("since_s, late", [(0.5, ["p-0"]), (1.5, [])])
-def test_order_can_start_late(since_s, late):
-    stream = stream_of("a0@1 a4@2 r4@2 r0@2", ordered=True)
-    stream.ordered_since_s = since_s
-
-    assert stream.out_of_order == late

@@ -1,4 +1,4 @@
-"""Tests a rolling upgrade of two broker groups and a standby site under load."""
+"""Tests a rolling upgrade from the previous release under load, with two groups and two sites."""
 
 from collections import Counter, defaultdict
 
@@ -13,12 +13,12 @@ from dledger_py.client import ClientError, connect
 from dledger_py.cluster.local import LocalCluster
 from dledger_py.remoting.commands.operations import GetFeatureLevel
 from tests.polling import PATIENCE_S, wait_next_poll, wait_until
-from tests.released.sources import extract_sources
+from tests.released.release_notes import PREVIOUS
+from tests.released.sources import extract_previous_release
 
 pytestmark = pytest.mark.e2e
 
-RELEASES = {"0.9.0": ("e632c2ab", 7), "0.10.0": ("ba896181", 8)}
-"""The commit and the highest feature level of each release."""
+PREVIOUS_LEVEL = 9
 SERVERS = ("namesrv-west", "n3", "namesrv", "n0", "n1", "n2")
 """The manual's order: the standby site first, and a site's name server before its brokers."""
 TOPIC = "Orders"
@@ -87,15 +87,10 @@ async def wait_all_members_at(cluster, version, level):
         assert version in cluster.layout.log_path(server).read_text()
 
 
-@pytest.mark.sampled(1)
-@pytest.mark.parametrize("release", RELEASES)
-async def test_an_upgrade_and_a_site_switch_lose_and_reorder_nothing(
-    release, tmp_path, exhaustive
-) -> None:
-    commit, level = RELEASES[release]
-    extract_sources(commit, tmp_path / release)
+async def test_an_upgrade_and_a_site_switch_lose_and_reorder_nothing(tmp_path, exhaustive) -> None:
+    extract_previous_release(tmp_path / PREVIOUS)
     for server in SERVERS:
-        set_release(tmp_path, server, tmp_path / release)
+        set_release(tmp_path, server, tmp_path / PREVIOUS)
     cluster = LocalCluster(tmp_path, groups=2, standby=1, modules=MODULES)
     async with (
         cluster.running(),
@@ -103,7 +98,7 @@ async def test_an_upgrade_and_a_site_switch_lose_and_reorder_nothing(
         trio.open_nursery() as consumers,
     ):
         admin, load = cluster.admin(), Load(0 if exhaustive else SEND_INTERVAL_S)
-        await wait_all_members_at(cluster, release, level)
+        await wait_all_members_at(cluster, PREVIOUS, PREVIOUS_LEVEL)
         await wait_healthy(admin)
         await admin.update_topic(TOPIC, read_queues=2, write_queues=2)
         push = mq.consumer("push", TOPIC, from_="first", ordered=True)
