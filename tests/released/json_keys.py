@@ -1,8 +1,9 @@
 """Runs the commands with `--json`, and collects the keys that they print.
 
 `json_keys.txt` has the keys that scripts may rely on, and `test_json_keys` checks that the commands
-still print them. `python -m tests.released.json_keys` adds new keys to that file, and never removes
-one. In a key such as `groups[].leader`, `[]` stands for the items of a list.
+still print them. `python -m tests.released.json_keys` adds new keys to that file, and removes only
+those that the release notes name. In a key such as `groups[].leader`, `[]` stands for the items
+of a list.
 """
 
 import json
@@ -32,6 +33,7 @@ from dledger_py.storage.formats import HEADER_BLOCK_BYTES
 from tests.admin.broker_groups import open_groups
 from tests.cli.data_directories import flip, made
 from tests.polling import wait_until
+from tests.released.release_notes import is_announced
 from tests.sites.exports import only_at, put
 from tests.sites.two_sites import two_sites
 
@@ -414,12 +416,22 @@ def read_record():
     return record
 
 
-def extend_record():
-    record = read_record()
+def silent_removals(command, recorded, printed):
+    """Return the keys that a command has lost, unless the release notes name them with it."""
+    return {
+        key
+        for key in recorded - printed
+        if not is_announced([command.split()[-1], *re.findall(r"[\w-]+", key)[-1:]])
+    }
+
+
+def update_record():
+    before, record = read_record(), defaultdict(dict)
     for scenario in SCENARIOS:
         with TemporaryDirectory() as folder:
             for command, keys in trio.run(printed_keys, scenario, Path(folder)).items():
-                record[scenario.__name__][command] |= keys
+                lost = silent_removals(command, before[scenario.__name__][command], keys)
+                record[scenario.__name__][command] = keys | lost
     lines = [
         " ".join([f"{scenario}: {command}:", *sorted(keys)])
         for scenario, commands in record.items()
@@ -429,4 +441,4 @@ def extend_record():
 
 
 if __name__ == "__main__":
-    extend_record()
+    update_record()

@@ -3,9 +3,9 @@
 The interface consists of the public Python names and their arguments, the commands and their flags,
 the server settings and the request codes. `json_keys` records the keys that the commands print.
 
-`make freeze` writes the file for a release, and `test_surface` compares each such file with the
-current code. A parameter is written as `name`, or as `name=` if it is optional. A leading `*` marks
-a keyword-only parameter. `*args` and `**kwargs` appear unchanged.
+`make freeze` writes the file for a release, and `test_surface` compares that of the previous
+release with the current code. A parameter is written as `name`, or as `name=` if it is optional. A
+leading `*` marks a keyword-only parameter. `*args` and `**kwargs` appear unchanged.
 """
 
 import importlib
@@ -57,39 +57,49 @@ def surface():
 
 
 def removals(old, new):
-    """Describe everything that `old` offers and `new` does not, with one line per item."""
-    lost = []
+    """Describe everything that `old` offers and `new` does not.
+
+    Each description is mapped to the names with which the release notes must announce it.
+    """
+    lost = {}
     for module, names in old["python"].items():
-        new_names = new["python"].get(module, {})
+        if module not in new["python"]:
+            lost[module] = module.split(".")[1:]
+            continue
         for name, before in names.items():
-            lost += _lost_of_name(f"{module}.{name}", before, new_names.get(name))
+            lost |= _lost_of_name(module, name, before, new["python"][module].get(name))
     for command, flags in old["commands"].items():
-        known = new["commands"].get(command)
+        name, known = command.split()[-1], new["commands"].get(command)
         if known is None:
-            lost.append(command)
+            lost[command] = [name]
         else:
-            lost += [f"{command} {flag}" for flag in flags if flag not in known]
+            lost |= {f"{command} {flag}": [name, flag] for flag in flags if flag not in known}
     for server, keys in old["settings"].items():
-        lost += [f"setting {key} of {server}" for key in keys if key not in new["settings"][server]]
-    lost += [f"request {code}" for code in old["requests"] if code not in new["requests"]]
+        for key in keys:
+            if key not in new["settings"][server]:
+                lost[f"setting {key} of {server}"] = key.split(".")
+    for code in old["requests"]:
+        if code not in new["requests"]:
+            lost[f"request {code}"] = [str(code)]
     return lost
 
 
-def _lost_of_name(path, before, after):
+def _lost_of_name(module, name, before, after):
+    path = f"{module}.{name}"
     if after is None:
-        return [path]
-    lost = [
-        f"{path} is not a subclass of {base}"
+        return {path: [name]}
+    lost = {
+        f"{path} is not a subclass of {base}": [name, base]
         for base in before["bases"]
         if base not in after["bases"]
-    ]
+    }
     if not call_works(before["call"], after["call"]):
-        lost.append(f"{path}(): arguments")
+        lost[f"{path}(): arguments"] = [name]
     for member, call in before["members"].items():
         if member not in after["members"]:
-            lost.append(f"{path}.{member}")
+            lost[f"{path}.{member}"] = [name, member]
         elif not call_works(call, after["members"][member]):
-            lost.append(f"{path}.{member}(): arguments")
+            lost[f"{path}.{member}(): arguments"] = [name, member]
     return lost
 
 

@@ -1,28 +1,26 @@
 """Tests that every release is frozen, and that a release's version names only one build."""
 
 import json
-import re
 import tarfile
 
 import pytest
 
+from chaos.mixed.release import VERSION as UPGRADED_VERSION
 from dledger_py import __version__
 from dledger_py.broker.state.feature_level import HIGHEST
-from tests.released.freeze import ROOT, frozen_files, is_development, main
+from tests.released.freeze import HERE, frozen_files, is_development, main
+from tests.released.release_notes import CURRENT, PREVIOUS, SECTIONS
 from tests.released.surface import surface
 
-NEVER_FROZEN = {"0.3.0", "0.5.0", "0.6.0", "0.7.0"}
-"""These versions precede the rule. The next frozen release covers their features."""
-
-NOTED = re.findall(r"^## (\d+\.\d+\.\d+)$", (ROOT / "docs/release-notes.md").read_text(), re.M)
+NEVER_FROZEN = {"0.3.0", "0.6.0"}
+"""These versions precede the rule. The next frozen release has the same feature level."""
 
 
 def obstacles_to(version):
     """Return the reasons why this code must not have the given version."""
-    released = {*NOTED, version} - NEVER_FROZEN
-    if is_development(version):
-        released -= {version, version.partition(".dev")[0]}
-    files = [path for release in sorted(released) for path in frozen_files(release)]
+    files = [frozen_files(release)[1] for release in SECTIONS.keys() - NEVER_FROZEN - {CURRENT}]
+    if not is_development(version):
+        files += frozen_files(version)
     if missing := [f"{path.name} is missing" for path in files if not path.exists()]:
         return missing
     if is_development(version):
@@ -38,17 +36,26 @@ def test_every_version_that_is_not_a_development_version_is_frozen() -> None:
     assert [] == obstacles_to(__version__), "see docs/internals/releasing.md"
 
 
+def test_no_interface_older_than_the_previous_one_is_kept() -> None:
+    assert {PREVIOUS} == {path.stem for path in HERE.glob("*.json")} - {__version__}
+
+
+def test_rolling_upgrades_start_from_the_previous_release() -> None:
+    assert PREVIOUS == UPGRADED_VERSION, "see docs/internals/releasing.md"
+
+
 def test_a_release_without_its_files_is_detected() -> None:
     assert {"99.0.0.json is missing", "99.0.0.tar.xz is missing"} <= set(obstacles_to("99.0.0"))
 
 
 def test_the_version_of_an_earlier_build_cannot_be_used_again(monkeypatch) -> None:
-    monkeypatch.setitem(globals(), "NOTED", [])
+    monkeypatch.setitem(globals(), "surface", dict)
+    monkeypatch.setitem(globals(), "HIGHEST", HIGHEST + 1)
 
     assert [
         "the interface differs from the frozen one",
         "the level differs from the frozen one",
-    ] == obstacles_to("0.8.0")
+    ] == obstacles_to(PREVIOUS)
 
 
 @pytest.mark.parametrize(

@@ -3,7 +3,15 @@
 import pytest
 
 from dledger_py.cli.main import cli
-from tests.released.json_keys import NOT_RUN, SCENARIOS, keys_of, printed_keys, read_record
+from tests.released.json_keys import (
+    NOT_RUN,
+    SCENARIOS,
+    keys_of,
+    printed_keys,
+    read_record,
+    silent_removals,
+)
+from tests.released.release_notes import CURRENT, SECTIONS
 
 pytestmark = [
     pytest.mark.not_awkward("groups", "follower", "gap", "slow-link", reason="it builds a cluster"),
@@ -18,8 +26,18 @@ async def test_no_json_key_disappears(scenario, tmp_path) -> None:
 
     assert recorded.keys() == printed.keys()
     assert [] == [
-        f"{command}: {key}" for command, keys in recorded.items() for key in keys - printed[command]
+        f"{command}: {key}"
+        for command, keys in recorded.items()
+        for key in silent_removals(command, keys, printed[command])
     ]
+
+
+def test_the_release_notes_must_name_a_removed_key_with_its_command(monkeypatch) -> None:
+    monkeypatch.setitem(SECTIONS, CURRENT, "- `site status --json` omits `lag`.")
+    recorded, printed = {"[].name", "[].lag", "[].term"}, {"[].name"}
+
+    assert {"[].term"} == silent_removals("site status", recorded, printed)
+    assert {"[].lag", "[].term"} == silent_removals("health", recorded, printed)
 
 
 def commands_with_json(group, prefix=""):

@@ -1,24 +1,40 @@
-"""Tests that this version offers the complete public interface of every release."""
+"""Tests that the release notes announce every removal from the previous release's interface."""
 
 import json
-from pathlib import Path
 
 import pytest
 
+from tests.released.freeze import frozen_files
+from tests.released.release_notes import CURRENT, PREVIOUS, SECTIONS, is_announced
 from tests.released.surface import call_works, removals, surface
 
-RELEASES = sorted(Path(__file__).parent.glob("*.json"))
 
-WITHDRAWN = {
-    "setting deduplication_not_in of broker",
-    "dledger_py.worker.RunningWorker(): arguments",  # Only `Worker.running` creates one.
-}
-"""What was removed on purpose. The release notes give the upgrade step if a program needs one."""
+def test_the_release_notes_name_everything_that_is_removed() -> None:
+    interface, _data = frozen_files(PREVIOUS)
+
+    removed = removals(json.loads(interface.read_text()), surface())
+
+    assert {} == {what: names for what, names in removed.items() if not is_announced(names)}
 
 
-@pytest.mark.parametrize("release", RELEASES, ids=lambda path: path.stem)
-def test_nothing_is_removed_from_a_released_interface(release) -> None:
-    assert set() == set(removals(json.loads(release.read_text()), surface())) - WITHDRAWN
+@pytest.mark.parametrize(
+    "notes, announces",
+    [
+        ("- `Admin.health` is removed.", True),
+        ("- `Admin` has lost\n  `probe` and `health()`.", True),
+        ("- `Admin` is faster.\n- `dledger health` is faster.", False),
+        ("`Admin` is faster.\n\n`dledger health` is faster.", False),
+        ("- `Admin` reports the health.", False),
+        ("- `Admin.health_of` is removed.", False),
+    ],
+)
+def test_only_one_passage_of_this_release_announces_a_removal(
+    notes, announces, monkeypatch
+) -> None:
+    monkeypatch.setitem(SECTIONS, PREVIOUS, "- `Admin.health` is removed.")
+    monkeypatch.setitem(SECTIONS, CURRENT, notes)
+
+    assert announces == is_announced(["Admin", "health"])
 
 
 def test_each_kind_of_removal_is_detected() -> None:
@@ -26,23 +42,28 @@ def test_each_kind_of_removal_is_detected() -> None:
     left = json.loads(json.dumps(offered))
     del left["python"]["dledger_py.client"]["connect"]
     del left["python"]["dledger_py.client"]["Message"]["members"]["body"]
-    left["python"]["dledger_py.client.errors"]["ClientError"]["bases"].clear()
+    left["python"]["dledger_py.client.errors"]["ClientError"]["bases"].remove("Exception")
     left["python"]["dledger_py.admin"]["Admin"]["members"]["topic_list"] = ["self", "more"]
+    del left["python"]["dledger_py.worker"]
     del left["commands"]["dledger cluster up"]
     left["commands"]["dledger admin clusterList"].remove("--json")
     left["settings"]["broker"].remove("ledger.peers")
     left["requests"].remove(10)
 
-    assert [
-        "dledger_py.admin.Admin.topic_list(): arguments",
-        "dledger_py.client.Message.body",
-        "dledger_py.client.connect",
-        "dledger_py.client.errors.ClientError is not a subclass of Exception",
-        "dledger cluster up",
-        "dledger admin clusterList --json",
-        "setting ledger.peers of broker",
-        "request 10",
-    ] == [loss for loss in removals(offered, left) if "BaseException" not in loss]
+    assert {
+        "dledger_py.admin.Admin.topic_list(): arguments": ["Admin", "topic_list"],
+        "dledger_py.client.Message.body": ["Message", "body"],
+        "dledger_py.client.connect": ["connect"],
+        "dledger_py.client.errors.ClientError is not a subclass of Exception": [
+            "ClientError",
+            "Exception",
+        ],
+        "dledger_py.worker": ["worker"],
+        "dledger cluster up": ["up"],
+        "dledger admin clusterList --json": ["clusterList", "--json"],
+        "setting ledger.peers of broker": ["ledger", "peers"],
+        "request 10": ["10"],
+    } == removals(offered, left)
 
 
 @pytest.mark.parametrize(
