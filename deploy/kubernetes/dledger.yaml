@@ -3,7 +3,7 @@
 #   dledger access keygen cluster.key
 #   echo machines namesrv-0.namesrvs.dledger.svc namesrv-1.namesrvs.dledger.svc >> cluster.key
 #   kubectl create secret generic dledger-cluster-key --namespace dledger --from-file=cluster.key
-# `make manifest` generates this file from deploy/helm/dledger (digest f445f5f91b5a).
+# `make manifest` generates this file from deploy/helm/dledger (digest 8ab9adfadd18).
 apiVersion: v1
 kind: Namespace
 metadata: {name: dledger}
@@ -46,9 +46,9 @@ metadata:
   annotations: {dledger/group-count: "1"}
 data:
   namesrv.toml: |
-    listen = "0.0.0.0:9876"
+    listen = "[::]:9876"
     data_dir = "/data/namesrv"
-    metrics.listen = "0.0.0.0:5558"
+    metrics.listen = "[::]:5558"
     access.mode = "enforcing"
     access.key_file = "/run/dledger/access/cluster.key"
     tls.mode = "enforcing"
@@ -59,11 +59,13 @@ data:
   broker.toml: |
     cluster_name = "DefaultCluster"
     broker_name = "broker-a"
-    listen = "0.0.0.0:10911"
+    listen = "[::]:10911"
+    stable_address = "broker-a.dledger.svc:10911"
+    drain_ms = 5000
     data_dir = "/data/broker"
     namesrv = ["namesrv-0.namesrvs.dledger.svc:9876","namesrv-1.namesrvs.dledger.svc:9876"]
-    ledger.listen = "0.0.0.0:10912"
-    metrics.listen = "0.0.0.0:5557"
+    ledger.listen = "[::]:10912"
+    metrics.listen = "[::]:5557"
     access.mode = "enforcing"
     access.key_file = "/run/dledger/access/cluster.key"
     tls.mode = "enforcing"
@@ -108,7 +110,8 @@ metadata:
   namespace: "dledger"
 spec:
   selector:
-    app: broker
+    app.kubernetes.io/component: broker
+    app.kubernetes.io/name: dledger
   ports:
     - name: main
       port: 8081
@@ -153,7 +156,7 @@ spec:
         app.kubernetes.io/name: dledger
         app.kubernetes.io/component: broker
       annotations:
-        checksum/settings: 38ee39014f62ed7df1947fcaf0dd3fe58639c111f21c172fc0236d238708afcf
+        checksum/settings: 2518cb6320f25083ded10b71693657331694676f78ca19db87cda7c5783336a9
         prometheus.io/port: "5557"
         prometheus.io/scrape: "true"
     spec:
@@ -198,11 +201,6 @@ spec:
             - broker
             - --config=/etc/dledger/broker.toml
             - --set=node=n$(INDEX)
-            - --set=listen=[::]:10911
-            - --set=ledger.listen=[::]:10912
-            - --set=metrics.listen=[::]:5557
-            - --set=stable_address=broker-a.dledger.svc:10911
-            - --set=drain_ms=5000
           env:
             - name: INDEX
               valueFrom:
@@ -263,7 +261,7 @@ spec:
         app.kubernetes.io/name: dledger
         app.kubernetes.io/component: namesrv
       annotations:
-        checksum/settings: 0bda180cd4d61162fe5d09d21f8e1f15de30149c34c5a0a483e0da96b9f51262
+        checksum/settings: 144428185a5e6b85f548767dd78c167f83f34e506ef63effb745c3638e00b6b9
         prometheus.io/port: "5558"
         prometheus.io/scrape: "true"
     spec:
@@ -301,8 +299,6 @@ spec:
           args:
             - namesrv
             - --config=/etc/dledger/namesrv.toml
-            - --set=listen=[::]:9876
-            - --set=metrics.listen=[::]:5558
           lifecycle:
             preStop: # Keep serving until the pod has been removed from the Service.
               exec: {command: [sleep, "5"]}

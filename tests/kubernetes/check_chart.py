@@ -61,10 +61,19 @@ def test_the_values_in_the_manual_are_accepted(example):
 
 
 def test_containers_of_the_previous_release_can_restart_with_the_new_settings_files():
-    previous = settings_files_of(objects_of(PREVIOUS_MANIFEST.read_text()))
+    previous = objects_of(PREVIOUS_MANIFEST.read_text())
 
-    expected = {name: file | {"access": {"mode": "disabled"}} for name, file in previous.items()}
-    assert expected == settings_files_of(render({}))
+    for name, file in settings_files_of(render({})).items():
+        pod = previous["StatefulSet", name.removesuffix(".toml")]["spec"]["template"]["spec"]
+        expected = settings_files_of(previous)[name] | {"access": {"mode": "disabled"}}
+        for argument in pod["containers"][0]["args"][2:]:
+            key, value = argument.removeprefix("--set=").split("=")
+            table, _, key = key.rpartition(".")
+            if key != "node":
+                (expected[table] if table else expected)[key] = (
+                    int(value) if value.isdigit() else value
+                )
+        assert expected == file
 
 
 def test_issued_certificates_cover_the_services_the_pods_and_the_external_hosts():

@@ -12,11 +12,10 @@ write integers as floats, which the servers reject.
 {{- end }}
 {{- end }}
 
-{{/* In both kinds of file, the containers' arguments override the listen addresses with [::]. */}}
 {{- define "dledger.namesrvSettings" -}}
-listen = "0.0.0.0:9876"
+listen = "[::]:9876"
 data_dir = "/data/namesrv"
-metrics.listen = "0.0.0.0:5558"
+metrics.listen = "[::]:5558"
 {{- /* With node ports, the groups' external hosts reach the name servers too. */}}
 {{- $hosts := list }}
 {{- if eq .Values.external.type "NodePort" }}
@@ -33,11 +32,13 @@ metrics.listen = "0.0.0.0:5558"
 {{- $values := .root.Values -}}
 cluster_name = {{ toRawJson $values.clusterName }}
 broker_name = "{{ .group.name }}"
-listen = "0.0.0.0:10911"
+listen = "[::]:10911"
+stable_address = "{{ .group.address }}"
+drain_ms = {{ mul $values.rollout.drainSeconds 1000 }}
 data_dir = "/data/broker"
 namesrv = {{ include "dledger.allNameServers" .root }}
-ledger.listen = "0.0.0.0:10912"
-metrics.listen = "0.0.0.0:5557"
+ledger.listen = "[::]:10912"
+metrics.listen = "[::]:5557"
 {{- $services := list .group.name "grpc" (print "*." .group.headless) }}
 {{- include "dledger.securitySettings" (dict "root" .root "services" $services "hosts" (list .group.host)) }}
 {{- if $values.tls.members.enabled }}

@@ -1,18 +1,8 @@
-{{- /*
-The stable address and the drain time are passed as arguments instead of in the settings file. A
-release 0.3 container that restarts during the upgrade reads the new file, and would reject them.
-The same applies to [::], which releases before 0.10 reject on a kernel without IPv6.
-*/}}
 {{- define "dledger.brokerContainer" -}}
 args:
   - broker
   - --config=/etc/dledger/{{ .group.app }}.toml
   - --set=node={{ (include "dledger.site" .root | fromJson).prefix }}$(INDEX)
-  - --set=listen=[::]:10911
-  - --set=ledger.listen=[::]:10912
-  - --set=metrics.listen=[::]:5557
-  - --set=stable_address={{ .group.address }}
-  - --set=drain_ms={{ mul .root.Values.rollout.drainSeconds 1000 }}
 {{- end }}
 
 {{- if (.Values.broker.serviceAccount).create }}
@@ -79,9 +69,8 @@ spec:
 {{- end }}
 {{- end }}
 
-{{- /* Any broker serves gRPC for all groups. Pods of release 0.3 have only the label "app". */}}
+{{- /* Any broker serves gRPC for all groups. */}}
 {{- $selector := dict "app.kubernetes.io/name" "dledger" "app.kubernetes.io/component" "broker" }}
-{{- if eq (len $groups) 1 }}{{ $selector = dict "app" (first $groups).app }}{{ end }}
 {{- $external := .Values.external.grpc }}
 {{ include "dledger.clientService" (dict
   "root" .

@@ -1,10 +1,7 @@
-{{- /* brokers.yaml explains why the listen addresses are passed as arguments. */}}
 {{- define "dledger.namesrvContainer" -}}
 args:
   - namesrv
   - --config=/etc/dledger/namesrv.toml
-  - --set=listen=[::]:9876
-  - --set=metrics.listen=[::]:5558
 lifecycle:
   preStop: # Keep serving until the pod has been removed from the Service.
     exec: {command: [sleep, "{{ .Values.rollout.drainSeconds }}"]}
