@@ -447,7 +447,7 @@ async def _hosts_of_lite_topic(
 ) -> list[BrokerData]:
     """Return the broker groups that store a lite topic. **Raises** UnknownName if none does.
 
-    The query also fails on older brokers, which would ignore the name and reset the whole topic.
+    The query also fails on brokers without lite topics, which would reset the whole topic.
     """
     hosts, request = [], GetLiteGroupInfo(group=group, lite_topic=name)
     for broker in brokers:

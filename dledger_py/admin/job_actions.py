@@ -1,7 +1,7 @@
 """Runs and cancels waiting jobs, purges queues, and discards dead letters.
 
-Each function needs feature level 8. With *dry_run*, it checks the request and its permissions,
-returns the same description, and changes nothing.
+With *dry_run*, a function checks the request and its permissions, returns the same description, and
+changes nothing.
 
 See also: `dead_letters` resends dead letters, and docs/guide/operations/jobs.md describes the
 actions.
@@ -267,5 +267,5 @@ async def _ask(admin: Admin, address: str, request: Request[HeaderT]) -> Reply[H
         return await admin.ask(address, request)
     except ResponseError as error:
         if error.code == ResponseCode.REQUEST_CODE_NOT_SUPPORTED:
-            error.hint = "acting on jobs requires brokers of dledger-py 0.10.0 or later"
+            error.hint = "acting on jobs requires brokers of dledger-py"
         raise

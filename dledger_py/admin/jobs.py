@@ -117,8 +117,7 @@ async def list_jobs(
     jobs of a Django or Celery task by its full name, which is their tag.
 
     **Raises** ValueError if *state*, *limit* or *cursor* is invalid, UnknownName if *group* or
-    *topic* does not exist, and ResponseError if a broker cannot list jobs, like RocketMQ's and
-    releases before 0.10.0.
+    *topic* does not exist, and ResponseError if a broker cannot list jobs, like RocketMQ's.
     """
     key = state.key if isinstance(state, MessageState) else state
     if key not in [listed.key for listed in LISTED_STATES]:
@@ -233,7 +232,7 @@ class _Source:
             reply = await self.admin.ask(self.address, evolve(self.request, cursor=self.cursor))
         except ResponseError as error:
             if error.code == ResponseCode.REQUEST_CODE_NOT_SUPPORTED:
-                error.hint = "listing jobs requires brokers of dledger-py 0.10.0 or later"
+                error.hint = "listing jobs requires brokers of dledger-py"
             raise
         page = decode_response(JobRows, reply.body, self.address)
         self.rows, self.cursor = deque(page.rows), page.cursor

@@ -117,7 +117,7 @@ async def counts(
 ) -> MessageCounts | None:
     """Count a consumer group's messages in each state, in all its topics or only in *topic*.
 
-    The result is None if a broker cannot count them, like RocketMQ's and releases up to 0.8.0.
+    The result is None if a broker cannot count them, like RocketMQ's.
     """
     return await _count(admin, GetMessageCounts(consumer_group=group, topic=topic), cluster)
 
@@ -133,7 +133,7 @@ async def _count(
     addresses = map(preferred_address, await admin.broker_groups(cluster, topic=request.topic))
     try:
         parts = await ask_each_for(admin, addresses, request, MessageCounts)
-    except AccessDenied:  # Older brokers deny the requests that they do not know.
+    except AccessDenied:  # Apache's brokers deny the requests that they do not know.
         return None
     except ResponseError as error:
         if error.code == ResponseCode.REQUEST_CODE_NOT_SUPPORTED:

@@ -65,8 +65,6 @@ class Shortening:
     """The number of those messages that each consumer group has not consumed."""
     retries: int = 0
     """The number of those messages that are in retry topics, which inherit from the rule."""
-    is_complete: bool = True
-    """False if a broker of release 0.8.0 responded, because it does not count retries."""
 
     @property
     def needs_consent(self) -> bool:
@@ -74,11 +72,6 @@ class Shortening:
         return bool(self.messages)
 
     def __str__(self) -> str:
-        if self.is_complete:
-            return self._describe()
-        return f"{self._describe()} Archived retries may be deleted too; release 0.8.0 omits them."
-
-    def _describe(self) -> str:
         change = (
             f"Changing the retention of {self.topic} from '{format_retention(self.old)}' to "
             f"'{format_retention(self.new)}'"
@@ -268,7 +261,6 @@ def _shortening(
         size_bytes=storage.deleted_bytes - sum(item.size_bytes for item in repeated),
         unread=dict(+unread),
         retries=sum(item.messages for name, item in retries.items() if name not in counted),
-        is_complete=old is None or storage.deleted_retries is not None,
     )
 
 
@@ -284,7 +276,6 @@ def _summed(shortenings: Iterable[Shortening]) -> tuple[Shortening, ...]:
                 size_bytes=earlier.size_bytes + item.size_bytes,
                 unread=dict(Counter(earlier.unread) + Counter(item.unread)),
                 retries=earlier.retries + item.retries,
-                is_complete=earlier.is_complete and item.is_complete,
             )
         else:
             totals[key] = item

@@ -42,7 +42,7 @@ class Disk:
             full_in_s = room / growth if growth else inf
         if used is not None:
             share = used_share(used_bytes=used, room_bytes=room)
-        else:  # RocketMQ and earlier releases report only the share of the whole disk.
+        else:  # RocketMQ and release 0.11 report only the share of the whole disk.
             with suppress(KeyError, ValueError):
                 share = float(member.runtime["commitLogDiskRatio"])
         return cls(

@@ -219,8 +219,6 @@ def _check_archive(member: MemberReport, *, is_voter: bool) -> Finding | None:
         text += (
             f"; it cannot read {member.unreadable_chunks} (see 'dledger admin unreadableChunks')"
         )
-    elif member.damaged_chunks:  # Release 0.8 does not name them.
-        text += " (see 'dledger events')"
     text = f"the archive of {member.node} of {member.broker_name} {text}"
     severity = Severity.DEGRADED if is_voter or member.membership == "standby" else Severity.NOTE
     return _member_finding(member, severity, "archive", text)

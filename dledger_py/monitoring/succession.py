@@ -34,10 +34,7 @@ _ACCESS_MODES: Final = {"disabled": 0, "permissive": 1, "enforcing": 2}
 
 @frozen
 class Profile:
-    """What decides how the whole broker group treats clients while a certain member leads.
-
-    Earlier releases report only a part.
-    """
+    """What decides how the whole broker group treats clients while a certain member leads."""
 
     settings: Mapping[str, str] = Factory(dict)
     is_registered: bool | None = None
@@ -173,7 +170,7 @@ class Succession:
         }
         if not is_majority(participants, voters):
             return self._describe_minority(participants, voters)
-        present = self.present_members(chosen)
+        present = self.present_members()
         if is_majority(participants & present, voters):
             return None
         # A site that has missed a removal can still be promoted if enough of the others take part.
@@ -210,12 +207,12 @@ class Succession:
         """Return the voters after a promotion. The chosen log may list others than `voters`."""
         return chosen.voters or self.voters
 
-    def present_members(self, chosen: SiteStatus) -> set[str]:
+    def present_members(self) -> set[str]:
         """Return the responding members that still count, as far as anyone knows."""
         roster = self.roster
         present = {node for node, status in self.statuses.items() if not status.knows_of_removal}
-        if roster is None or (not chosen.roster and (roster.term, roster.index) <= chosen.log_end):
-            return present  # The chosen member runs release 0.9, and its log is the newest.
+        if roster is None:
+            return present
         return {
             node
             for node in present.intersection(roster.voters_at(self.site))

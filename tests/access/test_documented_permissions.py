@@ -331,7 +331,7 @@ async def test_the_console_reports_a_denial_that_prevents_a_resend(admin, monkey
         if is_lite:
             page = await visitor.submit(path)
             assert (403, True) == (page.status, f"Pub on 'Topic:{scene.topic}'" in page.text)
-        needs_get = permissions.RULES[RequestCode.QUERY_TOPICS_BY_CONSUMER]  # As in release 0.8.0.
+        needs_get = permissions.RULES[RequestCode.QUERY_TOPICS_BY_CONSUMER]  # As in Apache's.
         monkeypatch.setitem(permissions.RULES, RequestCode.GET_SUBSCRIPTIONGROUP_CONFIG, needs_get)
         page = await visitor.submit(path)
     assert (403 if is_lite else 303) == page.status, page.text

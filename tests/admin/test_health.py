@@ -118,7 +118,7 @@ CASES: dict[str, tuple[Health, Severity, list[str]]] = {
             "the archive of n0 of broker-a is failing: the bucket is unreachable",
             "the archive of n1 of broker-a lacks 3 chunks, which the member is trying to fetch; "
             "it cannot read 1-1, 1-2, 2-1 (see 'dledger admin unreadableChunks')",
-            "the archive of n2 of broker-a has 2 damaged chunks (see 'dledger events')",
+            "the archive of n2 of broker-a has 2 damaged chunks",
         ],
     ),
     "a filling archive table": (
@@ -241,19 +241,6 @@ def test_unregistered_members_are_found_in_the_log() -> None:
 
     assert [("n0", "voter"), ("n1", "voter")] == [(state.node, state.membership) for state in known]
     assert ("n2", "h:2", NOT_REGISTERED_ID) == (missing.node, missing.address, missing.broker_id)
-
-
-def test_one_node_name_is_inferred_if_an_old_version_reports_no_addresses() -> None:
-    leader = member(0, raftClientAddresses="")
-
-    assert ["n0", "n1", "n2"] == [
-        state.node
-        for state in identify_members((leader, member(1, raftClientAddresses=""), down(2)))
-    ]
-    assert ["n0", ""] == [state.node for state in identify_members((leader, down(2)))]
-    assert [""] * 2 == [
-        state.address for state in unregistered_members(identify_members((leader,)))
-    ]
 
 
 def test_members_registered_at_either_name_server_are_included() -> None:

@@ -12,9 +12,7 @@ from attrs import evolve, frozen
 from dledger_py.admin import Admin, UnknownName, groups, job_actions, jobs, message_states
 from dledger_py.admin.job_actions import JobGone
 from dledger_py.admin.messages import dead_letters
-from dledger_py.admin.requests import requester
 from dledger_py.broker.jobs import waiting_jobs
-from dledger_py.broker.leadership import feature_levels
 from dledger_py.broker.pop import keyed_selection
 from dledger_py.broker.state import pops
 from dledger_py.client import Client, ClientError, ResponseError, connect, job_requests
@@ -409,22 +407,6 @@ async def test_a_lite_group_s_retry_can_be_cancelled_and_its_queue_purged(shop):
     assert {"ready": 2} == await shop.counts()
     await job_actions.purge(shop.admin, shop.name, shop.name)
     assert {} == await shop.counts()
-
-
-@pytest.mark.not_awkward("groups", reason="the fixture waits for reports, which need level 8")
-async def test_below_level_8_a_purge_is_refused_and_a_resend_finds_earlier_copies(monkeypatch):
-    monkeypatch.setattr(feature_levels, "HIGHEST", 7)
-    monkeypatch.setattr("dledger_py.embedded.group.HIGHEST", 7)
-    monkeypatch.setattr(requester, "FEATURE_LEVEL_RETRIES", 0)
-    async with open_cluster() as cluster, connect(cluster.address) as client:
-        shop = Shop(cluster, Admin(cluster.address), client, "shop")
-        await client.create_topic(shop.name, queues=1)
-        await with_dead_letters(shop)
-
-        with pytest.raises(ResponseError, match="feature level 8"):
-            await job_actions.purge(shop.admin, shop.name, shop.name)
-        assert ([""] * 3, ["resent"] * 3) == (await shop.resend(), await shop.resend())
-        assert await groups.reset(shop.admin, shop.name, shop.name, force=True)
 
 
 async def test_a_push_consumer_drops_what_it_had_prefetched_before_a_purge(shop, caplog):

@@ -119,12 +119,8 @@ def test_a_broker_of_the_same_name_in_another_cluster_is_not_a_member():
     assert describe_wrong_broker(AGREEING[1].runtime, AGREEING) is None
 
 
-def test_a_member_of_an_earlier_release_is_recognised_by_its_node():
-    earlier = member(1)
-    mixed = identify_members([AGREEING[0], earlier, AGREEING[2]])
-
-    assert describe_wrong_broker(earlier.runtime, mixed) is None
-    assert describe_wrong_broker(earlier.runtime, AGREEING) is not None
+def test_a_broker_that_reports_no_member_address_is_not_a_member():
+    assert "not a member" in describe_wrong_broker({"brokerVersionDesc": "V5_3_1"}, AGREEING)
 
 
 def test_a_certificate_without_the_stable_host_name_is_explained():

@@ -32,7 +32,7 @@ PLANTED_BUGS = {
         "a rightful member cannot rejoin",
     ),
     "a promotion ignores removals": (
-        (Succession, "present_members", lambda succession, _: set(succession.statuses)),
+        (Succession, "present_members", lambda succession: set(succession.statuses)),
         Bounds(voters=1, standbys=1, replacements=1, faults=2),
         "two promotions share a term",
     ),

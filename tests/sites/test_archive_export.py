@@ -8,7 +8,6 @@ from chaos.doubles.memory_store import MemoryStore
 from dledger_py.broker.environment import Environment
 from dledger_py.broker.sites import archive_export
 from dledger_py.remoting.commands.send import RecallMessage
-from dledger_py.remoting.commands.site_exports import ExportArchive
 from dledger_py.remoting.commands.topics import DeleteTopic
 from dledger_py.remoting.commands.transactions import COMMIT, ROLLBACK
 from tests.polling import wait_until
@@ -125,7 +124,3 @@ async def test_what_the_archive_lacks_is_reported(tmp_path, run, file):
         assert [text.partition("lacks ")[2] for text in counts] == [
             f"up to 2 of their messages in the topic {topic!r}" for topic in ("damaged", "plain")
         ]
-
-        del sites.context("n0").routes.by_code[ExportArchive.code]  # As in release 0.9.0.
-        (result,), _ = await run(sites, "export", "main", tmp_path / "second.jsonl", code=1)
-        assert "were trimmed from the log, so" in result["missing"][0]

@@ -99,13 +99,12 @@ async def test_the_old_name_server_stops_the_members_that_are_out_of_reach(tmp_p
         await wait_until(lambda: sites.context("n0").ledger.sites.is_superseded)
 
 
-async def test_an_old_release_that_keeps_serving_is_reported(tmp_path, monkeypatch):
+async def test_a_member_that_keeps_serving_is_reported(tmp_path, monkeypatch):
     async with cut_sites(tmp_path, monkeypatch) as sites:
         del sites.context("n0").routes.by_code[AnnouncePromotion.code]
         hidden = hide(monkeypatch, sites.addresses["main"])
         result = await run_site(sites, "promote", "west", "--accept-data-loss")
         assert result.exit_code == 1
-        assert "so stop its process" in result.stderr
         assert "SPLIT BRAIN: n0 could not be stopped" in result.stderr
         hidden.clear()
         await sites.promote()  # Its name server can stop it.

@@ -12,7 +12,6 @@ from attrs import define, field, frozen
 
 from chaos.sim.nodes.clients import Clients
 from chaos.sim.nodes.members import Member, newest_leader, peer_address_of
-from dledger_py.broker.state.feature_level import REPLACEMENTS
 from dledger_py.remoting.commands.operations import ChangeMembers
 
 POLL_INTERVAL_S = 0.3
@@ -123,19 +122,13 @@ class Operator:
             elif name in self.excluded:
                 return _Step("remove", name)
             elif name in self.lost and name not in self._removed:
-                return _Step("replace" if self._uses_one_change(leader, name) else "remove", name)
+                # A member of a move cannot be replaced, so it is removed and added again.
+                is_moving = any(name in move for move in members.moves.items())
+                return _Step("remove" if is_moving else "replace", name)
             elif name in self.forced:
                 del self.forced[name]
                 return _Step("replace", name)
         return None
-
-    def _uses_one_change(self, leader: Member, name: str) -> bool:
-        """Decide between a replacement, and the removal and addition that older tools request."""
-        assert leader.broker is not None
-        context = leader.broker.context
-        is_moving = any(name in move for move in context.ledger.members.moves.items())
-        is_old_tool = self.lost[name] % 4 == 0  # Directory ids are random.
-        return context.state.feature_level.has(REPLACEMENTS) and not (is_moving or is_old_tool)
 
     def _addition(self, name: str) -> _Step:
         move = self.moves.get(name)

@@ -33,7 +33,7 @@ class QuotaAdmin(Requester):
 
     async def quotas(self, *, cluster: str | None = None) -> list[QuotaStatus]:
         """Return each broker group's quotas, and how often they have throttled requests."""
-        none_code = ResponseCode.REQUEST_CODE_NOT_SUPPORTED  # Apache's brokers and earlier releases
+        none_code = ResponseCode.REQUEST_CODE_NOT_SUPPORTED  # Apache's brokers
         addresses = map(preferred_address, await self.broker_groups(cluster))
         parts = await map_concurrently(
             addresses, lambda at: ask_for_optional(self, at, GetQuotas(), QuotaList, none_code)

@@ -28,7 +28,7 @@ class ChunkAdmin(Requester):
     async def unreadable_chunks(self, *, cluster: str | None = None) -> list[UnreadableChunk]:
         """Return the chunks that any reachable member has found to be missing or damaged."""
         request = GetUnreadableChunks()
-        none_code = ResponseCode.REQUEST_CODE_NOT_SUPPORTED  # Apache's brokers and earlier releases
+        none_code = ResponseCode.REQUEST_CODE_NOT_SUPPORTED  # Apache's brokers
         addresses = map(preferred_address, await self.broker_groups(cluster))
         parts = await map_concurrently(
             addresses, lambda at: ask_for_optional(self, at, request, ChunkList, none_code)

@@ -8,12 +8,11 @@ address, the methods raise an `Unreachable` error that explains the problem. The
 from collections.abc import AsyncIterator, Iterable, Sequence
 from contextlib import asynccontextmanager
 from operator import attrgetter
-from typing import Final
 
 from attrs import evolve, frozen
 
 from dledger_py.admin.access.users import AccessAdmin
-from dledger_py.admin.broker_groups.replacement import advise_addition, plan_addition
+from dledger_py.admin.broker_groups.replacement import replacement_address
 from dledger_py.admin.health import stable_addresses
 from dledger_py.admin.health.blocked_keys import blocked_key_findings
 from dledger_py.admin.health.definition_health import definition_findings
@@ -30,7 +29,6 @@ from dledger_py.admin.records import (
     raft_states,
 )
 from dledger_py.admin.requests.addresses import expand_names
-from dledger_py.admin.requests.leader_changes import found_no_leader, is_outcome_unknown, retry
 from dledger_py.admin.requests.membership import (
     at_active_site,
     by_group,
@@ -61,7 +59,6 @@ from dledger_py.client.errors import (
     AUTH_ERRORS,
     AccessDenied,
     ClientError,
-    Refused,
     ResponseError,
 )
 from dledger_py.remoting.commands.events import Event, EventList, GetEvents
@@ -80,9 +77,6 @@ from dledger_py.remoting.commands.settings_text import decode_settings
 from dledger_py.remoting.commands.statistics import (
     KeyValueTable,
 )
-
-LEADER_WAIT_S: Final = 30.0
-"""How long a replacement waits for a leader between the removal and the addition."""
 
 
 @frozen
@@ -236,8 +230,6 @@ class MemberAdmin(AccessAdmin):
         member was not added.
         """
         async with self._group(broker_name) as group:
-            if site is not None:  # Earlier releases would ignore the site, and add a voter.
-                await self._check_knows_sites(leader_of(group))
             await self.ask(
                 leader_of(group),
                 ChangeMembers(
@@ -275,43 +267,16 @@ class MemberAdmin(AccessAdmin):
 
         **Raises** UnknownName if the group or the peer address is unknown, Refused if the address
         is invalid or the member is part of a move, and ResponseError if the member could not be
-        replaced. Below feature level 9, the member is removed and then added. If only the removal
-        may have happened, the error's hint has the command that completes the replacement.
+        replaced.
         """
         async with self._group(broker_name) as group:
             leader = leader_of(group)
-            runtime = (await self._broker_state(leader)).table
-            addition = plan_addition(node, address, runtime)
-            removal = ChangeMembers(change="remove", node=node, only_silent=not force)
-            if runtime.get("raftRecordsReplacements") == "true":
-                await self.ask(leader, evolve(removal, change="replace", address=addition.address))
-                return group.broker_name
-            try:
-                await self.ask(leader, removal)
-            except ClientError as error:
-                if is_outcome_unknown(error):
-                    situation = f"{node} may have been removed, which raftStatus shows"
-                    advise_addition(error, situation, group.broker_name, addition)
-                raise
-        await self._add_again(group.broker_name, addition)
+            address = replacement_address(node, address, (await self._broker_state(leader)).table)
+            await self.ask(
+                leader,
+                ChangeMembers(change="replace", node=node, address=address, only_silent=not force),
+            )
         return group.broker_name
-
-    async def _add_again(self, broker_name: str, addition: ChangeMembers) -> None:
-        """Complete a replacement below feature level 9. A removed leader needs a successor."""
-
-        async def add() -> None:
-            async with self._group(broker_name) as group:
-                await self.ask(leader_of(group), addition)
-
-        try:
-            await retry(add, when=found_no_leader, for_s=LEADER_WAIT_S)
-        except ClientError as error:
-            advise_addition(error, f"{addition.node} has been removed", broker_name, addition)
-            raise
-
-    async def _check_knows_sites(self, leader: str) -> None:
-        if "raftSites" not in (await self._broker_state(leader)).table:
-            raise Refused("a standby site requires release 0.9.0; upgrade all members first")
 
     @asynccontextmanager
     async def _group(self, broker_name: str | None) -> AsyncIterator[BrokerData]:
@@ -473,7 +438,7 @@ class MemberAdmin(AccessAdmin):
                 return (await ask_for(self, address, GetEvents(), EventList)).events
             except AUTH_ERRORS as error:
                 rejections.append(error)
-            except ResponseError as error:  # An earlier release does not record events.
+            except ResponseError as error:  # Apache's brokers do not record events.
                 return None if awaits_users(error) else ()
             except ClientError:
                 pass

@@ -1,4 +1,4 @@
-"""Checks a member's replacement, and plans the addition that completes it below feature level 9.
+"""Checks a member's replacement before it is requested.
 
 See also: `ledger.membership.moves` for the replacement that a leader records as one change.
 """
@@ -6,14 +6,13 @@ See also: `ledger.membership.moves` for the replacement that a leader records as
 from collections.abc import Mapping
 
 from dledger_py.admin.records import UnknownName
-from dledger_py.admin.requests.membership import parse_pairs, permanent_learners
-from dledger_py.client.errors import ClientError, InvalidAddress, Refused
+from dledger_py.admin.requests.membership import parse_pairs
+from dledger_py.client.errors import InvalidAddress, Refused
 from dledger_py.client.transport.addresses import parse_address
-from dledger_py.remoting.commands.operations import ChangeMembers
 
 
-def plan_addition(node: str, address: str | None, runtime: Mapping[str, str]) -> ChangeMembers:
-    """Return the change that adds *node* again, given the runtime statistics of its leader.
+def replacement_address(node: str, address: str | None, runtime: Mapping[str, str]) -> str:
+    """Return the peer address at which *node* rejoins, given the runtime statistics of its leader.
 
     **Raises** Refused if the address is unknown or invalid, or if the member is part of a move.
     """
@@ -29,13 +28,7 @@ def plan_addition(node: str, address: str | None, runtime: Mapping[str, str]) ->
     address = addresses.get(node) if address is None else _checked_peer_address(address)
     if address is None:
         raise UnknownName(f"the broker group has no peer address for {node!r}; specify the address")
-    return ChangeMembers(
-        change="add",
-        node=node,
-        address=address,
-        stays_learner=node in permanent_learners(runtime),
-        site=parse_pairs(runtime.get("raftSites", ""), "=").get(node),
-    )
+    return address
 
 
 def _checked_peer_address(address: str) -> str:
@@ -45,14 +38,3 @@ def _checked_peer_address(address: str) -> str:
         error.hint = "specify the address on which the member accepts its peers"
         raise
     return address.strip()
-
-
-def advise_addition(
-    error: ClientError, situation: str, broker_name: str, addition: ChangeMembers
-) -> None:
-    """Extend the error's hint with the command that completes the replacement."""
-    command = f"dledger admin addMember -b {broker_name} -m {addition.node} -a {addition.address}"
-    command += f" --site {addition.site}" if addition.site else ""
-    command += " --learner" if addition.stays_learner else ""
-    advice = f"{situation}; to add it again, run `{command}`"
-    error.hint = f"{error.hint}; {advice}" if error.hint else advice

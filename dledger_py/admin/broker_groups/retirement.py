@@ -111,7 +111,7 @@ async def _find_once(admin: Admin, name: str) -> Group | None:
     others = {address for pairs in logged for address in pairs.values() if address} - addresses
     tables |= await _runtimes(admin, others)
     if any("retirementStage" not in table for table in tables.values()):
-        raise Refused(f"broker group {name!r} cannot be retired until it runs release 0.10.0")
+        raise Refused(f"broker group {name!r} cannot be retired: it does not run dledger-py")
     members = {
         address: table
         for address, table in sorted(tables.items())

@@ -217,7 +217,7 @@ async def _progress(
     addresses = {broker.broker_name: preferred_address(broker) for broker in hosts}
     route = await admin.topic_route(topic)
     read_queue_counts = {queues.broker_name: queues.read_queue_nums for queues in route.queue_datas}
-    # Without `topic_list`, Apache's and older brokers omit a topic that the consumers have left.
+    # Without `topic_list`, Apache's brokers omit a topic that the consumers have left.
     request = GetConsumeStats(
         consumer_group=group, topic=topic, topic_list=topic, with_finished=True
     )

@@ -65,7 +65,7 @@ _PARSERS: Final[Mapping[str, Callable[[str], int]]] = {
 """The parsers of the integers that are not counts."""
 
 MISSING_KEY: Final = "missingBrokerGroups"
-"""The key that marks an incomplete export. Earlier releases reject it as unknown."""
+"""The key that marks an incomplete export."""
 
 
 class DefinitionsError(ValueError):
@@ -130,7 +130,7 @@ class Definitions:
             TOPIC.table_key: dict(sorted(self.topics.items())),
             GROUP.table_key: dict(sorted(self.groups.items())),
         }
-        if self.users:  # Earlier releases reject the key.
+        if self.users:
             tables[USER.table_key] = dict(sorted(self.users.items()))
         if self.missing_groups:
             tables = {MISSING_KEY: self.missing_groups, **tables}

@@ -38,7 +38,6 @@ from dledger_py.remoting.commands.definitions import (
 from dledger_py.remoting.commands.groups import DeleteGroup
 from dledger_py.remoting.commands.json_bodies import encode_body, plain
 from dledger_py.remoting.definition_tables import Tables, decide, describe_difference, differences
-from dledger_py.remoting.wire.codes import ResponseCode
 
 
 @frozen(kw_only=True)
@@ -130,10 +129,8 @@ async def _check_available(group: GroupEndpoint) -> None:
         error.hint = f"{error.hint}. If only {group.name} lacks this user, use --key-file"
         raise
     except ClientError as error:
-        is_old = getattr(error, "code", None) == ResponseCode.REQUEST_CODE_NOT_SUPPORTED
-        reason = "it must be upgraded to release 0.10.0" if is_old else str(error)
         raise Refused(
-            f"cannot read the definitions of {group.name}: {reason}",
+            f"cannot read the definitions of {group.name}: {error}",
             hint="nothing was changed, because that group may have the newest definitions",
         ) from error
 

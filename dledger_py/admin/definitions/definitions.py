@@ -286,7 +286,7 @@ def _with_placement(
 async def check(admin: Admin, import_plan: Plan) -> None:
     """Ask each broker group to validate its changes without applying them.
 
-    Brokers from earlier releases ignore the request.
+    Apache's brokers ignore the request.
 
     **Raises** ResponseError if a broker rejects a change.
     """

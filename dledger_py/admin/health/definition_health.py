@@ -26,7 +26,6 @@ from dledger_py.client.errors import ClientError
 from dledger_py.monitoring.health import Finding, Severity
 from dledger_py.remoting.commands.definitions import (
     NOUNS,
-    SUPPORT_KEY,
     TOPIC,
     DefinitionSummary,
     GetDefinitions,
@@ -82,11 +81,7 @@ async def _compare(
         else:
             summaries[name] = summary
 
-    await map_concurrently([n for n in leaders if SUPPORT_KEY in leaders[n].runtime], summarise)
-    for name in leaders if summaries else ():
-        if SUPPORT_KEY not in leaders[name].runtime:
-            text = "its definitions were not compared, because it runs an earlier release"
-            findings.append(_note(f"{name}: {text}", name))
+    await map_concurrently(leaders, summarise)
     if any(summary.has_topics for summary in summaries.values()):
         text = "has no topics, so it gets no traffic; run `dledger admin spreadTopics`"
         findings += [_note(f"{n} {text}", n) for n, s in summaries.items() if not s.has_topics]

@@ -84,10 +84,7 @@ def describe_wrong_broker(runtime: Mapping[str, str], members: Sequence[MemberSt
     Return a description of the problem, or None if there is no problem.
     """
     address = runtime.get("memberAddress")
-    if address is None:  # Releases before 0.4 report only their node name.
-        nodes = {member.node for member in members if "memberAddress" not in member.runtime}
-        if runtime.get("raftNode") in nodes:
-            return None
+    if address is None:  # Apache's brokers do not report it.
         return "it leads to a broker that is not a member of this group"
     for member in members:
         if address in (member.address, member.runtime.get("memberAddress")):
@@ -201,7 +198,7 @@ def _mismatch_finding(
     else:
         text = (
             f"does not give clients the stable address {configured} of {broker_name}, so they are"
-            " slow to find a new leader. The name server must run dledger-py 0.4 or later"
+            " slow to find a new leader. The name server must run dledger-py"
         )
     return Finding(
         severity=Severity.DEGRADED,

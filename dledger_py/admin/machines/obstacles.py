@@ -26,8 +26,6 @@ def obstacles_to_change(layout: Layout, change: Change) -> Iterator[str]:
     for name in layout.leaderless:
         yield f"{name} has no leader; start a majority of its voters, or rescue it if they are lost"
     for name, group in layout.groups.items():
-        if "raftReplaces" not in group.leader.runtime:
-            yield f"{name} cannot move members before it runs release 0.10.0 or later"
         for node in sorted(group.permanent_learners & change.leaving):
             yield (
                 f"{node} is a permanent learner of {name}; remove it with "

@@ -87,7 +87,7 @@ async def identify(admin: Admin, address: str) -> MemberState:
         raise UnknownName(str(error), hint="use the machine's address from `members`") from error
     table = state.table
     if "machineGroups" not in table:
-        raise UnknownName(f"the broker at {address} does not run release 0.10.0 or later")
+        raise UnknownName(f"the broker at {address} does not run dledger-py")
     return evolve(_waiting(table["brokerName"], table["raftNode"]), address=address, runtime=table)
 
 

@@ -7,12 +7,12 @@ immediately, and its retry count starts at zero. If the group uses pop consumpti
 redirects a copy from the retry topic to the group's pop retry topic (see
 `broker/produce/resent_dead_letters.py`).
 
-A dead letter is resent once. From feature level 8, the copy is sent with an idempotency key, and
-then the broker marks the dead letter. The key covers a crash between the two steps, and a second
-operator who has not seen the mark yet.
+A dead letter is resent once. The copy is sent with an idempotency key, and then the broker marks
+the dead letter. The key covers a crash between the two steps, and a second operator who has not
+seen the mark yet.
 
 A copy also names its dead letter in the property `RESEND_KEYS`, which brokers index like message
-keys. A search finds the copies for which there is no mark and no key, such as those of older tools.
+keys. A search finds the copies for which there is no mark and no key, as on Apache's brokers.
 Any producer can set that property, so a copy counts only if its sender had access to the group or
 to the dead letter. It must have been sent to the group's retry topic, or have a valid
 `RESEND_PROOF`.

@@ -122,9 +122,9 @@ async def search(
 
     *begin_ms* and *end_ms* are inclusive limits on the store time. An empty result is not an error.
 
-    If *topic* is empty, all topics that the user may read are searched. RocketMQ's brokers and
-    releases up to 0.7.0 then find nothing. In the log, this costs no more than searching one topic,
-    but every chunk of the archive is opened, unless *archive_prefixes* selects some topics.
+    If *topic* is empty, all topics that the user may read are searched. RocketMQ's brokers then
+    find nothing. In the log, this costs no more than searching one topic, but every chunk of the
+    archive is opened, unless *archive_prefixes* selects some topics.
     """
     request = QueryMessage(
         topic=topic,
@@ -318,7 +318,7 @@ async def _track(admin: Admin, broker: BrokerData, message: Message, group: str)
         queue_id=message.queue.queue_id,
     )
     address = preferred_address(broker)
-    # Without `topic_list`, Apache's and older brokers omit a topic that the consumers have left.
+    # Without `topic_list`, Apache's brokers omit a topic that the consumers have left.
     request = GetConsumeStats(consumer_group=group, topic=queue.topic, topic_list=queue.topic)
     table = (await ask_for(admin, address, request, ConsumeStats)).offset_table
     if any(key.queue_id == ALL_LITE_TOPICS for key in table):

@@ -174,7 +174,7 @@ async def survey(admin: Admin, topic: str, also: Collection[str] = ()) -> Survey
             statuses[name] = await ask_for(admin, address, GetResize(topic=topic), ResizeStatus)
         except ClientError as error:
             if isinstance(error, ResponseError) and error.code == _NOT_SUPPORTED:
-                error.hint = f"a resize requires {name} to run dledger-py 0.10.0 or later"
+                error.hint = f"a resize requires {name} to run dledger-py"
             if not is_transient(error):
                 raise
             missing[name] = f"is unavailable ({error})"

@@ -3,14 +3,7 @@
 from collections.abc import Awaitable, Callable
 from typing import Final, TypeVar
 
-from dledger_py.admin.records import UnknownName
-from dledger_py.client.errors import (
-    AUTH_ERRORS,
-    ClientError,
-    Indefinite,
-    ResponseError,
-    Unreachable,
-)
+from dledger_py.client.errors import ClientError, Indefinite, ResponseError
 from dledger_py.remoting.wire.codes import OUTCOME_UNKNOWN, ResponseCode
 from dledger_py.retries import Retries
 
@@ -31,13 +24,6 @@ def is_outcome_unknown(error: ClientError) -> bool:
     if isinstance(error, ResponseError):
         return OUTCOME_UNKNOWN in (error.remark or "")
     return isinstance(error, Indefinite)
-
-
-def found_no_leader(error: ClientError) -> bool:
-    """Check whether a request reached no leader, and so has changed nothing."""
-    if isinstance(error, ResponseError):
-        return error.code == ResponseCode.SERVICE_NOT_AVAILABLE
-    return isinstance(error, (UnknownName, Unreachable)) and not isinstance(error, AUTH_ERRORS)
 
 
 async def retry(

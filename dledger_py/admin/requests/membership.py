@@ -103,7 +103,7 @@ def best_informed(members: Sequence[MemberState]) -> MemberState | None:
 def members_in_log(members: Sequence[MemberState]) -> tuple[MemberState, ...]:
     """Return the members that are recorded in the log of `best_informed`, if there is one.
 
-    They have no statistics. An address is empty if it is unknown, as with older releases.
+    They have no statistics. An address is empty if it is unknown.
     """
     if (source := best_informed(members)) is None:
         return ()
@@ -140,11 +140,6 @@ def identify_members(members: Sequence[MemberState]) -> tuple[MemberState, ...]:
             state.node or state.runtime.get("raftNode") or node_by_address.get(state.address, "")
             for state in group
         ]
-        unnamed = [number for number, node in enumerate(nodes) if not node]
-        unassigned = entries_by_node.keys() - set(nodes)
-        # Older releases report no addresses, so match by elimination.
-        if len(unnamed) == len(unassigned) == 1:
-            (nodes[unnamed[0]],) = unassigned
         for member, node in zip(group, nodes, strict=True):
             entry = entries_by_node.get(node)
             membership, site = (entry.membership, entry.site) if entry else ("", "")

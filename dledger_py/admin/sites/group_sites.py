@@ -269,7 +269,7 @@ class GroupSites:
         chosen = _newest(succession.candidates.values())
         if chosen is None:
             return dict.fromkeys(succession.voters, False)
-        ready = succession.present_members(chosen).intersection(succession.candidates)
+        ready = succession.present_members().intersection(succession.candidates)
         ready -= succession.unready(self._leader_profile).keys()
         return {
             node: node in ready
@@ -286,7 +286,7 @@ class GroupSites:
         roster = coordinator.roster if coordinator else self.roster
         return Succession(
             site=site,
-            voters=roster.voters_at(site) if roster else nodes,  # Release 0.9 has no rosters.
+            voters=roster.voters_at(site) if roster else nodes,  # No member has a log.
             statuses=statuses,
             failures={node: failure for node in nodes if (failure := self.failure_of(node))},
             roster=self.roster,

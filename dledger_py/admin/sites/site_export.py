@@ -12,7 +12,6 @@ import sqlite3
 from collections import Counter
 from collections.abc import Iterable, Sequence
 from contextlib import closing
-from datetime import UTC, datetime
 from pathlib import Path
 from typing import BinaryIO, Final, TypeVar
 
@@ -22,7 +21,7 @@ from attrs import define, evolve, field
 from dledger_py.admin.requests.requester import Requester, decoding_from
 from dledger_py.admin.sites.export_files import ExportEnd, create_export, encode_line
 from dledger_py.admin.sites.sites import GroupSites
-from dledger_py.client.errors import Refused, ResponseError, Unreachable
+from dledger_py.client.errors import Refused, Unreachable
 from dledger_py.remoting.commands.site_exports import (
     ArchivePage,
     ArchiveQuery,
@@ -35,7 +34,6 @@ from dledger_py.remoting.commands.site_exports import (
 )
 from dledger_py.remoting.commands.site_resends import message_digest
 from dledger_py.remoting.commands.sites import LogPlace
-from dledger_py.remoting.wire.codes import ResponseCode
 from dledger_py.remoting.wire.schema import Request
 from dledger_py.runtime.progress import SILENT, ProgressReporter
 from dledger_py.terms import epoch_of
@@ -172,12 +170,7 @@ async def _fetch(
     page = await _ask(admin, address, request, ExportPage)
     result.fork_position = page.fork_position
     if page.trimmed:
-        try:
-            await _fetch_archive(admin, group, page.trimmed, database, result)
-        except ResponseError as error:
-            if error.code != ResponseCode.REQUEST_CODE_NOT_SUPPORTED:
-                raise
-            result.missing.append(_describe_trimmed(*page.trimmed, page.first_stamped_ms))
+        await _fetch_archive(admin, group, page.trimmed, database, result)
         request = evolve(request, with_copies=True)
         page = await _ask(admin, address, request, ExportPage)
     while True:
@@ -244,14 +237,6 @@ def _insert(
         row = position, key, is_half, timer, encode_line(message)
         database.execute("INSERT INTO messages VALUES (?, ?, ?, ?, ?)", row)
     database.executemany("INSERT OR IGNORE INTO withdrawn VALUES (?)", zip(withdrawn))
-
-
-def _describe_trimmed(first_index: int, last_index: int, until_ms: int | None) -> str:
-    text = f"entries {first_index} to {last_index} were trimmed from the log"
-    if until_ms is None:
-        return f"{text}, so their messages are missing"
-    until = datetime.fromtimestamp(until_ms / 1000, UTC).isoformat(timespec="milliseconds")
-    return f"{text}, so the messages that were sent between the fork and {until} are missing"
 
 
 def _write(database: sqlite3.Connection, file: BinaryIO, result: GroupExport) -> None:

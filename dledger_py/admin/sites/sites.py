@@ -10,7 +10,7 @@ import anyio
 from attrs import evolve, frozen
 
 from dledger_py.admin.broker_groups.members import MemberAdmin
-from dledger_py.admin.broker_groups.replacement import plan_addition
+from dledger_py.admin.broker_groups.replacement import replacement_address
 from dledger_py.admin.health.site_health import read_statuses
 from dledger_py.admin.health.stable_addresses import describe_failure
 from dledger_py.admin.records import UnknownName
@@ -36,7 +36,6 @@ from dledger_py.client.errors import (
     ClientError,
     Indefinite,
     Refused,
-    ResponseError,
     Unreachable,
 )
 from dledger_py.remoting.commands.routes import BrokerData, ClusterInfo
@@ -49,7 +48,6 @@ from dledger_py.remoting.commands.sites import (
     SiteStatus,
     SwitchSite,
 )
-from dledger_py.remoting.wire.codes import ResponseCode
 from dledger_py.remoting.wire.schema import Request
 from dledger_py.retries import Retries
 from dledger_py.terms import epoch_of, promotion_term
@@ -186,7 +184,7 @@ class SiteAdmin(MemberAdmin):
         if refused and group.leader:
             runtime = (await self._broker_state(group.address_of(group.leader.node))).table
             for node in refused:
-                plan_addition(node, None, runtime)  # It raises what the replacement would.
+                replacement_address(node, None, runtime)  # It raises what the replacement would.
         await map_concurrently([*map(group.address_of, nodes), *leftovers], self._rejoin)
         for node in refused:
             await self.replace_member(node, broker_name=group.broker_name)
@@ -218,7 +216,7 @@ class SiteAdmin(MemberAdmin):
         """Stop the other site. Return its members' statuses, and why servers were not reached."""
         request = AnnouncePromotion(term=term, ledger_folders=chosen.fingerprint)
         members = {m.address: m.node for m in group.members if m.site != chosen.site and m.address}
-        # Name servers of every release learn of a promotion from a registration of its term.
+        # Name servers learn of a promotion from a registration of its term.
         expired_registration = RegisterStandby(
             cluster_name="",
             broker_name=group.broker_name,
@@ -237,7 +235,7 @@ class SiteAdmin(MemberAdmin):
         # No server at a failing site may stop the promotion.
         bodies, errors = await try_concurrently(addresses, notify)
         stopped = [decode_response(SiteStatus, bodies[at], at) for at in members if at in bodies]
-        failures = {members.get(at, f"the name server {at}"): _reason(errors[at]) for at in errors}
+        failures = {members.get(at, f"the name server {at}"): str(errors[at]) for at in errors}
         return stopped, failures
 
     async def _stopped_since(self, group: GroupSites, nodes: Collection[str]) -> list[SiteStatus]:
@@ -300,12 +298,6 @@ class SiteAdmin(MemberAdmin):
 
     async def _statuses(self, addresses: Sequence[str]) -> dict[str, SiteStatus | ClientError]:
         return await read_statuses(self, addresses, PROBE_TIMEOUT_S)
-
-
-def _reason(error: ClientError) -> str:
-    if isinstance(error, ResponseError) and error.code == ResponseCode.REQUEST_CODE_NOT_SUPPORTED:
-        return "its release cannot be stopped by a request, so stop its process"
-    return str(error)
 
 
 def _listed_groups(info: ClusterInfo) -> Iterator[BrokerData]:

@@ -96,7 +96,7 @@ def update_broker_config(
 
 
 def _plain_setting(key: str, value: str) -> tuple[str, str]:
-    """Return a value without its unit, as brokers of every release accept it, and its meaning."""
+    """Return a value without its unit, as Apache's brokers also accept it, and its meaning."""
     quantity = ROCKETMQ_SETTINGS.get(key.strip())
     if quantity is None or not value.strip():
         return value, value.strip() or "the value from the configuration file"
@@ -179,9 +179,9 @@ async def _explain_closure(admin: Admin, broker: str) -> None:
         group = (await admin.cluster_routes()).broker_addr_table.get(broker)
         if group is None or not group.closed:
             hint(
-                f"{broker} has not recorded this change, which needs release 0.10.0 on its members "
-                "and the name servers. Its keys may move to other queues, and its next topic "
-                "change or leader reopens it"
+                f"{broker} has not recorded this change, which needs dledger-py on its members and "
+                "the name servers. Its keys may move to other queues, and its next topic change or "
+                "leader reopens it"
             )
             return
         hint(

@@ -210,7 +210,7 @@ async def _resend_from(
 async def _parent_of(ctx: PageRequest, group: str) -> tuple[str | None, AccessDenied | None]:
     """Return a lite group's parent, or else the error if the user may not see the group.
 
-    In releases up to 0.8.0, Sub on an ordinary group allows a resend, but not this request.
+    On Apache's brokers, Sub on an ordinary group allows a resend, but not this request.
     """
     try:
         return await summaries.lite_parent(ctx.viewer.reader, group), None

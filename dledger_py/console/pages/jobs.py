@@ -46,7 +46,7 @@ async def listing(ctx: PageRequest) -> Response:
     except ValueError as error:
         raise Rejected(f"The field “cursor”: {error}.") from None
     except ResponseError as error:
-        # Older brokers deny the requests that they do not know. The summary has shown that the
+        # Apache's brokers deny the requests that they do not know. The summary has shown that the
         # user may view the group, and whether the user may view its dead letters.
         is_unknown = isinstance(error, AccessDenied) and (stored or state is not MessageState.DEAD)
         if not is_unknown and error.code != ResponseCode.REQUEST_CODE_NOT_SUPPORTED:
@@ -123,7 +123,7 @@ def list_link(ctx: PageRequest, state: MessageState, **fields: object) -> str:
 
 
 async def _resent_without_mark(admin: Admin, group: str, letters: Iterable[JobId]) -> set[str]:
-    """Return the ids of the dead letters that were resent below level 8, or by an older tool."""
+    """Return the ids of the dead letters that have a copy, but are not marked as resent."""
     return {
         dead_letter_id(queue, offset)
         for queue, offsets in offsets_by_queue(group, letters).items()

@@ -10,7 +10,7 @@ from unittest.mock import AsyncMock
 import pytest
 import structlog
 import trio
-from attrs import define, evolve
+from attrs import define
 from click.testing import CliRunner
 
 from dledger_py.admin import Admin, groups, retention
@@ -18,8 +18,8 @@ from dledger_py.admin.definitions import definition_files, definitions
 from dledger_py.admin.definitions.units import format_retention, parse_retention
 from dledger_py.broker.app import Broker
 from dledger_py.broker.archive.rewriter import Rewriter
-from dledger_py.broker.retention import preview, sizes
 from dledger_py.broker.retention import retention as trimming
+from dledger_py.broker.retention import sizes
 from dledger_py.broker.state.commands.offsets import CommitOffsets
 from dledger_py.broker.state.names import retry_topic_name
 from dledger_py.cli.admin.topics import update_topic
@@ -28,7 +28,6 @@ from dledger_py.client.errors import ResponseError
 from dledger_py.client.transport.connection import Connection, open_connection
 from dledger_py.embedded import Cluster, Options, open_cluster
 from dledger_py.ledger.persistence import snapshotter
-from dledger_py.remoting.commands.json_bodies import encode_body
 from dledger_py.remoting.commands.pop import PopMessage
 from dledger_py.remoting.wire.codes import ResponseCode
 from dledger_py.remoting.wire.message import decode_records
@@ -197,16 +196,6 @@ async def test_retries_that_lose_their_rule_with_its_topic_are_reported():
     async with open_retries("Orders") as site:
         await site.admin.delete_topic("Orders")
         assert (set(), {"billing": 10}) == (await site.readable(), site.reported())
-
-
-async def test_a_preview_by_a_broker_that_omits_retries_says_so(monkeypatch):
-    def as_released(storage):
-        return encode_body(evolve(storage, deleted_retries=None))
-
-    monkeypatch.setattr(preview, "encode_body", as_released)
-    async with open_retries("Orders") as site:
-        (shortening,) = await retention.preview_rule(site.admin, "Orders", None)
-        assert "Archived retries may be deleted too" in str(shortening)
 
 
 async def test_compaction_cannot_delete_from_an_existing_topic_without_a_preview():

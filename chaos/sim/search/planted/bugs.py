@@ -4,10 +4,9 @@ See also: `planting` explains the edits.
 """
 
 from chaos.sim.search.planted.planting import Bug
-from dledger_py.admin.broker_groups import replacement, retirement
+from dledger_py.admin.broker_groups import retirement
 from dledger_py.admin.health import health
 from dledger_py.admin.queues import ordered_resize, resizing
-from dledger_py.admin.requests import leader_changes
 from dledger_py.broker.admin.closing import ClosingHandler
 from dledger_py.broker.admin.resizes import ResizeHandler
 from dledger_py.broker.clients.new_subscriptions import NewSubscriptions
@@ -307,22 +306,11 @@ BUGS = (
         name="A permanent learner becomes a voter when it is replaced.",
         edits=(
             (
-                replacement.plan_addition,
-                "in permanent_learners(runtime)",
-                "in permanent_learners(runtime) and not bug()",
-            ),
-            (
                 moves.replacement,
                 "replaces=name",
                 "replaces=name, stays_learner=bug(details.stays_learner, False)",
             ),
             (members._has_final_role, "(leader.runtime)", "(leader.runtime) and not bug()"),
-            (replacement.advise_addition, "if error.hint", "if error.hint and not bug()"),
-            (
-                leader_changes.found_no_leader,
-                "isinstance(error, AUTH_ERRORS)",
-                "bug(isinstance(error, AUTH_ERRORS), False)",
-            ),
         ),
     ),
     Bug(
