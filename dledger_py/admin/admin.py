@@ -44,9 +44,12 @@ from dledger_py.admin.requests.config_tables import read_group_names
 from dledger_py.admin.requests.missing_groups import GroupsMissing, report_missing
 from dledger_py.admin.requests.requester import (
     absent_groups,
+    ask,
     ask_each_for,
+    ask_every_name_server,
     ask_for,
     ask_for_optional,
+    ask_name_server,
     change_concurrently,
     decode_response,
     edit_concurrently,
@@ -105,12 +108,12 @@ class Admin(SiteAdmin, QuotaAdmin, ChunkAdmin, SubscriptionAdmin):
 
         A result of 0 means that no name server knows the group, so nothing has changed.
         """
-        replies = await self.ask_every_name_server(WipeWritePerm(broker_name=broker_name))
+        replies = await ask_every_name_server(self, WipeWritePerm(broker_name=broker_name))
         return max(reply.header.wipe_topic_count for reply in replies)
 
     async def add_write_perm(self, broker_name: str) -> int:
         """Resume routing sends to a broker group. The result is as for `wipe_write_perm`."""
-        replies = await self.ask_every_name_server(AddWritePerm(broker_name=broker_name))
+        replies = await ask_every_name_server(self, AddWritePerm(broker_name=broker_name))
         return max(reply.header.add_topic_count for reply in replies)
 
     # -- topics ------------------------------------------------------------------------------------
@@ -127,7 +130,7 @@ class Admin(SiteAdmin, QuotaAdmin, ChunkAdmin, SubscriptionAdmin):
         if cluster is not None:
             groups_of(info, cluster)
             request = GetTopicsOfCluster(cluster=cluster)
-        reply = await self.ask_name_server(request)
+        reply = await ask_name_server(self, request)
         return decode_response(TopicList, reply.body, self.name_servers[0]).topic_list
 
     async def topic_groups(self) -> tuple[tuple[str, str, tuple[str, ...]], ...]:
@@ -213,7 +216,7 @@ class Admin(SiteAdmin, QuotaAdmin, ChunkAdmin, SubscriptionAdmin):
                 order=order,
             )
             request, base = topic_request(config, attributes), encode_base(current[address])
-            await self.ask(address, evolve(request, default_topic="TBW102", ledger_base=base))
+            await ask(self, address, evolve(request, default_topic="TBW102", ledger_base=base))
 
         # A group that has deleted the topic must be able to refuse before an update elsewhere
         # supersedes that deletion.
@@ -245,7 +248,7 @@ class Admin(SiteAdmin, QuotaAdmin, ChunkAdmin, SubscriptionAdmin):
         async def change(address: str) -> None:
             config = await ask_for(self, address, GetTopic(topic=topic), TopicConfig)
             request = topic_request(evolve(config, perm=perm))
-            await self.ask(address, evolve(request, ledger_base=encode_base(config)))
+            await ask(self, address, evolve(request, ledger_base=encode_base(config)))
 
         await edit_concurrently(addresses, change)
         return addresses
@@ -267,9 +270,9 @@ class Admin(SiteAdmin, QuotaAdmin, ChunkAdmin, SubscriptionAdmin):
         hosts = await topic_configs(self, addresses, topic)
         if not force:
             require_harmless(await plans.of_topic_deletion(self, cluster, hosts, topic))
-        await change_concurrently(addresses, lambda at: self.ask(at, DeleteTopic(topic=topic)))
+        await change_concurrently(addresses, lambda at: ask(self, at, DeleteTopic(topic=topic)))
         try:
-            await self.ask_every_name_server(DeleteTopicRoute(topic=topic, cluster_name=cluster))
+            await ask_every_name_server(self, DeleteTopicRoute(topic=topic, cluster_name=cluster))
         except ClientError as error:  # The brokers decide whether a topic exists.
             logger.warning("topic %r was deleted, but its route may remain: %s", topic, error)
         return tuple(hosts)
@@ -397,7 +400,7 @@ async def place_everywhere(
     """
     config = with_settings(new_topic_config(topic), **settings)
     request = evolve(topic_request(config, attributes), ledger_everywhere=True)
-    await admin.ask(address, request, accept=(ResponseCode.SUCCESS, ResponseCode.TOPIC_NOT_EXIST))
+    await ask(admin, address, request, accept=(ResponseCode.SUCCESS, ResponseCode.TOPIC_NOT_EXIST))
 
 
 def new_topic_config(topic: str) -> TopicConfig:

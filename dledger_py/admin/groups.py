@@ -25,6 +25,7 @@ from dledger_py.admin.requests.missing_groups import (
     report_missing,
 )
 from dledger_py.admin.requests.requester import (
+    ask,
     ask_for,
     ask_for_optional,
     change_concurrently,
@@ -32,6 +33,7 @@ from dledger_py.admin.requests.requester import (
     leader_of,
     map_concurrently,
     preferred_address,
+    tell_masters,
     writable,
 )
 from dledger_py.client.errors import AccessDenied, ResponseError
@@ -177,7 +179,7 @@ async def create_or_update(
         existing = configs[addresses.index(address)]
         config = existing or GroupConfig(group_name=group)
         request = CreateGroup(ledger_base=encode_base(existing))
-        await admin.ask(address, request, encode_body(evolve(config, **changes)))
+        await ask(admin, address, request, encode_body(evolve(config, **changes)))
         return existing is None
 
     return dict(zip(addresses, await edit_concurrently(addresses, update_at), strict=True))
@@ -235,7 +237,7 @@ async def replace_attributes(
         if changes and entry.broker_name in brokers:
             body = encode_body(evolve(entry.config, attributes=changes))
             request = CreateGroup(ledger_base=encode_base(entry.config))
-            await admin.ask(leader_of(brokers[entry.broker_name]), request, body)
+            await ask(admin, leader_of(brokers[entry.broker_name]), request, body)
 
 
 def attribute_changes(text: str) -> dict[str, str]:
@@ -283,13 +285,13 @@ async def delete(
         return hosts
     if not force:
         require_harmless(await unfinished.of_group_deletion(admin, hosts, group, clean=clean))
-    await admin.tell_masters(request, cluster, broker_address)
+    await tell_masters(admin, request, cluster, broker_address)
     for topic in (f"%RETRY%{group}", f"%DLQ%{group}") if clean else ():
         try:
             if broker_address is None:
                 await admin.delete_topic(topic, cluster=cluster, force=True)
             else:
-                await admin.tell_masters(DeleteTopic(topic=topic), None, broker_address)
+                await tell_masters(admin, DeleteTopic(topic=topic), None, broker_address)
         except AccessDenied as error:
             logger.warning("group %r was deleted, but not topic %r: %s", group, topic, error)
     return hosts
@@ -350,7 +352,7 @@ async def consumer_running_info(
     )
     for broker in await admin.broker_groups():
         try:
-            reply = await relay_admin.ask(preferred_address(broker), request)
+            reply = await ask(relay_admin, preferred_address(broker), request)
         except ResponseError as error:
             # The consumer is not connected to this broker.
             if error.code == ResponseCode.SYSTEM_ERROR:
@@ -471,7 +473,7 @@ async def clone(
         require_harmless(await costs_of_clone(admin, source, destination, topic))
     request = CloneOffsets(src_group=source, dest_group=destination, topic=topic, offline=offline)
     addresses = [leader_of(broker) for broker in writable(await admin.topic_hosts(topic))]
-    await change_concurrently(addresses, lambda address: admin.ask(address, request))
+    await change_concurrently(addresses, lambda address: ask(admin, address, request))
 
 
 async def names(admin: Admin) -> tuple[str, ...]:

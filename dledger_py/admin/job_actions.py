@@ -19,6 +19,7 @@ from dledger_py.admin.messages.task_calls import has_row
 from dledger_py.admin.records import UnknownName
 from dledger_py.admin.requests.missing_groups import partial_results
 from dledger_py.admin.requests.requester import (
+    ask,
     change_concurrently,
     leader_of,
     map_concurrently,
@@ -264,7 +265,7 @@ async def _discard(
 
 async def _ask(admin: Admin, address: str, request: Request[HeaderT]) -> Reply[HeaderT]:
     try:
-        return await admin.ask(address, request)
+        return await ask(admin, address, request)
     except ResponseError as error:
         if error.code == ResponseCode.REQUEST_CODE_NOT_SUPPORTED:
             error.hint = "acting on jobs requires brokers of dledger-py"

@@ -20,7 +20,12 @@ from dledger_py.admin.admin import Admin
 from dledger_py.admin.messages.lookups import messages_in
 from dledger_py.admin.messages.task_calls import TASK_START, is_of_task, task_call
 from dledger_py.admin.records import UnknownName
-from dledger_py.admin.requests.requester import decode_response, map_concurrently, preferred_address
+from dledger_py.admin.requests.requester import (
+    ask,
+    decode_response,
+    map_concurrently,
+    preferred_address,
+)
 from dledger_py.client.errors import ClientError, MalformedAnswer, NoRoute, ResponseError
 from dledger_py.client.messages import Message
 from dledger_py.remoting.commands.job_ids import JobId
@@ -176,7 +181,7 @@ async def get_job(admin: Admin, group: str, job_id: str) -> JobDetails:
     except NoRoute:
         raise not_found from None
     broker, address = host.broker_name, preferred_address(host)
-    reply = await admin.ask(address, GetJob(consumer_group=group, job_id=job_id))
+    reply = await ask(admin, address, GetJob(consumer_group=group, job_id=job_id))
     if reply.header.row is None:
         raise not_found
     job = _as_job(decode_response(JobRow, reply.header.row.encode(), address), broker)
@@ -229,7 +234,7 @@ class _Source:
         if not self.needs_rows:
             return
         try:
-            reply = await self.admin.ask(self.address, evolve(self.request, cursor=self.cursor))
+            reply = await ask(self.admin, self.address, evolve(self.request, cursor=self.cursor))
         except ResponseError as error:
             if error.code == ResponseCode.REQUEST_CODE_NOT_SUPPORTED:
                 error.hint = "listing jobs requires brokers of dledger-py"

@@ -20,6 +20,7 @@ from dledger_py.admin.messages import lookups
 from dledger_py.admin.messages.dead_letters import resent_copies
 from dledger_py.admin.requests.missing_groups import GroupsMissing
 from dledger_py.admin.requests.requester import (
+    ask,
     ask_each_for,
     decode_response,
     map_concurrently,
@@ -267,7 +268,7 @@ async def _group_state(
             states += [RecordState()] * len(places)
             continue
         address, body = preferred_address(brokers[name]), encode_body(RecordPlaces(records=places))
-        reply = await admin.ask(address, GetRecordStates(consumer_group=group, topic=topic), body)
+        reply = await ask(admin, address, GetRecordStates(consumer_group=group, topic=topic), body)
         states += decode_response(RecordStates, reply.body, address).states
     current = _current(states)
     if current.state is MessageState.FINISHED and await _may_be_dead(admin, group, topic):

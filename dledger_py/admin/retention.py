@@ -16,7 +16,7 @@ from dledger_py.admin.costs.check import NeedsForce, needing_consent
 from dledger_py.admin.definitions import definitions, stored_settings
 from dledger_py.admin.definitions.units import format_retention, parse_retention
 from dledger_py.admin.groups import attribute_changes
-from dledger_py.admin.requests.requester import decode_response, map_concurrently
+from dledger_py.admin.requests.requester import ask, decode_response, map_concurrently
 from dledger_py.client.errors import NoRoute, ResponseError
 from dledger_py.remoting.commands.json_bodies import encode_body
 from dledger_py.remoting.commands.retention_rules import RetentionRule, parse_rule
@@ -236,7 +236,7 @@ async def _storage(
     admin: Admin, address: str, request: GetTopicStorage, others: OtherChanges | None = None
 ) -> TopicStorage | None:
     try:
-        reply = await admin.ask(address, request, encode_body(others) if others else b"")
+        reply = await ask(admin, address, request, encode_body(others) if others else b"")
     except ResponseError as error:
         if error.code != ResponseCode.REQUEST_CODE_NOT_SUPPORTED:
             raise

@@ -14,6 +14,7 @@ import trio
 from attrs import define, evolve, field, frozen
 
 from dledger_py.admin import Admin, MemberState, NameServerState
+from dledger_py.admin.records import StableAddressState
 from dledger_py.client.errors import CallTimedOut, ClientError, Unreachable
 from dledger_py.client.transport.connection import SILENCE_TIMEOUT_S, HeaderT, Reply
 from dledger_py.client.transport.pool import Pool
@@ -107,7 +108,7 @@ class Reader(Admin):
 
     connections: ConsoleConnections = field(kw_only=True)
 
-    async def ask(
+    async def _ask(
         self,
         address: str,
         request: Request[HeaderT],
@@ -133,3 +134,9 @@ class Reader(Admin):
     ) -> tuple[MemberState, ...]:
         """List the members like `cluster_list`, but reuse existing name server responses."""
         return await self._members(name_servers, None)
+
+    async def stable_address_states(
+        self, name_servers: Sequence[NameServerState], members: Sequence[MemberState]
+    ) -> tuple[StableAddressState, ...]:
+        """Check the stable addresses like `health`, but reuse existing responses."""
+        return await self._stable_address_states(name_servers, members)

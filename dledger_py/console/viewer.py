@@ -21,6 +21,7 @@ from dledger_py.admin import Admin, NameServerState
 from dledger_py.admin.health.health import evaluate_health
 from dledger_py.admin.health.site_health import read_sites
 from dledger_py.admin.requests.missing_groups import partial_results, report_missing
+from dledger_py.admin.requests.requester import ask
 from dledger_py.client import Client, connect
 from dledger_py.client.credentials import Credentials
 from dledger_py.client.errors import AccessDenied, ClientError
@@ -95,7 +96,7 @@ class Viewer:
             groups = (*info.broker_addr_table.values(), *(info.standby_groups or {}).values())
             for address in (member for group in groups for member in group.broker_addrs.values()):
                 try:
-                    await self.short_timeout_reader.ask(address, GetFeatureLevel())
+                    await ask(self.short_timeout_reader, address, GetFeatureLevel())
                     break
                 except ClientError as error:
                     if not error.retryable:

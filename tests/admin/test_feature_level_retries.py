@@ -3,7 +3,7 @@
 import pytest
 
 from dledger_py.admin import Admin
-from dledger_py.admin.requests.requester import FEATURE_LEVEL_RETRIES, Requester
+from dledger_py.admin.requests.requester import FEATURE_LEVEL_RETRIES, Requester, ask
 from dledger_py.client.errors import ResponseError
 from dledger_py.remoting.commands.groups import CreateGroup
 from dledger_py.remoting.wire.codes import ResponseCode
@@ -25,7 +25,7 @@ def respond_with(monkeypatch, codes):
 async def test_a_request_succeeds_once_the_level_has_been_raised(monkeypatch, autojump_clock):
     respond_with(monkeypatch, [TOO_EARLY] * FEATURE_LEVEL_RETRIES)
 
-    assert "done" == await Admin("127.0.0.1:1").ask("127.0.0.1:1", CreateGroup())
+    assert "done" == await ask(Admin("127.0.0.1:1"), "127.0.0.1:1", CreateGroup())
 
 
 @pytest.mark.parametrize(
@@ -35,4 +35,4 @@ async def test_lasting_and_unrelated_errors_are_raised(monkeypatch, autojump_clo
     respond_with(monkeypatch, list(codes))
 
     with pytest.raises(ResponseError, match="refused"):
-        await Admin("127.0.0.1:1").ask("127.0.0.1:1", CreateGroup())
+        await ask(Admin("127.0.0.1:1"), "127.0.0.1:1", CreateGroup())

@@ -24,7 +24,7 @@ class ShortPages:
     async def broker_groups(self, _cluster):
         return [SimpleNamespace(broker_name=name, broker_addrs={0: name}) for name in self.times_ms]
 
-    async def ask(self, address, request):
+    async def _ask(self, address, request, _body, **_options):
         first, times_ms = int(request.cursor or 0), self.times_ms[address]
         fields = {"id": "", "state": MessageState.DEAD, "topic": "t", "message_id": ""}
         rows = tuple(

@@ -24,14 +24,14 @@ async def close_group(monkeypatch, first, second):
     """Close a group through two name servers, each of which repeats the last of its outcomes."""
     outcomes = {FIRST: list(first), SECOND: list(second)}
 
-    async def ask(_admin, address, _request):
+    async def ask(_admin, address, *_request, **_options):
         remaining = outcomes[address]
         outcome = remaining.pop(0) if len(remaining) > 1 else remaining[0]
         if isinstance(outcome, Exception):
             raise outcome
         return outcome
 
-    monkeypatch.setattr(Admin, "ask", ask)
+    monkeypatch.setattr(Admin, "_ask", ask)
     return await Admin([FIRST, SECOND]).wipe_write_perm("broker-a")
 
 

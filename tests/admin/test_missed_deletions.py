@@ -5,6 +5,7 @@ import pytest
 from dledger_py.admin import UnknownName, groups
 from dledger_py.admin.admin import new_topic_config
 from dledger_py.admin.queues import spreading
+from dledger_py.admin.requests.requester import ask
 from dledger_py.client import ResponseError
 from dledger_py.remoting.commands.groups import DeleteGroup, UnsubscribeGroup
 from dledger_py.remoting.commands.json_bodies import encode_body
@@ -40,7 +41,7 @@ async def test_a_deleted_consumer_group_is_reported_and_not_spread(tmp_path, cha
             pass
         await age_group(site, "a")
         await notes(site)  # The digests are now cached.
-        await site.admin.ask(site.addresses["b"], DeleteGroup(group_name="billing"))
+        await ask(site.admin, site.addresses["b"], DeleteGroup(group_name="billing"))
 
         assert "billing (missing in b)" in await notes(site)
         assert "billing" not in (await site.run("spreadTopics -t T")).stdout
@@ -56,7 +57,7 @@ async def test_a_deleted_topic_is_reported_and_not_spread(tmp_path):
         for topic in ("Doomed", "Kept"):
             await site.create(topic, "a")
         await age_group(site, "a")
-        await site.admin.ask(site.addresses["b"], DeleteTopic(topic="Doomed"))
+        await ask(site.admin, site.addresses["b"], DeleteTopic(topic="Doomed"))
 
         assert "Doomed (in a); run `dledger admin deleteTopic`" in await notes(site)
         assert "Doomed (in a)" in str((await site.run("spreadTopics -t Doomed", 1)).exception)
@@ -141,7 +142,7 @@ async def test_only_an_update_of_the_remaining_group_keeps_a_deleted_topic(tmp_p
         await site.create("T", "a", "b")
         await site.wait_listed("T", "a:4;b:4")
         await age_group(site, "b")
-        await site.admin.ask(site.addresses["a"], DeleteTopic(topic="T"))
+        await ask(site.admin, site.addresses["a"], DeleteTopic(topic="T"))
 
         for _ in range(2):
             await site.run("updateTopic -t T --force", 1)
@@ -178,7 +179,7 @@ async def test_lag_counts_only_where_the_consumer_group_still_reads_the_topic(tm
         async with site.client.consumer("billing", "T"):
             pass
         request = UnsubscribeGroup(consumer_group="billing", topic="T")
-        await site.admin.ask(site.addresses["a"], request)
+        await ask(site.admin, site.addresses["a"], request)
 
         for group, expected in (("billing", ["b"]), ("stranger", ["a", "b"])):
             progress = await site.admin.consumer_progress(group, topic="T")

@@ -14,6 +14,7 @@ from dledger_py.admin.broker_groups import retirement
 from dledger_py.admin.messages.dead_letters import dead_letters, resend_dead_letter
 from dledger_py.admin.queues import ordered_resize, resizing
 from dledger_py.admin.queues.ordered_resize import Resizer, Survey, plan, prepare, survey
+from dledger_py.admin.requests.requester import ask
 from dledger_py.client import Queue, connect
 from dledger_py.client.errors import Indefinite, Refused, ResponseError, SendRefused
 from dledger_py.proxy.produce.send_handler import _queue_number
@@ -280,7 +281,7 @@ async def test_the_pause_outlasts_an_election_and_followers_forward_the_steps(tm
         follower, _ = await cluster.groups[B].wait_followers()
         found = await survey(cluster.admin, "T")
         address = follower.broker.context.config.advertised
-        reply = await cluster.admin.ask(address, ordered_resize.GetResize(topic="T"))
+        reply = await ask(cluster.admin, address, ordered_resize.GetResize(topic="T"))
         assert encode_body(found.statuses[B]) == reply.body
 
         await cluster.groups[B].stop((await cluster.groups[B].wait_leader()).node)
@@ -457,7 +458,7 @@ async def test_what_cannot_be_resized_is_refused_before_the_pause(tmp_path):
             assert text in f"{result.stderr}{result.exception}"
         for resize in (Resize(version=2**70), Resize(version=1, after="a" * 2000)):
             with pytest.raises(ResponseError):
-                await site.admin.ask(site.addresses["a"], STEP, encode_body(resize))
+                await ask(site.admin, site.addresses["a"], STEP, encode_body(resize))
 
         assert Resize() == (await survey(site.admin, "T")).newest
 

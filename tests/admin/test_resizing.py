@@ -158,10 +158,10 @@ async def test_the_consumers_of_another_kind_of_broker_are_asked(report, expecte
         RequestCode.GET_CONSUMER_RUNNING_INFO: f'"PROP_CONSUMEORDERLY":"{report}"'.encode(),
     }
 
-    async def ask(_address, request, **_options):
+    async def ask(_address, request, _body, **_options):
         return SimpleNamespace(code=request.code not in bodies, body=bodies.get(request.code))
 
-    requester = SimpleNamespace(ask=ask)
+    requester = SimpleNamespace(_ask=ask)
     assert expected == await ordering.consumes_in_order(requester, "", "G", GroupList())
 
 

@@ -8,6 +8,7 @@ import trio
 from dledger_py.admin import groups
 from dledger_py.admin.broker_groups.settings import update as update_settings
 from dledger_py.admin.queues import spreading
+from dledger_py.admin.requests.requester import ask
 from dledger_py.client import connect
 from dledger_py.remoting.commands.assignments import RequestMode, SetRequestMode
 from dledger_py.remoting.commands.json_bodies import encode_body
@@ -23,7 +24,7 @@ async def subscribe(site, group, topic="T"):
 
 async def set_mode(site, name, group, mode):
     body = encode_body(RequestMode(topic="T", consumer_group=group, mode=mode))
-    await site.admin.ask(site.addresses[name], SetRequestMode(), body)
+    await ask(site.admin, site.addresses[name], SetRequestMode(), body)
 
 
 async def receive(consumer, count):

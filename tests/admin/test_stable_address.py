@@ -10,7 +10,7 @@ from attrs import frozen
 from dledger_py.admin import Admin, MembersOutOfReach, Severity, groups
 from dledger_py.admin.broker_groups import settings
 from dledger_py.admin.messages import lookups
-from dledger_py.admin.requests.requester import decode_response
+from dledger_py.admin.requests.requester import ask, decode_response
 from dledger_py.broker.statistics.histories import HISTORY_UPDATE_S
 from dledger_py.client import connect
 from dledger_py.client.errors import Unreachable
@@ -35,10 +35,10 @@ class OutsideAdmin(Admin):
 
     stable_address: str = ""
 
-    async def ask(self, address, request, body=b"", **options):
+    async def _ask(self, address, request, body=b"", **options):
         if address not in (*self.name_servers, self.stable_address):
             raise Unreachable(address, "No route to host")
-        return await super().ask(address, request, body, **options)
+        return await super()._ask(address, request, body, **options)
 
 
 @asynccontextmanager
@@ -124,7 +124,9 @@ async def test_a_client_that_reaches_only_a_follower_gets_up_to_date_results(tmp
                 )
             )
         for name, key in (("TOPIC_PUT_NUMS", "Orders"), ("GROUP_GET_NUMS", "Orders@billing")):
-            reply = await admin.ask(balancer.address, ViewStatistic(stats_name=name, stats_key=key))
+            reply = await ask(
+                admin, balancer.address, ViewStatistic(stats_name=name, stats_key=key)
+            )
             assert 1 == decode_response(StatisticReply, reply.body, "").stats_day.sum
 
         _, port, position = parse_offset_message_id(receipt.offset_message_id)

@@ -144,7 +144,7 @@ def _cut_off(patch, hidden_address):
         if address == hidden_address:
             raise Unreachable(address, "a firewall rejects the connection", at_once=True)
 
-    def connect_to(self, address, *arguments, connect_to=requester.Requester.connect_to):
+    def connect_to(self, address, *arguments, connect_to=requester.Requester._connect_to):
         check(address)
         return connect_to(self, address, *arguments)
 
@@ -153,5 +153,5 @@ def _cut_off(patch, hidden_address):
         check(address)
         return await get(self, address, *arguments, **options)
 
-    patch.setattr(requester.Requester, "connect_to", connect_to)
+    patch.setattr(requester.Requester, "_connect_to", connect_to)
     patch.setattr(Pool, "get", get)

@@ -8,6 +8,7 @@ import pytest
 from dledger_py.admin import groups
 from dledger_py.admin.definitions import definition_files, definitions
 from dledger_py.admin.messages.dead_letters import dead_letters
+from dledger_py.admin.requests.requester import ask
 from dledger_py.client import connect
 from dledger_py.remoting.commands import lite
 from dledger_py.remoting.commands.json_bodies import encode_body
@@ -40,9 +41,9 @@ async def open_populated_console():
                 await client.send("Orders", b"x", group=key)
         address = await first_group(admin)
         one = {"consumer_group": "billing", "max_msg_nums": 1, "init_mode": FROM_FIRST}
-        await admin.ask(address, pop(topic="Jobs", **one))
+        await ask(admin, address, pop(topic="Jobs", **one))
         for _ in range(2):
-            await admin.ask(address, pop(topic="Orders", order=True, by_message_group=True, **one))
+            await ask(admin, address, pop(topic="Orders", order=True, by_message_group=True, **one))
         change = lite.SubscriptionChange(
             action=lite.SubscriptionAction.PARTIAL_ADD,
             client_id=MARKUP,
@@ -51,7 +52,7 @@ async def open_populated_console():
             lite_topic_set=("s1",),
         )
         body = encode_body(lite.SubscriptionChanges(subscription_set=(change,)))
-        await admin.ask(address, lite.ChangeLiteSubscriptions(), body)
+        await ask(admin, address, lite.ChangeLiteSubscriptions(), body)
         yield visitor, admin
 
 
@@ -105,7 +106,7 @@ async def test_attributes_are_edited_exported_and_imported_and_dead_letters_are_
             receipt = await client.send("Sessions", b"bad", lite_topic="s2")
             address = await first_group(admin)
             position = int(receipt.offset_message_id[-16:], 16)
-            await admin.ask(address, SendBack(offset=position, group="agents", delay_level=-1))
+            await ask(admin, address, SendBack(offset=position, group="agents", delay_level=-1))
             assert ["s2"] == [letter.lite_topic async for letter in dead_letters(client, "agents")]
         letter = f"broker=broker-a&queue=0&offset={await first_offset(admin, '%DLQ%agents')}"
         await visitor.submit(f"/group/resend?topic=%25DLQ%25agents&{letter}")

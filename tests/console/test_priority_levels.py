@@ -7,6 +7,7 @@ import pytest
 import trio
 from click.testing import CliRunner
 
+from dledger_py.admin.requests.requester import ask
 from dledger_py.cli.main import cli
 from dledger_py.client import connect
 from dledger_py.remoting.commands.pop import FROM_FIRST
@@ -37,7 +38,7 @@ async def test_only_levels_with_messages_are_listed_with_the_application_s_numbe
             for level in (95, 100, 100):
                 await client.send("Jobs", b"x", priority=level)
         request = pop(topic="Jobs", consumer_group="billing", max_msg_nums=1, init_mode=FROM_FIRST)
-        await admin.ask(await first_group(admin), request)
+        await ask(admin, await first_group(admin), request)
 
         status = await table(admin, "topicStatus -t Jobs")
         progress = await table(admin, "consumerProgress -g billing -t Jobs")

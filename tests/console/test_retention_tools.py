@@ -195,7 +195,7 @@ async def test_a_compacted_topic_is_browsed_and_printed_across_its_gaps(monkeypa
 async def test_the_last_entries_are_found_across_gaps(offsets):
     requests = []
 
-    async def ask(_address, request):
+    async def ask(_address, request, _body, **_options):
         requests.append(request)
         entries = [
             QueueEntry(physic_offset=0, physic_size=1, tags_code=0, queue_offset=offset)
@@ -207,7 +207,7 @@ async def test_the_last_entries_are_found_across_gaps(offsets):
         )
         return SimpleNamespace(body=encode_body(body))
 
-    admin, queue = SimpleNamespace(ask=ask), Queue("T", "broker-a", 0)
+    admin, queue = SimpleNamespace(_ask=ask), Queue("T", "broker-a", 0)
     for end in (0, 8, 60, 10**9 + 1, 10**10):
         requests.clear()
         entries = await queue_browser._last_entries(admin, "", queue, 0, end, 3, NO_GAPS)

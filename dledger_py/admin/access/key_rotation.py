@@ -30,7 +30,7 @@ from attrs import define, evolve
 from dledger_py.access.cluster_keys import SERVER_USER, ClusterKeys, new_secret
 from dledger_py.access.key_replacement import UnexpectedKeys, replace_keys
 from dledger_py.admin.access.key_holders import survey_keys
-from dledger_py.admin.requests.requester import Requester, decode_response
+from dledger_py.admin.requests.requester import Requester, ask, decode_response
 from dledger_py.client.errors import ClientError, Refused
 from dledger_py.remoting.commands.key_files import (
     UNEXPECTED,
@@ -222,7 +222,7 @@ class KeyRotation:
         sealed = (keys if len(keys.keys) > 1 else evolve(keys, rotating="")).seal()
         for address in addresses:
             try:
-                reply = await admin.ask(address, ReplaceKeyFile(), sealed)
+                reply = await ask(admin, address, ReplaceKeyFile(), sealed)
             except ClientError as error:
                 error.hint = f"the rotation has stopped at {address}; run the command again"
                 raise

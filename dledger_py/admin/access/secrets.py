@@ -14,6 +14,7 @@ from dledger_py.admin.records import UnknownName
 from dledger_py.admin.requests.all_groups import GroupEndpoint, all_groups, change_all
 from dledger_py.admin.requests.requester import (
     Requester,
+    ask,
     decode_response,
     map_concurrently,
     try_concurrently,
@@ -62,7 +63,7 @@ class Rotation:
         """Return the addresses of clients that use the old secret, on the members that respond."""
         addresses = [address for group in self.groups for address in group.addresses]
         requester, request = self.groups[0].requester, _request(self.user)
-        replies, _ = await try_concurrently(addresses, lambda at: requester.ask(at, request))
+        replies, _ = await try_concurrently(addresses, lambda at: ask(requester, at, request))
         records = [decode_response(UserInfo, r.body or b"{}", at) for at, r in replies.items()]
         return sorted({source for record in records for source in record.old_secret_sources or ()})
 

@@ -13,7 +13,7 @@ from attrs import evolve, frozen
 
 from dledger_py.admin.definitions.broker_group import BrokerGroup
 from dledger_py.admin.definitions.units import format_retention
-from dledger_py.admin.requests.requester import map_concurrently
+from dledger_py.admin.requests.requester import ask, map_concurrently
 from dledger_py.client.errors import ClientError
 from dledger_py.remoting.commands.attribute_names import MESSAGE_TYPE
 from dledger_py.remoting.commands.heartbeats import MessageModel
@@ -356,7 +356,7 @@ async def _count_from_first_match(broker_group: BrokerGroup, request: PullMessag
         ResponseCode.PULL_RETRY_IMMEDIATELY,
     )
     while request.queue_offset < end:
-        reply = await broker_group.admin.ask(broker_group.address, request, accept=accept)
+        reply = await ask(broker_group.admin, broker_group.address, request, accept=accept)
         if reply.body or reply.header.next_begin_offset <= request.queue_offset:
             return end - request.queue_offset
         request.queue_offset = reply.header.next_begin_offset

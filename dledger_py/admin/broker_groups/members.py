@@ -47,11 +47,13 @@ from dledger_py.admin.requests.missing_groups import (
 from dledger_py.admin.requests.requester import (
     MASTER_ID,
     absent_groups,
+    ask,
     ask_for,
     groups_of,
     leader_of,
     map_concurrently,
     preferred_address,
+    reaching_members,
     stable_addresses_in,
     with_members,
 )
@@ -132,14 +134,14 @@ class MemberAdmin(AccessAdmin):
                 if isinstance(state.error, AUTH_ERRORS):
                     raise state.error
         members_to_check = [m for m in members if try_stable_addresses and m.rejection is None]
-        stable = await self.stable_address_states(name_servers, members_to_check)
+        stable = await self._stable_address_states(name_servers, members_to_check)
         sites = await read_sites(self, name_servers, members, stable)
         report = evaluate_health(name_servers, members, expected=groups, stable=stable, sites=sites)
         notes = await definition_findings(self, members)
         notes += await blocked_key_findings(self, members)
         return evolve(report, findings=(*report.findings, *notes))
 
-    async def stable_address_states(
+    async def _stable_address_states(
         self, name_servers: Sequence[NameServerState], members: Sequence[MemberState]
     ) -> tuple[StableAddressState, ...]:
         """Check the stable address of each broker group in *members*, and return the results.
@@ -207,7 +209,7 @@ class MemberAdmin(AccessAdmin):
         leadership was not transferred.
         """
         async with self._group(broker_name) as group:
-            await self.ask(leader_of(group), TransferLeadership(transferee_id=node))
+            await ask(self, leader_of(group), TransferLeadership(transferee_id=node))
         return group.broker_name
 
     async def add_member(
@@ -230,7 +232,8 @@ class MemberAdmin(AccessAdmin):
         member was not added.
         """
         async with self._group(broker_name) as group:
-            await self.ask(
+            await ask(
+                self,
                 leader_of(group),
                 ChangeMembers(
                     change="add", node=node, address=address, stays_learner=stays_learner, site=site
@@ -247,7 +250,7 @@ class MemberAdmin(AccessAdmin):
         member was not removed.
         """
         async with self._group(broker_name) as group:
-            await self.ask(leader_of(group), ChangeMembers(change="remove", node=node))
+            await ask(self, leader_of(group), ChangeMembers(change="remove", node=node))
         return group.broker_name
 
     async def replace_member(
@@ -272,7 +275,8 @@ class MemberAdmin(AccessAdmin):
         async with self._group(broker_name) as group:
             leader = leader_of(group)
             address = replacement_address(node, address, (await self._broker_state(leader)).table)
-            await self.ask(
+            await ask(
+                self,
                 leader,
                 ChangeMembers(change="replace", node=node, address=address, only_silent=not force),
             )
@@ -284,7 +288,7 @@ class MemberAdmin(AccessAdmin):
 
         **Raises** UnknownName unless exactly one group matches.
         """
-        async with self.reaching_members() as info:
+        async with reaching_members(self) as info:
             known = sorted({*info.broker_addr_table, *unrouted_groups(info)})
             if broker_name is None and len(known) > 1:
                 names = ", ".join(known)
@@ -303,7 +307,7 @@ class MemberAdmin(AccessAdmin):
         """
         if broker_address is not None:
             return (await self._broker_state(broker_address),)
-        async with self.reaching_members() as info:
+        async with reaching_members(self) as info:
             members = info.broker_addr_table
             groups = [members.get(g.broker_name, g) for g in await self.broker_groups(cluster)]
             led = [group for group in groups if MASTER_ID in group.broker_addrs]
@@ -316,7 +320,7 @@ class MemberAdmin(AccessAdmin):
         except ClientError as error:
             return NameServerState(address=address, error=error)
         try:
-            settings = decode_settings((await self.ask(address, GetNamesrvConfig())).body)
+            settings = decode_settings((await ask(self, address, GetNamesrvConfig())).body)
         except (ClientError, MalformedBody):
             # Other name server implementations may not report their settings.
             settings = {}
@@ -420,7 +424,7 @@ class MemberAdmin(AccessAdmin):
     ) -> None:
         """Raise MembersOutOfReach if this broker group responds only at its stable address."""
         if all(member.failure for member in members):
-            for state in await self.stable_address_states(name_servers, members):
+            for state in await self._stable_address_states(name_servers, members):
                 if state.failure is None:
                     addresses = (member.address for member in members)
                     raise stable_addresses.members_unreachable_error(

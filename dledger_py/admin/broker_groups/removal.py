@@ -12,7 +12,7 @@ from dledger_py.admin.records import UnknownName
 from dledger_py.admin.requests.addresses import expand_names
 from dledger_py.admin.requests.all_groups import GroupEndpoint, change_all
 from dledger_py.admin.requests.missing_groups import partial_results
-from dledger_py.admin.requests.requester import map_concurrently, try_concurrently
+from dledger_py.admin.requests.requester import ask, map_concurrently, try_concurrently
 from dledger_py.admin.wording import listing
 from dledger_py.client.errors import Refused
 from dledger_py.client.transport.route_tables import DEFAULT_TOPIC
@@ -97,7 +97,7 @@ async def remove(
 
     async def release(name_server: str) -> None:
         for name in sorted(names):
-            await admin.ask(name_server, RemoveBrokerGroup(broker_name=name))
+            await ask(admin, name_server, RemoveBrokerGroup(broker_name=name))
 
     recorded = [name for name, done in (await change_all(groups, record)).items() if done]
     # Running groups pass the removal on to a name server that fails here.

@@ -21,7 +21,7 @@ from dledger_py.admin.definitions.broker_group import BrokerGroup, read_broker_g
 from dledger_py.admin.machines.layout import UNEXPORTED
 from dledger_py.admin.records import UnknownName
 from dledger_py.admin.requests.membership import parse_pairs
-from dledger_py.admin.requests.requester import map_concurrently, try_concurrently
+from dledger_py.admin.requests.requester import ask, map_concurrently, try_concurrently
 from dledger_py.admin.wording import listing
 from dledger_py.client.errors import AUTH_ERRORS, ClientError, Refused
 from dledger_py.remoting.commands.json_bodies import encode_body
@@ -58,7 +58,7 @@ class Group:
     ) -> None:
         """**Raises** ClientError if the group declines, or has no leader."""
         request = SetRetirement(stage=int(stage), messages_total=messages_total)
-        await self.admin.ask(self._address(), request, encode_body(TopicList(topic_list=drained)))
+        await ask(self.admin, self._address(), request, encode_body(TopicList(topic_list=drained)))
 
     async def read(self) -> BrokerGroup:
         """Read the definitions and offsets. **Raises** ClientError if the group has no leader."""
@@ -307,8 +307,8 @@ async def remove(admin: Admin, name: str, *, force: bool) -> dict[str, str]:
         request = DiscardMember(directory_id=runtime["raftDirectoryId"], configuration_index=index)
         try:
             if _awaits_export(runtime):  # `site rejoin` does not see a removed group.
-                await admin.ask(address, RejoinSite())
-            await admin.ask(address, request)
+                await ask(admin, address, RejoinSite())
+            await ask(admin, address, request)
         except ClientError as error:
             kept[address] = str(error)
 

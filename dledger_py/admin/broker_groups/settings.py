@@ -10,11 +10,13 @@ from dledger_py.admin.messages.lookups import locate_message
 from dledger_py.admin.records import UnknownName
 from dledger_py.admin.requests.missing_groups import NO_LEADER, partial_results, report_missing
 from dledger_py.admin.requests.requester import (
+    ask,
     change_concurrently,
     decoding_from,
     leader_of,
     map_concurrently,
     preferred_address,
+    reaching_members,
     writable,
 )
 from dledger_py.client.errors import AccessDenied
@@ -29,7 +31,7 @@ async def read_settings(
     """Return (address, settings) pairs for one broker, or for all leaders in a cluster."""
 
     async def query(address: str) -> tuple[str, Mapping[str, str]]:
-        reply = await admin.ask(address, GetBrokerConfig())
+        reply = await ask(admin, address, GetBrokerConfig())
         with decoding_from(address):
             return address, decode_settings(reply.body)
 
@@ -60,7 +62,7 @@ async def update(
     request, body = UpdateBrokerConfig(), encode_settings(changes)
     needs_leader = set(changes) != {"diskFloorBytes"}  # A floor that is too high deposes leaders.
     async with _leaders(admin, cluster, broker_address, needs_leader=needs_leader) as addresses:
-        await change_concurrently(addresses, lambda address: admin.ask(address, request, body))
+        await change_concurrently(addresses, lambda address: ask(admin, address, request, body))
         return tuple(addresses)
 
 
@@ -91,7 +93,7 @@ async def _leaders(
     if broker_address is not None:
         yield [broker_address]
         return
-    async with admin.reaching_members() as info:
+    async with reaching_members(admin) as info:
         cluster = cluster or await admin.only_cluster()
         if needs_leader:
             groups = writable(await admin.broker_groups(cluster))
@@ -116,5 +118,5 @@ async def resume_transaction(admin: Admin, message_id: str) -> str:
         await admin.broker_groups()  # The id may belong to a missing group.
         raise UnknownName(f"{message_id!r} is not an offset message id from any registered broker")
     address = leader_of(group)
-    await admin.ask(address, ResumeCheck(msg_id=message_id))
+    await ask(admin, address, ResumeCheck(msg_id=message_id))
     return address

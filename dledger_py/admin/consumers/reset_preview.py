@@ -10,6 +10,7 @@ from dledger_py.admin.costs import unfinished
 from dledger_py.admin.costs.check import Consequence, Cost, or_unknown
 from dledger_py.admin.records import UnknownName
 from dledger_py.admin.requests.requester import (
+    ask,
     ask_for,
     ask_for_optional,
     map_concurrently,
@@ -98,13 +99,13 @@ async def preview_reset(
         (broker, number), end = queue, progress[queue].broker_offset
         after: int | None = end
         if offset != NO_OFFSET and queue_id >= 0:
-            reply = await admin.ask(addresses[broker], GetMinOffset(topic=topic, queue_id=number))
+            reply = await ask(admin, addresses[broker], GetMinOffset(topic=topic, queue_id=number))
             after = min(_checked(offset, reply.header.offset, end + 1), end)  # As on the broker.
         elif at_ms >= 0 and number == ALL_LITE_TOPICS:
             after = None
         elif at_ms >= 0:
             search = SearchOffset(topic=topic, queue_id=number, timestamp=at_ms)
-            after = (await admin.ask(addresses[broker], search)).header.offset
+            after = (await ask(admin, addresses[broker], search)).header.offset
         return _move(*queue, progress[queue], after)
 
     queues = [queue for queue in sorted(progress) if queue_id < 0 or queue[1] == queue_id]

@@ -6,6 +6,7 @@ from dledger_py.admin.costs.check import require_harmless
 from dledger_py.admin.costs.unfinished import of_unsubscribing
 from dledger_py.admin.requests.requester import (
     Requester,
+    ask,
     ask_each_for,
     ask_for_optional,
     change_concurrently,
@@ -53,11 +54,11 @@ class SubscriptionAdmin(Requester):
         addresses = await self.masters(cluster, None)
         request = UnsubscribeGroup(consumer_group=group, topic=topic)
         check = evolve(request, check_only=True)  # If any broker group refuses, none is changed.
-        replies = await map_concurrently(addresses, lambda address: self.ask(address, check))
+        replies = await map_concurrently(addresses, lambda address: ask(self, address, check))
         if not (dry_run or force):
             require_harmless(await of_unsubscribing(self, addresses, group, topic))
         if not dry_run:
-            await change_concurrently(addresses, lambda address: self.ask(address, request))
+            await change_concurrently(addresses, lambda address: ask(self, address, request))
         counts = [
             reply.header.unconsumed_messages for reply in replies if reply.header.is_subscribed
         ]

@@ -11,7 +11,7 @@ from dledger_py.admin.broker_groups.settings import read_settings
 from dledger_py.admin.consumers.subscriptions import connected_consumers
 from dledger_py.admin.definitions import definitions
 from dledger_py.admin.definitions.definition_files import GROUP, TOPIC
-from dledger_py.admin.requests.requester import ask_for, map_concurrently
+from dledger_py.admin.requests.requester import ask, ask_for, map_concurrently
 from dledger_py.remoting.commands.groups import GetAllGroups, GroupConfig, GroupTable
 from dledger_py.remoting.commands.heartbeats import MessageModel
 from dledger_py.remoting.commands.json_bodies import plain
@@ -110,8 +110,10 @@ class BrokerGroup:
         if self.is_apache:  # It omits the queues that remain after a topic has been shrunk.
             queue_ids.update(*self.offsets.get(topic, {}).values())
         for queue_id in sorted(queue_ids - queues.keys()):
-            first = await self.admin.ask(self.address, GetMinOffset(topic=topic, queue_id=queue_id))
-            end = await self.admin.ask(self.address, GetMaxOffset(topic=topic, queue_id=queue_id))
+            first = await ask(
+                self.admin, self.address, GetMinOffset(topic=topic, queue_id=queue_id)
+            )
+            end = await ask(self.admin, self.address, GetMaxOffset(topic=topic, queue_id=queue_id))
             queues[queue_id] = QueueOffsets(
                 min_offset=max(0, first.header.offset), max_offset=max(0, end.header.offset)
             )

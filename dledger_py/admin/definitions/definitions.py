@@ -33,6 +33,7 @@ from dledger_py.admin.requests.config_tables import read_groups, read_topics
 from dledger_py.admin.requests.missing_groups import missing_so_far
 from dledger_py.admin.requests.requester import (
     Requester,
+    ask,
     ask_for,
     decode_response,
     map_concurrently,
@@ -339,7 +340,7 @@ async def apply(admin: Admin, import_plan: Plan, progress: ProgressReporter = SI
             for change in changes:
                 if change.kind is USER and change.old:
                     for request in quota_requests(change.old, change.new):
-                        await admin.ask(address, request)
+                        await ask(admin, address, request)
                     progress.advance(1)
             # Rules are shortened last, so that retries never depend on a rule that is yet to come.
             ordered = sorted(changes, key=lambda item: item.may_delete and bool(item.rules()[0]))
@@ -361,7 +362,7 @@ async def _put_topics(admin: Admin, address: str, changes: Sequence[Change]) -> 
         return
     for config in configs:
         request = topic_request(config, format_attributes(config.attributes))
-        await admin.ask(address, evolve(request, default_topic="TBW102"))
+        await ask(admin, address, evolve(request, default_topic="TBW102"))
 
 
 async def _put_groups(admin: Admin, address: str, changes: Sequence[Change]) -> None:
@@ -370,7 +371,7 @@ async def _put_groups(admin: Admin, address: str, changes: Sequence[Change]) -> 
     if await _try_batch(admin, address, CreateGroups(), body):
         return
     for config in configs:
-        await admin.ask(address, CreateGroup(), encode_body(config))
+        await ask(admin, address, CreateGroup(), encode_body(config))
 
 
 def _bases(changes: Sequence[Change]) -> dict[str, str]:
@@ -382,7 +383,7 @@ async def _try_batch(
 ) -> bool:
     """Send a batch. Return False if the broker does not support batches, as in RocketMQ 4."""
     try:
-        await version_retries().run(lambda: admin.ask(address, request, encode_body(body)))
+        await version_retries().run(lambda: ask(admin, address, request, encode_body(body)))
     except ResponseError as error:
         # Our brokers use the same code to reject an unsupported setting within the batch.
         is_unknown_request = (error.remark or "").strip().startswith("request type ")
@@ -517,7 +518,7 @@ async def read_user_quotas(requester: Requester, address: str) -> dict[str, Sett
     no quotas, and requires more for a request that it does not know.
     """
     accept = (Code.SUCCESS, Code.REQUEST_CODE_NOT_SUPPORTED, Code.NO_PERMISSION)
-    reply = await requester.ask(address, GetQuotas(), accept=accept)
+    reply = await ask(requester, address, GetQuotas(), accept=accept)
     entries: dict[str, Settings] = {}
     for row in () if reply.code else decode_response(QuotaList, reply.body, address).quotas:
         if row.kind == "user":
@@ -533,7 +534,7 @@ async def read_user_quotas(requester: Requester, address: str) -> dict[str, Sett
 async def read_users(requester: Requester, address: str) -> dict[str, Settings]:
     """Return an entry without limits for each user. A broker without a cluster key has no users."""
     accept = (Code.SUCCESS, Code.REQUEST_CODE_NOT_SUPPORTED, Code.SYSTEM_ERROR)
-    reply = await requester.ask(address, ListUsers(), accept=accept)
+    reply = await ask(requester, address, ListUsers(), accept=accept)
     if reply.code or not reply.body:
         return {}
     users = decode_response(tuple[UserInfo, ...], reply.body, address)

@@ -12,7 +12,7 @@ import anyio
 
 from dledger_py.admin.records import MemberState
 from dledger_py.admin.requests.membership import by_group, leader_among
-from dledger_py.admin.requests.requester import Requester, ask_for, map_concurrently
+from dledger_py.admin.requests.requester import Requester, ask, ask_for, map_concurrently
 from dledger_py.client.errors import ClientError
 from dledger_py.monitoring.blocked_keys import BlockedKey, BlockedKeysReport
 from dledger_py.monitoring.health import Finding, Severity
@@ -52,7 +52,7 @@ async def _read_key(requester: Requester, address: str, blocked: BlockedKey) -> 
     with suppress(ClientError, MalformedRecord), anyio.move_on_after(READ_TIMEOUT_S):
         for entry in (await ask_for(requester, address, request, QueueEntries)).queue_data:
             view = ViewMessage(offset=entry.physic_offset, topic=blocked.topic)
-            for record in decode_records((await requester.ask(address, view)).body):
+            for record in decode_records((await ask(requester, address, view)).body):
                 return record.property(SHARDING_KEY)
     return None
 

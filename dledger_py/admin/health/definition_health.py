@@ -17,6 +17,7 @@ from dledger_py.admin.records import MemberState
 from dledger_py.admin.requests.membership import by_group, leader_among
 from dledger_py.admin.requests.requester import (
     Requester,
+    ask,
     decode_response,
     decoding_from,
     map_concurrently,
@@ -65,12 +66,12 @@ async def _compare(
     findings = [_rejection_note(name, leaderless) for name in rejecting]
     summaries: dict[str, DefinitionSummary] = {}
 
-    async def ask(name: str, request: GetDefinitions | GetDefinitionSummary) -> bytes:
-        return (await requester.ask(leaders[name].address, request)).body
+    async def read(name: str, request: GetDefinitions | GetDefinitionSummary) -> bytes:
+        return (await ask(requester, leaders[name].address, request)).body
 
     async def summarise(name: str) -> None:
         try:
-            body = await ask(name, GetDefinitionSummary(with_digests=True))
+            body = await read(name, GetDefinitionSummary(with_digests=True))
             summary = decode_response(DefinitionSummary, body, name)
         except ClientError as error:
             findings.append(_note(f"{name}: its definitions were not compared: {error}", name))
@@ -90,7 +91,7 @@ async def _compare(
     findings += differing_settings({name: leaders[name].runtime for name in summaries})
     for kind in NOUNS:
         if len({summary.digests.get(kind) for summary in summaries.values()}) > 1:
-            findings += await _differences(kind, {name: partial(ask, name) for name in summaries})
+            findings += await _differences(kind, {name: partial(read, name) for name in summaries})
     return findings
 
 

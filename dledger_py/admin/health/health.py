@@ -177,7 +177,7 @@ def evaluate_health(
 ) -> Health:
     """Evaluate the health of a cluster.
 
-    *members* is the result of `Admin.cluster_list`, *stable* that of `Admin.stable_address_states`,
+    *members* is the result of `Admin.cluster_list`, *stable* has the checked stable addresses,
     and *sites* that of `read_sites`. *expected* names the broker groups that must exist, even if no
     name server lists them.
     """

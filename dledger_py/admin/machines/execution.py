@@ -18,6 +18,7 @@ from dledger_py.admin.machines.survey import query, query_all
 from dledger_py.admin.records import MemberState
 from dledger_py.admin.requests.leader_changes import is_leader_change
 from dledger_py.admin.requests.membership import leader_among
+from dledger_py.admin.requests.requester import ask
 from dledger_py.client.errors import ClientError, Indefinite, Refused, ResponseError, Unreachable
 from dledger_py.remoting.commands.operations import ChangeMembers, DiscardMember
 from dledger_py.runtime.progress import ProgressReporter
@@ -186,7 +187,7 @@ class Execution:
             directory_id=process.runtime["raftDirectoryId"],
             configuration_index=group.configuration_index,
         )
-        await self.admin.ask(process.address, request)
+        await ask(self.admin, process.address, request)
         with anyio.move_on_after(OPTIONAL_STEP_S):
             while process.failure or has_data(process):
                 await anyio.sleep(POLL_INTERVAL_S)
@@ -206,7 +207,7 @@ class Execution:
     async def _request(self, group: Group, request: ChangeMembers) -> bool:
         """Send a change to the leader. Return False if the caller must look at the group again."""
         try:
-            await self.admin.ask(group.leader.address, request)
+            await ask(self.admin, group.leader.address, request)
         except (Unreachable, Indefinite, Refused, ResponseError) as error:
             if isinstance(error, ResponseError) and not is_leader_change(error):
                 # An earlier attempt may have taken effect after it timed out.

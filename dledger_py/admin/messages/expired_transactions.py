@@ -14,6 +14,7 @@ from attrs import frozen
 from dledger_py.admin.admin import Admin
 from dledger_py.admin.messages.queue_browser import address_of
 from dledger_py.admin.messages.topic_reader import available_queues, read_range
+from dledger_py.admin.requests.requester import ask
 from dledger_py.client import Client, Message, Queue, job_requests
 from dledger_py.client.errors import NoRoute
 from dledger_py.remoting.commands.job_actions import DiscardDeadLetters, QueueMarks
@@ -59,7 +60,7 @@ async def resume(admin: Admin, transactions: Iterable[ExpiredTransaction]) -> No
     for queue, in_queue in groupby(transactions, lambda transaction: transaction.queue):
         address = await address_of(admin, queue.broker)
         for transaction in in_queue:
-            await admin.ask(address, ResumeCheck(msg_id=transaction.id))
+            await ask(admin, address, ResumeCheck(msg_id=transaction.id))
 
 
 async def discard(admin: Admin, transactions: Iterable[ExpiredTransaction]) -> None:
@@ -71,7 +72,7 @@ async def discard(admin: Admin, transactions: Iterable[ExpiredTransaction]) -> N
             request = DiscardDeadLetters(
                 topic=EXPIRED_TOPIC, queue_id=queue.queue_id, first_offset=first, end_offset=end
             )
-            await admin.ask(address, request)
+            await ask(admin, address, request)
 
 
 def _described(message: Message) -> ExpiredTransaction:

@@ -17,6 +17,7 @@ from dledger_py.admin.admin import Admin
 from dledger_py.admin.messages.traces import Trace, trace_of
 from dledger_py.admin.requests.addresses import resolves_to
 from dledger_py.admin.requests.requester import (
+    ask,
     ask_for,
     decode_response,
     decoding_from,
@@ -164,7 +165,7 @@ async def _search_group(
     next_page: QueryMessage | None = request
     while next_page is not None and len(matches) < limit:
         try:
-            reply = await admin.ask(address, next_page)
+            reply = await ask(admin, address, next_page)
         except ResponseError as error:
             if error.code == ResponseCode.QUERY_NOT_FOUND:
                 break
@@ -221,7 +222,7 @@ async def by_id(admin: Admin, topic: str, message_id: str) -> tuple[Message, ...
     # Try the leader first, because followers may not have the message yet.
     for _, address in sorted(group.broker_addrs.items()):
         try:
-            reply = await admin.ask(address, ViewMessage(offset=position, topic=topic))
+            reply = await ask(admin, address, ViewMessage(offset=position, topic=topic))
         except ResponseError as error:
             if error.code != ResponseCode.SYSTEM_ERROR:
                 raise
@@ -301,7 +302,7 @@ async def locate_message(admin: Admin, message_id: str) -> tuple[BrokerData | No
     async def has_message(group: BrokerData) -> bool:
         address = preferred_address(group)
         try:
-            reply = await admin.ask(address, ViewMessage(offset=position))
+            reply = await ask(admin, address, ViewMessage(offset=position))
             found = messages_in(reply.body, group.broker_name, address).values()
         except ClientError:
             return False
@@ -354,7 +355,7 @@ async def _connected_consumers(
     """Return the first non-empty consumer list that a member reports for the group, or None."""
     for address in addresses:
         try:
-            reply = await admin.ask(address, GetConsumerConnections(consumer_group=group))
+            reply = await ask(admin, address, GetConsumerConnections(consumer_group=group))
         except ResponseError as error:
             if error.code != ResponseCode.CONSUMER_NOT_ONLINE:
                 raise

@@ -18,6 +18,7 @@ from dledger_py.admin.records import QueueState, UnknownName
 from dledger_py.admin.requests.missing_groups import partial_results, report_missing
 from dledger_py.admin.requests.requester import (
     absent_groups,
+    ask,
     ask_for_optional,
     map_concurrently,
     preferred_address,
@@ -252,7 +253,7 @@ async def _fetch_messages(
 
 async def _view(admin: Admin, address: str, broker_name: str, position: int) -> Message | None:
     try:
-        reply = await admin.ask(address, ViewMessage(offset=position))
+        reply = await ask(admin, address, ViewMessage(offset=position))
     except ResponseError as error:
         # SYSTEM_ERROR means that no message starts at this position.
         if error.code != ResponseCode.SYSTEM_ERROR:

@@ -25,6 +25,7 @@ from dledger_py.admin.queues import resizing, spreading
 from dledger_py.admin.requests.addresses import expand_names
 from dledger_py.admin.requests.missing_groups import NOT_RUNNING, GroupsMissing, unrouted_groups
 from dledger_py.admin.requests.requester import (
+    ask,
     ask_for,
     decode_response,
     map_concurrently,
@@ -126,11 +127,11 @@ class Survey:
     async def _broadcast_lag(self, name: str, group: str) -> int:
         """Return the lag of the slowest consumer, among those that report their offsets."""
         address = preferred_address(self.groups[name])
-        reply = await self.admin.ask(address, GetTopicStats(topic=self.topic))
+        reply = await ask(self.admin, address, GetTopicStats(topic=self.topic))
         queues = decode_response(TopicStats, reply.body, address).offset_table
-        reply = await self.admin.ask(address, GetConsumerStatus(topic=self.topic, group=group))
+        reply = await ask(self.admin, address, GetConsumerStatus(topic=self.topic, group=group))
         tables = decode_response(ConsumerStatus, reply.body, address).consumer_table
-        reply = await self.admin.ask(address, GetConsumerConnections(consumer_group=group))
+        reply = await ask(self.admin, address, GetConsumerConnections(consumer_group=group))
         ids = decode_response(ConsumerConnections, reply.body, address).broadcasters_of(self.topic)
         lags = (
             sum(queues[queue].count_from(at) for queue, at in offsets.items() if queue in queues)
@@ -147,7 +148,7 @@ class Survey:
         for address in await expand_names(self.admin.name_servers):
             request = GetRoute(topic=self.topic, accept_standard_json_only=True)
             try:
-                reply = await self.admin.ask(address, request)
+                reply = await ask(self.admin, address, request)
             except ClientError as error:
                 waits += [f"name server {address} ({error})"] * is_strict
                 continue
@@ -375,7 +376,7 @@ class Resizer:
             # Consumers that are assigned only empty queues would be idle.
             read = max(count, found.statuses[name].unread_queues)
         request = StepResize(topic=self.topic, read_queue_nums=read, write_queue_nums=count)
-        await self.admin.ask(preferred_address(found.groups[name]), request, encode_body(resize))
+        await ask(self.admin, preferred_address(found.groups[name]), request, encode_body(resize))
         self._published_at = None
 
 

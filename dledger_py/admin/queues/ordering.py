@@ -4,7 +4,7 @@ import re
 from typing import Final
 
 from dledger_py.admin.consumers.subscriptions import connected_consumers
-from dledger_py.admin.requests.requester import Requester, decode_response
+from dledger_py.admin.requests.requester import Requester, ask, decode_response
 from dledger_py.client.errors import ClientError
 from dledger_py.remoting.commands.attribute_names import MESSAGE_TYPE
 from dledger_py.remoting.commands.groups import GetGroup, GroupConfig
@@ -43,7 +43,7 @@ async def consumes_in_order(
     None means unknown. A stopped consumer leaves no sign of how it consumed.
     """
     accept = (Code.SUCCESS, Code.SUBSCRIPTION_GROUP_NOT_EXIST, Code.REQUEST_CODE_NOT_SUPPORTED)
-    reply = await requester.ask(address, GetGroup(group=group), accept=accept)
+    reply = await ask(requester, address, GetGroup(group=group), accept=accept)
     if not reply.code and decode_response(GroupConfig, reply.body, address).consume_message_orderly:
         return True
     if readers.in_order is not None:
@@ -62,7 +62,7 @@ async def reports_order(
     client_id = consumers.connection_set[0].client_id
     request = GetConsumerRunningInfo(consumer_group=group, client_id=client_id, jstack_enable=False)
     try:
-        reply = await requester.ask(address, request)
+        reply = await ask(requester, address, request)
     except ClientError:
         return None
     match = _ORDERLY.search(reply.body)

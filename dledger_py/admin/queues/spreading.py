@@ -24,6 +24,7 @@ from dledger_py.admin.health.settings_health import Runtimes, shorter_retention
 from dledger_py.admin.records import UnknownName
 from dledger_py.admin.requests.config_tables import read_groups, read_request_modes, read_topics
 from dledger_py.admin.requests.requester import (
+    ask,
     ask_for,
     map_concurrently,
     preferred_address,
@@ -174,7 +175,7 @@ async def apply(admin: Admin, spread: Spread) -> None:
                 creations.append(change)
         await _put(admin, address, creations)
         for mode in spread.modes[address]:  # A mode needs its topic and its consumer group.
-            await admin.ask(address, SetRequestMode(), encode_body(mode))
+            await ask(admin, address, SetRequestMode(), encode_body(mode))
     if spread.broadcast:
         await anyio.sleep(NOTICE_S)
         await definitions.apply(admin, Plan(changes=openings))
@@ -226,10 +227,10 @@ async def _read_versions(admin: Admin, cluster: str) -> _Versions:
         if compared.SUPPORT_KEY in runtime:
             addresses[group.broker_name], runtimes[group.broker_name] = address, runtime
 
-    async def ask(address: str, request: compared.GetDefinitions) -> bytes:
-        return (await admin.ask(address, request)).body
+    async def read(address: str, request: compared.GetDefinitions) -> bytes:
+        return (await ask(admin, address, request)).body
 
-    asks = {name: partial(ask, address) for name, address in addresses.items()}
+    asks = {name: partial(read, address) for name, address in addresses.items()}
     return _Versions(
         addresses=addresses,
         runtimes=runtimes,

@@ -29,8 +29,10 @@ from dledger_py.admin.requests.missing_groups import (
 )
 from dledger_py.admin.requests.requester import (
     Requester,
+    ask,
     ask_for,
     map_concurrently,
+    probe,
     try_concurrently,
 )
 from dledger_py.client.errors import ClientError, Indefinite, ResponseError
@@ -84,7 +86,7 @@ class GroupEndpoint:
         for_s = RETRY_TIMEOUT_FACTOR * self.requester.timeout_s
         retries = Retries(ClientError, when=should_retry, for_s=for_s, pause_s=LONGEST_PAUSE_S)
         try:
-            reply = await retries.run(lambda: self.requester.ask(next(addresses), request, body))
+            reply = await retries.run(lambda: ask(self.requester, next(addresses), request, body))
         except ClientError as error:
             if indefinite_errors:  # A refusal does not undo an earlier attempt.
                 raise indefinite_errors[-1] from error
@@ -139,14 +141,14 @@ async def all_groups(requester: Requester, cluster: str | None) -> list[GroupEnd
 async def responding(groups: Sequence[GroupEndpoint]) -> list[GroupEndpoint]:
     """Return the groups of which a member responds, and report the others as missing."""
 
-    async def probe(group: GroupEndpoint) -> str:
+    async def probe_members(group: GroupEndpoint) -> str:
         reason = NOT_RESPONDING
         for address in group.addresses:
-            if (reason := await group.requester.probe(address)) != NOT_RESPONDING:
+            if (reason := await probe(group.requester, address)) != NOT_RESPONDING:
                 break
         return reason
 
-    results = await map_concurrently(groups, probe)
+    results = await map_concurrently(groups, probe_members)
     if all(results):  # The requests wait for an election, and then report their own errors.
         return list(groups)
     pairs = list(zip(groups, results, strict=True))

@@ -6,6 +6,7 @@ from typing import Final, TypeVar
 
 from dledger_py.admin.requests.requester import (
     Requester,
+    ask,
     ask_for_optional,
     decode_response,
     map_concurrently,
@@ -30,7 +31,9 @@ async def read_topics(requester: Requester, address: str) -> dict[str, TopicConf
     """Return the settings of all topics of a broker."""
 
     async def page(first: int) -> _Page[TopicConfig]:
-        reply = await requester.ask(address, GetAllTopics(topic_seq=first, max_topic_num=PAGE_SIZE))
+        reply = await ask(
+            requester, address, GetAllTopics(topic_seq=first, max_topic_num=PAGE_SIZE)
+        )
         table = decode_response(TopicTable, reply.body, address)
         return table.topic_config_table, table.data_version, reply.header.total_topic_num
 
@@ -41,7 +44,9 @@ async def read_groups(requester: Requester, address: str) -> dict[str, GroupConf
     """Return the settings of all consumer groups of a broker."""
 
     async def page(first: int) -> _Page[GroupConfig]:
-        reply = await requester.ask(address, GetAllGroups(group_seq=first, max_group_num=PAGE_SIZE))
+        reply = await ask(
+            requester, address, GetAllGroups(group_seq=first, max_group_num=PAGE_SIZE)
+        )
         table = decode_response(GroupTable, reply.body, address)
         return table.subscription_group_table, table.data_version, reply.header.total_group_num
 

@@ -84,7 +84,7 @@ def missing_so_far() -> Mapping[str, str]:
 
 
 def probe_results() -> dict[str, str] | None:
-    """Return the results of `Requester.probe` by address, or None outside `partial_results`."""
+    """Return the results of `requester.probe` by address, or None outside `partial_results`."""
     block = _BLOCK.get()
     return block.probes if block else None
 

@@ -1,4 +1,7 @@
-"""Sends administrative requests, and chooses which member of a broker group to contact."""
+"""Sends administrative requests, and chooses which member of a broker group to contact.
+
+`Requester` is a base of the public `Admin`, so whatever takes a raw request is a function here.
+"""
 
 import ssl
 from collections.abc import (
@@ -270,7 +273,7 @@ def _as_given(cluster: Cluster) -> tuple[str, ...]:
 
 @frozen
 class Requester:
-    """Sends requests to the name servers and brokers of a cluster.
+    """Holds the addresses and credentials of a cluster, and finds its broker groups.
 
     *name_servers*, the credential arguments and *tls* have the same meaning as in
     `dledger_py.client.connect`, and default to the same environment variables.
@@ -346,7 +349,7 @@ class Requester:
         If a group has a stable address, `broker_addrs` contains only that address. Use this method
         for requests that any member can handle.
         """
-        reply = await self.ask_name_server(GetClusterInfo())
+        reply = await ask_name_server(self, GetClusterInfo())
         return decode_response(ClusterInfo, reply.body, self.name_servers[0])
 
     async def topic_route(self, topic: str) -> TopicRoute:
@@ -355,8 +358,8 @@ class Requester:
         **Raises** NoRoute if no registered broker group has the topic.
         """
         try:
-            reply = await self.ask_name_server(
-                GetRoute(topic=topic, accept_standard_json_only=True)
+            reply = await ask_name_server(
+                self, GetRoute(topic=topic, accept_standard_json_only=True)
             )
         except ResponseError as error:
             if error.code == ResponseCode.TOPIC_NOT_EXIST:
@@ -408,23 +411,6 @@ class Requester:
             raise NoRoute(topic, f"it does not exist on broker group {broker_name!r}")
         return _reporting(groups, missing)
 
-    async def probe(self, address: str) -> str:
-        """Return why a broker is unavailable, or an empty string if it is available.
-
-        A broker is probed once per `partial_results` block. Outside one, it is assumed to be
-        available, and the call fails with the error of its own request.
-        """
-        if (results := probe_results()) is None:
-            return ""
-        if address not in results:
-            try:
-                await self.ask(address, GetFeatureLevel())
-                results[address] = ""
-            except ClientError as error:
-                reason = "" if isinstance(error, (ResponseError, *AUTH_ERRORS)) else NOT_RESPONDING
-                results[address] = NO_USERS if awaits_users(error) else reason
-        return results[address]
-
     async def _responding(
         self, info: ClusterInfo, groups: Sequence[BrokerData]
     ) -> tuple[list[BrokerData], dict[str, str]]:
@@ -435,7 +421,7 @@ class Requester:
         """
         if len(info.broker_addr_table) < 2 or probe_results() is None:
             return list(groups), {}
-        results = await map_concurrently(map(preferred_address, groups), self.probe)
+        results = await map_concurrently(map(preferred_address, groups), partial(probe, self))
         responding, missing = [], {}
         for group, reason in zip(groups, results, strict=True):
             if reason:
@@ -445,41 +431,6 @@ class Requester:
             if MASTER_ID not in group.members:
                 missing[group.broker_name] = NO_LEADER
         return responding, missing
-
-    @asynccontextmanager
-    async def reaching_members(self) -> AsyncIterator[ClusterInfo]:
-        """Yield the result of `cluster_info` to a `with` block that sends requests to members.
-
-        If a member is unreachable and its group has a stable address, a hint is added to the error.
-        The hint explains that the operation needs a direct connection.
-        """
-        info = await self.cluster_routes()
-        try:
-            yield with_members(info)
-        except Unreachable as error:
-            member_addresses = (
-                group.member_addrs or {} for group in info.broker_addr_table.values()
-            )
-            if not error.hint and any(
-                error.address in members.values() for members in member_addresses
-            ):
-                error.hint = MEMBERS_HINT
-            raise
-
-    async def tell_masters(
-        self,
-        request: Request[None],
-        cluster: str | None,
-        broker_address: str | None,
-        body: bytes = b"",
-    ) -> tuple[str, ...]:
-        """Send a change to one broker or to each group of a cluster, and return the addresses.
-
-        One member per broker group is sufficient, because the group replicates the change.
-        """
-        addresses = await self.masters(cluster, broker_address)
-        await change_concurrently(addresses, lambda address: self.ask(address, request, body))
-        return addresses
 
     async def masters(
         self, cluster: str | None, broker_address: str | None, *, topic: str | None = None
@@ -513,54 +464,7 @@ class Requester:
             )
         return names[0]
 
-    async def ask_name_server(self, request: Request[HeaderT]) -> Reply[HeaderT]:
-        """Return the first response, combined with those of other name servers if it is partial."""
-        return await self._queries.query(
-            self.name_servers, request, lambda address: self.ask(address, request)
-        )
-
-    async def ask_every_name_server(self, request: Request[HeaderT]) -> tuple[Reply[HeaderT], ...]:
-        """Send a change to all name servers, and return their responses.
-
-        The change must be safe to repeat, because it is sent again during a leader change. Failures
-        are ignored if one response says that a broker group has recorded the change. Otherwise, the
-        error's hint names the name servers that have applied it.
-        """
-        applied: dict[str, Reply[HeaderT]] = {}
-        recorded: list[Reply[HeaderT]] = []
-        unconfirmed: list[ClientError] = []
-
-        async def send(address: str, attempt: Request[HeaderT]) -> Reply[HeaderT]:
-            if recorded:  # The broker group passes the change on to every name server.
-                return recorded[0]
-            applied[address] = reply = await self.ask(address, attempt)
-            if getattr(reply.header, "ledger_recorded", None):
-                recorded.append(reply)
-            return reply
-
-        def should_repeat(error: ClientError) -> bool:
-            if is_outcome_unknown(error):
-                unconfirmed.append(error)
-            return is_leader_change(error)
-
-        async def change(address: str) -> Reply[HeaderT]:
-            attempt = partial(_send_with_version, request, partial(send, address))
-            return await retry(attempt, when=should_repeat, for_s=ELECTION_WAIT_S)
-
-        try:
-            return await map_concurrently(await expand_names(self.name_servers), change)
-        except ClientError as error:
-            if recorded:
-                return tuple(applied.values())
-            if unconfirmed and not applied:  # A refusal does not undo an earlier attempt.
-                raise unconfirmed[-1] from None
-            if applied:
-                advice = error.hint or "repeat it"
-                servers = ", ".join(sorted(applied))
-                error.hint = f"the change took effect at {servers}; for the rest: {advice}"
-            raise
-
-    async def ask(
+    async def _ask(
         self,
         address: str,
         request: Request[HeaderT],
@@ -569,14 +473,7 @@ class Requester:
         accept: Collection[int] = (ResponseCode.SUCCESS,),
         timeout_s: float | None = None,
     ) -> Reply[HeaderT]:
-        """Send one request to one server over a new connection, and return the response.
-
-        **Raises** ResponseError if the response code is not in *accept*.
-
-        A request that needs a higher feature level is repeated for a short time, because a new
-        broker group raises its level only after it has elected a leader. A request that can carry a
-        version is first sent without a valid one, to find out the current version.
-        """
+        """Implement `ask`. A subclass may reach the servers in another way."""
         timeout_s = timeout_s or self.timeout_s
         retries = Retries(
             ResponseError,
@@ -590,10 +487,9 @@ class Requester:
 
         return await retries.run(lambda: _send_with_version(request, send))
 
-    def connect_to(
+    def _connect_to(
         self, address: str, timeout_s: float | None = None
     ) -> AbstractAsyncContextManager[Connection]:
-        """Open a connection to one server, for a series of requests."""
         return open_connection(
             *parse_address(address),
             connect_timeout_s=timeout_s or self.timeout_s,
@@ -610,7 +506,7 @@ class Requester:
         timeout_s: float,
     ) -> Reply[HeaderT]:
         deadline = anyio.current_time() + timeout_s
-        async with self.connect_to(address, timeout_s) as connection:
+        async with self._connect_to(address, timeout_s) as connection:
             timeout_s = deadline - anyio.current_time()
             try:
                 return await connection.call(request, body, timeout_s=timeout_s, accept=accept)
@@ -623,11 +519,31 @@ class Requester:
                 raise
 
 
+async def ask(
+    requester: Requester,
+    address: str,
+    request: Request[HeaderT],
+    body: bytes = b"",
+    *,
+    accept: Collection[int] = (ResponseCode.SUCCESS,),
+    timeout_s: float | None = None,
+) -> Reply[HeaderT]:
+    """Send one request to one server over a new connection, and return the response.
+
+    **Raises** ResponseError if the response code is not in *accept*.
+
+    A request that needs a higher feature level is repeated for a short time, because a new broker
+    group raises its level only after it has elected a leader. A request that can carry a version is
+    first sent without a valid one, to find out the current version.
+    """
+    return await requester._ask(address, request, body, accept=accept, timeout_s=timeout_s)
+
+
 async def ask_for(
     requester: Requester, address: str, request: Request[Any], kind: type[BodyT], **options: Any
 ) -> BodyT:
-    """Call `Requester.ask` with these *options*, and decode the body of the response as *kind*."""
-    return decode_response(kind, (await requester.ask(address, request, **options)).body, address)
+    """Call `ask` with these *options*, and decode the body of the response as *kind*."""
+    return decode_response(kind, (await ask(requester, address, request, **options)).body, address)
 
 
 async def ask_for_optional(
@@ -647,6 +563,115 @@ async def ask_each_for(
 ) -> tuple[BodyT, ...]:
     """Call `ask_for` for all addresses in parallel, and return the results in the same order."""
     return await map_concurrently(addresses, lambda at: ask_for(requester, at, request, kind))
+
+
+async def ask_name_server(requester: Requester, request: Request[HeaderT]) -> Reply[HeaderT]:
+    """Return the first response, combined with those of other name servers if it is partial."""
+    return await requester._queries.query(
+        requester.name_servers, request, lambda address: ask(requester, address, request)
+    )
+
+
+async def ask_every_name_server(
+    requester: Requester, request: Request[HeaderT]
+) -> tuple[Reply[HeaderT], ...]:
+    """Send a change to all name servers, and return their responses.
+
+    The change must be safe to repeat, because it is sent again during a leader change. Failures
+    are ignored if one response says that a broker group has recorded the change. Otherwise, the
+    error's hint names the name servers that have applied it.
+    """
+    applied: dict[str, Reply[HeaderT]] = {}
+    recorded: list[Reply[HeaderT]] = []
+    unconfirmed: list[ClientError] = []
+
+    async def send(address: str, attempt: Request[HeaderT]) -> Reply[HeaderT]:
+        if recorded:  # The broker group passes the change on to every name server.
+            return recorded[0]
+        applied[address] = reply = await ask(requester, address, attempt)
+        if getattr(reply.header, "ledger_recorded", None):
+            recorded.append(reply)
+        return reply
+
+    def should_repeat(error: ClientError) -> bool:
+        if is_outcome_unknown(error):
+            unconfirmed.append(error)
+        return is_leader_change(error)
+
+    async def change(address: str) -> Reply[HeaderT]:
+        attempt = partial(_send_with_version, request, partial(send, address))
+        return await retry(attempt, when=should_repeat, for_s=ELECTION_WAIT_S)
+
+    try:
+        return await map_concurrently(await expand_names(requester.name_servers), change)
+    except ClientError as error:
+        if recorded:
+            return tuple(applied.values())
+        if unconfirmed and not applied:  # A refusal does not undo an earlier attempt.
+            raise unconfirmed[-1] from None
+        if applied:
+            advice = error.hint or "repeat it"
+            servers = ", ".join(sorted(applied))
+            error.hint = f"the change took effect at {servers}; for the rest: {advice}"
+        raise
+
+
+async def tell_masters(
+    requester: Requester,
+    request: Request[None],
+    cluster: str | None,
+    broker_address: str | None,
+    body: bytes = b"",
+) -> tuple[str, ...]:
+    """Send a change to one broker or to each group of a cluster, and return the addresses.
+
+    One member per broker group is sufficient, because the group replicates the change.
+    """
+    addresses = await requester.masters(cluster, broker_address)
+    await change_concurrently(addresses, lambda address: ask(requester, address, request, body))
+    return addresses
+
+
+@asynccontextmanager
+async def reaching_members(requester: Requester) -> AsyncIterator[ClusterInfo]:
+    """Yield the result of `cluster_info` to a `with` block that sends requests to members.
+
+    If a member is unreachable and its group has a stable address, a hint is added to the error.
+    The hint explains that the operation needs a direct connection.
+    """
+    info = await requester.cluster_routes()
+    try:
+        yield with_members(info)
+    except Unreachable as error:
+        member_addresses = (group.member_addrs or {} for group in info.broker_addr_table.values())
+        if not error.hint and any(
+            error.address in members.values() for members in member_addresses
+        ):
+            error.hint = MEMBERS_HINT
+        raise
+
+
+async def probe(requester: Requester, address: str) -> str:
+    """Return why a broker is unavailable, or an empty string if it is available.
+
+    A broker is probed once per `partial_results` block. Outside one, it is assumed to be
+    available, and the call fails with the error of its own request.
+    """
+    if (results := probe_results()) is None:
+        return ""
+    if address not in results:
+        try:
+            await ask(requester, address, GetFeatureLevel())
+            results[address] = ""
+        except ClientError as error:
+            reason = "" if isinstance(error, (ResponseError, *AUTH_ERRORS)) else NOT_RESPONDING
+            results[address] = NO_USERS if awaits_users(error) else reason
+    return results[address]
+
+
+def connect_to(requester: Requester, address: str) -> AbstractAsyncContextManager[Connection]:
+    """Open a connection to one server, for a series of requests."""
+    return requester._connect_to(address)
 
 
 def version_retries() -> Retries[ResponseError]:

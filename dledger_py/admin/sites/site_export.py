@@ -18,7 +18,7 @@ from typing import BinaryIO, Final, TypeVar
 import msgspec
 from attrs import define, evolve, field
 
-from dledger_py.admin.requests.requester import Requester, decoding_from
+from dledger_py.admin.requests.requester import Requester, ask, decoding_from
 from dledger_py.admin.sites.export_files import ExportEnd, create_export, encode_line
 from dledger_py.admin.sites.sites import GroupSites
 from dledger_py.client.errors import Refused, Unreachable
@@ -218,7 +218,7 @@ async def _fetch_archive(
 async def _ask(
     admin: Requester, address: str, request: Request[None], kind: type[T], body: bytes = b""
 ) -> T:
-    reply = await admin.ask(address, request, body, timeout_s=PAGE_TIMEOUT_S)
+    reply = await ask(admin, address, request, body, timeout_s=PAGE_TIMEOUT_S)
     with decoding_from(address):
         return msgspec.msgpack.decode(reply.body, type=kind)
 

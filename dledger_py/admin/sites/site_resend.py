@@ -26,7 +26,12 @@ from msgspec.structs import replace
 
 from dledger_py.admin.records import UnknownName
 from dledger_py.admin.requests.missing_groups import GroupsMissing, partial_results
-from dledger_py.admin.requests.requester import Requester, decoding_from, preferred_address
+from dledger_py.admin.requests.requester import (
+    Requester,
+    connect_to,
+    decoding_from,
+    preferred_address,
+)
 from dledger_py.admin.sites import celery_messages
 from dledger_py.admin.sites.export_files import (
     ExportEnd,
@@ -121,7 +126,7 @@ class _Groups:
         if name not in self.routes:
             raise UnknownName(f"broker group {name!r} is not registered")
         if name not in self._connections:
-            opening = self.admin.connect_to(preferred_address(self.routes[name]))
+            opening = connect_to(self.admin, preferred_address(self.routes[name]))
             self._connections[name] = await self.stack.enter_async_context(opening)
         return self._connections[name]
 

@@ -18,6 +18,7 @@ from dledger_py.admin.requests.addresses import expand_names
 from dledger_py.admin.requests.all_groups import read_registrations
 from dledger_py.admin.requests.requester import (
     MASTER_ID,
+    ask,
     ask_for,
     decode_response,
     map_concurrently,
@@ -108,7 +109,7 @@ class SiteAdmin(MemberAdmin):
             if failure := group.address_failures.get(site):
                 raise Refused(failure, hint="this machine must be able to reach that address")
             address = group.address_of(group.leader.node)
-            await self.ask(address, SwitchSite(site=site), timeout_s=MOVE_TIMEOUT_S)
+            await ask(self, address, SwitchSite(site=site), timeout_s=MOVE_TIMEOUT_S)
         return await self._wait_for_leader(group, site)
 
     async def promote_site(
@@ -194,7 +195,7 @@ class SiteAdmin(MemberAdmin):
         """Repeat the request while the process reopens for another of its broker groups."""
         retries = Retries((Unreachable, Indefinite), pause_s=POLL_INTERVAL_S)
         with anyio.move_on_after(MOVE_TIMEOUT_S):
-            await retries.run(lambda: self.ask(address, RejoinSite()))
+            await retries.run(lambda: ask(self, address, RejoinSite()))
             return
         raise Unreachable(address, "it stopped responding")
 
@@ -230,7 +231,7 @@ class SiteAdmin(MemberAdmin):
 
         async def notify(address: str) -> bytes:
             notice: Request[Any] = request if address in members else expired_registration
-            return (await self.ask(address, notice, timeout_s=PROBE_TIMEOUT_S)).body
+            return (await ask(self, address, notice, timeout_s=PROBE_TIMEOUT_S)).body
 
         # No server at a failing site may stop the promotion.
         bodies, errors = await try_concurrently(addresses, notify)

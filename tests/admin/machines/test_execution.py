@@ -26,7 +26,7 @@ class ScriptedAdmin:
         table = self.model.layout().process("g00", node).runtime
         return (BrokerState(address=broker_address, table=table),)
 
-    async def ask(self, address, request):
+    async def _ask(self, address, request, _body, **_options):
         self.requests.append(request)
         self.model.leftovers.clear()
 
@@ -73,7 +73,7 @@ async def test_a_refusal_is_final_unless_the_membership_has_changed(autojump_clo
     model, drop = Model.of(1, 4), Drop("g00", "n2")
 
     class LateAdmin(ScriptedAdmin):
-        async def ask(self, address, request):
+        async def _ask(self, address, request, _body, **_options):
             if has_changed:  # An earlier request takes effect only now.
                 model.apply(drop)
                 model.reports["n0"] = {"raftConfigurationIndex": "99", "raftCommittedIndex": "99"}
