@@ -133,6 +133,7 @@ class FakeBroker:
             "raftSnapshotIndex": "90",
             "raftMembership": "n0:voter,n3:learner",
             "raftAddresses": "n0=10.0.0.1:1,n3=10.0.0.4:1",
+            "raftClientAddresses": f"n0=127.0.0.1:{self.port},n3={DOWN_1}",
             "putTps": "12.5 11.0 10.0",
             "getTransferredTps": "3.0 2.0 1.0",
             "msgPutTotalTodayNow": "41",

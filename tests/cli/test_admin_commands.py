@@ -143,18 +143,12 @@ def test_transfer_leader_fails_for_an_unknown_broker_group(dledger: Any, fake: F
         ),
         (
             ["replaceMember", "-m", "n3"],
-            [
-                ChangeMembers(change="remove", node="n3", only_silent=True),
-                ChangeMembers(change="add", node="n3", address="10.0.0.4:1"),
-            ],
+            [ChangeMembers(change="replace", node="n3", address="10.0.0.4:1", only_silent=True)],
             "n3 rejoined broker-a as a learner",
         ),
         (
             ["replaceMember", "-m", "n3", "-a", "10.0.0.9:1", "--force"],
-            [
-                ChangeMembers(change="remove", node="n3"),
-                ChangeMembers(change="add", node="n3", address="10.0.0.9:1"),
-            ],
+            [ChangeMembers(change="replace", node="n3", address="10.0.0.9:1")],
             "n3 rejoined broker-a as a learner",
         ),
     ],

@@ -81,5 +81,5 @@ def test_the_kubernetes_probes_use_the_ports_that_the_pods_listen_on(tmp_path: P
         config = settings_of(cls, files[f"{server}.toml"], tmp_path)
         spec = named["StatefulSet", server]["spec"]
         (port,) = spec["template"]["spec"]["containers"][0]["ports"]
-        assert f"0.0.0.0:{port['containerPort']}" == config.metrics.listen
+        assert f"[::]:{port['containerPort']}" == config.metrics.listen
         assert spec["replicas"] == files["broker.toml"].count(f"{spec['serviceName']}.dledger.svc:")
