@@ -15,7 +15,7 @@ import uuid
 
 import anyio
 
-from dledger_py.admin import Admin, groups
+from dledger_py.admin import Admin
 from dledger_py.client import LiteConsumer, connect
 
 PARENT = "ChatSessions"
@@ -32,8 +32,8 @@ async def receive(gateway: str, messages: LiteConsumer) -> bytes:
 async def main(address: str) -> None:
     admin = Admin(address)
     await admin.update_topic(PARENT, attributes="+message.type=LITE,+lite.topic.expiration=60")
-    attributes = {"+lite.bind.topic": PARENT, "+lite.sub.model": "Exclusive"}
-    await groups.update(admin, GROUP, {"attributes": attributes})
+    attributes = f"+lite.bind.topic={PARENT},+lite.sub.model=Exclusive"
+    await admin.update_consumer_group(GROUP, attributes=attributes)
 
     run = uuid.uuid4().hex[:6]
     alice, bob = f"alice-{run}", f"bob-{run}"

@@ -6,9 +6,11 @@ See also: docs/internals/admin-commands.md, which explains how to add an admin c
 from dledger_py.admin.access.records import PolicyEntry, User
 from dledger_py.admin.admin import Admin
 from dledger_py.admin.costs.check import NeedsForce
+from dledger_py.admin.groups import GroupSettings, NewOffset
 from dledger_py.admin.health.health import Finding, GroupHealth, Health, Severity
 from dledger_py.admin.health.protection_health import Protection
 from dledger_py.admin.health.site_health import StandbyHealth
+from dledger_py.admin.messages.dead_letters import ResendCounts
 from dledger_py.admin.records import (
     BrokerState,
     GroupProgress,
@@ -24,6 +26,7 @@ from dledger_py.admin.requests.all_groups import PartlyChanged
 from dledger_py.admin.requests.missing_groups import GroupsMissing, partial_results
 from dledger_py.admin.sites.group_sites import GroupSites, Promotion
 from dledger_py.remoting.commands.events import Event
+from dledger_py.remoting.commands.groups import GroupConfig
 from dledger_py.remoting.commands.lost_chunks import ChunkLoss, LostMessages, UnreadableChunk
 from dledger_py.remoting.commands.quotas import QuotaStatus
 from dledger_py.remoting.commands.sites import SiteMember, SiteStatus, StandbyLag
@@ -34,8 +37,10 @@ __all__ = [
     "ChunkLoss",
     "Event",
     "Finding",
+    "GroupConfig",
     "GroupHealth",
     "GroupProgress",
+    "GroupSettings",
     "GroupSites",
     "GroupsMissing",
     "Health",
@@ -44,6 +49,7 @@ __all__ = [
     "MembersOutOfReach",
     "NameServerState",
     "NeedsForce",
+    "NewOffset",
     "PartlyChanged",
     "PolicyEntry",
     "Promotion",
@@ -52,6 +58,7 @@ __all__ = [
     "QueueState",
     "QuotaStatus",
     "RaftState",
+    "ResendCounts",
     "Severity",
     "SiteMember",
     "SiteStatus",

@@ -12,7 +12,7 @@ from typing import Any
 
 from attrs import evolve, frozen
 
-from dledger_py.admin.admin import Admin
+from dledger_py.admin.base import BaseAdmin
 from dledger_py.admin.consumers.reset_preview import NO_OFFSET, costs_of_clone, costs_of_reset
 from dledger_py.admin.consumers.subscriptions import connected_consumers
 from dledger_py.admin.costs import unfinished
@@ -93,7 +93,7 @@ class NewOffset:
 
 
 async def settings(
-    admin: Admin, group: str, *, cluster: str | None = None
+    admin: BaseAdmin, group: str, *, cluster: str | None = None
 ) -> tuple[GroupSettings, ...]:
     """Return the consumer group's settings from each broker group that has them.
 
@@ -112,7 +112,7 @@ async def settings(
     return results
 
 
-async def any_settings(admin: Admin, group: str) -> tuple[GroupSettings, ...]:
+async def any_settings(admin: BaseAdmin, group: str) -> tuple[GroupSettings, ...]:
     """Like `settings`, but missing broker groups matter only if no other one has the group."""
     try:
         with partial_results() as missing:
@@ -123,7 +123,7 @@ async def any_settings(admin: Admin, group: str) -> tuple[GroupSettings, ...]:
 
 
 async def update(
-    admin: Admin,
+    admin: BaseAdmin,
     group: str,
     changes: Mapping[str, Any],
     *,
@@ -147,7 +147,7 @@ async def update(
 
 
 async def create_or_update(
-    admin: Admin,
+    admin: BaseAdmin,
     group: str,
     changes: Mapping[str, Any],
     *,
@@ -186,7 +186,7 @@ async def create_or_update(
 
 
 async def preview_update(
-    admin: Admin, addresses: Sequence[str], group: str, changes: Mapping[str, Any]
+    admin: BaseAdmin, addresses: Sequence[str], group: str, changes: Mapping[str, Any]
 ) -> list[Consequence]:
     """Return the consequences of changing fields of `GroupConfig` at these brokers.
 
@@ -210,7 +210,7 @@ async def preview_update(
 
 
 async def preview_attributes(
-    admin: Admin, group: str, values: Mapping[str, str]
+    admin: BaseAdmin, group: str, values: Mapping[str, str]
 ) -> list[Consequence]:
     """Return the consequences of `replace_attributes`."""
     addresses = [leader_of(broker) for broker in writable(await admin.broker_groups())]
@@ -219,7 +219,7 @@ async def preview_attributes(
 
 
 async def replace_attributes(
-    admin: Admin, group: str, values: Mapping[str, str], *, force: bool = False
+    admin: BaseAdmin, group: str, values: Mapping[str, str], *, force: bool = False
 ) -> None:
     """Set attributes in every broker group that has the consumer group. An empty value removes one.
 
@@ -259,7 +259,7 @@ def attribute_changes(text: str) -> dict[str, str]:
 
 
 async def delete(
-    admin: Admin,
+    admin: BaseAdmin,
     group: str,
     *,
     clean: bool = False,
@@ -297,7 +297,9 @@ async def delete(
     return hosts
 
 
-async def consumers(admin: Admin, group: str, *, cluster: str | None = None) -> ConsumerConnections:
+async def consumers(
+    admin: BaseAdmin, group: str, *, cluster: str | None = None
+) -> ConsumerConnections:
     """Return the group's connected consumers and their subscriptions.
 
     A consumer that is connected to several brokers is listed once.
@@ -338,7 +340,7 @@ def _differences(responses: Iterable[ConsumerConnections]) -> dict[str, dict[str
 
 
 async def consumer_running_info(
-    admin: Admin, group: str, client_id: str, *, stacks: bool = False
+    admin: BaseAdmin, group: str, client_id: str, *, stacks: bool = False
 ) -> Any:
     """Return a consumer's self-reported runtime state as parsed JSON.
 
@@ -365,7 +367,7 @@ async def consumer_running_info(
     raise UnknownName(f"client {client_id!r} is not connected to group {group!r}")
 
 
-async def group_producers(admin: Admin, group: str, topic: str) -> tuple[ClientConnection, ...]:
+async def group_producers(admin: BaseAdmin, group: str, topic: str) -> tuple[ClientConnection, ...]:
     """Return the group's producers that are connected to any broker that hosts the topic."""
     addresses = [preferred_address(broker) for broker in await admin.topic_hosts(topic)]
     request, none_code = GetProducerConnections(producer_group=group), ResponseCode.SYSTEM_ERROR
@@ -380,13 +382,13 @@ async def group_producers(admin: Admin, group: str, topic: str) -> tuple[ClientC
     return tuple(clients.values())
 
 
-async def producers(admin: Admin, address: str) -> Mapping[str, Sequence[ProducerInfo]]:
+async def producers(admin: BaseAdmin, address: str) -> Mapping[str, Sequence[ProducerInfo]]:
     """Return the producers that are connected to a broker, keyed by producer group."""
     return (await ask_for(admin, address, GetAllProducers(), ProducerTable)).data
 
 
 async def reset(
-    admin: Admin,
+    admin: BaseAdmin,
     group: str,
     topic: str,
     *,
@@ -445,7 +447,7 @@ async def reset(
 
 
 async def _hosts_of_lite_topic(
-    admin: Admin, brokers: Sequence[BrokerData], group: str, name: str
+    admin: BaseAdmin, brokers: Sequence[BrokerData], group: str, name: str
 ) -> list[BrokerData]:
     """Return the broker groups that store a lite topic. **Raises** UnknownName if none does.
 
@@ -462,7 +464,13 @@ async def _hosts_of_lite_topic(
 
 
 async def clone(
-    admin: Admin, source: str, destination: str, topic: str, *, offline: bool, force: bool = False
+    admin: BaseAdmin,
+    source: str,
+    destination: str,
+    topic: str,
+    *,
+    offline: bool,
+    force: bool = False,
 ) -> None:
     """Copy a topic's offsets from the consumer group *source* to the group *destination*.
 
@@ -476,26 +484,28 @@ async def clone(
     await change_concurrently(addresses, lambda address: ask(admin, address, request))
 
 
-async def names(admin: Admin) -> tuple[str, ...]:
+async def names(admin: BaseAdmin) -> tuple[str, ...]:
     """Return the names of all consumer groups that have a retry topic or stored settings."""
     stored = await read_group_names(admin)
     return tuple(sorted(stored.union(await admin.consumer_groups())))
 
 
-async def is_known(admin: Admin, group: str) -> bool:
+async def is_known(admin: BaseAdmin, group: str) -> bool:
     """Check whether any broker has settings, offsets or a retry topic for this consumer group."""
     addresses = [preferred_address(broker) for broker in await admin.broker_groups()]
     return any(await map_concurrently(addresses, lambda at: _has_data(admin, at, group)))
 
 
-async def _has_data(admin: Admin, address: str, group: str, *, with_leftovers: bool = True) -> bool:
+async def _has_data(
+    admin: BaseAdmin, address: str, group: str, *, with_leftovers: bool = True
+) -> bool:
     """Check whether a broker has a group's settings or, optionally, its leftovers."""
     if await _settings_at(admin, address, group) is not None:
         return True
     return with_leftovers and await _has_leftovers(admin, address, group)
 
 
-async def _has_leftovers(admin: Admin, address: str, group: str) -> bool:
+async def _has_leftovers(admin: BaseAdmin, address: str, group: str) -> bool:
     """Check whether a group without settings still has offsets, retries or dead letters."""
     if (await ask_for(admin, address, QueryGroupTopics(group=group), TopicList)).topic_list:
         return True
@@ -505,6 +515,6 @@ async def _has_leftovers(admin: Admin, address: str, group: str) -> bool:
     return False
 
 
-async def _settings_at(admin: Admin, address: str, group: str) -> GroupConfig | None:
+async def _settings_at(admin: BaseAdmin, address: str, group: str) -> GroupConfig | None:
     none_code = ResponseCode.SUBSCRIPTION_GROUP_NOT_EXIST
     return await ask_for_optional(admin, address, GetGroup(group=group), GroupConfig, none_code)

@@ -13,7 +13,7 @@ from contextlib import suppress
 from attrs import evolve, frozen
 
 from dledger_py.admin import jobs, message_states, names
-from dledger_py.admin.admin import Admin
+from dledger_py.admin.base import BaseAdmin
 from dledger_py.admin.messages.queue_browser import address_of
 from dledger_py.admin.messages.task_calls import has_row
 from dledger_py.admin.records import UnknownName
@@ -78,7 +78,7 @@ class Discard:
 
 
 async def run_now(
-    admin: Admin, group: str, job: JobId | str, *, dry_run: bool = False
+    admin: BaseAdmin, group: str, job: JobId | str, *, dry_run: bool = False
 ) -> EndedWait:
     """Deliver a retrying or scheduled job immediately, instead of at its time.
 
@@ -89,7 +89,9 @@ async def run_now(
     return await _end_wait(admin, group, job, cancel=False, dry_run=dry_run)
 
 
-async def cancel(admin: Admin, group: str, job: JobId | str, *, dry_run: bool = False) -> EndedWait:
+async def cancel(
+    admin: BaseAdmin, group: str, job: JobId | str, *, dry_run: bool = False
+) -> EndedWait:
     """Drop a retrying or scheduled job. The arguments and errors are those of `run_now`.
 
     It also **raises** Refused if it finds that the job is a task in Django's table.
@@ -105,7 +107,7 @@ async def cancel(admin: Admin, group: str, job: JobId | str, *, dry_run: bool = 
 
 
 async def _end_wait(
-    admin: Admin, group: str, job: JobId | str, *, cancel: bool, dry_run: bool
+    admin: BaseAdmin, group: str, job: JobId | str, *, cancel: bool, dry_run: bool
 ) -> EndedWait:
     job_id = JobId.parse(str(job))
     if job_id.place is JobPlace.DEAD:
@@ -127,7 +129,7 @@ async def _end_wait(
 
 
 async def purge(
-    admin: Admin, group: str, topic: str, *, scheduled: bool = False, dry_run: bool = False
+    admin: BaseAdmin, group: str, topic: str, *, scheduled: bool = False, dry_run: bool = False
 ) -> Purge:
     """Drop a consumer group's unfinished messages in a topic, including their retries.
 
@@ -162,7 +164,7 @@ async def purge(
     return result
 
 
-async def _protect_future_dead_letters(admin: Admin, group: str, topic: str) -> None:
+async def _protect_future_dead_letters(admin: BaseAdmin, group: str, topic: str) -> None:
     """Refuse to drop the dead letters of messages that still wait in other Kombu queues.
 
     Only the messages that are due next are examined, so that a purge of millions stays quick.
@@ -178,7 +180,7 @@ async def _protect_future_dead_letters(admin: Admin, group: str, topic: str) -> 
 
 
 async def discard_dead_letter(
-    admin: Admin, group: str, job: JobId | str, *, dry_run: bool = False
+    admin: BaseAdmin, group: str, job: JobId | str, *, dry_run: bool = False
 ) -> Discard:
     """Remove one dead letter from the lists and counts. It can no longer be resent.
 
@@ -195,7 +197,7 @@ async def discard_dead_letter(
 
 
 async def discard_all_dead_letters(
-    admin: Admin,
+    admin: BaseAdmin,
     group: str,
     *,
     task: str | None = None,
@@ -238,7 +240,7 @@ async def discard_all_dead_letters(
 
 
 async def _discard(
-    admin: Admin,
+    admin: BaseAdmin,
     group: str,
     ranges: Iterable[tuple[tuple[str, int], int, int | None]],
     *,
@@ -263,7 +265,7 @@ async def _discard(
     )
 
 
-async def _ask(admin: Admin, address: str, request: Request[HeaderT]) -> Reply[HeaderT]:
+async def _ask(admin: BaseAdmin, address: str, request: Request[HeaderT]) -> Reply[HeaderT]:
     try:
         return await ask(admin, address, request)
     except ResponseError as error:

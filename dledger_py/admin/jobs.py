@@ -16,7 +16,7 @@ from attrs import asdict, define, evolve, field, frozen
 from attrs.filters import exclude
 
 from dledger_py.admin import names
-from dledger_py.admin.admin import Admin
+from dledger_py.admin.base import BaseAdmin
 from dledger_py.admin.messages.lookups import messages_in
 from dledger_py.admin.messages.task_calls import TASK_START, is_of_task, task_call
 from dledger_py.admin.records import UnknownName
@@ -104,7 +104,7 @@ class JobDetails:
 
 
 async def list_jobs(
-    admin: Admin,
+    admin: BaseAdmin,
     group: str,
     state: MessageState | str,
     *,
@@ -165,7 +165,7 @@ async def list_jobs(
     )
 
 
-async def get_job(admin: Admin, group: str, job_id: str) -> JobDetails:
+async def get_job(admin: BaseAdmin, group: str, job_id: str) -> JobDetails:
     """Return one of a consumer group's jobs in full. *job_id* is the `id` of a listed job.
 
     **Raises** ValueError if *job_id* is not an id, and UnknownName if the group has no such job,
@@ -192,7 +192,7 @@ async def get_job(admin: Admin, group: str, job_id: str) -> JobDetails:
     raise MalformedAnswer(address, "the job has no message")
 
 
-async def calls_of(admin: Admin, group: str, page: JobPage) -> dict[str, str]:
+async def calls_of(admin: BaseAdmin, group: str, page: JobPage) -> dict[str, str]:
     """Return the `task_call` of each job that has one and can be fetched in time, by job id."""
     calls: dict[str, str] = {}
 
@@ -211,7 +211,7 @@ async def calls_of(admin: Admin, group: str, page: JobPage) -> dict[str, str]:
 class _Source:
     """The part of a list that one broker group has yet to contribute."""
 
-    admin: Admin
+    admin: BaseAdmin
     request: ListJobs
     broker: str
     address: str

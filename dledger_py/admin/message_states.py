@@ -15,7 +15,7 @@ from typing import Final
 
 from attrs import evolve, frozen
 
-from dledger_py.admin.admin import Admin
+from dledger_py.admin.base import BaseAdmin
 from dledger_py.admin.messages import lookups
 from dledger_py.admin.messages.dead_letters import resent_copies
 from dledger_py.admin.requests.missing_groups import GroupsMissing
@@ -114,7 +114,7 @@ class Locations:
 
 
 async def counts(
-    admin: Admin, group: str, *, topic: str | None = None, cluster: str | None = None
+    admin: BaseAdmin, group: str, *, topic: str | None = None, cluster: str | None = None
 ) -> MessageCounts | None:
     """Count a consumer group's messages in each state, in all its topics or only in *topic*.
 
@@ -123,13 +123,13 @@ async def counts(
     return await _count(admin, GetMessageCounts(consumer_group=group, topic=topic), cluster)
 
 
-async def scheduled(admin: Admin, topic: str) -> MessageCounts | None:
+async def scheduled(admin: BaseAdmin, topic: str) -> MessageCounts | None:
     """Count the delayed messages that have not reached a topic yet. See `counts` for None."""
     return await _count(admin, GetMessageCounts(topic=topic), None)
 
 
 async def _count(
-    admin: Admin, request: GetMessageCounts, cluster: str | None
+    admin: BaseAdmin, request: GetMessageCounts, cluster: str | None
 ) -> MessageCounts | None:
     addresses = map(preferred_address, await admin.broker_groups(cluster, topic=request.topic))
     try:
@@ -148,7 +148,7 @@ async def _count(
     )
 
 
-async def locate(admin: Admin, id_or_key: str, *, topic: str | None = None) -> Locations:
+async def locate(admin: BaseAdmin, id_or_key: str, *, topic: str | None = None) -> Locations:
     """Find the messages with this unique id, offset message id or key, and report their states.
 
     *topic* limits the result to the messages that were sent to that topic. A retry or dead-letter
@@ -182,7 +182,7 @@ async def locate(admin: Admin, id_or_key: str, *, topic: str | None = None) -> L
 
 
 async def _find_records(
-    admin: Admin, topic: str | None, key: str, *, unique: bool = False
+    admin: BaseAdmin, topic: str | None, key: str, *, unique: bool = False
 ) -> lookups.KeyedMessages:
     """Search by key, without the archived topics that cannot hold a message sent to *topic*."""
     for_copies = (RETRY_PREFIX, DEAD_LETTER_PREFIX, *STAGING_TOPICS)
@@ -193,7 +193,7 @@ async def _find_records(
 
 
 async def _with_messages_of_topic(
-    admin: Admin, records: tuple[Message, ...], topic: str, key: str
+    admin: BaseAdmin, records: tuple[Message, ...], topic: str, key: str
 ) -> tuple[Message, ...]:
     """Replace or add the records of the newest messages with this key in one topic."""
     newest = await lookups.search(admin, topic, key, most=MESSAGES_MAX)
@@ -204,7 +204,7 @@ async def _with_messages_of_topic(
 
 
 async def _with_resent_copies(
-    admin: Admin, records: Sequence[Message]
+    admin: BaseAdmin, records: Sequence[Message]
 ) -> tuple[list[Message], dict[str, str]]:
     """Add the records of dead letters that were resent to their groups, which have new ids.
 
@@ -227,7 +227,7 @@ async def _with_resent_copies(
 
 
 async def _locate(
-    admin: Admin, records: Sequence[Message], notes: dict[str, str]
+    admin: BaseAdmin, records: Sequence[Message], notes: dict[str, str]
 ) -> LocatedMessage:
     topic = _original_topic(records[0])
     common = [record for record in records if not _is_copy(record)]
@@ -254,7 +254,7 @@ async def _locate(
 
 
 async def _group_state(
-    admin: Admin, group: str, topic: str, records: Sequence[Message]
+    admin: BaseAdmin, group: str, topic: str, records: Sequence[Message]
 ) -> GroupState:
     """Request the states of a group's records, which are sorted, and choose among them."""
     brokers = (await admin.cluster_routes()).broker_addr_table
@@ -285,7 +285,7 @@ async def _group_state(
     )
 
 
-async def _may_be_dead(admin: Admin, group: str, topic: str) -> bool:
+async def _may_be_dead(admin: BaseAdmin, group: str, topic: str) -> bool:
     """Check whether a group has dead letters that a search hides from this user."""
     try:
         await lookups.search(admin, DEAD_LETTER_PREFIX + group, "-", end_ms=0)

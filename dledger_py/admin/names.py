@@ -9,7 +9,7 @@ from contextlib import suppress
 from enum import StrEnum
 
 from dledger_py.admin import groups
-from dledger_py.admin.admin import Admin
+from dledger_py.admin.base import BaseAdmin
 from dledger_py.admin.records import UnknownName
 from dledger_py.admin.requests.missing_groups import (
     missing_so_far,
@@ -32,7 +32,7 @@ class Kind(StrEnum):
     MEMBER = "member"
 
 
-async def require(admin: Admin, kind: Kind, name: str) -> None:
+async def require(admin: BaseAdmin, kind: Kind, name: str) -> None:
     """**Raises** UnknownName, with a hint that lists similar names, if *name* does not exist."""
     with suppress(AccessDenied):
         if not await _exists(admin, kind, name):
@@ -40,7 +40,7 @@ async def require(admin: Admin, kind: Kind, name: str) -> None:
             raise UnknownName(f"{kind} {name!r} does not exist", hint=hint)
 
 
-async def alternatives(admin: Admin, kind: Kind, name: str) -> list[str]:
+async def alternatives(admin: BaseAdmin, kind: Kind, name: str) -> list[str]:
     """Return the existing names that may have been meant, or none if *name* may be right."""
     if missing_so_far():
         return []
@@ -58,7 +58,7 @@ def did_you_mean(similar: Collection[str]) -> str:
     return f"did you mean {' or '.join(map(repr, similar))}?" if similar else ""
 
 
-async def _exists(admin: Admin, kind: Kind, name: str) -> bool:
+async def _exists(admin: BaseAdmin, kind: Kind, name: str) -> bool:
     """Look up one name. A topic or a consumer group needs no permission to list the others."""
     if kind is Kind.CONSUMER_GROUP:
         return await groups.is_known(admin, name)
@@ -72,7 +72,7 @@ async def _exists(admin: Admin, kind: Kind, name: str) -> bool:
     return True
 
 
-async def _existing(admin: Admin, kind: Kind) -> Collection[str]:
+async def _existing(admin: BaseAdmin, kind: Kind) -> Collection[str]:
     match kind:
         case Kind.TOPIC:
             return await admin.topic_list()

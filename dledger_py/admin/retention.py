@@ -11,7 +11,7 @@ from typing import Final
 
 from attrs import evolve, frozen
 
-from dledger_py.admin.admin import Admin
+from dledger_py.admin.base import BaseAdmin
 from dledger_py.admin.costs.check import NeedsForce, needing_consent
 from dledger_py.admin.definitions import definitions, stored_settings
 from dledger_py.admin.definitions.units import format_retention, parse_retention
@@ -98,7 +98,7 @@ class WouldDelete(NeedsForce):
         self.shortenings = tuple(shortenings)
 
 
-async def status(admin: Admin, topic: str) -> tuple[TopicRetention, ...]:
+async def status(admin: BaseAdmin, topic: str) -> tuple[TopicRetention, ...]:
     """Return a topic's rule and size in each broker group.
 
     **Raises** NoRoute if the topic does not exist.
@@ -116,7 +116,7 @@ async def status(admin: Admin, topic: str) -> tuple[TopicRetention, ...]:
 
 
 async def set_rule(
-    admin: Admin, topic: str, rule: RetentionRule | str | None, *, force: bool = False
+    admin: BaseAdmin, topic: str, rule: RetentionRule | str | None, *, force: bool = False
 ) -> None:
     """Replace a topic's rule in every broker group. None or `"default"` removes the rule.
 
@@ -131,13 +131,13 @@ async def set_rule(
 
 
 async def preview_rule(
-    admin: Admin, topic: str, rule: RetentionRule | str | None
+    admin: BaseAdmin, topic: str, rule: RetentionRule | str | None
 ) -> tuple[Shortening, ...]:
     """Return what `set_rule` would delete. The result is empty if the rule is not shorter."""
     return await preview_plan(admin, await _plan_rule(admin, topic, rule))
 
 
-async def preview_plan(admin: Admin, plan: definitions.Plan) -> tuple[Shortening, ...]:
+async def preview_plan(admin: BaseAdmin, plan: definitions.Plan) -> tuple[Shortening, ...]:
     """Return what each shortened or removed rule in a plan would delete, including retries.
 
     Retries that several of the rules keep are counted once, for the first of these rules.
@@ -178,7 +178,7 @@ async def preview_plan(admin: Admin, plan: definitions.Plan) -> tuple[Shortening
 
 
 async def preview_deletion(
-    admin: Admin, addresses: Iterable[str], topic: str
+    admin: BaseAdmin, addresses: Iterable[str], topic: str
 ) -> tuple[TopicStorage, ...]:
     """Return what these brokers store of a topic, and which retries only its rule keeps.
 
@@ -218,7 +218,7 @@ def changes_between(old: Mapping[str, str], new: Mapping[str, str]) -> str:
 
 
 async def _plan_rule(
-    admin: Admin, topic: str, rule: RetentionRule | str | None
+    admin: BaseAdmin, topic: str, rule: RetentionRule | str | None
 ) -> definitions.Plan:
     parsed = parse_retention(rule) if isinstance(rule, str) else rule
     stored = await stored_settings.of_topic(admin, topic)
@@ -233,7 +233,7 @@ async def _plan_rule(
 
 
 async def _storage(
-    admin: Admin, address: str, request: GetTopicStorage, others: OtherChanges | None = None
+    admin: BaseAdmin, address: str, request: GetTopicStorage, others: OtherChanges | None = None
 ) -> TopicStorage | None:
     try:
         reply = await ask(admin, address, request, encode_body(others) if others else b"")

@@ -15,6 +15,7 @@ from dledger_py.access.refusals import Refusals
 from dledger_py.admin import Admin, groups
 from dledger_py.admin.access.applications import application_entries
 from dledger_py.admin.messages.dead_letters import dead_letters, resend_dead_letter, resent_copies
+from dledger_py.admin.requests.requester import ask, ask_name_server
 from dledger_py.cli.main import cli
 from dledger_py.client import AccessDenied, ResponseError, connect
 from dledger_py.embedded import Options
@@ -162,7 +163,7 @@ async def new_scene(admin, *, is_lite=False, names=None):
         receipt = await client.send(scene.topic, b"hello", lite_topic="s" if is_lite else None)
     (address,) = await admin.masters(None, None)
     position = int(receipt.offset_message_id[-16:], 16)
-    await admin.ask(address, SendBack(offset=position, group=scene.group, delay_level=-1))
+    await ask(admin, address, SendBack(offset=position, group=scene.group, delay_level=-1))
     await wait_for_route(admin, f"%DLQ%{scene.group}")
     return scene
 
@@ -306,7 +307,7 @@ async def test_delete_on_a_topic_removes_only_its_route_in_the_users_cluster(adm
         (scene.topic, None),
     ]:
         with pytest.raises(AccessDenied):
-            await team.ask_name_server(DeleteTopicRoute(topic=topic, cluster_name=cluster))
+            await ask_name_server(team, DeleteTopicRoute(topic=topic, cluster_name=cluster))
 
 
 async def test_a_deletion_that_is_partly_denied_reports_what_remains(admin, monkeypatch, caplog):
@@ -336,6 +337,15 @@ async def test_the_console_reports_a_denial_that_prevents_a_resend(admin, monkey
         page = await visitor.submit(path)
     assert (403 if is_lite else 303) == page.status, page.text
     assert is_lite == (f"Get on 'Group:{scene.group}'" in page.text)
+
+
+async def test_an_admin_resends_dead_letters_with_its_own_credentials(admin):
+    scene = await new_scene(admin)
+    team = Admin(scene.address, 30, **scene.keys)
+    with pytest.raises(AccessDenied):
+        await team.resend_all_dead_letters(scene.group)
+
+    assert 1 == (await admin.resend_all_dead_letters(scene.group)).sent
 
 
 async def test_a_dead_letter_is_marked_as_resent_only_by_somebody_with_access_to_it(admin):

@@ -8,7 +8,7 @@ import pytest
 import trio
 
 from dledger_py.admin import Admin, QueueLag, QueueState, UnknownName
-from dledger_py.admin.admin import _idle_topics
+from dledger_py.admin.base import _idle_topics
 from dledger_py.admin.groups import delete as delete_group
 from dledger_py.admin.records import NOT_REGISTERED_ID, MemberState, raft_states
 from dledger_py.client.errors import CallTimedOut, NoRoute, ResponseError, Unreachable

@@ -3,7 +3,7 @@
 import pytest
 
 from dledger_py.admin import UnknownName, groups
-from dledger_py.admin.admin import new_topic_config
+from dledger_py.admin.base import new_topic_config
 from dledger_py.admin.queues import spreading
 from dledger_py.admin.requests.requester import ask
 from dledger_py.client import ResponseError

@@ -3,7 +3,7 @@
 from collections.abc import AsyncIterator, Mapping, Sequence
 from contextlib import asynccontextmanager
 
-from dledger_py.admin.admin import Admin
+from dledger_py.admin.base import BaseAdmin
 from dledger_py.admin.costs import unfinished
 from dledger_py.admin.costs.check import Consequence, require_harmless
 from dledger_py.admin.messages.lookups import locate_message
@@ -26,7 +26,7 @@ from dledger_py.remoting.commands.transactions import ResumeCheck
 
 
 async def read_settings(
-    admin: Admin, *, cluster: str | None = None, broker_address: str | None = None
+    admin: BaseAdmin, *, cluster: str | None = None, broker_address: str | None = None
 ) -> tuple[tuple[str, Mapping[str, str]], ...]:
     """Return (address, settings) pairs for one broker, or for all leaders in a cluster."""
 
@@ -40,7 +40,7 @@ async def read_settings(
 
 
 async def update(
-    admin: Admin,
+    admin: BaseAdmin,
     changes: Mapping[str, str],
     *,
     cluster: str | None = None,
@@ -67,7 +67,7 @@ async def update(
 
 
 async def preview_update(
-    admin: Admin,
+    admin: BaseAdmin,
     changes: Mapping[str, str],
     *,
     cluster: str | None = None,
@@ -87,7 +87,7 @@ async def preview_update(
 
 @asynccontextmanager
 async def _leaders(
-    admin: Admin, cluster: str | None, broker_address: str | None, *, needs_leader: bool = True
+    admin: BaseAdmin, cluster: str | None, broker_address: str | None, *, needs_leader: bool = True
 ) -> AsyncIterator[Sequence[str]]:
     """Yield *broker_address*, or one address per broker group, preferring the leader."""
     if broker_address is not None:
@@ -105,7 +105,7 @@ async def _leaders(
         yield [preferred_address(members.get(group.broker_name, group)) for group in groups]
 
 
-async def resume_transaction(admin: Admin, message_id: str) -> str:
+async def resume_transaction(admin: BaseAdmin, message_id: str) -> str:
     """Resume transaction checks for an expired transaction, and return the broker's address.
 
     An expired half message is copied to TRANS_CHECK_MAX_TIME_TOPIC. *message_id* is the offset

@@ -5,7 +5,7 @@ from typing import Final
 
 from attrs import evolve, frozen
 
-from dledger_py.admin.admin import Admin
+from dledger_py.admin.base import BaseAdmin
 from dledger_py.admin.costs import unfinished
 from dledger_py.admin.costs.check import Consequence, Cost, or_unknown
 from dledger_py.admin.records import UnknownName
@@ -68,7 +68,7 @@ class OffsetMove:
 
 
 async def preview_reset(
-    admin: Admin,
+    admin: BaseAdmin,
     group: str,
     topic: str,
     at_ms: int,
@@ -115,7 +115,7 @@ async def preview_reset(
 
 
 async def preview_clone(
-    admin: Admin, source: str, destination: str, topic: str
+    admin: BaseAdmin, source: str, destination: str, topic: str
 ) -> tuple[OffsetMove, ...]:
     """Preview a copy of the offsets of *source* to *destination*.
 
@@ -132,7 +132,7 @@ async def preview_clone(
 
 
 async def costs_of_reset(
-    admin: Admin,
+    admin: BaseAdmin,
     group: str,
     topic: str,
     at_ms: int,
@@ -177,7 +177,7 @@ async def costs_of_reset(
 
 
 async def costs_of_clone(
-    admin: Admin, source: str, destination: str, topic: str
+    admin: BaseAdmin, source: str, destination: str, topic: str
 ) -> list[Consequence]:
     """Return what a copy of offsets skips. The errors are those of `preview_clone`."""
     change = f"Copying the offsets of {source} in {topic} to {destination}"
@@ -197,7 +197,7 @@ def _skips(change: str, moves: Iterable[OffsetMove]) -> list[Cost]:
     )
 
 
-async def _check_group(admin: Admin, addresses: Mapping[str, str], group: str) -> None:
+async def _check_group(admin: BaseAdmin, addresses: Mapping[str, str], group: str) -> None:
     """**Raises** UnknownName unless each of these broker groups has the consumer group."""
     request, none_code = GetGroup(group=group), ResponseCode.SUBSCRIPTION_GROUP_NOT_EXIST
     configs = await map_concurrently(
@@ -211,7 +211,7 @@ async def _check_group(admin: Admin, addresses: Mapping[str, str], group: str) -
 
 
 async def _progress(
-    admin: Admin, group: str, topic: str, broker_name: str | None = None
+    admin: BaseAdmin, group: str, topic: str, broker_name: str | None = None
 ) -> tuple[dict[str, str], dict[tuple[str, int], QueueProgress]]:
     """Return the address of each broker group, and the progress in each readable queue."""
     hosts = await admin.topic_hosts(topic, broker_name)
@@ -232,7 +232,7 @@ async def _progress(
 
 
 async def _lite_move(
-    admin: Admin,
+    admin: BaseAdmin,
     broker: str,
     address: str,
     group: str,

@@ -9,7 +9,7 @@ from collections.abc import Iterable, Mapping
 
 from attrs import frozen
 
-from dledger_py.admin.admin import Admin
+from dledger_py.admin.base import BaseAdmin
 from dledger_py.admin.records import QueueLag
 from dledger_py.admin.requests.requester import ask_for, map_concurrently, preferred_address
 from dledger_py.remoting.commands.operations import (
@@ -43,7 +43,7 @@ class UnreadQueues:
         return self.write_queues > self.read_queues
 
 
-async def unread_queues(admin: Admin, topic: str) -> tuple[UnreadQueues, ...]:
+async def unread_queues(admin: BaseAdmin, topic: str) -> tuple[UnreadQueues, ...]:
     """Return each broker group's unread queues that contain or still receive messages.
 
     **Raises** NoRoute if the topic does not exist.
@@ -59,7 +59,7 @@ async def unread_queues(admin: Admin, topic: str) -> tuple[UnreadQueues, ...]:
     return tuple(unread for unread in results if unread.messages or unread.has_unread_write_queues)
 
 
-async def unread_at(admin: Admin, address: str, topic: str, read_queues: int) -> dict[int, int]:
+async def unread_at(admin: BaseAdmin, address: str, topic: str, read_queues: int) -> dict[int, int]:
     """Count the waiting messages in each of a broker's queues beyond the first *read_queues*.
 
     A message is counted if at least one of the topic's consumer groups has not consumed it, or if
@@ -90,7 +90,7 @@ async def unread_at(admin: Admin, address: str, topic: str, read_queues: int) ->
 
 
 async def unread_lagging_queues(
-    admin: Admin, queues: Iterable[QueueLag]
+    admin: BaseAdmin, queues: Iterable[QueueLag]
 ) -> tuple[UnreadQueues, ...]:
     """Return the unread queues that contribute to a consumer group's lag."""
     lags: dict[tuple[str, str], dict[int, int]] = {}

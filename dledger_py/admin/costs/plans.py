@@ -4,7 +4,7 @@ from collections.abc import Collection, Iterable, Iterator, Mapping
 from contextlib import suppress
 
 from dledger_py.admin import retention
-from dledger_py.admin.admin import Admin, new_topic_config, with_settings
+from dledger_py.admin.base import BaseAdmin, new_topic_config, with_settings
 from dledger_py.admin.consumers.unread_queues import unread_at
 from dledger_py.admin.costs import unfinished
 from dledger_py.admin.costs.check import Consequence, Cost, or_unknown
@@ -20,7 +20,7 @@ Changes = Mapping[str, Change]
 """The changes to one topic or consumer group, by the address of the broker."""
 
 
-async def of_plan(admin: Admin, plan: Plan) -> list[Consequence]:
+async def of_plan(admin: BaseAdmin, plan: Plan) -> list[Consequence]:
     """Return the consequences of `definitions.apply`."""
     consequences: list[Consequence] = []
     if any(change.may_delete for changes in plan.changes.values() for change in changes):
@@ -37,7 +37,7 @@ async def of_plan(admin: Admin, plan: Plan) -> list[Consequence]:
 
 
 async def of_topic_deletion(
-    admin: Admin, cluster: str, addresses: Collection[str], topic: str
+    admin: BaseAdmin, cluster: str, addresses: Collection[str], topic: str
 ) -> list[Consequence]:
     """Return the consequences of deleting a topic from a cluster, whose brokers are given."""
     costs = await unfinished.of_topic_deletion(admin, addresses, topic)
@@ -65,7 +65,7 @@ def topic_plan(
     return Plan(changes=changes)
 
 
-async def _of_subject(admin: Admin, changes: Changes) -> list[Consequence]:
+async def _of_subject(admin: BaseAdmin, changes: Changes) -> list[Consequence]:
     """Return the costs of the changes to one definition, other than rules and moved keys."""
     subject = next(iter(changes.values()))
     updates = {at: (change.old, change.new) for at, change in changes.items() if change.old}
@@ -113,7 +113,7 @@ def _expiration_minutes(settings: Settings) -> int:
 
 
 async def _of_removed_queues(
-    admin: Admin, change: str, topic: str, removed: Mapping[str, range]
+    admin: BaseAdmin, change: str, topic: str, removed: Mapping[str, range]
 ) -> list[Cost]:
     """Count the unconsumed messages in the queues that each broker stops offering."""
 

@@ -19,7 +19,7 @@ from typing import Any, Final
 from attrs import evolve, field, frozen
 
 from dledger_py.admin.access.quotas import quota_request
-from dledger_py.admin.admin import Admin, new_topic_config, topic_request
+from dledger_py.admin.base import BaseAdmin, new_topic_config, topic_request
 from dledger_py.admin.definitions.definition_files import (
     GROUP,
     TOPIC,
@@ -169,7 +169,7 @@ class _Tables:
 
 
 async def read_cluster(
-    admin: Admin, cluster: str | None = None, progress: ProgressReporter = SILENT
+    admin: BaseAdmin, cluster: str | None = None, progress: ProgressReporter = SILENT
 ) -> Definitions:
     """Return the topics and consumer groups that users have created, and the users' quotas.
 
@@ -203,7 +203,7 @@ def _combine(all_tables: Collection[_Tables]) -> Definitions:
 
 
 async def plan(
-    admin: Admin,
+    admin: BaseAdmin,
     definitions: Definitions,
     cluster: str | None = None,
     progress: ProgressReporter = SILENT,
@@ -284,7 +284,7 @@ def _with_placement(
     return {**new, **{key: old[key] for keys in unedited for key in keys}}
 
 
-async def check(admin: Admin, import_plan: Plan) -> None:
+async def check(admin: BaseAdmin, import_plan: Plan) -> None:
     """Ask each broker group to validate its changes without applying them.
 
     Apache's brokers ignore the request.
@@ -301,7 +301,7 @@ async def check(admin: Admin, import_plan: Plan) -> None:
 
 
 async def check_topic_update(
-    admin: Admin,
+    admin: BaseAdmin,
     topic: str,
     attributes_by_address: Mapping[str, str],
     *,
@@ -327,7 +327,7 @@ async def check_topic_update(
             await _try_batch(admin, address, CreateTopics(), TopicConfigs(check_only=(config,)))
 
 
-async def apply(admin: Admin, import_plan: Plan, progress: ProgressReporter = SILENT) -> None:
+async def apply(admin: BaseAdmin, import_plan: Plan, progress: ProgressReporter = SILENT) -> None:
     """Apply the planned changes. Settings that others have changed since the planning are kept.
 
     **Raises** ClientError if a request fails, for example because the plan changes one of those
@@ -355,7 +355,7 @@ async def apply(admin: Admin, import_plan: Plan, progress: ProgressReporter = SI
         raise
 
 
-async def _put_topics(admin: Admin, address: str, changes: Sequence[Change]) -> None:
+async def _put_topics(admin: BaseAdmin, address: str, changes: Sequence[Change]) -> None:
     configs, bases = _topics(changes), _bases(changes)
     body = TopicConfigs(topic_config_list=configs, ledger_bases=bases)
     if await _try_batch(admin, address, CreateTopics(), body):
@@ -365,7 +365,7 @@ async def _put_topics(admin: Admin, address: str, changes: Sequence[Change]) -> 
         await ask(admin, address, evolve(request, default_topic="TBW102"))
 
 
-async def _put_groups(admin: Admin, address: str, changes: Sequence[Change]) -> None:
+async def _put_groups(admin: BaseAdmin, address: str, changes: Sequence[Change]) -> None:
     configs, bases = _groups(changes), _bases(changes)
     body = GroupConfigs(group_config_list=configs, ledger_bases=bases)
     if await _try_batch(admin, address, CreateGroups(), body):
@@ -379,7 +379,7 @@ def _bases(changes: Sequence[Change]) -> dict[str, str]:
 
 
 async def _try_batch(
-    admin: Admin, address: str, request: CreateTopics | CreateGroups, body: object
+    admin: BaseAdmin, address: str, request: CreateTopics | CreateGroups, body: object
 ) -> bool:
     """Send a batch. Return False if the broker does not support batches, as in RocketMQ 4."""
     try:
@@ -394,7 +394,7 @@ async def _try_batch(
 
 
 async def _read_tables(
-    admin: Admin, cluster: str | None, progress: ProgressReporter
+    admin: BaseAdmin, cluster: str | None, progress: ProgressReporter
 ) -> dict[str, _Tables]:
     addresses = await admin.masters(cluster, None)
     progress.begin("reading", 2 * len(addresses), "tables")
@@ -416,7 +416,7 @@ async def _read_tables(
 
 
 async def _validate(
-    admin: Admin, address: str, changes: Sequence[Change], kind: DefinitionKind
+    admin: BaseAdmin, address: str, changes: Sequence[Change], kind: DefinitionKind
 ) -> None:
     created_count = 0
     for batch in _batches(changes, kind):

@@ -40,6 +40,7 @@ def parse_policy(text: str) -> Any:
 
     **Raises** ValueError if the text is neither.
     """
+    text = text.strip()
     if text.lower() in ("", DEFAULT):
         return {"type": "CUSTOMIZED"}
     if text.startswith("{"):

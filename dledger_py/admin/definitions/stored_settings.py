@@ -8,7 +8,7 @@ from collections.abc import Iterable, Mapping
 from attrs import frozen
 
 from dledger_py.admin import groups
-from dledger_py.admin.admin import Admin
+from dledger_py.admin.base import BaseAdmin
 from dledger_py.admin.definitions.definition_files import GROUP, TOPIC, DefinitionKind, Settings
 from dledger_py.admin.definitions.definitions import Change, Plan
 from dledger_py.admin.requests.requester import map_concurrently, preferred_address
@@ -38,7 +38,7 @@ class StoredSettings:
         return Plan(changes=changes)
 
 
-async def of_topic(admin: Admin, topic: str, cluster: str | None = None) -> StoredSettings:
+async def of_topic(admin: BaseAdmin, topic: str, cluster: str | None = None) -> StoredSettings:
     """Return a topic's settings in the broker groups of its route, or in those of *cluster*.
 
     **Raises** NoRoute if the topic does not exist and *cluster* is None.
@@ -56,7 +56,7 @@ async def of_topic(admin: Admin, topic: str, cluster: str | None = None) -> Stor
     return StoredSettings(kind=TOPIC, name=topic, by_broker=by_broker, addresses=addresses)
 
 
-async def of_group(admin: Admin, group: str) -> StoredSettings:
+async def of_group(admin: BaseAdmin, group: str) -> StoredSettings:
     """Return a consumer group's settings. **Raises** UnknownName if the group does not exist."""
     addresses = _addresses(await admin.broker_groups())
     by_broker = {

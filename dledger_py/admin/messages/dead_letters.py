@@ -33,22 +33,24 @@ import anyio
 from attrs import define, field, frozen
 
 from dledger_py.admin import names
-from dledger_py.admin.admin import Admin
+from dledger_py.admin.base import BaseAdmin
 from dledger_py.admin.messages import lookups, queue_browser
 from dledger_py.admin.messages.task_calls import is_of_task
 from dledger_py.admin.messages.topic_reader import available_queues, read_range
 from dledger_py.admin.records import UnknownName
-from dledger_py.admin.requests.missing_groups import partial_results
+from dledger_py.admin.requests.missing_groups import partial_results, qualified
 from dledger_py.admin.requests.requester import ask_for
 from dledger_py.client import Client, Message, Queue, Receipt, job_requests
 from dledger_py.client.errors import AccessDenied, ClientError, NoRoute, ResponseError
-from dledger_py.remoting.commands.gaps import Range
+from dledger_py.remoting.commands.gaps import Gaps, Range
 from dledger_py.remoting.commands.job_actions import GetDeadLetterMarks, QueueMarks
+from dledger_py.remoting.commands.job_ids import JobId, JobPlace
 from dledger_py.remoting.commands.offset_ranges import Ranges, contains, joined, outside
 from dledger_py.remoting.commands.queries import ANY_TOPIC
 from dledger_py.remoting.commands.topic_prefixes import DEAD_LETTER_PREFIX, RETRY_PREFIX
 from dledger_py.remoting.consumed_topics import consumed_topic
 from dledger_py.remoting.wire import properties as props
+from dledger_py.runtime.progress import SILENT, ProgressReporter
 
 logger = logging.getLogger(__name__)
 
@@ -123,6 +125,22 @@ class Resend:
     """The copy's receipt, or None if the dead letter was skipped or this was a dry run."""
 
 
+@frozen(kw_only=True)
+class ResendCounts:
+    """What happened to the dead letters that were selected for resending."""
+
+    sent: int = 0
+    """How many were resent, or would be after a dry run."""
+    resent_before: int = 0
+    """How many were skipped, because they had already been resent."""
+
+
+def job_id_of(dead_letter: Message) -> JobId:
+    """Return the id under which the lists of jobs show a dead letter."""
+    queue, offset = dead_letter.queue, dead_letter.queue_offset
+    return JobId.of_dead_letter(queue.broker, queue_id=queue.queue_id, offset=offset)
+
+
 async def dead_letters(
     client: Client, group: str, offsets: Collection[int] | None = None
 ) -> AsyncIterator[Message]:
@@ -161,64 +179,114 @@ async def _read(client: Client, queue: Queue, ranges: Ranges) -> AsyncGenerator[
                 yield letter
 
 
+@frozen
+class _Stored:
+    """The dead letters in one queue."""
+
+    queue: Queue
+    offsets: Range
+    marks: QueueMarks
+    gaps: Gaps
+
+    def count_without(self, excluded: Ranges) -> int:
+        return sum(self.gaps.count(*offsets) for offsets in outside(excluded, self.offsets))
+
+
 @define(eq=False)
 class Resender:
     """Resends dead letters that have not been resent or discarded, and marks them as resent.
 
     An instance serves one command. After an error, repeating the command sends only the remaining
     dead letters. See `resend_dead_letter` for `to` and the errors. In addition, the methods raise
-    UnknownName if the topic `to` does not exist, and `resend_all` does if the group does not.
+    UnknownName if the topic `to` does not exist. All but `resend` also do if the group does not.
     """
 
-    admin: Admin
+    admin: BaseAdmin
     client: Client
     group: str
-    on_result: Callable[[Resend], object]
-    """Receives each result as soon as it is known."""
+    on_result: Callable[[Resend], object] = lambda _result: None
+    """Receives the result of each dead letter that is read, as soon as it is known."""
     to: str | None = field(default=None, kw_only=True)
     again: bool = field(default=False, kw_only=True)
     """Whether those that have been resent are sent once more."""
     dry_run: bool = field(default=False, kw_only=True)
+    progress: ProgressReporter = field(default=SILENT, kw_only=True)
+    counts: ResendCounts = field(factory=ResendCounts, init=False)
+    """The totals of all calls so far."""
     _searched: set[Queue] = field(factory=set, init=False)
     """The queues in which the search for unmarked copies has ended."""
     _is_target_checked: bool = field(default=False, init=False)
 
-    async def resend_all(self, on_total: Callable[[int], object], task: str | None = None) -> int:
-        """Resend the current dead letters, with one block of them in memory at a time.
+    async def resend_all(self) -> None:
+        """Resend the current dead letters. Those that are marked as resent need not be read."""
+        excluded: list[tuple[_Stored, Ranges]] = []
+        for stored in await self._survey():
+            discarded = stored.marks.discarded
+            skipped = discarded if self.again else stored.marks.handled
+            excluded.append((stored, skipped))
+            self._add(resent_before=stored.count_without(discarded) - stored.count_without(skipped))
+        await self._resend_stored(excluded, task=None)
 
-        *on_total* first receives their number. Return how many others were not read, because they
-        are marked as resent. With *task*, all are read and counted, but only that task's are sent.
+    async def resend_task(self, task: str) -> None:
+        """Resend the current dead letters of one task. All are read, to compare their tags."""
+        excluded = [(stored, stored.marks.discarded) for stored in await self._survey()]
+        await self._resend_stored(excluded, task=task)
+
+    async def resend_job(self, job_id: str) -> None:
+        """Resend the dead letter with this id.
+
+        **Raises** ValueError if it is not a dead letter's id, and UnknownName if there is none.
         """
-        await self._check_target()
-        wanted: dict[Queue, Ranges] = {}
-        total = listed = 0
-        for queue, stored, marks in await _queues(self.client, self.group):
-            wanted[queue] = outside(
-                marks.discarded if self.again or task else marks.handled, stored
-            )
-            gaps = await queue_browser.gaps_of(self.admin, queue)
-            total += sum(gaps.count(*offsets) for offsets in wanted[queue])
-            listed += sum(gaps.count(*offsets) for offsets in outside(marks.discarded, stored))
-        if not wanted:
+        job = JobId.parse(job_id)
+        if job.place is not JobPlace.DEAD:
+            raise ValueError(f"job {job} is not a dead letter; run it instead")
+        at_offset = dead_letters(self.client, self.group, [job.offset])
+        letters = [letter async for letter in at_offset if job_id_of(letter) == job]
+        if not letters:
             await names.require(self.admin, names.Kind.CONSUMER_GROUP, self.group)
-        on_total(total)
-        for queue, ranges in wanted.items():
-            block: list[Message] = []
-            async with aclosing(_read(self.client, queue, ranges)) as letters:
-                async for letter in letters:
-                    if block and _block_of(letter) != _block_of(block[0]):
-                        await self.resend(block)
-                        block = []
-                    if is_of_task(letter.tag, task):
-                        block.append(letter)
-            await self.resend(block)
-        return listed - total
+            raise UnknownName(qualified(f"consumer group {self.group} has no dead letter {job}"))
+        await self.resend(letters)
 
     async def resend(self, letters: Iterable[Message]) -> None:
         """Resend these dead letters."""
         await self._check_target()
         for (queue, _number), block in groupby(letters, _block_of):
             await self._resend_block(queue, {letter.queue_offset: letter for letter in block})
+
+    async def _survey(self) -> list[_Stored]:
+        await self._check_target()
+        queues = await _queues(self.client, self.group)
+        if not queues:
+            await names.require(self.admin, names.Kind.CONSUMER_GROUP, self.group)
+        return [
+            _Stored(queue, offsets, marks, await queue_browser.gaps_of(self.admin, queue))
+            for queue, offsets, marks in queues
+        ]
+
+    async def _resend_stored(
+        self, excluded: Sequence[tuple[_Stored, Ranges]], *, task: str | None
+    ) -> None:
+        """Read each queue except for these ranges, with one block in memory at a time."""
+        total = sum(stored.count_without(ranges) for stored, ranges in excluded)
+        self.progress.begin("sending", total, "messages")
+        for stored, ranges in excluded:
+            block: list[Message] = []
+            wanted = outside(ranges, stored.offsets)
+            async with aclosing(_read(self.client, stored.queue, wanted)) as letters:
+                async for letter in letters:
+                    if block and _block_of(letter) != _block_of(block[0]):
+                        await self.resend(block)
+                        block = []
+                    if is_of_task(letter.tag, task):
+                        block.append(letter)
+                    else:
+                        self.progress.advance(1)
+            await self.resend(block)
+
+    def _add(self, *, sent: int = 0, resent_before: int = 0) -> None:
+        self.counts = ResendCounts(
+            sent=self.counts.sent + sent, resent_before=self.counts.resent_before + resent_before
+        )
 
     async def _check_target(self) -> None:
         """Keep a send from creating a misspelt topic, in which no group would read the copies."""
@@ -250,6 +318,8 @@ class Resender:
                     receipt = await resend_dead_letter(client, letter, group, self.to, once=once)
                     result = Resend(dead_letter=letter, receipt=receipt)
                     resent.append(offset)
+                self._add(sent=not result.skipped, resent_before=result.skipped == "resent")
+                self.progress.advance(1)
                 self.on_result(result)
         finally:
             must_mark = marks is not None and resent and not self.dry_run
@@ -339,7 +409,9 @@ async def _first_writable(client: Client, group: str, brokers: Iterable[str]) ->
     return None
 
 
-async def find_marks(admin: Admin, queue: Queue, offsets: Iterable[int]) -> dict[int, str] | None:
+async def find_marks(
+    admin: BaseAdmin, queue: Queue, offsets: Iterable[int]
+) -> dict[int, str] | None:
     """Return `"resent"` or `"discarded"` for each of these dead letters that has a mark.
 
     The result is None if the queue does not hold dead letters, or its broker group has no marks.
@@ -358,7 +430,7 @@ async def find_marks(admin: Admin, queue: Queue, offsets: Iterable[int]) -> dict
 
 
 async def find_copies(
-    admin: Admin, queue: Queue, offsets: Iterable[int], *, to: str | None = None
+    admin: BaseAdmin, queue: Queue, offsets: Iterable[int], *, to: str | None = None
 ) -> ResentCopies:
     """Like `resent_copies`, but a search that fails or takes too long is only incomplete.
 
@@ -372,7 +444,7 @@ async def find_copies(
 
 
 async def resent_copies(
-    admin: Admin, queue: Queue, offsets: Iterable[int], *, to: str | None = None
+    admin: BaseAdmin, queue: Queue, offsets: Iterable[int], *, to: str | None = None
 ) -> ResentCopies:
     """Find the copies of these dead letters, in all topics that the user may read.
 
@@ -407,7 +479,7 @@ async def resent_copies(
 
 
 async def _genuine_copies(
-    admin: Admin, queue: Queue, offset: int, candidates: Sequence[Message]
+    admin: BaseAdmin, queue: Queue, offset: int, candidates: Sequence[Message]
 ) -> list[Message]:
     """Return the messages that really are copies of a dead letter, each of them once."""
     proof = None

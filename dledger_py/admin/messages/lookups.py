@@ -13,7 +13,7 @@ from typing import Final
 
 from attrs import evolve, frozen
 
-from dledger_py.admin.admin import Admin
+from dledger_py.admin.base import BaseAdmin
 from dledger_py.admin.messages.traces import Trace, trace_of
 from dledger_py.admin.requests.addresses import resolves_to
 from dledger_py.admin.requests.requester import (
@@ -109,7 +109,7 @@ class KeyedMessages:
 
 
 async def search(
-    admin: Admin,
+    admin: BaseAdmin,
     topic: str,
     key: str,
     *,
@@ -156,7 +156,7 @@ async def search(
 
 
 async def _search_group(
-    admin: Admin, group: BrokerData, request: QueryMessage, limit: int
+    admin: BaseAdmin, group: BrokerData, request: QueryMessage, limit: int
 ) -> KeyedMessages:
     """Return the newest matches in one broker group, using as many requests as needed."""
     address = preferred_address(group)
@@ -208,7 +208,7 @@ def _next_page(
     return evolve(request, end_timestamp=stored_ms - is_stuck), skipped
 
 
-async def by_id(admin: Admin, topic: str, message_id: str) -> tuple[Message, ...]:
+async def by_id(admin: BaseAdmin, topic: str, message_id: str) -> tuple[Message, ...]:
     """Return the messages that have this offset message id or unique id.
 
     The result is empty if there is no match. It can contain several messages if a producer retried,
@@ -236,7 +236,7 @@ async def by_id(admin: Admin, topic: str, message_id: str) -> tuple[Message, ...
     return ()
 
 
-async def tracks(admin: Admin, message: Message) -> tuple[Track, ...]:
+async def tracks(admin: BaseAdmin, message: Message) -> tuple[Track, ...]:
     """Return a message's status in each of the topic's consumer groups, sorted by group name."""
     broker, topic = message.queue.broker, message.queue.topic
     route = await admin.topic_route(topic)
@@ -256,7 +256,7 @@ async def tracks(admin: Admin, message: Message) -> tuple[Track, ...]:
 
 
 async def trace(
-    admin: Admin,
+    admin: BaseAdmin,
     message_id: str,
     *,
     topic: str = TRACE_TOPIC,
@@ -274,7 +274,7 @@ async def trace(
     return evolve(trace_of(message_id, bodies), more=result.more or result.is_incomplete)
 
 
-async def locate_message(admin: Admin, message_id: str) -> tuple[BrokerData | None, int]:
+async def locate_message(admin: BaseAdmin, message_id: str) -> tuple[BrokerData | None, int]:
     """Return the broker group and log position that an offset message id refers to.
 
     The broker group is None for any other kind of id.
@@ -312,7 +312,7 @@ async def locate_message(admin: Admin, message_id: str) -> tuple[BrokerData | No
     return (None, 0) if owner is None else (owner, position)
 
 
-async def _track(admin: Admin, broker: BrokerData, message: Message, group: str) -> Track:
+async def _track(admin: BaseAdmin, broker: BrokerData, message: Message, group: str) -> Track:
     queue = MessageQueue(
         topic=message.queue.topic,
         broker_name=message.queue.broker,
@@ -350,7 +350,7 @@ async def _track(admin: Admin, broker: BrokerData, message: Message, group: str)
 
 
 async def _connected_consumers(
-    admin: Admin, addresses: Iterable[str], group: str
+    admin: BaseAdmin, addresses: Iterable[str], group: str
 ) -> ConsumerConnections | None:
     """Return the first non-empty consumer list that a member reports for the group, or None."""
     for address in addresses:

@@ -12,7 +12,7 @@ from typing import Final
 
 from attrs import evolve, frozen
 
-from dledger_py.admin.admin import Admin
+from dledger_py.admin.base import BaseAdmin
 from dledger_py.admin.messages.lookups import LOG_POSITION_MAX, messages_in
 from dledger_py.admin.records import QueueState, UnknownName
 from dledger_py.admin.requests.missing_groups import partial_results, report_missing
@@ -57,7 +57,9 @@ class ListedMessage:
     """Whether the message cannot be read at the moment, for example from an unreachable bucket."""
 
 
-async def read(admin: Admin, queue: Queue, offset: int, count: int) -> tuple[ListedMessage, ...]:
+async def read(
+    admin: BaseAdmin, queue: Queue, offset: int, count: int
+) -> tuple[ListedMessage, ...]:
     """Return the first *count* messages whose offsets are at least *offset*.
 
     **Raises** UnknownName if the broker group is not available.
@@ -69,7 +71,7 @@ async def read(admin: Admin, queue: Queue, offset: int, count: int) -> tuple[Lis
 
 
 async def read_before(
-    admin: Admin, queue: Queue, first: int, end: int, count: int, gaps: Gaps = NO_GAPS
+    admin: BaseAdmin, queue: Queue, first: int, end: int, count: int, gaps: Gaps = NO_GAPS
 ) -> tuple[ListedMessage, ...]:
     """Return the last *count* messages from offset *first* up to, but not including, *end*."""
     address = await address_of(admin, queue.broker)
@@ -78,13 +80,13 @@ async def read_before(
     )
 
 
-async def gaps_of(admin: Admin, queue: Queue) -> Gaps:
+async def gaps_of(admin: BaseAdmin, queue: Queue) -> Gaps:
     """Return the offsets that a queue has skipped after losses."""
     states = {(q.broker_name, q.queue_id): q for q in await admin.topic_status(queue.topic)}
     return Gaps(state.gaps if (state := states.get((queue.broker, queue.queue_id))) else ())
 
 
-async def without_gaps(admin: Admin, queue: Queue, offsets: range) -> list[int]:
+async def without_gaps(admin: BaseAdmin, queue: Queue, offsets: range) -> list[int]:
     """Return the consecutive *offsets*, except for those that compaction has removed.
 
     If they reach the gap after a loss, they continue at its end.
@@ -99,7 +101,7 @@ async def without_gaps(admin: Admin, queue: Queue, offsets: range) -> list[int]:
 
 
 async def newest(
-    admin: Admin, topic: str, queues: Sequence[QueueState], count: int
+    admin: BaseAdmin, topic: str, queues: Sequence[QueueState], count: int
 ) -> list[ListedMessage]:
     """Return the last *count* messages in these queues, newest first.
 
@@ -129,7 +131,7 @@ async def newest(
     return [entry for _, entry in sorted(entries_with_times, key=lambda pair: -pair[0])[:count]]
 
 
-async def message_at(admin: Admin, queue: Queue, offset: int) -> Message:
+async def message_at(admin: BaseAdmin, queue: Queue, offset: int) -> Message:
     """Return the message at *offset*, regardless of its size.
 
     **Raises** UnknownName if there is no message at that offset.
@@ -144,7 +146,7 @@ async def message_at(admin: Admin, queue: Queue, offset: int) -> Message:
     )
 
 
-async def by_offset_id(admin: Admin, message_id: str) -> Message | None:
+async def by_offset_id(admin: BaseAdmin, message_id: str) -> Message | None:
     """Return the message with this offset message id, even if the member that stored it is down.
 
     Only the broker groups that are available are searched.
@@ -171,7 +173,7 @@ async def by_offset_id(admin: Admin, message_id: str) -> Message | None:
     return None
 
 
-async def address_of(admin: Admin, broker_name: str) -> str:
+async def address_of(admin: BaseAdmin, broker_name: str) -> str:
     """Return the address to query for a broker group.
 
     **Raises** UnknownName if no member of the group is registered.
@@ -185,7 +187,7 @@ async def address_of(admin: Admin, broker_name: str) -> str:
 
 
 async def _list_entries(
-    admin: Admin, address: str, queue: Queue, offset: int, count: int
+    admin: BaseAdmin, address: str, queue: Queue, offset: int, count: int
 ) -> list[ListedMessage]:
     request = QueryConsumeQueue(
         topic=queue.topic, queue_id=queue.queue_id, index=offset, count=count
@@ -208,7 +210,7 @@ async def _list_entries(
 
 
 async def _last_entries(
-    admin: Admin, address: str, queue: Queue, first: int, end: int, count: int, gaps: Gaps
+    admin: BaseAdmin, address: str, queue: Queue, first: int, end: int, count: int, gaps: Gaps
 ) -> list[ListedMessage]:
     """Return the last *count* entries before *end*.
 
@@ -233,7 +235,7 @@ async def _last_entries(
 
 
 async def _fetch_messages(
-    admin: Admin, address: str, entries: Sequence[ListedMessage]
+    admin: BaseAdmin, address: str, entries: Sequence[ListedMessage]
 ) -> tuple[ListedMessage, ...]:
     async def fetch(entry: ListedMessage) -> ListedMessage:
         if entry.size_bytes > LISTED_BYTES_MAX:
@@ -251,7 +253,7 @@ async def _fetch_messages(
     return await map_concurrently(entries, fetch)
 
 
-async def _view(admin: Admin, address: str, broker_name: str, position: int) -> Message | None:
+async def _view(admin: BaseAdmin, address: str, broker_name: str, position: int) -> Message | None:
     try:
         reply = await ask(admin, address, ViewMessage(offset=position))
     except ResponseError as error:

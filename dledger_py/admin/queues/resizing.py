@@ -13,7 +13,7 @@ from typing import Final
 
 from attrs import define, evolve, field
 
-from dledger_py.admin.admin import Admin
+from dledger_py.admin.base import BaseAdmin
 from dledger_py.admin.broker_groups.settings import read_settings
 from dledger_py.admin.definitions.definition_files import TOPIC, Settings
 from dledger_py.admin.definitions.definitions import INTERNAL_TOPIC_PREFIXES, Plan
@@ -50,7 +50,7 @@ NewSettings = Mapping[str, Settings | None]
 """A topic's new settings in the broker groups that change. None removes the topic from a group."""
 
 
-async def preview(admin: Admin, topic: str, changes: NewSettings) -> KeyMove | None:
+async def preview(admin: BaseAdmin, topic: str, changes: NewSettings) -> KeyMove | None:
     """Return the effect of *changes*, which are keyed by the names of broker groups.
 
     The result is None if no key moves, or if the topic is new or stores no messages.
@@ -79,7 +79,7 @@ async def preview(admin: Admin, topic: str, changes: NewSettings) -> KeyMove | N
     return evolve(survey.result(), before=before, after=after)
 
 
-async def preview_plan(admin: Admin, plan: Plan) -> tuple[KeyMove, ...]:
+async def preview_plan(admin: BaseAdmin, plan: Plan) -> tuple[KeyMove, ...]:
     """Return the effect of a plan on the keys of each topic."""
     by_topic: dict[str, dict[str, Settings | None]] = {}
     for address, changes in plan.changes.items():
@@ -93,7 +93,7 @@ async def preview_plan(admin: Admin, plan: Plan) -> tuple[KeyMove, ...]:
     return await _preview_by_address(admin, by_topic)
 
 
-async def preview_removal(admin: Admin, cluster: str, topic: str) -> tuple[KeyMove, ...]:
+async def preview_removal(admin: BaseAdmin, cluster: str, topic: str) -> tuple[KeyMove, ...]:
     """Return the effect of deleting a topic from a cluster, including its groups that are down."""
     info = await admin.cluster_routes()
     known = {**unrouted_groups(info), **info.broker_addr_table}
@@ -102,14 +102,16 @@ async def preview_removal(admin: Admin, cluster: str, topic: str) -> tuple[KeyMo
     return (move,) if move else ()
 
 
-async def reason_for_order(admin: Admin, topic: str, groups: Iterable[BrokerData]) -> str | None:
+async def reason_for_order(
+    admin: BaseAdmin, topic: str, groups: Iterable[BrokerData]
+) -> str | None:
     """Return why a topic is believed to have keys in these groups, or None if there is no sign."""
     survey = _Survey(admin, topic)
     await map_concurrently(list(groups), survey.visit)
     return survey.result().reason
 
 
-async def shared_ordered_topics(admin: Admin, group: BrokerData) -> list[str]:
+async def shared_ordered_topics(admin: BaseAdmin, group: BrokerData) -> list[str]:
     """Return the topics that are declared ordered, and have keys in this and other groups."""
     configs = await read_topics(admin, preferred_address(group))
     topics = sorted(topic for topic, config in configs.items() if is_ordered(config))
@@ -122,7 +124,7 @@ async def shared_ordered_topics(admin: Admin, group: BrokerData) -> list[str]:
 
 
 async def _preview_by_address(
-    admin: Admin, by_topic: Mapping[str, NewSettings]
+    admin: BaseAdmin, by_topic: Mapping[str, NewSettings]
 ) -> tuple[KeyMove, ...]:
     try:
         names = await _group_names(admin, {address for new in by_topic.values() for address in new})
@@ -136,7 +138,7 @@ async def _preview_by_address(
     return tuple(filter(None, await map_concurrently(sorted(by_topic), query)))
 
 
-async def _group_names(admin: Admin, addresses: set[str]) -> dict[str, str]:
+async def _group_names(admin: BaseAdmin, addresses: set[str]) -> dict[str, str]:
     """Return the name of the broker group at each address."""
     groups = (await admin.cluster_routes()).broker_addr_table if addresses else {}
     names = {
@@ -180,7 +182,7 @@ def _listed(counts: Mapping[str, int]) -> dict[str, int]:
 class _Survey:
     """Collects the signs of keys and the backlogs from the broker groups of one topic."""
 
-    admin: Admin
+    admin: BaseAdmin
     topic: str
     has_messages: bool = False
     has_idempotency_keys: bool = False

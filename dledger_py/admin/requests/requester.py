@@ -39,6 +39,7 @@ from dledger_py.admin.requests.missing_groups import (
     report_missing,
     unrouted_groups,
 )
+from dledger_py.client import Client, connect
 from dledger_py.client.cluster_choice import Cluster, choose_cluster
 from dledger_py.client.credentials import Credentials, FilePath, find_credentials
 from dledger_py.client.errors import (
@@ -672,6 +673,18 @@ async def probe(requester: Requester, address: str) -> str:
 def connect_to(requester: Requester, address: str) -> AbstractAsyncContextManager[Connection]:
     """Open a connection to one server, for a series of requests."""
     return requester._connect_to(address)
+
+
+def open_client(requester: Requester) -> AbstractAsyncContextManager[Client]:
+    """Connect a client to the same cluster with the same credentials, to read or send messages."""
+    return connect(
+        requester.name_servers,
+        timeout_s=requester.timeout_s,
+        access_key=requester.access_key,
+        secret_key=requester._secret_key,
+        credentials_file=requester.credentials_file,
+        tls=requester.tls,
+    )
 
 
 def version_retries() -> Retries[ResponseError]:

@@ -6,7 +6,7 @@ from contextlib import suppress
 import click
 
 from dledger_py.admin import Admin
-from dledger_py.admin.admin import topic_configs
+from dledger_py.admin.base import topic_configs
 from dledger_py.admin.broker_groups import settings
 from dledger_py.admin.costs import plans
 from dledger_py.admin.costs.check import Consequence

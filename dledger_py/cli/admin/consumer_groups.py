@@ -60,7 +60,7 @@ from dledger_py.client.errors import ClientError, NoRoute
 from dledger_py.remoting.commands.json_bodies import plain
 from dledger_py.remoting.commands.message_states import MessageCounts
 
-RETRY_POLICY = Parsed("policy", lambda text: parse_policy(text.strip()))
+RETRY_POLICY = Parsed("policy", parse_policy)
 """A retry policy, given as its delays or as a JSON object."""
 
 

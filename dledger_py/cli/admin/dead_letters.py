@@ -3,14 +3,13 @@
 Dead letters are messages that a consumer group failed to process.
 """
 
-from collections import Counter
 from typing import Final
 
 import click
 
 from dledger_py.admin import UnknownName, names
 from dledger_py.admin.messages import dead_letters as letters
-from dledger_py.admin.messages.dead_letters import Resend
+from dledger_py.admin.messages.dead_letters import Resend, ResendCounts, job_id_of
 from dledger_py.admin.messages.task_calls import task_call
 from dledger_py.admin.requests.missing_groups import qualified
 from dledger_py.cli.admin.command_group import (
@@ -143,63 +142,59 @@ def resend_dead_letters(
     if resend_all + bool(offsets or jobs) + (task is not None) != 1:
         raise click.UsageError("specify either --offset, --id, --task or --all")
     requester = new_admin()
-    counts = Counter[str]()
     documents: list[dict[str, object]] = []
 
-    def begin(total: int) -> None:
-        progress.begin("sending", total, "messages")
-
     def report(result: Resend) -> None:
-        progress.advance(1)
-        counts[result.skipped or "sent"] += 1
         offset, receipt = result.dead_letter.queue_offset, result.receipt
         if as_json and not result.skipped:
             documents.append(_resend_as_json(result))
         elif receipt is not None:
             say(f"offset {offset} sent to {receipt.topic} as {receipt.message_id}")
 
-    async def send(client: Client) -> None:
+    async def send(client: Client) -> ResendCounts:
         resender = letters.Resender(
-            requester, client, group, report, to=to, again=again, dry_run=dry_run
+            requester, client, group, report, to=to, again=again, dry_run=dry_run, progress=progress
         )
-        if not (offsets or jobs):
-            counts.update(resent=await resender.resend_all(begin, task))
-            return
+        if resend_all:
+            await resender.resend_all()
+        elif task is not None:
+            await resender.resend_task(task)
+        else:
+            messages = await select(client)
+            progress.begin("sending", len(messages), "messages")
+            await resender.resend(messages)
+        return resender.counts
+
+    async def select(client: Client) -> list[Message]:
         candidates = {*offsets, *(job.offset for job in jobs)}
         messages = [
             message
             async for message in letters.dead_letters(client, group, candidates)
-            if message.queue_offset in offsets or _job_id(message) in jobs
+            if message.queue_offset in offsets or job_id_of(message) in jobs
         ]
         if not messages:
             await names.require(requester, names.Kind.CONSUMER_GROUP, group)
         _check_selection(group, messages, offsets, jobs)
-        begin(len(messages))
-        await resender.resend(messages)
+        return messages
 
     report_missing_hosts(DEAD_LETTER_PREFIX + group)
     with progress_reporter(as_json=as_json) as progress:
-        run_client(send)
-    if task is not None and not counts.total():
+        counts = run_client(send)
+    if task is not None and not counts.sent + counts.resent_before:
         raise UnknownName(qualified(f"consumer group {group} has no dead letter of task {task!r}"))
     if as_json:
         print_json(documents)
-    if count := counts["resent"]:
+    if count := counts.resent_before:
         hint(f"{count:,} skipped because they were resent before; --again sends them once more")
     if not as_json:
-        say(f"{counts['sent']} {'would be sent' if dry_run else 'sent'}")
-
-
-def _job_id(dead_letter: Message) -> JobId:
-    queue, offset = dead_letter.queue, dead_letter.queue_offset
-    return JobId.of_dead_letter(queue.broker, queue_id=queue.queue_id, offset=offset)
+        say(f"{counts.sent} {'would be sent' if dry_run else 'sent'}")
 
 
 def _check_selection(
     group: str, found: list[Message], offsets: tuple[int, ...], jobs: tuple[JobId, ...]
 ) -> None:
     """Exit unless each offset and each id names exactly one of the dead letters."""
-    ids = [_job_id(letter) for letter in found]
+    ids = [job_id_of(letter) for letter in found]
     matches = {
         f"at offset {offset}": [job for job in ids if job.offset == offset]
         for offset in sorted(offsets)

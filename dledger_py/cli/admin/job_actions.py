@@ -5,9 +5,14 @@ from typing import Final
 import click
 
 from dledger_py.admin import UnknownName, job_actions
-from dledger_py.admin.costs.check import Cost
+from dledger_py.admin.costs.dropped_jobs import (
+    describe_discard,
+    describe_purge,
+    of_discard,
+    of_purge,
+)
 from dledger_py.admin.job_actions import Discard, Purge
-from dledger_py.admin.requests.missing_groups import missing_so_far, qualified
+from dledger_py.admin.requests.missing_groups import qualified
 from dledger_py.cli.admin.command_group import (
     DEAD_LETTER_ID,
     GROUP,
@@ -83,30 +88,15 @@ def purge_queue(
         return run_admin(job_actions.purge, group, topic, scheduled=scheduled, dry_run=dry_run)
 
     if not (dry_run or force):
-        planned = purge(dry_run=True)
-        if planned.total != 0 or not planned.is_count_complete or missing_so_far():
-            confirm_changes([Cost(f"this would drop {_describe_purge(planned)}")], ask=True)
+        confirm_changes(of_purge(purge(dry_run=True)), ask=True)
     result = purge(dry_run=dry_run)
     keys = ("ready", "in_flight", "retrying", "blocked", "scheduled")
     counts = result.counts and {key: getattr(result.counts, key) for key in keys}
     document = {"group": group, "topic": topic, "counts": counts, "dryRun": dry_run}
-    text = f"{'would drop' if dry_run else 'dropped'} {_describe_purge(result)}"
+    text = f"{'would drop' if dry_run else 'dropped'} {describe_purge(result)}"
     print_result(document, text, as_json=as_json)
     if not dry_run:
         warn_about_retries(group, topic, "the purge")
-
-
-def _describe_purge(purge: Purge) -> str:
-    text = f"the unfinished messages of consumer group {purge.group} in topic {purge.topic}"
-    if (counts := purge.counts) is not None:
-        text += (
-            f" ({counts.ready:,} ready, {counts.in_flight:,} in flight, {counts.retrying:,} "
-            f"retrying, {counts.blocked:,} blocked{'' if purge.is_count_complete else ', or more'})"
-        )
-    if purge.includes_scheduled:
-        number = "" if counts is None else f" ({counts.scheduled:,})"
-        text += f", and the topic's scheduled messages{number} for every consumer group"
-    return text
 
 
 @admin.command("discardDeadLetters")
@@ -138,17 +128,11 @@ def discard_dead_letters(
         )
 
     preview = discard(None, dry_run=True) if job is None and not (dry_run or force) else None
-    if preview is not None and preview.dead + preview.resent:
-        confirm_changes([Cost(f"this would discard {_describe_discard(preview, group)}")], ask=True)
+    if preview is not None:
+        confirm_changes(of_discard(preview, group), ask=True)
     result = discard(preview, dry_run=dry_run)
     if task is not None and not result.dead + result.resent:
         raise UnknownName(qualified(f"consumer group {group} has no dead letter of task {task!r}"))
     document = {"dead": result.dead, "resent": result.resent, "dryRun": dry_run}
-    text = f"{'would discard' if dry_run else 'discarded'} {_describe_discard(result, group)}"
+    text = f"{'would discard' if dry_run else 'discarded'} {describe_discard(result, group)}"
     print_result(document, text, as_json=as_json)
-
-
-def _describe_discard(discard: Discard, group: str) -> str:
-    count = discard.dead + discard.resent
-    resent = f", of which {discard.resent:,} had been resent" if discard.resent else ""
-    return f"{count:,} dead letter{'s' * (count != 1)} of consumer group {group}{resent}"

@@ -16,7 +16,7 @@ from dledger_py.admin import (
     partial_results,
     retention,
 )
-from dledger_py.admin.admin import place_everywhere, topic_configs
+from dledger_py.admin.base import place_everywhere, topic_configs
 from dledger_py.admin.consumers.unread_queues import UnreadQueues, unread_queues
 from dledger_py.admin.costs import plans
 from dledger_py.admin.costs.check import Consequence
