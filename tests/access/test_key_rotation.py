@@ -20,6 +20,7 @@ from dledger_py.admin import Admin
 from dledger_py.admin.access import key_rotation
 from dledger_py.admin.access.key_holders import _as_seen_from, is_excluded, survey_keys
 from dledger_py.admin.access.key_rotation import KeyRotation, Purpose, first_step, next_step
+from dledger_py.admin.requests.requester import ask
 from dledger_py.client.credentials import Credentials
 from dledger_py.client.errors import AccessDenied, Refused, ResponseError
 from dledger_py.namesrv.app import NameServer
@@ -131,7 +132,7 @@ async def test_a_rotation_can_be_interrupted_after_every_write(cluster, monkeypa
 
     write = KeyRotation._write
     monkeypatch.setattr(KeyRotation, "_write", interrupting(write))
-    monkeypatch.setattr(Admin, "ask", interrupting(Admin.ask))
+    monkeypatch.setattr(Admin, "_ask", interrupting(Admin._ask))
     (follower,) = await cluster.group.wait_followers()
     async with dial(follower, credentials=ROOT) as client:
         for writes in count(1):
@@ -224,7 +225,7 @@ async def test_of_two_simultaneous_rotations_one_wins(cluster, monkeypatch, lose
         winner = first_step(before, Purpose.KEY)
         replace_keys(cluster.file("operator"), winner, expected=before.fingerprint)
         first = next(iter(await survey_keys(cluster.admin(), ())))
-        await cluster.admin().ask(first, ReplaceKeyFile(), winner.seal())
+        await ask(cluster.admin(), first, ReplaceKeyFile(), winner.seal())
 
     monkeypatch.setattr(KeyRotation, "_write", write_and_be_overtaken)
     with pytest.raises(Refused, match="If another rotation is running"):

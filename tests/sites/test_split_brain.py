@@ -53,14 +53,14 @@ async def cut_sites(folder, monkeypatch, west=1):
 
 def hide(monkeypatch, *addresses, error=Unreachable):
     """Make these servers fail for the operator, and return the set of hidden addresses."""
-    hidden, connect_to = set(addresses), Admin.connect_to
+    hidden, connect_to = set(addresses), Admin._connect_to
 
     def connect_unless_hidden(admin, address, timeout_s=None):
         if address in hidden:
             raise error(address, "certificate has expired" if error is TlsFailed else "no route")
         return connect_to(admin, address, timeout_s)
 
-    monkeypatch.setattr(Admin, "connect_to", connect_unless_hidden)
+    monkeypatch.setattr(Admin, "_connect_to", connect_unless_hidden)
     return hidden
 
 

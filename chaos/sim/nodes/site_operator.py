@@ -42,7 +42,7 @@ class SimulatedAdmin(Admin):
     errors: dict[str, Callable[[str], ClientError]] = field(kw_only=True, factory=dict)
     """The error with which each request to a machine fails, by IP address."""
 
-    async def ask(
+    async def _ask(
         self,
         address: str,
         request: Request[HeaderT],

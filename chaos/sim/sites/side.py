@@ -257,7 +257,7 @@ def promote(side: Side, site: str) -> Stages:
                     statuses[str(member.name)] = status(after)
         return statuses, {node: "no response" for node in nodes if node not in statuses}
 
-    async def ask(address: str, request: PromoteSite, **_: object) -> object:
+    async def ask(address: str, request: PromoteSite, _body: bytes, **_: object) -> object:
         process = next(view(member) for member in side if member.name == address)
         peers, config = process.core.peers, process.members.config
         broker = stub(ledger=process, config=config, other_members=lambda: peers)
@@ -269,7 +269,7 @@ def promote(side: Side, site: str) -> Stages:
         stages.append(updated(side, *(m.in_term(term) for m in told if m.name in listed)))
         return [], {}
 
-    admin = stub(ask=ask, _announce=announce, _wait_for_leader=_nothing, _stopped_since=_nothing)
+    admin = stub(_ask=ask, _announce=announce, _wait_for_leader=_nothing, _stopped_since=_nothing)
     with (
         suppress(Refused, ClientError),
         patch.object(promotion, "request_statuses", request_statuses),

@@ -18,7 +18,7 @@ from dledger_py.admin.access.plain_acl import PlainAccount
 from dledger_py.admin.access.records import as_acls
 from dledger_py.admin.broker_groups.settings import read_settings
 from dledger_py.admin.definitions.broker_group import BrokerGroup
-from dledger_py.admin.requests.requester import decode_response
+from dledger_py.admin.requests.requester import ask, decode_response
 from dledger_py.client.credentials import Credentials
 from dledger_py.client.errors import Indefinite, ResponseError, Unreachable
 from dledger_py.client.transport.addresses import parse_address
@@ -116,7 +116,7 @@ class Server:
         if self.group.is_apache:
             return self._has_provider("authenticationMetadataProvider")
         try:
-            await self.group.admin.ask(self.group.address, ListUsers())
+            await ask(self.group.admin, self.group.address, ListUsers())
         except ResponseError as error:
             is_unsupported = error.code == ResponseCode.REQUEST_CODE_NOT_SUPPORTED
             return not (is_unsupported or "access.key_file is not set" in (error.remark or ""))
@@ -165,7 +165,7 @@ class Server:
             # Such a broker still looks up the signer of a request, who may not exist there yet.
             await self._ask_as(None, request, body)
         else:
-            await self.group.admin.ask(self.group.address, request, body)
+            await ask(self.group.admin, self.group.address, request, body)
 
     def _has_provider(self, setting: str) -> bool:
         is_built_in = not self.group.is_apache or self.has_plain_acl
@@ -173,15 +173,15 @@ class Server:
 
     async def _read_stored(self, options: UserOptions) -> dict[str, Account]:
         admin, address = self.group.admin, self.group.address
-        body = (await admin.ask(address, ListUsers())).body
+        body = (await ask(admin, address, ListUsers())).body
         users = decode_response(tuple[UserInfo, ...], body or b"[]", address)
         secrets = {user.username: user.password for user in users}
         if options.keys and admin.user == SERVER_USER:
-            table = (await admin.ask(address, GetUserTable())).body
+            table = (await ask(admin, address, GetUserTable())).body
             for stored in msgspec.json.decode(table, type=list[User]):
                 own = split_secrets(options.keys.decrypt(stored.name, stored.encrypted_secret))
                 secrets[stored.name] = own[0].decode() if own else None
-        body = (await admin.ask(address, ListAcls())).body if self.stores_policies else b""
+        body = (await ask(admin, address, ListAcls())).body if self.stores_policies else b""
         acls = decode_response(tuple[AclInfo, ...], body or b"[]", address)
         by_subject = {acl.subject: acl for acl in acls}
         return {

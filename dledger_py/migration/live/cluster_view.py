@@ -12,6 +12,7 @@ from dledger_py.admin.access.plain_acl import PlainAcl
 from dledger_py.admin.definitions.broker_group import BrokerGroup, read_broker_group
 from dledger_py.admin.requests.addresses import expand_names
 from dledger_py.admin.requests.requester import (
+    ask,
     ask_for,
     ask_for_optional,
     leader_of,
@@ -82,7 +83,7 @@ class Migration:
                 return admin
         as_server = evolve(admin, access_key=SERVER_USER, secret_key=keys.server_secrets[0])
         with suppress(ResponseError):
-            await as_server.ask(address, GetUserTable())
+            await ask(as_server, address, GetUserTable())
             return as_server
         return admin
 

@@ -15,7 +15,7 @@ from dledger_py.admin.definitions import definitions
 from dledger_py.admin.definitions.broker_group import BrokerGroup
 from dledger_py.admin.definitions.units import format_retention
 from dledger_py.admin.requests.config_tables import read_request_modes
-from dledger_py.admin.requests.requester import map_concurrently
+from dledger_py.admin.requests.requester import ask, map_concurrently
 from dledger_py.admin.wording import listing
 from dledger_py.client.errors import ResponseError
 from dledger_py.migration.apache_rules import FILE_RESERVED_HOURS, short_rule_note
@@ -169,7 +169,7 @@ async def _start_at_beginning(source: BrokerGroup, target: BrokerGroup, topic: s
                     queue_id=queue_id,
                     commit_offset=queues[queue_id].min_offset,
                 )
-                await target.admin.ask(target.address, request)
+                await ask(target.admin, target.address, request)
 
 
 async def _copy_request_modes(source: BrokerGroup, target: BrokerGroup, report: Report) -> None:
@@ -188,7 +188,7 @@ async def _copy_request_modes(source: BrokerGroup, target: BrokerGroup, report: 
         return
     for mode in modes:
         if mode not in existing.values():
-            await target.admin.ask(target.address, SetRequestMode(), encode_body(mode))
+            await ask(target.admin, target.address, SetRequestMode(), encode_body(mode))
             report(f"{mode.consumer_group} consumes {mode.topic} in {mode.mode.lower()} mode.")
 
 

@@ -19,7 +19,7 @@ from attrs import evolve
 
 from dledger_py.admin.broker_groups.backlog import Backlog, Remainder, read_backlog, read_pending
 from dledger_py.admin.definitions.broker_group import BrokerGroup
-from dledger_py.admin.requests.requester import map_concurrently
+from dledger_py.admin.requests.requester import ask, map_concurrently
 from dledger_py.admin.wording import listing
 from dledger_py.migration.errors import MigrationRefused
 from dledger_py.migration.live.cluster_view import (
@@ -207,7 +207,7 @@ async def _replace_in_order_entries(view: ClusterView, topics: Collection[str]) 
                 if name != source or target not in counts
             )
             request = PutSetting(namespace=ORDER_NAMESPACE, key=topic, value=value)
-            await view.migration.admin.ask(address, request)
+            await ask(view.migration.admin, address, request)
 
 
 async def _ordered_backlogs(view: ClusterView, topics: Collection[str]) -> dict[str, Backlog]:

@@ -6,6 +6,7 @@ import trio
 from dledger_py.admin import Admin
 from dledger_py.admin.requests import requester
 from dledger_py.admin.requests.leader_changes import is_outcome_unknown
+from dledger_py.admin.requests.requester import ask, connect_to
 from dledger_py.broker.proposing.proposer import Proposer
 from dledger_py.broker.state.commands.closing import AdvanceRetirement, SetClosed
 from dledger_py.broker.state.commands.versions import IfUnchanged, unconditional
@@ -76,16 +77,16 @@ async def test_closing_and_reopening_wait_for_the_next_leader(tmp_path, monkeypa
     async with open_cluster(tmp_path) as cluster:
         await cluster.create_topic("orders")
         failures = []
-        ask = Admin.ask
+        send = Admin._ask
 
         async def ask_and_record(*arguments, **options):
             try:
-                return await ask(*arguments, **options)
+                return await send(*arguments, **options)
             except ResponseError as error:
                 failures.append(error)
                 raise
 
-        monkeypatch.setattr(Admin, "ask", ask_and_record)
+        monkeypatch.setattr(Admin, "_ask", ask_and_record)
         for change, writable in ((Admin.wipe_write_perm, [A]), (Admin.add_write_perm, [A, B])):
             await cluster.stop(B)
             failures.clear()
@@ -110,13 +111,13 @@ async def test_a_late_copy_does_not_undo_the_next_change_after_a_leader_change(
     async with open_cluster(tmp_path) as cluster:
         await cluster.create_topic("orders")
         requests = []
-        ask = Admin.ask
+        send = Admin._ask
 
-        async def ask_and_record(admin, address, request):
+        async def ask_and_record(admin, address, request, *body, **options):
             requests.append(request)
-            return await ask(admin, address, request)
+            return await send(admin, address, request, *body, **options)
 
-        monkeypatch.setattr(Admin, "ask", ask_and_record)
+        monkeypatch.setattr(Admin, "_ask", ask_and_record)
         await first(cluster.admin, B)
         late_copy = requests[-1]
         await second(cluster.admin, B)
@@ -124,7 +125,7 @@ async def test_a_late_copy_does_not_undo_the_next_change_after_a_leader_change(
         await cluster.start(B)
 
         with pytest.raises(ResponseError, match="the closure has changed"):
-            await cluster.admin.ask(cluster.address, late_copy)
+            await ask(cluster.admin, cluster.address, late_copy)
 
         assert writable == cluster.writable("orders")
 
@@ -132,7 +133,7 @@ async def test_a_late_copy_does_not_undo_the_next_change_after_a_leader_change(
 async def test_a_request_without_a_version_takes_effect_and_overrules_earlier_ones(tmp_path):
     async with open_cluster(tmp_path) as cluster:
         await cluster.create_topic("orders")
-        async with cluster.admin.connect_to(cluster.address) as mqadmin:
+        async with connect_to(cluster.admin, cluster.address) as mqadmin:
             await mqadmin.call(AddWritePerm(broker_name=B), timeout_s=PATIENCE_S)  # It is open.
             with pytest.raises(ResponseError, match="the closure has changed"):
                 await mqadmin.call(WipeWritePerm(broker_name=B, ledger_version=0))
@@ -174,7 +175,7 @@ async def test_a_change_is_repeated_if_the_leader_does_not_respond(tmp_path, mon
 
         monkeypatch.setattr(Proposer, "propose", ignore_two)
         with pytest.raises(ResponseError, match="did not confirm the change") as raised:
-            await cluster.admin.ask(cluster.address, WipeWritePerm(broker_name=B))
+            await ask(cluster.admin, cluster.address, WipeWritePerm(broker_name=B))
         assert is_outcome_unknown(raised.value)
 
         await cluster.admin.wipe_write_perm(B)
