@@ -105,7 +105,6 @@ class ExportHandler:
             page.next_index = entry.index + 1
             if entry.kind == KIND_COMMAND and not is_loss_command(entry.payload):
                 command = decode_command(entry.payload)
-                page.first_stamped_ms = page.first_stamped_ms or command.stamped_ms
                 position = positions.at_rank(entry.payload_position)
                 if with_copies and isinstance(command, MoveMessages):
                     self._add_copies(page, command, position)

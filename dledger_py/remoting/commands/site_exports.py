@@ -83,8 +83,6 @@ class ExportPage(Struct, kw_only=True, rename="camel"):
     """The `from_index` of the next page, or None at the end of the log."""
     trimmed: tuple[int, int] | None = None
     """The first and last of the requested entries that are no longer in the log."""
-    first_stamped_ms: int | None = None
-    """The time of the page's first command."""
     fork_position: int | None = None
     """In the first page, the log position at which the export starts, if that is known."""
 
