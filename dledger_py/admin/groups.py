@@ -12,7 +12,7 @@ from typing import Any
 
 from attrs import evolve, frozen
 
-from dledger_py.admin.admin import Admin
+from dledger_py.admin.base import BaseAdmin
 from dledger_py.admin.consumers.reset_preview import NO_OFFSET, costs_of_clone, costs_of_reset
 from dledger_py.admin.consumers.subscriptions import connected_consumers
 from dledger_py.admin.costs import unfinished
@@ -25,6 +25,7 @@ from dledger_py.admin.requests.missing_groups import (
     report_missing,
 )
 from dledger_py.admin.requests.requester import (
+    ask,
     ask_for,
     ask_for_optional,
     change_concurrently,
@@ -32,6 +33,7 @@ from dledger_py.admin.requests.requester import (
     leader_of,
     map_concurrently,
     preferred_address,
+    tell_masters,
     writable,
 )
 from dledger_py.client.errors import AccessDenied, ResponseError
@@ -91,7 +93,7 @@ class NewOffset:
 
 
 async def settings(
-    admin: Admin, group: str, *, cluster: str | None = None
+    admin: BaseAdmin, group: str, *, cluster: str | None = None
 ) -> tuple[GroupSettings, ...]:
     """Return the consumer group's settings from each broker group that has them.
 
@@ -110,7 +112,7 @@ async def settings(
     return results
 
 
-async def any_settings(admin: Admin, group: str) -> tuple[GroupSettings, ...]:
+async def any_settings(admin: BaseAdmin, group: str) -> tuple[GroupSettings, ...]:
     """Like `settings`, but missing broker groups matter only if no other one has the group."""
     try:
         with partial_results() as missing:
@@ -121,7 +123,7 @@ async def any_settings(admin: Admin, group: str) -> tuple[GroupSettings, ...]:
 
 
 async def update(
-    admin: Admin,
+    admin: BaseAdmin,
     group: str,
     changes: Mapping[str, Any],
     *,
@@ -145,7 +147,7 @@ async def update(
 
 
 async def create_or_update(
-    admin: Admin,
+    admin: BaseAdmin,
     group: str,
     changes: Mapping[str, Any],
     *,
@@ -177,14 +179,14 @@ async def create_or_update(
         existing = configs[addresses.index(address)]
         config = existing or GroupConfig(group_name=group)
         request = CreateGroup(ledger_base=encode_base(existing))
-        await admin.ask(address, request, encode_body(evolve(config, **changes)))
+        await ask(admin, address, request, encode_body(evolve(config, **changes)))
         return existing is None
 
     return dict(zip(addresses, await edit_concurrently(addresses, update_at), strict=True))
 
 
 async def preview_update(
-    admin: Admin, addresses: Sequence[str], group: str, changes: Mapping[str, Any]
+    admin: BaseAdmin, addresses: Sequence[str], group: str, changes: Mapping[str, Any]
 ) -> list[Consequence]:
     """Return the consequences of changing fields of `GroupConfig` at these brokers.
 
@@ -208,7 +210,7 @@ async def preview_update(
 
 
 async def preview_attributes(
-    admin: Admin, group: str, values: Mapping[str, str]
+    admin: BaseAdmin, group: str, values: Mapping[str, str]
 ) -> list[Consequence]:
     """Return the consequences of `replace_attributes`."""
     addresses = [leader_of(broker) for broker in writable(await admin.broker_groups())]
@@ -217,7 +219,7 @@ async def preview_attributes(
 
 
 async def replace_attributes(
-    admin: Admin, group: str, values: Mapping[str, str], *, force: bool = False
+    admin: BaseAdmin, group: str, values: Mapping[str, str], *, force: bool = False
 ) -> None:
     """Set attributes in every broker group that has the consumer group. An empty value removes one.
 
@@ -235,7 +237,7 @@ async def replace_attributes(
         if changes and entry.broker_name in brokers:
             body = encode_body(evolve(entry.config, attributes=changes))
             request = CreateGroup(ledger_base=encode_base(entry.config))
-            await admin.ask(leader_of(brokers[entry.broker_name]), request, body)
+            await ask(admin, leader_of(brokers[entry.broker_name]), request, body)
 
 
 def attribute_changes(text: str) -> dict[str, str]:
@@ -257,7 +259,7 @@ def attribute_changes(text: str) -> dict[str, str]:
 
 
 async def delete(
-    admin: Admin,
+    admin: BaseAdmin,
     group: str,
     *,
     clean: bool = False,
@@ -283,19 +285,21 @@ async def delete(
         return hosts
     if not force:
         require_harmless(await unfinished.of_group_deletion(admin, hosts, group, clean=clean))
-    await admin.tell_masters(request, cluster, broker_address)
+    await tell_masters(admin, request, cluster, broker_address)
     for topic in (f"%RETRY%{group}", f"%DLQ%{group}") if clean else ():
         try:
             if broker_address is None:
                 await admin.delete_topic(topic, cluster=cluster, force=True)
             else:
-                await admin.tell_masters(DeleteTopic(topic=topic), None, broker_address)
+                await tell_masters(admin, DeleteTopic(topic=topic), None, broker_address)
         except AccessDenied as error:
             logger.warning("group %r was deleted, but not topic %r: %s", group, topic, error)
     return hosts
 
 
-async def consumers(admin: Admin, group: str, *, cluster: str | None = None) -> ConsumerConnections:
+async def consumers(
+    admin: BaseAdmin, group: str, *, cluster: str | None = None
+) -> ConsumerConnections:
     """Return the group's connected consumers and their subscriptions.
 
     A consumer that is connected to several brokers is listed once.
@@ -336,7 +340,7 @@ def _differences(responses: Iterable[ConsumerConnections]) -> dict[str, dict[str
 
 
 async def consumer_running_info(
-    admin: Admin, group: str, client_id: str, *, stacks: bool = False
+    admin: BaseAdmin, group: str, client_id: str, *, stacks: bool = False
 ) -> Any:
     """Return a consumer's self-reported runtime state as parsed JSON.
 
@@ -350,7 +354,7 @@ async def consumer_running_info(
     )
     for broker in await admin.broker_groups():
         try:
-            reply = await relay_admin.ask(preferred_address(broker), request)
+            reply = await ask(relay_admin, preferred_address(broker), request)
         except ResponseError as error:
             # The consumer is not connected to this broker.
             if error.code == ResponseCode.SYSTEM_ERROR:
@@ -363,7 +367,7 @@ async def consumer_running_info(
     raise UnknownName(f"client {client_id!r} is not connected to group {group!r}")
 
 
-async def group_producers(admin: Admin, group: str, topic: str) -> tuple[ClientConnection, ...]:
+async def group_producers(admin: BaseAdmin, group: str, topic: str) -> tuple[ClientConnection, ...]:
     """Return the group's producers that are connected to any broker that hosts the topic."""
     addresses = [preferred_address(broker) for broker in await admin.topic_hosts(topic)]
     request, none_code = GetProducerConnections(producer_group=group), ResponseCode.SYSTEM_ERROR
@@ -378,13 +382,13 @@ async def group_producers(admin: Admin, group: str, topic: str) -> tuple[ClientC
     return tuple(clients.values())
 
 
-async def producers(admin: Admin, address: str) -> Mapping[str, Sequence[ProducerInfo]]:
+async def producers(admin: BaseAdmin, address: str) -> Mapping[str, Sequence[ProducerInfo]]:
     """Return the producers that are connected to a broker, keyed by producer group."""
     return (await ask_for(admin, address, GetAllProducers(), ProducerTable)).data
 
 
 async def reset(
-    admin: Admin,
+    admin: BaseAdmin,
     group: str,
     topic: str,
     *,
@@ -443,11 +447,11 @@ async def reset(
 
 
 async def _hosts_of_lite_topic(
-    admin: Admin, brokers: Sequence[BrokerData], group: str, name: str
+    admin: BaseAdmin, brokers: Sequence[BrokerData], group: str, name: str
 ) -> list[BrokerData]:
     """Return the broker groups that store a lite topic. **Raises** UnknownName if none does.
 
-    The query also fails on older brokers, which would ignore the name and reset the whole topic.
+    The query also fails on brokers without lite topics, which would reset the whole topic.
     """
     hosts, request = [], GetLiteGroupInfo(group=group, lite_topic=name)
     for broker in brokers:
@@ -460,7 +464,13 @@ async def _hosts_of_lite_topic(
 
 
 async def clone(
-    admin: Admin, source: str, destination: str, topic: str, *, offline: bool, force: bool = False
+    admin: BaseAdmin,
+    source: str,
+    destination: str,
+    topic: str,
+    *,
+    offline: bool,
+    force: bool = False,
 ) -> None:
     """Copy a topic's offsets from the consumer group *source* to the group *destination*.
 
@@ -471,29 +481,31 @@ async def clone(
         require_harmless(await costs_of_clone(admin, source, destination, topic))
     request = CloneOffsets(src_group=source, dest_group=destination, topic=topic, offline=offline)
     addresses = [leader_of(broker) for broker in writable(await admin.topic_hosts(topic))]
-    await change_concurrently(addresses, lambda address: admin.ask(address, request))
+    await change_concurrently(addresses, lambda address: ask(admin, address, request))
 
 
-async def names(admin: Admin) -> tuple[str, ...]:
+async def names(admin: BaseAdmin) -> tuple[str, ...]:
     """Return the names of all consumer groups that have a retry topic or stored settings."""
     stored = await read_group_names(admin)
     return tuple(sorted(stored.union(await admin.consumer_groups())))
 
 
-async def is_known(admin: Admin, group: str) -> bool:
+async def is_known(admin: BaseAdmin, group: str) -> bool:
     """Check whether any broker has settings, offsets or a retry topic for this consumer group."""
     addresses = [preferred_address(broker) for broker in await admin.broker_groups()]
     return any(await map_concurrently(addresses, lambda at: _has_data(admin, at, group)))
 
 
-async def _has_data(admin: Admin, address: str, group: str, *, with_leftovers: bool = True) -> bool:
+async def _has_data(
+    admin: BaseAdmin, address: str, group: str, *, with_leftovers: bool = True
+) -> bool:
     """Check whether a broker has a group's settings or, optionally, its leftovers."""
     if await _settings_at(admin, address, group) is not None:
         return True
     return with_leftovers and await _has_leftovers(admin, address, group)
 
 
-async def _has_leftovers(admin: Admin, address: str, group: str) -> bool:
+async def _has_leftovers(admin: BaseAdmin, address: str, group: str) -> bool:
     """Check whether a group without settings still has offsets, retries or dead letters."""
     if (await ask_for(admin, address, QueryGroupTopics(group=group), TopicList)).topic_list:
         return True
@@ -503,6 +515,6 @@ async def _has_leftovers(admin: Admin, address: str, group: str) -> bool:
     return False
 
 
-async def _settings_at(admin: Admin, address: str, group: str) -> GroupConfig | None:
+async def _settings_at(admin: BaseAdmin, address: str, group: str) -> GroupConfig | None:
     none_code = ResponseCode.SUBSCRIPTION_GROUP_NOT_EXIST
     return await ask_for_optional(admin, address, GetGroup(group=group), GroupConfig, none_code)

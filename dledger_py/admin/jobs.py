@@ -16,11 +16,16 @@ from attrs import asdict, define, evolve, field, frozen
 from attrs.filters import exclude
 
 from dledger_py.admin import names
-from dledger_py.admin.admin import Admin
+from dledger_py.admin.base import BaseAdmin
 from dledger_py.admin.messages.lookups import messages_in
 from dledger_py.admin.messages.task_calls import TASK_START, is_of_task, task_call
 from dledger_py.admin.records import UnknownName
-from dledger_py.admin.requests.requester import decode_response, map_concurrently, preferred_address
+from dledger_py.admin.requests.requester import (
+    ask,
+    decode_response,
+    map_concurrently,
+    preferred_address,
+)
 from dledger_py.client.errors import ClientError, MalformedAnswer, NoRoute, ResponseError
 from dledger_py.client.messages import Message
 from dledger_py.remoting.commands.job_ids import JobId
@@ -99,7 +104,7 @@ class JobDetails:
 
 
 async def list_jobs(
-    admin: Admin,
+    admin: BaseAdmin,
     group: str,
     state: MessageState | str,
     *,
@@ -117,8 +122,7 @@ async def list_jobs(
     jobs of a Django or Celery task by its full name, which is their tag.
 
     **Raises** ValueError if *state*, *limit* or *cursor* is invalid, UnknownName if *group* or
-    *topic* does not exist, and ResponseError if a broker cannot list jobs, like RocketMQ's and
-    releases before 0.10.0.
+    *topic* does not exist, and ResponseError if a broker cannot list jobs, like RocketMQ's.
     """
     key = state.key if isinstance(state, MessageState) else state
     if key not in [listed.key for listed in LISTED_STATES]:
@@ -161,7 +165,7 @@ async def list_jobs(
     )
 
 
-async def get_job(admin: Admin, group: str, job_id: str) -> JobDetails:
+async def get_job(admin: BaseAdmin, group: str, job_id: str) -> JobDetails:
     """Return one of a consumer group's jobs in full. *job_id* is the `id` of a listed job.
 
     **Raises** ValueError if *job_id* is not an id, and UnknownName if the group has no such job,
@@ -177,7 +181,7 @@ async def get_job(admin: Admin, group: str, job_id: str) -> JobDetails:
     except NoRoute:
         raise not_found from None
     broker, address = host.broker_name, preferred_address(host)
-    reply = await admin.ask(address, GetJob(consumer_group=group, job_id=job_id))
+    reply = await ask(admin, address, GetJob(consumer_group=group, job_id=job_id))
     if reply.header.row is None:
         raise not_found
     job = _as_job(decode_response(JobRow, reply.header.row.encode(), address), broker)
@@ -188,7 +192,7 @@ async def get_job(admin: Admin, group: str, job_id: str) -> JobDetails:
     raise MalformedAnswer(address, "the job has no message")
 
 
-async def calls_of(admin: Admin, group: str, page: JobPage) -> dict[str, str]:
+async def calls_of(admin: BaseAdmin, group: str, page: JobPage) -> dict[str, str]:
     """Return the `task_call` of each job that has one and can be fetched in time, by job id."""
     calls: dict[str, str] = {}
 
@@ -207,7 +211,7 @@ async def calls_of(admin: Admin, group: str, page: JobPage) -> dict[str, str]:
 class _Source:
     """The part of a list that one broker group has yet to contribute."""
 
-    admin: Admin
+    admin: BaseAdmin
     request: ListJobs
     broker: str
     address: str
@@ -230,10 +234,10 @@ class _Source:
         if not self.needs_rows:
             return
         try:
-            reply = await self.admin.ask(self.address, evolve(self.request, cursor=self.cursor))
+            reply = await ask(self.admin, self.address, evolve(self.request, cursor=self.cursor))
         except ResponseError as error:
             if error.code == ResponseCode.REQUEST_CODE_NOT_SUPPORTED:
-                error.hint = "listing jobs requires brokers of dledger-py 0.10.0 or later"
+                error.hint = "listing jobs requires brokers of dledger-py"
             raise
         page = decode_response(JobRows, reply.body, self.address)
         self.rows, self.cursor = deque(page.rows), page.cursor

@@ -5,11 +5,12 @@ from typing import Final
 
 from attrs import evolve, frozen
 
-from dledger_py.admin.admin import Admin
+from dledger_py.admin.base import BaseAdmin
 from dledger_py.admin.costs import unfinished
 from dledger_py.admin.costs.check import Consequence, Cost, or_unknown
 from dledger_py.admin.records import UnknownName
 from dledger_py.admin.requests.requester import (
+    ask,
     ask_for,
     ask_for_optional,
     map_concurrently,
@@ -67,7 +68,7 @@ class OffsetMove:
 
 
 async def preview_reset(
-    admin: Admin,
+    admin: BaseAdmin,
     group: str,
     topic: str,
     at_ms: int,
@@ -98,13 +99,13 @@ async def preview_reset(
         (broker, number), end = queue, progress[queue].broker_offset
         after: int | None = end
         if offset != NO_OFFSET and queue_id >= 0:
-            reply = await admin.ask(addresses[broker], GetMinOffset(topic=topic, queue_id=number))
+            reply = await ask(admin, addresses[broker], GetMinOffset(topic=topic, queue_id=number))
             after = min(_checked(offset, reply.header.offset, end + 1), end)  # As on the broker.
         elif at_ms >= 0 and number == ALL_LITE_TOPICS:
             after = None
         elif at_ms >= 0:
             search = SearchOffset(topic=topic, queue_id=number, timestamp=at_ms)
-            after = (await admin.ask(addresses[broker], search)).header.offset
+            after = (await ask(admin, addresses[broker], search)).header.offset
         return _move(*queue, progress[queue], after)
 
     queues = [queue for queue in sorted(progress) if queue_id < 0 or queue[1] == queue_id]
@@ -114,7 +115,7 @@ async def preview_reset(
 
 
 async def preview_clone(
-    admin: Admin, source: str, destination: str, topic: str
+    admin: BaseAdmin, source: str, destination: str, topic: str
 ) -> tuple[OffsetMove, ...]:
     """Preview a copy of the offsets of *source* to *destination*.
 
@@ -131,7 +132,7 @@ async def preview_clone(
 
 
 async def costs_of_reset(
-    admin: Admin,
+    admin: BaseAdmin,
     group: str,
     topic: str,
     at_ms: int,
@@ -176,7 +177,7 @@ async def costs_of_reset(
 
 
 async def costs_of_clone(
-    admin: Admin, source: str, destination: str, topic: str
+    admin: BaseAdmin, source: str, destination: str, topic: str
 ) -> list[Consequence]:
     """Return what a copy of offsets skips. The errors are those of `preview_clone`."""
     change = f"Copying the offsets of {source} in {topic} to {destination}"
@@ -196,7 +197,7 @@ def _skips(change: str, moves: Iterable[OffsetMove]) -> list[Cost]:
     )
 
 
-async def _check_group(admin: Admin, addresses: Mapping[str, str], group: str) -> None:
+async def _check_group(admin: BaseAdmin, addresses: Mapping[str, str], group: str) -> None:
     """**Raises** UnknownName unless each of these broker groups has the consumer group."""
     request, none_code = GetGroup(group=group), ResponseCode.SUBSCRIPTION_GROUP_NOT_EXIST
     configs = await map_concurrently(
@@ -210,14 +211,14 @@ async def _check_group(admin: Admin, addresses: Mapping[str, str], group: str) -
 
 
 async def _progress(
-    admin: Admin, group: str, topic: str, broker_name: str | None = None
+    admin: BaseAdmin, group: str, topic: str, broker_name: str | None = None
 ) -> tuple[dict[str, str], dict[tuple[str, int], QueueProgress]]:
     """Return the address of each broker group, and the progress in each readable queue."""
     hosts = await admin.topic_hosts(topic, broker_name)
     addresses = {broker.broker_name: preferred_address(broker) for broker in hosts}
     route = await admin.topic_route(topic)
     read_queue_counts = {queues.broker_name: queues.read_queue_nums for queues in route.queue_datas}
-    # Without `topic_list`, Apache's and older brokers omit a topic that the consumers have left.
+    # Without `topic_list`, Apache's brokers omit a topic that the consumers have left.
     request = GetConsumeStats(
         consumer_group=group, topic=topic, topic_list=topic, with_finished=True
     )
@@ -231,7 +232,7 @@ async def _progress(
 
 
 async def _lite_move(
-    admin: Admin,
+    admin: BaseAdmin,
     broker: str,
     address: str,
     group: str,
