@@ -15,6 +15,7 @@ from bench.measure import rss_mb, sample_usage, start_sample, usage_between
 from bench.peers.workloads import build_generator
 from bench.runner import Run
 from dledger_py.admin import Admin
+from dledger_py.admin.requests.requester import ask, tell_masters
 from dledger_py.client.credentials import Credentials
 from dledger_py.cluster.local import LocalCluster
 from dledger_py.remoting.commands.json_bodies import encode_body
@@ -107,7 +108,7 @@ class Bench:
                 for n in range(first, min(count, first + TOPICS_PER_REQUEST))
             )
             body = encode_body(TopicConfigs(topic_config_list=configs))
-            await self.cluster.admin().tell_masters(CreateTopics(), None, None, body)
+            await tell_masters(self.cluster.admin(), CreateTopics(), None, None, body)
 
     async def fill(self, templates: Sequence[Template], count: int, in_flight: int = 256) -> float:
         """Send requests from the templates in rotation, and return the duration in seconds."""
@@ -167,14 +168,14 @@ async def create_topic(
     request = CreateTopic(
         topic=topic, read_queue_nums=queues, write_queue_nums=queues, perm=6, attributes=attributes
     )
-    await admin.ask(leader, request)
+    await ask(admin, leader, request)
 
 
 async def wait_feature_level(admin: Admin, leader: str) -> None:
     """Wait until a new broker group uses all of its features."""
 
     async def is_raised() -> bool:
-        levels = (await admin.ask(leader, GetFeatureLevel())).header
+        levels = (await ask(admin, leader, GetFeatureLevel())).header
         return levels.level == levels.highest
 
     await wait_until(is_raised, what="raising the feature level", explain=str)

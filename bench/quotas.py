@@ -24,6 +24,7 @@ from bench.load import FIRST_OPAQUE, BrokerConnection, Template, numbered_send, 
 from bench.measure import cpu_seconds, medians, percentile
 from bench.runner import Benchmark, Run
 from dledger_py.admin import groups, retention
+from dledger_py.admin.requests.requester import ask
 from dledger_py.cluster.local import LocalCluster
 from dledger_py.remoting.commands.operations import UpdateBrokerConfig
 from dledger_py.remoting.commands.pull import CARRIES_SUBSCRIPTION, PullMessage
@@ -249,7 +250,7 @@ async def prepare(cluster: LocalCluster, address: str) -> None:
 
     await wait_until(is_archived, what="archiving", explain=str, timeout_s=60)
     for member in cluster.members.values():  # Trimming must not disturb the measurements.
-        await admin.ask(member.address, UpdateBrokerConfig(), b"retentionBytes=0")
+        await ask(admin, member.address, UpdateBrokerConfig(), b"retentionBytes=0")
 
 
 async def measure(run: Run) -> None:

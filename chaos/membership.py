@@ -22,6 +22,7 @@ from chaos.recorder import Recorder
 from chaos.server_logs import unexpected_errors
 from chaos.verdict import Verdict, check_history
 from dledger_py.admin import Admin
+from dledger_py.admin.requests.requester import ask
 from dledger_py.broker.leadership.move_guard import FORWARDING_S
 from dledger_py.cluster.local import LocalCluster
 from dledger_py.remoting.commands.operations import ChangeMembers
@@ -102,7 +103,7 @@ async def _move(cluster: LocalCluster, admin: Admin, load: Load, node: str, plan
     member = await cluster.add_broker(node)
     load.fault("moved", old)
     move = ChangeMembers(change="add", node=node, address=member.peer_address, replaces=old)
-    await admin.ask(cluster.members[leader].address, move)
+    await ask(admin, cluster.members[leader].address, move)
     await _wait_membership(admin, node, "voter", timeout_s=FORWARDING_S + RECOVERY_TIMEOUT_S)
     await _wait_membership(admin, old, "")
     await cluster.stop(old)

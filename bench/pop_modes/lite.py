@@ -21,6 +21,7 @@ from bench.measure import PROC
 from bench.pop_modes.metrics import Delays, metric, scrape, wait_metric
 from bench.runner import Run
 from dledger_py.admin import groups
+from dledger_py.admin.requests.requester import ask
 from dledger_py.broker.pop import lite_cleanup
 from dledger_py.broker.settings.config import LedgerSettings
 from dledger_py.remoting.commands.attribute_names import LITE_PARENT
@@ -163,7 +164,7 @@ async def _consume(bench: Bench, suffix: str) -> None:
         lite_topic_set=(name,),
     )
     body = encode_body(SubscriptionChanges(subscription_set=(change,)))
-    await admin.ask(leader, ChangeLiteSubscriptions(), body)
+    await ask(admin, leader, ChangeLiteSubscriptions(), body)
     request = PopLiteMessage(
         client_id=name,
         consumer_group=GROUP,
@@ -172,6 +173,6 @@ async def _consume(bench: Bench, suffix: str) -> None:
         invisible_time=60_000,
         poll_time=1_000,
     )
-    bodies = [record.body for record in decode_records((await admin.ask(leader, request)).body)]
+    bodies = [record.body for record in decode_records((await ask(admin, leader, request)).body)]
     if bodies != [suffix.encode()]:
         raise LoadFailed(f"lite topic {name!r} delivered {bodies} (expected [b'{suffix}'])")

@@ -28,6 +28,7 @@ from chaos.recorder import Recorder
 from chaos.workloads.attempts import now_ms
 from chaos.workloads.topic_reader import read_to_end
 from dledger_py.admin import Admin, groups, retention
+from dledger_py.admin.requests.requester import ask
 from dledger_py.client import Client, ClientError
 from dledger_py.client.credentials import find_credentials
 from dledger_py.client.transport.tls import CA_VARIABLE
@@ -138,7 +139,7 @@ class KindWorkload:
         if CONSUMER_KINDS[self.protocol][self.kind] == "pop":
             mode = encode_body(RequestMode(topic=name, consumer_group=name, mode="POP"))
             for master in await admin.masters(None, None):
-                await admin.ask(master, SetRequestMode(), mode)
+                await ask(admin, master, SetRequestMode(), mode)
         if self.kind != "lite":  # A lite topic cannot have a rule.
             await retention.set_rule(admin, name, RULE)
         if self.kind == "retried":

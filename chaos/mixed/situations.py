@@ -9,6 +9,7 @@ import trio
 from chaos.checkers.history import GapLeft, History, Stored
 from chaos.load import RECOVERY_TIMEOUT_S
 from chaos.recorder import Recorder
+from dledger_py.admin.requests.requester import ask
 from dledger_py.broker.state.feature_level import GAPS
 from dledger_py.client import connect
 from dledger_py.cluster.local import LocalCluster
@@ -68,7 +69,7 @@ async def feature_levels(cluster: LocalCluster) -> dict[str, int]:
     """Return the feature level of each member of each broker group."""
     admin = cluster.admin()
     return {
-        f"{node} of {group}": (await admin.ask(address, GetFeatureLevel())).header.level
+        f"{node} of {group}": (await ask(admin, address, GetFeatureLevel())).header.level
         for group in cluster.layout.broker_names
         for node, address in cluster.layout.group_addresses(group).items()
     }

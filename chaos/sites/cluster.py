@@ -13,6 +13,7 @@ from attrs import field, frozen
 
 from chaos.sites.network import MAIN, OPERATOR, SITES, WEST, Network
 from dledger_py.admin import Admin, GroupSites
+from dledger_py.admin.requests.requester import ask
 from dledger_py.client import ClientError
 from dledger_py.remoting.commands.json_bodies import decode_body
 from dledger_py.remoting.commands.operations import GetFeatureLevel
@@ -148,7 +149,7 @@ class TwoSites:
         )
 
     async def status(self, node: str) -> SiteStatus:
-        reply = await self.admin().ask(self.local_address(node), GetSiteStatus())
+        reply = await ask(self.admin(), self.local_address(node), GetSiteStatus())
         return decode_body(SiteStatus, reply.body)
 
     async def leader(self, node: str | None = None) -> SiteStatus:
@@ -243,7 +244,7 @@ async def _add_standbys(sites: TwoSites) -> None:
     admin, leader = sites.admin(), sites.address((await sites.leader(preferred)).node)
 
     async def has_all_features() -> bool:
-        levels = (await admin.ask(leader, GetFeatureLevel())).header
+        levels = (await ask(admin, leader, GetFeatureLevel())).header
         return levels.level == levels.highest
 
     await wait_until(has_all_features, what="raising the feature level", explain=str)

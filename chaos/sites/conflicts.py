@@ -15,7 +15,7 @@ from chaos.sites.cluster import BROKER_NAME, TwoSites
 from chaos.sites.network import MAIN
 from chaos.workloads.topic_reader import read_to_end
 from dledger_py.admin import Admin
-from dledger_py.admin.requests.requester import decode_response
+from dledger_py.admin.requests.requester import ask, decode_response
 from dledger_py.client import Client, ClientError
 from dledger_py.client.produce.unique_ids import UniqueIds
 from dledger_py.remoting.commands.operations import UpdateBrokerConfig
@@ -62,14 +62,17 @@ class Conflicts:
     async def trim_old_site(self) -> None:
         """Make `main` move everything that it has stored so far from its log to its archive."""
         admin, address = self.sites.admin(), self._old_member()
-        await admin.ask(
-            address, UpdateBrokerConfig(), encode_settings({"retentionBytes": str(len(FILLER))})
+        await ask(
+            admin,
+            address,
+            UpdateBrokerConfig(),
+            encode_settings({"retentionBytes": str(len(FILLER))}),
         )
         for _ in range(3):
             await self._send(DELETED_TOPIC, FILLER, "filler")
 
         async def is_archived() -> bool:
-            reply = await admin.ask(address, GetTopicStorage(topic=COMPACTED_TOPIC))
+            reply = await ask(admin, address, GetTopicStorage(topic=COMPACTED_TOPIC))
             storage = decode_response(TopicStorage, reply.body, address)
             return storage.archive_messages > 0 and storage.log_messages == 0
 
@@ -107,7 +110,7 @@ class Conflicts:
 
         async def is_acknowledged() -> bool:
             with suppress(ClientError):
-                await self.sites.admin().ask(self._old_member(), request, body)
+                await ask(self.sites.admin(), self._old_member(), request, body)
                 return True
             return False
 

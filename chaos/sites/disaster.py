@@ -50,6 +50,7 @@ from chaos.workloads.sequences import TOPIC_TYPES
 from chaos.workloads.timers import LEVELS_MS
 from chaos.workloads.topic_reader import TopicReader, read_to_end
 from dledger_py.admin import Admin, retention
+from dledger_py.admin.requests.requester import tell_masters
 from dledger_py.client import ClientError, connect
 from dledger_py.remoting.commands.groups import CreateGroup, GroupConfig
 from dledger_py.remoting.commands.json_bodies import encode_body
@@ -455,7 +456,7 @@ async def follow(
 async def _commit_idle_offset(sites: TwoSites, load: Load) -> None:
     """Commit an offset only once. The other groups would soon overwrite a lost one."""
     config = encode_body(GroupConfig(group_name=IDLE_GROUP))
-    await sites.admin().tell_masters(CreateGroup(), None, None, config)
+    await tell_masters(sites.admin(), CreateGroup(), None, None, config)
     await load.workload.client.commit_offset(IDLE_GROUP, TOPIC, 0, 1)
     load.recorder.add(OffsetCommitted(at_ns=now_ns(), group=IDLE_GROUP, queue_id=0, offset=1))
 

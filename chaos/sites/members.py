@@ -13,6 +13,7 @@ from chaos.recorder import Recorder, now_ns
 from chaos.sites.cluster import BROKER_NAME, TwoSites
 from chaos.sites.fork import STRANDED
 from chaos.sites.network import MAIN
+from dledger_py.admin.requests.requester import ask
 from dledger_py.client import ClientError, connect
 from dledger_py.client.transport.addresses import parse_address
 from dledger_py.client.transport.connection import Connection, open_connection
@@ -75,7 +76,7 @@ class StrandedProducer:
         )
         self.recorder.add(Sent(at_ns=now_ns(), producer=STRANDED, value=value))
         try:
-            reply = await sites.admin().ask(sites.local_address(node), request, value.encode())
+            reply = await ask(sites.admin(), sites.local_address(node), request, value.encode())
         except ClientError:
             return False
         self.acknowledged_s = trio.current_time()

@@ -10,6 +10,7 @@ from chaos.checkers.retries import GROUP, RETRY_TOPIC, TOPIC
 from chaos.workloads.attempts import SingleAttemptClient, now_ms
 from chaos.workloads.topic_reader import found_event
 from dledger_py.admin import Admin
+from dledger_py.admin.requests.requester import ask
 from dledger_py.client import Client, ClientError, Message
 from dledger_py.remoting.commands.groups import CreateGroup, GroupConfig
 from dledger_py.remoting.commands.json_bodies import encode_body
@@ -35,7 +36,7 @@ and a `hopeless` message fails until it exceeds the retry limit.
 async def create_retry_group(admin: Admin, cluster: str) -> None:
     """Create the consumer group, because it sends no heartbeats and may only reach followers."""
     for address in await admin.masters(cluster, None):
-        await admin.ask(address, CreateGroup(), encode_body(GroupConfig(group_name=GROUP)))
+        await ask(admin, address, CreateGroup(), encode_body(GroupConfig(group_name=GROUP)))
 
 
 @define(eq=False, kw_only=True)

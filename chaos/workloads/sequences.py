@@ -27,6 +27,7 @@ from chaos.checkers.sequences import (
 from chaos.recorder import Recorder
 from chaos.workloads.attempts import now_ms
 from dledger_py.admin import Admin
+from dledger_py.admin.requests.requester import ask
 from dledger_py.client import Client, ClientError, LiteConsumer, PopConsumer, connect
 from dledger_py.remoting.commands.attribute_names import LITE_MODEL, LITE_PARENT, MESSAGE_TYPE
 from dledger_py.remoting.commands.groups import CreateGroup, GroupConfig
@@ -69,7 +70,7 @@ async def create_topics_and_groups(admin: Admin, cluster: str) -> None:
         )
     for address in await admin.masters(cluster, None):
         for config in LITE_GROUPS:
-            await admin.ask(address, CreateGroup(), encode_body(config))
+            await ask(admin, address, CreateGroup(), encode_body(config))
 
 
 @define(eq=False, kw_only=True)

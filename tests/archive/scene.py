@@ -6,6 +6,7 @@ from pathlib import Path
 
 from attrs import define
 
+from dledger_py.admin.requests.requester import ask
 from dledger_py.client import ClientError
 from dledger_py.client.transport.connection import open_connection
 from dledger_py.cluster.local import LocalCluster
@@ -60,7 +61,7 @@ class Scene:
     async def wait_subscribed(self, consumers: Sequence[JavaConsumer]) -> None:
         async def have_subscribed() -> bool:
             address = await self.address_of("broker-a")
-            reply = await self.cluster.admin().ask(address, QueryTopicGroups(topic="Jobs"))
+            reply = await ask(self.cluster.admin(), address, QueryTopicGroups(topic="Jobs"))
             groups = decode_body(GroupList, reply.body).subscribed_ms or {}
             return all(consumer.group in groups for consumer in consumers)
 

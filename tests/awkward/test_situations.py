@@ -6,6 +6,7 @@ import pytest
 import trio
 
 from dledger_py.admin import Admin
+from dledger_py.admin.requests.requester import ask
 from dledger_py.client import connect
 from dledger_py.cluster.local import LocalCluster
 from dledger_py.embedded import open_cluster
@@ -58,6 +59,6 @@ async def test_a_client_meets_every_situation(open_name_server, tmp_path, monkey
 
         for group in (await admin.topic_route("Orders")).broker_datas:
             (published,), started_s = group.broker_addrs.values(), trio.current_time()
-            reply = await admin.ask(published, GetBrokerRuntime())
+            reply = await ask(admin, published, GetBrokerRuntime())
             assert trio.current_time() - started_s >= ROUND_TRIP_S
             assert "follower" == decode_body(KeyValueTable, reply.body).table["raftRole"]

@@ -1,12 +1,13 @@
 """Reads the feature levels of a cluster's members."""
 
+from dledger_py.admin.requests.requester import ask
 from dledger_py.remoting.commands.operations import GetFeatureLevel
 from tests.polling import wait_next_poll
 
 
 async def levels_of(cluster, node):
     """Return the group's level as this member knows it, and the highest level that it supports."""
-    header = (await cluster.admin().ask(cluster.members[node].address, GetFeatureLevel())).header
+    header = (await ask(cluster.admin(), cluster.members[node].address, GetFeatureLevel())).header
     return header.level, header.highest
 
 

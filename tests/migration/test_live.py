@@ -13,6 +13,7 @@ from dledger_py.access.cluster_keys import SERVER_USER, ClusterKeys
 from dledger_py.access.settings import AccessSettings
 from dledger_py.admin import Admin
 from dledger_py.admin.broker_groups.backlog import read_backlog, read_pending
+from dledger_py.admin.requests.requester import ask, ask_name_server
 from dledger_py.cli.main import main
 from dledger_py.client import connect
 from dledger_py.migration.errors import MigrationRefused
@@ -61,8 +62,8 @@ class Site:
         return self.migration.admin
 
     async def ask(self, name, request, body=None):
-        return await self.admin.ask(
-            self.addresses[name], request, encode_body(body) if body else b""
+        return await ask(
+            self.admin, self.addresses[name], request, encode_body(body) if body else b""
         )
 
     async def create_topic(self, name, topic, **settings):
@@ -78,7 +79,7 @@ class Site:
             default_topic="TBW102",
             properties=properties,
         )
-        await self.admin.ask(self.addresses[name], request, b"x")
+        await ask(self.admin, self.addresses[name], request, b"x")
 
     async def commit(self, name, count):
         """Commit the offset that follows the first `count` messages of T."""
@@ -294,7 +295,7 @@ async def test_an_ordered_topic_moves_only_while_it_is_idle_and_consumed(tmp_pat
 
         await site.commit("other", 1)
         entry = PutSetting(namespace=ORDER_NAMESPACE, key="T", value="old:2;other:2")
-        await site.admin.ask_name_server(entry)
+        await ask_name_server(site.admin, entry)
         with monkeypatch.context() as patch:
             send_while_waiting(patch, site, "old", wait_number=2)
             with pytest.raises(MigrationRefused, match="has sent ordered messages to old"):
@@ -305,7 +306,7 @@ async def test_an_ordered_topic_moves_only_while_it_is_idle_and_consumed(tmp_pat
         await site.run(steps.switch, is_paused=True)
         assert "Resume the producers of T now." == site.reports[-1]
         assert ["new", "other"] == await site.writers()
-        reply = await site.admin.ask_name_server(GetSetting(namespace=ORDER_NAMESPACE, key="T"))
+        reply = await ask_name_server(site.admin, GetSetting(namespace=ORDER_NAMESPACE, key="T"))
         assert "new:2;other:2" == reply.header.value
 
 

@@ -80,10 +80,10 @@ async def test_a_consumer_that_shuts_down_has_not_died(site):
     client, owners = site.client(), (await site.group.wait_leader()).broker.parts.pop_owners
     await send(client, b"a")
     await receive(client)
-    assert owners.all_keys()
+    assert owners.all()
     await client.call(rpc.NotifyClientTerminationRequest(group=GROUP))
     client.disconnect()
-    await site.group.wait_until(lambda: not owners.all_keys())
+    await site.group.wait_until(lambda: not owners.all())
     await send(client, b"b")  # Any entry about the lease precedes this message.
 
     assert [0] == [lease.deaths for _handle, lease in await leases(site)]

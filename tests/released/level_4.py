@@ -1,6 +1,7 @@
 """Stores and checks the data of feature levels 4 and 5, for `make_data` and `test_data`."""
 
 from dledger_py.admin.groups import update as update_group
+from dledger_py.admin.requests.requester import ask
 from tests.released.ordered_pops import pop_one
 
 
@@ -17,7 +18,7 @@ async def store(mq, admin, leader):
         await mq.send("KeptSessions", b"s%d" % number, lite_topic=("alice", "bob")[number % 2])
     await update_group(admin, "kept-keyed", {"attributes": {"+order.scope": "message_group"}})
     _, first_ack = await pop_one(admin, leader, "kept-keyed")
-    await admin.ask(leader, first_ack)
+    await ask(admin, leader, first_ack)
     assert b"b1" == (await pop_one(admin, leader, "kept-keyed"))[0]
     async with mq.transaction("KeptCommitted", b"committed", queue=0):
         pass

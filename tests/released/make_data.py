@@ -22,6 +22,7 @@ import trio
 from dledger_py.access.cluster_keys import ClusterKeys
 from dledger_py.admin import PolicyEntry
 from dledger_py.admin.groups import update as update_group
+from dledger_py.admin.requests.requester import ask
 from dledger_py.client import Outgoing, connect
 from dledger_py.cluster.local import LocalCluster
 from dledger_py.remoting.commands.operations import GetFeatureLevel
@@ -58,10 +59,10 @@ async def store(cluster):
     """Store every kind of data once, and return what a later release must find."""
     admin = cluster.admin()
     (leader,) = await admin.masters(None, None)
-    levels = (await admin.ask(leader, GetFeatureLevel())).header
+    levels = (await ask(admin, leader, GetFeatureLevel())).header
     while levels.level < levels.highest:
         await trio.sleep(0.1)
-        levels = (await admin.ask(leader, GetFeatureLevel())).header
+        levels = (await ask(admin, leader, GetFeatureLevel())).header
     await store_users(admin)
     address = cluster.namesrv_address
     async with connect(
@@ -157,7 +158,7 @@ async def pop(admin, group, topic, *, count, invisible_s):
         poll_time=0,
     )
     (leader,) = await admin.masters(None, None)
-    assert (await admin.ask(leader, request)).body
+    assert (await ask(admin, leader, request)).body
 
 
 async def let_pops_expire(mq, admin):

@@ -1,5 +1,6 @@
 """Sends and pops ordered messages with single requests, so that tests decide what is in flight."""
 
+from dledger_py.admin.requests.requester import ask
 from dledger_py.client.errors import ResponseError
 from dledger_py.remoting.commands.pop import ANY_QUEUE, IN_ORDER, AckMessage, PopMessage
 from dledger_py.remoting.wire.codes import ResponseCode
@@ -31,7 +32,7 @@ async def pop_one(admin, address, group, **options):
         **options,
     )
     try:
-        reply = await admin.ask(address, request)
+        reply = await ask(admin, address, request)
     except ResponseError as error:
         if error.code != ResponseCode.POLLING_TIMEOUT:
             raise

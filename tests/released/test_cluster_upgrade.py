@@ -8,6 +8,7 @@ from attrs import define, field
 
 from chaos.nemesis.server import MODULES, set_release
 from dledger_py import __version__
+from dledger_py.admin.requests.requester import ask
 from dledger_py.broker.state.feature_level import HIGHEST
 from dledger_py.client import ClientError, connect
 from dledger_py.cluster.local import LocalCluster
@@ -79,7 +80,7 @@ async def wait_all_members_at(cluster, version, level):
     addresses = [address for member in cluster.layout.members for address in member.addresses]
 
     async def have_level():
-        replies = [await admin.ask(address, GetFeatureLevel()) for address in addresses]
+        replies = [await ask(admin, address, GetFeatureLevel()) for address in addresses]
         return {level} == {reply.header.level for reply in replies}
 
     await wait_until(have_level, interval_s=0.2, retry_on=ClientError)

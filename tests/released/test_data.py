@@ -11,6 +11,7 @@ import trio
 from chaos.nemesis.server import MODULES, set_clock
 from dledger_py.admin import PolicyEntry, User
 from dledger_py.admin.groups import settings as group_settings
+from dledger_py.admin.requests.requester import ask
 from dledger_py.admin.sites.export_files import read_export
 from dledger_py.admin.sites.site_export import export_site
 from dledger_py.broker.state.feature_level import HIGHEST
@@ -132,7 +133,7 @@ async def check_pop_retries(mq):
 async def check_feature_level_2(mq, admin, has_gap):
     """Check that the feature level and the end offset of a deleted topic are preserved."""
     (leader,) = await admin.masters(None, None)
-    assert (await admin.ask(leader, GetFeatureLevel())).header.level >= 2
+    assert (await ask(admin, leader, GetFeatureLevel())).header.level >= 2
     await admin.update_topic("KeptDeleted", read_queues=1, write_queues=1)
     offset = (await mq.send("KeptDeleted", b"in the new topic")).queue_offset
     assert offset >= OFFSET_GAP_MIN if has_gap else offset == 3
@@ -146,7 +147,7 @@ async def check_ordered_pops(admin):
         body, ack = await pop_one(admin, leader, "kept-ordered")
         assert expected == body
         assert (None, None) == await pop_one(admin, leader, "kept-ordered")
-        await admin.ask(leader, ack)
+        await ask(admin, leader, ack)
 
 
 def pretend_reboot(folder):

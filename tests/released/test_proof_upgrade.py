@@ -8,6 +8,7 @@ import trio
 from chaos.nemesis.server import MODULES, set_release
 from dledger_py.access.cluster_keys import SERVER_USER, ClusterKeys
 from dledger_py.admin.records import UnknownName
+from dledger_py.admin.requests.requester import ask
 from dledger_py.broker.state.feature_level import MEMBER_PROOF
 from dledger_py.client import connect
 from dledger_py.client.errors import ResponseError
@@ -41,7 +42,7 @@ async def make_leader(cluster, node):
 
 
 async def requires_proof(cluster, node):
-    reply = await cluster.admin().ask(cluster.members[node].address, GetBrokerRuntime())
+    reply = await ask(cluster.admin(), cluster.members[node].address, GetBrokerRuntime())
     return json.loads(reply.body)["table"]["membersProveKey"] == "true"
 
 

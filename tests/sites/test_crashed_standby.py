@@ -8,6 +8,7 @@ from attrs import evolve
 from dledger_py.access.cluster_keys import ClusterKeys
 from dledger_py.access.settings import AccessSettings
 from dledger_py.admin import Admin
+from dledger_py.admin.requests.requester import ask
 from dledger_py.client.errors import ClientError
 from dledger_py.ledger.persistence import log_writer
 from dledger_py.namesrv.app import NameServer
@@ -74,7 +75,7 @@ async def test_the_users_at_the_end_of_the_log_decide_who_may_promote(tmp_path, 
         for other in (admin("former"), admin("shop"), Admin(sites.addresses["west"])):
             for request in (GetSiteStatus(), PromoteSite(dry_run=False)):
                 with pytest.raises(ClientError, match=r"access denied|still loading user"):
-                    await other.ask(group.address_of("n1"), request)
+                    await ask(other, group.address_of("n1"), request)
         await admin("ops").promote_site(group, "west", accept_data_loss=True, force=True)
         await wait_until(lambda: sites.routed("west") == {0: "n1"})
         await sites.admin.delete_user("ops")

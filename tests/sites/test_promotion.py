@@ -8,6 +8,7 @@ import trio
 from dledger_py.access.cluster_keys import ClusterKeys
 from dledger_py.access.settings import AccessSettings
 from dledger_py.admin import Admin
+from dledger_py.admin.requests.requester import ask
 from dledger_py.broker.environment import Environment
 from dledger_py.client import TransactionState, connect
 from dledger_py.client.errors import ResponseError
@@ -226,4 +227,6 @@ async def test_even_a_super_user_cannot_fence_a_member_directly(tmp_path):
         await sites.wait_replicated()
         ops = Admin(sites.addresses["west"], access_key="ops", secret_key="a secret")
         with pytest.raises(ResponseError, match="only servers"):
-            await ops.ask(sites.context("n1").config.advertised, FenceMember(term=first_term_of(1)))
+            await ask(
+                ops, sites.context("n1").config.advertised, FenceMember(term=first_term_of(1))
+            )

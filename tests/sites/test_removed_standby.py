@@ -6,6 +6,7 @@ import pytest
 from attrs import evolve
 
 from dledger_py.admin import Admin
+from dledger_py.admin.requests.requester import ask
 from dledger_py.broker.waiting.removal_record import is_removed
 from dledger_py.client.errors import ResponseError
 from dledger_py.namesrv.app import NameServer
@@ -167,7 +168,7 @@ async def test_the_status_offers_no_promotion_of_a_removed_member(tmp_path):
         admin = Admin(sites.addresses["main"])
         (group,) = await admin.site_status()
         address = sites.context("n1").config.advertised
-        status = decode_body(SiteStatus, (await admin.ask(address, GetSiteStatus())).body)
+        status = decode_body(SiteStatus, (await ask(admin, address, GetSiteStatus())).body)
         group = evolve(group, statuses={**group.statuses, "n1": status})
         assert "standby" == status.state
         assert status.lag

@@ -11,6 +11,7 @@ from attrs import evolve
 from dledger_py.access.cluster_keys import ClusterKeys
 from dledger_py.access.settings import AccessSettings
 from dledger_py.admin import Admin, groups
+from dledger_py.admin.requests.requester import ask
 from dledger_py.admin.sites import site_resend
 from dledger_py.admin.sites.export_files import lock_export
 from dledger_py.admin.sites.resend_plan import REPEATED
@@ -225,7 +226,7 @@ async def test_a_backlog_that_all_readers_have_skipped_is_not_sent(tmp_path, run
     async def reset(group, timestamp_ms):
         (leader,) = await sites.admin.masters(None, None)
         request = ResetOffsets(group=group, topic=TOPIC, timestamp=timestamp_ms, is_force=True)
-        await sites.admin.ask(leader, request)
+        await ask(sites.admin, leader, request)
 
     async def outcome_after_reset(group, timestamp_ms):
         await reset(group, timestamp_ms)
@@ -416,5 +417,5 @@ async def test_a_resend_works_through_a_follower_under_access_control(tmp_path, 
         request = SendIfUnchanged(producer_group="pg", topic="kv", queue_id=0, since_position=0)
         guest = evolve(ops, access_key="guest", secret_key="secret word")
         with pytest.raises(ResponseError) as refusal:
-            await guest.ask(address, request, b"x")
+            await ask(guest, address, request, b"x")
         assert refusal.value.code == ResponseCode.NO_PERMISSION

@@ -13,7 +13,7 @@ from chaos.sim.nodes.mix import Feature
 from chaos.sim.nodes.plan import Fault
 from chaos.sim.nodes.scheduling import random_source
 from chaos.sim.nodes.world import World
-from dledger_py.admin.requests.requester import preferred_address
+from dledger_py.admin.requests.requester import ask, preferred_address
 from dledger_py.client import ClientError
 from dledger_py.client.transport.connection import Connection
 from dledger_py.remoting.commands.json_bodies import encode_body
@@ -194,5 +194,5 @@ async def set_closed(world: World, group: str, *, closed: bool) -> None:
                                 SetRetirement(stage=Stage.OPEN),
                                 encode_body(TopicList()),
                             )
-                            await admin.ask(preferred_address(found), request, body)
+                            await ask(admin, preferred_address(found), request, body)
         await trio.sleep(RETRY_DELAY_S)

@@ -13,6 +13,7 @@ from structlog.testing import capture_logs
 from dledger_py.access.cluster_keys import ClusterKeys
 from dledger_py.access.settings import AccessSettings
 from dledger_py.admin import Admin
+from dledger_py.admin.requests.requester import ask
 from dledger_py.broker.peers import adoption
 from dledger_py.cli.main import main
 from dledger_py.namesrv.app import NameServer
@@ -82,7 +83,7 @@ class GrowingCluster:
     async def ask(self, name: str, request, body=None) -> None:
         """Send a request to only one broker group."""
         address = (await self.leader(name)).context.config.advertised
-        await self.admin.ask(address, request, b"" if body is None else encode_body(body))
+        await ask(self.admin, address, request, b"" if body is None else encode_body(body))
 
     def signed_by(self, user: str, secret: str = "a secret") -> Admin:
         return Admin(self.address, access_key=user, secret_key=secret)

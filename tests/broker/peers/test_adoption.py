@@ -9,6 +9,7 @@ from structlog.testing import capture_logs
 from dledger_py.admin import partial_results
 from dledger_py.admin.broker_groups import settings
 from dledger_py.admin.requests.missing_groups import NO_USERS
+from dledger_py.admin.requests.requester import ask
 from dledger_py.broker.peers import adoption, catalogue, sources
 from dledger_py.broker.state.peers import Peer
 from dledger_py.client.errors import AccessDenied, ClientError, ResponseError
@@ -199,7 +200,7 @@ async def test_a_group_that_waits_for_its_users_says_so_and_counts_as_missing(
     async with growing_cluster(tmp_path, monkeypatch) as cluster:
         root, first = cluster.signed_by("root"), (await cluster.leader("broker-a")).context
         with pytest.raises(AccessDenied):  # A group that is alone expects no users.
-            await root.ask(first.config.advertised, GetBrokerRuntime())
+            await ask(root, first.config.advertised, GetBrokerRuntime())
         await cluster.admin.create_user("root", "a secret", super_user=True)
         with monkeypatch.context() as delay:
             delay.setattr(sources.Source, "summary", AsyncMock(side_effect=ClientError("is down")))
@@ -209,7 +210,7 @@ async def test_a_group_that_waits_for_its_users_says_so_and_counts_as_missing(
 
             for user in ("root", "nobody"):
                 with pytest.raises(ResponseError) as refusal:
-                    await cluster.signed_by(user).ask(new.config.advertised, GetBrokerRuntime())
+                    await ask(cluster.signed_by(user), new.config.advertised, GetBrokerRuntime())
                 assert (14, AWAITING_USERS) == (refusal.value.code, refusal.value.remark)
             for call in (root.quotas, root.users, root.events):
                 with partial_results() as missing:
@@ -219,7 +220,7 @@ async def test_a_group_that_waits_for_its_users_says_so_and_counts_as_missing(
 
         await cluster.wait_adopted("broker-b")
         with pytest.raises(AccessDenied):
-            await cluster.signed_by("nobody").ask(new.config.advertised, GetBrokerRuntime())
+            await ask(cluster.signed_by("nobody"), new.config.advertised, GetBrokerRuntime())
 
 
 async def test_an_adoption_that_loses_the_leadership_is_repeated_quietly(tmp_path, monkeypatch):

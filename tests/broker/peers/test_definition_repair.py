@@ -12,6 +12,7 @@ from dledger_py.admin.access.secrets import read_rotation
 from dledger_py.admin.definitions import definition_repair
 from dledger_py.admin.health import definition_health
 from dledger_py.admin.requests import all_groups
+from dledger_py.admin.requests.requester import ask
 from dledger_py.client.errors import AccessDenied, Refused
 from dledger_py.remoting import definition_tables
 from dledger_py.remoting.commands.access import CreateAcl, DeleteUser, UpdateUser, UserInfo
@@ -204,15 +205,15 @@ async def test_only_a_super_user_repairs_users_and_sees_no_secrets(tmp_path, mon
         root, names = cluster.signed_by("root"), encode_body(UserNames(names=("shop",)))
 
         with pytest.raises(Refused, match="only a super user"):
-            await cluster.signed_by("monitor").ask(follower, CopyUsers(source=A), names)
+            await ask(cluster.signed_by("monitor"), follower, CopyUsers(source=A), names)
         with pytest.raises(Refused, match="only servers"):
-            await root.ask(follower, GetDefinitions(kind="user", with_contents=True))
+            await ask(root, follower, GetDefinitions(kind="user", with_contents=True))
         with pytest.raises(AccessDenied):
-            await Admin(cluster.address).ask(follower, GetDefinitions(kind="user"))
-        page = msgspec.json.decode((await root.ask(follower, GetDefinitions(kind="user"))).body)
+            await ask(Admin(cluster.address), follower, GetDefinitions(kind="user"))
+        page = msgspec.json.decode((await ask(root, follower, GetDefinitions(kind="user"))).body)
         assert {""} == {definition["content"] for definition in page["definitions"]}
 
-        await root.ask(follower, CopyUsers(source=A), names)
+        await ask(root, follower, CopyUsers(source=A), names)
         assert [] == await cluster.notes()
 
 

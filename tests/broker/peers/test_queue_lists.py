@@ -7,6 +7,7 @@ from attrs import evolve
 
 from dledger_py.admin import GroupsMissing
 from dledger_py.admin.broker_groups import removal
+from dledger_py.admin.requests.requester import ask_name_server
 from dledger_py.broker.peers import reporter, reports
 from dledger_py.broker.state.commands.peers import RemovePeer
 from dledger_py.client import Queue, SendRefused
@@ -229,7 +230,7 @@ async def test_a_topic_that_is_deleted_from_one_group_leaves_the_list(tmp_path):
     async with open_cluster(tmp_path) as cluster:
         await cluster.create_topic("orders")
         await cluster.ask(B, DeleteTopic(topic="orders"))
-        await cluster.admin.ask_name_server(DeleteTopicRoute(topic="orders"))
+        await ask_name_server(cluster.admin, DeleteTopicRoute(topic="orders"))
         await cluster.create_topic("orders", A, queues=5)
 
         assert {A: 5} == cluster.queue_list("orders")

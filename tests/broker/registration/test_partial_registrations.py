@@ -10,6 +10,7 @@ from attrs import evolve
 
 from dledger_py.admin import Admin
 from dledger_py.admin.requests.config_tables import read_groups, read_topics
+from dledger_py.admin.requests.requester import ask, tell_masters
 from dledger_py.broker import wire_records
 from dledger_py.broker.admin import groups as group_handler
 from dledger_py.broker.registration import registrar, topic_updates
@@ -76,7 +77,7 @@ async def test_only_deleted_topics_lose_their_routes_where_registrations_delete_
         before = set(await admin.topic_list())
         for topic in ("kept", "deleted"):
             await admin.update_topic(topic)
-        await admin.tell_masters(DeleteTopic(topic="deleted"), None, None)
+        await tell_masters(admin, DeleteTopic(topic="deleted"), None, None)
         await admin.update_topic("last")
 
         assert before | {"kept", "last"} == set(await admin.topic_list())
@@ -147,7 +148,7 @@ async def test_tables_that_are_larger_than_a_frame_are_read_in_pages(monkeypatch
         monkeypatch.setattr(wire_records, "PAGE_ENTRIES", 3)
         monkeypatch.setattr(group_handler, "UNPAGED_GROUPS_MAX", 3)
         first_pages = [
-            json.loads((await admin.ask(address, request)).body)[key]
+            json.loads((await ask(admin, address, request)).body)[key]
             for request, key in (
                 (GetAllTopics(topic_seq=0), "topicConfigTable"),
                 (GetAllGroups(group_seq=0), "subscriptionGroupTable"),

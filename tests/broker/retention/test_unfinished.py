@@ -1,15 +1,9 @@
 """Tests that unfinished messages outlive the log's limits."""
 
 import pytest
-from tests.broker.retention.backlogs import (
-    abandon_a_job,
-    archive_jobs,
-    check_only_on_request,
-    open_session,
-    push_out,
-)
 
 from dledger_py.admin import Admin
+from dledger_py.admin.requests.requester import ask
 from dledger_py.broker.clients.tags_in_force import IN_FORCE_MS
 from dledger_py.broker.settings.apache import broker_conf
 from dledger_py.broker.settings.config import BrokerConfig
@@ -28,6 +22,13 @@ from dledger_py.remoting.commands.settings_text import encode_settings
 from dledger_py.runtime.host import RealHost
 from dledger_py.runtime.settings import load, load_with_origins, print_config
 from dledger_py.storage.files import RealFiles
+from tests.broker.retention.backlogs import (
+    abandon_a_job,
+    archive_jobs,
+    check_only_on_request,
+    open_session,
+    push_out,
+)
 from tests.polling import wait_until
 
 
@@ -72,7 +73,7 @@ async def test_a_written_limit_deletes_unfinished_work_only_on_request_and_repor
         async def losses_after_two_months(**changes):
             for group in await admin.broker_groups():
                 body = encode_settings(changes)
-                await admin.ask(group.broker_addrs[0], UpdateBrokerConfig(), body)
+                await ask(admin, group.broker_addrs[0], UpdateBrokerConfig(), body)
             for _ in range(2):
                 await cluster.clock.advance(days=30)
             events = await admin.events()

@@ -7,10 +7,9 @@ from unittest.mock import Mock
 import pytest
 from attrs import define, evolve
 from click.testing import CliRunner
-from tests.broker.retention.backlogs import check_only_on_request, push_out
-from tests.broker.retention.sessions import LIMIT_BYTES, SEGMENT_BYTES, Session
 
 from dledger_py.admin import Admin
+from dledger_py.admin.requests.requester import ask
 from dledger_py.broker.archive import lite_release
 from dledger_py.broker.archive.rewriter import Rewriter
 from dledger_py.broker.errors import ArchiveUnavailable
@@ -47,6 +46,8 @@ from tests.broker.pop.ordering_harness import (
     lite_deliveries,
     lite_pop,
 )
+from tests.broker.retention.backlogs import check_only_on_request, push_out
+from tests.broker.retention.sessions import LIMIT_BYTES, SEGMENT_BYTES, Session
 from tests.broker.running_brokers import brokers, dial
 
 REWRITE = Rewriter.run
@@ -149,7 +150,7 @@ async def test_by_default_a_subscriber_that_is_away_for_days_loses_nothing():
         await mq.create_topic("Sessions", message_type="LITE")
         admin = Admin(cluster.address)
         for group in await admin.broker_groups():
-            await admin.ask(group.broker_addrs[0], CreateGroup(), binding("gateway", "Sessions"))
+            await ask(admin, group.broker_addrs[0], CreateGroup(), binding("gateway", "Sessions"))
         for body in (b"first", b"second"):
             await mq.send("Sessions", body, lite_topic="alice")
             await cluster.clock.advance(days=4)

@@ -10,6 +10,7 @@ import trio
 from bench.peers.maven import fetch_jars
 from dledger_py.access.cluster_keys import ClusterKeys
 from dledger_py.admin import Admin, groups
+from dledger_py.admin.requests.requester import tell_masters
 from dledger_py.client import connect
 from dledger_py.embedded import Options, open_cluster
 from dledger_py.remoting.commands.assignments import RequestMode, SetRequestMode
@@ -49,7 +50,7 @@ async def test_remoting_clients_are_slowed_down_and_miss_nothing(tmp_path):
             await groups.update(admin, group, {})
             await admin.set_quota("group", group, bytes_per_second=1500)
         mode = RequestMode(topic="Paced", consumer_group="pop", mode="POP")
-        await admin.tell_masters(SetRequestMode(), None, None, encode_body(mode))
+        await tell_masters(admin, SetRequestMode(), None, None, encode_body(mode))
         steps = await run_java(
             "rocketmq-client", "5.5.0", "RemotingQuotas.java", tmp_path, cluster.address, str(COUNT)
         )

@@ -11,6 +11,7 @@ import trio
 from attrs import define, field
 
 from dledger_py.admin import Admin
+from dledger_py.admin.requests.requester import ask
 from dledger_py.namesrv.app import NameServer
 from dledger_py.namesrv.config import NamesrvConfig
 from dledger_py.remoting.commands.assignments import RequestMode, SetRequestMode
@@ -147,7 +148,7 @@ async def start_load(nursery, apache, folder, topics):
 
 async def create_definitions(admin, address, topics):
     for topic in topics:
-        await admin.ask(address, CreateGroup(), encode_body(GroupConfig(group_name=f"of{topic}")))
+        await ask(admin, address, CreateGroup(), encode_body(GroupConfig(group_name=f"of{topic}")))
         for name, count in ((topic, QUEUES), (f"%RETRY%of{topic}", 1)):
             request = CreateTopic(
                 topic=name,
@@ -156,15 +157,15 @@ async def create_definitions(admin, address, topics):
                 write_queue_nums=count,
                 perm=6,
             )
-            await admin.ask(address, request)
+            await ask(admin, address, request)
     if "Popped" in topics:
         mode = RequestMode(topic="Popped", consumer_group="ofPopped", mode="POP")
-        await admin.ask(address, SetRequestMode(), encode_body(mode))
+        await ask(admin, address, SetRequestMode(), encode_body(mode))
         for queue_id in range(QUEUES):  # Otherwise, the first pop could start at the end.
             commit = UpdateConsumerOffset(
                 consumer_group="ofPopped", topic="Popped", queue_id=queue_id, commit_offset=0
             )
-            await admin.ask(address, commit)
+            await ask(admin, address, commit)
 
 
 @pytest.mark.parametrize("version", VERSIONS)

@@ -9,7 +9,7 @@ from attrs import evolve, frozen
 
 from dledger_py.access.cluster_keys import ClusterKeys
 from dledger_py.access.policies import PolicyRule, to_acl_info
-from dledger_py.admin.requests.requester import Requester
+from dledger_py.admin.requests.requester import Requester, ask
 from dledger_py.broker.state.request_modes import RequestMode
 from dledger_py.broker.state.topics import TopicConfig
 from dledger_py.client.errors import ClientError
@@ -96,7 +96,7 @@ class Operator:
 
     async def ask(self, request, body=None):
         encoded = body if isinstance(body, bytes) else encode_body(body) if body else b""
-        return await self.requester.ask(self.broker.address, request, encoded)
+        return await ask(self.requester, self.broker.address, request, encoded)
 
     async def create_topic(self, name, **fields):
         defaults = {"read_queue_nums": 3, "write_queue_nums": 2, "perm": 6}

@@ -13,6 +13,7 @@ from dledger_py.access.cluster_keys import ClusterKeys
 from dledger_py.access.policies import parse_acl
 from dledger_py.access.settings import AccessSettings
 from dledger_py.admin import Admin
+from dledger_py.admin.requests.requester import ask
 from dledger_py.client.credentials import Credentials
 from dledger_py.client.errors import AccessDenied, ResponseError
 from dledger_py.migration.live.rights import Dialect, Rights
@@ -99,7 +100,7 @@ class Site:
 
         async def has_statistics():
             with suppress(ResponseError):
-                await self.admin().ask(address, GetBrokerRuntime())
+                await ask(self.admin(), address, GetBrokerRuntime())
                 return True
             return False
 
@@ -136,15 +137,15 @@ class Site:
                 perm=6,
                 attributes="+message.type=NORMAL",
             )
-            await self.admin().ask(address, request)
+            await ask(self.admin(), address, request)
 
     async def add_user(self, address, name, *entries, admin=None):
         admin = admin or self.admin()
         user = UserInfo(password=f"secret of {name}")
-        await admin.ask(address, CreateUser(username=name), encode_body(user))
+        await ask(admin, address, CreateUser(username=name), encode_body(user))
         for entry in entries:
             policy = evolve(acl(entry), subject=f"User:{name}")
-            await admin.ask(address, CreateAcl(subject=policy.subject), encode_body(policy))
+            await ask(admin, address, CreateAcl(subject=policy.subject), encode_body(policy))
 
     async def writable(self, address, user):
         """Return the topics to which a user may send on one broker."""
@@ -154,7 +155,7 @@ class Site:
                 producer_group="P", topic=topic, queue_id=0, default_topic="TBW102"
             )
             try:
-                await self.admin(user).ask(address, request, b"x")
+                await ask(self.admin(user), address, request, b"x")
                 topics.append(topic)
             except AccessDenied:
                 pass
@@ -242,7 +243,7 @@ async def test_users_whom_only_the_proxy_checks_keep_their_rights_there_and_back
 
 
 async def count_orders(admin, address):
-    reply = await admin.ask(address, GetTopicStats(topic="Orders"))
+    reply = await ask(admin, address, GetTopicStats(topic="Orders"))
     return sum(row.max_offset for row in decode_body(TopicStats, reply.body).offset_table.values())
 
 
@@ -274,11 +275,11 @@ async def test_authentication_without_authorization_and_every_member_of_apaches_
 
         await site.live("switch", "broker-a", "apache-b", key)
         for member in (master, slave):
-            users = (await site.admin().ask(member.address, ListUsers())).body
+            users = (await ask(site.admin(), member.address, ListUsers())).body
             assert {"root", "shop", "late"} == {user["username"] for user in json.loads(users)}
 
         changed = encode_body(UserInfo(password="another secret"))
-        await site.admin().ask(slave.address, UpdateUser(username="late"), changed)
+        await ask(site.admin(), slave.address, UpdateUser(username="late"), changed)
         output = await site.live("switch", "broker-a", "apache-b", exit_code=1)
         assert f"user late has a different secret on apache-b at {slave.address}" in output
 
@@ -292,7 +293,7 @@ async def test_full_enforcement_needs_no_options_and_apaches_reading_of_deny_is_
         _, address = await site.start_ours("broker-a", "enforcing")
         ours = Admin.with_cluster_key(site.namesrv, site.key_file, timeout_s=TIMEOUT_S)
         root = UserInfo(password="secret of root", user_type="Super")
-        await ours.ask(address, CreateUser(username="root"), encode_body(root))
+        await ask(ours, address, CreateUser(username="root"), encode_body(root))
 
         await run(next_command(await site.live("switch", "apache-a", "broker-a")))
         assert ["Orders"] == await site.writable(address, "shop")
@@ -305,7 +306,7 @@ async def test_full_enforcement_needs_no_options_and_apaches_reading_of_deny_is_
         await site.live("undo switch", "apache-a", "broker-a", f"{key} --accept-user reader")
         assert ["Payroll"] == await site.writable(old.address, "late")
         with pytest.raises(AccessDenied):
-            await site.admin("reader").ask(old.address, GetRoute(topic="Orders"))
+            await ask(site.admin("reader"), old.address, GetRoute(topic="Orders"))
 
 
 async def test_the_precedence_of_entries_in_release_5_3_is_predicted(tmp_path):
