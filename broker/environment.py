@@ -1,9 +1,10 @@
 """A member's external dependencies: clocks, threads, sockets, files and outgoing connections."""
 
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 
 from attrs import field, frozen
 
+from dledger_py.actors import Supervisor
 from dledger_py.archive.object_store import ObjectStore
 from dledger_py.client.environment import DEFAULT_ENVIRONMENT, ClientEnvironment
 from dledger_py.remoting.memory_budget import MemoryBudget
@@ -28,6 +29,8 @@ class Environment:
     """An object store for the archive, which is used instead of the one in the settings."""
     shared_listeners: Mapping[int, Socket] = field(factory=dict)
     """The listening sockets that all members on this machine share, by port."""
+    process_supervisors: Sequence[Supervisor] = ()
+    """The supervisors of the process's own tasks, which each member reports with its own."""
     follows_machine_clock: bool = False
     """Whether the group time follows a jump of the wall clock immediately, as in development."""
 

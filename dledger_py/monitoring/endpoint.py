@@ -4,30 +4,29 @@ Invariants:
 - The HTTP library is imported on the first connection, and prometheus_client on the first scrape.
   Both imports run in a worker thread.
 - Only one scrape is computed at a time. Requests that arrive during a scrape share its result.
-- A failure in this module never terminates the process.
+- The endpoint runs as a chore, so a failure in this module never terminates the process.
 """
 
 import importlib
 import socket
-from collections.abc import AsyncIterator, Callable, Collection, Mapping, Sequence
-from contextlib import asynccontextmanager, suppress
+from collections.abc import AsyncIterator, Callable, Collection, Iterator, Mapping, Sequence
+from contextlib import asynccontextmanager, contextmanager, nullcontext, suppress
+from functools import partial
 from typing import Final, Protocol
 from urllib.parse import unquote
 
-import structlog
 import trio
 from attrs import define, field
 
 from dledger_py import __version__
-from dledger_py.actors import FailStop
+from dledger_py.actors import Chore, ChoreTask, FailStop, FunctionTask
+from dledger_py.actors.processes import process_supervisor, serve_process
 from dledger_py.monitoring.samples import Samples
 from dledger_py.remoting.inbound import ServerStatistics
+from dledger_py.runtime import process
 from dledger_py.runtime.descriptors import connection_budget
 from dledger_py.runtime.port_checks import NameWaiter
 
-log = structlog.get_logger()
-
-RESTART_DELAY_S: Final = 1.0
 EARLY_PROBES_DELAY_S: Final = 0.5  # how long startup waits for DNS before serving probes
 
 
@@ -62,19 +61,21 @@ class Endpoint:
     """Maps each group's name to a function that reports whether this process is not a member."""
     _scrape: _Scrape | None = field(default=None, init=False)
 
-    async def serve(self, listener: socket.socket) -> None:
-        """Serve until cancelled, then close the listener."""
-        with listener:
-            while True:
-                try:
-                    await trio.lowlevel.wait_readable(listener)
-                    await trio.to_thread.run_sync(importlib.import_module, "h11")
-                    from dledger_py.monitoring.http import HttpServer
+    def chore(self, listener: socket.socket) -> Chore[ChoreTask]:
+        """Return a chore that serves the listener. The caller closes the listener."""
+        return Chore("metrics endpoint", partial(FunctionTask, partial(self._accept, listener)))
 
-                    await HttpServer(self.respond).run(listener)
-                except* Exception:
-                    log.exception("metrics.failed")
-                await trio.sleep(RESTART_DELAY_S)
+    async def serve(self, listener: socket.socket) -> None:
+        """Serve in a tree of its own until cancelled, then close the listener."""
+        with listener:
+            await serve_process(process_supervisor([self.chore(listener)]))
+
+    async def _accept(self, listener: socket.socket) -> None:
+        await trio.lowlevel.wait_readable(listener)
+        await trio.to_thread.run_sync(importlib.import_module, "h11")
+        from dledger_py.monitoring.http import HttpServer
+
+        await HttpServer(self.respond).run(listener)
 
     async def respond(self, path: str) -> tuple[int, Sequence[bytes]]:
         """Return the HTTP status and the chunks of the body for a request path."""
@@ -139,6 +140,16 @@ class Endpoint:
         for source in self.sources:
             await source.collect(samples)
         return await render(samples)
+
+
+@contextmanager
+def helper_chores(
+    endpoint: Endpoint, listener: socket.socket | None
+) -> Iterator[list[Chore[ChoreTask]]]:
+    """Provide the chores that every server process has, and close the metrics port afterwards."""
+    chores = [endpoint.chore(listener)] if listener else []
+    with listener or nullcontext():
+        yield [*chores, Chore("freed memory", partial(FunctionTask, process.return_freed_memory))]
 
 
 @define(eq=False)

@@ -25,8 +25,8 @@ class MetricsSettings:
     listen: str = setting(
         "",
         doc="host:port for metrics and probes; the default port is 5557 (5558 for a name "
-        "server), and the default host is the server's listen host, or 127.0.0.1 if access "
-        "control or TLS is enforced",
+        "server, none for a proxy), and the default host is the server's listen host, or "
+        "127.0.0.1 if access control or TLS is enforced",
     )
 
     def __attrs_post_init__(self) -> None:

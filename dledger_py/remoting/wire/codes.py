@@ -178,6 +178,7 @@ class RequestCode(IntEnum):
     SKIP_HISTORY = 59245  # extension: from consumers to brokers
     GET_KEY_STATUS = 59250  # extension: from admin tools to brokers and name servers
     REPLACE_KEY_FILE = 59251  # extension: from admin tools to brokers and name servers
+    GET_TASK_TREE = 59260  # extension: from admin tools to brokers and name servers
     POP_MESSAGE = 200050
     ACK_MESSAGE = 200051
     PEEK_MESSAGE = 200052
