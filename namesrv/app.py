@@ -1,10 +1,26 @@
-"""Assembles and runs a name server, including the task that removes expired brokers."""
+"""Assembles and runs a name server.
+
+    process
+    ├─ helpers
+    │  ├─ metrics endpoint
+    │  └─ freed memory
+    └─ name server
+       ├─ client server     the core: all connections, and the handlers that change the routes
+       └─ chores
+          ├─ broker expiry  removes the brokers that have stopped registering
+          ├─ limit reports  logs the limits that clients have reached
+          ├─ java clients   sends Java clients that lack a route to another name server
+          └─ key file       reloads the cluster key
+
+A chore restarts alone. A crash of the core replaces the name server with a new one, which has no
+routes until the brokers have registered again.
+"""
 
 import socket
-from collections.abc import Callable, Mapping
+from collections.abc import Awaitable, Callable, Mapping
 from functools import partial
 from pathlib import Path
-from typing import Final
+from typing import Final, Never
 
 import msgspec
 import structlog
@@ -14,8 +30,20 @@ from attrs import define, field, frozen
 from dledger_py.access.guard import Guard
 from dledger_py.access.key_file import KeyFile
 from dledger_py.access.key_requests import KeyFileHandler
-from dledger_py.actors import FailStop
-from dledger_py.monitoring.endpoint import Endpoint, open_name_waiter
+from dledger_py.access.task_requests import TaskTreeHandler
+from dledger_py.actors import (
+    Child,
+    Chore,
+    FailStop,
+    FunctionTask,
+    Inbox,
+    Supervisor,
+    TreeNode,
+    chore_branch,
+    first_cause,
+)
+from dledger_py.actors.processes import Core, process_supervisor, raising_cause, serve_process
+from dledger_py.monitoring.endpoint import Endpoint, helper_chores, open_name_waiter
 from dledger_py.monitoring.limit_reports import LimitEvents
 from dledger_py.monitoring.settings import NAMESRV_METRICS_PORT
 from dledger_py.namesrv.apache_clients import JavaClients
@@ -59,6 +87,9 @@ class NameServer:
     clock: Callable[[], int] | None = None
     """A monotonic clock in ms. The default is the host's clock."""
     host: Host = field(factory=RealHost)
+    process_tree: Callable[[], TreeNode] | None = None
+    """Returns the tree that contains this name server, if it has a process of its own."""
+    supervisor: Supervisor = field(init=False)
     table: RouteTable = field(init=False)
     server: Server = field(init=False)
     monitor: NameServerMonitor = field(init=False)
@@ -89,8 +120,10 @@ class NameServer:
             key_file.on_change(lambda keys: guard.use_keys(keys))
         key_requests = KeyFileHandler(key_file, guard, self.host)
         tls = ClientTls.of(self.config.tls)
+        tasks = TaskTreeHandler(self.tree, guard)
         handlers = [
             key_requests,
+            tasks,
             UserRegistrations(guard, users),
             RegistrationHandler(self.table, entries, clock, self._disconnect),
             RouteQueryHandler(
@@ -104,7 +137,7 @@ class NameServer:
             ),
             entries,
             WritePermissionHandler(self.table, self._connection),
-            self._settings(NameServerProtection(self.config, tls, key_requests)),
+            self._settings(NameServerProtection(self.config, tls, key_requests), tasks),
         ]
         self.server = Server(
             guard.protect(routes(handlers)),
@@ -115,24 +148,44 @@ class NameServer:
             authenticates=self.config.access.enforces and not public_codes,
             proxy_protocol_from=self.config.proxy_protocol_from,
         )
-        self.monitor = NameServerMonitor(self.table, self.server, tls, key_file)
+        self.monitor = NameServerMonitor(self.table, self.server, tls, key_file, self.tree)
+        self.supervisor = Supervisor("name server", self._children(), max_restarts=0)
+
+    def _children(self) -> list[Child[Never]]:
+        functions: dict[str, Callable[[], Awaitable[None]]] = {
+            "broker expiry": self._expire_brokers,
+            "limit reports": self._log_limits,
+            "java clients": partial(self._java_clients.run, self.server),
+        }
+        if self.key_file is not None:
+            functions["key file"] = partial(self.key_file.watch, self.host)
+        chores = [Chore(name, partial(FunctionTask, work)) for name, work in functions.items()]
+        return [
+            Child("client server", partial(_ClientServer, self.server)),
+            chore_branch("chores", chores),
+        ]
 
     async def run(
         self, task_status: trio.TaskStatus[tuple[tuple[str, int], ...]] = trio.TASK_STATUS_IGNORED
     ) -> None:
-        """Serve until cancelled. Report the listening addresses through `task_status`.
+        """Serve until cancelled, without being replaced. Pass the addresses to `task_status`.
 
-        **Raises** AddressUnavailable, inside an exception group, if the server cannot listen.
+        **Raises** the exception that crashed the core, or FailStop if the server cannot listen.
+        Either is inside an exception group.
         """
         async with trio.open_nursery() as nursery:
-            addresses = await nursery.start(self.server.run)
-            nursery.start_soon(self._expire)
-            nursery.start_soon(self._java_clients.run, self.server)
-            if self.key_file is not None:
-                nursery.start_soon(self.key_file.watch, self.host)
-            task_status.started(addresses)
+            await nursery.start(self._supervise)
+            task_status.started(self.server.addresses)
 
-    def _settings(self, protection: NameServerProtection) -> PolicySettings:
+    def tree(self) -> TreeNode:
+        """Return the tree that operators see."""
+        return self.process_tree() if self.process_tree else self.supervisor.tree()
+
+    async def _supervise(self, task_status: trio.TaskStatus[None]) -> None:
+        with raising_cause():
+            await self.supervisor.serve(task_status=task_status)
+
+    def _settings(self, protection: NameServerProtection, tasks: TaskTreeHandler) -> PolicySettings:
         config, file = self.config, PolicyFile(self.config.data_dir)
         host, port = config.listen_address
         fixed_settings = {
@@ -141,7 +194,7 @@ class NameServer:
             "kvConfigPath": KvFile(config.data_dir).path.absolute(),
             "scanNotActiveBrokerInterval": config.expiry_scan_ms,
         }
-        return PolicySettings(self.table, file, fixed_settings, protection)
+        return PolicySettings(self.table, file, fixed_settings, protection, tasks)
 
     def _connection(self, connection_id: int) -> Connection | None:
         return self.server.connection_by_id(connection_id)
@@ -152,22 +205,42 @@ class NameServer:
     def _now_ms(self) -> int:
         return self.clock() if self.clock else self.host.monotonic_ns() // 1_000_000
 
-    async def _expire(self) -> None:
-        """Remove expired brokers, and report the limits that have been reached."""
-        limit_events = LimitEvents(self.table.reached)
+    async def _expire_brokers(self) -> None:
         while True:
             await trio.sleep(self.config.expiry_scan_ms / 1000)
             log_removed(self.table.expire(now_ms=self._now_ms()), reason="expired")
+
+    async def _log_limits(self) -> None:
+        limit_events = LimitEvents(self.table.reached)
+        while True:
+            await trio.sleep(self.config.expiry_scan_ms / 1000)
             limit_events.log_due(self._now_ms() / 1000)
+
+
+@frozen
+class _ClientServer:
+    """Runs the remoting server as an actor, which is ready once it listens."""
+
+    server: Server
+
+    async def run(self, inbox: Inbox[Never]) -> None:
+        try:
+            async with trio.open_nursery() as nursery:
+                await nursery.start(self.server.run)
+                inbox.ready()
+                await inbox.cancel_when_closed(nursery.cancel_scope)
+        except ExceptionGroup as group:
+            if isinstance(error := first_cause(group), AddressUnavailable):
+                raise FailStop(str(error)) from None
+            raise
 
 
 async def serve(config: NamesrvConfig) -> None:
     """Run a name server, and announce when it is ready.
 
-    **Raises** FailStop if the server cannot listen or cannot use its data directory.
+    **Raises** FailStop if the server cannot listen, cannot use its data directory, or keeps
+    crashing.
     """
-    # This task runs until the process exits.
-    trio.lowlevel.spawn_system_task(process.return_freed_memory)
     host, port = config.listen_address
     listen = ListenAddress(setting="listen", host=host, port=port)
     descriptors.reserve()
@@ -179,22 +252,29 @@ async def serve(config: NamesrvConfig) -> None:
     except CannotListen as error:  # Fail before the data directory is created.
         raise FailStop(f"the name server {error}") from error
     await trio.to_thread.run_sync(config.access.read_keys)
-    try:
-        with KvFile(config.data_dir).locked():
-            await _serve(config)
-    except* AddressUnavailable as group:
-        raise FailStop(str(_first(group))) from None
+    with KvFile(config.data_dir).locked():
+        await _serve(config)
 
 
 async def _serve(config: NamesrvConfig) -> None:
-    async with trio.open_nursery() as nursery:
-        name_server = NameServer(config)
-        addresses = await nursery.start(name_server.run)
-        if listener := await trio.to_thread.run_sync(_open_metrics_port, config):
-            nursery.start_soon(Endpoint([name_server.monitor]).serve, listener)
-        process.freeze_heap()
-        process.announce_ready(addresses=[join_address(host, port) for host, port in addresses])
-        log.info("namesrv.started", addresses=addresses)
+    # The first name server is created here, so that an unusable file is not treated as a crash.
+    first = NameServer(config, process_tree=lambda: supervisor.tree())
+    unused, endpoint = [first], Endpoint()
+
+    def next_name_server() -> Core:
+        name_server = unused.pop() if unused else NameServer(config, process_tree=supervisor.tree)
+        endpoint.sources = [name_server.monitor]
+        return Core(name_server.supervisor)
+
+    listener = await trio.to_thread.run_sync(_open_metrics_port, config)
+    with helper_chores(endpoint, listener) as helpers:
+        supervisor = process_supervisor(helpers, Child("name server", next_name_server))
+        async with trio.open_nursery() as nursery:
+            await nursery.start(serve_process, supervisor)
+            addresses = first.server.addresses
+            process.freeze_heap()
+            process.announce_ready(addresses=[join_address(host, port) for host, port in addresses])
+            log.info("namesrv.started", addresses=addresses)
 
 
 def _open_metrics_port(config: NamesrvConfig) -> socket.socket | None:
@@ -203,13 +283,6 @@ def _open_metrics_port(config: NamesrvConfig) -> socket.socket | None:
     return config.metrics.open_port(
         host, NAMESRV_METRICS_PORT, protected=protected, own_ports=[port]
     )
-
-
-def _first(group: BaseExceptionGroup[AddressUnavailable]) -> BaseException:
-    error: BaseException = group
-    while isinstance(error, BaseExceptionGroup):
-        error = error.exceptions[0]
-    return error
 
 
 @frozen

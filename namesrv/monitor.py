@@ -1,11 +1,15 @@
 """Reports a name server's metrics and readiness."""
 
+from collections.abc import Callable
+
 from attrs import frozen
 
 from dledger_py.access.key_file import KeyFile
+from dledger_py.actors import TreeNode
 from dledger_py.monitoring.endpoint import collect_expiry, collect_rejected_files, collect_server
 from dledger_py.monitoring.limit_reports import collect_limits
 from dledger_py.monitoring.samples import Samples, Yielder
+from dledger_py.monitoring.task_reports import collect_tasks
 from dledger_py.namesrv.routes import RouteTable
 from dledger_py.remoting.server import Server
 from dledger_py.runtime.client_tls import ClientTls
@@ -18,7 +22,8 @@ class NameServerMonitor:
     table: RouteTable
     server: Server
     tls: ClientTls | None
-    key_file: KeyFile | None = None
+    key_file: KeyFile | None
+    tree: Callable[[], TreeNode]
 
     def why_not_ready(self) -> list[str]:
         # Standby members count, because a promotion finds them through this server.
@@ -29,6 +34,7 @@ class NameServerMonitor:
         writer, yielder = samples.labelled(node_type="nameserver"), Yielder()
         collect_server(writer, self.server.statistics(), ready=not self.why_not_ready())
         collect_limits(writer, self.table.reached)
+        collect_tasks(writer, self.tree())
         writer.gauge(
             "dledger_route_topics",
             "The number of topics that have a route.",

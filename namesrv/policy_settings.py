@@ -15,6 +15,7 @@ import structlog
 from attrs import define, evolve, field, fields, frozen
 
 from dledger_py import __version__
+from dledger_py.access.task_requests import TaskTreeHandler
 from dledger_py.namesrv.protection import NameServerProtection
 from dledger_py.namesrv.records import RoutePolicy
 from dledger_py.namesrv.routes import RouteTable
@@ -88,6 +89,7 @@ class PolicySettings:
     fixed: Mapping[str, object] = field(factory=dict)
     """The settings that are shown but cannot be changed."""
     protection: NameServerProtection | None = None
+    tasks: TaskTreeHandler | None = None
     _initial_policy: RoutePolicy = field(init=False)
     """The policy from the configuration file, the environment and the command line."""
 
@@ -106,6 +108,8 @@ class PolicySettings:
         settings = {**self.fixed, **policy, VERSION_KEY: __version__}
         if self.protection is not None:
             settings |= self.protection.to_table()
+        if self.tasks is not None:
+            settings |= self.tasks.tasks_for(context).failing_to_table()
         return Response(body=encode_settings(settings))
 
     @handles(UpdateNamesrvConfig)

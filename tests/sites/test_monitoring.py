@@ -11,7 +11,6 @@ from dledger_py.admin.requests.all_groups import all_groups
 from dledger_py.client.errors import ClientError
 from dledger_py.namesrv.app import NameServer
 from dledger_py.namesrv.config import NamesrvConfig
-from dledger_py.namesrv.monitor import NameServerMonitor
 from tests.addresses import name_server_address
 from tests.console.conftest import patient_console  # noqa: F401
 from tests.console.scenes import run, signed_in
@@ -73,7 +72,7 @@ async def test_a_disaster_and_the_return_of_the_old_site_are_reported(tmp_path):
         group = await wait_health(west, Severity.UNAVAILABLE, "quorum", "is down", "no contact")
         assert "1 of 1 ready; a failover would lose up to" in group.standby.summary
         assert [0] == (await scrape(monitor(sites, "n1"))).values("dledger_standby_in_contact")
-        assert [] == NameServerMonitor(sites.name_servers["west"].table, None, None).why_not_ready()
+        assert [] == sites.name_servers["west"].monitor.why_not_ready()
 
         await sites.promote()
         await sites.start("n0")
