@@ -23,7 +23,8 @@ def main(arguments: Sequence[str] | None = None) -> int:
 
 def _check_exposure(loaded: LoadedSettings[ProxyConfig]) -> None:
     host, port = loaded.config.listen_address
-    check_server(loaded, [ListenAddress(setting="listen", host=host, port=port)])
+    listen = ListenAddress(setting="listen", host=host, port=port)
+    check_server(loaded, [listen, *loaded.config.metrics.configured_addresses()])
 
 
 if __name__ == "__main__":

@@ -7,6 +7,7 @@ from attrs import Factory, frozen
 
 from dledger_py.access.settings import AccessSettings
 from dledger_py.client.local_addresses import LocalBroker
+from dledger_py.monitoring.settings import MetricsSettings
 from dledger_py.remoting import proxy_protocol
 from dledger_py.runtime.client_tls import TlsSettings
 from dledger_py.runtime.logs import check_level
@@ -54,6 +55,7 @@ class ProxyConfig:
     log_level: str = setting("info", doc="debug, info, warning or error")
     access: AccessSettings = Factory(AccessSettings)
     tls: TlsSettings = Factory(TlsSettings)
+    metrics: MetricsSettings = Factory(MetricsSettings)
     local_brokers: tuple[LocalBroker, ...] = derived(())
     """For a built-in proxy, the brokers on its machine."""
 

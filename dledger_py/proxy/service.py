@@ -1,6 +1,6 @@
 """Builds the `apache.rocketmq.v2.MessagingService`, and dispatches each call to its method."""
 
-from collections.abc import AsyncIterator, Mapping, Sequence
+from collections.abc import AsyncIterator, Awaitable, Callable, Mapping, Sequence
 from contextlib import asynccontextmanager
 from functools import partial
 from typing import Final
@@ -9,9 +9,10 @@ import trio
 
 from dledger_py.access.key_file import KeyFile
 from dledger_py.access.settings import AccessSettings
+from dledger_py.actors import Chore, FunctionTask, Supervisor, chore_branch
 from dledger_py.client.environment import DEFAULT_ENVIRONMENT, ClientEnvironment
 from dledger_py.grpc.calls import Cancellable, GrpcCall, GrpcError, GrpcStatus, TasklessCall
-from dledger_py.limits import LimitRecorder, ReachedLimits
+from dledger_py.limits import ReachedLimits
 from dledger_py.monitoring.limit_reports import LimitEvents
 from dledger_py.proxy.authentication import Authenticator
 from dledger_py.proxy.brokers import Brokers
@@ -52,8 +53,14 @@ class MessagingService:
     """The proxy's implementation of `grpc.calls.Service`. Create it with `open_service`."""
 
     def __init__(
-        self, proxy: ProxyContext, users: UserTables | None, methods: Mapping[str, Method]
+        self,
+        proxy: ProxyContext,
+        users: UserTables | None,
+        methods: Mapping[str, Method],
+        supervisor: Supervisor,
     ) -> None:
+        self.supervisor = supervisor
+        """The supervisor of the service's chores."""
         self.proxy = proxy
         self.users = users
         self._authenticator = Authenticator(users, proxy.brokers)
@@ -116,7 +123,8 @@ async def open_service(
     async with trio.open_nursery() as nursery:
         pools = [Connections(nursery, key_file, tls, local_servers, environment) for _ in range(7)]
         registrations, shared_pools, overflow_pools = pools[0], pools[1:4], pools[4:]
-        reached = local_servers or _start_logging_limits(nursery)
+        own_limits = ReachedLimits()
+        reached = local_servers or own_limits
         short_requests, long_polls, pops = (
             FairConnections(shared, overflow, reached)
             for shared, overflow in zip(shared_pools, overflow_pools, strict=True)
@@ -138,40 +146,54 @@ async def open_service(
         relays = ClientRelays(proxy, name_server_client, transactions)
         for pool in pools:  # Brokers report lite evictions on the connection of a client's request.
             pool.handle_requests(relays.on_request)
-        registrar = SessionRegistrar(
-            proxy.sessions, name_server_client, registrations, proxy.metadata
-        )
-        nursery.start_soon(registrar.run)
-        nursery.start_soon(name_server_client.compare_regularly)
-        nursery.start_soon(brokers.run)
-        nursery.start_soon(brokers.track_clock_offsets)
+        renewals = Renewals(proxy)
+
+        async def register_sessions() -> None:
+            registrar = SessionRegistrar(
+                proxy.sessions, name_server_client, registrations, metadata
+            )
+            await registrar.run()
+
+        chores = {
+            "sessions": register_sessions,
+            "name servers": name_server_client.compare_regularly,
+            "broker groups": brokers.run,
+            "broker clocks": brokers.track_clock_offsets,
+            "lease renewals": renewals.run,
+        }
+        if local_servers is None:
+            chores["limit reports"] = partial(_log_limits, own_limits)
         users = None
         if key_file is not None:
             users = UserTables(access, key_file.keys, name_server_client, brokers)
             key_file.on_change(users.use_keys)
-            nursery.start_soon(key_file.watch, RealHost())
-            nursery.start_soon(users.run)
-        yield MessagingService(proxy, users, _methods(proxy, transactions))
+            chores["key file"] = partial(key_file.watch, RealHost())
+            chores["users"] = users.run
+        supervisor = _supervisor_of(chores)
+        async with trio.open_nursery() as chore_nursery:  # The chores stop before the pools do.
+            await chore_nursery.start(supervisor.serve)
+            methods = _methods(proxy, transactions, renewals)
+            yield MessagingService(proxy, users, methods, supervisor)
+            chore_nursery.cancel_scope.cancel()
         nursery.cancel_scope.cancel()
 
 
-def _start_logging_limits(nursery: trio.Nursery) -> LimitRecorder:
-    reached = ReachedLimits()
+def _supervisor_of(functions: Mapping[str, Callable[[], Awaitable[None]]]) -> Supervisor:
+    chores = [Chore(name, partial(FunctionTask, function)) for name, function in functions.items()]
+    return Supervisor("service", [chore_branch("chores", chores)], max_restarts=0)
+
+
+async def _log_limits(reached: ReachedLimits) -> None:
     events = LimitEvents(reached)
-
-    async def run() -> None:
-        while True:
-            await trio.sleep(LIMIT_REPORT_INTERVAL_S)
-            events.log_due(trio.current_time())
-
-    nursery.start_soon(run)
-    return reached
+    while True:
+        await trio.sleep(LIMIT_REPORT_INTERVAL_S)
+        events.log_due(trio.current_time())
 
 
-def _methods(proxy: ProxyContext, transactions: TransactionHandler) -> dict[str, Method]:
-    """Return the methods by name, and start the task that renews leases on messages."""
-    renewals = Renewals(proxy)
-    proxy.nursery.start_soon(renewals.run)
+def _methods(
+    proxy: ProxyContext, transactions: TransactionHandler, renewals: Renewals
+) -> dict[str, Method]:
+    """Return the methods by name."""
     polls = ReceivePolls(proxy, PopSender(proxy, renewals))
     routes = RouteHandler(proxy)
     send_handler = SendMessageHandler(proxy, transactions)

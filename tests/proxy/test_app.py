@@ -7,7 +7,7 @@ import pytest
 import trio
 from structlog.testing import capture_logs
 
-from dledger_py.actors import FailStop
+from dledger_py.actors import FailStop, chores
 from dledger_py.broker.node import _start_proxy
 from dledger_py.broker.settings.config import BrokerConfig
 from dledger_py.broker.settings.start_checks import check_start, proxy_settings_error
@@ -77,10 +77,12 @@ async def test_failed_proxy_is_restarted_and_shutdown_lets_calls_finish(monkeypa
         if failures:
             raise failures.pop()
         echo, proxy = Echo(), SimpleNamespace(reached=None)
-        yield SimpleNamespace(try_start=echo.try_start, serve=echo.serve, proxy=proxy)
+        yield SimpleNamespace(
+            try_start=echo.try_start, serve=echo.serve, proxy=proxy, supervisor=None
+        )
 
     monkeypatch.setattr(service, "open_service", open_service)
-    monkeypatch.setattr(app, "RESTART_DELAY_MIN_S", 0)
+    monkeypatch.setattr(chores, "FIRST_PAUSE_S", 0)
     config = ProxyConfig(listen="127.0.0.1:0")
     listener = app.open_port(config, "listen")
     with ExitStack() as sockets, capture_logs() as lines:
@@ -95,7 +97,9 @@ async def test_failed_proxy_is_restarted_and_shutdown_lets_calls_finish(monkeypa
                 assert GrpcStatus.OK == await client.status(1)
             mock_clock.rate = 1
 
-    assert 1 == sum(line["event"] == "proxy.failed" for line in lines)
+    assert ["grpc server", "proxy"] == [
+        line["actor"] for line in lines if line["event"] == "actor.crashed"
+    ]
 
 
 def test_local_cluster_uses_8081_with_the_well_known_ports_unless_it_is_in_use(taken_port):

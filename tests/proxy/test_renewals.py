@@ -5,9 +5,11 @@ from math import inf
 import pytest
 
 from dledger_py.proxy.consume import renewals as limits
+from dledger_py.proxy.consume.receipts import ReceiptHandle
 from dledger_py.proxy.proto import definition_pb2 as pb
 from dledger_py.proxy.proto import service_pb2 as rpc
-from tests.polling import PATIENCE_S
+from tests.actors.crashing import chores_of, crash
+from tests.polling import PATIENCE_S, wait_until
 from tests.proxy.consumers import (
     GROUP,
     ack,
@@ -134,3 +136,24 @@ async def test_only_a_push_consumer_changes_the_time_in_order_to_retry(site):
 
     await change(site.client(), failed, 600)  # The proxy does not renew this message any more.
     assert (1, 0) == (queue.in_flight, len(queue.failed))
+
+
+async def test_a_renewal_that_crashes_is_repeated_by_the_restarted_chore(site, monkeypatch):
+    report, outcomes = ReceiptHandle.report, []
+
+    async def crash_once(receipt, brokers, caller, outcome, *arguments):
+        outcomes.append(outcome)
+        if len(outcomes) == 1:
+            raise RuntimeError("a bug")
+        return await report(receipt, brokers, caller, outcome, *arguments)
+
+    monkeypatch.setattr(ReceiptHandle, "report", crash_once)
+    monkeypatch.setattr(limits, "RENEW_AFTER_S", 0)
+    monkeypatch.setattr(limits, "SCAN_INTERVAL_S", 0.01)
+    slot = chores_of(site.service.supervisor)["chores/lease renewals"]
+    await crash(slot)  # The new task uses the short interval.
+    (handle,) = await pushed(site, b"a")
+
+    await wait_until(lambda: len(outcomes) > 1)
+    await ack(site.client(), handle)
+    assert (3, 0) == (slot.incarnations, await in_flight(site))

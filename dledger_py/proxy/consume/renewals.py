@@ -163,9 +163,11 @@ class Renewals:
 
     async def run(self) -> None:
         """Renew leases as they become due, until cancelled."""
-        while True:
-            await trio.sleep(SCAN_INTERVAL_S)
-            self.start_due(self.proxy.nursery, trio.current_time())
+        self._in_progress.clear()  # A crash has cancelled the renewals of an earlier call.
+        async with trio.open_nursery() as nursery:
+            while True:
+                await trio.sleep(SCAN_INTERVAL_S)
+                self.start_due(nursery, trio.current_time())
 
     def start_due(self, nursery: trio.Nursery, now: float) -> None:
         """Start the renewals that are due, and drop the leases that have expired."""
