@@ -232,6 +232,18 @@ groups:
           summary: "A server on {{ $labels.host }} cannot use a certificate or its key file"
           description: Run 'dledger health' for the reason, and correct the file before you restart the server.
 
+      - alert: DledgerChoreFailing
+        expr: |
+          max without (instance, node_id) (label_replace(
+            dledger_task_failing > 0,
+            "host", "$1", "instance", "(.+?)(?::[0-9]+)?"
+          ))
+        for: 1m
+        labels: {severity: warning}
+        annotations:
+          summary: "The chore {{ $labels.task }} of a {{ $labels.node_type }} on {{ $labels.host }} keeps crashing"
+          description: Run 'dledger tree --crashed', and find the cause under actor.crashed in the server's log.
+
       - alert: DledgerBackupsStopped
         expr: |
           # The member that took the backups may be gone, so its series is remembered for a week.

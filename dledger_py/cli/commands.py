@@ -43,6 +43,7 @@ COMMANDS: Final = {
     "use": Entry("options.connection", "use", "Select the cluster for later commands."),
     "health": Entry("health", "health", "Check the health of a cluster."),
     "events": Entry("events", "events", "List recent events of all running members, oldest first."),
+    "tree": Entry("tree", "tree", "Show the supervised tasks of every member and name server."),
     "console": Entry(
         "processes.console", "console", "Run the web console until Ctrl-C is pressed."
     ),

@@ -44,7 +44,7 @@ ADMIN_SECTIONS: Final[Mapping[str, Sequence[str]]] = {
 TOP_SECTIONS: Final[Mapping[str, Sequence[str]]] = {
     "Getting started": ("dev", "cluster", "send", "consume", "worker"),
     "Cluster administration": (
-        *("use", "health", "events", "console"),
+        *("use", "health", "events", "tree", "console"),
         *("admin", "access", "export", "import", "migrate", "machine", "site", "log"),
     ),
     "Servers": ("broker", "namesrv", "proxy"),

@@ -69,6 +69,7 @@ ANSWERED_BY_FOLLOWERS = (
 NOT_SPANNING = {
     # These show each broker group with its own state, or concern only one.
     *("/consensus", "/consensus/transfer", "/consensus/add", "/consensus/remove"),
+    "/servers",
     "/{unknown:path}",
 }
 

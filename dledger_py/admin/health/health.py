@@ -11,6 +11,7 @@ from collections.abc import Mapping, Sequence
 from attrs import Factory, evolve, frozen
 
 from dledger_py.admin.health.backup_health import backup_age_s, backup_findings
+from dledger_py.admin.health.chore_health import CHORE_SUBJECT, chore_findings
 from dledger_py.admin.health.consumer_health import waiting_consumers
 from dledger_py.admin.health.disk_health import disk_findings
 from dledger_py.admin.health.expired_transactions import expired_transaction_findings
@@ -141,7 +142,10 @@ class Health:
 
     @property
     def allows_restart(self) -> bool:
-        """Like `healthy`, but ignore gaps in the protection, which rolling restarts must pass."""
+        """Like `healthy`, but ignore gaps in the protection and failing chores.
+
+        A rolling restart must pass those, and is often their remedy.
+        """
         return not any(map(_forbids_restart, self.findings))
 
     def has_healthy_voters_at(self, site: str) -> bool:
@@ -155,7 +159,8 @@ class Health:
 
 
 def _forbids_restart(finding: Finding) -> bool:
-    return finding.severity is not Severity.NOTE and finding.about != FINDING_SUBJECT
+    is_ignored = finding.about in (FINDING_SUBJECT, CHORE_SUBJECT)
+    return finding.severity is not Severity.NOTE and not is_ignored
 
 
 def _concerns_voters_at(site: str, finding: Finding, group: GroupHealth | None) -> bool:
@@ -218,6 +223,7 @@ def evaluate_health(
     findings += unread_topic_findings(members)
     findings += expired_transaction_findings(members)
     findings += waiting_consumers(members)
+    findings += chore_findings(name_servers, members)
     protection, problems = evaluate_protection(name_servers, members)
     findings += problems
     worst_first = list(Severity)[::-1]

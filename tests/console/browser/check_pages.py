@@ -32,6 +32,7 @@ PAGES = {
     "add-member": ("/consensus/add?broker=broker-a", "Peer address"),
     "not-found": ("/topic?name=Absent", "Not found"),
     "consensus": ("/consensus", "voters ready"),
+    "servers": ("/servers", "Tasks of"),
     "overview": ("/", "messages/s"),
 }
 

@@ -91,8 +91,9 @@ async def check(folder: Path, disks: dict[str, SmallDisk], dashboards: dict[Path
         load.start_soon(produce, mq)
         load.start_soon(consume, mq)
         await Faults(cluster, prometheus, mq, disks, certificate).run()
-        assert set(re.findall(r"alert: (\w+)", RULES)) == prometheus.fired
-        print(f"all {len(prometheus.fired)} alerts fired and ended")
+        needs_a_bug = "DledgerChoreFailing"  # Only `check_twins` makes this one fire.
+        assert set(re.findall(r"alert: (\w+)", RULES)) - {needs_a_bug} == prometheus.fired
+        print(f"all {len(prometheus.fired)} alerts other than {needs_a_bug} fired and ended")
         async with mq.transaction("Orders", b"x"):
             pass
         async with mq.transaction("Orders", b"x") as transaction:

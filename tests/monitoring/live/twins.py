@@ -43,6 +43,7 @@ VALUES = {
     "dledger_clock_wrong": (1, 0),
     "dledger_certificate_expiry_timestamp_seconds": (0, 10**9),
     "dledger_files_rejected": (1, 0),
+    "dledger_task_failing": (1, 0),
     "dledger_consumer_stuck": (1, 0),
     'dledger_consumer_messages,state="ready"': (20_000, 6_000),
     "rocketmq_send_to_dlq_messages_total": (RISING, 0),
