@@ -85,6 +85,7 @@ _OPERATOR_CODES: Final = frozenset(
         RequestCode.REPLACE_KEY_FILE,
         RequestCode.GET_MEMBER_FILES,
         RequestCode.GET_SITE_STATUS,
+        RequestCode.GET_TASK_TREE,
         RequestCode.PROMOTE_SITE,
         RequestCode.ANNOUNCE_PROMOTION,
         RequestCode.FENCE_MEMBER,

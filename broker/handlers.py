@@ -4,6 +4,9 @@ Each handler serves a set of related request codes. Requests with unsupported Ro
 rejected with an explanation.
 """
 
+from functools import partial
+
+from dledger_py.access.task_requests import TaskTreeHandler
 from dledger_py.broker.admin.blocked_groups import BlockedGroupHandler
 from dledger_py.broker.admin.cleanup import CleanupHandler
 from dledger_py.broker.admin.closing import ClosingHandler
@@ -42,6 +45,7 @@ from dledger_py.broker.consume.topic_queues import TopicQueues
 from dledger_py.broker.context import BrokerContext
 from dledger_py.broker.delay.recall import RecallHandler
 from dledger_py.broker.jobs.listing import JobListHandler
+from dledger_py.broker.monitoring.task_tree import tree_with_process
 from dledger_py.broker.parts import Parts
 from dledger_py.broker.peers.catalogue import Catalogue
 from dledger_py.broker.pop.acknowledgements import AckHandler
@@ -79,6 +83,7 @@ def request_handlers(
     lite_queues = LiteQueues(broker, pop_queues.selection, clients=lite_clients)
     cache = broker.deduplication_cache
     duplicates = DuplicateLookup(broker, cache) if cache is not None else None
+    tasks = TaskTreeHandler(partial(tree_with_process, broker), broker.guard)
     all_routes = with_unsupported_routes(
         routes(
             (
@@ -110,7 +115,10 @@ def request_handlers(
                 BrokerKeyFileHandler(broker),
                 QuotaHandler(broker),
                 DefinitionHandler(broker, parts.adopter, Catalogue(broker)),
-                StatusHandler(broker, RuntimeTable(broker, redelivery, lag_meter, protection)),
+                StatusHandler(
+                    broker, RuntimeTable(broker, redelivery, lag_meter, protection), tasks
+                ),
+                tasks,
                 QueueStatisticsHandler(broker),
                 LiteAdminHandler(broker),
                 ClosingHandler(broker),

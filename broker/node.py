@@ -14,6 +14,7 @@ but they stop together. A failed write or a corrupt log in one member stops the 
 others use the same disk and because operators manage whole processes.
 """
 
+import socket
 from collections import deque
 from collections.abc import Callable
 from typing import Final, Never
@@ -32,6 +33,7 @@ from dledger_py.actors import (
     fail_stop_in,
     first_cause,
 )
+from dledger_py.actors.processes import process_supervisor, serve_process
 from dledger_py.broker.app import Broker
 from dledger_py.broker.components import Components
 from dledger_py.broker.environment import Environment
@@ -54,7 +56,7 @@ from dledger_py.ledger.errors import Reopen
 from dledger_py.ledger.peers.credentials import PeerCredentials
 from dledger_py.ledger.peers.peer_acceptor import PeerAcceptor
 from dledger_py.ledger.peers.peer_listener import open_listener
-from dledger_py.monitoring.endpoint import Endpoint
+from dledger_py.monitoring.endpoint import Endpoint, helper_chores
 from dledger_py.proxy import app
 from dledger_py.remoting.local_socket import LocalServers
 from dledger_py.runtime import process
@@ -226,19 +228,20 @@ async def serve(config: BrokerConfig) -> None:
         process.announce_ready(node=config.node, addresses=addresses)
         log.info("broker.started", node=config.node, addresses=addresses, flush=config.flush)
 
-    # This task runs until the process exits.
-    trio.lowlevel.spawn_system_task(process.return_freed_memory)
     for group in config.by_group():
         _create_data_directory(group)
     node: Node
     endpoint = Endpoint()
     local_servers = LocalServers()
     shared_listeners = inherited_listeners()
+    supervisors: list[Supervisor] = []
 
     def create_node() -> Node:
         nonlocal node
         environment = Environment(
-            client=local_environment(config.local_brokers()), shared_listeners=shared_listeners
+            client=local_environment(config.local_brokers()),
+            shared_listeners=shared_listeners,
+            process_supervisors=supervisors,
         )
         node = Node(config, on_ready=on_ready, environment=environment)
         local_servers.owners = [broker.context for broker in node.brokers]
@@ -259,10 +262,11 @@ async def serve(config: BrokerConfig) -> None:
         shielded_nursery = await nursery.start(_provide_nursery)
         shielded_nursery.cancel_scope.shield = True
         try:
-            if listener is not None:
-                shielded_nursery.start_soon(endpoint.serve, listener)
+            helpers = await shielded_nursery.start(_run_helpers, endpoint, listener)
             is_balanced = any(group.stable_address for group in config.by_group())
-            await _start_proxy(config, local_servers, shielded_nursery if is_balanced else nursery)
+            proxy_nursery = shielded_nursery if is_balanced else nursery
+            proxy = await _start_proxy(config, local_servers, proxy_nursery)
+            supervisors += filter(None, (helpers, proxy))
             await live(create_node, groups=len(config.by_group()))
         finally:
             shielded_nursery.cancel_scope.cancel()
@@ -276,21 +280,34 @@ async def _provide_nursery(task_status: trio.TaskStatus[trio.Nursery]) -> None:
         await trio.sleep_forever()
 
 
+async def _run_helpers(
+    endpoint: Endpoint, listener: socket.socket | None, task_status: trio.TaskStatus[Supervisor]
+) -> None:
+    """Run the chores of the process, which outlive its nodes."""
+    with helper_chores(endpoint, listener) as chores:
+        supervisor = process_supervisor(chores)
+        task_status.started(supervisor)
+        await serve_process(supervisor)
+
+
 async def _start_proxy(
     config: BrokerConfig, local_servers: LocalServers, nursery: trio.Nursery
-) -> None:
+) -> Supervisor | None:
     """Start the gRPC proxy. It runs outside the node, as a client of the whole cluster."""
     if (proxy := config.proxy_config()) is None:
-        return
+        return None
     if reason := proxy_settings_error(config):
         log.warning("proxy.not_started", reason=reason)
-        return
+        return None
     try:
         listener = await trio.to_thread.run_sync(app.open_port, proxy, "grpc.listen")
     except CannotListen as error:
         log.warning("proxy.not_started", reason=str(error))
-    else:
-        nursery.start_soon(app.serve_in_broker, proxy, listener, local_servers)
+        return None
+    supervisor: Supervisor = await nursery.start(
+        app.serve_in_broker, proxy, listener, local_servers
+    )
+    return supervisor
 
 
 def _create_data_directory(config: BrokerConfig) -> None:

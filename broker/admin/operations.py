@@ -7,6 +7,7 @@ from collections.abc import Iterable
 
 from attrs import define
 
+from dledger_py.access.task_requests import TaskTreeHandler
 from dledger_py.broker.admin.runtime_table import RuntimeTable
 from dledger_py.broker.clients.client_table import ConnectedClient
 from dledger_py.broker.context import BrokerContext
@@ -44,11 +45,13 @@ class StatusHandler:
 
     broker: BrokerContext
     runtime: RuntimeTable
+    tasks: TaskTreeHandler
 
     @handles(GetBrokerRuntime)
     def runtime_info(self, request: GetBrokerRuntime, context: RequestContext) -> Response[None]:
         """Return the member's counters and gauges as strings."""
-        return Response(body=encode_body(KeyValueTable(table=self.runtime.text())))
+        table = self.runtime.text() | self.tasks.tasks_for(context).failing_to_table()
+        return Response(body=encode_body(KeyValueTable(table=table)))
 
     @handles(GetConsumerConnections)
     def consumers(self, request: GetConsumerConnections, context: RequestContext) -> Response[None]:

@@ -17,6 +17,7 @@ from dledger_py.broker.monitoring.name_metrics import NameMetrics
 from dledger_py.broker.monitoring.own_files import backup_time_of, certificates_of
 from dledger_py.broker.monitoring.site_monitor import LagSource, SiteMonitor
 from dledger_py.broker.monitoring.state_survey import StateSurvey
+from dledger_py.broker.monitoring.task_tree import tree_with_process
 from dledger_py.broker.pop.redelivery import Redelivery
 from dledger_py.broker.store.oldest_message import OldestMessage
 from dledger_py.ledger.ledger import LedgerStatistics
@@ -24,6 +25,7 @@ from dledger_py.ledger.peers.credentials import PeerCredentials
 from dledger_py.monitoring.endpoint import collect_expiry, collect_rejected_files, collect_server
 from dledger_py.monitoring.limit_reports import collect_limits
 from dledger_py.monitoring.samples import Samples
+from dledger_py.monitoring.task_reports import collect_tasks
 from dledger_py.runtime.certificates import Expiry
 
 SCRAPE_STEP_TIMEOUT_S: Final = 2.0
@@ -99,6 +101,7 @@ class BrokerMonitor(SupervisedTask):
                 key=key,
             )
         collect_limits(out, broker.limits)
+        collect_tasks(out, tree_with_process(broker))
         if (ledger := self.ledger_statistics()) is None:
             return
         member_metrics.collect_consensus(out, broker, ledger)

@@ -26,7 +26,7 @@ FIXED_FAULTS = Path(__file__).with_name("fixed_faults")
 
 CHANGES_NO_CLUSTER = {
     *("broker", "console", "dev", "cluster", "events", "health"),
-    *("namesrv", "proxy", "use", "worker"),
+    *("namesrv", "proxy", "tree", "use", "worker"),
     *(f"machine {name}" for name in ("files", "list", "verify")),
     *("log dump", "log verify", "site export", "site status"),
 }
