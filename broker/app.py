@@ -147,7 +147,7 @@ class Broker:
         `task_status.started` is called once the member is serving clients. The method returns if
         the member is discarded, and the next `Broker` with these settings is a waiting process.
 
-        **Raises** FailStop after a fatal error, and RestartsExhausted if a task of the core crashes.
+        **Raises** FailStop after a fatal error, and RestartsExhausted if the core crashes.
         """
         with self._cleanup_on_exit(), self.context.restart_scope:
             await self.supervisor.serve(task_status=task_status)

@@ -128,12 +128,10 @@ class BrokerContext:
     ) -> None:
         config = settings.config
         self.clock = GroupClock(environment.host, environment.follows_machine_clock)
-        now_ms, monotonic_ms = self.clock.now_ms, environment.monotonic_ms
-
         self.settings = settings
         self.environment = environment
-        self.now_ms = now_ms  # The group time, used for timestamps in entries.
-        self.monotonic_ms = monotonic_ms  # For deadlines within this process.
+        self.now_ms = self.clock.now_ms  # The group time, used for timestamps in entries.
+        self.monotonic_ms = environment.monotonic_ms  # For deadlines within this process.
         self.run_in_thread = environment.host.run_in_thread  # For calls that may block.
         # The address that this member advertises, in the encoding that stored messages use.
         self.store_host = store_host
@@ -179,7 +177,7 @@ class BrokerContext:
 
         # Statistics.
         self.rates = Rates(names_max=config.metrics.names_max, limits=self.limits)
-        self.put_durations = Durations(monotonic_ms)
+        self.put_durations = Durations(self.monotonic_ms)
 
         # Leadership, registration and disk space.
         self.leadership = leadership or Leadership(

@@ -2,7 +2,7 @@
 
 from collections.abc import Mapping, Sequence
 
-from attrs import field, frozen
+from attrs import define, field, frozen
 
 from dledger_py.actors import Supervisor
 from dledger_py.archive.object_store import ObjectStore
@@ -10,6 +10,14 @@ from dledger_py.client.environment import DEFAULT_ENVIRONMENT, ClientEnvironment
 from dledger_py.remoting.memory_budget import MemoryBudget
 from dledger_py.runtime.host import Host, RealHost, Socket
 from dledger_py.storage import FileSystem, RealFiles
+
+
+@define(eq=False)
+class CoreCrashes:
+    """The crashes that have replaced the members of one process."""
+
+    count: int = 0
+    last_error: str | None = None
 
 
 @frozen(kw_only=True)
@@ -31,6 +39,7 @@ class Environment:
     """The listening sockets that all members on this machine share, by port."""
     process_supervisors: Sequence[Supervisor] = ()
     """The supervisors of the process's own tasks, which each member reports with its own."""
+    core_crashes: CoreCrashes = field(factory=CoreCrashes)
     follows_machine_clock: bool = False
     """Whether the group time follows a jump of the wall clock immediately, as in development."""
 

@@ -36,7 +36,7 @@ from dledger_py.actors import (
 from dledger_py.actors.processes import process_supervisor, serve_process
 from dledger_py.broker.app import Broker
 from dledger_py.broker.components import Components
-from dledger_py.broker.environment import Environment
+from dledger_py.broker.environment import CoreCrashes, Environment
 from dledger_py.broker.leadership.handover import handover_child
 from dledger_py.broker.settings.config import BrokerConfig
 from dledger_py.broker.settings.group_directories import mark_directory
@@ -172,6 +172,8 @@ class _Member:
                 if fail_stop_in(error):
                     raise
                 cause = first_cause(error.__cause__ or error)
+                crashes = self.broker.context.environment.core_crashes
+                crashes.count, crashes.last_error = crashes.count + 1, repr(cause)
                 raise CoreCrashed(f"broker group {group} failed on this node: {cause!r}") from error
 
     def tree(self) -> TreeNode:
@@ -235,6 +237,7 @@ async def serve(config: BrokerConfig) -> None:
     local_servers = LocalServers()
     shared_listeners = inherited_listeners()
     supervisors: list[Supervisor] = []
+    core_crashes = CoreCrashes()
 
     def create_node() -> Node:
         nonlocal node
@@ -242,6 +245,7 @@ async def serve(config: BrokerConfig) -> None:
             client=local_environment(config.local_brokers()),
             shared_listeners=shared_listeners,
             process_supervisors=supervisors,
+            core_crashes=core_crashes,
         )
         node = Node(config, on_ready=on_ready, environment=environment)
         local_servers.owners = [broker.context for broker in node.brokers]

@@ -7,8 +7,19 @@ from dledger_py.broker.context import BrokerContext
 
 
 def tree_with_process(broker: BrokerContext) -> TreeNode:
-    """Return the member's tree, with the branches of its process, such as the gRPC proxy."""
-    own = broker.tree()
+    """Return the member's tree, with the branches of its process, such as the gRPC proxy.
+
+    A crash of the core replaces the whole tree, so the process counts those crashes, and they are
+    shown as the restarts of a task named `core`.
+    """
+    own, crashes = broker.tree(), broker.environment.core_crashes
+    core = evolve(
+        own,
+        name="core",
+        incarnations=crashes.count + 1,
+        last_error=crashes.last_error,
+        children=(),
+    )
     supervisors = broker.environment.process_supervisors
     shared = [branch for supervisor in supervisors for branch in supervisor.tree().children]
-    return evolve(own, children=(*own.children, *shared))
+    return evolve(own, children=(core, *own.children, *shared))

@@ -5,6 +5,7 @@
 - `signals` lets tasks subscribe to changes.
 - `supervision` provides the trees that start, restart and stop actors and tasks.
 - `chores` provides the branches whose tasks (`chore_tasks`) restart alone, after a pause.
+- `processes` provides the top of the tree in a server's process.
 """
 
 from dledger_py.actors.actors import Actor, ActorDown, Inbox, Ref

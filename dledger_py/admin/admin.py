@@ -24,6 +24,7 @@ from typing import Literal
 from attrs import frozen
 
 from dledger_py.admin import groups, job_actions, jobs, message_states, names, retention
+from dledger_py.admin.task_trees import ServerTree, trees_of
 from dledger_py.admin.base import BaseAdmin
 from dledger_py.admin.costs import dropped_jobs
 from dledger_py.admin.costs.check import require_harmless
@@ -52,6 +53,10 @@ class Admin(BaseAdmin):
     An `Admin` works under Trio and asyncio. It does not keep connections open, so there is no need
     to close it. Its methods raise the errors in `dledger_py.client.errors`.
     """
+
+    async def task_trees(self) -> tuple[ServerTree, ...]:
+        """Return the supervised tasks of all members and name servers, or why they are unknown."""
+        return await trees_of(self, await self.cluster_list(), await self.name_server_states())
 
     # -- consumer groups ---------------------------------------------------------------------------
 

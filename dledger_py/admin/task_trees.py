@@ -6,7 +6,7 @@ from typing import Final
 
 from attrs import evolve, frozen
 
-from dledger_py.admin.admin import Admin
+from dledger_py.admin.base import BaseAdmin
 from dledger_py.admin.records import MemberState, NameServerState
 from dledger_py.admin.requests.requester import ask_for, map_concurrently
 from dledger_py.client.errors import ClientError, ResponseError
@@ -53,19 +53,10 @@ class ServerTree:
         return self.failure or ""
 
 
-async def task_trees(admin: Admin) -> tuple[ServerTree, ...]:
-    """Return the trees of all members and name servers, including those that do not respond.
-
-    **Raises** AccessDenied if the credentials are rejected, or another ClientError if no name
-    server responds.
-    """
-    return await trees_of(admin, await admin.cluster_list(), await admin.name_server_states())
-
-
 async def trees_of(
-    admin: Admin, members: Sequence[MemberState], name_servers: Sequence[NameServerState]
+    admin: BaseAdmin, members: Sequence[MemberState], name_servers: Sequence[NameServerState]
 ) -> tuple[ServerTree, ...]:
-    """Like `task_trees`, for these servers. Those that are known to be down are not contacted."""
+    """Return the trees of these servers. Those that are known to be down are not contacted."""
     servers = [
         ServerTree(
             address=member.address,
@@ -82,7 +73,7 @@ async def trees_of(
     return await map_concurrently(servers, partial(_with_tasks, admin))
 
 
-async def _with_tasks(admin: Admin, server: ServerTree) -> ServerTree:
+async def _with_tasks(admin: BaseAdmin, server: ServerTree) -> ServerTree:
     if server.failure is not None:
         return server
     try:

@@ -45,7 +45,7 @@ def tree(broker_name: str | None, node: str | None, crashed: bool, as_json: bool
     Each task is listed with its state, its restarts and its last error. The exit code is 1 if a
     server does not respond.
     """
-    servers = _selected(run_admin(task_trees), broker_name, node)
+    servers = _selected(run_admin(lambda admin: admin.task_trees()), broker_name, node)
     documents = []
     for number, server in enumerate(servers):
         tasks = _crashed(server.tasks) if crashed else server.tasks

@@ -10,6 +10,7 @@ from attrs import define, field
 
 from dledger_py.actors import FailStop
 from dledger_py.broker.app import Broker
+from dledger_py.broker.monitoring.task_tree import tree_with_process
 from dledger_py.broker.node import Node, serve
 from dledger_py.broker.settings.config import BrokerConfig, GroupSettings, LedgerSettings
 from dledger_py.client.transport.connection import open_connection
@@ -215,5 +216,10 @@ async def test_an_unexpected_error_of_a_member_stops_the_node_and_is_named(tmp_p
 
     monkeypatch.setattr(Broker, "live", fail)
     async with cluster(tmp_path) as running:
+        node = running.make("n0")
         with pytest.raises(FailStop, match=r"failed on this node: .*the first error"):
-            await running.make("n0").run()
+            await node.run()
+
+    core = tree_with_process(node.brokers[0].context).children[0]
+    assert ("core", "TypeError('the first error')") == (core.name, core.last_error)
+    assert 1 < core.incarnations

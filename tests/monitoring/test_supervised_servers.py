@@ -241,7 +241,7 @@ async def test_the_helpers_and_the_proxy_of_a_broker_do_not_affect_it(monkeypatc
                 await crash(slot, times=3)
             await connection.call(GetFeatureLevel(), timeout_s=PATIENCE_S)
         health = await admin.health()
-        member, _name_server = await task_trees(admin)
+        member, _name_server = await admin.task_trees()
         assert [7, 1] == await task_metrics(ports[1], "grpc/proxy")
         nursery.cancel_scope.cancel()
 

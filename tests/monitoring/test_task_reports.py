@@ -33,7 +33,7 @@ def _quick_restarts(monkeypatch):
 
 async def everything_shown_to(admin):
     """Return the last errors in the trees, and the findings about chores."""
-    errors = [task.last_error for tree in await task_trees(admin) for task in tree.tasks]
+    errors = [task.last_error for tree in await admin.task_trees() for task in tree.tasks]
     findings = (await admin.health()).findings
     return list(filter(None, errors)), [f.text for f in findings if f.about == "chore"]
 
@@ -50,7 +50,7 @@ async def test_only_super_users_see_the_texts_of_errors(tmp_path, mode):
             await root.create_user(user, "a secret")
             await root.allow(user, [resource], ["Get"])
         viewer = Admin(address, PATIENCE_S, access_key="viewer", secret_key="a secret")
-        await wait_until(lambda: task_trees(viewer), retry_on=AccessDenied)
+        await wait_until(viewer.task_trees, retry_on=AccessDenied)
         await crash(chores_of(processes["n0"].supervisor)["upkeep/housekeeping"], 3, PRIVATE)
         await crash(chores_of(processes.name_server.supervisor)["chores/key file"], 3, PRIVATE)
 

@@ -32,9 +32,9 @@ BROAD_EXCEPT_ALLOWED = {
     # These modules catch any exception, so that it ends only one connection, child or process.
     "broker/app.py",
     "broker/context.py",
-    "broker/monitoring/monitor.py",
     "broker/node.py",
     "broker/quotas/sends.py",
+    "dledger_py/actors/chore_tasks.py",
     "dledger_py/actors/incarnation.py",
     "dledger_py/cli/main.py",
     "dledger_py/cli/processes/worker_loading.py",  # A user's settings and apps may raise anything.
