@@ -154,7 +154,9 @@ class SettingsSurvey(ChoreTask):
             return False
         names = broker.ledger.members.names
         members = {node: files for node, files in agreement.members.items() if node in names}
-        carried_over = agreement.to_carry_over()
+        # Data of release 0.1 counts as new, but a silent voter's file may contradict the others.
+        has_all_files = members.keys() >= {*broker.ledger.members.voters}
+        carried_over = agreement.to_carry_over() if has_all_files else ()
         if members == broker.state.settings.members and not carried_over:
             return True
         command = RecordMemberFiles(

@@ -3,6 +3,7 @@
 import json
 from contextlib import asynccontextmanager
 from pathlib import Path
+from unittest.mock import Mock
 
 import pytest
 from attrs import evolve
@@ -258,8 +259,11 @@ async def test_files_that_contradict_each_other_are_reported_and_not_carried_ove
     for node, limit in (("n0", LOW // 2), ("n1", LOW // 2), ("n2", HIGH)):
         save(tmp_path, node, retentionBytes=limit)
     async with small_log(tmp_path) as group:
-        await start(group)
-        leader = await lead(group, "n0")
+        await group.start("n0", "n1")
+        leader = await group.wait_leader()
+        await wait_until(lambda: leader.broker.context.state.settings.members)
+        await group.start("n2")
+        await wait_until(lambda: "n2" in leader.broker.context.state.settings.members)
 
         assert 0 == await deleted_by(leader)
         assert await wait_finding(leader, f"the most cautious value, {HIGH}, applies")
@@ -299,10 +303,8 @@ async def test_a_leader_of_old_data_deletes_nothing_until_every_member_has_repor
 async def test_a_new_group_does_not_wait_for_a_member_whose_files_never_applied(
     tmp_path, monkeypatch
 ):
-    async def no_response(connection):
-        raise ClientError("it stopped before the first survey")
-
-    monkeypatch.setattr(settings_survey, "_request_files", no_response)
+    stopped = Mock(side_effect=ClientError("it stopped before the first survey"))
+    monkeypatch.setattr(settings_survey, "GetMemberFiles", stopped)
     async with small_log(tmp_path) as group:
         leader = await start(group)
         await group.wait_initialised()
