@@ -24,7 +24,6 @@ from typing import Literal
 from attrs import frozen
 
 from dledger_py.admin import groups, job_actions, jobs, message_states, names, retention
-from dledger_py.admin.task_trees import ServerTree, trees_of
 from dledger_py.admin.base import BaseAdmin
 from dledger_py.admin.costs import dropped_jobs
 from dledger_py.admin.costs.check import require_harmless
@@ -36,6 +35,7 @@ from dledger_py.admin.message_states import Locations
 from dledger_py.admin.messages.dead_letters import ResendCounts, Resender
 from dledger_py.admin.requests.requester import open_client
 from dledger_py.admin.retention import RetentionRule, TopicRetention
+from dledger_py.admin.task_trees import ServerTree, trees_of
 from dledger_py.client.errors import NoRoute
 from dledger_py.remoting.commands.message_states import MessageCounts
 from dledger_py.remoting.commands.topic_prefixes import DEAD_LETTER_PREFIX

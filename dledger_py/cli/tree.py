@@ -4,7 +4,7 @@ from collections.abc import Sequence
 
 import click
 
-from dledger_py.admin.task_trees import ServerTree, task_trees
+from dledger_py.admin.task_trees import ServerTree
 from dledger_py.cli.admin.command_group import common_options, run_admin
 from dledger_py.cli.terminal.output import (
     Field,

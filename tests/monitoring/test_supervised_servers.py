@@ -11,7 +11,6 @@ from dledger_py.access.cluster_keys import SERVER_USER, ClusterKeys
 from dledger_py.access.settings import AccessSettings
 from dledger_py.actors import FailStop, chores, first_cause, processes
 from dledger_py.admin import Admin
-from dledger_py.admin.task_trees import task_trees
 from dledger_py.broker import node
 from dledger_py.client.credentials import Credentials
 from dledger_py.client.errors import ClientError

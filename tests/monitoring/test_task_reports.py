@@ -8,7 +8,6 @@ from dledger_py.access.cluster_keys import ClusterKeys
 from dledger_py.access.settings import AccessSettings
 from dledger_py.actors import Supervisor, chores
 from dledger_py.admin import Admin
-from dledger_py.admin.task_trees import task_trees
 from dledger_py.client.credentials import Credentials
 from dledger_py.client.errors import AccessDenied
 from dledger_py.client.transport.connection import open_connection

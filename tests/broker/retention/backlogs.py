@@ -3,13 +3,12 @@
 from contextlib import asynccontextmanager
 from unittest.mock import AsyncMock
 
-from tests.broker.retention.sessions import LIMIT_BYTES, SEGMENT_BYTES, Session
-
 from dledger_py.broker.archive.rewriter import Rewriter
 from dledger_py.broker.retention import retention
 from dledger_py.broker.retention.retention import Retention
 from dledger_py.client import connect
 from dledger_py.ledger.persistence import snapshotter
+from tests.broker.retention.sessions import LIMIT_BYTES, SEGMENT_BYTES, Session
 from tests.broker.running_brokers import brokers, dial
 from tests.polling import wait_until
 

@@ -11,8 +11,6 @@ import structlog
 import trio
 from attrs import define
 from click.testing import CliRunner
-from tests.broker.retention.backlogs import check_only_on_request
-from tests.broker.retention.sessions import Session
 
 from dledger_py.admin import Admin
 from dledger_py.broker.archive import garbage
@@ -24,6 +22,8 @@ from dledger_py.namesrv.app import NameServer
 from dledger_py.namesrv.config import NamesrvConfig
 from dledger_py.storage.files import RealFiles, Usage
 from tests.addresses import name_server_address
+from tests.broker.retention.backlogs import check_only_on_request
+from tests.broker.retention.sessions import Session
 from tests.broker.running_brokers import BrokerGroup, brokers, dial, first_position, send
 from tests.polling import wait_until
 

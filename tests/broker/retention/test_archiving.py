@@ -4,7 +4,6 @@ from contextlib import asynccontextmanager
 from unittest.mock import AsyncMock
 
 import pytest
-from tests.broker.retention.sessions import LIMIT_BYTES, SEGMENT_BYTES, Session
 
 from dledger_py.broker.archive.archive import MemberArchive
 from dledger_py.broker.archive.errors import StoreFailed
@@ -18,6 +17,7 @@ from dledger_py.ledger.persistence import snapshotter
 from dledger_py.remoting.commands.topic_storage import TopicStorage
 from dledger_py.remoting.commands.topics import DeleteTopic
 from dledger_py.remoting.wire import properties
+from tests.broker.retention.sessions import LIMIT_BYTES, SEGMENT_BYTES, Session
 from tests.broker.running_brokers import Member, brokers, dial, first_position, send
 
 FOREVER = "+reserve.mode=forever"

@@ -3,14 +3,14 @@
 import time
 
 import pytest
-from tests.broker.retention.sessions import Session
-from tests.broker.retention.small_disks import BODY, SEGMENT_BYTES, open_site
 
 from dledger_py.client import ResponseError
 from dledger_py.console.cluster_status import Disk
 from dledger_py.remoting.commands.groups import CreateGroup, GroupConfig
 from dledger_py.remoting.commands.json_bodies import encode_body
 from dledger_py.remoting.wire import properties as props
+from tests.broker.retention.sessions import Session
+from tests.broker.retention.small_disks import BODY, SEGMENT_BYTES, open_site
 from tests.broker.running_brokers import dial, pull, send
 from tests.monitoring.scraping import scrape
 from tests.polling import wait_until

@@ -1,11 +1,6 @@
 """Tests that a topic keeps its messages until it has a reader, and that `health` names it."""
 
 import pytest
-from tests.broker.retention.backlogs import (
-    check_only_on_request,
-    open_session,
-    push_out,
-)
 
 from dledger_py.admin import Admin
 from dledger_py.broker.retention import unread_topics
@@ -15,6 +10,11 @@ from dledger_py.broker.state.commands.unread_topics import RecordBroadcasts
 from dledger_py.client import connect
 from dledger_py.client.declared_topics import BROADCAST_PROPERTIES
 from dledger_py.embedded import open_cluster
+from tests.broker.retention.backlogs import (
+    check_only_on_request,
+    open_session,
+    push_out,
+)
 from tests.polling import wait_until
 
 pytestmark = pytest.mark.not_awkward("groups", reason="it inspects the state of one broker group")
