@@ -13,7 +13,7 @@ from dledger_py.client import connect
 from dledger_py.embedded import Options, ThreadedCluster
 from dledger_py.remoting.commands.message_states import MessageState
 from tests.admin.broker_groups import open_groups
-from tests.admin.test_job_actions import HOUR_S, Shop
+from tests.admin.shop import HOUR_S, Shop
 
 NUMBERS = count()
 

@@ -264,6 +264,7 @@ async def broker_groups(shell, folder):
         await run("admin updateBrokerConfig", "-k maxMessageSize -v 1MiB")
         await run("admin transferLeader", "-b a -t n0")
         await run("events")
+        await run("tree")
         await run("machine list")
         await run("machine balance", "--dry-run")
         await run("machine cancel", "--dry-run")
