@@ -134,9 +134,6 @@ REWINDING_DELETIONS: Final = 9
 VERSIONS: Final = 9
 """An administrative request can depend on the version of what it changes (`IfUnchanged`)."""
 
-REPLACEMENTS: Final = 9
-"""The replacement of a member's data directory is one recorded change (see `membership.moves`)."""
-
 UNREAD_TOPICS: Final = 10
 """A topic's first reader skips nothing that has waited for it (see `unread_topics`)."""
 
