@@ -13,6 +13,8 @@ from typing import TYPE_CHECKING, Final
 
 import pytest
 
+from dledger_py.library_checks import SUPPORTED, require_supported
+
 if TYPE_CHECKING:
     from dledger_py.testing.handles import AsyncRocketMQ, RocketMQ
     from dledger_py.testing.workers import WorkerFixture
@@ -52,7 +54,11 @@ def pytest_addoption(parser: pytest.Parser) -> None:
     group.addoption(
         "--rocketmq-grpc", metavar="HOST:PORT", help="the external cluster's gRPC endpoint"
     )
-    parser.addini("rocketmq_timeout", "assertion timeout in seconds", type="float", default=10.0)
+    # pytest loads this plugin for every project in the environment, so only the fixtures may fail.
+    if SUPPORTED["pytest"].includes(pytest.__version__):
+        parser.addini(
+            "rocketmq_timeout", "assertion timeout in seconds", type="float", default=10.0
+        )
 
 
 def _parse_cluster(text: str) -> "str | ClusterUrl":
@@ -105,6 +111,7 @@ def _provide(request: pytest.FixtureRequest, nodes: int) -> Iterator["RocketMQ |
     from dledger_py.testing.backends import open_embedded, open_external
     from dledger_py.testing.handles import running
 
+    require_supported("pytest", pytest.__version__)
     config, settings = request.config, _marker_settings(request.node)
     if not (address := config.getoption("rocketmq")):
         backend = open_embedded(Options(nodes=nodes, settings=settings))

@@ -11,17 +11,28 @@ See also: docs/decisions/library-internals.md.
 
 from collections.abc import Callable
 from functools import cache, partial
+from importlib import import_module
 from pkgutil import resolve_name
 from typing import Any, Final
 
-from kombu import Producer
+from kombu import Message, Producer
 
 from dledger_py.integrations.kombu import SCHEME
-from dledger_py.library_checks import check_internals
+from dledger_py.library_checks import check_internals, require_supported
 
 Function = Callable[..., Any]
 
 _check: Final = partial(check_internals, "Celery or billiard")
+
+
+def require_supported_versions() -> None:
+    """Refuse releases that may mishandle tasks. **Raises** `UnsupportedVersion`."""
+    for library in ("celery", "kombu", "billiard"):
+        try:
+            module = import_module(library)
+        except ImportError:  # A Kombu program may not have Celery.
+            continue
+        require_supported(library, module.__version__)
 
 
 # --- applications --------------------------------------------------------------------------------
@@ -108,6 +119,20 @@ def stop_batching_events(dispatcher: Any) -> None:
         dispatcher.buffer_group = frozenset()
 
 
+def settle_immediately(consumer: Any) -> None:
+    """Make a worker with a blocking loop send each acknowledgement without waiting for that loop.
+
+    Celery does so by itself from version 5.7. A solo pool blocks the loop until its task has ended.
+    """
+
+    def call_soon(function: Function, *arguments: Any, **options: Any) -> Any:
+        if isinstance(getattr(function, "__self__", None), Message):
+            return function(*arguments, **options)
+        return type(consumer).call_soon(consumer, function, *arguments, **options)
+
+    consumer.call_soon = call_soon
+
+
 def keep_sent_jobs(pool: Any) -> None:
     """Let a prefork pool that is closing discard only the jobs that it has not sent to a process.
 
@@ -148,6 +173,16 @@ def check_task_handling(pool: Any) -> None:
         partial(resolve_name, "celery.worker.state:should_stop"),
         otherwise="a task is lost if a SIGTERM to the whole process group interrupts it",
     )
+
+
+def pool_size(pool: Any) -> int:
+    """Return how many tasks a pool can run, or 0 if it has stopped.
+
+    Before Celery 5.7, the `num_processes` of a gevent pool counts only its running tasks. A stopped
+    prefork pool raises AttributeError for its size.
+    """
+    greenlets = getattr(pool, "_pool", None)
+    return int(getattr(greenlets, "size", None) or getattr(pool, "num_processes", 0))
 
 
 def wrap_jobs(pool: Any, wrapper: Function) -> None:

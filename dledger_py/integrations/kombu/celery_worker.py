@@ -26,6 +26,7 @@ from billiard.einfo import ExceptionInfo
 from celery import bootsteps, signals
 from celery.app.defaults import DEFAULTS
 from celery.concurrency import get_implementation
+from celery.exceptions import WorkerLostError
 from celery.worker.state import reserved_requests
 
 from dledger_py.client.shared_routes import share_with_forks
@@ -67,6 +68,8 @@ class WorkerStep(bootsteps.StartStopStep):
             celery_internals.stop_batching_events(consumer.event_dispatcher)
         if consumer.hub is not None:  # Only the prefork pool uses the event loop.
             celery_internals.keep_sent_jobs(consumer.pool)
+        else:
+            celery_internals.settle_immediately(consumer)
 
 
 def configure_worker(worker: Any) -> None:
@@ -128,9 +131,8 @@ class PoolSlots:
         # An autoscaler grows the pool only when more tasks are reserved than there are processes.
         autoscaler = getattr(self._consumer.controller, "autoscaler", None)
         # A cold shutdown stops the pool in a signal handler, which can run between any two lines.
-        # A stopped prefork pool raises AttributeError for its size.
         pool = self._consumer.pool
-        slots = autoscaler.max_concurrency if autoscaler else getattr(pool, "num_processes", 0)
+        slots = autoscaler.max_concurrency if autoscaler else celery_internals.pool_size(pool)
         reserved = len(reserved_requests)
         if reserved >= slots and len(_workers) > 1:  # The workers of one process share the set.
             reserved = sum(request in reserved_requests for request in self._requests)
@@ -150,8 +152,8 @@ class PoolSlots:
     ) -> Any:
         try:
             return job(*arguments, **options)
-        except discarded:
-            return ExceptionInfo()
+        except discarded as error:
+            return ExceptionInfo() if isinstance(error, Exception) else _as_lost_worker(error)
 
     def _report(self, on_result: Any, on_error: Any, outcome: Any, **options: Any) -> Any:
         callback = on_error if isinstance(outcome, ExceptionInfo) else on_result
@@ -170,6 +172,14 @@ class PoolSlots:
             return callback(*arguments, **options)
         finally:
             self._wake()
+
+
+def _as_lost_worker(error: BaseException) -> Any:
+    """Describe a task's exit as the loss of its process, for which Celery stores a failure."""
+    try:
+        raise WorkerLostError(repr(error)) from error
+    except WorkerLostError:
+        return ExceptionInfo()
 
 
 _workers: WeakKeyDictionary[Any, PoolSlots] = WeakKeyDictionary()

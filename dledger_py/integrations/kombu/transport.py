@@ -163,4 +163,7 @@ def _on_worker_init(sender: Any, **_arguments: object) -> None:
     configure_worker(sender)
 
 
+# Producers and workers import this module for their first connection. The package cannot check the
+# versions, because applications that use other transports import it too.
+celery_internals.require_supported_versions()
 _watch_for_workers()
