@@ -34,6 +34,8 @@ from cryptography.hazmat.primitives.serialization import (
 from cryptography.x509.oid import ExtendedKeyUsageOID
 
 _CURVE: Final = ec.SECP256R1()  # Every client's TLS library supports this curve.
+_CURVE_ORDER: Final = 0xFFFFFFFF00000000FFFFFFFFFFFFFFFFBCE6FAADA7179E84F3B9CAC2FC632551
+"""From SEC 2, section 2.4.2. `cryptography` provides it only from version 45."""
 
 _VALID_FROM: Final = datetime(2020, 1, 1, tzinfo=UTC)
 _VALID_UNTIL: Final = datetime(2200, 1, 1, tzinfo=UTC)
@@ -101,7 +103,7 @@ class Authority:
     def _key(self) -> ec.EllipticCurvePrivateKey:
         # This is the method of FIPS 186-5, A.2.1. The extra bits make the bias negligible.
         number = int.from_bytes(hmac.digest(self.seed.encode(), b"authority", "sha512"))
-        return ec.derive_private_key(number % (_CURVE.group_order - 1) + 1, _CURVE)
+        return ec.derive_private_key(number % (_CURVE_ORDER - 1) + 1, _CURVE)
 
 
 def trust_anchor(identifier: str) -> str:
