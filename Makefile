@@ -163,6 +163,9 @@ test-django: $(DJANGO_BIN)/django-admin  ## suite: The Django integration and it
 test-celery: $(READY)  ## suite: Celery's and Kombu's own integration suites, against the transport
 	$(BIN)/python -m tests.integrations.upstream $(SUITE) $(PYTEST_OPTIONS)
 
+test-dependencies: $(READY)  ## suite: The lowest and the newest versions of our dependencies, and mixtures
+	$(BIN)/python -m tests.dependencies $(VERSIONS) $(PYTEST_OPTIONS)
+
 test-migration: $(READY)  ## suite: Migration from Apache's real servers, and our client against them
 	$(BIN)/python -m pytest $(PYTEST_OPTIONS) \
 		$(foreach name,$(or $(CHECKS),*),tests/migration/apache/check_$(name)*.py)

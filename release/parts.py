@@ -292,6 +292,13 @@ PARTS: Final = (
         inapplicable=CELERY_SKIPS,
     ).reading("dledger_py/integrations/__init__.py", "*/integrations/kombu/*", "*/upstream/*"),
     Part(
+        "dependencies",
+        25,
+        SHARED,
+        "test-dependencies",
+        (needs.GCC,),
+    ).reading(*_TESTED, "docs/guide/applications/testing.md"),
+    Part(
         "console",
         2,
         SHARED,

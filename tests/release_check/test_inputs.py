@@ -15,6 +15,7 @@ ALL = {part.name for part in PARTS}
 TESTS = {
     "manual",
     "tests",
+    "dependencies",
     "awkward-follower",
     "awkward-groups",
     "awkward-gap",
