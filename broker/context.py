@@ -4,7 +4,8 @@ The context is created once and passed to each handler, as in `TopicHandler(brok
 from it on every use: `self.broker.state` is the current replicated state, and `self.broker.config`
 contains the current settings.
 
-See also: `app` creates the handlers and tasks, and `effects` reacts to applied entries.
+See also: `parts` creates the chores, `handlers` the handlers, and `effects` reacts to applied
+entries.
 """
 
 from collections.abc import Callable
@@ -21,8 +22,9 @@ from dledger_py.access.cluster_keys import SERVER_USER, ClusterKeys
 from dledger_py.access.forwarding import BORN_HOST, CLIENT_USER
 from dledger_py.access.guard import Guard
 from dledger_py.access.key_file import KeyFile
-from dledger_py.actors import FailStop
+from dledger_py.actors import FailStop, TreeNode
 from dledger_py.broker.archive.archive import MemberArchive
+from dledger_py.broker.changes import Changes
 from dledger_py.broker.clients.client_table import ClientTable
 from dledger_py.broker.clients.new_subscriptions import NewSubscriptions
 from dledger_py.broker.clients.tags_in_force import TagsInForce
@@ -36,6 +38,7 @@ from dledger_py.broker.dialer import Dialer
 from dledger_py.broker.environment import Environment
 from dledger_py.broker.errors import NoLeader, NotPermitted, UpgradeIncomplete
 from dledger_py.broker.known_users import KnownUsers
+from dledger_py.broker.leadership.fitness import Fitness
 from dledger_py.broker.leadership.leadership import Leadership
 from dledger_py.broker.member_keys import ClusterMemberKeys
 from dledger_py.broker.owners import owner_name
@@ -50,7 +53,7 @@ from dledger_py.broker.quotas.throttles import Throttles
 from dledger_py.broker.registration.registrar import Registrar
 from dledger_py.broker.settings.config import BrokerConfig
 from dledger_py.broker.settings.live import LiveSettings
-from dledger_py.broker.state.feature_level import UNFINISHED
+from dledger_py.broker.state.feature_level import LOWEST_SERVED
 from dledger_py.broker.state.machine import ReplicatedState
 from dledger_py.broker.statistics.durations import Durations
 from dledger_py.broker.statistics.rates import Rates
@@ -103,6 +106,9 @@ class BrokerContext:
     It is created by `serve` and replaced when the listener restarts.
     """
 
+    tree: Callable[[], TreeNode]
+    """Returns the state of this member's supervision tree."""
+
     blocked_keys = BlockedKeysReport()
     """What the leader's last lag survey found."""
 
@@ -116,18 +122,16 @@ class BrokerContext:
         queue_files: QueueFiles,
         make_ledger: Callable[[BrokerStateMachine], Ledger],
         deduplication_cache: DeduplicationCache | None = None,
-        on_deduplication_loaded: Callable[[], None] | None = None,
+        loads_deduplication_cache: bool = False,
         leadership: Leadership | None = None,
         cold_reads: ColdReads | None = None,
     ) -> None:
         config = settings.config
         self.clock = GroupClock(environment.host, environment.follows_machine_clock)
-        now_ms, monotonic_ms = self.clock.now_ms, environment.monotonic_ms
-
         self.settings = settings
         self.environment = environment
-        self.now_ms = now_ms  # The group time, used for timestamps in entries.
-        self.monotonic_ms = monotonic_ms  # For deadlines within this process.
+        self.now_ms = self.clock.now_ms  # The group time, used for timestamps in entries.
+        self.monotonic_ms = environment.monotonic_ms  # For deadlines within this process.
         self.run_in_thread = environment.host.run_in_thread  # For calls that may block.
         # The address that this member advertises, in the encoding that stored messages use.
         self.store_host = store_host
@@ -136,6 +140,8 @@ class BrokerContext:
         self.restart_scope = trio.CancelScope()  # Cancel it to restart the member gracefully.
         self.on_timed_work: Callable[[], None] | None = None  # Set while the ticker is idle.
         self.limits = ReachedLimits()
+        self.changes = Changes()
+        self.fitness = Fitness()
         self.freezes = self._make_freeze_watch()
         self.key_file = key_file = self._open_key_file()
 
@@ -148,14 +154,14 @@ class BrokerContext:
         self.lite_index = LiteIndex(state.lite_topics, queues)
         self.deduplication_cache = deduplication_cache  # None if deduplication is disabled.
         self.deduplication_loader: DeduplicationLoader | None = None
-        if deduplication_cache is not None and on_deduplication_loaded is not None:
+        if deduplication_cache is not None and loads_deduplication_cache:
             self.deduplication_loader = DeduplicationLoader(
                 cache=deduplication_cache,
                 age_max_ms=config.deduplication_s * 1000,
                 ledger=ledger,
                 losses=state.log_losses,
                 host=environment.host,
-                on_loaded=on_deduplication_loaded,
+                on_loaded=self.changes.readiness.publish,
             )
 
         self._make_readers(cold_reads)
@@ -171,7 +177,7 @@ class BrokerContext:
 
         # Statistics.
         self.rates = Rates(names_max=config.metrics.names_max, limits=self.limits)
-        self.put_durations = Durations(monotonic_ms)
+        self.put_durations = Durations(self.monotonic_ms)
 
         # Leadership, registration and disk space.
         self.leadership = leadership or Leadership(
@@ -253,7 +259,6 @@ class BrokerContext:
         )
         self.half_messages = HalfMessages(
             pending=state.transactions,
-            feature_level=state.feature_level,
             proposer=proposer,
             rates=self.rates,
             now_ms=now_ms,
@@ -338,8 +343,8 @@ class BrokerContext:
 
     @property
     def keeps_unfinished(self) -> bool:
-        """Whether `keep_unfinished` applies. An earlier release would delete what it keeps."""
-        return self.state.feature_level.has(UNFINISHED) and bool(self.config.keep_unfinished)
+        """Whether the setting `keep_unfinished` is on."""
+        return bool(self.config.keep_unfinished)
 
     def require_level(self, level: int, feature: str) -> None:
         """**Raises** UpgradeIncomplete if the group is below the level that a feature needs."""
@@ -364,7 +369,8 @@ class BrokerContext:
         A leader is ready once it knows the group time and has loaded the deduplication cache. The
         cache is needed to detect resent messages. The writes that it has forwarded to an earlier
         leader must also have their responses, because newer writes would overtake rejected ones.
-        An empty group must be allowed to use its broker name.
+        An empty group must be allowed to use its broker name, and the feature level must be one
+        that this release serves.
         """
         view = self.ledger.view
         loader = self.deduplication_loader
@@ -373,6 +379,7 @@ class BrokerContext:
             and (loader is None or loader.loaded)
             and not self.leadership.in_flight
             and self.registrar.reservation.is_granted
+            and self.state.feature_level.has(LOWEST_SERVED)
         ):
             return view
         return evolve(view, ready=False)
@@ -480,7 +487,6 @@ def open_context(
     environment: Environment,
     *,
     perform: Callable[[Committed, Applied], None],
-    on_deduplication_loaded: Callable[[], None],
     peer_acceptor: PeerAcceptor | None,
 ) -> BrokerContext:
     """Create the context of a production member.
@@ -520,7 +526,7 @@ def open_context(
             peer_acceptor=peer_acceptor,
         ),
         deduplication_cache=cache,
-        on_deduplication_loaded=on_deduplication_loaded,
+        loads_deduplication_cache=True,
     )
     context.ledger.use_keys(ClusterMemberKeys(context.guard, state))
     return context

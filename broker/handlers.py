@@ -4,6 +4,9 @@ Each handler serves a set of related request codes. Requests with unsupported Ro
 rejected with an explanation.
 """
 
+from functools import partial
+
+from dledger_py.access.task_requests import TaskTreeHandler
 from dledger_py.broker.admin.blocked_groups import BlockedGroupHandler
 from dledger_py.broker.admin.cleanup import CleanupHandler
 from dledger_py.broker.admin.closing import ClosingHandler
@@ -41,22 +44,15 @@ from dledger_py.broker.consume.send_back import SendBackHandler
 from dledger_py.broker.consume.topic_queues import TopicQueues
 from dledger_py.broker.context import BrokerContext
 from dledger_py.broker.delay.recall import RecallHandler
-from dledger_py.broker.heartbeats.handler import HeartbeatHandler
 from dledger_py.broker.jobs.listing import JobListHandler
-from dledger_py.broker.message_states.counter import MessageCounter
-from dledger_py.broker.monitoring.events import Events
-from dledger_py.broker.peers.adoption import Adopter
+from dledger_py.broker.monitoring.task_tree import tree_with_process
+from dledger_py.broker.parts import Parts
 from dledger_py.broker.peers.catalogue import Catalogue
-from dledger_py.broker.peers.receiver import PeerReceiver
 from dledger_py.broker.pop.acknowledgements import AckHandler
-from dledger_py.broker.pop.lite_clients import LiteClients
 from dledger_py.broker.pop.lite_queues import LiteQueues
 from dledger_py.broker.pop.lite_subscriptions import LiteSubscriptionHandler
-from dledger_py.broker.pop.owners import PopOwners
 from dledger_py.broker.pop.peek import PeekHandler
 from dledger_py.broker.pop.pop_handler import PopHandler
-from dledger_py.broker.pop.queues import PopQueues
-from dledger_py.broker.pop.redelivery import Redelivery
 from dledger_py.broker.produce.duplicate_lookup import DuplicateLookup
 from dledger_py.broker.produce.fast_sends import FastSends
 from dledger_py.broker.produce.idempotent_sends import IdempotentSends
@@ -65,12 +61,9 @@ from dledger_py.broker.produce.replies import ReplyHandler
 from dledger_py.broker.produce.send_handler import SendHandler
 from dledger_py.broker.produce.topic_checks import TopicChecks
 from dledger_py.broker.retention.preview import StorageHandler
-from dledger_py.broker.retention.retention import Retention
 from dledger_py.broker.sites.export import ExportHandler
 from dledger_py.broker.sites.handler import SiteHandler
-from dledger_py.broker.sites.lag import LagMeter
 from dledger_py.broker.sites.resend import ResendHandler
-from dledger_py.broker.store.key_index import KeyIndex
 from dledger_py.broker.store.key_search import KeySearch
 from dledger_py.broker.transaction.end_handler import EndTransactionHandler
 from dledger_py.broker.transaction.resume_handler import ResumeHandler
@@ -78,30 +71,19 @@ from dledger_py.remoting.router import Routes, routes
 
 
 def request_handlers(
-    broker: BrokerContext,
-    *,
-    heartbeats: HeartbeatHandler,
-    encoder: MessageEncoder,
-    pop_owners: PopOwners,
-    pop_queues: PopQueues,
-    lite_clients: LiteClients,
-    redelivery: Redelivery,
-    retention: Retention,
-    key_index: KeyIndex,
-    events: Events,
-    counter: MessageCounter,
-    lag_meter: LagMeter,
-    protection: MemberProtection,
-    peer_receiver: PeerReceiver,
-    adopter: Adopter,
+    broker: BrokerContext, parts: Parts, encoder: MessageEncoder, protection: MemberProtection
 ) -> Routes:
     """Create all handlers, and return their routes by request code."""
-    lookups = LookupHandler(broker, KeySearch(broker, key_index))
-    calls, relayed = heartbeats.sharing.calls, heartbeats.relayed
+    heartbeats, pop_owners, pop_queues = parts.heartbeats, parts.pop_owners, parts.pop_queues
+    redelivery, retention, lag_meter = parts.redelivery, parts.retention, parts.lag_meter
+    lite_clients, counter = parts.lite_clients, parts.monitor.counter
+    lookups = LookupHandler(broker, KeySearch(broker, parts.key_index))
+    calls, relayed = parts.sharing.calls, parts.relayed
     topic_checks = TopicChecks(broker)
     lite_queues = LiteQueues(broker, pop_queues.selection, clients=lite_clients)
     cache = broker.deduplication_cache
     duplicates = DuplicateLookup(broker, cache) if cache is not None else None
+    tasks = TaskTreeHandler(partial(tree_with_process, broker), broker.guard)
     all_routes = with_unsupported_routes(
         routes(
             (
@@ -113,7 +95,7 @@ def request_handlers(
                 RecallHandler(broker),
                 PullHandler(broker),
                 OffsetHandler(broker),
-                LockHandler(broker, heartbeats.abandoned_locks),
+                LockHandler(broker, parts.abandoned_locks),
                 AssignmentHandler(broker, TopicQueues(broker)),
                 PopHandler(broker, pop_queues, lite_queues, pop_owners, relayed),
                 PeekHandler(broker, pop_queues, lite_queues),
@@ -121,19 +103,22 @@ def request_handlers(
                 AckHandler(broker, pop_owners, relayed, redelivery),
                 relayed,
                 heartbeats,
-                heartbeats.sharing,
+                parts.sharing,
                 SubscriptionReportHandler(broker),
                 ReplyHandler(broker, calls),
                 RelayHandler(broker, calls, lookups),
                 lookups,
-                TopicHandler(broker, peer_receiver.missed_deletions),
+                TopicHandler(broker, parts.peer_receiver.missed_deletions),
                 GroupHandler(broker),
                 UnsubscribeHandler(broker),
                 UserHandler(broker),
                 BrokerKeyFileHandler(broker),
                 QuotaHandler(broker),
-                DefinitionHandler(broker, adopter, Catalogue(broker)),
-                StatusHandler(broker, RuntimeTable(broker, redelivery, lag_meter, protection)),
+                DefinitionHandler(broker, parts.adopter, Catalogue(broker)),
+                StatusHandler(
+                    broker, RuntimeTable(broker, redelivery, lag_meter, protection), tasks
+                ),
+                tasks,
                 QueueStatisticsHandler(broker),
                 LiteAdminHandler(broker),
                 ClosingHandler(broker),
@@ -152,9 +137,9 @@ def request_handlers(
                 ReplicationStatusHandler(broker),
                 CleanupHandler(broker, retention),
                 StorageHandler(broker, retention),
-                LostChunkHandler(broker, retention),
-                events,
-                peer_receiver,
+                LostChunkHandler(broker, parts.losses),
+                parts.monitor.events,
+                parts.peer_receiver,
             )
         )
     )

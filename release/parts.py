@@ -293,7 +293,7 @@ PARTS: Final = (
     ).reading("dledger_py/integrations/__init__.py", "*/integrations/kombu/*", "*/upstream/*"),
     Part(
         "dependencies",
-        25,
+        20,
         SHARED,
         "test-dependencies",
         (needs.GCC,),

@@ -12,6 +12,7 @@ from attrs import define
 
 from dledger_py.access.cluster_keys import SERVER_USER
 from dledger_py.access.permissions import LIST, on_group
+from dledger_py.actors import Chore
 from dledger_py.broker.admin.whole_group import relay_to_leader
 from dledger_py.broker.context import BrokerContext
 from dledger_py.broker.errors import (
@@ -24,7 +25,6 @@ from dledger_py.broker.peers.catalogue import USER_COPY, Catalogue
 from dledger_py.broker.peers.sources import FAILURES, TIMEOUT_S, find_sources
 from dledger_py.broker.state.cbor import decode
 from dledger_py.broker.state.commands.copies import ReplaceUsers
-from dledger_py.broker.state.feature_level import ADOPTION
 from dledger_py.broker.state.replies import Declined
 from dledger_py.ledger.errors import LedgerError
 from dledger_py.remoting.commands.definitions import (
@@ -49,7 +49,7 @@ class DefinitionHandler:
     """Handles requests about the definitions of a whole broker group (codes 59130 to 59132)."""
 
     broker: BrokerContext
-    adopter: Adopter
+    adopter: Chore[Adopter]
     catalogue: Catalogue
 
     @handles(GetDefinitionSummary)
@@ -60,9 +60,9 @@ class DefinitionHandler:
         if not self.broker.leadership.leads:
             return await relay_to_leader(self.broker, context, TIMEOUT_S)
         summary = DefinitionSummary(
-            age_ms=self.adopter.age_ms(),
-            is_adopting=self.adopter.is_pending,
-            waits_for=self.adopter.waits_for,
+            age_ms=self.adopter.current.age_ms(),
+            is_adopting=self.adopter.current.is_pending,
+            waits_for=self.adopter.current.waits_for,
             has_topics=self.catalogue.has_topics(),
             digests={kind: self.catalogue.digest(kind) for kind in NOUNS if request.with_digests},
             changed_settings=self.broker.settings.changed_in_log(),
@@ -95,7 +95,6 @@ class DefinitionHandler:
             raise NotPermitted("only a super user may repair users")
         if not broker.leadership.leads:
             return await relay_to_leader(broker, context, TIMEOUT_S)
-        broker.require_level(ADOPTION, "repairing users")
         names = decode_body(UserNames, context.frame.body).names
         if len(names) > USERS_PER_REQUEST_MAX:
             raise InvalidParameter(

@@ -13,6 +13,7 @@ from typing import Final
 from attrs import define, field
 
 from dledger_py import __version__
+from dledger_py.actors import Chore
 from dledger_py.broker.admin.protection import MemberProtection
 from dledger_py.broker.archive.open_chunks import file_name
 from dledger_py.broker.consume.waiting_reasons import waiting_reasons
@@ -27,7 +28,6 @@ from dledger_py.broker.settings.agreement import CAUTIOUS_SETTINGS
 from dledger_py.broker.settings.live import FILE_NAME, ROCKETMQ_NAMES, LiveSettings
 from dledger_py.broker.sites.lag import LagMeter
 from dledger_py.broker.state.archive import WARNING_SHARE
-from dledger_py.broker.state.feature_level import REPLACEMENTS, SETTINGS
 from dledger_py.broker.state.names import SCHEDULE_TOPIC, TIMER_TOPIC
 from dledger_py.broker.store.oldest_message import OldestMessage
 from dledger_py.remoting.commands.clients import WAITING_CONSUMERS_KEY
@@ -56,8 +56,8 @@ class RuntimeTable:
     """Collects the runtime statistics of one member."""
 
     broker: BrokerContext
-    redelivery: Redelivery
-    lag_meter: LagMeter
+    redelivery: Chore[Redelivery]
+    lag_meter: Chore[LagMeter]
     protection: MemberProtection
     _started_ms: int = field(init=False)
     _oldest: OldestMessage = field(init=False)
@@ -193,7 +193,7 @@ class RuntimeTable:
                 "isRejoining": str(broker.ledger.sites.is_rejoining).lower(),
                 **self._moves(),
             }
-            if lag := self.lag_meter.lag():
+            if lag := self.lag_meter.current.lag():
                 table["standbyLag"] = encode_body(lag).decode()
         return table
 
@@ -228,7 +228,7 @@ class RuntimeTable:
             archive_bytes = sum(c.disk_bytes for c in chunks if file_name(c) in broker.archive.held)
         return {
             "raftReplaces": ",".join(f"{new}={old}" for new, old in ledger.members.moves.items()),
-            "raftRecordsReplacements": str(broker.state.feature_level.has(REPLACEMENTS)).lower(),
+            "raftRecordsReplacements": "true",  # The tools of release 0.11 read this.
             "raftArrivals": ",".join(ledger.members.arrivals),
             "raftPermanentLearners": ",".join(
                 filter(ledger.members.stays_learner, ledger.members.learners)
@@ -306,8 +306,8 @@ class RuntimeTable:
             "popInFlight": str(sum(queue.in_flight for _key, queue in pops.queues())),
             "popCheckpoints": str(pops.count),
             "popsWaiting": str(self.broker.held_pops.waiting),
-            "popRetried": str(self.redelivery.retried),
-            "popGivenUp": str(self.redelivery.dead_lettered),
+            "popRetried": str(self.redelivery.current.retried),
+            "popGivenUp": str(self.redelivery.current.dead_lettered),
         }
 
     def _rates(self) -> dict[str, str]:
@@ -371,14 +371,10 @@ def settings_report(broker: BrokerContext) -> dict[str, str]:
     RocketMQ does not have these keys. A difference is only a note, because every rolling change of
     the configuration causes one.
     """
-    problems, notes = [], []
+    problems: list[str] = []
+    notes = []
     if broker.settings.is_file_unreadable:
-        if broker.state.feature_level.has(SETTINGS):
-            notes.append(f"its {FILE_NAME} is unreadable; delete that file, and restart the member")
-        else:
-            problems.append(
-                f"its {FILE_NAME} is unreadable; repeat your changes with updateBrokerConfig"
-            )
+        notes.append(f"its {FILE_NAME} is unreadable; delete that file, and restart the member")
     if broker.leadership.leads:
         problems += _unknown_limits(broker.settings)
         notes += _setting_differences(broker.settings)

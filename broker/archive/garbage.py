@@ -19,7 +19,7 @@ import structlog
 import trio
 from attrs import define, field
 
-from dledger_py.actors import SupervisedTask
+from dledger_py.actors import ChoreTask
 from dledger_py.archive.chunk_format import parse_name
 from dledger_py.archive.object_store import has_size
 from dledger_py.broker.archive.bucket import object_name
@@ -51,7 +51,7 @@ SLICE_NAMES: Final = 1024  # The number of names that are checked without yieldi
 
 
 @define(eq=False)
-class GarbageCollector(SupervisedTask):
+class GarbageCollector(ChoreTask):
     """Deletes this member's unused files and, on the leader, the unused objects."""
 
     broker: BrokerContext
@@ -133,13 +133,13 @@ class GarbageCollector(SupervisedTask):
         interval_s = min(LIST_INTERVAL_S, broker.config.archive.keep_unused_s / LISTS_PER_KEEP_TIME)
         due_at, checked = 0.0, None
         while True:
-            epoch = (broker.ledger.view.term, broker.state.feature_level.number)
+            term = broker.ledger.view.term
             try:
                 if broker.ledger.view.leader is not None:
                     await claims.load_note()
-                if broker.leadership.leads and (epoch != checked or trio.current_time() >= due_at):
+                if broker.leadership.leads and (term != checked or trio.current_time() >= due_at):
                     await self._collect_objects()
-                    due_at, checked = trio.current_time() + interval_s, epoch
+                    due_at, checked = trio.current_time() + interval_s, term
                 await claims.release_superseded()
             except (OSError, StoreFailed) as error:
                 log.debug("archive.objects_not_deleted", reason=str(error))

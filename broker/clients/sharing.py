@@ -5,9 +5,7 @@ must list the same consumers and know their subscriptions, and the leader must b
 every producer. Each member therefore long-polls the other members and copies their clients into its
 own client table. The leader also learns how far the others have served pulls.
 
-This data is not part of the replicated state, because it is rebuilt from heartbeats within 30 s. A
-member that runs an earlier release shares nothing, so name servers do not advertise the stable
-address while such a member is registered.
+This data is not part of the replicated state, because it is rebuilt from heartbeats within 30 s.
 
 See also: `shared_table` decides between conflicting reports, `remote_connections` sends requests to
 other members' clients, and docs/decisions/stable-address.md explains the design.
@@ -23,7 +21,7 @@ import structlog
 import trio
 from attrs import define, evolve, field
 
-from dledger_py.actors import SharedNursery, SupervisedTask
+from dledger_py.actors import SharedNursery
 from dledger_py.broker.clients.client_calls import ClientCalls
 from dledger_py.broker.clients.client_table import ConnectedClient
 from dledger_py.broker.clients.group_creation import ensure_groups, group_exists
@@ -96,7 +94,7 @@ class _LocalConnection:
 
 
 @define(eq=False)
-class ClientSharing(SupervisedTask):
+class ClientSharing:
     """Polls the other members for their clients, and serves their requests (59006 and 59007)."""
 
     broker: BrokerContext
@@ -139,10 +137,12 @@ class ClientSharing(SupervisedTask):
         """
 
         async def wait() -> None:
-            with trio.move_on_after(LEADER_WAIT_S):
-                while not _is_recorded(self.broker, consumers):
-                    await reactor.sleep(POLL_PAUSE_S)
-            respond()
+            try:
+                with trio.move_on_after(LEADER_WAIT_S):
+                    while not _is_recorded(self.broker, consumers):
+                        await reactor.sleep(POLL_PAUSE_S)
+            finally:
+                respond()
 
         if self._nursery.current is None or _is_recorded(self.broker, consumers):
             respond()

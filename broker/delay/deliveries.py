@@ -25,8 +25,7 @@ Invariants:
   to read or move. It also waits while a recall could decline an earlier move without declining its
   own. It never waits for the other lanes (see `lanes`).
 
-See also: `state.moves` explains why no message is moved twice. `retention` calls
-`first_needed_position` to keep delayed messages in the log.
+See also: `state.moves` explains why no message is moved twice.
 """
 
 from collections.abc import Iterable, Iterator
@@ -45,7 +44,6 @@ from dledger_py.broker.leadership.scheduler import SLEEP_MAX_S, Scheduler
 from dledger_py.broker.record_copies import copy_record
 from dledger_py.broker.state.archive import ChunkId
 from dledger_py.broker.state.commands.delays import encode_move
-from dledger_py.broker.state.feature_level import ARCHIVE, LOST_CHUNKS
 from dledger_py.broker.state.machine import ReplicatedState
 from dledger_py.broker.state.moves import Move
 from dledger_py.broker.state.recalls import MINUTE_MS
@@ -131,7 +129,7 @@ class Deliveries(Scheduler[Queue]):
     delivered: int = field(default=0, init=False)
     rescheduled: int = field(default=0, init=False)
     dropped: int = field(default=0, init=False)
-    """These three count messages since this process started."""
+    """These three count messages since this task started."""
     _moving: dict[Queue, _DueRange] = field(factory=dict, init=False)
     """The messages that are being read or moved."""
     _unproposed_offsets: dict[Queue, int] = field(factory=dict, init=False)
@@ -155,6 +153,10 @@ class Deliveries(Scheduler[Queue]):
             return due_ms
         return retry_ms if due_ms is None else min(due_ms, retry_ms)
 
+    def subscribe(self) -> None:
+        super().subscribe()
+        self.listen(self.broker.changes.delay_queue, self.indexed)
+
     def role_changed(self) -> None:
         self._paused_until_ms = 0
         self._unreadable.clear()
@@ -164,18 +166,6 @@ class Deliveries(Scheduler[Queue]):
         """Schedule a delay queue that has received a message, unless an earlier one is next."""
         if (topic, queue_id) not in self.due or self._unreadable.retry_ms((topic, queue_id)):
             self.schedule((topic, queue_id))
-
-    def first_needed_position(self) -> int | None:
-        """Return the position of the oldest delayed message in the log, or None."""
-        broker = self.broker
-        positions = []
-        for topic in DELAY_TOPICS:
-            for queue_id in broker.state.queues.queue_ids(topic):
-                in_log = broker.queues.log_bounds(topic, queue_id)
-                waiting = broker.state.moves.waiting(topic, queue_id, in_log)
-                if waiting and (unit := broker.queues.range(topic, queue_id, waiting[0][0], 1)):
-                    positions.append(unit.location()[0])
-        return min(positions, default=None)
 
     def may_start(self) -> bool:
         return (
@@ -266,8 +256,6 @@ class Deliveries(Scheduler[Queue]):
                     self._unreadable.add(queue, stretch.chunk_id, self.broker.now_ms())
                 else:
                     return stretch, units.before(stretch.next_offset)
-            if not self.broker.state.feature_level.has(LOST_CHUNKS):
-                break
         return None
 
     def _stretches(self, queue: Queue, offset: int) -> Iterator[_Stretch]:
@@ -327,7 +315,7 @@ class Deliveries(Scheduler[Queue]):
             recalls_seen=broker.state.moves.recalls_count,
         )
         self._unproposed_offsets[queue] = first
-        broker.cold_reads.read(
+        self.read(
             partial(self._read, due_range),
             partial(self._propose, due_range),
             partial(self._on_read_failed, due_range),
@@ -382,8 +370,6 @@ class Deliveries(Scheduler[Queue]):
                 self.delivered += copy_count - rescheduled_count
                 self.rescheduled += rescheduled_count
                 self.dropped += due_range.count - copy_count
-                if not broker.state.feature_level.has(ARCHIVE):  # Trimming may have deleted some.
-                    self.dropped += due_range.next_offset - due_range.first_offset - due_range.count
             self._finish(due_range.queue)
 
         def failed(_error: Exception) -> None:
@@ -392,7 +378,8 @@ class Deliveries(Scheduler[Queue]):
         self._unproposed_offsets[due_range.queue] = due_range.next_offset
         if copies.times_ms:
             self._unapplied[due_range.queue] = move
-        broker.proposer.submit_with_round(encode_move(move, copies.messages), complete, failed)
+        payload = encode_move(move, copies.messages)
+        broker.proposer.submit_with_round(payload, self.guarded(complete), self.guarded(failed))
 
     def _earliest_due_ms(self) -> int:
         """Return the earliest due time in all queues. At least one move must be in flight."""

@@ -23,6 +23,7 @@ import structlog
 from attrs import define, evolve
 
 from dledger_py.access.forwarding import BORN_HOST, FORWARDED_BY
+from dledger_py.actors import Chore
 from dledger_py.broker.clients.active_consumers import sharing_ids
 from dledger_py.broker.clients.client_table import (
     CLOSE_CALLBACK_KEY,
@@ -104,7 +105,7 @@ class HeartbeatHandler:
     pop_owners: PopOwners
     relayed: RelayedConnections
     sharing: ClientSharing
-    abandoned_locks: AbandonedLocks
+    abandoned_locks: Chore[AbandonedLocks]
 
     @handles(Heartbeat)
     def beat(
@@ -222,7 +223,7 @@ class HeartbeatHandler:
             self._release_long_polls(consumer, request.consumer_group)
             self.pop_owners.left(consumer, request.consumer_group)
             if self.broker.leadership.leads:
-                self.abandoned_locks.unregistered(request.consumer_group, request.client_id)
+                self.abandoned_locks.current.unregistered(request.consumer_group, request.client_id)
         if FORWARDED_BY in context.frame.fields:
             return Response()
         notify_consumers(
@@ -295,7 +296,7 @@ class HeartbeatHandler:
         notify_consumers(self.broker, self.broker.client_table.expire(self.broker.monotonic_ms()))
         self.pop_owners.expire_orphaned()
         self.relayed.check_links()
-        self._record_subscriptions()  # A proposal may have failed, or the feature level has risen.
+        self._record_subscriptions()  # A proposal may have failed.
 
     def _record_subscriptions(self) -> None:
         if self.broker.leadership.leads:

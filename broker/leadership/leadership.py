@@ -56,8 +56,7 @@ class Leadership(Forwarder):
     async def prepare(self, successor: str, timeout_s: float = PREPARE_TIMEOUT_S) -> None:
         """Ask the successor to prepare for leadership.
 
-        Preparation only shortens the pause in writes, so failures are ignored. Earlier releases
-        reject the request.
+        Preparation only shortens the pause in writes, so failures are ignored.
         """
         address = self.broker.client_address_of(successor)
         if address is None or successor == self.node:

@@ -1,8 +1,7 @@
 """Asks the members what their files say about the broker group's settings. The leader does this.
 
-From feature level 8, the responses are recorded in the log, so the next leader knows them even if a
-member is down. Below that level, they are kept only in the leader's memory. The responses
-also give the room on each member's disk, which is never recorded.
+The responses are recorded in the log, so the next leader knows them even if a member is down. They
+also give the room on each member's disk and its fitness to lead, which are never recorded.
 
 See also: `settings.agreement` decides which values apply.
 """
@@ -13,23 +12,17 @@ import structlog
 import trio
 from attrs import define, field
 
-from dledger_py.actors import SupervisedTask
+from dledger_py.actors import ChoreTask
 from dledger_py.broker.context import BrokerContext
-from dledger_py.broker.errors import InvalidParameter
-from dledger_py.broker.settings.live import files_from_shown_settings
 from dledger_py.broker.state import cbor
 from dledger_py.broker.state.commands.settings import RecordMemberFiles
 from dledger_py.broker.state.errors import MalformedCommand
-from dledger_py.broker.state.feature_level import FIRST, SETTINGS
+from dledger_py.broker.state.feature_level import FIRST
 from dledger_py.broker.state.recorded_settings import MemberFiles
 from dledger_py.broker.store.disk_monitor import Space
-from dledger_py.client.errors import ClientError, ResponseError
-from dledger_py.client.transport.connection import Connection
+from dledger_py.client.errors import ClientError
 from dledger_py.ledger.errors import LedgerError
-from dledger_py.remoting.commands.json_bodies import MalformedBody
-from dledger_py.remoting.commands.operations import GetBrokerConfig, GetMemberFiles
-from dledger_py.remoting.commands.settings_text import decode_settings
-from dledger_py.remoting.wire.codes import ResponseCode
+from dledger_py.remoting.commands.operations import GetMemberFiles
 
 log = structlog.get_logger()
 
@@ -44,12 +37,19 @@ MEMBER_FILES: Final = cbor.converter(MemberFiles)
 
 
 @define(eq=False)
-class SettingsSurvey(SupervisedTask):
+class SettingsSurvey(ChoreTask):
     """Keeps `broker.settings` informed of the members and their files."""
 
     broker: BrokerContext
     _wakeup: trio.Event = field(factory=trio.Event, init=False)
     _is_quiet: bool = field(default=False, init=False)
+
+    def subscribe(self) -> None:
+        changes = self.broker.changes
+        self.listen(changes.members, self.members_changed)
+        self.listen(changes.leading, self.members_changed)
+        self.listen(changes.level_raised, self.run_soon)
+        self.listen(changes.fitness, self.run_soon)
 
     def run_soon(self) -> None:
         """Start the next round immediately."""
@@ -91,6 +91,7 @@ class SettingsSurvey(SupervisedTask):
             if not broker.leadership.leads:
                 settings.surveyed, settings.is_survey_late, retries = {}, False, 0
                 broker.disk.stop_leading()
+                broker.fitness.others.clear()
                 settings.refresh()
                 await self._wakeup.wait()
                 continue
@@ -118,13 +119,17 @@ class SettingsSurvey(SupervisedTask):
         async def query(node: str, address: str) -> None:
             try:
                 async with broker.dialer.open_as_server(address, node) as connection:
-                    files, space = await _request_files(connection, node)
-            except (ClientError, InvalidParameter, MalformedBody, MalformedCommand) as error:
+                    reply = await connection.call(GetMemberFiles())
+                files = MEMBER_FILES.from_primitives(cbor.decode(reply.body))
+            except (ClientError, MalformedCommand) as error:
                 log.debug("settings.not_surveyed", member=node, reason=str(error))
             else:
                 responses[files.node] = files
-                if space is not None:
-                    spaces[files.node] = space
+                broker.fitness.others[files.node] = not reply.header.is_unfit
+                if reply.header.room_bytes is not None:
+                    spaces[files.node] = Space(
+                        reply.header.room_bytes, reply.header.used_bytes or 0
+                    )
 
         others = broker.other_members()
         connected = list(filter(broker.ledger.is_connected_to, others))
@@ -145,11 +150,13 @@ class SettingsSurvey(SupervisedTask):
     async def _record(self) -> bool:
         """Record any news in the log, and return whether the log is up to date."""
         broker, agreement = self.broker, self.broker.settings.agreement()
-        if not (broker.leadership.leads and broker.state.feature_level.has(SETTINGS)):
+        if not broker.leadership.leads:
             return False
         names = broker.ledger.members.names
         members = {node: files for node, files in agreement.members.items() if node in names}
-        carried_over = agreement.to_carry_over()
+        # Data of release 0.1 counts as new, but a silent voter's file may contradict the others.
+        has_all_files = members.keys() >= {*broker.ledger.members.voters}
+        carried_over = agreement.to_carry_over() if has_all_files else ()
         if members == broker.state.settings.members and not carried_over:
             return True
         command = RecordMemberFiles(
@@ -163,17 +170,3 @@ class SettingsSurvey(SupervisedTask):
             log.debug("settings.not_recorded", reason=str(error))  # The next round tries again.
             return False
         return True
-
-
-async def _request_files(connection: Connection, node: str) -> tuple[MemberFiles, Space | None]:
-    try:
-        reply = await connection.call(GetMemberFiles())
-    except ResponseError as error:
-        if error.code != ResponseCode.REQUEST_CODE_NOT_SUPPORTED:
-            raise
-        # An earlier release shows only the values that apply.
-        shown = await connection.call(GetBrokerConfig())
-        return files_from_shown_settings(node, decode_settings(shown.body)), None
-    room_bytes, used_bytes = reply.header.room_bytes, reply.header.used_bytes or 0
-    space = None if room_bytes is None else Space(room_bytes, used_bytes)
-    return MEMBER_FILES.from_primitives(cbor.decode(reply.body)), space

@@ -17,13 +17,12 @@ import structlog
 import trio
 from attrs import define, field
 
-from dledger_py.actors import SharedNursery, SupervisedTask
+from dledger_py.actors import ChoreTask, SharedNursery
 from dledger_py.broker.context import BrokerContext
 from dledger_py.broker.peers.reports import Reports
 from dledger_py.broker.registration.placements import is_shared
 from dledger_py.broker.registration.registrar import LEADER_ID, PROPAGATION_TIMEOUT_S
 from dledger_py.broker.state.commands.peers import EndPlans
-from dledger_py.broker.state.feature_level import PEERS
 from dledger_py.client.errors import ClientError
 from dledger_py.client.transport.connection import Connection
 from dledger_py.ledger.errors import LedgerError
@@ -49,14 +48,14 @@ class _Link:
 
     reports: Reports
     is_established: bool = False
-    """Whether the peer has responded. Apache's brokers and earlier releases never do."""
+    """Whether the peer has responded. Apache's brokers never do."""
     changed: trio.Event = field(factory=trio.Event)
     caught_up: trio.Event = field(factory=trio.Event)
     """Set when the peer has everything, or the link has ended. A change then replaces the event."""
 
 
 @define(eq=False)
-class PeerReporter(SupervisedTask):
+class PeerReporter(ChoreTask):
     """Sends the reports while this member is the leader."""
 
     broker: BrokerContext
@@ -65,8 +64,11 @@ class PeerReporter(SupervisedTask):
     _term_scope: trio.CancelScope = field(factory=trio.CancelScope, init=False)
     _wake: trio.Event = field(factory=trio.Event, init=False)
 
-    def __attrs_post_init__(self) -> None:
-        self.broker.proposer.report_again = self.changed
+    def subscribe(self) -> None:
+        changes = self.broker.changes
+        self.listen(changes.reports_due, self.changed)
+        self.listen(changes.leading, self.restart)
+        self.listen(changes.reporting, self.restart)
 
     def is_linked(self, peer: str) -> bool:
         """Check whether a peer is accepting this member's reports."""
@@ -77,7 +79,7 @@ class PeerReporter(SupervisedTask):
         return self.is_linked(peer) and self._links[peer].caught_up.is_set()
 
     def restart(self) -> None:
-        """Start or stop reporting, because the role, feature level or closure has changed."""
+        """Start or stop reporting, because the role or the closure has changed."""
         self._term_scope.cancel()
 
     def heard_from(self, peer: str) -> None:
@@ -85,7 +87,7 @@ class PeerReporter(SupervisedTask):
         if not self.is_linked(peer):
             self._wake.set()
 
-    def changed(self, topics: Collection[str], *, peer: str | None = None) -> None:
+    def changed(self, topics: Collection[str], peer: str | None = None) -> None:
         """Report these topics again, to one peer or to all."""
         for name, link in self._links.items():
             if peer in (None, name):
@@ -121,11 +123,7 @@ class PeerReporter(SupervisedTask):
                 with trio.CancelScope() as self._term_scope:
                     # A retired group's report would undo its removal.
                     has_reports = broker.state.closure.stage != Stage.RETIRED
-                    if (
-                        has_reports
-                        and broker.leadership.leads
-                        and broker.state.feature_level.has(PEERS)
-                    ):
+                    if has_reports and broker.leadership.leads:
                         await self._link_to_peers()
                     await trio.sleep_forever()
 

@@ -17,14 +17,9 @@ from typing import Any, Final, TypeVar
 
 from attrs import define, evolve
 
+from dledger_py.actors import Chore
 from dledger_py.broker.context import BrokerContext
-from dledger_py.broker.errors import (
-    HandleOutdated,
-    IllegalMessage,
-    InvalidParameter,
-    NothingFound,
-    NotSupported,
-)
+from dledger_py.broker.errors import HandleOutdated, IllegalMessage, InvalidParameter, NothingFound
 from dledger_py.broker.pop.invisible_time import check_invisible_time
 from dledger_py.broker.pop.owners import PopOwners, consumer_on
 from dledger_py.broker.pop.redelivered_copies import Delivery
@@ -33,13 +28,7 @@ from dledger_py.broker.pop.relayed_connections import RelayedConnections
 from dledger_py.broker.request_checks import check_group_name, known_topic
 from dledger_py.broker.state import names
 from dledger_py.broker.state.commands.pops import HandleChange
-from dledger_py.broker.state.failures import exceeds_group_limit, is_retried, policy_delay_ms
-from dledger_py.broker.state.feature_level import (
-    EXACT_ATTEMPTS,
-    FAILURE_REPORTS,
-    LAST_ERRORS,
-    POP_FAILURES,
-)
+from dledger_py.broker.state.failures import Judgement, is_retried, judge_report, policy_delay_ms
 from dledger_py.broker.state.groups import GroupConfig
 from dledger_py.broker.state.handles import PopHandle, PopId
 from dledger_py.broker.state.replies import Reason
@@ -101,7 +90,7 @@ class AckHandler:
     broker: BrokerContext
     owners: PopOwners
     relayed: RelayedConnections
-    redelivery: Redelivery
+    redelivery: Chore[Redelivery]
 
     @handles(AckMessage)
     def ack(self, request: AckMessage, context: RequestContext) -> DeferredResponse[Any]:
@@ -192,16 +181,43 @@ class AckHandler:
         broker = self.broker
         if not broker.leadership.leads:
             return broker.leadership.relay(context)
-        if not broker.state.feature_level.has(FAILURE_REPORTS):
-            raise NotSupported(f"failure reports below feature level {FAILURE_REPORTS}")
         request, handle = self._resolve(request)
         group = broker.state.groups.get_or_default(request.consumer_group)
-        attempts_max, ordered = request.attempts_max, handle.revive_qid == IN_ORDER
-        is_dead = not is_retried(group, request.attempt, attempts_max, ordered=ordered)
-        delay_ms = 0 if is_dead else _retry_delay_ms(request, group)
+        ordered = handle.revive_qid == IN_ORDER
+        judgement = judge_report(group, request.attempt, request.attempts_max, ordered=ordered)
+        delay_ms = 0 if judgement.is_dead_letter else _retry_delay_ms(request, group)
+        deferred = context.deferred()
+        self._store_failure(request, _with_queue(request, handle), judgement, delay_ms, deferred)
+        return deferred
+
+    def _store_failure(
+        self,
+        request: ReportFailure,
+        handle: PopHandle,
+        judgement: Judgement,
+        delay_ms: int,
+        deferred: DeferredResponse[Any],
+    ) -> None:
+        """Store what has been decided, and then respond.
+
+        A retry normally waits in the table of pops. That table can record neither a dead letter nor
+        the consumer's limit, so in those cases a copy replaces the message immediately.
+        """
         reason = request.reason or ""
-        popped, deferred = _with_queue(request, handle), context.deferred()
-        respond = partial(deferred.respond, Response(FailureReply(is_dead_letter=is_dead)))
+        reply = FailureReply(is_dead_letter=judgement.is_dead_letter)
+        respond = partial(deferred.respond, Response(reply))
+        if judgement.is_dead_letter or judgement.attempts_max is not None:
+            delivery = Delivery(
+                pop_ms=handle.pop_ms,
+                until_ms=self.broker.now_ms() + delay_ms,
+                error=reason,
+                traceback=request.traceback or "",
+                judgement=judgement,
+            )
+            self.redelivery.current.replace(
+                handle, request.offset, delivery, respond, deferred.refuse
+            )
+            return
 
         def on_changed(result: Reason | int) -> None:
             if isinstance(result, Reason):
@@ -209,21 +225,9 @@ class AckHandler:
             else:
                 respond()
 
-        # A retry normally waits in the table of pops, which cannot record the consumer's limit.
-        if is_dead or (not ordered and exceeds_group_limit(group, attempts_max)):
-            delivery = Delivery(
-                pop_ms=handle.pop_ms,
-                until_ms=broker.now_ms() + delay_ms,
-                error=reason,
-                traceback=request.traceback or "",
-                attempts_max=0 if is_dead else attempts_max,
-            )
-            self.redelivery.replace(popped, request.offset, delivery, respond, deferred.refuse)
-        else:
-            change = HandleChange(*popped, request.offset, delay_ms)
-            error = clean_reason(reason, LAST_ERROR_BYTES_MAX).encode()
-            broker.pop_batch.change(Outcome.FAIL, change, on_changed, deferred.refuse, error)
-        return deferred
+        change = HandleChange(*handle, request.offset, delay_ms)
+        error = clean_reason(reason, LAST_ERROR_BYTES_MAX).encode()
+        self.broker.pop_batch.change(Outcome.FAIL, change, on_changed, deferred.refuse, error)
 
     @handles(ChangeInvisibleTime)
     def change(
@@ -288,7 +292,7 @@ class AckHandler:
         # A failed message could move to the dead letters before its consumer has sent it back.
         outcome = Outcome.RENEW if is_exhausted else self._replicated_outcome(request, connection)
         reason = b""
-        if request.reason and self.broker.state.feature_level.has(LAST_ERRORS):
+        if request.reason:
             reason = clean_reason(request.reason, LAST_ERROR_BYTES_MAX).encode()
         self.broker.pop_batch.change(outcome, change, on_changed, deferred.refuse, reason)
 
@@ -299,18 +303,11 @@ class AckHandler:
         return HandleOutdated(request.topic, request.queue_id, request.offset)
 
     def _replicated_outcome(self, request: ChangeInvisibleTime, connection: Connection) -> Outcome:
-        """Return the outcome to propose.
-
-        A renewal only changes the time, so it stands in for an outcome that is unknown or that the
-        feature level cannot store.
-        """
-        outcome, level = request.outcome, self.broker.state.feature_level
-        if outcome is Outcome.UNSTATED and self._is_java_push_consumer(request, connection):
-            outcome = Outcome.FAIL  # That consumer changes the time only after a failure.
-        if outcome is Outcome.FAIL and level.has(POP_FAILURES):
-            return outcome
-        if outcome is Outcome.RELEASE and level.has(EXACT_ATTEMPTS):
-            return outcome
+        """Return the outcome to propose. An unknown one is a renewal, which only sets the time."""
+        if request.outcome is not Outcome.UNSTATED:
+            return request.outcome
+        if self._is_java_push_consumer(request, connection):
+            return Outcome.FAIL  # That consumer changes the time only after a failure.
         return Outcome.RENEW
 
     def _is_java_push_consumer(self, request: ChangeInvisibleTime, connection: Connection) -> bool:

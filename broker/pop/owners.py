@@ -31,37 +31,29 @@ from typing import Final
 
 from attrs import define, field, frozen
 
+from dledger_py.actors import Signal
 from dledger_py.broker.clients.client_table import (
     CLOSE_CALLBACK_KEY,
     RECONNECT_GRACE_MS,
     ClientTable,
     ConnectedClient,
 )
+from dledger_py.broker.context import BrokerContext
 from dledger_py.broker.indexed_dict import IndexedDict
-from dledger_py.broker.leadership.scheduler import Scheduler
 from dledger_py.broker.pop.invisible_time import INVISIBLE_MS_MAX
 from dledger_py.broker.proposing.proposer import batched
 from dledger_py.broker.state.commands.pops import (
     ExpirePops,
     HandleChange,
     InterruptCohort,
-    InterruptPops,
     ReleaseMessages,
     RenewPops,
-)
-from dledger_py.broker.state.feature_level import (
-    COHORTS,
-    EXACT_ATTEMPTS,
-    LIFECYCLES,
-    POP_FAILURES,
-    FeatureLevel,
 )
 from dledger_py.broker.state.handles import PopHandle
 from dledger_py.remoting.commands.connection_reports import ReportedConsumer
 from dledger_py.remoting.commands.pop import (
     ALONE_DEATHS,
     HOLD_INTERVAL_FRACTION,
-    SUSPECT_DEATHS,
     ChangeInvisibleTime,
     PopMessage,
 )
@@ -114,9 +106,12 @@ class _OrphanedPops:
 
 
 @define(eq=False)
-class PopOwners(Scheduler[Owner]):
-    """Tracks the owners of popped messages, and schedules the renewals for silent consumers."""
+class PopOwners:
+    """Tracks the owners of popped messages. `held_leases` schedules their renewals."""
 
+    broker: BrokerContext
+    heard: Signal[Owner] = field(factory=Signal, init=False)
+    """A consumer whose leases may be held has sent a request."""
     _owned_pops: IndexedDict[Owner, _OwnedPops] = field(factory=IndexedDict, init=False)
     _orphaned_pops: list[_OrphanedPops] = field(factory=list, init=False)
     """The pops of disconnected clients, ordered by `due_ms`."""
@@ -186,8 +181,7 @@ class PopOwners(Scheduler[Owner]):
         now_ms = self.broker.now_ms()
         owned_pops.silent_at_ms = now_ms + int(owned_pops.invisible_ms * SILENCE_FRACTION)
         owned_pops.held_until_ms = now_ms + owned_pops.hold_ms
-        if owner not in self.due:
-            self.schedule(owner)
+        self.heard.publish(owner)
 
     def skip_time(self, skipped_ms: int) -> None:
         """Do not count the time that a test's clock skips as the silence of any consumer."""
@@ -216,28 +210,26 @@ class PopOwners(Scheduler[Owner]):
         ]
         return any(map(self.is_leased, (pop, *renewed)))
 
-    def all_keys(self) -> Iterable[Owner]:
+    def all(self) -> list[Owner]:
         return list(self._owned_pops)
 
-    def due_ms(self, owner: Owner) -> int | None:
+    def renewal_due_ms(self, owner: Owner) -> int | None:
+        """Return when a consumer counts as silent, or None if its leases are not held."""
         owned_pops = self._owned_pops.get(owner)
         if owned_pops is None or not owned_pops.pops:
             return None
         is_held = owned_pops.silent_at_ms < owned_pops.held_until_ms
         return owned_pops.silent_at_ms if is_held else None
 
-    def begin(self, owner: Owner, now_ms: int) -> None:
-        """Renew the leases of a consumer if it is still silent."""
-        due_ms = self.due_ms(owner)
-        if due_ms is not None and due_ms <= now_ms:
-            owned_pops = self._owned_pops[owner]
-            self._prune(owned_pops)
-            invisible_ms = owned_pops.invisible_ms
-            owned_pops.silent_at_ms = now_ms + int(invisible_ms * SILENCE_FRACTION)
-            for rows in self._rows(owned_pops.pops, POP_FAILURES):
-                command = RenewPops(stamped_ms=now_ms, invisible_ms=invisible_ms, pops=rows)
-                self.broker.proposer.propose(command)
-        self.finish(owner)
+    def renew(self, owner: Owner, now_ms: int) -> None:
+        """Renew the leases of a silent consumer."""
+        owned_pops = self._owned_pops[owner]
+        self._prune(owned_pops)
+        invisible_ms = owned_pops.invisible_ms
+        owned_pops.silent_at_ms = now_ms + int(invisible_ms * SILENCE_FRACTION)
+        for rows in self._rows(owned_pops.pops):
+            command = RenewPops(stamped_ms=now_ms, invisible_ms=invisible_ms, pops=rows)
+            self.broker.proposer.propose(command)
 
     def left(self, connection: Connection, group: str) -> None:
         """Expire the leases of a consumer that is leaving its group."""
@@ -256,17 +248,14 @@ class PopOwners(Scheduler[Owner]):
             if suspect is not None and self.is_leased(suspect):
                 self.release_undelivered([suspect])
             owned_pops = self._owned_pops.pop(owner).pops
-            for rows in self._rows(filter(self.is_leased, owned_pops), POP_FAILURES):
-                self.broker.proposer.propose(self._interruption(rows))
+            for rows in self._rows(filter(self.is_leased, owned_pops)):
+                command = InterruptCohort(
+                    stamped_ms=self.broker.now_ms(), pops=rows, alone_deaths=ALONE_DEATHS
+                )
+                self.broker.proposer.propose(command)
             pops = [pop for pop, is_renewed in owned_pops.items() if not is_renewed]
             if client := consumer_on(self.broker.client_table, connection, owner[1]):
                 self._orphaned_pops.append(_OrphanedPops(due_ms, client.client_id, owner[1], pops))
-
-    def _interruption(self, pops: tuple[PopHandle, ...]) -> InterruptPops | InterruptCohort:
-        level, now_ms = self.broker.state.feature_level, self.broker.now_ms()
-        if not level.has(COHORTS):
-            return InterruptPops(stamped_ms=now_ms, pops=pops)
-        return InterruptCohort(stamped_ms=now_ms, pops=pops, alone_deaths=alone_deaths(level))
 
     def forget(self, connection: Connection) -> None:
         """Stop tracking a connection whose consumers may still be running."""
@@ -283,14 +272,13 @@ class PopOwners(Scheduler[Owner]):
 
     def expire(self, pops: Iterable[PopHandle]) -> None:
         """Expire the leases of these pops. A message that has been returned keeps its delay."""
-        for rows in self._rows(filter(self.is_leased, pops), LIFECYCLES):
+        for rows in self._rows(filter(self.is_leased, pops)):
             self.broker.proposer.propose(ExpirePops(stamped_ms=self.broker.now_ms(), pops=rows))
 
     def release_undelivered(self, pops: Iterable[PopHandle]) -> None:
         """Release popped messages that never reached a consumer, without counting an attempt."""
         broker = self.broker
-        if not broker.leadership.leads or not broker.state.feature_level.has(EXACT_ATTEMPTS):
-            self.expire(pops)
+        if not broker.leadership.leads:
             return
         changes = tuple(
             HandleChange(*pop, offset, 0)
@@ -300,9 +288,9 @@ class PopOwners(Scheduler[Owner]):
         )
         broker.proposer.propose(ReleaseMessages(stamped_ms=broker.now_ms(), changes=changes))
 
-    def _rows(self, pops: Iterable[PopHandle], level: int) -> Iterator[tuple[PopHandle, ...]]:
-        """Yield the rows for each log entry, if this member can propose commands of this level."""
-        if self.broker.leadership.leads and self.broker.state.feature_level.has(level):
+    def _rows(self, pops: Iterable[PopHandle]) -> Iterator[tuple[PopHandle, ...]]:
+        """Yield the rows for each log entry, if this member is the leader."""
+        if self.broker.leadership.leads:
             yield from batched(list(pops), POPS_PER_ENTRY_MAX)
 
     def _prune(self, owned_pops: _OwnedPops) -> None:
@@ -321,11 +309,6 @@ class PopOwners(Scheduler[Owner]):
 def is_tracked(connection: Connection) -> bool:
     """Check whether the end of a connection is that of a consumer."""
     return CLOSE_CALLBACK_KEY in connection.attributes
-
-
-def alone_deaths(level: FeatureLevel) -> int:
-    """Return after how many deaths a suspect is delivered alone, so that further deaths count."""
-    return ALONE_DEATHS if level.has(COHORTS) else SUSPECT_DEATHS
 
 
 def consumer_on(

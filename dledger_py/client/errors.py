@@ -14,6 +14,36 @@ from collections.abc import Sequence
 from dledger_py.client.queues import Queue
 from dledger_py.remoting.wire.codes import ResponseCode
 
+__all__ = [
+    "AccessDenied",
+    "CallTimedOut",
+    "ClientClosed",
+    "ClientError",
+    "ClientForked",
+    "ClientIdTaken",
+    "CommitUncertain",
+    "ConnectionLost",
+    "ConsumerFailed",
+    "GarbageReceived",
+    "Indefinite",
+    "InvalidAddress",
+    "InvalidSetting",
+    "MalformedAnswer",
+    "NeedsForce",
+    "NoNameServer",
+    "NoQueue",
+    "NoReply",
+    "NoRoute",
+    "QuotaExceeded",
+    "Refused",
+    "ResponseError",
+    "SendRefused",
+    "SendUncertain",
+    "TlsFailed",
+    "Unreachable",
+    "UnsupportedCompression",
+]
+
 ONLY_TLS = "this server accepts only TLS"
 
 _DENIAL = re.compile(
@@ -66,10 +96,6 @@ def format_response(code: int, remark: str | None) -> str:
     code_text = f"{code} ({_CODE_NAMES[code]})" if code in _CODE_NAMES else f"{code}"
     text = (remark or "").strip()  # RocketMQ's remarks may start with a space.
     return f"{code_text}: {text}" if text else code_text
-
-
-worded = format_response
-"""An alias for `format_response`, kept for backward compatibility."""
 
 
 class ResponseError(Refused):

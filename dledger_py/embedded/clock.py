@@ -180,7 +180,7 @@ class Clock:
         step_end_ms = context.now_ms() + step_ms
         expiring = [queue for queue, until_ms in _tag_expiries(broker) if until_ms <= step_end_ms]
         self._offset.advance(step_ms)
-        broker.pop_owners.skip_time(step_ms)
+        broker.parts.pop_owners.skip_time(step_ms)
         self.watch.advanced_to_ms = context.now_ms()
         await self._expire_lite_topics(broker)
         blocked_queues = [key for key, queue in context.state.pops.queues() if queue.order.held]
@@ -196,7 +196,7 @@ class Clock:
         if broker.context.state.lite_topics.count:
             self.journal.catch_up(broker.context)  # Their offsets are about to be deleted.
             with suppress(LedgerError):  # After a leader change, the next step deletes them.
-                await broker.lite_cleanup.expire_topics()
+                await broker.parts.lite_cleanup.current.expire_topics()
 
     async def _run_due(self) -> Broker:
         """Make the leader run all due work immediately, and return the leader."""
@@ -204,7 +204,7 @@ class Clock:
             while True:
                 broker = await self._leader()
                 now_ms = broker.context.now_ms()
-                await broker.check_back.scan_if_leader()
+                await broker.parts.check_back.current.scan_if_leader()
                 schedulers = time_controls(broker).schedulers
                 for scheduler in schedulers:
                     scheduler.clock_moved()
@@ -291,10 +291,10 @@ def _tag_expiries(broker: Broker) -> Iterator[tuple[GroupQueue, int]]:
 def _wake_blocked_pops(broker: Broker, queues: list[GroupQueue]) -> None:
     for group, topic, queue_id in queues:
         if lite_name := split_lite_queue_name(topic):
-            broker.lite_clients.add_candidate(*lite_name, group)
+            broker.parts.lite_clients.add_candidate(*lite_name, group)
         else:
             broker.context.held_pops.wake_unblocked(group, topic, queue_id)
-    broker.lite_clients.wake()
+    broker.parts.lite_clients.wake()
 
 
 def _finished_work(broker: Broker) -> int:
@@ -305,9 +305,7 @@ def _next_due_in_ms(broker: Broker, limit_ms: int) -> int:
     """Return the milliseconds until more work is due, clamped to the range 1 to *limit_ms*."""
     now_ms = broker.context.now_ms()
     times_ms = [
-        scheduler.due.first()[0]
-        for scheduler in (broker.deliveries, broker.redelivery)
-        if scheduler.due
+        scheduler.due.first()[0] for scheduler in time_controls(broker).schedulers if scheduler.due
     ]
     if (check_ms := time_controls(broker).check_back.next_check_ms()) is not None:
         times_ms.append(check_ms)

@@ -9,7 +9,6 @@ import trio
 
 from dledger_py import __version__
 from dledger_py.actors import FailStop
-from dledger_py.broker.consume.long_polls import LongPolls
 from dledger_py.broker.formats import UNIT, UNIT_LOCATION
 from dledger_py.broker.settings.config import LedgerSettings
 from dledger_py.client.errors import ConnectionLost, ResponseError
@@ -48,7 +47,6 @@ from dledger_py.remoting.wire.message import (
     parse_offset_message_id,
 )
 from tests.broker.running_brokers import GROUP, brokers, dial, pull, send
-from tests.polling import wait_until
 
 
 async def refused(awaitable) -> tuple[int, str]:
@@ -367,38 +365,14 @@ async def test_a_cold_read_that_finds_corruption_stops_the_process(tmp_path, mon
     assert isinstance(member.error, FailStop)
 
 
-async def test_a_crashed_actor_is_restarted_together_with_its_dependants(
-    tmp_path, monkeypatch
-) -> None:
-    async with brokers(tmp_path, 1) as group:
-        await group.start()
-        member = await group.wait_leader()
-        broker = member.broker
-        server = broker.context.server
-        async with dial(member) as client:
-            await send(client, "orders", b"before")
-            with monkeypatch.context() as broken:
-                broken.setattr(LongPolls, "expire", _crash)  # The ticker calls this method.
-                await client.wait_closed()
-        await wait_until(
-            lambda: broker.context.server is not server and broker.context.server.addresses
-        )
-        async with dial(member) as client:
-            await send(client, "orders", b"after")
-            pulled = await pull(client, "orders")
-
-    assert [b"before", b"after"] == bodies(pulled)
-    assert member.error is None
-
-
-async def test_a_ledger_that_exits_unexpectedly_stops_the_process(tmp_path) -> None:
+async def test_a_ledger_that_exits_unexpectedly_stops_the_member(tmp_path) -> None:
     async with brokers(tmp_path, 1) as group:
         await group.start()
         member = await group.wait_leader()
         member.broker.context.ledger.parts.supervisor._scope.cancel()
         await member.ended.wait()
 
-    assert isinstance(member.error, FailStop)
+    assert "gave up on child 'ledger'" in str(member.error)
 
 
 async def test_a_port_in_use_is_reported(tmp_path) -> None:
@@ -431,7 +405,3 @@ async def test_the_vip_port_also_serves_requests(tmp_path) -> None:
 
 def _broken(*_given: object, **_more: object) -> None:
     raise OSError(errno.EIO, os.strerror(errno.EIO))
-
-
-def _crash(_polls: LongPolls, _now_ms: int) -> None:
-    raise ValueError("a bug")

@@ -49,6 +49,7 @@ TESTS = {
     "h11": ("monitoring/test_endpoint.py",),
     "hpack": ("grpc/test_calls.py", "grpc/test_header_decoder.py"),
     "hypercorn": _CONSOLE,
+    "javaproperties": ("readers/test_java_properties.py",),
     "jinja2": (*_CONSOLE, "cli/test_machine_files.py"),
     "kombu": _CELERY,
     "lark": ("broker/filters/test_filters.py",),

@@ -32,9 +32,9 @@ BROAD_EXCEPT_ALLOWED = {
     # These modules catch any exception, so that it ends only one connection, child or process.
     "broker/app.py",
     "broker/context.py",
-    "broker/monitoring/monitor.py",
     "broker/node.py",
     "broker/quotas/sends.py",
+    "dledger_py/actors/chore_tasks.py",
     "dledger_py/actors/incarnation.py",
     "dledger_py/cli/main.py",
     "dledger_py/cli/processes/worker_loading.py",  # A user's settings and apps may raise anything.
@@ -54,9 +54,7 @@ BROAD_EXCEPT_ALLOWED = {
     "dledger_py/embedded/member.py",
     "dledger_py/grpc/server.py",
     "dledger_py/grpc/stream.py",
-    "dledger_py/monitoring/endpoint.py",
     "dledger_py/monitoring/http.py",
-    "dledger_py/proxy/app.py",
     "dledger_py/proxy/taskless.py",
     "dledger_py/remoting/connections.py",
     "dledger_py/remoting/local_socket.py",

@@ -8,12 +8,11 @@ address, the methods raise an `Unreachable` error that explains the problem. The
 from collections.abc import AsyncIterator, Iterable, Sequence
 from contextlib import asynccontextmanager
 from operator import attrgetter
-from typing import Final
 
 from attrs import evolve, frozen
 
 from dledger_py.admin.access.users import AccessAdmin
-from dledger_py.admin.broker_groups.replacement import advise_addition, plan_addition
+from dledger_py.admin.broker_groups.replacement import replacement_address
 from dledger_py.admin.health import stable_addresses
 from dledger_py.admin.health.blocked_keys import blocked_key_findings
 from dledger_py.admin.health.definition_health import definition_findings
@@ -30,7 +29,6 @@ from dledger_py.admin.records import (
     raft_states,
 )
 from dledger_py.admin.requests.addresses import expand_names
-from dledger_py.admin.requests.leader_changes import found_no_leader, is_outcome_unknown, retry
 from dledger_py.admin.requests.membership import (
     at_active_site,
     by_group,
@@ -49,11 +47,13 @@ from dledger_py.admin.requests.missing_groups import (
 from dledger_py.admin.requests.requester import (
     MASTER_ID,
     absent_groups,
+    ask,
     ask_for,
     groups_of,
     leader_of,
     map_concurrently,
     preferred_address,
+    reaching_members,
     stable_addresses_in,
     with_members,
 )
@@ -61,7 +61,6 @@ from dledger_py.client.errors import (
     AUTH_ERRORS,
     AccessDenied,
     ClientError,
-    Refused,
     ResponseError,
 )
 from dledger_py.remoting.commands.events import Event, EventList, GetEvents
@@ -80,9 +79,6 @@ from dledger_py.remoting.commands.settings_text import decode_settings
 from dledger_py.remoting.commands.statistics import (
     KeyValueTable,
 )
-
-LEADER_WAIT_S: Final = 30.0
-"""How long a replacement waits for a leader between the removal and the addition."""
 
 
 @frozen
@@ -138,14 +134,14 @@ class MemberAdmin(AccessAdmin):
                 if isinstance(state.error, AUTH_ERRORS):
                     raise state.error
         members_to_check = [m for m in members if try_stable_addresses and m.rejection is None]
-        stable = await self.stable_address_states(name_servers, members_to_check)
+        stable = await self._stable_address_states(name_servers, members_to_check)
         sites = await read_sites(self, name_servers, members, stable)
         report = evaluate_health(name_servers, members, expected=groups, stable=stable, sites=sites)
         notes = await definition_findings(self, members)
         notes += await blocked_key_findings(self, members)
         return evolve(report, findings=(*report.findings, *notes))
 
-    async def stable_address_states(
+    async def _stable_address_states(
         self, name_servers: Sequence[NameServerState], members: Sequence[MemberState]
     ) -> tuple[StableAddressState, ...]:
         """Check the stable address of each broker group in *members*, and return the results.
@@ -213,7 +209,7 @@ class MemberAdmin(AccessAdmin):
         leadership was not transferred.
         """
         async with self._group(broker_name) as group:
-            await self.ask(leader_of(group), TransferLeadership(transferee_id=node))
+            await ask(self, leader_of(group), TransferLeadership(transferee_id=node))
         return group.broker_name
 
     async def add_member(
@@ -236,9 +232,8 @@ class MemberAdmin(AccessAdmin):
         member was not added.
         """
         async with self._group(broker_name) as group:
-            if site is not None:  # Earlier releases would ignore the site, and add a voter.
-                await self._check_knows_sites(leader_of(group))
-            await self.ask(
+            await ask(
+                self,
                 leader_of(group),
                 ChangeMembers(
                     change="add", node=node, address=address, stays_learner=stays_learner, site=site
@@ -255,7 +250,7 @@ class MemberAdmin(AccessAdmin):
         member was not removed.
         """
         async with self._group(broker_name) as group:
-            await self.ask(leader_of(group), ChangeMembers(change="remove", node=node))
+            await ask(self, leader_of(group), ChangeMembers(change="remove", node=node))
         return group.broker_name
 
     async def replace_member(
@@ -275,43 +270,17 @@ class MemberAdmin(AccessAdmin):
 
         **Raises** UnknownName if the group or the peer address is unknown, Refused if the address
         is invalid or the member is part of a move, and ResponseError if the member could not be
-        replaced. Below feature level 9, the member is removed and then added. If only the removal
-        may have happened, the error's hint has the command that completes the replacement.
+        replaced.
         """
         async with self._group(broker_name) as group:
             leader = leader_of(group)
-            runtime = (await self._broker_state(leader)).table
-            addition = plan_addition(node, address, runtime)
-            removal = ChangeMembers(change="remove", node=node, only_silent=not force)
-            if runtime.get("raftRecordsReplacements") == "true":
-                await self.ask(leader, evolve(removal, change="replace", address=addition.address))
-                return group.broker_name
-            try:
-                await self.ask(leader, removal)
-            except ClientError as error:
-                if is_outcome_unknown(error):
-                    situation = f"{node} may have been removed, which raftStatus shows"
-                    advise_addition(error, situation, group.broker_name, addition)
-                raise
-        await self._add_again(group.broker_name, addition)
+            address = replacement_address(node, address, (await self._broker_state(leader)).table)
+            await ask(
+                self,
+                leader,
+                ChangeMembers(change="replace", node=node, address=address, only_silent=not force),
+            )
         return group.broker_name
-
-    async def _add_again(self, broker_name: str, addition: ChangeMembers) -> None:
-        """Complete a replacement below feature level 9. A removed leader needs a successor."""
-
-        async def add() -> None:
-            async with self._group(broker_name) as group:
-                await self.ask(leader_of(group), addition)
-
-        try:
-            await retry(add, when=found_no_leader, for_s=LEADER_WAIT_S)
-        except ClientError as error:
-            advise_addition(error, f"{addition.node} has been removed", broker_name, addition)
-            raise
-
-    async def _check_knows_sites(self, leader: str) -> None:
-        if "raftSites" not in (await self._broker_state(leader)).table:
-            raise Refused("a standby site requires release 0.9.0; upgrade all members first")
 
     @asynccontextmanager
     async def _group(self, broker_name: str | None) -> AsyncIterator[BrokerData]:
@@ -319,7 +288,7 @@ class MemberAdmin(AccessAdmin):
 
         **Raises** UnknownName unless exactly one group matches.
         """
-        async with self.reaching_members() as info:
+        async with reaching_members(self) as info:
             known = sorted({*info.broker_addr_table, *unrouted_groups(info)})
             if broker_name is None and len(known) > 1:
                 names = ", ".join(known)
@@ -338,7 +307,7 @@ class MemberAdmin(AccessAdmin):
         """
         if broker_address is not None:
             return (await self._broker_state(broker_address),)
-        async with self.reaching_members() as info:
+        async with reaching_members(self) as info:
             members = info.broker_addr_table
             groups = [members.get(g.broker_name, g) for g in await self.broker_groups(cluster)]
             led = [group for group in groups if MASTER_ID in group.broker_addrs]
@@ -351,7 +320,7 @@ class MemberAdmin(AccessAdmin):
         except ClientError as error:
             return NameServerState(address=address, error=error)
         try:
-            settings = decode_settings((await self.ask(address, GetNamesrvConfig())).body)
+            settings = decode_settings((await ask(self, address, GetNamesrvConfig())).body)
         except (ClientError, MalformedBody):
             # Other name server implementations may not report their settings.
             settings = {}
@@ -455,7 +424,7 @@ class MemberAdmin(AccessAdmin):
     ) -> None:
         """Raise MembersOutOfReach if this broker group responds only at its stable address."""
         if all(member.failure for member in members):
-            for state in await self.stable_address_states(name_servers, members):
+            for state in await self._stable_address_states(name_servers, members):
                 if state.failure is None:
                     addresses = (member.address for member in members)
                     raise stable_addresses.members_unreachable_error(
@@ -473,7 +442,7 @@ class MemberAdmin(AccessAdmin):
                 return (await ask_for(self, address, GetEvents(), EventList)).events
             except AUTH_ERRORS as error:
                 rejections.append(error)
-            except ResponseError as error:  # An earlier release does not record events.
+            except ResponseError as error:  # Apache's brokers do not record events.
                 return None if awaits_users(error) else ()
             except ClientError:
                 pass

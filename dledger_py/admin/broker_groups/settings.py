@@ -3,18 +3,20 @@
 from collections.abc import AsyncIterator, Mapping, Sequence
 from contextlib import asynccontextmanager
 
-from dledger_py.admin.admin import Admin
+from dledger_py.admin.base import BaseAdmin
 from dledger_py.admin.costs import unfinished
 from dledger_py.admin.costs.check import Consequence, require_harmless
 from dledger_py.admin.messages.lookups import locate_message
 from dledger_py.admin.records import UnknownName
 from dledger_py.admin.requests.missing_groups import NO_LEADER, partial_results, report_missing
 from dledger_py.admin.requests.requester import (
+    ask,
     change_concurrently,
     decoding_from,
     leader_of,
     map_concurrently,
     preferred_address,
+    reaching_members,
     writable,
 )
 from dledger_py.client.errors import AccessDenied
@@ -24,12 +26,12 @@ from dledger_py.remoting.commands.transactions import ResumeCheck
 
 
 async def read_settings(
-    admin: Admin, *, cluster: str | None = None, broker_address: str | None = None
+    admin: BaseAdmin, *, cluster: str | None = None, broker_address: str | None = None
 ) -> tuple[tuple[str, Mapping[str, str]], ...]:
     """Return (address, settings) pairs for one broker, or for all leaders in a cluster."""
 
     async def query(address: str) -> tuple[str, Mapping[str, str]]:
-        reply = await admin.ask(address, GetBrokerConfig())
+        reply = await ask(admin, address, GetBrokerConfig())
         with decoding_from(address):
             return address, decode_settings(reply.body)
 
@@ -38,7 +40,7 @@ async def read_settings(
 
 
 async def update(
-    admin: Admin,
+    admin: BaseAdmin,
     changes: Mapping[str, str],
     *,
     cluster: str | None = None,
@@ -60,12 +62,12 @@ async def update(
     request, body = UpdateBrokerConfig(), encode_settings(changes)
     needs_leader = set(changes) != {"diskFloorBytes"}  # A floor that is too high deposes leaders.
     async with _leaders(admin, cluster, broker_address, needs_leader=needs_leader) as addresses:
-        await change_concurrently(addresses, lambda address: admin.ask(address, request, body))
+        await change_concurrently(addresses, lambda address: ask(admin, address, request, body))
         return tuple(addresses)
 
 
 async def preview_update(
-    admin: Admin,
+    admin: BaseAdmin,
     changes: Mapping[str, str],
     *,
     cluster: str | None = None,
@@ -85,13 +87,13 @@ async def preview_update(
 
 @asynccontextmanager
 async def _leaders(
-    admin: Admin, cluster: str | None, broker_address: str | None, *, needs_leader: bool = True
+    admin: BaseAdmin, cluster: str | None, broker_address: str | None, *, needs_leader: bool = True
 ) -> AsyncIterator[Sequence[str]]:
     """Yield *broker_address*, or one address per broker group, preferring the leader."""
     if broker_address is not None:
         yield [broker_address]
         return
-    async with admin.reaching_members() as info:
+    async with reaching_members(admin) as info:
         cluster = cluster or await admin.only_cluster()
         if needs_leader:
             groups = writable(await admin.broker_groups(cluster))
@@ -103,7 +105,7 @@ async def _leaders(
         yield [preferred_address(members.get(group.broker_name, group)) for group in groups]
 
 
-async def resume_transaction(admin: Admin, message_id: str) -> str:
+async def resume_transaction(admin: BaseAdmin, message_id: str) -> str:
     """Resume transaction checks for an expired transaction, and return the broker's address.
 
     An expired half message is copied to TRANS_CHECK_MAX_TIME_TOPIC. *message_id* is the offset
@@ -116,5 +118,5 @@ async def resume_transaction(admin: Admin, message_id: str) -> str:
         await admin.broker_groups()  # The id may belong to a missing group.
         raise UnknownName(f"{message_id!r} is not an offset message id from any registered broker")
     address = leader_of(group)
-    await admin.ask(address, ResumeCheck(msg_id=message_id))
+    await ask(admin, address, ResumeCheck(msg_id=message_id))
     return address

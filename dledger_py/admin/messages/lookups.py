@@ -13,10 +13,11 @@ from typing import Final
 
 from attrs import evolve, frozen
 
-from dledger_py.admin.admin import Admin
+from dledger_py.admin.base import BaseAdmin
 from dledger_py.admin.messages.traces import Trace, trace_of
 from dledger_py.admin.requests.addresses import resolves_to
 from dledger_py.admin.requests.requester import (
+    ask,
     ask_for,
     decode_response,
     decoding_from,
@@ -108,7 +109,7 @@ class KeyedMessages:
 
 
 async def search(
-    admin: Admin,
+    admin: BaseAdmin,
     topic: str,
     key: str,
     *,
@@ -122,9 +123,9 @@ async def search(
 
     *begin_ms* and *end_ms* are inclusive limits on the store time. An empty result is not an error.
 
-    If *topic* is empty, all topics that the user may read are searched. RocketMQ's brokers and
-    releases up to 0.7.0 then find nothing. In the log, this costs no more than searching one topic,
-    but every chunk of the archive is opened, unless *archive_prefixes* selects some topics.
+    If *topic* is empty, all topics that the user may read are searched. RocketMQ's brokers then
+    find nothing. In the log, this costs no more than searching one topic, but every chunk of the
+    archive is opened, unless *archive_prefixes* selects some topics.
     """
     request = QueryMessage(
         topic=topic,
@@ -155,7 +156,7 @@ async def search(
 
 
 async def _search_group(
-    admin: Admin, group: BrokerData, request: QueryMessage, limit: int
+    admin: BaseAdmin, group: BrokerData, request: QueryMessage, limit: int
 ) -> KeyedMessages:
     """Return the newest matches in one broker group, using as many requests as needed."""
     address = preferred_address(group)
@@ -164,7 +165,7 @@ async def _search_group(
     next_page: QueryMessage | None = request
     while next_page is not None and len(matches) < limit:
         try:
-            reply = await admin.ask(address, next_page)
+            reply = await ask(admin, address, next_page)
         except ResponseError as error:
             if error.code == ResponseCode.QUERY_NOT_FOUND:
                 break
@@ -207,7 +208,7 @@ def _next_page(
     return evolve(request, end_timestamp=stored_ms - is_stuck), skipped
 
 
-async def by_id(admin: Admin, topic: str, message_id: str) -> tuple[Message, ...]:
+async def by_id(admin: BaseAdmin, topic: str, message_id: str) -> tuple[Message, ...]:
     """Return the messages that have this offset message id or unique id.
 
     The result is empty if there is no match. It can contain several messages if a producer retried,
@@ -221,7 +222,7 @@ async def by_id(admin: Admin, topic: str, message_id: str) -> tuple[Message, ...
     # Try the leader first, because followers may not have the message yet.
     for _, address in sorted(group.broker_addrs.items()):
         try:
-            reply = await admin.ask(address, ViewMessage(offset=position, topic=topic))
+            reply = await ask(admin, address, ViewMessage(offset=position, topic=topic))
         except ResponseError as error:
             if error.code != ResponseCode.SYSTEM_ERROR:
                 raise
@@ -235,7 +236,7 @@ async def by_id(admin: Admin, topic: str, message_id: str) -> tuple[Message, ...
     return ()
 
 
-async def tracks(admin: Admin, message: Message) -> tuple[Track, ...]:
+async def tracks(admin: BaseAdmin, message: Message) -> tuple[Track, ...]:
     """Return a message's status in each of the topic's consumer groups, sorted by group name."""
     broker, topic = message.queue.broker, message.queue.topic
     route = await admin.topic_route(topic)
@@ -255,7 +256,7 @@ async def tracks(admin: Admin, message: Message) -> tuple[Track, ...]:
 
 
 async def trace(
-    admin: Admin,
+    admin: BaseAdmin,
     message_id: str,
     *,
     topic: str = TRACE_TOPIC,
@@ -273,7 +274,7 @@ async def trace(
     return evolve(trace_of(message_id, bodies), more=result.more or result.is_incomplete)
 
 
-async def locate_message(admin: Admin, message_id: str) -> tuple[BrokerData | None, int]:
+async def locate_message(admin: BaseAdmin, message_id: str) -> tuple[BrokerData | None, int]:
     """Return the broker group and log position that an offset message id refers to.
 
     The broker group is None for any other kind of id.
@@ -301,7 +302,7 @@ async def locate_message(admin: Admin, message_id: str) -> tuple[BrokerData | No
     async def has_message(group: BrokerData) -> bool:
         address = preferred_address(group)
         try:
-            reply = await admin.ask(address, ViewMessage(offset=position))
+            reply = await ask(admin, address, ViewMessage(offset=position))
             found = messages_in(reply.body, group.broker_name, address).values()
         except ClientError:
             return False
@@ -311,14 +312,14 @@ async def locate_message(admin: Admin, message_id: str) -> tuple[BrokerData | No
     return (None, 0) if owner is None else (owner, position)
 
 
-async def _track(admin: Admin, broker: BrokerData, message: Message, group: str) -> Track:
+async def _track(admin: BaseAdmin, broker: BrokerData, message: Message, group: str) -> Track:
     queue = MessageQueue(
         topic=message.queue.topic,
         broker_name=message.queue.broker,
         queue_id=message.queue.queue_id,
     )
     address = preferred_address(broker)
-    # Without `topic_list`, Apache's and older brokers omit a topic that the consumers have left.
+    # Without `topic_list`, Apache's brokers omit a topic that the consumers have left.
     request = GetConsumeStats(consumer_group=group, topic=queue.topic, topic_list=queue.topic)
     table = (await ask_for(admin, address, request, ConsumeStats)).offset_table
     if any(key.queue_id == ALL_LITE_TOPICS for key in table):
@@ -349,12 +350,12 @@ async def _track(admin: Admin, broker: BrokerData, message: Message, group: str)
 
 
 async def _connected_consumers(
-    admin: Admin, addresses: Iterable[str], group: str
+    admin: BaseAdmin, addresses: Iterable[str], group: str
 ) -> ConsumerConnections | None:
     """Return the first non-empty consumer list that a member reports for the group, or None."""
     for address in addresses:
         try:
-            reply = await admin.ask(address, GetConsumerConnections(consumer_group=group))
+            reply = await ask(admin, address, GetConsumerConnections(consumer_group=group))
         except ResponseError as error:
             if error.code != ResponseCode.CONSUMER_NOT_ONLINE:
                 raise

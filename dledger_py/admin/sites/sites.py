@@ -10,7 +10,7 @@ import anyio
 from attrs import evolve, frozen
 
 from dledger_py.admin.broker_groups.members import MemberAdmin
-from dledger_py.admin.broker_groups.replacement import plan_addition
+from dledger_py.admin.broker_groups.replacement import replacement_address
 from dledger_py.admin.health.site_health import read_statuses
 from dledger_py.admin.health.stable_addresses import describe_failure
 from dledger_py.admin.records import UnknownName
@@ -18,6 +18,7 @@ from dledger_py.admin.requests.addresses import expand_names
 from dledger_py.admin.requests.all_groups import read_registrations
 from dledger_py.admin.requests.requester import (
     MASTER_ID,
+    ask,
     ask_for,
     decode_response,
     map_concurrently,
@@ -36,7 +37,6 @@ from dledger_py.client.errors import (
     ClientError,
     Indefinite,
     Refused,
-    ResponseError,
     Unreachable,
 )
 from dledger_py.remoting.commands.routes import BrokerData, ClusterInfo
@@ -49,7 +49,6 @@ from dledger_py.remoting.commands.sites import (
     SiteStatus,
     SwitchSite,
 )
-from dledger_py.remoting.wire.codes import ResponseCode
 from dledger_py.remoting.wire.schema import Request
 from dledger_py.retries import Retries
 from dledger_py.terms import epoch_of, promotion_term
@@ -110,7 +109,7 @@ class SiteAdmin(MemberAdmin):
             if failure := group.address_failures.get(site):
                 raise Refused(failure, hint="this machine must be able to reach that address")
             address = group.address_of(group.leader.node)
-            await self.ask(address, SwitchSite(site=site), timeout_s=MOVE_TIMEOUT_S)
+            await ask(self, address, SwitchSite(site=site), timeout_s=MOVE_TIMEOUT_S)
         return await self._wait_for_leader(group, site)
 
     async def promote_site(
@@ -186,7 +185,7 @@ class SiteAdmin(MemberAdmin):
         if refused and group.leader:
             runtime = (await self._broker_state(group.address_of(group.leader.node))).table
             for node in refused:
-                plan_addition(node, None, runtime)  # It raises what the replacement would.
+                replacement_address(node, None, runtime)  # It raises what the replacement would.
         await map_concurrently([*map(group.address_of, nodes), *leftovers], self._rejoin)
         for node in refused:
             await self.replace_member(node, broker_name=group.broker_name)
@@ -196,7 +195,7 @@ class SiteAdmin(MemberAdmin):
         """Repeat the request while the process reopens for another of its broker groups."""
         retries = Retries((Unreachable, Indefinite), pause_s=POLL_INTERVAL_S)
         with anyio.move_on_after(MOVE_TIMEOUT_S):
-            await retries.run(lambda: self.ask(address, RejoinSite()))
+            await retries.run(lambda: ask(self, address, RejoinSite()))
             return
         raise Unreachable(address, "it stopped responding")
 
@@ -218,7 +217,7 @@ class SiteAdmin(MemberAdmin):
         """Stop the other site. Return its members' statuses, and why servers were not reached."""
         request = AnnouncePromotion(term=term, ledger_folders=chosen.fingerprint)
         members = {m.address: m.node for m in group.members if m.site != chosen.site and m.address}
-        # Name servers of every release learn of a promotion from a registration of its term.
+        # Name servers learn of a promotion from a registration of its term.
         expired_registration = RegisterStandby(
             cluster_name="",
             broker_name=group.broker_name,
@@ -232,12 +231,12 @@ class SiteAdmin(MemberAdmin):
 
         async def notify(address: str) -> bytes:
             notice: Request[Any] = request if address in members else expired_registration
-            return (await self.ask(address, notice, timeout_s=PROBE_TIMEOUT_S)).body
+            return (await ask(self, address, notice, timeout_s=PROBE_TIMEOUT_S)).body
 
         # No server at a failing site may stop the promotion.
         bodies, errors = await try_concurrently(addresses, notify)
         stopped = [decode_response(SiteStatus, bodies[at], at) for at in members if at in bodies]
-        failures = {members.get(at, f"the name server {at}"): _reason(errors[at]) for at in errors}
+        failures = {members.get(at, f"the name server {at}"): str(errors[at]) for at in errors}
         return stopped, failures
 
     async def _stopped_since(self, group: GroupSites, nodes: Collection[str]) -> list[SiteStatus]:
@@ -300,12 +299,6 @@ class SiteAdmin(MemberAdmin):
 
     async def _statuses(self, addresses: Sequence[str]) -> dict[str, SiteStatus | ClientError]:
         return await read_statuses(self, addresses, PROBE_TIMEOUT_S)
-
-
-def _reason(error: ClientError) -> str:
-    if isinstance(error, ResponseError) and error.code == ResponseCode.REQUEST_CODE_NOT_SUPPORTED:
-        return "its release cannot be stopped by a request, so stop its process"
-    return str(error)
 
 
 def _listed_groups(info: ClusterInfo) -> Iterator[BrokerData]:

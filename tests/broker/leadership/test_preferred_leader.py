@@ -10,6 +10,7 @@ import trio.testing
 from attrs import define, evolve, field
 
 from dledger_py.actors import Child, Supervisor
+from dledger_py.broker.leadership.fitness import Fitness
 from dledger_py.broker.leadership.preferred_leader import (
     BACKOFF_RESET_S,
     FAILURE_PAUSE_S,
@@ -209,6 +210,7 @@ class Member:
         broker = SimpleNamespace(
             config=SimpleNamespace(broker_name="broker-a", node="n1", preferred_leader="n0"),
             view=lambda: self.view,
+            fitness=Fitness(),
             leadership=SimpleNamespace(hand_over=self._transfer),
             disk=SimpleNamespace(
                 low_on_space=False, has_room=lambda _node: True, wait_short=trio.sleep_forever
@@ -226,7 +228,8 @@ class Member:
             ),
         )
         self.actor = PreferredLeader(
-            broker, SimpleNamespace(is_wrong=self.wrong_clocks.__contains__)
+            broker,
+            SimpleNamespace(current=SimpleNamespace(is_wrong=self.wrong_clocks.__contains__)),
         )
 
     async def _transfer(self, to: str, prepare_s: float) -> None:
@@ -329,7 +332,7 @@ async def test_leadership_returns_to_the_preferred_member_after_an_outage(
         other = await group.wait_leader()
         await group.start("n1")
         await group.wait_until(lambda: group.members["n1"].leads)
-        failures = other.broker.preferred_leader.policy.failures
+        failures = other.broker.parts.preferred_leader.current.policy.failures
 
     assert "n1" != other.node
     assert failures >= 1
@@ -343,7 +346,7 @@ async def test_a_preferred_member_that_may_not_lead_does_not_stop_the_others(tmp
         leader = await group.wait_leader()
         await group.start("n1")
         group.members["n1"].broker.context.ledger.set_electable(False)
-        policy = leader.broker.preferred_leader.policy
+        policy = leader.broker.parts.preferred_leader.current.policy
         await wait_until(lambda: policy.failures)
         async with dial(leader) as client:
             stored = await send(client, "orders")

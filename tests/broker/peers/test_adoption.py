@@ -1,5 +1,7 @@
 """Tests that a new broker group obtains the cluster's users and consumer groups."""
 
+from unittest.mock import AsyncMock
+
 import pytest
 import trio
 from structlog.testing import capture_logs
@@ -7,9 +9,10 @@ from structlog.testing import capture_logs
 from dledger_py.admin import partial_results
 from dledger_py.admin.broker_groups import settings
 from dledger_py.admin.requests.missing_groups import NO_USERS
+from dledger_py.admin.requests.requester import ask
 from dledger_py.broker.peers import adoption, catalogue, sources
 from dledger_py.broker.state.peers import Peer
-from dledger_py.client.errors import AccessDenied, ResponseError
+from dledger_py.client.errors import AccessDenied, ClientError, ResponseError
 from dledger_py.ledger.errors import NotLeader
 from dledger_py.remoting.commands.access import DeleteUser
 from dledger_py.remoting.commands.definitions import AWAITING_USERS
@@ -134,8 +137,8 @@ async def test_a_new_group_waits_for_a_peer_that_no_name_server_lists(tmp_path, 
         broker = await cluster.leader("broker-a")
         broker.context.state.peers.by_name["broker-x"] = Peer("broker-x", "DefaultCluster")
 
-        await wait_until(lambda: "broker-x" in broker.adopter.waits_for)
-        assert broker.adopter.is_pending
+        await wait_until(lambda: "broker-x" in broker.parts.adopter.current.waits_for)
+        assert broker.parts.adopter.current.is_pending
 
 
 async def test_a_deletion_that_is_in_flight_to_the_old_groups_is_respected(tmp_path, monkeypatch):
@@ -170,20 +173,8 @@ async def test_a_group_adopts_neither_from_another_cluster_nor_twice(tmp_path, m
         await cluster.ask("other-a", CreateGroup(), BILLING)
         await cluster.groups["other-b"].stop("n0")
         await cluster.start("other-b")
-        assert not (await cluster.leader("other-b")).adopter.is_pending
+        assert not (await cluster.leader("other-b")).parts.adopter.current.is_pending
         assert "billing" not in (await cluster.state("other-b")).groups
-
-
-async def test_a_new_group_waits_until_an_earlier_release_is_upgraded(tmp_path, monkeypatch):
-    async with growing_cluster(tmp_path, monkeypatch) as cluster:
-        await cluster.admin.create_user("shop", "a secret")
-        with monkeypatch.context() as old_release:
-            old_release.setattr(sources, "SUPPORT_KEY", "a key that no broker reports")
-            await cluster.add("broker-b")
-            adopter = (await cluster.leader("broker-b")).adopter
-            await wait_until(lambda: "broker-a (it must be upgraded" in adopter.waits_for)
-
-        assert ["shop"] == users(await cluster.wait_adopted("broker-b"))
 
 
 async def test_a_new_group_obtains_the_settings_on_which_the_others_agree(tmp_path, monkeypatch):
@@ -209,17 +200,17 @@ async def test_a_group_that_waits_for_its_users_says_so_and_counts_as_missing(
     async with growing_cluster(tmp_path, monkeypatch) as cluster:
         root, first = cluster.signed_by("root"), (await cluster.leader("broker-a")).context
         with pytest.raises(AccessDenied):  # A group that is alone expects no users.
-            await root.ask(first.config.advertised, GetBrokerRuntime())
+            await ask(root, first.config.advertised, GetBrokerRuntime())
         await cluster.admin.create_user("root", "a secret", super_user=True)
         with monkeypatch.context() as delay:
-            delay.setattr(sources, "SUPPORT_KEY", "a key that no broker reports")
+            delay.setattr(sources.Source, "summary", AsyncMock(side_effect=ClientError("is down")))
             await cluster.add("broker-b")
             new = (await cluster.leader("broker-b")).context
             await wait_until(new.state.peers.members)
 
             for user in ("root", "nobody"):
                 with pytest.raises(ResponseError) as refusal:
-                    await cluster.signed_by(user).ask(new.config.advertised, GetBrokerRuntime())
+                    await ask(cluster.signed_by(user), new.config.advertised, GetBrokerRuntime())
                 assert (14, AWAITING_USERS) == (refusal.value.code, refusal.value.remark)
             for call in (root.quotas, root.users, root.events):
                 with partial_results() as missing:
@@ -229,7 +220,7 @@ async def test_a_group_that_waits_for_its_users_says_so_and_counts_as_missing(
 
         await cluster.wait_adopted("broker-b")
         with pytest.raises(AccessDenied):
-            await cluster.signed_by("nobody").ask(new.config.advertised, GetBrokerRuntime())
+            await ask(cluster.signed_by("nobody"), new.config.advertised, GetBrokerRuntime())
 
 
 async def test_an_adoption_that_loses_the_leadership_is_repeated_quietly(tmp_path, monkeypatch):

@@ -12,7 +12,6 @@ from dledger_py.broker.state.names import LITE_INDEX
 from dledger_py.broker.state.snapshot import encode_snapshot, restore_snapshot
 from dledger_py.ledger.machine import AppliedPoint
 from dledger_py.remoting.commands.lite import (
-    NO_LITE_BATCHES,
     OffsetOption,
     OffsetType,
     SubscriptionAction,
@@ -144,11 +143,6 @@ def test_a_batch_joins_its_lite_topic_in_order(harness):
     assert harness.consume_lite("x") == [b"a1", b"0", b"1", b"2"]
 
 
-def test_a_batch_is_refused_in_the_words_of_earlier_releases_below_level_8(harness):
-    harness.machine.feature_level.number = 7
-    assert NO_LITE_BATCHES == send_batch(harness, "a", {LITE_TOPIC: "a"}).remark
-
-
 @pytest.mark.parametrize(
     "topic, name, properties, remark",
     [
@@ -185,13 +179,6 @@ def test_a_resent_message_is_stored_once_in_each_lite_topic(tmp_path):
     assert [delivery.name for delivery in harness.pop_lite("x")] == ["a", "b"]
 
 
-def test_retention_keeps_a_lite_message_that_is_in_flight(harness):
-    harness.send_lite("a1")
-    harness.subscribe("x", "a")
-    harness.pop_lite("x")
-    assert harness.redelivery.first_needed_position() is not None
-
-
 def test_one_log_entry_wakes_a_waiting_pop_once(harness):
     harness.send_lite("a b c d")
     harness.subscribe("x", *"abcd")
@@ -222,7 +209,7 @@ async def test_a_pop_skips_exactly_the_trimmed_messages(harness, first):
     harness.pop_lite("x")
     harness.advance(INVISIBLE_MS)
     harness.trim(LITE_INDEX, first)
-    await harness.broker.lite_cleanup.expire_topics()
+    await harness.broker.parts.lite_cleanup.current.expire_topics()
     assert harness.consume_lite("x") == [b"a%d" % number for number in range(first, 140)]
 
 
@@ -234,7 +221,7 @@ async def test_a_recreated_parent_starts_without_lite_topics(harness):
     harness.advance(1)
     harness.with_lite().send_lite("a2")
     assert harness.pop_lite("x") == []
-    await harness.broker.lite_cleanup.expire_topics()
+    await harness.broker.parts.lite_cleanup.current.expire_topics()
     harness.subscribe("x", "a")
     harness.ack_lite(*stale)
     assert harness.consume_lite("x") == [b"a2"]
@@ -271,7 +258,7 @@ async def test_idle_lite_topics_subscriptions_and_pops_expire(harness):
     harness.subscribe("x", "a")
     harness.subscribe("y", "b")
     harness.pop_lite("x")
-    state, cleanup, remaining = harness.machine, harness.broker.lite_cleanup, []
+    state, cleanup, remaining = harness.machine, harness.broker.parts.lite_cleanup.current, []
     for minutes in (2, 2, 10, 2):
         harness.advance(minutes * 60_000)
         harness.send_lite("b2")
@@ -288,7 +275,7 @@ async def test_nothing_expires_before_a_majority_has_confirmed_the_time(harness)
     harness.subscribe("x", "a")
     harness.context.clock._majority_offset_ns = None
     harness.advance(3_600_000)
-    await harness.broker.lite_cleanup.expire_subscriptions()
+    await harness.broker.parts.lite_cleanup.current.expire_subscriptions()
     assert harness.machine.lite_subscriptions.count == 1
 
 

@@ -6,14 +6,16 @@ They are used only if the name server supports them, and must produce the same r
 import json
 
 import pytest
+from attrs import evolve
 
 from dledger_py.admin import Admin
 from dledger_py.admin.requests.config_tables import read_groups, read_topics
+from dledger_py.admin.requests.requester import ask, tell_masters
 from dledger_py.broker import wire_records
 from dledger_py.broker.admin import groups as group_handler
 from dledger_py.broker.registration import registrar, topic_updates
+from dledger_py.broker.registration.registrar import Registrar
 from dledger_py.broker.registration.topic_updates import TopicUpdates
-from dledger_py.broker.state.feature_level import HIGHEST
 from dledger_py.broker.state.topics import TopicConfig, Topics
 from dledger_py.embedded import Options, open_cluster
 from dledger_py.remoting.commands.groups import GetAllGroups
@@ -75,19 +77,25 @@ async def test_only_deleted_topics_lose_their_routes_where_registrations_delete_
         before = set(await admin.topic_list())
         for topic in ("kept", "deleted"):
             await admin.update_topic(topic)
-        await admin.tell_masters(DeleteTopic(topic="deleted"), None, None)
+        await tell_masters(admin, DeleteTopic(topic="deleted"), None, None)
         await admin.update_topic("last")
 
         assert before | {"kept", "last"} == set(await admin.topic_list())
 
 
 @pytest.fixture
-def earlier_level(monkeypatch):
-    """Keep the broker group at a level at which only the name server's memory records a wipe."""
-    monkeypatch.setattr(registrar, "PEERS", HIGHEST + 1)
+def like_apaches_broker(monkeypatch):
+    """Register no closure, so that only the name server's memory records a wipe."""
+    registration = Registrar._registration
+
+    def without_closure(self, updates):
+        request, body = registration(self, updates)
+        return evolve(request, ledger_closed=None), body
+
+    monkeypatch.setattr(Registrar, "_registration", without_closure)
 
 
-async def test_a_topic_change_restores_a_permission_that_the_log_cannot_record(earlier_level):
+async def test_a_topic_change_restores_a_permission_that_the_log_cannot_record(like_apaches_broker):
     async with open_cluster() as cluster:
         admin = Admin(cluster.address, PATIENCE_S)
         await admin.update_topic("old")
@@ -99,7 +107,7 @@ async def test_a_topic_change_restores_a_permission_that_the_log_cannot_record(e
 
 
 async def test_a_table_that_is_larger_than_a_frame_is_registered_in_parts(
-    monkeypatch, earlier_level
+    monkeypatch, like_apaches_broker
 ):
     monkeypatch.setattr(wire_records, "TABLE_BYTES_MAX", 0)
     for module in (topic_updates, wire_records):
@@ -140,7 +148,7 @@ async def test_tables_that_are_larger_than_a_frame_are_read_in_pages(monkeypatch
         monkeypatch.setattr(wire_records, "PAGE_ENTRIES", 3)
         monkeypatch.setattr(group_handler, "UNPAGED_GROUPS_MAX", 3)
         first_pages = [
-            json.loads((await admin.ask(address, request)).body)[key]
+            json.loads((await ask(admin, address, request)).body)[key]
             for request, key in (
                 (GetAllTopics(topic_seq=0), "topicConfigTable"),
                 (GetAllGroups(group_seq=0), "subscriptionGroupTable"),

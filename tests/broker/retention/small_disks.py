@@ -81,10 +81,10 @@ class Site:
             member.broker.context.disk.check()
         for member in self.running():
             if member.leads:
-                await member.broker.settings_survey._query_members()
+                await member.broker.parts.settings_survey.current._query_members()
                 member.broker.context.disk.check()
                 member.broker.context.disk.holdings = (
-                    await member.broker.retention.holders.measure()
+                    await member.broker.parts.retention.current.holders.measure()
                 )
 
     async def settle(self):
@@ -97,8 +97,8 @@ class Site:
         await wait_until(self._is_routed)
         await self.measure()
         for _ in range(2):  # The second check expires what the first one has archived in vain.
-            await leader.broker.retention.check()
-        position = leader.broker.retention._trimmed_position
+            await leader.broker.parts.retention.current.check()
+        position = leader.broker.parts.retention.current._trimmed_position
         for context in (member.broker.context for member in self.running()):
             await wait_until(partial(_has_deleted, context, position))
         await self.measure()

@@ -9,6 +9,7 @@ from attrs import define, evolve
 from click.testing import CliRunner
 
 from dledger_py.admin import Admin
+from dledger_py.admin.requests.requester import ask
 from dledger_py.broker.archive import lite_release
 from dledger_py.broker.archive.rewriter import Rewriter
 from dledger_py.broker.errors import ArchiveUnavailable
@@ -105,9 +106,9 @@ class LiteSession(Session):
 
     async def tidy(self):
         """Release what is finished, and return the number of archived lite messages."""
-        while await REWRITE(self.leader.broker.retention.rewriter):
+        while await REWRITE(self.leader.broker.parts.retention.current.rewriter):
             pass
-        await self.leader.broker.lite_cleanup.expire_topics()
+        await self.leader.broker.parts.lite_cleanup.current.expire_topics()
         return self.archived()
 
     def archived(self):
@@ -140,7 +141,7 @@ async def open_session(folder):
 
 
 async def holders_of(session):
-    holdings = await session.leader.broker.retention.holders.measure()
+    holdings = await session.leader.broker.parts.retention.current.holders.measure()
     return [(holder.topic, holder.groups) for holder in holdings.holders]
 
 
@@ -149,7 +150,7 @@ async def test_by_default_a_subscriber_that_is_away_for_days_loses_nothing():
         await mq.create_topic("Sessions", message_type="LITE")
         admin = Admin(cluster.address)
         for group in await admin.broker_groups():
-            await admin.ask(group.broker_addrs[0], CreateGroup(), binding("gateway", "Sessions"))
+            await ask(admin, group.broker_addrs[0], CreateGroup(), binding("gateway", "Sessions"))
         for body in (b"first", b"second"):
             await mq.send("Sessions", body, lite_topic="alice")
             await cluster.clock.advance(days=4)
@@ -213,7 +214,7 @@ async def test_a_message_in_flight_neither_holds_the_log_nor_is_lost(tmp_path):
     async with open_session(tmp_path) as session:
         await session.send_lite("a", range(2))
         (delivery,) = await session.pop_lite("a", count=1)
-        assert session.leader.broker.retention._first_needed_position() is None
+        assert session.leader.broker.parts.retention.current._first_popped_lite_position() is None
         await push_out(session)
 
         assert await session.tidy() == 2
