@@ -27,6 +27,7 @@ import threading
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
 from datetime import timedelta
+from importlib import import_module
 from importlib.util import find_spec
 from pathlib import Path
 from typing import TYPE_CHECKING, Final, Literal, TypeVar
@@ -43,6 +44,7 @@ from dledger_py.archive.object_store import (
     is_stored,
 )
 from dledger_py.archive.settings import ArchiveSettings, Credentials, read_credentials
+from dledger_py.library_checks import UnsupportedVersion, require_supported
 from dledger_py.readers.text_files import PEM_ADVICE, decode_text, read_file
 
 if TYPE_CHECKING:
@@ -101,6 +103,10 @@ def open_bucket(
             "archive.bucket is set, but the obstore package is not installed; "
             "run pip install 'dledger-py[s3]'"
         )
+    try:
+        require_supported("obstore", import_module("obstore").__version__)
+    except UnsupportedVersion as error:
+        raise ValueError(str(error)) from None
     read_credentials(settings, environ)
     parts = [*filter(None, settings.prefix.split("/")), _escaped(cluster), _escaped(group)]
     return S3Store(settings, "/".join(parts), environ)

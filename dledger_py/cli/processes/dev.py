@@ -49,8 +49,9 @@ JSON_TIME: Final = json_option("Print the broker's time as JSON.")
 )
 @click.option(
     "--nodes",
-    type=click.Choice([1, 3, 5]),
-    default=1,
+    type=click.Choice(["1", "3", "5"]),
+    default="1",
+    callback=lambda _context, _option, nodes: int(nodes),
     help="Number of members in the broker group.",
 )
 @click.option(

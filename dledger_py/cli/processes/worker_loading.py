@@ -11,6 +11,7 @@ from contextlib import contextmanager
 from importlib.util import find_spec
 from typing import Any, Final
 
+from dledger_py.library_checks import UnsupportedVersion
 from dledger_py.worker import Worker
 from dledger_py.worker.process.loading import load_application
 from dledger_py.worker.process.logs import format_traceback, logger
@@ -33,11 +34,11 @@ def load(options: Options, *, has_address: bool) -> tuple[Worker, dict[str, Any]
     if not _is_django_ready():  # The application may also have called `django.setup` itself.
         return app, {"name_servers": options.name_servers, **given}
 
-    from dledger_py.integrations.django import prepare_worker, project
-
     if has_address:
         given["name_servers"] = options.name_servers
     with _explaining_errors():
+        from dledger_py.integrations.django import prepare_worker, project
+
         connection = project.choose_connection(given, options.name_servers)
         prepare_worker(app)
         project.check()
@@ -101,7 +102,7 @@ def _explaining_errors() -> Iterator[None]:
         yield
     except ProgramFailed:
         raise
-    except CommandError as error:  # The system checks have failed.
+    except (CommandError, UnsupportedVersion) as error:  # The former reports the system checks.
         raise ProgramFailed(str(error).rstrip()) from None
     except Exception as error:
         raise ProgramFailed(f"cannot set up Django:\n{format_traceback(error)}") from None

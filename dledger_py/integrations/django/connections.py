@@ -19,6 +19,7 @@ from contextlib import contextmanager, suppress
 from contextvars import Context, copy_context
 from typing import Any, Final
 
+import asgiref
 from asgiref.local import Local
 from asgiref.sync import SyncToAsync, ThreadSensitiveContext
 from django import db
@@ -28,7 +29,7 @@ from django.db.backends.signals import connection_created
 from django.urls import set_script_prefix
 
 from dledger_py.client.logs import escaping_logger
-from dledger_py.library_checks import check_internals
+from dledger_py.library_checks import check_internals, require_supported
 from dledger_py.worker import Worker
 from dledger_py.worker.abandoned import record_abandoned
 
@@ -42,6 +43,7 @@ _thread = threading.local()
 
 def manage_connections(app: Worker) -> None:
     """Treat each call of *app* like a request, and close the connections of threads that end."""
+    require_supported("asgiref", asgiref.__version__)
     check_internals(
         "asgiref", _probe_locals, otherwise="calls may share Django's language, time zone or caches"
     )
