@@ -637,7 +637,9 @@ class Ledger:
 
         :meta private:
         """
-        return self.parts.supervisor.tree()
+        if self._parts is None:  # It has no tasks while it opens the log, which can take minutes.
+            return Supervisor(f"ledger of {self.config.node}", ()).tree()
+        return self._parts.supervisor.tree()
 
     # ---- running
 
