@@ -63,9 +63,9 @@ class EffectPerformer:
     def perform(self, committed: Committed, applied: Applied) -> None:
         """Execute the effects of one entry in order. There must be at least one."""
         self._perform_all(committed, applied)
-        retention, disk = self.retention.current, self.broker.disk
-        if committed.position >= retention.due_position:
-            retention.check_soon()
+        disk = self.broker.disk
+        if committed.position >= self.retention.current.due_position:
+            self.retention.call(lambda task: task.check_soon(), None)
         if committed.position >= disk.due_position:
             with suppress(OSError):  # The periodic check reports the error.
                 disk.update_refusal()

@@ -124,7 +124,7 @@ class ChunkGuard:
     chore: Chore[StandbyChunks]
 
     def accepts(self, entries: Sequence[Entry]) -> bool:
-        return self.chore.current.accepts(entries)
+        return self.chore.call(lambda task: task.accepts(entries), default=False)
 
     async def prefetch(self) -> None:
         await self.chore.current.prefetch()

@@ -2,7 +2,8 @@
 
 A member is unfit while one of its duties is failing. That lasts for some minutes after the last
 crash, so a member that has handed over does not look fit merely because its duties are idle. If a
-fault affects all members, each therefore leads once, and the last one stays the leader.
+fault affects all members, each therefore leads once, and the last one stays the leader. The others
+are tried again at intervals that grow (see `actors.chores`).
 
 See also: `preferred_leader` hands over, and `settings_survey` asks the other members.
 """

@@ -94,7 +94,7 @@ class MoveGuard:
         if old == broker.config.node:
             if members.voters == (old,):
                 return None  # A sole voter needs the learner as its successor.
-            self.handovers.current.leave()
+            self.handovers.call(lambda task: task.leave(), None)
             return (
                 f"{old} has not handed over leadership yet, which needs an up-to-date voter with "
                 "a correct clock"

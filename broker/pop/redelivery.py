@@ -329,6 +329,7 @@ class Redelivery(Scheduler[GroupQueue]):
         if held := queue.order.held.get(offset):
             delivery = evolve(delivery, earlier_attempts=held.count)
         ack = Ack(*handle, offsets_to_runs([offset]))
+        count = self.guarded(self._count)
 
         def propose(encoded: bytes) -> None:
             records = decode_records(encoded)  # There is none if compaction has deleted it.
@@ -340,7 +341,7 @@ class Redelivery(Scheduler[GroupQueue]):
 
             def complete(reply: object) -> None:
                 if not isinstance(reply, Declined):
-                    self._count(copies, len(messages))
+                    count(copies, len(messages))
                     on_replaced()
                 else:
                     on_error(

@@ -59,7 +59,8 @@ class ChoreTask(SupervisedTask):
         """Run the task. The supervisor calls this method."""
         try:
             async with trio.open_nursery() as nursery:
-                nursery.start_soon(self.work)
+                if self._crash is None:  # A callback may have crashed before the start.
+                    nursery.start_soon(self.work)
                 nursery.start_soon(inbox.cancel_when_closed, nursery.cancel_scope)
                 inbox.ready()
                 await self._crashed.wait()

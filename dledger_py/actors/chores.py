@@ -5,7 +5,8 @@ Invariants:
 - A chore that has crashed is replaced by a new object, which starts after a pause. The pause
   doubles with each crash, and the supervisor never gives up.
 - A chore is *failing* from its third crash in a series until the series ends, which it does after
-  `RECOVERY_S` without a crash.
+  `RECOVERY_S` without a crash. If a failing chore recovers and then crashes again within a day,
+  the new series needs four times as long to end.
 """
 
 from __future__ import annotations
@@ -35,6 +36,13 @@ RECOVERY_S: Final = 300.0
 monitoring to notice a chore whose crashes have stopped because its member no longer leads.
 """
 
+RELAPSE_FACTOR: Final = 4
+RECOVERY_MAX_S: Final = 86_400.0
+"""A chore that crashes only on a leader seems to recover as soon as its member has handed over.
+With a fixed recovery time, such a fault would move leadership around at that interval for ever.
+"""
+
+ResultT = TypeVar("ResultT")
 TaskT = TypeVar("TaskT", bound=ChoreTask, covariant=True)
 
 
@@ -45,6 +53,7 @@ class Chore(Generic[TaskT]):
         self.name = name
         self._make = make
         self._crashes = 0
+        self._recovery_s = RECOVERY_S
         self._recovered_at = -inf
         self.current = self._new_task()
         """The task that is running, or that will run next."""
@@ -53,11 +62,25 @@ class Chore(Generic[TaskT]):
     def is_failing(self) -> bool:
         return self._crashes >= FAILING_CRASHES and trio.current_time() < self._recovered_at
 
+    def call(self, function: Callable[[TaskT], ResultT], default: ResultT) -> ResultT:
+        """Call the task on behalf of the core, for which an exception would be fatal.
+
+        An exception crashes the chore instead, and `default` is returned.
+        """
+        task, results = self.current, [default]
+        task.guarded(lambda: results.append(function(task)))()
+        return results[-1]
+
     def replace_crashed(self) -> float:
         """Replace the task with a new one, and return the pause before that may start."""
         now = trio.current_time()
-        self._crashes = self._crashes + 1 if now < self._recovered_at else 1
-        self._recovered_at = now + RECOVERY_S
+        if now >= self._recovered_at:
+            was_failing = self._crashes >= FAILING_CRASHES
+            is_relapse = was_failing and now < self._recovered_at + RECOVERY_MAX_S
+            longer_s = min(RELAPSE_FACTOR * self._recovery_s, RECOVERY_MAX_S)
+            self._crashes, self._recovery_s = 0, longer_s if is_relapse else RECOVERY_S
+        self._crashes += 1
+        self._recovered_at = now + self._recovery_s
         self.current = self._new_task()
         doublings = min(self._crashes - 1, 16)  # This only keeps the number small.
         return min(FIRST_PAUSE_S * (1 << doublings), LONGEST_PAUSE_S)

@@ -17,7 +17,7 @@ from dledger_py.actors import (
     Supervisor,
     chore_branch,
 )
-from dledger_py.actors.chores import LONGEST_PAUSE_S, RECOVERY_S
+from dledger_py.actors.chores import LONGEST_PAUSE_S, RECOVERY_MAX_S, RECOVERY_S
 
 
 @define(eq=False)
@@ -99,6 +99,43 @@ async def test_a_chore_recovers_once_it_has_stopped_crashing(autojump_clock):
         numbers.publish(0)
         await wait_all_tasks_blocked()
         assert not chore.is_failing
+
+
+async def test_a_chore_that_fails_again_needs_longer_to_recover(autojump_clock):
+    numbers = Signal()
+    chore = Chore("divider", partial(Divider, numbers))
+    async with running(chore):
+        for factor, rest_s in ((1, 0), (4, 0), (16, RECOVERY_MAX_S), (1, 0)):
+            for _ in range(3):
+                numbers.publish(0)
+                await trio.sleep(1)
+            await trio.sleep(factor * RECOVERY_S - 2)
+            assert chore.is_failing
+            await trio.sleep(2)
+            assert not chore.is_failing
+            await trio.sleep(rest_s)
+
+
+async def test_an_exception_in_a_call_from_the_core_crashes_the_chore(autojump_clock):
+    chore = Chore("idler", partial(FunctionTask, trio.sleep_forever))
+    async with running(chore) as nodes:
+        assert chore.current is chore.call(lambda task: task, None)
+        assert "default" == chore.call(lambda _task: 1 / 0, "default")
+        await trio.sleep(1)
+        assert 2 == nodes()["idler"].incarnations
+
+
+async def test_a_task_whose_callback_has_crashed_before_its_start_does_no_work(autojump_clock):
+    workers = []
+
+    async def work():
+        workers.append(chore.current)
+
+    chore = Chore("worker", partial(FunctionTask, work))
+    chore.call(lambda _task: 1 / 0, None)
+    async with running(chore):
+        await trio.sleep(1)
+        assert [chore.current] == workers
 
 
 async def test_a_fatal_error_in_a_chore_stops_the_tree(autojump_clock):
