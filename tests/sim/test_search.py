@@ -12,7 +12,7 @@ from attrs import evolve
 
 from chaos.sim.search.actions.commands import Dledger
 from chaos.sim.search.actions.producers import Send
-from chaos.sim.search.actions.servers import BadLink, LoseDisk, Mishap, Outage, Restore
+from chaos.sim.search.actions.servers import BadLink, Crash, LoseDisk, Mishap, Outage, Restore
 from chaos.sim.search.cluster import Layout
 from chaos.sim.search.command_lines import COMMANDS, NOT_DRAWN
 from chaos.sim.search.generator import draw_story
@@ -94,6 +94,14 @@ def test_even_seeds_have_no_faults() -> None:
     for seed in range(0, 60, 2):
         kinds = {type(step.action) for step in draw_story(seed).steps}
         assert kinds.isdisjoint({Outage, BadLink, Mishap, LoseDisk, Restore})
+
+
+def test_crashes_leave_the_other_steps_of_a_story_as_they_are() -> None:
+    for seed in range(10):
+        steps = draw_story(seed, crash_share=1).steps
+        others = [step for step in steps if not isinstance(step.action, Crash)]
+        assert len(others) < len(steps)
+        assert [*draw_story(seed, crash_share=0).steps] == others
 
 
 def test_a_story_survives_being_written_as_text() -> None:

@@ -11,6 +11,7 @@ from attrs import define, field
 from chaos.sim.nodes.event_log import EventLog, Violation
 from chaos.sim.nodes.host import Machine, Process, client_environment
 from chaos.sim.nodes.scheduling import TASKS
+from chaos.sim.nodes.task_crashes import is_injected
 from dledger_py.actors import fail_stop_in
 from dledger_py.archive.object_store import ObjectStore
 from dledger_py.broker.app import Broker
@@ -104,10 +105,14 @@ class Member:
             self.ended.set()
 
     def _check_exit(self, process: Process, error: BaseException) -> None:
-        """Check that a process exited only because it was killed or raised FailStop."""
+        """Check that a process exited only because it was killed or crashed, or by FailStop."""
         if not process.alive:
             return
         stop = fail_stop_in(error)
+        if stop is None and is_injected(error):
+            self.must_reopen = True
+            self.event_log.add(self.name, f"is replaced: {error}")
+            return
         if stop is None:
             raise Violation(f"{self.name} crashed: {error!r}") from error
         self.fail_stops += 1

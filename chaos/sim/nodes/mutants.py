@@ -14,7 +14,7 @@ from msgspec.structs import replace
 from chaos.sim.mutants.mutant import Patch, apply_patches
 from chaos.sim.nodes.mix import PLAIN, Mix
 from chaos.sim.nodes.plan import LEADER, Fault
-from chaos.sim.nodes.run import Result, run
+from chaos.sim.nodes.run import Result, mix_of, plan_of, run
 from dledger_py.broker.clock.group_clock import GroupClock
 from dledger_py.broker.clock.monitor import ClockMonitor
 from dledger_py.broker.store import checkpoints
@@ -55,14 +55,10 @@ def hunt(mutant: Mutant) -> Result | None:
     attempts += [(mutant.first_seed + number, 0) for number in range(1, mutant.seeds)]
     with apply_patches(mutant.patches):
         for seed, schedule in attempts:
-            result = run(
-                seed,
-                mutant.members,
-                mutant.seconds,
-                mutant.faults,
-                mix=mutant.mix,
-                schedule=schedule,
-            )
+            mix, faults = mutant.mix or mix_of(seed), mutant.faults
+            if faults is None:  # The known seeds find their bugs without crashes of tasks.
+                faults = plan_of(seed, mutant.members, mutant.seconds, mix, with_crashes=False)
+            result = run(seed, mutant.members, mutant.seconds, faults, mix=mix, schedule=schedule)
             if result.violation and result.violation.startswith(mutant.finding):
                 if seed != mutant.first_seed:
                     print(f"To shorten the hunt for {mutant.name!r}, start it at seed {seed}.")

@@ -17,6 +17,7 @@ from chaos.sim.nodes.plan import GROUP_OUTAGES, LEADER, Fault
 from chaos.sim.nodes.recovery import drill, rescue, restore
 from chaos.sim.nodes.scheduling import random_source
 from chaos.sim.nodes.site_faults import lose_site, switch
+from chaos.sim.nodes.task_crashes import children_of, chores_of, crash_task, keep_crashing
 from chaos.sim.nodes.world import World
 from dledger_py.broker.state.feature_level import GAPS, HIGHEST
 from dledger_py.ledger.machine import LOSS_COMMAND
@@ -114,7 +115,7 @@ def _is_applicable(world: World, fault: Fault, member: Member) -> bool:
             )
         case "reported loss":
             return member.broker is not None and member.broker.context.state.feature_level.has(GAPS)
-        case "torn write" | "torn chunk" | "lost queues":
+        case "torn write" | "torn chunk" | "lost queues" | "chore crash" | "core crash":
             return member.alive
         case _:
             return True
@@ -169,6 +170,24 @@ async def _stop(world: World, fault: Fault, member: Member, other: Member) -> No
         member.process.scope.cancel()
     await member.ended.wait()
     await _restart_later(world, fault, member)
+
+
+async def _chore_crash(world: World, fault: Fault, member: Member, other: Member) -> None:
+    """Raise exceptions in one chore, or in its callbacks, once or for a while."""
+    assert member.broker is not None
+    random = random_source(world.seed, f"crash {fault.at_s}")
+    name = random.choice(sorted(chores_of(member.broker)))
+    await keep_crashing(member.broker, name, random, fault.for_s, in_callbacks=fault.size < 0.5)
+
+
+async def _core_crash(world: World, fault: Fault, member: Member, other: Member) -> None:
+    """Raise an exception in any other child. Most of these replace or stop the member."""
+    assert member.broker is not None
+    random = random_source(world.seed, f"crash {fault.at_s}")
+    names = children_of(member.broker).keys() - chores_of(member.broker).keys()
+    if await crash_task(member.broker, random.choice(sorted(names)), random):
+        await member.ended.wait()
+        await _restart_later(world, fault, member)
 
 
 async def _cut_off(world: World, fault: Fault, member: Member, other: Member) -> None:
@@ -465,6 +484,8 @@ _INJECTORS: dict[str, Callable[[World, Fault, Member, Member], Awaitable[None]]]
     "torn write": _torn_write,
     "power cut of all": _power_cut_of_all,
     "stop": _stop,
+    "chore crash": _chore_crash,
+    "core crash": _core_crash,
     "cut off": _cut_off,
     "restart while cut off": _restart_while_cut_off,
     "cut": _cut,

@@ -156,6 +156,29 @@ def draw_reported_losses(
     )
 
 
+CRASH_SHARE = 0.3
+_CRASHES = (
+    *[_uniform_fault("chore crash", (0, 0), (0, 1))] * 4,
+    *[_uniform_fault("chore crash", (1.0, 6.0), (0, 1))] * 2,
+    _uniform_fault("core crash", (0.05, 2.0)),
+)
+
+
+def draw_crashes(random: Random, members: tuple[str, ...], seconds: float) -> tuple[Fault, ...]:
+    """Generate exceptions in the members' tasks for some runs. Most chores work on the leader."""
+    if random.random() >= CRASH_SHARE:
+        return ()
+    return tuple(
+        random.choice(_CRASHES)(
+            random,
+            random.uniform(2.0, seconds),
+            random.choice((LEADER, LEADER, random.choice(members))),
+            members[0],
+        )
+        for _ in range(int(seconds / random.choice((1.0, 4.0))))
+    )
+
+
 ARCHIVE_FAULT_INTERVAL_S = 6.0
 _FOLDER_FAULTS = (
     _uniform_fault("damaged chunk", (0.05, 2.0), (0, 1)),

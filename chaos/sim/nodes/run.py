@@ -22,6 +22,7 @@ from chaos.sim.nodes.plan import (
     Fault,
     draw,
     draw_archive_faults,
+    draw_crashes,
     draw_feature_faults,
     draw_group_faults,
     draw_lost_queues,
@@ -104,7 +105,9 @@ def mix_of(seed: int) -> Mix:
     return draw_mix(scheduling.random_source(f"{seed}", "mix"))
 
 
-def plan_of(seed: int, members: int, seconds: float, mix: Mix) -> tuple[Fault, ...]:
+def plan_of(
+    seed: int, members: int, seconds: float, mix: Mix, *, with_crashes: bool = True
+) -> tuple[Fault, ...]:
     """Return the fault plan for this seed."""
     names = tuple(f"n{number}" for number in range(members)) + standbys_of(seed, mix)
     random = scheduling.random_source(f"{seed}", f"plan of {members}")
@@ -117,6 +120,8 @@ def plan_of(seed: int, members: int, seconds: float, mix: Mix) -> tuple[Fault, .
     faults += draw_feature_faults(random, names, seconds, mix)
     if Feature.TWO_GROUPS in mix:
         faults += draw_group_faults(random, names[0], seconds)
+    if with_crashes and Workload.APPLICATIONS in mix:
+        faults += draw_crashes(scheduling.random_source(f"{seed}", "crashes"), names, seconds)
     return tuple(sorted(faults, key=lambda fault: fault.at_s))
 
 

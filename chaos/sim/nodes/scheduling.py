@@ -20,7 +20,7 @@ from contextlib import contextmanager
 from contextvars import ContextVar
 from heapq import heappop, heappush
 from random import Random
-from typing import Any, TypeVar
+from typing import Any, NoReturn, TypeVar
 
 import trio
 from attrs import define
@@ -171,6 +171,29 @@ def _rare_collections() -> Iterator[None]:
         yield
     finally:
         gc.set_threshold(*thresholds)
+
+
+def child_tasks(parent: trio.lowlevel.Task) -> list[trio.lowlevel.Task]:
+    """Return the tasks in a task's nurseries, oldest first."""
+    tasks = (task for nursery in parent.child_nurseries for task in nursery.child_tasks)
+    return sorted(tasks, key=lambda task: task._counter)
+
+
+def raise_in(task: trio.lowlevel.Task, error: Exception) -> bool:
+    """Raise an exception where a task waits, in the way that Trio delivers KeyboardInterrupt.
+
+    Return False if the task is about to run, or if its wait cannot be cancelled.
+    """
+    is_raised = False
+
+    def raise_error() -> NoReturn:
+        nonlocal is_raised
+        is_raised = True
+        raise error
+
+    if task._abort_func is not None:
+        task._attempt_abort(raise_error)
+    return is_raised
 
 
 def random_source(seed: str, name: str) -> Random:

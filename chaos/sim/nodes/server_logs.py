@@ -17,6 +17,7 @@ from attrs import define, field
 from chaos.checkers.delivery_events import Reported
 from chaos.doubles.fault_injection import PowerCut
 from chaos.sim.nodes.event_log import Violation
+from chaos.sim.nodes.task_crashes import InjectedCrash, is_injected
 
 _DISK_FAULTS = frozenset({"full disk", "shrinking disk", "write error", "sync error"})
 _DAMAGE = frozenset({"corruption", "corruption while running"})
@@ -59,6 +60,8 @@ class ServerLogs:
             error = event.get("exc_info")
             if isinstance(error, BaseExceptionGroup) and error.split(PowerCut)[1] is None:
                 return  # The disk has lost power, and the process is about to end.
+            if is_injected(error) or InjectedCrash.__name__ in event.get("reason", ""):
+                return
             if EXPLANATIONS.get(name, frozenset()).isdisjoint(self.injected):
                 stack = format_exception(error) if isinstance(error, BaseException) else []
                 text = f"W26: {source} logged an unexpected error: {dict(event)}\n{''.join(stack)}"

@@ -11,6 +11,7 @@ import time
 from collections import Counter
 from pathlib import Path
 
+from chaos.sim.search.crashes import CRASH_SHARE
 from chaos.sim.search.generator import draw_story
 from chaos.sim.search.run import Result, fix_hash_seed, run, seeds_from
 from chaos.sim.search.shrinker import shrink
@@ -26,7 +27,7 @@ def main() -> int:
         minutes = (time.process_time() - started_s) / 60
         if minutes >= options.minutes if options.minutes else totals["stories"] >= options.runs:
             break
-        story = draw_story(seed)
+        story = draw_story(seed, options.crash_share)
         result = run(story)
         totals.update(stories=1, steps=len(story.steps), failures=1 if result.violation else 0)
         excused.update(result.excused.keys())
@@ -75,6 +76,12 @@ def _parse_arguments() -> argparse.Namespace:
     parser.add_argument("--seed", type=int, default=0, help="the first seed")
     parser.add_argument("--runs", type=int, default=1, help="the number of seeds to run")
     parser.add_argument("--minutes", type=float, help="CPU time to use (overrides --runs)")
+    parser.add_argument(
+        "--crash-share",
+        type=float,
+        default=CRASH_SHARE,
+        help="the share of stories in which tasks crash",
+    )
     parser.add_argument("--story", type=_read_story, help="run the story in this file instead")
     parser.add_argument("--keep-going", action="store_true", help="only list the seeds that fail")
     parser.add_argument("--no-shrink", action="store_true", help="do not shorten a failing story")

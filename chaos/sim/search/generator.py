@@ -33,6 +33,7 @@ from chaos.sim.search.actions.servers import (
 )
 from chaos.sim.search.cluster import GROUPS, SPARE, Layout
 from chaos.sim.search.command_lines import COMMANDS, OCCASIONS, QUERIES, WITHOUT_DRY_RUN
+from chaos.sim.search.crashes import CRASH_SHARE, add_crashes
 from chaos.sim.search.model.history import (
     DEAD_LETTERS,
     LITE_GROUP,
@@ -61,9 +62,13 @@ TAG_EXPIRY_S = IN_FORCE_MS / 1000 + 20
 """After this pause, the tags of the consumers that have stopped are no longer in force."""
 
 
-def draw_story(seed: int) -> Story:
+def draw_story(seed: int, crash_share: float = CRASH_SHARE) -> Story:
     """Return the story of a seed. Those of even seeds have no faults of networks or machines."""
-    return _Author(Random(f"{seed}/story"), has_faults=seed % 2 == 1).write(seed)
+    has_faults, random = seed % 2 == 1, Random(f"{seed}/crashes")
+    story = _Author(Random(f"{seed}/story"), has_faults).write(seed)
+    if random.random() >= crash_share:
+        return story
+    return add_crashes(story, random, includes_core=has_faults)
 
 
 @define(eq=False)

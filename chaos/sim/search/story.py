@@ -24,6 +24,7 @@ from chaos.sim.search.actions.producers import Flood, Send
 from chaos.sim.search.actions.servers import (
     BackUp,
     BadLink,
+    Crash,
     LoseDisk,
     Mishap,
     Outage,
@@ -40,7 +41,7 @@ QUIET_S = 3.0
 
 ACTIONS = (
     *(Send, Flood, Consume, Dledger),
-    *(Outage, BadLink, Mishap, StartGroup, BackUp, Restore, LoseDisk),
+    *(Outage, BadLink, Mishap, Crash, StartGroup, BackUp, Restore, LoseDisk),
 )
 
 

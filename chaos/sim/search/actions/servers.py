@@ -13,6 +13,7 @@ from chaos.sim.nodes.members import Member
 from chaos.sim.nodes.name_servers import NameServerNode
 from chaos.sim.nodes.recovery import BACKUP, restore_files
 from chaos.sim.nodes.scheduling import random_source
+from chaos.sim.nodes.task_crashes import chores_of, crash_task, keep_crashing
 from chaos.sim.search.actions.action import Action
 from chaos.sim.search.cluster import GROUPS, Server
 from chaos.sim.search.model.history import MEMBER_COMMANDS
@@ -25,6 +26,8 @@ from dledger_py.ledger.repair.group_recovery import members_of
 OUTAGES = ("kill", "stop", "freeze")
 BAD_LINKS = ("block", "block-responses", "reset", "slow")
 BACKUP_TRIES = 5
+SHUTDOWN_S = 30.0
+"""How long a member may take to stop after a crash in its core."""
 
 
 @frozen(kw_only=True)
@@ -143,6 +146,44 @@ class Mishap(Action):
                 if how in OUTAGES
                 else BadLink(source=request.sender, target=target, how=how, for_s=for_s)
             ).perform(stage)
+
+
+@frozen(kw_only=True)
+class Crash(Action):
+    """Raises an exception in a child of some members' supervision trees.
+
+    The history records no fault for a chore, so the model excuses nothing because of its crash.
+    """
+
+    identity = ("task",)
+
+    task: str
+    target: str = "broker-a/leader"
+    in_callbacks: bool = False
+    """Whether the exception appears in a chore's callback, if one is called soon."""
+    for_s: float = 0.0
+    """How long a chore's successors crash too."""
+
+    async def perform(self, stage: Stage) -> None:
+        async with trio.open_nursery() as nursery:
+            for server in stage.cluster.servers(self.target):
+                if isinstance(server, Member):
+                    nursery.start_soon(self._crash, stage, server)
+
+    async def _crash(self, stage: Stage, member: Member) -> None:
+        if (broker := member.broker) is None or not member.alive:
+            return
+        random = random_source(stage.cluster.seed, f"{member.name} {trio.current_time()}")
+        if self.task in chores_of(broker):
+            await keep_crashing(
+                broker, self.task, random, self.for_s, in_callbacks=self.in_callbacks
+            )
+        elif await crash_task(broker, self.task, random):
+            with (
+                stage.fault(f"crash of {self.task} of {member.name}", [member]),
+                trio.move_on_after(SHUTDOWN_S),
+            ):
+                await member.ended.wait()
 
 
 @frozen(kw_only=True)

@@ -26,7 +26,7 @@ def main() -> int:
     for seed in seeds_from(options.seed):
         if minutes >= options.minutes or not survivors:
             break
-        story, started_s = draw_story(seed), time.process_time()
+        story, started_s = draw_story(seed, crash_share=0), time.process_time()
         with planted(survivors) as reached:
             violation = run(story).violation
         minutes += (time.process_time() - started_s) / 60
