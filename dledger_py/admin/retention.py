@@ -11,12 +11,12 @@ from typing import Final
 
 from attrs import evolve, frozen
 
-from dledger_py.admin.admin import Admin
+from dledger_py.admin.base import BaseAdmin
 from dledger_py.admin.costs.check import NeedsForce, needing_consent
 from dledger_py.admin.definitions import definitions, stored_settings
 from dledger_py.admin.definitions.units import format_retention, parse_retention
 from dledger_py.admin.groups import attribute_changes
-from dledger_py.admin.requests.requester import decode_response, map_concurrently
+from dledger_py.admin.requests.requester import ask, decode_response, map_concurrently
 from dledger_py.client.errors import NoRoute, ResponseError
 from dledger_py.remoting.commands.json_bodies import encode_body
 from dledger_py.remoting.commands.retention_rules import RetentionRule, parse_rule
@@ -65,8 +65,6 @@ class Shortening:
     """The number of those messages that each consumer group has not consumed."""
     retries: int = 0
     """The number of those messages that are in retry topics, which inherit from the rule."""
-    is_complete: bool = True
-    """False if a broker of release 0.8.0 responded, because it does not count retries."""
 
     @property
     def needs_consent(self) -> bool:
@@ -74,11 +72,6 @@ class Shortening:
         return bool(self.messages)
 
     def __str__(self) -> str:
-        if self.is_complete:
-            return self._describe()
-        return f"{self._describe()} Archived retries may be deleted too; release 0.8.0 omits them."
-
-    def _describe(self) -> str:
         change = (
             f"Changing the retention of {self.topic} from '{format_retention(self.old)}' to "
             f"'{format_retention(self.new)}'"
@@ -105,7 +98,7 @@ class WouldDelete(NeedsForce):
         self.shortenings = tuple(shortenings)
 
 
-async def status(admin: Admin, topic: str) -> tuple[TopicRetention, ...]:
+async def status(admin: BaseAdmin, topic: str) -> tuple[TopicRetention, ...]:
     """Return a topic's rule and size in each broker group.
 
     **Raises** NoRoute if the topic does not exist.
@@ -123,7 +116,7 @@ async def status(admin: Admin, topic: str) -> tuple[TopicRetention, ...]:
 
 
 async def set_rule(
-    admin: Admin, topic: str, rule: RetentionRule | str | None, *, force: bool = False
+    admin: BaseAdmin, topic: str, rule: RetentionRule | str | None, *, force: bool = False
 ) -> None:
     """Replace a topic's rule in every broker group. None or `"default"` removes the rule.
 
@@ -138,13 +131,13 @@ async def set_rule(
 
 
 async def preview_rule(
-    admin: Admin, topic: str, rule: RetentionRule | str | None
+    admin: BaseAdmin, topic: str, rule: RetentionRule | str | None
 ) -> tuple[Shortening, ...]:
     """Return what `set_rule` would delete. The result is empty if the rule is not shorter."""
     return await preview_plan(admin, await _plan_rule(admin, topic, rule))
 
 
-async def preview_plan(admin: Admin, plan: definitions.Plan) -> tuple[Shortening, ...]:
+async def preview_plan(admin: BaseAdmin, plan: definitions.Plan) -> tuple[Shortening, ...]:
     """Return what each shortened or removed rule in a plan would delete, including retries.
 
     Retries that several of the rules keep are counted once, for the first of these rules.
@@ -185,7 +178,7 @@ async def preview_plan(admin: Admin, plan: definitions.Plan) -> tuple[Shortening
 
 
 async def preview_deletion(
-    admin: Admin, addresses: Iterable[str], topic: str
+    admin: BaseAdmin, addresses: Iterable[str], topic: str
 ) -> tuple[TopicStorage, ...]:
     """Return what these brokers store of a topic, and which retries only its rule keeps.
 
@@ -225,7 +218,7 @@ def changes_between(old: Mapping[str, str], new: Mapping[str, str]) -> str:
 
 
 async def _plan_rule(
-    admin: Admin, topic: str, rule: RetentionRule | str | None
+    admin: BaseAdmin, topic: str, rule: RetentionRule | str | None
 ) -> definitions.Plan:
     parsed = parse_retention(rule) if isinstance(rule, str) else rule
     stored = await stored_settings.of_topic(admin, topic)
@@ -240,10 +233,10 @@ async def _plan_rule(
 
 
 async def _storage(
-    admin: Admin, address: str, request: GetTopicStorage, others: OtherChanges | None = None
+    admin: BaseAdmin, address: str, request: GetTopicStorage, others: OtherChanges | None = None
 ) -> TopicStorage | None:
     try:
-        reply = await admin.ask(address, request, encode_body(others) if others else b"")
+        reply = await ask(admin, address, request, encode_body(others) if others else b"")
     except ResponseError as error:
         if error.code != ResponseCode.REQUEST_CODE_NOT_SUPPORTED:
             raise
@@ -268,7 +261,6 @@ def _shortening(
         size_bytes=storage.deleted_bytes - sum(item.size_bytes for item in repeated),
         unread=dict(+unread),
         retries=sum(item.messages for name, item in retries.items() if name not in counted),
-        is_complete=old is None or storage.deleted_retries is not None,
     )
 
 
@@ -284,7 +276,6 @@ def _summed(shortenings: Iterable[Shortening]) -> tuple[Shortening, ...]:
                 size_bytes=earlier.size_bytes + item.size_bytes,
                 unread=dict(Counter(earlier.unread) + Counter(item.unread)),
                 retries=earlier.retries + item.retries,
-                is_complete=earlier.is_complete and item.is_complete,
             )
         else:
             totals[key] = item

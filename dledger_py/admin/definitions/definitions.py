@@ -19,7 +19,7 @@ from typing import Any, Final
 from attrs import evolve, field, frozen
 
 from dledger_py.admin.access.quotas import quota_request
-from dledger_py.admin.admin import Admin, new_topic_config, topic_request
+from dledger_py.admin.base import BaseAdmin, new_topic_config, topic_request
 from dledger_py.admin.definitions.definition_files import (
     GROUP,
     TOPIC,
@@ -33,6 +33,7 @@ from dledger_py.admin.requests.config_tables import read_groups, read_topics
 from dledger_py.admin.requests.missing_groups import missing_so_far
 from dledger_py.admin.requests.requester import (
     Requester,
+    ask,
     ask_for,
     decode_response,
     map_concurrently,
@@ -168,7 +169,7 @@ class _Tables:
 
 
 async def read_cluster(
-    admin: Admin, cluster: str | None = None, progress: ProgressReporter = SILENT
+    admin: BaseAdmin, cluster: str | None = None, progress: ProgressReporter = SILENT
 ) -> Definitions:
     """Return the topics and consumer groups that users have created, and the users' quotas.
 
@@ -202,7 +203,7 @@ def _combine(all_tables: Collection[_Tables]) -> Definitions:
 
 
 async def plan(
-    admin: Admin,
+    admin: BaseAdmin,
     definitions: Definitions,
     cluster: str | None = None,
     progress: ProgressReporter = SILENT,
@@ -283,10 +284,10 @@ def _with_placement(
     return {**new, **{key: old[key] for keys in unedited for key in keys}}
 
 
-async def check(admin: Admin, import_plan: Plan) -> None:
+async def check(admin: BaseAdmin, import_plan: Plan) -> None:
     """Ask each broker group to validate its changes without applying them.
 
-    Brokers from earlier releases ignore the request.
+    Apache's brokers ignore the request.
 
     **Raises** ResponseError if a broker rejects a change.
     """
@@ -300,7 +301,7 @@ async def check(admin: Admin, import_plan: Plan) -> None:
 
 
 async def check_topic_update(
-    admin: Admin,
+    admin: BaseAdmin,
     topic: str,
     attributes_by_address: Mapping[str, str],
     *,
@@ -326,7 +327,7 @@ async def check_topic_update(
             await _try_batch(admin, address, CreateTopics(), TopicConfigs(check_only=(config,)))
 
 
-async def apply(admin: Admin, import_plan: Plan, progress: ProgressReporter = SILENT) -> None:
+async def apply(admin: BaseAdmin, import_plan: Plan, progress: ProgressReporter = SILENT) -> None:
     """Apply the planned changes. Settings that others have changed since the planning are kept.
 
     **Raises** ClientError if a request fails, for example because the plan changes one of those
@@ -339,7 +340,7 @@ async def apply(admin: Admin, import_plan: Plan, progress: ProgressReporter = SI
             for change in changes:
                 if change.kind is USER and change.old:
                     for request in quota_requests(change.old, change.new):
-                        await admin.ask(address, request)
+                        await ask(admin, address, request)
                     progress.advance(1)
             # Rules are shortened last, so that retries never depend on a rule that is yet to come.
             ordered = sorted(changes, key=lambda item: item.may_delete and bool(item.rules()[0]))
@@ -354,23 +355,23 @@ async def apply(admin: Admin, import_plan: Plan, progress: ProgressReporter = SI
         raise
 
 
-async def _put_topics(admin: Admin, address: str, changes: Sequence[Change]) -> None:
+async def _put_topics(admin: BaseAdmin, address: str, changes: Sequence[Change]) -> None:
     configs, bases = _topics(changes), _bases(changes)
     body = TopicConfigs(topic_config_list=configs, ledger_bases=bases)
     if await _try_batch(admin, address, CreateTopics(), body):
         return
     for config in configs:
         request = topic_request(config, format_attributes(config.attributes))
-        await admin.ask(address, evolve(request, default_topic="TBW102"))
+        await ask(admin, address, evolve(request, default_topic="TBW102"))
 
 
-async def _put_groups(admin: Admin, address: str, changes: Sequence[Change]) -> None:
+async def _put_groups(admin: BaseAdmin, address: str, changes: Sequence[Change]) -> None:
     configs, bases = _groups(changes), _bases(changes)
     body = GroupConfigs(group_config_list=configs, ledger_bases=bases)
     if await _try_batch(admin, address, CreateGroups(), body):
         return
     for config in configs:
-        await admin.ask(address, CreateGroup(), encode_body(config))
+        await ask(admin, address, CreateGroup(), encode_body(config))
 
 
 def _bases(changes: Sequence[Change]) -> dict[str, str]:
@@ -378,11 +379,11 @@ def _bases(changes: Sequence[Change]) -> dict[str, str]:
 
 
 async def _try_batch(
-    admin: Admin, address: str, request: CreateTopics | CreateGroups, body: object
+    admin: BaseAdmin, address: str, request: CreateTopics | CreateGroups, body: object
 ) -> bool:
     """Send a batch. Return False if the broker does not support batches, as in RocketMQ 4."""
     try:
-        await version_retries().run(lambda: admin.ask(address, request, encode_body(body)))
+        await version_retries().run(lambda: ask(admin, address, request, encode_body(body)))
     except ResponseError as error:
         # Our brokers use the same code to reject an unsupported setting within the batch.
         is_unknown_request = (error.remark or "").strip().startswith("request type ")
@@ -393,7 +394,7 @@ async def _try_batch(
 
 
 async def _read_tables(
-    admin: Admin, cluster: str | None, progress: ProgressReporter
+    admin: BaseAdmin, cluster: str | None, progress: ProgressReporter
 ) -> dict[str, _Tables]:
     addresses = await admin.masters(cluster, None)
     progress.begin("reading", 2 * len(addresses), "tables")
@@ -415,7 +416,7 @@ async def _read_tables(
 
 
 async def _validate(
-    admin: Admin, address: str, changes: Sequence[Change], kind: DefinitionKind
+    admin: BaseAdmin, address: str, changes: Sequence[Change], kind: DefinitionKind
 ) -> None:
     created_count = 0
     for batch in _batches(changes, kind):
@@ -517,7 +518,7 @@ async def read_user_quotas(requester: Requester, address: str) -> dict[str, Sett
     no quotas, and requires more for a request that it does not know.
     """
     accept = (Code.SUCCESS, Code.REQUEST_CODE_NOT_SUPPORTED, Code.NO_PERMISSION)
-    reply = await requester.ask(address, GetQuotas(), accept=accept)
+    reply = await ask(requester, address, GetQuotas(), accept=accept)
     entries: dict[str, Settings] = {}
     for row in () if reply.code else decode_response(QuotaList, reply.body, address).quotas:
         if row.kind == "user":
@@ -533,7 +534,7 @@ async def read_user_quotas(requester: Requester, address: str) -> dict[str, Sett
 async def read_users(requester: Requester, address: str) -> dict[str, Settings]:
     """Return an entry without limits for each user. A broker without a cluster key has no users."""
     accept = (Code.SUCCESS, Code.REQUEST_CODE_NOT_SUPPORTED, Code.SYSTEM_ERROR)
-    reply = await requester.ask(address, ListUsers(), accept=accept)
+    reply = await ask(requester, address, ListUsers(), accept=accept)
     if reply.code or not reply.body:
         return {}
     users = decode_response(tuple[UserInfo, ...], reply.body, address)

@@ -17,6 +17,7 @@ from dledger_py.admin.records import MemberState
 from dledger_py.admin.requests.membership import by_group, leader_among
 from dledger_py.admin.requests.requester import (
     Requester,
+    ask,
     decode_response,
     decoding_from,
     map_concurrently,
@@ -26,7 +27,6 @@ from dledger_py.client.errors import ClientError
 from dledger_py.monitoring.health import Finding, Severity
 from dledger_py.remoting.commands.definitions import (
     NOUNS,
-    SUPPORT_KEY,
     TOPIC,
     DefinitionSummary,
     GetDefinitions,
@@ -66,12 +66,12 @@ async def _compare(
     findings = [_rejection_note(name, leaderless) for name in rejecting]
     summaries: dict[str, DefinitionSummary] = {}
 
-    async def ask(name: str, request: GetDefinitions | GetDefinitionSummary) -> bytes:
-        return (await requester.ask(leaders[name].address, request)).body
+    async def read(name: str, request: GetDefinitions | GetDefinitionSummary) -> bytes:
+        return (await ask(requester, leaders[name].address, request)).body
 
     async def summarise(name: str) -> None:
         try:
-            body = await ask(name, GetDefinitionSummary(with_digests=True))
+            body = await read(name, GetDefinitionSummary(with_digests=True))
             summary = decode_response(DefinitionSummary, body, name)
         except ClientError as error:
             findings.append(_note(f"{name}: its definitions were not compared: {error}", name))
@@ -82,11 +82,7 @@ async def _compare(
         else:
             summaries[name] = summary
 
-    await map_concurrently([n for n in leaders if SUPPORT_KEY in leaders[n].runtime], summarise)
-    for name in leaders if summaries else ():
-        if SUPPORT_KEY not in leaders[name].runtime:
-            text = "its definitions were not compared, because it runs an earlier release"
-            findings.append(_note(f"{name}: {text}", name))
+    await map_concurrently(leaders, summarise)
     if any(summary.has_topics for summary in summaries.values()):
         text = "has no topics, so it gets no traffic; run `dledger admin spreadTopics`"
         findings += [_note(f"{n} {text}", n) for n, s in summaries.items() if not s.has_topics]
@@ -95,7 +91,7 @@ async def _compare(
     findings += differing_settings({name: leaders[name].runtime for name in summaries})
     for kind in NOUNS:
         if len({summary.digests.get(kind) for summary in summaries.values()}) > 1:
-            findings += await _differences(kind, {name: partial(ask, name) for name in summaries})
+            findings += await _differences(kind, {name: partial(read, name) for name in summaries})
     return findings
 
 
