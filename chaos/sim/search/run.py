@@ -29,6 +29,7 @@ from chaos.sim.search.ending import end, observe
 from chaos.sim.search.model.history import PERIOD_S, RARE_PERIOD_S, SETTLING_S, History
 from chaos.sim.search.stage import Stage
 from chaos.sim.search.story import Story
+from dledger_py.actors import chores
 from dledger_py.broker import ticker
 from dledger_py.broker.state import idempotency_keys
 from dledger_py.broker.state.errors import SnapshotRefused
@@ -53,6 +54,12 @@ _FEWER_WAKE_UPS: tuple[Patch, ...] = (
     (connection, "SWEEP_INTERVAL_S", 0.2),
 )
 """With the real intervals, idle processes take most of a run's CPU time."""
+
+_QUICK_RECOVERY: tuple[Patch, ...] = (
+    (chores, "RECOVERY_S", 15.0),
+    (chores, "RECOVERY_MAX_S", 30.0),
+)
+"""A failing chore degrades `dledger health`, and the real times would outlast the ending."""
 
 _SHORT_ROUTE_INTERVALS: tuple[Patch, ...] = (
     (routes, "REFRESH_INTERVAL_S", 6.0),
@@ -115,6 +122,7 @@ async def _run(agenda: scheduling.Agenda, story: Story, event_log: EventLog) -> 
     random.seed(f"{seed}/client jitter")
     network = Network(agenda, scheduling.random_source(seed, "network"), NetworkConditions())
     patches = scale.patches_of(Mix.of(), scheduling.random_source(seed, "secrets"))
+    patches += _QUICK_RECOVERY
     patches += scale.SHORT_INTERVALS * story.layout.trims
     patches += _SHORT_ROUTE_INTERVALS * story.layout.has_short_routes
     patches += _SHORT_LIVED_KEYS * story.layout.has_rare_ticks
