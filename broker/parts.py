@@ -145,7 +145,8 @@ class Parts:
         self.key_watch = Chore("key file", partial(FunctionTask, self._watch_key_file))
 
     def _when_reported(self, callback: Callable[[], None]) -> None:
-        self.peer_reporter.current.when_reported(callback)
+        if not self.peer_reporter.call(lambda task: task.defer_until_reported(callback), False):
+            callback()
 
     def _report_again(self, topics: Sequence[str]) -> None:
         self._context.changes.reports_due.publish(topics, None)

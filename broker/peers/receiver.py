@@ -103,6 +103,9 @@ class PeerReceiver:
             deferred.refuse(NoLeader())
         except Refused as error:
             deferred.refuse(error)
+        except BaseException:  # The chore is ending, but the connection stays open.
+            deferred.refuse(NoLeader("the report was interrupted; send it again"))
+            raise
         else:
             response = Response(ReportReply(sequence=request.sequence))
             self.broker.registrar.when_registered(lambda: deferred.respond(response))

@@ -97,13 +97,15 @@ class PeerReporter(ChoreTask):
                     if link.caught_up.is_set():
                         link.caught_up = trio.Event()
 
-    def when_reported(self, callback: Callable[[], None]) -> None:
-        """Call `callback` once the linked peers have all changes, or after a short time."""
+    def defer_until_reported(self, callback: Callable[[], None]) -> bool:
+        """Call `callback` once the linked peers have all changes, or after a short time.
+
+        Return False, and never call it, if there is nothing to wait for.
+        """
         links = [link for link in self._links.values() if link.is_established]
         events = [link.caught_up for link in links if not link.caught_up.is_set()]
         if self._nursery.current is None or not events:
-            callback()
-            return
+            return False
 
         async def wait() -> None:
             try:
@@ -115,6 +117,7 @@ class PeerReporter(ChoreTask):
                 self.broker.flush()
 
         self._nursery.current.start_soon(wait)
+        return True
 
     async def work(self) -> None:
         broker = self.broker

@@ -142,6 +142,8 @@ class Retention(ChoreTask):
     _checked: trio.Event = field(factory=trio.Event, init=False)
 
     def __attrs_post_init__(self) -> None:
+        # A predecessor may have reported a delay, which this task must clear.
+        self._is_delayed = self.broker.archive.health.trimming_delay is not None
         self.rules = Rules(self.broker)
         self.unfinished = Unfinished(self.broker, self.rules)
         self.rewriter = Rewriter(self.broker)
