@@ -141,7 +141,7 @@ class BrokerContext:
         self.on_timed_work: Callable[[], None] | None = None  # Set while the ticker is idle.
         self.limits = ReachedLimits()
         self.changes = Changes()
-        self.fitness = Fitness()
+        self.fitness = Fitness(environment.core_crashes.series)
         self.freezes = self._make_freeze_watch()
         self.key_file = key_file = self._open_key_file()
 

@@ -4,7 +4,7 @@ from collections.abc import Mapping, Sequence
 
 from attrs import define, field, frozen
 
-from dledger_py.actors import Supervisor
+from dledger_py.actors import CrashSeries, Supervisor
 from dledger_py.archive.object_store import ObjectStore
 from dledger_py.client.environment import DEFAULT_ENVIRONMENT, ClientEnvironment
 from dledger_py.remoting.memory_budget import MemoryBudget
@@ -18,6 +18,12 @@ class CoreCrashes:
 
     count: int = 0
     last_error: str | None = None
+    series: CrashSeries = field(factory=CrashSeries)
+
+    def record(self, error: BaseException) -> None:
+        self.count += 1
+        self.last_error = repr(error)
+        self.series.record_crash()
 
 
 @frozen(kw_only=True)

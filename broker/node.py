@@ -172,8 +172,7 @@ class _Member:
                 if fail_stop_in(error):
                     raise
                 cause = first_cause(error.__cause__ or error)
-                crashes = self.broker.context.environment.core_crashes
-                crashes.count, crashes.last_error = crashes.count + 1, repr(cause)
+                self.broker.context.environment.core_crashes.record(cause)
                 raise CoreCrashed(f"broker group {group} failed on this node: {cause!r}") from error
 
     def tree(self) -> TreeNode:

@@ -207,7 +207,7 @@ class PreferredLeader(ChoreTask):
                 self.group_changed()
 
     async def _hand_over(self, successor: str) -> None:
-        group = self.broker.config.broker_name
+        group, cause = self.broker.config.broker_name, self._cause()
         try:
             await self.broker.leadership.hand_over(successor, prepare_s=PREPARE_TIMEOUT_S)
         except LedgerError as error:
@@ -220,7 +220,14 @@ class PreferredLeader(ChoreTask):
                 next_try_s=self.policy.pause_s,
             )
         else:
-            log.info("leadership.handed_over", group=group, to=successor)
+            log.info("leadership.handed_over", group=group, to=successor, cause=cause)
+
+    def _cause(self) -> str:
+        if not self.broker.fitness.is_fit:
+            return "a task keeps crashing on this member; see `dledger tree --crashed`"
+        if self._is_unable:
+            return "the disk of this member is nearly full"
+        return "this member is being replaced" if self._is_leaving else "that member is preferred"
 
     def _due_successor(self) -> str | None:
         """Update the policy, and return the member that should take over now, if any."""

@@ -18,6 +18,7 @@ def tree_with_process(broker: BrokerContext) -> TreeNode:
         name="core",
         incarnations=crashes.count + 1,
         last_error=crashes.last_error,
+        is_failing=crashes.series.is_failing,
         children=(),
     )
     supervisors = broker.environment.process_supervisors

@@ -241,7 +241,7 @@ groups:
         for: 1m
         labels: {severity: warning}
         annotations:
-          summary: "The chore {{ $labels.task }} of a {{ $labels.node_type }} on {{ $labels.host }} keeps crashing"
+          summary: "The task {{ $labels.task }} of a {{ $labels.node_type }} on {{ $labels.host }} keeps crashing"
           description: Run 'dledger tree --crashed', and find the cause under actor.crashed in the server's log.
 
       - alert: DledgerBackupsStopped

@@ -11,6 +11,7 @@
 from dledger_py.actors.actors import Actor, ActorDown, Inbox, Ref
 from dledger_py.actors.chore_tasks import ChoreTask, FunctionTask
 from dledger_py.actors.chores import Chore, chore_branch
+from dledger_py.actors.crash_series import CrashSeries
 from dledger_py.actors.incarnation import (
     Child,
     FailStop,
@@ -36,6 +37,7 @@ __all__ = [
     "ChildSet",
     "Chore",
     "ChoreTask",
+    "CrashSeries",
     "DynamicSupervisor",
     "FailStop",
     "FunctionTask",

@@ -4,16 +4,14 @@ Invariants:
 - A chore's crash affects no other task, unless it raises `FailStop`.
 - A chore that has crashed is replaced by a new object, which starts after a pause. The pause
   doubles with each crash, and the supervisor never gives up.
-- A chore is *failing* from its third crash in a series until the series ends, which it does after
-  `RECOVERY_S` without a crash. If a failing chore recovers and then crashes again within a day,
-  the new series needs four times as long to end.
+
+See also: `crash_series` has the pauses, and says when a chore counts as failing.
 """
 
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
-from math import inf
-from typing import Any, Final, Generic, Never, TypeVar
+from typing import Any, Generic, Never, TypeVar
 
 import structlog
 import trio
@@ -21,26 +19,11 @@ from attrs import define, evolve, field
 
 from dledger_py.actors.actors import Inbox
 from dledger_py.actors.chore_tasks import ChoreTask
+from dledger_py.actors.crash_series import CrashSeries
 from dledger_py.actors.incarnation import Child, Slot, State, TreeNode
 from dledger_py.actors.supervision import BaseSupervisor
 
 log = structlog.get_logger()
-
-FIRST_PAUSE_S: Final = 0.1
-LONGEST_PAUSE_S: Final = 30.0
-"""A chore that always crashes logs two tracebacks a minute."""
-
-FAILING_CRASHES: Final = 3
-RECOVERY_S: Final = 300.0
-"""This is longer than the interval at which any chore repeats its work, and long enough for
-monitoring to notice a chore whose crashes have stopped because its member no longer leads.
-"""
-
-RELAPSE_FACTOR: Final = 4
-RECOVERY_MAX_S: Final = 86_400.0
-"""A chore that crashes only on a leader seems to recover as soon as its member has handed over.
-With a fixed recovery time, such a fault would move leadership around at that interval for ever.
-"""
 
 ResultT = TypeVar("ResultT")
 TaskT = TypeVar("TaskT", bound=ChoreTask, covariant=True)
@@ -52,15 +35,13 @@ class Chore(Generic[TaskT]):
     def __init__(self, name: str, make: Callable[[], TaskT]) -> None:
         self.name = name
         self._make = make
-        self._crashes = 0
-        self._recovery_s = RECOVERY_S
-        self._recovered_at = -inf
+        self._crashes = CrashSeries()
         self.current = self._new_task()
         """The task that is running, or that will run next."""
 
     @property
     def is_failing(self) -> bool:
-        return self._crashes >= FAILING_CRASHES and trio.current_time() < self._recovered_at
+        return self._crashes.is_failing
 
     def call(self, function: Callable[[TaskT], ResultT], default: ResultT) -> ResultT:
         """Call the task on behalf of the core, for which an exception would be fatal.
@@ -73,17 +54,9 @@ class Chore(Generic[TaskT]):
 
     def replace_crashed(self) -> float:
         """Replace the task with a new one, and return the pause before that may start."""
-        now = trio.current_time()
-        if now >= self._recovered_at:
-            was_failing = self._crashes >= FAILING_CRASHES
-            is_relapse = was_failing and now < self._recovered_at + RECOVERY_MAX_S
-            longer_s = min(RELAPSE_FACTOR * self._recovery_s, RECOVERY_MAX_S)
-            self._crashes, self._recovery_s = 0, longer_s if is_relapse else RECOVERY_S
-        self._crashes += 1
-        self._recovered_at = now + self._recovery_s
+        self._crashes.record_crash()
         self.current = self._new_task()
-        doublings = min(self._crashes - 1, 16)  # This only keeps the number small.
-        return min(FIRST_PAUSE_S * (1 << doublings), LONGEST_PAUSE_S)
+        return self._crashes.pause_s
 
     def _new_task(self) -> TaskT:
         task = self._make()

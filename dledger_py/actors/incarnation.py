@@ -138,7 +138,7 @@ class TreeNode:
     statistics: object | None
     children: tuple[TreeNode, ...]
     is_failing: bool = False
-    """Whether this is a chore that keeps crashing."""
+    """Whether the child keeps crashing (see `crash_series`)."""
 
 
 @runtime_checkable

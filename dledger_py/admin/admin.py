@@ -98,6 +98,10 @@ class Admin(BaseAdmin):
         **Raises** ValueError if *retry_policy* or *attributes* is malformed, and NeedsForce if the
         change would strand or reorder messages, unless *force* is true.
         """
+        if not isinstance(attributes, str) or not isinstance(retry_policy, str | None):
+            raise TypeError(
+                'attributes and retry_policy must be texts, such as "+key=value" and "10s, 1m"'
+            )
         settings = {
             "consume_enable": consume_enable,
             "consume_broadcast_enable": consume_broadcast_enable,

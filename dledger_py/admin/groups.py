@@ -166,8 +166,10 @@ async def create_or_update(
     The result maps each broker address to True if the consumer group was created there, or to False
     if it was updated.
 
-    **Raises** ValueError if *attributes* is malformed.
+    **Raises** ValueError if *attributes* is malformed, or the number of retries is negative.
     """
+    if (retries := changes.get("retry_max_times", 0)) < 0:
+        raise ValueError(f"the number of retries must be 0 or more, not {retries}")
     if attributes:
         changes = {**changes, "attributes": attribute_changes(attributes)}
     addresses = await admin.masters(cluster, broker_address)

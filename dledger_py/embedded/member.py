@@ -4,7 +4,7 @@ import trio
 
 from dledger_py.actors import FailStop, fail_stop_in
 from dledger_py.broker.app import Broker
-from dledger_py.broker.environment import Environment
+from dledger_py.broker.environment import CoreCrashes, Environment
 from dledger_py.broker.node import Node, live
 from dledger_py.broker.settings.config import BrokerConfig
 from dledger_py.broker.settings.group_identity import check_initial_members, record_initial_members
@@ -44,6 +44,7 @@ class Member:
         self._host: EmbeddedHost | None = None
         self._scope = trio.CancelScope()
         self._run_lock = trio.Lock()
+        self._core_crashes = CoreCrashes()
         try:
             if self._in_memory:
                 config.data_dir.mkdir(parents=True, exist_ok=True)  # Its parent is private.
@@ -108,6 +109,7 @@ class Member:
             files=self._files,
             client=ClientEnvironment(dial=self._host.dial_as_client),
             memory=MemoryBudget(self.config.client_memory_bytes),
+            core_crashes=self._core_crashes,
             follows_machine_clock=self._follows_machine_clock,
         )
         self.is_serving = False

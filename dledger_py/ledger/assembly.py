@@ -23,11 +23,21 @@ and `Driver.connect` later gives it references to those components.
 from __future__ import annotations
 
 from collections.abc import Callable
+from functools import partial
 from typing import Any
 
 from attrs import frozen
 
-from dledger_py.actors import Actor, Child, Inbox, Restart, SupervisedTask, Supervisor
+from dledger_py.actors import (
+    Actor,
+    Child,
+    Chore,
+    Inbox,
+    Restart,
+    SupervisedTask,
+    Supervisor,
+    chore_branch,
+)
 from dledger_py.ledger.config import LedgerConfig
 from dledger_py.ledger.consensus.applier import Applier
 from dledger_py.ledger.consensus.driver import Driver
@@ -163,7 +173,9 @@ def assemble(
         ticker=ticker,
     )
     snapshotter = Snapshotter(restored, applier, log, driver, config, host) if restored else None
-    scrubber = Scrubber(log, config.scrub_max_bytes_per_s, members, driver, host)
+    scrubber = Chore(
+        "scrubber", partial(Scrubber, log, config.scrub_max_bytes_per_s, members, driver, host)
+    )
     tasks = (
         essential("log writer", writer),
         essential("driver", driver),
@@ -177,7 +189,7 @@ def assemble(
         *((essential("proof recorder", proof),) if proof.is_old_directory else ()),
         essential("background copy", background_copy),
         *((essential("snapshotter", snapshotter),) if snapshotter is not None else ()),
-        *((essential("scrubber", scrubber),) if config.scrub_max_bytes_per_s else ()),
+        *((chore_branch("chores", [scrubber]),) if config.scrub_max_bytes_per_s else ()),
     )
     return Parts(
         core=core,

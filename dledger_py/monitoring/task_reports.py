@@ -40,7 +40,7 @@ def collect_tasks(samples: Samples, tree: TreeNode) -> None:
     for task in list_tasks(tree, with_error_texts=False).tasks:
         out = samples.labelled(task=task.path)
         out.counter("dledger_task_restarts_total", "Restarts of a supervised task.", task.restarts)
-        out.gauge("dledger_task_failing", "1 if the task is a failing chore.", task.is_failing)
+        out.gauge("dledger_task_failing", "1 if the task keeps crashing.", task.is_failing)
 
 
 def _walk(branch: TreeNode, parents: tuple[str, ...]) -> Iterator[tuple[tuple[str, ...], TreeNode]]:

@@ -17,7 +17,7 @@ from dledger_py.actors import (
     Supervisor,
     chore_branch,
 )
-from dledger_py.actors.chores import LONGEST_PAUSE_S, RECOVERY_MAX_S, RECOVERY_S
+from dledger_py.actors.crash_series import LONGEST_PAUSE_S, RECOVERY_MAX_S, RECOVERY_S
 
 
 @define(eq=False)

@@ -78,9 +78,18 @@ async def test_an_update_of_a_consumer_group_keeps_the_omitted_settings(shop):
     assert config.consume_message_orderly
 
 
-@pytest.mark.parametrize("options", [{"retry_policy": "soon"}, {"attributes": "key=value"}])
+@pytest.mark.parametrize(
+    "options",
+    [
+        {"retry_policy": "soon"},
+        {"attributes": "key=value"},
+        {"retry_max_times": -1},
+        {"attributes": {"a": "b"}},
+        {"retry_policy": [1, 2]},
+    ],
+)
 async def test_a_malformed_setting_creates_no_group(shop, options):
-    with pytest.raises(ValueError, match=r"soon|key=value"):
+    with pytest.raises((ValueError, TypeError), match=r"soon|key=value|not -1"):
         await shop.admin.update_consumer_group(shop.name, **options)
 
     with pytest.raises(UnknownName):

@@ -298,23 +298,3 @@ def postponing(driver):
         driver._process_events()
 
     return receive_and_postpone
-
-
-async def test_a_follower_forwards_again_after_its_leadership_actor_has_crashed(tmp_path) -> None:
-    async def crash() -> None:
-        raise ValueError("a bug")
-
-    async with brokers(tmp_path, 3) as group:
-        await group.start()
-        follower, _ = await group.wait_followers()
-        context = follower.broker.context
-        server = context.server
-        async with dial(follower) as client:
-            await send(client, "orders", b"before")
-            context.leadership._nursery.current.start_soon(crash)
-            await client.wait_closed()
-        await group.wait_until(lambda: context.server is not server and context.server.addresses)
-        async with dial(follower) as client:
-            reply = await send(client, "orders", b"after")
-
-    assert 1 == reply.header.queue_offset

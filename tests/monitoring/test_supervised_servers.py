@@ -9,7 +9,7 @@ from structlog.testing import capture_logs
 
 from dledger_py.access.cluster_keys import SERVER_USER, ClusterKeys
 from dledger_py.access.settings import AccessSettings
-from dledger_py.actors import FailStop, chores, first_cause, processes
+from dledger_py.actors import FailStop, crash_series, first_cause, processes
 from dledger_py.admin import Admin
 from dledger_py.broker import node
 from dledger_py.client.credentials import Credentials
@@ -42,7 +42,7 @@ HELPERS = {"helpers/metrics endpoint", "helpers/freed memory"}
 def _in_this_process(monkeypatch):
     monkeypatch.setattr(process, "freeze_heap", lambda: None)
     monkeypatch.setattr(process, "return_freed_memory", trio.sleep_forever)
-    monkeypatch.setattr(chores, "FIRST_PAUSE_S", 0)
+    monkeypatch.setattr(crash_series, "FIRST_PAUSE_S", 0)
     with capture_logs():
         yield
 
@@ -248,7 +248,7 @@ async def test_the_helpers_and_the_proxy_of_a_broker_do_not_affect_it(monkeypatc
     assert HELPERS | {"grpc/proxy"} == {task.path for task in member.tasks if task.is_failing}
     assert (False, True, True) == (health.healthy, health.serves, health.allows_restart)
     assert (
-        "the chore 'grpc/proxy' keeps crashing on n0 of broker-a, most recently with "
+        "the task 'grpc/proxy' keeps crashing on n0 of broker-a, most recently with "
         "RuntimeError('a bug in the core'); find the cause"
     ) in "\n".join(finding.text for finding in health.findings)
 

@@ -6,7 +6,7 @@ from structlog.testing import capture_logs
 
 from dledger_py.access.cluster_keys import ClusterKeys
 from dledger_py.access.settings import AccessSettings
-from dledger_py.actors import Supervisor, chores
+from dledger_py.actors import Supervisor, crash_series
 from dledger_py.admin import Admin
 from dledger_py.client.credentials import Credentials
 from dledger_py.client.errors import AccessDenied
@@ -25,7 +25,7 @@ PRIVATE = "the body of a message"
 
 @pytest.fixture(autouse=True)
 def _quick_restarts(monkeypatch):
-    monkeypatch.setattr(chores, "FIRST_PAUSE_S", 0)
+    monkeypatch.setattr(crash_series, "FIRST_PAUSE_S", 0)
     with capture_logs():
         yield
 
@@ -90,6 +90,7 @@ async def test_the_console_opens_the_failing_server_and_escapes_its_error():
         page = await visitor.wait_for("/servers", "Tasks of name server")
         await visitor.wait_for("/servers?server=n0+of+broker-a", "housekeeping")
         overview = await visitor.wait_for("/", "'chores/broker expiry' keeps crashing")
+        await visitor.wait_for("/", "but a server's task keeps crashing")
 
     assert "(failing)" in page.text
     assert repr(RuntimeError(MARKUP)) in page.text

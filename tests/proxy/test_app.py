@@ -7,7 +7,7 @@ import pytest
 import trio
 from structlog.testing import capture_logs
 
-from dledger_py.actors import FailStop, chores
+from dledger_py.actors import FailStop, crash_series
 from dledger_py.broker.node import _start_proxy
 from dledger_py.broker.settings.config import BrokerConfig
 from dledger_py.broker.settings.start_checks import check_start, proxy_settings_error
@@ -82,7 +82,7 @@ async def test_failed_proxy_is_restarted_and_shutdown_lets_calls_finish(monkeypa
         )
 
     monkeypatch.setattr(service, "open_service", open_service)
-    monkeypatch.setattr(chores, "FIRST_PAUSE_S", 0)
+    monkeypatch.setattr(crash_series, "FIRST_PAUSE_S", 0)
     config = ProxyConfig(listen="127.0.0.1:0")
     listener = app.open_port(config, "listen")
     with ExitStack() as sockets, capture_logs() as lines:

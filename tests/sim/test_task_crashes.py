@@ -18,7 +18,7 @@ from chaos.sim.nodes.task_crashes import (
     keep_crashing,
 )
 from chaos.sim.search import crashes
-from dledger_py.actors import chores
+from dledger_py.actors import crash_series
 from dledger_py.broker import node
 from dledger_py.broker.leadership import preferred_leader, settings_survey
 from tests.sim.loaded_group import with_loaded_group
@@ -55,8 +55,8 @@ async def make_failing(group, member, name):
 @pytest.fixture
 def short_recovery(monkeypatch):
     """Let a chore recover in 8 s instead of five minutes, and scale the related times."""
-    monkeypatch.setattr(chores, "RECOVERY_S", 8.0)
-    monkeypatch.setattr(chores, "LONGEST_PAUSE_S", 1.0)
+    monkeypatch.setattr(crash_series, "RECOVERY_S", 8.0)
+    monkeypatch.setattr(crash_series, "LONGEST_PAUSE_S", 1.0)
     monkeypatch.setattr(settings_survey, "QUIET_INTERVAL_S", 0.5)
     monkeypatch.setattr(preferred_leader, "FAILURE_PAUSE_S", 1.0)
     monkeypatch.setattr(preferred_leader, "PAUSE_MAX_S", 1.0)
@@ -122,7 +122,7 @@ def test_an_exception_in_a_callback_crashes_only_its_chore(role):
 @pytest.mark.parametrize("name", ["deliveries", "redelivery"])
 @pytest.mark.parametrize("in_callback", [False, True])
 def test_a_proposal_of_a_crashed_chore_is_not_applied_twice(name, in_callback, monkeypatch):
-    monkeypatch.setattr(chores, "RECOVERY_S", 0.0)  # Each pause is shorter than a commit.
+    monkeypatch.setattr(crash_series, "RECOVERY_S", 0.0)  # Each pause is shorter than a commit.
 
     async def test(group):
         leader, network = await group.member("leader"), group.cluster.network
@@ -138,7 +138,7 @@ def test_a_proposal_of_a_crashed_chore_is_not_applied_twice(name, in_callback, m
                 await group.wait(lambda task=crashed: chore.current is not task)
             else:
                 assert await crash_task(leader.broker, name, Random(1))
-                await trio.sleep(chores.FIRST_PAUSE_S + 0.01)
+                await trio.sleep(crash_series.FIRST_PAUSE_S + 0.01)
                 overlaps += crashed._in_flight & chore.current._in_flight
             await group.check_every_kind_is_delivered()
         assert overlaps or in_callback  # The successor has repeated its predecessor's work.
@@ -167,7 +167,7 @@ def test_a_failing_chore_changes_nothing_else_unless_it_is_a_duty_of_the_leader(
 def test_each_failing_duty_makes_the_leader_hand_over_without_failing_a_send(
     short_recovery, monkeypatch
 ):
-    monkeypatch.setattr(chores, "RECOVERY_S", 3.0)
+    monkeypatch.setattr(crash_series, "RECOVERY_S", 3.0)
 
     async def test(group):
         broker = (await group.member("leader")).broker
@@ -233,11 +233,13 @@ def test_each_other_child_restarts_or_replaces_its_member_or_ends_the_process(ro
         broker = (await group.member(role)).broker
         of_ledger = {child.name for child in children_of(broker)["ledger"].children}
         for name in [name for name in children_of(broker) if name not in chores_of(broker)]:
+            if name == "chores":  # The ledger's branch, which holds the scrubber.
+                continue
             member = await group.member(role)
             old, process, before = member.broker, member.process, incarnations(group)
             if name.startswith("link to"):
                 name = children_of(old)["links"].children[0].name
-            if name in ("listener", "links") or name.startswith("link to"):
+            if name in ("listener", "links", "scrubber") or name.startswith("link to"):
                 async with group.keeping_connections():
                     await crash_and_wait(group, member, name, Random(1))
                     await group.check_every_kind_is_delivered()

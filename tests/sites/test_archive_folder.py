@@ -202,7 +202,7 @@ async def test_pending_messages_in_chunks_are_delivered_at_the_new_site(tmp_path
             await connection.call(verdict(half))
             assert await sites.read(name) == [b"half"]
             broker.context.clock._offset_ns += 700 * 10**9
-            broker._reschedule()
+            broker.context.changes.clock_stepped.publish(700_000)
 
             async def are_delivered():
                 return sorted(await sites.read(name)) == [b"half", b"level", b"timer"]

@@ -29,7 +29,7 @@ from chaos.sim.search.ending import end, observe
 from chaos.sim.search.model.history import PERIOD_S, RARE_PERIOD_S, SETTLING_S, History
 from chaos.sim.search.stage import Stage
 from chaos.sim.search.story import Story
-from dledger_py.actors import chores
+from dledger_py.actors import crash_series
 from dledger_py.broker import ticker
 from dledger_py.broker.state import idempotency_keys
 from dledger_py.broker.state.errors import SnapshotRefused
@@ -56,8 +56,8 @@ _FEWER_WAKE_UPS: tuple[Patch, ...] = (
 """With the real intervals, idle processes take most of a run's CPU time."""
 
 _QUICK_RECOVERY: tuple[Patch, ...] = (
-    (chores, "RECOVERY_S", 15.0),
-    (chores, "RECOVERY_MAX_S", 30.0),
+    (crash_series, "RECOVERY_S", 15.0),
+    (crash_series, "RECOVERY_MAX_S", 30.0),
 )
 """A failing chore degrades `dledger health`, and the real times would outlast the ending."""
 

@@ -9,14 +9,14 @@ def of_purge(preview: Purge) -> list[Cost]:
     """Return a sentence about the messages, or nothing if there are certainly none."""
     if preview.total == 0 and preview.is_count_complete and not missing_so_far():
         return []
-    return [Cost(f"this would drop {describe_purge(preview)}")]
+    return [Cost(f"This would drop {describe_purge(preview)}.")]
 
 
 def of_discard(preview: Discard, group: str) -> list[Cost]:
     """Return a sentence about the dead letters, or nothing if there are none."""
     if not preview.dead + preview.resent:
         return []
-    return [Cost(f"this would discard {describe_discard(preview, group)}")]
+    return [Cost(f"This would discard {describe_discard(preview, group)}.")]
 
 
 def describe_purge(purge: Purge) -> str:

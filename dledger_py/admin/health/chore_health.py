@@ -37,7 +37,7 @@ def _finding(chore: TaskState, server: str, address: str) -> Finding:
     return Finding(
         severity=Severity.DEGRADED,
         about=CHORE_SUBJECT,
-        text=f"the chore {chore.path!r} keeps crashing on {server}, most recently with "
+        text=f"the task {chore.path!r} keeps crashing on {server}, most recently with "
         f"{chore.last_error}; find the cause under actor.crashed in that server's log, and "
         "restart the server if the crashes continue",
         address=address,

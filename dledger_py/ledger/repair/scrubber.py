@@ -16,7 +16,7 @@ import structlog
 import trio
 from attrs import define
 
-from dledger_py.actors import SupervisedTask
+from dledger_py.actors import ChoreTask
 from dledger_py.ledger.consensus.driver import Driver
 from dledger_py.ledger.errors import Reopen
 from dledger_py.ledger.logged_progress import LoggedProgress
@@ -41,7 +41,7 @@ LOG_INTERVAL_S = 600.0
 
 
 @define(eq=False)
-class Scrubber(SupervisedTask):
+class Scrubber(ChoreTask):
     """Verifies the log at a rate of at most `bytes_per_s`."""
 
     log: Log
