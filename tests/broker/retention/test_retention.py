@@ -1,7 +1,7 @@
 """Tests that all members delete the same oldest messages and continue to serve the rest."""
 
 from types import SimpleNamespace
-from unittest.mock import AsyncMock
+from unittest.mock import AsyncMock, Mock
 
 import pytest
 import trio
@@ -101,6 +101,7 @@ class FakeDependencies:
     refuse: bool = False
     log: FakeLog = field(factory=FakeLog)
     held: int | None = None
+    health: Mock = field(factory=lambda: Mock(trimming_delay=None))
 
     def make(self, limits):
         config = SimpleNamespace(
@@ -108,6 +109,7 @@ class FakeDependencies:
         )
         broker = SimpleNamespace(
             config=config,
+            archive=SimpleNamespace(health=self.health),
             disk=SimpleNamespace(own_space=lambda: None),
             settings=SimpleNamespace(limit=lambda name: getattr(config, name)),
             ledger=SimpleNamespace(
@@ -245,3 +247,11 @@ async def test_a_group_deletes_the_oldest_messages_and_serves_the_rest(tmp_path,
 
     assert first <= offset
     assert b"%0500d" % offset == bodies(kept)[0]
+
+
+async def test_a_new_task_clears_the_delay_that_its_predecessor_reported(fakes):
+    fakes.health.trimming_delay = "the bucket is unreachable"
+
+    await fakes.make(RetentionLimits(age_ms=0, bytes=100)).check()
+
+    assert fakes.health.trimming_delay is None
