@@ -1,9 +1,8 @@
-# Each target installs its dependencies into .venv. Use `make PYTHON=python3.13 …` to choose the interpreter.
-# The default is the distribution's Python if it can build the project, because other builds can be slower
-# (pyenv's by about 20%).
-CAN_BUILD = import ensurepip, os, sys, sysconfig; assert sys.version_info >= (3, 11); \
-	os.stat(sysconfig.get_path("include") + "/Python.h")
-PYTHON ?= $(shell /usr/bin/python3 -c '$(CAN_BUILD)' 2>/dev/null && echo /usr/bin/python3 || echo python3)
+# Each target installs its dependencies into .venv. Use `make PYTHON=python3.15 …` to choose the interpreter.
+# The default is the one in .python-version, because rocksdict, which the tests need, has no build for Python 3.15.
+PINNED_PYTHON := python$(shell cat .python-version)
+PYTHON ?= $(if $(shell command -v $(PINNED_PYTHON)),$(PINNED_PYTHON),python3)
+CAN_BUILD = import ensurepip, os, sysconfig; os.stat(sysconfig.get_path("include") + "/Python.h")
 VENV   ?= .venv
 BIN    := $(VENV)/bin
 # These programs mark what is installed: the project itself (about 95 MB), the `dev` extra for checks, tests
