@@ -9,7 +9,7 @@ from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from pathlib import Path
 from statistics import fmean, median
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 
 from attrs import frozen
 
@@ -20,9 +20,6 @@ from dledger_py.cluster.state import read_state
 
 HERE: Final = "."
 """This checkout, in the environment that runs the benchmark."""
-
-S = TypeVar("S")
-T = TypeVar("T")
 
 
 @frozen(kw_only=True)
@@ -58,7 +55,7 @@ def checkouts(run: Run) -> list[str]:
     return [run.baseline, HERE] if run.baseline else [HERE]
 
 
-def alternate(sides: Sequence[S], rounds: int, load: Callable[[S], T]) -> list[list[T]]:
+def alternate[S, T](sides: Sequence[S], rounds: int, load: Callable[[S], T]) -> list[list[T]]:
     """Return each side's results. The order reverses in each round, after a round of warm-up."""
     results: list[list[T]] = [[] for _ in sides]
     turns = list(zip(sides, results, strict=True))

@@ -34,7 +34,7 @@ Row = dict[str, Any]
 
 
 @asynccontextmanager
-async def open_bench(run: Run, **arguments: Any) -> AsyncIterator["Bench"]:
+async def open_bench(run: Run, **arguments: Any) -> AsyncIterator[Bench]:
     """Run a cluster that has a leader, and remove it afterwards. See `LocalCluster`."""
     arguments = {"flush": run.policies[0], "grace_s": TIMEOUT_S} | arguments
     cluster = LocalCluster(run.new_directory(), **arguments)

@@ -152,7 +152,7 @@ def measure(run: Run) -> None:
         _run_loads(run, leader, [m.pid for m in members.values() if m is not leader])
 
 
-def _run_loads(run: Run, leader: "subprocess.Popen[str]", follower_pids: list[int]) -> None:
+def _run_loads(run: Run, leader: subprocess.Popen[str], follower_pids: list[int]) -> None:
     table = run.report.table(
         "Commits with TLS" if run.options.tls else "Commits",
         "Payload (bytes) | In flight | Commits | Refused | Rate (commits/s) | p50 (ms) | p99 (ms)"

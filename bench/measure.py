@@ -64,7 +64,7 @@ class CompilerThreads:
     _threads: Sequence[Path]
 
     @classmethod
-    def of(cls, pids: Collection[int]) -> "CompilerThreads":
+    def of(cls, pids: Collection[int]) -> CompilerThreads:
         threads = []
         for pid in pids:
             for thread in (PROC / str(pid) / "task").iterdir():

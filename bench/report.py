@@ -41,7 +41,7 @@ class Column:
     """For a ratio, which side of 1 is ours. Markdown shows wins in bold, and losses in italics."""
 
     @classmethod
-    def parse(cls, heading: str) -> "Column":
+    def parse(cls, heading: str) -> Column:
         name, _, unit = heading.partition(" (")
         return cls(name, unit.removesuffix(")"))
 
@@ -180,7 +180,7 @@ def describe_commit(checkout: Path) -> str:
             subprocess.check_output([*command, *words], stderr=subprocess.DEVNULL, text=True)
             for words in (("rev-parse", "--short", "HEAD"), ("status", "--porcelain", "-uno"))
         )
-    except (OSError, subprocess.CalledProcessError):
+    except OSError, subprocess.CalledProcessError:
         return "unknown"
     return commit.strip() + ("-dirty" if changes else "")
 

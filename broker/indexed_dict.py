@@ -5,13 +5,10 @@ to scan all keys, deleting n of them would take O(n²) time.
 """
 
 from collections.abc import Hashable
-from typing import Any, TypeVar
-
-KeyT = TypeVar("KeyT")
-ValueT = TypeVar("ValueT")
+from typing import Any
 
 
-class IndexedDict(dict[KeyT, ValueT]):
+class IndexedDict[KeyT, ValueT](dict[KeyT, ValueT]):
     """A `dict` with secondary indexes, each of which is built on first use and then maintained.
 
     Reads are as fast as with a plain `dict`.

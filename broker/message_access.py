@@ -66,7 +66,7 @@ class MessageAccess:
     @classmethod
     def of(
         cls, broker: BrokerContext, context: RequestContext, topic: str, actions: Actions
-    ) -> "MessageAccess | None":
+    ) -> MessageAccess | None:
         """Return a request's access check, or None if the user may see every message in `topic`.
 
         **Raises** the same errors as `Guard.admit`.

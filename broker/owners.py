@@ -10,15 +10,13 @@ See also: `dledger_py.limits` has the rule by which owners share a bounded table
 from collections import OrderedDict, deque
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
-from typing import Final, Generic, TypeVar
+from typing import Final
 
 import trio
 from attrs import define, field
 
 from dledger_py.access.cluster_keys import SERVER_USER
 from dledger_py.limits import Usage
-
-T = TypeVar("T")
 
 BROKER: Final = "the broker"
 """The owner of background work."""
@@ -34,7 +32,7 @@ def owner_name(user: str, kind: str, name: str) -> str:
 
 
 @define(eq=False)
-class Turns(Generic[T]):
+class Turns[T]:
     """A queue in which the owners take turns. The items of one owner keep their order."""
 
     usage: Usage[str] = field(factory=Usage, init=False)

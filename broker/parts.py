@@ -9,7 +9,6 @@ See also: `app` arranges the chores in the supervision tree.
 
 from collections.abc import Callable, Sequence
 from functools import partial
-from typing import TypeVar
 
 from dledger_py.actors import Chore, ChoreTask, FunctionTask
 from dledger_py.broker.archive.garbage import GarbageCollector
@@ -47,8 +46,6 @@ from dledger_py.broker.sites.lag import LagMeter
 from dledger_py.broker.store.key_files import KEY_INDEX_DIRECTORY
 from dledger_py.broker.store.key_index import KeyIndex
 from dledger_py.ledger.peers.credentials import PeerCredentials
-
-TaskT = TypeVar("TaskT", bound=ChoreTask)
 
 
 class Parts:
@@ -155,7 +152,7 @@ class Parts:
         if (key_file := self._context.key_file) is not None:
             await key_file.watch(self._context.environment.host)
 
-    def _duty(self, name: str, make: Callable[[], TaskT]) -> Chore[TaskT]:
+    def _duty[TaskT: ChoreTask](self, name: str, make: Callable[[], TaskT]) -> Chore[TaskT]:
         """Create a chore that clients depend on, so that a leader must be able to do it."""
         chore = Chore(name, make)
         self._context.fitness.duties.append(chore)

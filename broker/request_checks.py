@@ -3,8 +3,6 @@
 Each check returns the value that it looked up, or raises an error.
 """
 
-from typing import TypeVar
-
 import msgspec
 
 from dledger_py.access.forwarding import BORN_HOST
@@ -18,8 +16,6 @@ from dledger_py.broker.state.topics import TopicConfig
 from dledger_py.remoting.router import RequestContext
 from dledger_py.remoting.wire import properties as props
 from dledger_py.remoting.wire.message import Record, pack_host
-
-T = TypeVar("T")
 
 
 def known_topic(state: ReplicatedState, name: str) -> TopicConfig:
@@ -106,7 +102,7 @@ def check_has_queue_offsets(state: Tables, group: str, topic: str) -> None:
         )
 
 
-def msgpack_body(context: RequestContext, kind: type[T]) -> T:
+def msgpack_body[T](context: RequestContext, kind: type[T]) -> T:
     """Decode a MessagePack body. **Raises** InvalidParameter if it is not a `kind`."""
     try:
         return msgspec.msgpack.decode(context.frame.body, type=kind)

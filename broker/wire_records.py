@@ -7,7 +7,7 @@ from msgspec import Raw
 from msgspec.json import decode as json_decode
 from msgspec.json import encode as json_encode
 
-from dledger_py.broker.state.config_tables import ConfigT, ConfigTable
+from dledger_py.broker.state.config_tables import ConfigTable, Named
 from dledger_py.broker.state.config_tables import DataVersion as TableVersion
 from dledger_py.broker.state.groups import GroupConfig, Groups
 from dledger_py.broker.state.topics import TOPICS_MAX, TopicConfig, Topics
@@ -75,7 +75,7 @@ def exceeds_frame(topics: Topics, placement_bytes: int = 0) -> bool:
     )
 
 
-def page_of(table: ConfigTable[ConfigT], first: int) -> dict[str, ConfigT]:
+def page_of[ConfigT: Named](table: ConfigTable[ConfigT], first: int) -> dict[str, ConfigT]:
     """Return the entries of one page, which starts at an index in the order of the names."""
     names = sorted(table.by_name)[max(0, first) :]
     if len(names) > PAGE_ENTRIES + 1:  # Apache's tools would not request a last page of one entry.

@@ -92,7 +92,7 @@ def _parser() -> argparse.ArgumentParser:
 
 
 def _add_python_client_scenarios(
-    scenarios: "argparse._SubParsersAction[argparse.ArgumentParser]",
+    scenarios: argparse._SubParsersAction[argparse.ArgumentParser],
 ) -> None:
     kills_parser = scenarios.add_parser(
         "leader-kills", parents=[_common(10)], help="SIGKILL the leader"
@@ -163,7 +163,7 @@ def _add_python_client_scenarios(
     workers_parser.set_defaults(prepare=_workers)
 
 
-def _add_disk_scenarios(scenarios: "argparse._SubParsersAction[argparse.ArgumentParser]") -> None:
+def _add_disk_scenarios(scenarios: argparse._SubParsersAction[argparse.ArgumentParser]) -> None:
     damage_parser = scenarios.add_parser(
         "damaged-files", parents=[_common(1)], help="damage every kind of file on a minority"
     )
@@ -177,7 +177,7 @@ def _add_disk_scenarios(scenarios: "argparse._SubParsersAction[argparse.Argument
     power_parser.set_defaults(prepare=_power_failures)
 
 
-def _add_sites_scenario(scenarios: "argparse._SubParsersAction[argparse.ArgumentParser]") -> None:
+def _add_sites_scenario(scenarios: argparse._SubParsersAction[argparse.ArgumentParser]) -> None:
     parser = scenarios.add_parser(
         "sites",
         parents=[_common(1)],
@@ -191,7 +191,7 @@ def _add_sites_scenario(scenarios: "argparse._SubParsersAction[argparse.Argument
     parser.set_defaults(prepare=_sites)
 
 
-def _add_growth_scenario(scenarios: "argparse._SubParsersAction[argparse.ArgumentParser]") -> None:
+def _add_growth_scenario(scenarios: argparse._SubParsersAction[argparse.ArgumentParser]) -> None:
     parser = scenarios.add_parser(
         "growth",
         parents=[_common(1)],
@@ -209,7 +209,7 @@ def _add_growth_scenario(scenarios: "argparse._SubParsersAction[argparse.Argumen
 
 
 def _add_apache_client_scenarios(
-    scenarios: "argparse._SubParsersAction[argparse.ArgumentParser]",
+    scenarios: argparse._SubParsersAction[argparse.ArgumentParser],
 ) -> None:
     clients = scenarios.add_parser(
         "apache-clients", parents=[_common(10)], help="measure the pauses of Apache's clients"

@@ -161,7 +161,7 @@ async def _produce_keyed(
         value = f"{key}-{number:06d}"
         try:
             await client.send(KEYED_TOPIC, value.encode(), group=key)
-        except (SendRefused, SendUncertain):
+        except SendRefused, SendUncertain:
             pass  # Nothing is promised for this message.
         else:
             acknowledged.add(value)

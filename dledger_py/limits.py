@@ -19,11 +19,9 @@ switches" (1998).
 """
 
 from collections.abc import Callable, Hashable
-from typing import Final, Generic, Protocol, TypeVar
+from typing import Final, Protocol
 
 from attrs import define, field
-
-OwnerT = TypeVar("OwnerT", bound=Hashable)
 
 OWNERS_COUNTED_MAX: Final = 100
 """How many owners have their own count for each limit. The others share `OTHER_OWNERS`."""
@@ -47,13 +45,13 @@ def has_room(limit: int, *, total: int, used: int, amount: int = 1) -> bool:
 
 
 @define
-class Usage(Generic[OwnerT]):
+class Usage[OwnerT: Hashable]:
     """How much of a table each owner uses."""
 
     total: int = 0
     by_owner: dict[OwnerT, int] = field(factory=dict)
     """The owners that use something."""
-    _teams: "tuple[Callable[[OwnerT], str], Usage[str]] | None" = field(default=None, eq=False)
+    _teams: tuple[Callable[[OwnerT], str], Usage[str]] | None = field(default=None, eq=False)
 
     def add(self, owner: OwnerT, amount: int = 1) -> None:
         """Record that an owner uses more, or less if `amount` is negative."""

@@ -8,15 +8,11 @@ See also: `client.transport.retry` and `admin.requests.leader_changes` classify 
 
 from collections.abc import Awaitable, Callable
 from math import inf
-from typing import Generic, TypeVar
 
 import anyio
 
-ErrorT = TypeVar("ErrorT", bound=Exception)
-ResultT = TypeVar("ResultT")
 
-
-class Retries(Generic[ErrorT]):
+class Retries[ErrorT: Exception]:
     """The attempts of one call.
 
     An error of the type *on* is retried if fewer than *for_s* seconds have passed since this object
@@ -41,7 +37,7 @@ class Retries(Generic[ErrorT]):
         self._failures = 0
         self.last_error: ErrorT | None = None
 
-    async def run(self, attempt: Callable[[], Awaitable[ResultT]]) -> ResultT:
+    async def run[ResultT](self, attempt: Callable[[], Awaitable[ResultT]]) -> ResultT:
         """Call *attempt* until it succeeds. **Raises** the first error that is not retried."""
         while True:
             try:
@@ -50,7 +46,9 @@ class Retries(Generic[ErrorT]):
                 if not await self.pause_after(error):
                     raise
 
-    async def run_after(self, error: ErrorT, attempt: Callable[[], Awaitable[ResultT]]) -> ResultT:
+    async def run_after[ResultT](
+        self, error: ErrorT, attempt: Callable[[], Awaitable[ResultT]]
+    ) -> ResultT:
         """Continue like `run` after the caller's own first attempt has failed with *error*."""
         if not await self.pause_after(error):
             raise error

@@ -84,7 +84,7 @@ class RouteQueryHandler:
     """Handles route queries from clients and tools."""
 
     table: RouteTable
-    entries: "ConfigEntryHandler"
+    entries: ConfigEntryHandler
     clock: Clock
     started_ms: int
     loopback_brokers_as: str = ""

@@ -59,7 +59,7 @@ class KvTable:
         entries = self._namespaces.get(namespace)
         return None if entries is None else dict(entries)
 
-    def copy(self) -> "KvTable":
+    def copy(self) -> KvTable:
         return KvTable({name: dict(entries) for name, entries in self._namespaces.items()})
 
     @property
@@ -70,7 +70,7 @@ class KvTable:
         return json.dumps({"configTable": self._namespaces}, sort_keys=True, separators=(",", ":"))
 
     @classmethod
-    def from_text(cls, text: str) -> "KvTable":
+    def from_text(cls, text: str) -> KvTable:
         """Parse the contents of `kvConfig.json`. **Raises** ValueError if they are invalid."""
         document = parse_json(text)
         table = document.get("configTable") if isinstance(document, dict) else None

@@ -55,7 +55,7 @@ class RegistrationOrigin:
         directory_ids: str,
         addresses: str | None = None,
         has_messages: bool | None = None,
-    ) -> "RegistrationOrigin | None":
+    ) -> RegistrationOrigin | None:
         """Parse a registration's fields. Return None for RocketMQ's brokers and older releases."""
         if cluster is None:
             return None
@@ -71,21 +71,21 @@ class RegistrationOrigin:
             has_messages=has_messages,
         )
 
-    def is_same_group(self, other: "RegistrationOrigin") -> bool:
+    def is_same_group(self, other: RegistrationOrigin) -> bool:
         """Check whether both origins definitely belong to the same broker group."""
         return self.cluster == other.cluster and self._overlaps(other)
 
-    def is_other_group(self, other: "RegistrationOrigin") -> bool:
+    def is_other_group(self, other: RegistrationOrigin) -> bool:
         """Check whether the origins definitely belong to different broker groups."""
         if self.cluster != other.cluster:
             return True
         return bool(self.directory_ids and other.directory_ids) and not self._overlaps(other)
 
-    def is_copy(self, other: "RegistrationOrigin") -> bool:
+    def is_copy(self, other: RegistrationOrigin) -> bool:
         """Check whether both origins have the same data directories at different addresses."""
         return not self.directory_ids.isdisjoint(other.directory_ids) and not self._overlaps(other)
 
-    def describe_conflict(self, name: str, address: str, other: "RegistrationOrigin") -> str:
+    def describe_conflict(self, name: str, address: str, other: RegistrationOrigin) -> str:
         """Explain why this group cannot use a broker name that the member at `address` has."""
         if self.cluster != other.cluster:
             detail = f"The other group has cluster_id {other.cluster!r} instead of {self.cluster!r}"
@@ -108,7 +108,7 @@ class RegistrationOrigin:
             "stop the other group if this one should replace it"
         )
 
-    def _overlaps(self, other: "RegistrationOrigin") -> bool:
+    def _overlaps(self, other: RegistrationOrigin) -> bool:
         if self.location_hashes and other.location_hashes:
             return not self.location_hashes.isdisjoint(other.location_hashes)
         return not self.directory_ids.isdisjoint(other.directory_ids)

@@ -44,7 +44,7 @@ class Area(Enum):
     CORE = ("*",)
 
     @classmethod
-    def of(cls, name: str) -> "Area":
+    def of(cls, name: str) -> Area:
         return next(area for area in cls if _matches(name, area.value))
 
 
@@ -78,7 +78,7 @@ class Tree:
     files: Mapping[str, File]
 
     @classmethod
-    def read(cls, root: Path) -> "Tree":
+    def read(cls, root: Path) -> Tree:
         def git(*arguments: str) -> str:
             return subprocess.check_output(["git", *arguments], cwd=root, text=True)
 

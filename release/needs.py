@@ -22,7 +22,7 @@ class Need:
     probe: str | None
     """It succeeds if the need is met. Without a probe, `install` runs once in every run."""
     install: str | None = None
-    installer: "Need | None" = None
+    installer: Need | None = None
     """What `install` itself needs."""
 
 

@@ -40,7 +40,7 @@ class Part:
     `dledger dev` also starts the console, but only a part that opens its pages depends on them.
     """
 
-    def reading(self, *inputs: Input) -> "Part":
+    def reading(self, *inputs: Input) -> Part:
         return evolve(self, inputs=(*self.inputs, *inputs))
 
     @property

@@ -87,7 +87,9 @@ class Results:
         rows += map(self._row, parts)
         widths = [max(len(row[column]) for row in rows) for column in range(4)] + [7]
         rows.insert(1, ["-" * width for width in widths])
-        return "\n".join(f"| {' | '.join(map(str.ljust, row, widths))} |" for row in rows)
+        return "\n".join(
+            f"| {' | '.join(map(str.ljust, row, widths, strict=True))} |" for row in rows
+        )
 
     def _row(self, part: Part) -> Sequence[str]:
         last = self.last(part)

@@ -41,7 +41,7 @@ class Runner:
     results: Results
 
     @classmethod
-    def open(cls, root: Path, parts: Sequence[Part]) -> "Runner":
+    def open(cls, root: Path, parts: Sequence[Part]) -> Runner:
         """Find the results that count for the checkout as it is."""
         tree = Tree.read(root)
         directory = root / "build" / "release-check"

@@ -46,7 +46,7 @@ class ChildFailed(Exception):
 class Children:
     """The processes of one cluster."""
 
-    _processes: dict[str, "subprocess.Popen[bytes]"] = field(factory=dict, init=False)
+    _processes: dict[str, subprocess.Popen[bytes]] = field(factory=dict, init=False)
     _logs: dict[str, Path] = field(factory=dict, init=False)
 
     def start(
@@ -185,7 +185,7 @@ async def wait_until(
     raise ChildFailed(f"{what}: timed out after {timeout_s:g} s\n{explain()}")
 
 
-async def _wait_exited(child: "subprocess.Popen[bytes]") -> None:
+async def _wait_exited(child: subprocess.Popen[bytes]) -> None:
     if child.poll() is not None:
         return
     pidfd = system.open_pidfd(child.pid)

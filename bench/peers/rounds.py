@@ -315,7 +315,7 @@ async def _in_background(fn: Callable[[], Awaitable[None]]) -> AsyncIterator[Non
         raise failure
 
 
-async def _measure_with_retry(cluster: "_Cluster", workload: Workload) -> Row:
+async def _measure_with_retry(cluster: _Cluster, workload: Workload) -> Row:
     """Measure a workload. A failure may be due to a leader change, so retry once.
 
     The row's `tries` field records the number of attempts.

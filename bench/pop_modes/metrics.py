@@ -59,7 +59,7 @@ class Delays:
     """The number of delays up to each bound, in seconds. The last bound is infinite."""
 
     @classmethod
-    def from_pages(cls, pages: Iterable[str]) -> "Delays":
+    def from_pages(cls, pages: Iterable[str]) -> Delays:
         """Add up the histograms on the members' metrics pages."""
         counts: dict[float, int] = Counter()
         for page in pages:
@@ -68,7 +68,7 @@ class Delays:
                 counts[float(bound)] += int(count)
         return cls(dict(sorted(counts.items())))
 
-    def since(self, before: "Delays") -> "Delays":
+    def since(self, before: Delays) -> Delays:
         return Delays({bound: n - before.at_most[bound] for bound, n in self.at_most.items()})
 
     def count_above(self, bound_s: float) -> int:

@@ -24,12 +24,13 @@ def _trace(frame: FrameType, event: str, _argument: object) -> Any:
     if event == "opcode":
         bytecodes[frame.f_code] += 1
     elif event == "call":  # This includes resuming a generator or a coroutine.
+        frame.f_trace = _trace  # Without this, the next line misses a function's first call.
         frame.f_trace_opcodes = True
         calls[frame.f_code] += 1
     return _trace
 
 
-def _toggle(_number: int, frame: FrameType | None) -> None:
+def _toggle(_number: int, _frame: FrameType | None) -> None:
     was_counting = sys.gettrace() is not None
     sys.settrace(None)
     rows = [(code.co_filename, code.co_qualname, n, bytecodes[code]) for code, n in calls.items()]
@@ -38,8 +39,7 @@ def _toggle(_number: int, frame: FrameType | None) -> None:
     partial_file = Path(os.environ["BENCH_COUNTS"], f"{os.getpid()}.partial")
     partial_file.write_text(json.dumps([row for row in rows if row[0] != __file__]))
     partial_file.replace(partial_file.with_suffix(".json"))
-    if frame and not was_counting:
-        frame.f_trace_opcodes = True  # Python 3.12 reports bytecodes only if a frame has asked.
+    if not was_counting:
         sys.settrace(_trace)
 
 

@@ -80,6 +80,6 @@ class BlockedGroupHandler:
             if offset not in unit.offsets:
                 return None
             (properties,) = await read_properties(broker, unit, f"topic {group.topic}")
-        except (ArchiveUnavailable, MessagesTrimmed):
+        except ArchiveUnavailable, MessagesTrimmed:
             return None
         return properties.get(SHARDING_KEY, "")

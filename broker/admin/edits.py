@@ -10,7 +10,7 @@ gives the reasons.
 """
 
 from collections.abc import Mapping, Sequence
-from typing import Final, Generic, TypeVar
+from typing import Final
 
 from attrs import evolve, fields, frozen
 
@@ -25,14 +25,12 @@ from dledger_py.remoting.commands.topics import TopicConfig
 from dledger_py.remoting.commands.versions import NO_BASE, overtaken_remark
 from dledger_py.remoting.wire.schema import wire_name
 
-ConfigT = TypeVar("ConfigT", TopicConfig, GroupConfig)
-
 _RULE_KEYS: Final = tuple(RetentionRule().attributes())
 """The attributes that count as one setting, because a mixture of two rules is a third rule."""
 
 
 @frozen
-class Edit(Generic[ConfigT]):
+class Edit[ConfigT: (TopicConfig, GroupConfig)]:
     """A request for a definition that has been changed or created since the tool read it."""
 
     subject: Subject
@@ -68,7 +66,7 @@ class Edit(Generic[ConfigT]):
         return tuple(change for change in changes if current.get(change[0]) == base.get(change[0]))
 
 
-def find_edit(
+def find_edit[ConfigT: (TopicConfig, GroupConfig)](
     state: Tables, subject: Subject, base_text: str | None, current: ConfigT | None
 ) -> Edit[ConfigT] | None:
     """Compare a request's base with the `current` settings. None means that it applies as it is.

@@ -82,7 +82,7 @@ class MessageStateHandler:
             if place.offset not in unit.offsets:
                 return RecordState()
             record = await read_record(broker, unit, broker.owner_of(context))
-        except (ArchiveUnavailable, MessagesTrimmed):
+        except ArchiveUnavailable, MessagesTrimmed:
             return RecordState()
         require_original_topics(broker, context, record, LOOK_UP)
         state = record_state(broker, group, record, unit)

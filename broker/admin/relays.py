@@ -120,7 +120,7 @@ class RelayHandler:
                     return
                 remaining_bytes -= len(frame.body)
                 consumer_status = decode_body(ConsumerStatus, frame.body)
-            except (ClientTimedOut, ClientUnreachable, TooManyCalls, MalformedBody):
+            except ClientTimedOut, ClientUnreachable, TooManyCalls, MalformedBody:
                 return
             table[client.client_id] = dict(consumer_status.message_queue_table)
 

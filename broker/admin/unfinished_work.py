@@ -162,7 +162,7 @@ class _Survey:
                     wanted = min(end - offset, HALF_MESSAGES_PER_READ)
                     units = broker.queues.range(names.HALF_TOPIC, 0, offset, wanted)
                     messages = await read_properties(broker, units) if units else []
-                except (MessagesTrimmed, Refused):
+                except MessagesTrimmed, Refused:
                     messages = []
                 if not messages:
                     self.is_complete = False

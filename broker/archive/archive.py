@@ -19,11 +19,13 @@ See also: `copying` transfers files, `repair` fetches missing ones, `garbage` de
 and `membership` keeps them on a majority when the voters change.
 """
 
+from __future__ import annotations
+
 import errno
 from collections import Counter
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
-from typing import TYPE_CHECKING, Final, TypeVar, TypeVarTuple
+from typing import TYPE_CHECKING, Final
 
 import trio
 from attrs import frozen
@@ -56,8 +58,6 @@ from dledger_py.runtime.host import Host
 if TYPE_CHECKING:
     from dledger_py.broker.context import BrokerContext
 
-T = TypeVar("T")
-Ts = TypeVarTuple("Ts")
 
 READER_THREADS: Final = 2 * THREADS  # The reads of an object that hangs can take only half of them.
 
@@ -77,7 +77,7 @@ DAMAGE_PAUSE_S: Final = 5.0
 class MemberArchive:
     """The chunks of one member. Only `open` may be called outside the event loop."""
 
-    def __init__(self, broker: "BrokerContext") -> None:
+    def __init__(self, broker: BrokerContext) -> None:
         self._broker = broker
         host = broker.environment.host
         self._threads = trio.CapacityLimiter(BUCKET_THREADS)
@@ -157,13 +157,13 @@ class MemberArchive:
         """Check whether a read of the chunk has failed since the chunk was last repaired."""
         return chunk.id in self.health.failed_reads
 
-    async def run_read(self, read: Callable[[*Ts], T], *args: *Ts) -> T:
+    async def run_read[*Ts, T](self, read: Callable[[*Ts], T], *args: *Ts) -> T:
         """Run a function that may wait for the bucket in a worker thread."""
         return await self._broker.environment.host.run_in_thread(
             read, *args, abandon_on_cancel=True, limiter=self._threads
         )
 
-    async def run_on_disk(self, work: Callable[[*Ts], T], *args: *Ts) -> T:
+    async def run_on_disk[*Ts, T](self, work: Callable[[*Ts], T], *args: *Ts) -> T:
         """Run a function that uses only the folder in a worker thread."""
         return await self._broker.run_in_thread(work, *args, abandon_on_cancel=True)
 

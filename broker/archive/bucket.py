@@ -9,7 +9,7 @@ See also: `claims` chooses the writers.
 import re
 from collections.abc import Callable, Sequence
 from hashlib import blake2b
-from typing import Final, TypeVar
+from typing import Final
 
 from attrs import define, field
 
@@ -23,8 +23,6 @@ from dledger_py.archive.object_store import (
 from dledger_py.broker.archive.health import ArchiveHealth
 from dledger_py.broker.state.archive import ChunkId
 from dledger_py.runtime.host import Host
-
-T = TypeVar("T")
 
 READ_PAUSE_S: Final = 1.0
 """How long the reads of an object fail immediately after one has failed. Consumers retry all the
@@ -88,7 +86,7 @@ class Bucket:
     def list(self) -> list[StoredObject]:
         return self._request("list", lambda store: store.list())
 
-    def _request(self, operation: str, request: Callable[[ObjectStore], T]) -> T:
+    def _request[T](self, operation: str, request: Callable[[ObjectStore], T]) -> T:
         try:
             if self._store is None:
                 self._store = self._open()

@@ -77,7 +77,7 @@ class PeerRequest:
     names: Sequence[str] = ()
     offset: int = 0
 
-    def rest_after(self, pieces: Sequence[Piece]) -> "PeerRequest | None":
+    def rest_after(self, pieces: Sequence[Piece]) -> PeerRequest | None:
         """Return the part of a stream that follows the pieces of one response, if there is any."""
         names = self.names[sum(piece.is_last for piece in pieces) :]
         if self.kind is not Kind.STREAM or not names:

@@ -53,5 +53,5 @@ def decode_claim(content: bytes) -> Claim | None:
     """Decode a claim, or return None if it is damaged."""
     try:
         return msgspec.json.decode(gzip.decompress(content), type=Claim)
-    except (gzip.BadGzipFile, EOFError, zlib.error, msgspec.DecodeError):
+    except gzip.BadGzipFile, EOFError, zlib.error, msgspec.DecodeError:
         return None

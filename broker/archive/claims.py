@@ -16,6 +16,8 @@ Invariants:
 See also: `claim_format`, `garbage`, and docs/decisions/shared-bucket.md for the reasons.
 """
 
+from __future__ import annotations
+
 import os
 from collections.abc import Collection, Mapping, Sequence
 from contextlib import suppress
@@ -91,7 +93,7 @@ class _Listing:
 class Claims:
     """One member's part in claiming. The methods **raise** OSError and StoreFailed."""
 
-    _broker: "BrokerContext"
+    _broker: BrokerContext
     _term: int = field(default=0, init=False)
     _writer: int = field(default=0, init=False)
     """The writer of `_term`, which a claim in the bucket covers."""

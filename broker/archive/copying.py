@@ -7,6 +7,8 @@ continues to do so after a majority has finished.
 See also: `channel` defines the requests, and `peer_server` handles them.
 """
 
+from __future__ import annotations
+
 from collections.abc import Collection, Sequence
 from contextlib import suppress
 from typing import TYPE_CHECKING, Final
@@ -50,7 +52,7 @@ RESERVE_DIVISOR: Final = 4
 """A copy leaves this fraction of `disk_floor_bytes` free. A failed write to the log is fatal."""
 
 
-async def distribute(broker: "BrokerContext", names: Sequence[str], size_bytes: int) -> str | None:
+async def distribute(broker: BrokerContext, names: Sequence[str], size_bytes: int) -> str | None:
     """Ask the other members to copy this member's files, and wait for a majority of the voters.
 
     Standby members get a limited time to copy local chunks too. Return None on success,
@@ -98,7 +100,7 @@ async def distribute(broker: "BrokerContext", names: Sequence[str], size_bytes: 
 
 
 async def _request_copy(
-    broker: "BrokerContext", peer: str, names: Sequence[str], timeout_s: float
+    broker: BrokerContext, peer: str, names: Sequence[str], timeout_s: float
 ) -> None:
     """Wait until a member has copied files, for as long as it keeps reading from this member."""
     request: PeerRequest | None = PeerRequest(Kind.HOLD, names)
@@ -125,14 +127,14 @@ def is_majority(members: Members, holders: Collection[str]) -> bool:
     )
 
 
-def check_terms(broker: "BrokerContext", names: Sequence[str]) -> None:
+def check_terms(broker: BrokerContext, names: Sequence[str]) -> None:
     """**Raises** FetchFailed if a file is of a later term, whose ids a rescue would use again."""
     term = broker.ledger.view.term
     if any((chunk_id := parse_name(name)) and chunk_id.term > term for name in names):
         raise FetchFailed("it has not yet heard of the leader's term")
 
 
-def sources(broker: "BrokerContext") -> list[str]:
+def sources(broker: BrokerContext) -> list[str]:
     """Return the other members in the order in which to ask them for files.
 
     A connected member of the same site spares the link between the sites. The leader is most likely
@@ -147,7 +149,7 @@ def sources(broker: "BrokerContext") -> list[str]:
     return sorted(broker.other_members(), key=rank)
 
 
-async def copy_available(broker: "BrokerContext", peer: str, names: Sequence[str]) -> None:
+async def copy_available(broker: BrokerContext, peer: str, names: Sequence[str]) -> None:
     """Copy those files that this member lacks and `peer` has. **Raises** like `copy_from`."""
     if lacking := [name for name in names if name not in broker.archive.held]:
         # A file that the member knows to be damaged is not worth reading.
@@ -157,7 +159,7 @@ async def copy_available(broker: "BrokerContext", peer: str, names: Sequence[str
             await copy_from(broker, peer, available)
 
 
-async def copy_from(broker: "BrokerContext", peer: str, names: Sequence[str]) -> list[str]:
+async def copy_from(broker: BrokerContext, peer: str, names: Sequence[str]) -> list[str]:
     """Copy files from a member, and return those of which it had an intact copy.
 
     **Durability**: the returned files are on disk. **Raises** FetchFailed if the member fails, and
@@ -184,7 +186,7 @@ async def copy_from(broker: "BrokerContext", peer: str, names: Sequence[str]) ->
             failed = sorted(set(names).difference(copied))[:NAMES_MAX]
             if failed:
                 await connection.call(PeerRequest(Kind.VERIFY, failed))
-    except (FetchFailed, OSError, trio.Cancelled):
+    except FetchFailed, OSError, trio.Cancelled:
         with trio.move_on_after(CLEANUP_TIMEOUT_S, shield=True), suppress(OSError):
             await archive.run_on_disk(archive.folder.abandon, copy_id)
         raise

@@ -59,7 +59,7 @@ class LiteBacklog:
     """The next unit of each block, and the number of unfinished messages that end with it."""
 
     @classmethod
-    async def within(cls, broker: BrokerContext, index_range: Range) -> "LiteBacklog":
+    async def within(cls, broker: BrokerContext, index_range: Range) -> LiteBacklog:
         """Prepare a pass over a range of the index. **Raises** `ArchiveUnavailable`."""
         backlog, yielder = cls(broker), Yielder()
         for topics in unfinished_topics(broker, index_range):

@@ -99,7 +99,7 @@ class ReadAhead:
         factory=lambda: trio.open_memory_channel[Window](WINDOWS_QUEUED_MAX), init=False
     )
 
-    def source(self, chunk: Chunk) -> "ReadAheadSource":
+    def source(self, chunk: Chunk) -> ReadAheadSource:
         name = object_name(chunk.writer, chunk.id)
         return ReadAheadSource(ObjectSource(self._bucket, name, chunk.size_bytes), self)
 

@@ -10,7 +10,7 @@ import struct
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
 from itertools import accumulate, groupby, islice
-from typing import Final, NamedTuple, TypeVar
+from typing import Final, NamedTuple
 
 from attrs import Factory, define, field
 
@@ -23,8 +23,6 @@ from dledger_py.broker.state.timer_wheel import queue_for_level, queue_for_time
 from dledger_py.broker.store.chunk_runs import run_of
 from dledger_py.remoting.wire import properties as props
 from dledger_py.remoting.wire.message import MalformedRecord, Record, decode_record, tags_code
-
-T = TypeVar("T")
 
 BATCH_MESSAGES: Final = 128  # Their units are on one or two pages of the index.
 
@@ -143,7 +141,7 @@ class Salvage:
         self.lost.append(lost)
         self._intact_at_last_loss = self.intact.messages
 
-    def _from_any_index(self, read: Callable[[ChunkIndex], T]) -> T | None:
+    def _from_any_index[T](self, read: Callable[[ChunkIndex], T]) -> T | None:
         for index in self._indexes:
             with suppress(CorruptChunk, OSError):
                 return read(index)

@@ -127,10 +127,10 @@ class ClientIdConflict:
 class HeartbeatChanges:
     """The result of a heartbeat."""
 
-    changed: list["ConsumerGroup"] = field(factory=list)
+    changed: list[ConsumerGroup] = field(factory=list)
     """The consumer groups whose consumers or subscriptions changed."""
     id_conflicts: list[ClientIdConflict] = field(factory=list)
-    mixed: list["ConsumerGroup"] = field(factory=list)
+    mixed: list[ConsumerGroup] = field(factory=list)
     """The groups that have just come to have both broadcasting and clustering consumers."""
     limit_error: str = ""
     """The reason why part of the heartbeat was not recorded, or an empty string."""
@@ -567,7 +567,7 @@ class ClientTable:
 
     def _remove(
         self,
-        should_remove: Callable[["ConnectedClient"], bool],
+        should_remove: Callable[[ConnectedClient], bool],
         consumer_groups: list[str],
         producer_groups: list[str],
     ) -> tuple[ConsumerGroup, ...]:

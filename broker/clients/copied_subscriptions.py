@@ -9,13 +9,13 @@ not copied if an operator has since ended it here, or has deleted its consumer g
 
 from collections.abc import Mapping
 from contextlib import suppress
+from itertools import batched
 
 import trio
 
 from dledger_py.broker.clients.group_creation import commands_for_missing_groups, ensure_groups
 from dledger_py.broker.clients.new_subscriptions import ROWS_PER_ENTRY_MAX
 from dledger_py.broker.context import BrokerContext
-from dledger_py.broker.proposing.proposer import batched
 from dledger_py.broker.state.change_times import GROUP, SUBSCRIPTION, subscription_name
 from dledger_py.broker.state.commands.offsets import Subscribe
 from dledger_py.broker.state.positions import history_end_for_new_group, needs_subscription

@@ -5,11 +5,11 @@ groups are created regardless of that setting.
 """
 
 from collections.abc import Iterable, Sequence
+from itertools import batched
 from typing import Final
 
 from dledger_py.broker.context import BrokerContext
 from dledger_py.broker.errors import GroupNotFound
-from dledger_py.broker.proposing.proposer import batched
 from dledger_py.broker.state import names
 from dledger_py.broker.state.commands.topics_and_groups import EnsureGroups
 from dledger_py.broker.state.groups import GroupConfig

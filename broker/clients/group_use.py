@@ -8,11 +8,11 @@ Broadcasting consumers have no subscription in the log, so the topics that they 
 """
 
 from collections.abc import Iterable
+from itertools import batched
 from typing import Final
 
 from dledger_py.broker.clients.client_table import ConsumerGroup
 from dledger_py.broker.context import BrokerContext
-from dledger_py.broker.proposing.proposer import batched
 from dledger_py.broker.state import names
 from dledger_py.broker.state.commands.idle_groups import RecordGroupUse
 from dledger_py.broker.state.commands.unread_topics import RecordBroadcasts

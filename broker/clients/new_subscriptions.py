@@ -11,6 +11,7 @@ elected, and otherwise reports them to the leader (see `subscription_reports`).
 """
 
 from collections.abc import Callable, Container, Iterable, Iterator
+from itertools import batched
 from typing import Final
 
 import trio
@@ -19,7 +20,7 @@ from attrs import define, field, frozen
 from dledger_py.broker.clients.client_table import ConsumerGroup
 from dledger_py.broker.errors import NoLeader
 from dledger_py.broker.indexed_dict import IndexedDict
-from dledger_py.broker.proposing.proposer import Proposer, batched
+from dledger_py.broker.proposing.proposer import Proposer
 from dledger_py.broker.state.change_times import GROUP
 from dledger_py.broker.state.codec import encode_command
 from dledger_py.broker.state.commands.offsets import Subscribe

@@ -11,6 +11,7 @@ See also: `new_subscriptions` remembers the subscriptions.
 """
 
 from collections.abc import Sequence
+from itertools import batched
 from typing import Any, Final
 
 import structlog
@@ -25,7 +26,6 @@ from dledger_py.broker.clients.group_creation import ensure_groups
 from dledger_py.broker.clients.new_subscriptions import ROWS_PER_ENTRY_MAX, HeartbeatOrigin
 from dledger_py.broker.context import BrokerContext
 from dledger_py.broker.errors import NoLeader
-from dledger_py.broker.proposing.proposer import batched
 from dledger_py.broker.state.subscribers import SubscriberRow
 from dledger_py.client.errors import ClientError
 from dledger_py.client.transport.connection import Connection

@@ -128,7 +128,7 @@ class AbandonedLocks(ChoreTask):
 
         try:
             queues = await Retries(MalformedBody, for_s=UNREADABLE_S, pause_s=0.5).run(query)
-        except (Refused, MalformedBody):
+        except Refused, MalformedBody:
             return None
         name = self.broker.config.broker_name
         return {(item.topic, item.queue_id) for item in queues.mq_table if item.broker_name == name}

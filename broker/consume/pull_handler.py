@@ -669,7 +669,7 @@ class PullHandler:
             try:
                 units = queues.range(topic, queue_id, offset, SCANNED_MAX)
                 result = self._select(units, message_filter, 1, nowait=True)
-            except (BlockingIOError, Refused):
+            except BlockingIOError, Refused:
                 return True
             if result.messages or not units:
                 return True

@@ -73,7 +73,7 @@ class TopicQueues:
             if error.code != ResponseCode.TOPIC_NOT_EXIST:
                 return None
             counts = {}
-        except (ClientError, MalformedBody):
+        except ClientError, MalformedBody:
             return None
         if len(self._cache) >= CACHED_TOPICS_MAX:
             self._cache.clear()

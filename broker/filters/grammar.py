@@ -13,6 +13,8 @@ of broker startup.
 Source: docs/internals/protocol/consuming.md and SelectorParser.jj.
 """
 
+from __future__ import annotations
+
 from functools import cache
 from typing import TYPE_CHECKING, Any, Final
 
@@ -108,7 +110,7 @@ def read(text: str, transformer: Any) -> Any:
 
 
 @cache
-def _parser(transformer: Any) -> "Lark":
+def _parser(transformer: Any) -> Lark:
     """Return the parser. It is cached, so that its tables are built only once."""
     from lark import Lark
 
@@ -122,12 +124,12 @@ def _parser(transformer: Any) -> "Lark":
     )
 
 
-def _classify_keyword(token: "Token") -> "Token":
+def _classify_keyword(token: Token) -> Token:
     upper = token.upper()
     return token.update(type=upper) if upper in KEYWORDS else token
 
 
-def _unexpected_token_error(text: str, token: "Token") -> FilterError:
+def _unexpected_token_error(text: str, token: Token) -> FilterError:
     if token.type == "$END":
         line = text.count("\n") + 1
         return FilterError("unexpected end of expression", line, len(text) - text.rfind("\n"))

@@ -164,7 +164,7 @@ class JobListHandler:
         require_original_topics(broker, context, job.record, LOOK_UP)
         return Response(JobReply(row=encode_body(job.row).decode()), encode_for_client(job.record))
 
-    async def _find_waiting(self, job_id: JobId, reader: "_JobReader") -> _Job | None:
+    async def _find_waiting(self, job_id: JobId, reader: _JobReader) -> _Job | None:
         owner = self.broker.owner_of(reader.context)
         found = await JobSearch(self.broker, reader.group, job_id, owner).find()
         if found is None:
@@ -310,7 +310,7 @@ def _format_cursor(place: Place) -> str:
 def _parse_cursor(cursor: str | None) -> Place:
     try:
         return msgspec.json.decode(cursor, type=Place) if cursor else START
-    except (msgspec.DecodeError, UnicodeError):
+    except msgspec.DecodeError, UnicodeError:
         raise InvalidParameter(f"invalid cursor {cursor!r:.80}; start at the first page") from None
 
 

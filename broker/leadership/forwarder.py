@@ -305,7 +305,7 @@ class Forwarder:
                 return None
             frame = _forwarded_frame(context, self.node, self.dialer.keys)
             return await connection.call_frame(frame, timeout_s=timeout_s)
-        except (Unreachable, Indefinite, ClientClosed):
+        except Unreachable, Indefinite, ClientClosed:
             return None
 
     def role_changed(self) -> None:
@@ -428,7 +428,7 @@ class Forwarder:
         attempt = _Attempt(self, link, write, number)
         return link.connection.try_start(opaque, data, max(remaining_s, DEPOSED_GRACE_S), attempt)
 
-    def _attempt_answered(self, attempt: "_Attempt", reply: Frame) -> None:
+    def _attempt_answered(self, attempt: _Attempt, reply: Frame) -> None:
         attempt.link.last_answered = max(attempt.link.last_answered, attempt.number)
         attempt.write.was_rejected = (
             reply.code == ResponseCode.SERVICE_NOT_AVAILABLE and PERMANENT_FIELD not in reply.fields
@@ -439,7 +439,7 @@ class Forwarder:
             Response(body=reply.body, code=reply.code, remark=reply.remark, rendered=fields),
         )
 
-    def _attempt_failed(self, attempt: "_Attempt") -> None:
+    def _attempt_failed(self, attempt: _Attempt) -> None:
         """Handle a timeout or a lost connection in a task, which may then abort the connection."""
 
         async def handle() -> None:
@@ -454,7 +454,7 @@ class Forwarder:
         else:
             self._nursery.current.start_soon(handle)
 
-    def _end_attempt(self, attempt: "_Attempt", response: Response[Any]) -> None:
+    def _end_attempt(self, attempt: _Attempt, response: Response[Any]) -> None:
         """Pass the response on to the client, or queue the write again if that is safe."""
         write = attempt.write
         self._count_returned(attempt.link, write.owner, 1, write.context.frame.size)

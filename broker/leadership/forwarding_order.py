@@ -26,7 +26,7 @@ class ForwardedWrite:
 
     context: RequestContext
     deferred: DeferredResponse[Any]
-    order: "ConnectionOrder"
+    order: ConnectionOrder
     owner: str
     repeatable: bool
     freezes_before: int

@@ -31,7 +31,7 @@ _SUCCESS_TEMPLATE: Final = head_parts(b"{%s}")
 class SendRun(ABC):
     """A run in flight. For the connection, it is one call with the id of the first send."""
 
-    link: "Link"
+    link: Link
     ids: range
     unanswered: int
     sent_at: float = field(default=0.0, init=False)

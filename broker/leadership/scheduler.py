@@ -11,7 +11,7 @@ from collections import OrderedDict
 from collections.abc import Callable, Iterable
 from heapq import heappop, heappush
 from math import inf
-from typing import Final, Generic, TypeVar
+from typing import Final
 
 import trio
 from attrs import define, field
@@ -28,11 +28,9 @@ IN_FLIGHT_MAX: Final = 8
 SLEEP_MAX_S: Final = 1.0
 """The longest sleep between checks. Due times are in group time, which may be adjusted."""
 
-KeyT = TypeVar("KeyT")
-
 
 @define(eq=False)
-class DueList(Generic[KeyT]):
+class DueList[KeyT]:
     """A priority queue of unique keys, ordered by due time."""
 
     _due_ms: dict[KeyT, int] = field(factory=dict, init=False)
@@ -77,7 +75,7 @@ class DueList(Generic[KeyT]):
 
 
 @define(eq=False)
-class DueTurns(DueList[KeyT]):
+class DueTurns[KeyT](DueList[KeyT]):
     """A `DueList` in which the owners of overdue keys take turns, however late each of them is."""
 
     _owner_of: Callable[[KeyT], str]
@@ -118,7 +116,7 @@ class DueTurns(DueList[KeyT]):
 
 
 @define(eq=False)
-class Scheduler(ChoreTask, Generic[KeyT]):
+class Scheduler[KeyT](ChoreTask):
     """Sleeps until a key is due, and then starts the work for that key.
 
     Subclasses implement `all_keys`, `due_ms` and `begin`.

@@ -60,7 +60,7 @@ class MessageCounter:
         self.copied = CopiedMessages(broker)
         self.unadmitted = UnadmittedMessages(broker)
 
-    async def start(self, reading_s: float) -> "Count":
+    async def start(self, reading_s: float) -> Count:
         """Start a count of any number of groups, which may read messages for this long."""
         now = trio.current_time()
         return Count(self, await self.delayed.count(now + reading_s / 2), now + reading_s)
@@ -113,7 +113,7 @@ class _Row:
         self.counts[MessageState.BLOCKED] += self.counts.pop(MessageState.READY, 0)
         self.first_ready, self.ready_since_ms = [], []
 
-    def extend(self, other: "_Row") -> None:
+    def extend(self, other: _Row) -> None:
         self.counts.update(other.counts)
         self.first_ready += other.first_ready
         self.ready_since_ms += other.ready_since_ms
@@ -306,7 +306,7 @@ class Origins:
     counts: Counter[str] = field(factory=Counter)
     first_offsets: dict[str, int] = field(factory=dict)
 
-    def __add__(self, later: "Origins") -> "Origins":
+    def __add__(self, later: Origins) -> Origins:
         return Origins(self.counts + later.counts, later.first_offsets | self.first_offsets)
 
 

@@ -98,14 +98,14 @@ class Timetable:
 
 @frozen
 class _DelayedBlock:
-    entries: dict[Destination, "array[int]"]
+    entries: dict[Destination, array[int]]
     """The `Timetable.entries` of each destination, which take 8 bytes per message."""
     offsets: Sequence[int]
     times_ms: tuple[int, ...]
     """The earliest and the latest delivery time that a recall can name, if there is any."""
     recalls_seen: int
 
-    def __add__(self, other: "_DelayedBlock") -> "_DelayedBlock":
+    def __add__(self, other: _DelayedBlock) -> _DelayedBlock:
         entries = dict(self.entries)
         for target, later in other.entries.items():
             shifted = (entry + len(self.offsets) for entry in later)

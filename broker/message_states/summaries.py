@@ -9,7 +9,7 @@ Invariants: Reading is limited in rate and by the caller's deadline. What remain
 from bisect import bisect_right
 from collections.abc import Callable, Hashable, Mapping, Sequence
 from contextlib import suppress
-from typing import Final, Generic, NamedTuple, Protocol, Self, TypeVar
+from typing import Final, NamedTuple, Protocol, Self
 
 import trio
 from attrs import define, field
@@ -45,9 +45,6 @@ class Summary(Protocol):
     def __add__(self, other: Self, /) -> Self: ...
 
 
-SummaryT = TypeVar("SummaryT", bound=Summary)
-
-
 class Stretch(NamedTuple):
     """A range of offsets in a queue."""
 
@@ -64,21 +61,21 @@ class Stretch(NamedTuple):
 
 
 @define(eq=False)
-class _Block(Generic[SummaryT]):
+class _Block[SummaryT: Summary]:
     next_offset: int
     messages: int
     summary: SummaryT
 
 
 @define(eq=False)
-class _Blocks(Generic[SummaryT]):
+class _Blocks[SummaryT: Summary]:
     used_ms: int
     by_offset: dict[int, _Block[SummaryT]] = field(factory=dict)
     messages: int = 0
 
 
 @define(eq=False)
-class Summaries(Generic[SummaryT]):
+class Summaries[SummaryT: Summary]:
     """The summaries of one kind. Each kind has its own rate, so that none starves another."""
 
     broker: BrokerContext
@@ -185,7 +182,7 @@ class Summaries(Generic[SummaryT]):
         return None
 
 
-def _append(
+def _append[SummaryT: Summary](
     blocks: _Blocks[SummaryT], previous: int | None, offset: int, block: _Block[SummaryT]
 ) -> int:
     """Add a block, or merge it into the one at `previous`. Return the offset of the last block."""

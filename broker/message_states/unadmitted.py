@@ -45,7 +45,7 @@ class UnadmittedMessages:
     """Finds the keys of the messages that the table of pops does not hold."""
 
     broker: BrokerContext
-    summaries: "Summaries[array[int]]" = field(init=False)
+    summaries: Summaries[array[int]] = field(init=False)
 
     def __attrs_post_init__(self) -> None:
         self.summaries = Summaries(self.broker, _offsets_and_keys, messages_max=MESSAGES_MAX)
@@ -80,6 +80,6 @@ class UnadmittedMessages:
         return result
 
 
-def _offsets_and_keys(units: Units, messages: Sequence[Properties]) -> "array[int]":
+def _offsets_and_keys(units: Units, messages: Sequence[Properties]) -> array[int]:
     pairs = zip(units.offsets, map(key_of, messages), strict=False)
     return array("q", [number for pair in pairs for number in pair])

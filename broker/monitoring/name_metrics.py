@@ -11,7 +11,7 @@ leader reports lag and clients, because RocketMQ's dashboards sum over all broke
 
 from collections.abc import Iterable, Sequence
 from contextlib import suppress
-from typing import Final, TypeVar
+from typing import Final
 
 from attrs import define, field
 
@@ -27,8 +27,6 @@ from dledger_py.broker.statistics.totals import Totals
 from dledger_py.monitoring.samples import STEPS_MAX, Samples, Yielder
 from dledger_py.remoting.commands.message_states import COUNTED_STATES, StateCounts
 from dledger_py.remoting.wire.codes import LanguageCode
-
-KeyT = TypeVar("KeyT")
 
 QUEUES_PER_SCRAPE_MAX: Final = 1000
 """The maximum number of queues from which a scrape reads message timestamps.
@@ -265,7 +263,7 @@ class NameMetrics:
             self.out.gauge(name, "The number of connected clients.", count, **values)
             await self._yielder.step()
 
-    async def _totals(self, tally: Tally[KeyT]) -> list[tuple[KeyT | None, int]]:
+    async def _totals[KeyT](self, tally: Tally[KeyT]) -> list[tuple[KeyT | None, int]]:
         active_keys = tuple(tally.meters)
         for start in range(0, len(active_keys), STEPS_MAX):
             tally.update_totals(active_keys[start : start + STEPS_MAX])

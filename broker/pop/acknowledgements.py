@@ -13,7 +13,7 @@ ChangeInvisibleTimeProcessor.java.
 """
 
 from functools import partial
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 
 from attrs import define, evolve
 
@@ -79,7 +79,6 @@ A Python client that does not use `ReportFailure` tries for 5 s to send it back,
 acknowledge it. If it does neither, the message becomes a dead letter without a reason.
 """
 
-RequestT = TypeVar("RequestT", AckMessage, ChangeInvisibleTime, ReportFailure)
 _HandleRequest = AckMessage | ChangeInvisibleTime | ReportFailure
 
 
@@ -341,7 +340,9 @@ class AckHandler:
                 return pop_ms
         return None
 
-    def _resolve(self, request: RequestT) -> tuple[RequestT, Handle]:
+    def _resolve[RequestT: (AckMessage, ChangeInvisibleTime, ReportFailure)](
+        self, request: RequestT
+    ) -> tuple[RequestT, Handle]:
         """Decode the request's handle, and determine the topic in which the message is stored.
 
         Return a copy of the request that names this topic, together with the handle. The original
@@ -367,7 +368,9 @@ class AckHandler:
         self._check_location(request)
         return request, handle
 
-    def _resolve_lite(self, request: RequestT, name: str) -> RequestT:
+    def _resolve_lite[RequestT: (AckMessage, ChangeInvisibleTime, ReportFailure)](
+        self, request: RequestT, name: str
+    ) -> RequestT:
         """Return a copy of the request that names the queue of a lite topic.
 
         **Raises** `Refused` if the lite topic does not have this offset.
@@ -410,7 +413,7 @@ class AckHandler:
         try:
             topic = real_topic(row.group, row.topic, Origin(row.origin))
             offsets = row.offsets()
-        except (ValueError, Malformed):
+        except ValueError, Malformed:
             return None
         state = self.broker.state
         if not offsets or topic not in state.topics or row.group not in state.groups:

@@ -68,7 +68,7 @@ class KeyScan:
                 run_length = run_length + 1 if self._passed_count > passed_before else 0
                 if run_length == SKIP_AFTER and self._skip_run():
                     return
-        except (BlockingIOError, ArchiveUnavailable):
+        except BlockingIOError, ArchiveUnavailable:
             if self.next_offset == first:
                 raise
 

@@ -10,6 +10,7 @@ only after the current leader has been available long enough for the client to r
 
 from collections import Counter
 from collections.abc import Callable, Iterable, Iterator, Sequence
+from itertools import batched
 from typing import Any, Final
 
 import structlog
@@ -20,7 +21,6 @@ from dledger_py.actors import ChoreTask
 from dledger_py.broker.context import BrokerContext
 from dledger_py.broker.errors import ArchiveUnavailable
 from dledger_py.broker.pop.lite_readers import LiteReaders, count_unread
-from dledger_py.broker.proposing.proposer import batched
 from dledger_py.broker.state.archive import ChunkId
 from dledger_py.broker.state.commands.lite import CleanUpLiteTopics
 from dledger_py.broker.state.lite_topics import LiteTopic, linking_unit, split_row_key

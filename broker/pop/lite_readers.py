@@ -28,7 +28,7 @@ class LiteReaders:
     _by_parent_id: Mapping[int, tuple[Parent, Sequence[str]]]
 
     @classmethod
-    def of(cls, broker: BrokerContext) -> "LiteReaders":
+    def of(cls, broker: BrokerContext) -> LiteReaders:
         """Find the parents and their groups. A parent without a group waits for one."""
         lite_topics, bound = broker.state.lite_topics, lite_groups(broker.state)
         parents = {

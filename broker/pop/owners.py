@@ -27,6 +27,7 @@ Invariants:
 """
 
 from collections.abc import Iterable, Iterator, Sequence
+from itertools import batched
 from typing import Final
 
 from attrs import define, field, frozen
@@ -41,7 +42,6 @@ from dledger_py.broker.clients.client_table import (
 from dledger_py.broker.context import BrokerContext
 from dledger_py.broker.indexed_dict import IndexedDict
 from dledger_py.broker.pop.invisible_time import INVISIBLE_MS_MAX
-from dledger_py.broker.proposing.proposer import batched
 from dledger_py.broker.state.commands.pops import (
     ExpirePops,
     HandleChange,

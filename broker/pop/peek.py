@@ -145,7 +145,7 @@ class PeekHandler:
                 continue
             try:
                 part = self.pop_queues.selection.peek(query, messages_left, bytes_left)
-            except (InFlightLimitReached, BlockingIOError):
+            except InFlightLimitReached, BlockingIOError:
                 # Filtering a shared retry topic may read the disk.
                 continue
             except ArchiveUnavailable as error:  # A pop would pass over this queue too.

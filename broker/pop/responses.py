@@ -112,7 +112,7 @@ def build_response(
     )
     return Response(
         header,
-        body=b"".join(map(client_records, results, bodies)),
+        body=b"".join(map(client_records, results, bodies, strict=True)),
         remark="FOUND",
     )
 

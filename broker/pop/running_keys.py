@@ -39,7 +39,7 @@ def keys_of(records: bytes) -> list[int]:
 
 def running_keys(
     broker: BrokerContext, group_queue: GroupQueue, proposals: Proposals
-) -> "RunningKeys | None":
+) -> RunningKeys | None:
     """Return the keys that run in the queues related to this one, or None if those are idle."""
     group, topic, _queue_id = group_queue
     original = names.popped_topic(group, topic)
@@ -95,5 +95,5 @@ class RunningKeys:
                     offsets = (offset for offset, message in held if self._is_running(message))
                     spans += spans_of(self.broker.queues, group_queue, offsets_to_runs(offsets))
             return set(keys_of(read_spans(self.broker.reader, spans, nowait=True)))
-        except (BlockingIOError, ArchiveUnavailable, MessagesTrimmed):
+        except BlockingIOError, ArchiveUnavailable, MessagesTrimmed:
             return None

@@ -218,7 +218,7 @@ class Search:
             return part
         if count := are_wanted.index(False):
             return self._select(query, count)
-        are_needed = [*map(or_, are_wanted, are_reserved)]
+        are_needed = [*map(or_, are_wanted, are_reserved, strict=True)]
         return pass_leading(self.selection, query, part, are_needed)
 
     def _handover(self, query: QueueQuery) -> SelectedMessages | None:

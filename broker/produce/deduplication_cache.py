@@ -16,8 +16,6 @@ See also: `duplicate_lookup` decides whether a message is a duplicate. `deduplic
 decides when the cache is enabled and loaded.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from functools import partial

@@ -15,7 +15,7 @@ Invariants:
 """
 
 from collections.abc import Iterator, Sequence
-from typing import Final, TypeVar
+from typing import Final
 
 from attrs import define, field
 
@@ -32,8 +32,6 @@ _NAME_BYTES: Final = len(_UNIQUE_ID)
 STAGING_TOPICS: Final = frozenset({*DELAY_TOPICS, names.HALF_TOPIC})
 """The topics that hold messages temporarily. Each message names its destination in a property."""
 
-_Bytes = TypeVar("_Bytes", bytes, bytearray)
-
 
 def identity_of(data: bytes, start: int, end: int, topic: str) -> int:
     """Return the identity of the record at `data[start:end]`, or 0 if it has no unique id.
@@ -46,7 +44,7 @@ def identity_of(data: bytes, start: int, end: int, topic: str) -> int:
     return _hash_of_id(unique_id) ^ hash(topic)
 
 
-def unique_id_in(data: _Bytes, record_start: int, end: int) -> _Bytes:
+def unique_id_in[Bytes: (bytes, bytearray)](data: Bytes, record_start: int, end: int) -> Bytes:
     """Return the encoded unique id property of a record, or empty bytes if it has none."""
     start = data.rfind(_UNIQUE_ID, record_start, end)
     return data[start : data.find(_PROPERTY_END, start, end) + 1 or end] if start >= 0 else data[:0]

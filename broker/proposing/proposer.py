@@ -8,11 +8,10 @@ not wait for a round.
 See also: `pacing` decides when a round starts.
 """
 
-from collections.abc import Callable, Iterable, Iterator, Sequence
-from itertools import islice
+from collections.abc import Callable, Sequence
 from math import inf
 from operator import attrgetter, call
-from typing import Any, Final, Protocol, TypeVar
+from typing import Any, Final, Protocol
 
 import trio
 from attrs import define, field
@@ -61,7 +60,6 @@ with the name servers, because the client's next step is to request the route.
 
 _WAITING: Final = attrgetter("waiting")
 
-RowT = TypeVar("RowT")
 
 Applied = Callable[[Any], None]
 Failed = Callable[[Exception], None]
@@ -284,13 +282,6 @@ class Proposer:
 
         for command in commands:
             self.propose(command, finished, finished)
-
-
-def batched(rows: Iterable[RowT], size: int) -> Iterator[tuple[RowT, ...]]:
-    """Divide rows among several log entries, like `itertools.batched` in Python 3.12."""
-    remaining = iter(rows)
-    while batch := tuple(islice(remaining, size)):
-        yield batch
 
 
 def _client_error(error: LedgerError) -> Exception:

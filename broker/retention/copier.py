@@ -97,7 +97,7 @@ class _Cursor:
     queue_id: int
     ranges: deque[Range]
 
-    def __lt__(self, other: "_Cursor") -> bool:
+    def __lt__(self, other: _Cursor) -> bool:
         """Order the cursors of the lite index and a parent, which can be at the same record."""
         return self.topic < other.topic
 

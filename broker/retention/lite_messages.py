@@ -14,6 +14,7 @@ from collections import Counter
 from collections.abc import Sequence
 from contextlib import suppress
 from functools import partial
+from itertools import batched
 from typing import Final
 
 import trio
@@ -30,7 +31,6 @@ from dledger_py.broker.context import BrokerContext
 from dledger_py.broker.errors import ArchiveUnavailable, MessagesTrimmed
 from dledger_py.broker.message_states import lite_progress
 from dledger_py.broker.pop.lite_readers import LiteReaders, count_unread
-from dledger_py.broker.proposing.proposer import batched
 from dledger_py.broker.state.commands.lite import KeepLiteLinks
 from dledger_py.broker.state.lite_topics import LiteTopic
 from dledger_py.broker.state.names import LITE_INDEX

@@ -478,7 +478,7 @@ class BrokerConfig:
         object.__setattr__(self, "tls", tls)
         object.__setattr__(self, "ledger", evolve(self.ledger, issuer=tls.issuer))
 
-    def by_group(self) -> tuple["BrokerConfig", ...]:
+    def by_group(self) -> tuple[BrokerConfig, ...]:
         """Return a configuration for each of this node's broker groups."""
         if self.is_supervisor:
             return derive_groups(self)
@@ -486,7 +486,7 @@ class BrokerConfig:
             return (self,)
         return tuple(self._config_for(group) for group in self.groups if self.node in group.members)
 
-    def _config_for(self, group: GroupSettings) -> "BrokerConfig":
+    def _config_for(self, group: GroupSettings) -> BrokerConfig:
         known_nodes = self.ledger.peers
         peers = {node: known_nodes[node] for node in group.members if node in known_nodes}
         try:

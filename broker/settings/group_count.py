@@ -6,6 +6,8 @@ limit that deletes messages depends on the count.
 See also: docs/reference/membership.md lists what is derived.
 """
 
+from __future__ import annotations
+
 from collections.abc import Collection, Iterator, Mapping
 from typing import TYPE_CHECKING, Final
 
@@ -25,7 +27,7 @@ CLIENT_MEMORY_MIN_BYTES: Final = 32 << 20
 """A group's share of the client memory has room for a few of the largest messages."""
 
 
-def derive_groups(machine: "BrokerConfig") -> tuple["BrokerConfig", ...]:
+def derive_groups(machine: BrokerConfig) -> tuple[BrokerConfig, ...]:
     """Return the configuration of each process. **Raises** ValueError if one is invalid."""
     _check_ports(machine)
     names = numbered_groups(machine.broker_name, machine.group_count)
@@ -33,7 +35,7 @@ def derive_groups(machine: "BrokerConfig") -> tuple["BrokerConfig", ...]:
     return tuple(_derive(machine, number, addresses) for number in range(len(names)))
 
 
-def default_leader(config: "BrokerConfig", voters: Collection[str]) -> str:
+def default_leader(config: BrokerConfig, voters: Collection[str]) -> str:
     """Return the node that the settings prefer as the leader, or an empty string.
 
     The voters come from the log, because `members` may differ between machines.
@@ -44,7 +46,7 @@ def default_leader(config: "BrokerConfig", voters: Collection[str]) -> str:
     return in_order[config.group_number % len(in_order)]
 
 
-def describe_groups(machine: "BrokerConfig") -> Iterator[str]:
+def describe_groups(machine: BrokerConfig) -> Iterator[str]:
     """Yield a line with the derived settings of each group, if there are several processes."""
     for group in machine.by_group() if machine.is_supervisor else ():
         values = {
@@ -61,7 +63,7 @@ def describe_groups(machine: "BrokerConfig") -> Iterator[str]:
         yield f"{group.broker_name}: {shown}"
 
 
-def _derive(machine: "BrokerConfig", number: int, addresses: Mapping[str, str]) -> "BrokerConfig":
+def _derive(machine: BrokerConfig, number: int, addresses: Mapping[str, str]) -> BrokerConfig:
     name, count, ledger = list(addresses)[number], machine.group_count, machine.ledger
     client_bytes = machine.client_memory_bytes or default_limit_bytes(memory_bytes())
     floor_bytes = machine.disk_floor_bytes
@@ -93,7 +95,7 @@ def _derive(machine: "BrokerConfig", number: int, addresses: Mapping[str, str]) 
     )
 
 
-def _check_ports(machine: "BrokerConfig") -> None:
+def _check_ports(machine: BrokerConfig) -> None:
     """Check that the further groups' ports exist, and that no setting already uses them."""
     moving = dict(_addresses_per_group(machine))
     fixed = {"namesrv": machine.namesrv, "grpc.listen": filter(None, [machine.grpc.listen])}
@@ -113,7 +115,7 @@ def _check_ports(machine: "BrokerConfig") -> None:
                 )
 
 
-def _addresses_per_group(machine: "BrokerConfig") -> Iterator[tuple[str, str]]:
+def _addresses_per_group(machine: BrokerConfig) -> Iterator[tuple[str, str]]:
     """Yield the settings whose port differs between the groups, with the first group's address."""
     clients = {f"members.{node}": address for node, address in machine.members.items()}
     clients |= {"listen": machine.listen, "stable_address": machine.stable_address}

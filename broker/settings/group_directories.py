@@ -53,5 +53,5 @@ def _has_data(directory: Path) -> bool:
         return has_entries or any(map(configuration_index, files.list(str(directory))))
     except NoLog:
         return False
-    except (Corrupt, DirectoryInUse, OSError):
+    except Corrupt, DirectoryInUse, OSError:
         return True

@@ -76,7 +76,7 @@ def _read_initial_members(directory: Path) -> tuple[str, ...]:
     """Return the members listed in `founders.json`, or an empty tuple if it cannot be read."""
     try:
         return tuple(json.loads((directory / FILE_NAME).read_bytes())["founders"])
-    except (OSError, ValueError, KeyError, TypeError):
+    except OSError, ValueError, KeyError, TypeError:
         return ()
 
 
@@ -97,5 +97,5 @@ def _bootstrapped_alone(data_dir: Path, node: str) -> bool:
             if entry.kind == Kind.CONFIG:
                 return False
         return entry is not None and read_hard_state(files, directory).state.vote == node
-    except (NoLog, Corrupt, DirectoryInUse, OSError, ValueError):
+    except NoLog, Corrupt, DirectoryInUse, OSError, ValueError:
         return False  # The ledger reports or repairs this problem.

@@ -80,7 +80,7 @@ class Chunk:
     """The spans, sorted by queue id."""
 
     @classmethod
-    def of(cls, summary: ChunkSummary, writer: int = 0, *, pending_only: bool = False) -> "Chunk":
+    def of(cls, summary: ChunkSummary, writer: int = 0, *, pending_only: bool = False) -> Chunk:
         """Describe an encoded chunk."""
         queues = summary.queues.values()
         return cls(

@@ -17,9 +17,7 @@ from typing import (
     Annotated,
     Any,
     Final,
-    Generic,
     NamedTuple,
-    TypeVar,
     Union,
     get_args,
     get_origin,
@@ -40,8 +38,6 @@ Primitives = Any
 DEPTH_MAX: Final = 8
 
 _INT64: Final = Annotated[int, msgspec.Meta(ge=-(2**63), le=2**63 - 1)]
-
-T = TypeVar("T")
 
 
 def encode(value: Primitives) -> bytes:
@@ -71,7 +67,7 @@ def decode(data: bytes) -> Primitives:
 
 
 @frozen
-class Converter(Generic[T]):
+class Converter[T]:
     """Converts values of one type to and from primitives.
 
     `from_primitives` raises `MalformedCommand` if the primitives do not match the type.
@@ -81,7 +77,7 @@ class Converter(Generic[T]):
     from_primitives: Callable[[Primitives], T]
 
 
-def converter(kind: type[T]) -> Converter[T]:
+def converter[T](kind: type[T]) -> Converter[T]:
     """Derive the converter for a type from its annotations.
 
     The supported types are `int`, `str`, `bytes`, `bool` and `X | None`, as well as tuples,

@@ -7,7 +7,7 @@ See also: `topics` and `groups` define the contents of the tables.
 """
 
 from collections.abc import Iterable, Iterator
-from typing import Generic, Protocol, TypeVar
+from typing import Protocol
 
 from attrs import define, field, frozen
 
@@ -22,7 +22,7 @@ class DataVersion:
     counter: int = 0
     timestamp_ms: int = 0
 
-    def next(self, stamped_ms: int) -> "DataVersion":
+    def next(self, stamped_ms: int) -> DataVersion:
         """Return the version that follows this one."""
         return DataVersion(counter=self.counter + 1, timestamp_ms=stamped_ms)
 
@@ -34,11 +34,8 @@ class Named(Protocol):
     def name(self) -> str: ...
 
 
-ConfigT = TypeVar("ConfigT", bound=Named)
-
-
 @define
-class ConfigTable(Generic[ConfigT]):
+class ConfigTable[ConfigT: Named]:
     """A table of configurations, keyed by name."""
 
     data_version: DataVersion = DataVersion()

@@ -11,7 +11,7 @@ row's bucket is the CRC-32 of its key modulo `BUCKETS`. Both rules are part of t
 
 import zlib
 from collections.abc import Iterator, Mapping
-from typing import Final, Generic, TypeVar
+from typing import Final
 
 import msgspec
 from attrs import define, field
@@ -23,14 +23,12 @@ BUCKETS: Final = 65_536
 microseconds.
 """
 
-RowT = TypeVar("RowT")
-
 
 @define
-class PackedTable(Generic[RowT]):
+class PackedTable[RowT]:
     """Maps strings to rows, which must be immutable."""
 
-    _decoder: "msgspec.msgpack.Decoder[dict[str, RowT]]" = field(eq=False)
+    _decoder: msgspec.msgpack.Decoder[dict[str, RowT]] = field(eq=False)
     _buckets: dict[int, bytes] = field(factory=dict)
     """The buckets that are not empty, by number."""
     _cached: tuple[int, dict[str, RowT]] | None = field(default=None, eq=False)

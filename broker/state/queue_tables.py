@@ -6,7 +6,6 @@ See also: `locks` and `resets` define the contents of the tables.
 """
 
 from collections.abc import Iterable
-from typing import Generic, TypeVar
 
 from attrs import define, field
 
@@ -16,11 +15,9 @@ from dledger_py.limits import Usage
 Queue = tuple[str, int]
 """(topic, queue id)."""
 
-RowT = TypeVar("RowT")
-
 
 @define
-class QueueTable(Generic[RowT]):
+class QueueTable[RowT]:
     """The rows, keyed by consumer group and then by queue."""
 
     _groups: dict[str, dict[Queue, RowT]] = field(factory=dict)

@@ -50,7 +50,7 @@ class Minute:
 
     latest: int = 0
     """The sequence number of the latest recall. Recalls are numbered in log order."""
-    keys: "array[int]" = field(factory=lambda: array("q"))
+    keys: array[int] = field(factory=lambda: array("q"))
 
 
 @define

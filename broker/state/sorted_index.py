@@ -2,15 +2,12 @@
 
 from bisect import bisect_left, insort
 from math import inf
-from typing import Generic, TypeVar
 
 from attrs import define, field
 
-ValueT = TypeVar("ValueT", int, str)
-
 
 @define(eq=False)
-class SortedIndex(Generic[ValueT]):
+class SortedIndex[ValueT: (int, str)]:
     """Pairs of a value and a key in a sorted list, which suits some thousands of pairs."""
 
     _pairs: list[tuple[ValueT, int]] = field(factory=list)

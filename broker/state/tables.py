@@ -218,7 +218,7 @@ class Tables:
             self.offsets.put(group, topic, queue_id, offset)
             self.resets.move(group, topic, queue_id, offset)
 
-    def replace_with(self, other: "Tables") -> None:
+    def replace_with(self, other: Tables) -> None:
         """Take over the contents of `other`. The caller must not use `other` afterwards.
 
         Each table keeps its identity, so a handler that references a table sees the new contents.

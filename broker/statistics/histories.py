@@ -6,7 +6,7 @@ member's traffic since startup, and lag by up to one slot.
 """
 
 from collections.abc import Iterator
-from typing import Final, Generic, TypeVar
+from typing import Final
 
 from attrs import define, field, frozen
 
@@ -24,8 +24,6 @@ HISTORIES_MAX: Final = 100_000
 The topics share the limit, and new keys beyond a topic's share are ignored. A history uses a few
 hundred bytes, or 3 KB under constant traffic.
 """
-
-KeyT = TypeVar("KeyT")
 
 
 @frozen(kw_only=True)
@@ -65,7 +63,7 @@ class TrafficHistory:
 
 
 @define(eq=False)
-class TrafficHistories(Generic[KeyT]):
+class TrafficHistories[KeyT]:
     """The traffic histories of many keys."""
 
     limits: ReachedLimits = field(factory=ReachedLimits)

@@ -8,7 +8,7 @@ and day (see `histories`).
 
 from collections import deque
 from collections.abc import Iterable, Iterator
-from typing import Any, Generic, TypeVar
+from typing import Any
 
 from attrs import define, field
 
@@ -22,8 +22,6 @@ from dledger_py.broker.statistics.histories import (
 from dledger_py.broker.statistics.totals import Totals
 from dledger_py.limits import ReachedLimits
 from dledger_py.runtime.histogram import Histogram
-
-KeyT = TypeVar("KeyT")
 
 WINDOWS_S = (10, 60, 600)
 # The bucket bounds of the metric rocketmq_message_size.
@@ -69,7 +67,7 @@ class Meter:
         return " ".join(f"{self.per_second(window):.1f}" for window in WINDOWS_S)
 
 
-class _Meters(IndexedDict[KeyT, Meter]):
+class _Meters[KeyT](IndexedDict[KeyT, Meter]):
     """A dictionary that creates the meter for a key on first use."""
 
     def __missing__(self, key: KeyT) -> Meter:
@@ -78,7 +76,7 @@ class _Meters(IndexedDict[KeyT, Meter]):
 
 
 @define(eq=False)
-class Tally(Generic[KeyT]):
+class Tally[KeyT]:
     """Counts traffic per key, with meters for active keys, one-day histories, and totals."""
 
     meters: _Meters[KeyT] = field(factory=_Meters)
@@ -274,7 +272,9 @@ class Rates:
         return *self._by_topic(), *self._by_group()
 
 
-def _update_history(histories: TrafficHistories[KeyT], key: KeyT, meter: Meter, now_s: int) -> None:
+def _update_history[KeyT](
+    histories: TrafficHistories[KeyT], key: KeyT, meter: Meter, now_s: int
+) -> None:
     if meter.total != meter.added_to_history:
         histories.add(key, meter.total - meter.added_to_history, now_s)
         meter.added_to_history = meter.total

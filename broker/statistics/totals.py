@@ -5,17 +5,13 @@ first-come, first-served basis. A key keeps its count until the topic or group i
 limit is reached, new keys share a single count.
 """
 
-from typing import Generic, TypeVar
-
 from attrs import define, field
 
 from dledger_py.broker.indexed_dict import IndexedDict
 
-KeyT = TypeVar("KeyT")
-
 
 @define(eq=False)
-class Totals(Generic[KeyT]):
+class Totals[KeyT]:
     """Separate counts for up to `names_max` keys, and a shared count under None for all others."""
 
     names_max: int = 0

@@ -49,13 +49,13 @@ class BucketReadNeeded(BlockingIOError):
     Such reads have their own threads, so that a slow bucket does not delay reads from the disk.
     """
 
-    def __init__(self, cold_reads: "ColdReads", chunk_id: ChunkId | None = None) -> None:
+    def __init__(self, cold_reads: ColdReads, chunk_id: ChunkId | None = None) -> None:
         super().__init__()
         self.cold_reads = cold_reads
         self.chunk_id = chunk_id
 
 
-def threads_for(error: BlockingIOError, default: "ColdReads") -> "ColdReads":
+def threads_for(error: BlockingIOError, default: ColdReads) -> ColdReads:
     """Return the threads in which to repeat a read that raised this error."""
     return error.cold_reads if isinstance(error, BucketReadNeeded) else default
 
@@ -65,7 +65,7 @@ def chunk_of(error: BlockingIOError) -> ChunkId | None:
     return error.chunk_id if isinstance(error, BucketReadNeeded) else None
 
 
-async def wait_for_read(read: Read, cold_reads: "ColdReads", owner: str = BROKER) -> Any:
+async def wait_for_read(read: Read, cold_reads: ColdReads, owner: str = BROKER) -> Any:
     """Like `ColdReads.read`, but for a task. Return the result, or raise the read's error."""
     try:
         return read(nowait=True)

@@ -80,7 +80,7 @@ class _Usage(NamedTuple):
     position: int
     free_bytes: int
 
-    def growth_since(self, earlier: "_Usage") -> int:
+    def growth_since(self, earlier: _Usage) -> int:
         """Estimate how much of another member's disk has been filled since then.
 
         A faster loss of the leader's own space comes from another program, so it is not shared.

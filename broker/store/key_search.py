@@ -18,7 +18,7 @@ from bisect import bisect_left
 from collections import deque
 from collections.abc import Callable, Iterable
 from contextlib import AbstractAsyncContextManager
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 
 import structlog
 import trio
@@ -43,7 +43,6 @@ from dledger_py.storage import Corrupt, Log
 
 log = structlog.get_logger()
 
-T = TypeVar("T")
 
 MESSAGES_MAX: Final = 64  # RocketMQ's maxMsgsNumBatch
 # The maximum size of a response. If the first message is larger, it is sent alone.
@@ -125,7 +124,7 @@ class KeySearch:
             raise TooManyQueries()
         return searches.turn(owner)
 
-    async def _search_archive(self, query: KeyQuery, results: "_ResultCollector") -> bool:
+    async def _search_archive(self, query: KeyQuery, results: _ResultCollector) -> bool:
         """Add archived records. Return False if the search had to stop early."""
         search = ArchivedKeySearch(self.broker, query, results.owner)
         if not search.has_chunks:
@@ -144,7 +143,7 @@ class KeySearch:
             return False
         return True
 
-    async def _search_log(self, query: KeyQuery, results: "_ResultCollector") -> bool:
+    async def _search_log(self, query: KeyQuery, results: _ResultCollector) -> bool:
         """Add records from the log. Return False if the search had to skip a part of it."""
         # Copy both lists together, because indexing continues while the search awaits.
         files, ranges = self.index.current.files[:], self.index.current.ranges[:]
@@ -179,7 +178,7 @@ class KeySearch:
         return last_index, before
 
     async def _search_newest(
-        self, query: KeyQuery, results: "_ResultCollector", last_index: int, end: int
+        self, query: KeyQuery, results: _ResultCollector, last_index: int, end: int
     ) -> bool:
         """Scan the unindexed entries up to `last_index`. Return False if some were skipped."""
         first_index = max(self.index.current.next_index, self.broker.ledger.log.first_index)
@@ -222,13 +221,13 @@ class KeySearch:
             return []
         try:
             return await self._in_thread(candidate_ranges_in_file, source, *criteria)
-        except (CorruptKeyFile, OSError):
+        except CorruptKeyFile, OSError:
             if source not in self.index.current.files:
                 return []  # The file was removed because its entries were trimmed.
             self.index.current.drop_from(source)
             return None
 
-    async def _collect(self, positions: Iterable[int], results: "_ResultCollector") -> None:
+    async def _collect(self, positions: Iterable[int], results: _ResultCollector) -> None:
         broker = self.broker
         for position in positions:
             if results.full:
@@ -240,7 +239,7 @@ class KeySearch:
                 results.add(record)
             await trio.lowlevel.checkpoint()
 
-    async def _read_log(self, read: Callable[..., T], *arguments: Any) -> T:
+    async def _read_log[T](self, read: Callable[..., T], *arguments: Any) -> T:
         """Call `read(log, *arguments)` in a worker thread.
 
         **Raises** `LogUnreadable` if the log is corrupt or cannot be read.
@@ -252,7 +251,7 @@ class KeySearch:
             log.warning("key_search.failed", reason=str(error))
             raise LogUnreadable() from error
 
-    async def _in_thread(self, read: Callable[..., T], *arguments: Any) -> T:
+    async def _in_thread[T](self, read: Callable[..., T], *arguments: Any) -> T:
         # A hung disk must not prevent the process from exiting.
         result: T = await self.broker.run_in_thread(read, *arguments, abandon_on_cancel=True)
         return result

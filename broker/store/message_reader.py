@@ -125,7 +125,7 @@ class MessageReader:
     _archived_records: dict[int, bytes] | None = None
     """The archived records that have been read, keyed by log position. See `remembering`."""
 
-    def remembering(self) -> "MessageReader":
+    def remembering(self) -> MessageReader:
         """Return a reader that can repeat its blocking reads without blocking."""
         return MessageReader(RememberingLog(self.log), {})
 

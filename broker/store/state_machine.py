@@ -45,7 +45,7 @@ class BrokerStateMachine:
     def __attrs_post_init__(self) -> None:
         self.apply = self._apply_first
 
-    def capture(self, point: AppliedPoint) -> "PendingSnapshot":
+    def capture(self, point: AppliedPoint) -> PendingSnapshot:
         self._ensure_started()  # A member may be stopped before it has applied any entry.
         chunks = capture(self.machine, point).chunks()
         checkpoint = self.queues.checkpoint(checkpoint_name(point.index, point.term))

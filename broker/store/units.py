@@ -81,7 +81,7 @@ class Units(Struct, frozen=True, gc=False):
     """Where the records are, or None if they are in the log."""
 
     @classmethod
-    def in_log(cls, data: bytes, first_offset: int) -> "Units":
+    def in_log(cls, data: bytes, first_offset: int) -> Units:
         """Return units with consecutive offsets."""
         end = first_offset + len(data) // UNIT.size
         return cls(data, range(first_offset, end), end)
@@ -98,7 +98,7 @@ class Units(Struct, frozen=True, gc=False):
         """Return the size of each record."""
         return decode_numbers("I", self.data)[2::5]  # A unit has five 4-byte words.
 
-    def before(self, offset: int) -> "Units":
+    def before(self, offset: int) -> Units:
         """Return the units whose offsets are lower than this one."""
         count = bisect_left(self.offsets, offset)
         if count == len(self.offsets):

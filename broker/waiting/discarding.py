@@ -8,6 +8,8 @@ Invariants:
 - Objects in a bucket are never deleted, because the other members and backups share them.
 """
 
+from __future__ import annotations
+
 import shutil
 from contextlib import ExitStack
 from pathlib import Path
@@ -29,7 +31,7 @@ log = structlog.get_logger()
 MARK_NAME: Final = "discard"
 
 
-async def discard(broker: "BrokerContext") -> None:
+async def discard(broker: BrokerContext) -> None:
     """Make this member stop gracefully, delete its data, and return as a waiting process.
 
     The caller must know that the data is not needed. It can still respond to its request.

@@ -44,5 +44,5 @@ def create_mark(files: FileSystem, path: Path) -> None:
 def has_mark(files: FileSystem, path: Path) -> bool:
     try:
         return path.name in files.list(str(path.parent))
-    except (FileNotFoundError, NotADirectoryError):
+    except FileNotFoundError, NotADirectoryError:
         return False

@@ -10,6 +10,8 @@ Invariants:
 - A process that knows where it stands opens no connections, except to refresh the users.
 """
 
+from __future__ import annotations
+
 from collections.abc import Callable, Mapping
 from contextlib import suppress
 from typing import TYPE_CHECKING, Any, Final
@@ -52,7 +54,7 @@ REQUEST_TIMEOUT_S: Final = 1.0
 class GroupWatch(SupervisedTask):
     """What this process knows about its place in the group: `BrokerContext.watch`."""
 
-    broker: "BrokerContext"
+    broker: BrokerContext
     on_change: Callable[[], None] = field(default=lambda: None, init=False)
     is_listed: bool | None = field(default=None, init=False)
     """Whether the group has a member with this node's name, or None if it has not responded."""

@@ -49,7 +49,7 @@ class Driver:
         try:
             await self._write({"id": len(self._replies) - 1, "op": op, **arguments})
             reply = await receiver.receive()
-        except (trio.EndOfChannel, trio.BrokenResourceError):
+        except trio.EndOfChannel, trio.BrokenResourceError:
             raise ProgramEnded(f"the program ended with {await self.process.wait()}") from None
         if "error" in reply:
             raise CallFailed(f"{op}: {' '.join(reply['error'].split())}")

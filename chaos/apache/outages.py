@@ -81,7 +81,7 @@ async def run(directory: Path, plan: Plan, *, say: Say) -> Report:
     return Report(text="\n".join(lines), findings=tuple(findings))
 
 
-async def _run_outage(cluster: LocalCluster, clients: "_Clients", fault: str, group: str) -> None:
+async def _run_outage(cluster: LocalCluster, clients: _Clients, fault: str, group: str) -> None:
     await clients.allow_consumers(group, allowed=False)
     await trio.sleep(BACKLOG_S)
     async with _away(cluster, fault, group), clients.producing():
@@ -122,7 +122,7 @@ class _Clients:
     """The program that runs the gRPC clients, if there are any."""
     _producers: list[str] = field(factory=list)
     """The names of the producers that are running in each stream."""
-    _numbers: "count[int]" = field(factory=count)
+    _numbers: count[int] = field(factory=count)
 
     @asynccontextmanager
     async def producing(self) -> AsyncIterator[None]:

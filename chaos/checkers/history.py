@@ -12,7 +12,6 @@ for timestamps and everything runs on one machine.
 
 from collections.abc import Collection, Iterator, Sequence
 from enum import Enum
-from typing import TypeVar
 
 from attrs import frozen
 
@@ -357,7 +356,6 @@ Event = (
     | Found
     | DeliveryEvent
 )
-Kind = TypeVar("Kind")
 
 
 @frozen
@@ -366,7 +364,7 @@ class History:
 
     events: Sequence[Event]
 
-    def of(self, kind: type[Kind]) -> Iterator[Kind]:
+    def of[Kind](self, kind: type[Kind]) -> Iterator[Kind]:
         return (event for event in self.events if isinstance(event, kind))
 
     def starts(self, broker: str) -> set[int]:

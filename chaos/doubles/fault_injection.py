@@ -11,8 +11,6 @@ intact. `stop_after` schedules a power cut in the middle of an operation, and `f
 I/O error.
 """
 
-from __future__ import annotations
-
 import errno
 import os
 import random

@@ -118,6 +118,6 @@ def files_with(text: str, folder: Path) -> list[Path]:
         try:
             if text.encode() in path.read_bytes():
                 found.append(path)
-        except (FileNotFoundError, IsADirectoryError):  # A running member deletes files.
+        except FileNotFoundError, IsADirectoryError:  # A running member deletes files.
             continue
     return found

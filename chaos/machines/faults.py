@@ -99,19 +99,19 @@ async def _outage(
         raise AssertionError(f"the repair moved the virtual address from {nodes} to {holder.node}")
 
 
-def _kill_action(service: str) -> "Action":
+def _kill_action(service: str) -> Action:
     return lambda site, load, machine: _outage(
         site, load, lambda: machine.kill(service), lambda: machine.start(service)
     )
 
 
-def _stop_action(service: str) -> "Action":
+def _stop_action(service: str) -> Action:
     return lambda site, load, machine: _outage(
         site, load, lambda: machine.stop(service), lambda: machine.start(service)
     )
 
 
-def _crash_action(service: str) -> "Action":
+def _crash_action(service: str) -> Action:
     async def crash(_site: Site, _load: Load, machine: Machine) -> None:
         await machine.kill(service)
         await trio.sleep(RESTART_DELAY_S)
@@ -133,7 +133,7 @@ async def _upgrade(site: Site, _load: Load, first: Machine) -> None:
             await site.wait_healthy()
 
 
-def _replace_action(*order: int, is_rebuilt: bool = False) -> "Action":
+def _replace_action(*order: int, is_rebuilt: bool = False) -> Action:
     """Return an action that performs the steps of "Replace a machine" in the given order."""
 
     async def replace(site: Site, load: Load, old: Machine) -> None:

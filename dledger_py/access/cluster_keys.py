@@ -18,6 +18,8 @@ The key file, which the manual also calls the secret file, has these kinds of li
 A separate key for each purpose is derived with HMAC-SHA256.
 """
 
+from __future__ import annotations
+
 import hmac
 import re
 import secrets
@@ -76,7 +78,7 @@ class ClusterKeys:
     rotating: str = field(default="", kw_only=True)
 
     @classmethod
-    def read(cls, path: Path) -> "ClusterKeys":
+    def read(cls, path: Path) -> ClusterKeys:
         """Read a key file. **Raises** ValueError if it is unreadable or invalid."""
         text = read_secret_file(path)
         try:
@@ -85,7 +87,7 @@ class ClusterKeys:
             raise ValueError(f"invalid key file {path}: {error}") from None
 
     @classmethod
-    def parse(cls, text: str) -> "ClusterKeys":
+    def parse(cls, text: str) -> ClusterKeys:
         """Parse the text of a key file. **Raises** ValueError, which never quotes the text."""
         values: dict[str, list[str]] = {
             kind: [] for kind in (*_SECRET_KINDS, "machines", "replaces", "rotating")
@@ -123,7 +125,7 @@ class ClusterKeys:
         )
 
     @classmethod
-    def create(cls, path: Path, machines: Sequence[str] = ()) -> "ClusterKeys":
+    def create(cls, path: Path, machines: Sequence[str] = ()) -> ClusterKeys:
         """Create a key file with a new key and a new certificate authority.
 
         **Raises** OSError if the file exists or cannot be written.
@@ -163,7 +165,7 @@ class ClusterKeys:
         """Return the file's text, encrypted with its first key for delivery to a server."""
         return self.encrypt(_SEALED_FILE, self.text).encode()
 
-    def unseal(self, sealed: bytes) -> "ClusterKeys":
+    def unseal(self, sealed: bytes) -> ClusterKeys:
         """Reverse `seal`. **Raises** ValueError unless an accepted key encrypted a valid file."""
         text = ClusterKeys(self.keys).decrypt(_SEALED_FILE, sealed.decode())
         if text is None:
@@ -171,7 +173,7 @@ class ClusterKeys:
         return self.parse(text.decode())
 
     @cached_property
-    def authorities(self) -> "tuple[Authority, ...]":
+    def authorities(self) -> tuple[Authority, ...]:
         """The cluster's certificate authorities. The first one issues new certificates."""
         from dledger_py.authority import Authority
 

@@ -131,7 +131,7 @@ class Guard:
             return
         try:
             self._check(connection, frame, permission, enforced=self.enforces)
-        except (Refused, Malformed):
+        except Refused, Malformed:
             if self.enforces:
                 raise
 
@@ -154,7 +154,7 @@ class Guard:
             account, source = self._check(
                 context.connection, context.frame, None, enforced=self.enforces
             )
-        except (Refused, Malformed):
+        except Refused, Malformed:
             if self.enforces:
                 raise
             return None

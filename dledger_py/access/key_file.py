@@ -35,7 +35,7 @@ class KeyFile:
         self._reload_lock = trio.Lock()  # An older read must not overwrite a newer one.
 
     @classmethod
-    def of(cls, settings: AccessSettings) -> "KeyFile | None":
+    def of(cls, settings: AccessSettings) -> KeyFile | None:
         """Load the key file, or return None if none is configured.
 
         **Blocks** on file I/O. **Raises** SettingsError if the file is unusable.

@@ -17,17 +17,12 @@ Everything runs on one Trio event loop.
 See also: `supervision` starts, restarts and stops actors.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Callable
-from typing import Generic, Protocol, TypeVar
+from typing import Protocol
 
 import trio
 from attrs import define, field
-
-M = TypeVar("M")
-M_contra = TypeVar("M_contra", contravariant=True)
 
 MAILBOX_LENGTH_MAX = 256
 """The default capacity of a mailbox.
@@ -42,7 +37,7 @@ class ActorDown(Exception):
     """The actor has been asked to stop, so it did not receive the message."""
 
 
-class Actor(Protocol[M]):
+class Actor[M](Protocol):
     """An object that a supervisor runs with an inbox.
 
     The instance holds the actor's state. For a restart, the supervisor calls `Child.make` again.
@@ -55,17 +50,17 @@ class Actor(Protocol[M]):
         """
 
 
-@define(eq=False)
-class Ref(Generic[M_contra]):
+class Ref[M]:
     """The address of an actor. Its only purpose is to send messages to that actor.
 
     It is valid before the actor starts and across restarts. `Ref` is contravariant, so a
     `Ref[Write | Read]` can be used where a `Ref[Write]` is expected.
     """
 
-    _mailbox: Mailbox[M_contra]
+    def __init__(self, mailbox: Mailbox[M]) -> None:
+        self._mailbox = mailbox
 
-    def tell_nowait(self, message: M_contra) -> None:
+    def tell_nowait(self, message: M) -> None:
         """Put `message` into the mailbox without waiting.
 
         **Raises** `trio.WouldBlock` if the mailbox is full, and `ActorDown` if it is closed.
@@ -74,7 +69,7 @@ class Ref(Generic[M_contra]):
 
 
 @define(eq=False)
-class Inbox(Generic[M]):
+class Inbox[M]:
     """The receiving end of the mailbox for one incarnation. Only the actor may iterate over it.
 
     `async for message in inbox` finishes once a stop has been requested and all earlier messages
@@ -114,7 +109,7 @@ class Inbox(Generic[M]):
 
 
 @define(eq=False)
-class Mailbox(Generic[M]):
+class Mailbox[M]:
     """The bounded queue that stores an actor's messages.
 
     Only supervisors call `open`, `close` and `end`. Actors and senders use `Inbox` and `Ref`.

@@ -2,7 +2,7 @@
 
 from collections.abc import Awaitable, Callable
 from contextlib import ExitStack
-from typing import Never, TypeVarTuple
+from typing import Never
 
 import trio
 from attrs import define, field
@@ -11,8 +11,6 @@ from dledger_py.actors.actors import Inbox
 from dledger_py.actors.incarnation import FailStop
 from dledger_py.actors.signals import Signal
 from dledger_py.actors.tasks import SupervisedTask
-
-Ts = TypeVarTuple("Ts")
 
 
 @define(eq=False)
@@ -26,13 +24,13 @@ class ChoreTask(SupervisedTask):
     def subscribe(self) -> None:
         """Call `listen` for the signals that the task needs. `Chore` calls this for a new task."""
 
-    def listen(self, signal: Signal[*Ts], callback: Callable[[*Ts], None]) -> None:
+    def listen[*Ts](self, signal: Signal[*Ts], callback: Callable[[*Ts], None]) -> None:
         """Call `callback` for each of the signal's changes, until the task exits."""
         subscriber = self.guarded(callback)
         signal.subscribe(subscriber)
         self._subscriptions.callback(signal.unsubscribe, subscriber)
 
-    def guarded(self, callback: Callable[[*Ts], None]) -> Callable[[*Ts], None]:
+    def guarded[*Ts](self, callback: Callable[[*Ts], None]) -> Callable[[*Ts], None]:
         """Wrap a callback that another task will call, so that its exception crashes this task.
 
         After a crash, the wrapper does nothing, because the task's state may be inconsistent.

@@ -8,10 +8,8 @@ Invariants:
 See also: `crash_series` has the pauses, and says when a chore counts as failing.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
-from typing import Any, Generic, Never, TypeVar
+from typing import Any, Never
 
 import structlog
 import trio
@@ -25,11 +23,8 @@ from dledger_py.actors.supervision import BaseSupervisor
 
 log = structlog.get_logger()
 
-ResultT = TypeVar("ResultT")
-TaskT = TypeVar("TaskT", bound=ChoreTask, covariant=True)
 
-
-class Chore(Generic[TaskT]):
+class Chore[TaskT: ChoreTask]:
     """The place of one chore in a tree. Code that calls the task holds this, and uses `current`."""
 
     def __init__(self, name: str, make: Callable[[], TaskT]) -> None:
@@ -43,7 +38,7 @@ class Chore(Generic[TaskT]):
     def is_failing(self) -> bool:
         return self._crashes.is_failing
 
-    def call(self, function: Callable[[TaskT], ResultT], default: ResultT) -> ResultT:
+    def call[ResultT](self, function: Callable[[TaskT], ResultT], default: ResultT) -> ResultT:
         """Call the task on behalf of the core, for which an exception would be fatal.
 
         An exception crashes the chore instead, and `default` is returned.

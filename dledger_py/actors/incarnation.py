@@ -10,12 +10,10 @@ Invariants:
 - A crash is logged here, once, with its traceback. `supervision` decides how to react to it.
 """
 
-from __future__ import annotations
-
 import enum
 import math
 from collections.abc import Callable
-from typing import Any, Generic, Protocol, TypeVar, runtime_checkable
+from typing import Any, Protocol, runtime_checkable
 
 import structlog
 import trio
@@ -23,7 +21,6 @@ from attrs import define, field, frozen
 
 from dledger_py.actors.actors import MAILBOX_LENGTH_MAX, Actor, Mailbox, Ref
 
-M = TypeVar("M")
 log = structlog.get_logger()
 
 GRACE_PERIOD_S = 5.0
@@ -79,7 +76,7 @@ class Restart(enum.Enum):
 
 
 @define(eq=False)
-class Child(Generic[M]):
+class Child[M]:
     """The specification from which a supervisor creates an actor for each incarnation.
 
     `ref` is valid immediately and across restarts. `make` runs in the incarnation's task, so an

@@ -1,15 +1,12 @@
 """Signals, through which the owner of some state announces its changes to unknown subscribers."""
 
 from collections.abc import Callable
-from typing import Generic, TypeVarTuple
 
 from attrs import define, field
 
-Ts = TypeVarTuple("Ts")
-
 
 @define(eq=False)
-class Signal(Generic[*Ts]):
+class Signal[*Ts]:
     """Calls its subscribers synchronously, in the order in which they subscribed.
 
     No subscriber can therefore see outdated state between a change and its notification. A task

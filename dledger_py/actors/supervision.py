@@ -19,8 +19,6 @@ cancelling it stops the tree gracefully.
 See also: `incarnation` runs the incarnations of one child.
 """
 
-from __future__ import annotations
-
 from abc import ABC, abstractmethod
 from collections import deque
 from collections.abc import Sequence

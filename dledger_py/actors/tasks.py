@@ -1,7 +1,5 @@
 """Supervised tasks, which have no mailbox but are restarted and stopped like actors."""
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 from typing import Never

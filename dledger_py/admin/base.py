@@ -360,7 +360,7 @@ class BaseAdmin(SiteAdmin, QuotaAdmin, ChunkAdmin, SubscriptionAdmin):
     async def _groups_of_topic(self, topic: str) -> tuple[str, ...]:
         try:
             return await self.topic_readers(topic)
-        except (NoRoute, GroupsMissing):  # It was deleted, or its groups have been reported.
+        except NoRoute, GroupsMissing:  # It was deleted, or its groups have been reported.
             return ()
 
 

@@ -117,7 +117,7 @@ async def any_settings(admin: BaseAdmin, group: str) -> tuple[GroupSettings, ...
     try:
         with partial_results() as missing:
             return await settings(admin, group)
-    except (UnknownName, GroupsMissing):
+    except UnknownName, GroupsMissing:
         report_missing(missing)
         raise
 

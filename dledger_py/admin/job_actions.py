@@ -27,7 +27,7 @@ from dledger_py.admin.requests.requester import (
 )
 from dledger_py.client.errors import AccessDenied, NoRoute, Refused, ResponseError
 from dledger_py.client.job_requests import FUTURE_DEAD_LETTER_KEY
-from dledger_py.client.transport.connection import HeaderT, Reply
+from dledger_py.client.transport.connection import Reply
 from dledger_py.remoting.commands.job_actions import (
     DiscardDeadLetters,
     Discarded,
@@ -40,7 +40,7 @@ from dledger_py.remoting.commands.job_lists import PAGE_JOBS_MAX
 from dledger_py.remoting.commands.message_states import COUNTED_STATES, StateCounts
 from dledger_py.remoting.commands.topic_prefixes import DEAD_LETTER_PREFIX
 from dledger_py.remoting.wire.codes import ResponseCode
-from dledger_py.remoting.wire.schema import Request
+from dledger_py.remoting.wire.schema import Header, Request
 
 
 class JobGone(Refused):
@@ -265,7 +265,9 @@ async def _discard(
     )
 
 
-async def _ask(admin: BaseAdmin, address: str, request: Request[HeaderT]) -> Reply[HeaderT]:
+async def _ask[HeaderT: Header | None](
+    admin: BaseAdmin, address: str, request: Request[HeaderT]
+) -> Reply[HeaderT]:
     try:
         return await ask(admin, address, request)
     except ResponseError as error:

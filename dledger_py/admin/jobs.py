@@ -259,5 +259,5 @@ def _parse_cursor(cursor: str | None) -> dict[str, str | None]:
         return {}
     try:
         return msgspec.json.decode(urlsafe_b64decode(cursor + "=="), type=dict[str, str | None])
-    except (ValueError, msgspec.DecodeError):
+    except ValueError, msgspec.DecodeError:
         raise ValueError(f"invalid cursor {cursor!r:.80}; start at the first page") from None

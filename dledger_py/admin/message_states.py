@@ -292,7 +292,7 @@ async def _may_be_dead(admin: BaseAdmin, group: str, topic: str) -> bool:
     except AccessDenied:
         result = await counts(admin, group, topic=topic)
         return result is None or result.total.dead > 0
-    except (NoRoute, GroupsMissing):  # The search has reported the missing groups.
+    except NoRoute, GroupsMissing:  # The search has reported the missing groups.
         pass
     return False
 

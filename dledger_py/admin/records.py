@@ -115,7 +115,7 @@ class MemberState:
         """What a promotion with this member's data would lose, or None if it did not report it."""
         try:
             return decode_body(StandbyLag, self.runtime["standbyLag"].encode())
-        except (KeyError, MalformedBody):
+        except KeyError, MalformedBody:
             return None
 
     @property
@@ -367,5 +367,5 @@ def _first_number(text: str) -> float:
     """Return the 10-second average from a statistic that lists the 10, 60 and 600 s averages."""
     try:
         return float(text.split()[0])
-    except (IndexError, ValueError):
+    except IndexError, ValueError:
         return 0.0

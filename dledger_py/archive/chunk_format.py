@@ -220,8 +220,8 @@ class _QueueColumns:
 
     records: list[bytes] = field(factory=list)
     units: bytearray = field(factory=bytearray)
-    sizes: "array[int]" = field(factory=lambda: array("I"))
-    times: "array[int]" = field(factory=lambda: array("q"))
+    sizes: array[int] = field(factory=lambda: array("I"))
+    times: array[int] = field(factory=lambda: array("q"))
     offsets: list[range] = field(factory=list)
     keys: list[Sequence[int]] = field(factory=list)
     """The keys of each run."""
@@ -383,7 +383,7 @@ def block_crcs(parts: Iterable[bytes | bytearray], block_bytes: int) -> Iterator
         yield crc
 
 
-def decode_numbers(type_code: str, raw: bytes | bytearray) -> "array[int]":
+def decode_numbers(type_code: str, raw: bytes | bytearray) -> array[int]:
     """Decode big-endian integers of the type that `array` identifies by this code."""
     numbers = array(type_code)
     numbers.frombytes(raw)
@@ -392,7 +392,7 @@ def decode_numbers(type_code: str, raw: bytes | bytearray) -> "array[int]":
     return numbers
 
 
-def encode_numbers(numbers: "array[int]") -> bytes:
+def encode_numbers(numbers: array[int]) -> bytes:
     """Encode integers in big-endian order. This is the inverse of `decode_numbers`."""
     copy = numbers[:]
     if sys.byteorder == "little":
@@ -400,7 +400,7 @@ def encode_numbers(numbers: "array[int]") -> bytes:
     return copy.tobytes()
 
 
-def _sorted(keys: "array[int]") -> "array[int]":
+def _sorted(keys: array[int]) -> array[int]:
     # `sorted` would hold the GIL, and so stop the event loop, for 40 ms per 100,000 keys.
     if native.compiled:
         return array("Q", native.compiled.sort_numbers(keys.tobytes()))

@@ -217,7 +217,7 @@ class ChunkIndex:
         self._queue_starts = list(accumulate(sizes, initial=len(HEADER)))
 
     @classmethod
-    def open(cls, source: Source, cache: ChunkCache | None = None) -> "ChunkIndex":
+    def open(cls, source: Source, cache: ChunkCache | None = None) -> ChunkIndex:
         """Read the summary from a complete chunk, or from a copy of its index.
 
         The caller should compare `summary.chunk_id` and `summary.checksum` with what it expects.
@@ -450,7 +450,7 @@ class ChunkReader:
     source: Source
 
     @classmethod
-    def open(cls, source: Source, cache: ChunkCache | None = None) -> "ChunkReader":
+    def open(cls, source: Source, cache: ChunkCache | None = None) -> ChunkReader:
         """Open a complete chunk, and use the index at its end."""
         return cls(ChunkIndex.open(source, cache), source)
 

@@ -55,7 +55,7 @@ class ArchiveFolder:
     directory: str
 
     @classmethod
-    def of(cls, files: FileSystem, data_directory: str) -> "ArchiveFolder":
+    def of(cls, files: FileSystem, data_directory: str) -> ArchiveFolder:
         return cls(files, f"{data_directory}/{ARCHIVE_NAME}")
 
     def path(self, name: str) -> str:

@@ -30,7 +30,7 @@ from datetime import timedelta
 from importlib import import_module
 from importlib.util import find_spec
 from pathlib import Path
-from typing import TYPE_CHECKING, Final, Literal, TypeVar
+from typing import TYPE_CHECKING, Final, Literal
 
 from dledger_py.archive.chunk_format import CHUNK_BYTES_TARGET
 from dledger_py.archive.object_store import (
@@ -51,7 +51,6 @@ if TYPE_CHECKING:
     from obstore.store import ClientConfig, S3Config, S3Credential
     from obstore.store import S3Store as Client
 
-T = TypeVar("T")
 
 RETRIES_MAX: Final = 3  # This hides a single 500 or 503 response, and delays an error by about 1 s.
 CONNECT_TIMEOUT_S: Final = 5
@@ -206,7 +205,7 @@ class S3Store:
         )
         return sorted(objects, key=lambda item: item.name)
 
-    def _request(
+    def _request[T](
         self, action: str, name: str, call: Callable[[Client], T], timeout_s: int = 0
     ) -> T:
         from obstore.exceptions import BaseError

@@ -39,7 +39,7 @@ from __future__ import annotations
 from collections.abc import Callable, Collection, Iterable, Iterator
 from contextlib import ExitStack, closing, contextmanager
 from hashlib import sha256
-from typing import TYPE_CHECKING, Final, TypeVar
+from typing import TYPE_CHECKING, Final
 
 from attrs import define, evolve, field, frozen
 from crc32c import crc32c
@@ -99,7 +99,6 @@ from dledger_py.storage.start_configuration import encode as encode_configuratio
 if TYPE_CHECKING:
     from hashlib import _Hash
 
-T = TypeVar("T")
 
 ATTEMPTS_MAX: Final = 5
 """The maximum number of attempts to copy a log whose files are being trimmed.
@@ -372,7 +371,7 @@ class _BackupJob:
             f"cannot back up {self._directory}: chunks were deleted faster than they were copied"
         )
 
-    def _retry_if_trimmed(self, operation: Callable[[], T]) -> T:
+    def _retry_if_trimmed[T](self, operation: Callable[[], T]) -> T:
         """Call `operation`, and retry if the running member trims a file during the call."""
         for _attempt in range(ATTEMPTS_MAX):
             try:

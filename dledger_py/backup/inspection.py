@@ -11,8 +11,6 @@ Memory use is bounded by one read buffer, plus one summary and a few findings pe
 See also: `dledger_py.cli.log.inspection` displays the results.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from contextlib import ExitStack, closing, contextmanager
 from enum import Enum

@@ -10,8 +10,6 @@ the SHA-256 of every other file, so a backup can also be checked with `sha256sum
 See also: `backup` describes the files, and `restore` restores them.
 """
 
-from __future__ import annotations
-
 from hashlib import sha256
 from typing import Final
 

@@ -19,8 +19,6 @@ See also: `backup` describes backups, and `ledger.repair.group_recovery` chooses
 new group.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from contextlib import ExitStack, closing, suppress
 from typing import Final

@@ -38,7 +38,7 @@ def main(arguments: Sequence[str] | None = None) -> None:
         shown.show(text)
         click.echo(hide_secrets(text.getvalue()), err=True, nl=False)  # It quotes arguments.
         sys.exit(error.exit_code)
-    except (click.Abort, KeyboardInterrupt):
+    except click.Abort, KeyboardInterrupt:
         sys.exit(INTERRUPTED)
     except BaseExceptionGroup as errors:  # A nursery wraps KeyboardInterrupt in an exception group.
         if errors.subgroup(KeyboardInterrupt) is None:

@@ -6,7 +6,7 @@ import time
 from collections.abc import AsyncIterator, Awaitable, Callable
 from datetime import timedelta
 from functools import partial
-from typing import Final, TypeVar
+from typing import Final
 
 import click
 import trio
@@ -20,8 +20,6 @@ from dledger_py.readers.text_files import NotText
 from dledger_py.readers.text_lines import LineSplitter
 from dledger_py.values.durations import format_duration
 from dledger_py.values.times import format_time
-
-T = TypeVar("T")
 
 IN_FLIGHT_MAX: Final = 64
 """The maximum number of sends in flight. A higher limit does not increase throughput."""
@@ -152,7 +150,7 @@ def send(
     print_result(document, f"{outcome} in {location}; id {result.message_id}", as_json=as_json)
 
 
-def run_sender(send: Callable[[Client], Awaitable[T]]) -> T:
+def run_sender[T](send: Callable[[Client], Awaitable[T]]) -> T:
     """Call `run_client`, and report an invalid message as a usage error."""
     with usage_errors():
         return run_client(send)

@@ -35,7 +35,13 @@ SERVER = (
 
 
 @click.command()
-@click.option("-b", "--broker-name", metavar="NAME", help="Show only this broker group's members.")
+@click.option(
+    "-b",
+    "--brokerName",
+    "broker_name",
+    metavar="NAME",
+    help="Show only this broker group's members.",
+)
 @click.option("--node", metavar="NAME", help="Show only the members that have this name.")
 @click.option("--crashed", is_flag=True, help="Show only the tasks that have crashed.")
 @common_options

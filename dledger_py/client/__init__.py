@@ -5,6 +5,8 @@ code. Programs without an event loop use `dledger_py.client.sync`. See
 docs/guide/applications/client.md for the guide.
 """
 
+from __future__ import annotations
+
 from importlib import import_module
 from typing import TYPE_CHECKING
 

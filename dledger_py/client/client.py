@@ -237,7 +237,7 @@ class Client:
         - *idempotency_key*: a name for this send, such as `"invoice-17"`. For one hour, further
           sends to the topic with this key store nothing, and return the receipt of the first one,
           with `duplicate` set.
-        - *compression*: `"zlib"`, or with the `compression` extra, `"lz4"` or `"zstd"`. The body is
+        - *compression*: `"zlib"`, `"zstd"`, or `"lz4"` with the `compression` extra. The body is
           compressed only if that makes it smaller. Consumers decompress it automatically.
         - *timeout_s*: the total timeout across all attempts. The default is the client's timeout,
           which does not run while the send waits behind others that succeed.

@@ -152,7 +152,7 @@ class Consumer:
     if not TYPE_CHECKING:  # Type checkers should still reject a plain `for` loop.
         __iter__ = reject_sync_iteration
 
-    def __aiter__(self) -> "Consumer":
+    def __aiter__(self) -> Consumer:
         return self
 
     async def __anext__(self) -> Message:

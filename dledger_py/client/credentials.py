@@ -38,7 +38,7 @@ class Credentials:
         return signed_fields
 
     @classmethod
-    def read(cls, path: FilePath) -> "Credentials":
+    def read(cls, path: FilePath) -> Credentials:
         """Read credentials from a TOML file, which must not be readable by other users.
 
         **Raises** InvalidSetting if the file is unreadable, unprotected or malformed.

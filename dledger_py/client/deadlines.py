@@ -10,13 +10,11 @@ from collections.abc import Awaitable, Callable, Iterator
 from contextlib import AbstractContextManager, contextmanager
 from contextvars import ContextVar
 from threading import TIMEOUT_MAX
-from typing import Final, Protocol, TypeVar
+from typing import Final, Protocol
 
 import anyio
 
 from dledger_py.client.errors import CallTimedOut
-
-T = TypeVar("T")
 
 GRACE_S: Final = 0.2
 """How long a step that has the same timeout may take to raise its own, more specific error."""
@@ -62,7 +60,7 @@ def as_lock_timeout(timeout_s: float) -> float:
     return min(max(0.0, timeout_s), TIMEOUT_MAX)
 
 
-async def run_within(timeout_s: float, function: Callable[[], Awaitable[T]]) -> T:
+async def run_within[T](timeout_s: float, function: Callable[[], Awaitable[T]]) -> T:
     """Run a thread's call in the event loop, in the time that its `time_limit` has left."""
     _deadline.set(math.inf)  # The tasks that the call starts inherit this, and may outlive it.
     with within(timeout_s, "the call"):

@@ -7,7 +7,7 @@ from datetime import UTC, datetime, timedelta
 from functools import lru_cache
 from traceback import format_exception_only
 from types import TracebackType
-from typing import Any, Literal, NoReturn, Protocol, TypeVar, overload
+from typing import Any, Literal, NoReturn, Protocol, overload
 
 from attrs import define, field, frozen
 from msgspec import Struct
@@ -46,7 +46,6 @@ These names combine a group name and a topic name, so they can be longer than us
 
 _PRIORITY_TEXT = re.compile(r"[0-9]{1,10}")
 
-T = TypeVar("T")
 
 Outcome = Literal["ack", "nack", "reject", "release"]
 """The name of a method that settles a message."""
@@ -142,26 +141,26 @@ class MessageSource(Protocol):
     def _retry_after_s_max(self) -> float:
         """The longest delay that `_fail_message` can honour."""
 
-    def _acknowledge(self, message: "Received") -> None:
+    def _acknowledge(self, message: Received) -> None:
         """Record that *message* was handled successfully."""
 
     def _fail_message(
-        self, message: "Received", after_s: float | None, reason: str | None = None
+        self, message: Received, after_s: float | None, reason: str | None = None
     ) -> None:
         """Redeliver a failed message after *after_s* seconds, or after a backoff if it is None."""
 
-    def _release(self, message: "Received") -> None:
+    def _release(self, message: Received) -> None:
         """Redeliver an unhandled message to this consumer, without counting a failure."""
 
-    def _reject(self, message: "Received", reason: str | None = None) -> None:
+    def _reject(self, message: Received, reason: str | None = None) -> None:
         """Send *message* to the consumer group's dead-letter queue."""
 
-    async def _extend(self, message: "Received", invisible_s: float | None) -> None:
+    async def _extend(self, message: Received, invisible_s: float | None) -> None:
         """Hide *message* from other consumers for *invisible_s* seconds from now."""
 
     async def _reply(
         self,
-        message: "Received",
+        message: Received,
         body: bytes,
         properties: Mapping[str, str] | None,
         timeout_s: float | None,
@@ -173,7 +172,7 @@ class MessageSource(Protocol):
 class _AckScope:
     """The context manager that `Message.ack_on_success` returns."""
 
-    message: "Message"
+    message: Message
     source: MessageSource
     after_s: float | None
     span: ProcessSpan = field(factory=ProcessSpan)
@@ -186,7 +185,7 @@ class _AckScope:
 
     __exit__ = __enter__  # Python requires both methods before it calls either.
 
-    async def __aenter__(self) -> "Message":
+    async def __aenter__(self) -> Message:
         self.span.begin(self.message, self.source.group)
         return self.message
 
@@ -201,7 +200,7 @@ class _AckScope:
 
 
 def report_outcome(
-    message: "Received",
+    message: Received,
     source: MessageSource,
     after_s: float | None,
     error: BaseException | None,
@@ -307,7 +306,7 @@ class Received(_OutcomeSlot):
         return self.body.decode()
 
     @overload
-    def json(self, kind: type[T], /) -> T: ...
+    def json[T](self, kind: type[T], /) -> T: ...
 
     @overload
     def json(self, kind: object = ..., /) -> Any: ...
@@ -404,7 +403,7 @@ class Received(_OutcomeSlot):
         self._warn_if_contradictory(self._settle("release"), "release")
         source._release(self)
 
-    def _delivered(self) -> "Received":
+    def _delivered(self) -> Received:
         """Return the consumer's own message, of which this one may be a synchronous view."""
         return self
 
@@ -450,7 +449,7 @@ class Message(Received):
 
     def ack_on_success(
         self, retry_after: float | timedelta | None = None
-    ) -> AbstractAsyncContextManager["Message", bool]:
+    ) -> AbstractAsyncContextManager[Message, bool]:
         """Return a context manager that acknowledges the message if its block succeeds.
 
         If the block raises an `Exception`, the exception is logged and suppressed so that the

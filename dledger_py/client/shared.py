@@ -98,7 +98,7 @@ class SharedClient(Client):
         _clients.add(self)
 
     @property
-    def _state(self) -> "_State":
+    def _state(self) -> _State:
         """The state of this process, which is created on first use.
 
         gunicorn applies gevent's patches after the fork, and an unpatched lock would block all
@@ -145,7 +145,7 @@ class SharedClient(Client):
             details = f"{', '.join(addresses)} (no response within {timeout_s:.2g} s)"
             raise NoNameServer(addresses, details, hint=HINT) from None
 
-    def _connect(self, state: "_State", attempt: Future[Client]) -> None:
+    def _connect(self, state: _State, attempt: Future[Client]) -> None:
         try:
             with ExitStack() as stack:
                 client = stack.enter_context(self._open_client())
@@ -176,7 +176,7 @@ class SharedClient(Client):
 class _State:
     """What a `SharedClient` has in one process. The lock is not held while connecting."""
 
-    lock: "threading.Lock"
+    lock: threading.Lock
     client: Client | None = None
     attempt: Future[Client] | None = None
     stack: ExitStack = field(factory=ExitStack)

@@ -40,7 +40,7 @@ From = Literal["last", "first"] | datetime
 """Where a consumer group starts reading a queue that has no committed offset."""
 
 
-def _validate_expression(_sql: "Sql", _attribute: object, expression: str) -> None:
+def _validate_expression(_sql: Sql, _attribute: object, expression: str) -> None:
     if not isinstance(expression, str) or not expression.strip():
         raise ValueError(
             f'Sql() expects a non-empty string such as "amount > 5", got {expression!r}'

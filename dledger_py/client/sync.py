@@ -35,7 +35,7 @@ from datetime import timedelta
 from functools import partial, update_wrapper
 from threading import current_thread
 from types import TracebackType
-from typing import Any, Concatenate, Literal, ParamSpec, TypeVar, cast
+from typing import Any, Concatenate, Literal, cast
 
 import anyio
 from attrs import field, fields, frozen
@@ -77,8 +77,6 @@ from dledger_py.readers.environment import DEFAULT_NAME_SERVERS
 
 __all__ = ["Client", "Consumer", "LiteConsumer", "Message", "PopConsumer", "connect"]
 
-P = ParamSpec("P")
-T = TypeVar("T")
 
 Check = Callable[[Received], TransactionState]
 """A function that determines the outcome of a transaction. It is called in a worker thread."""
@@ -87,28 +85,28 @@ _SENDS = (AsyncClient.send, AsyncClient.send_batch, AsyncClient.send_oneway, Asy
 """The methods whose default timeout does not run while they wait behind sends that succeed."""
 
 
-def _same_signature_as(
+def _same_signature_as[**P, T](
     method: Callable[Concatenate[AsyncClient, P], object],
-) -> Callable[[Callable[..., T]], Callable[Concatenate["Client", P], T]]:
+) -> Callable[[Callable[..., T]], Callable[Concatenate[Client, P], T]]:
     """Declare that a method accepts the same arguments as *method* of the async client.
 
     This makes the arguments visible to type checkers, editors and `help`. The docstring is copied
     too.
     """
 
-    def declare(function: Callable[..., T]) -> Callable[Concatenate["Client", P], T]:
+    def declare(function: Callable[..., T]) -> Callable[Concatenate[Client, P], T]:
         return update_wrapper(function, method)
 
     return declare
 
 
-def _blocking(
+def _blocking[**P, T](
     method: Callable[Concatenate[AsyncClient, P], Awaitable[T]],
-) -> Callable[Concatenate["Client", P], T]:
+) -> Callable[Concatenate[Client, P], T]:
     """Return a method that calls *method* of the async client, and waits for its result."""
 
     @_same_signature_as(method)
-    def call(self: "Client", *arguments: Any, **options: Any) -> T:
+    def call(self: Client, *arguments: Any, **options: Any) -> T:
         return self._call(method, *arguments, **options)
 
     return call
@@ -162,12 +160,12 @@ class _ThreadedSource:
 class _AckScope:
     """The context manager that `Message.ack_on_success` returns."""
 
-    message: "Message"
+    message: Message
     source: MessageSource
     after_s: float | None
     span: ProcessSpan = field(factory=ProcessSpan)
 
-    def __enter__(self) -> "Message":
+    def __enter__(self) -> Message:
         self.span.begin(self.message, self.source.group)
         return self.message
 
@@ -190,7 +188,7 @@ class Message(Received):
 
     def ack_on_success(
         self, retry_after: float | timedelta | None = None
-    ) -> AbstractContextManager["Message", bool]:
+    ) -> AbstractContextManager[Message, bool]:
         """Return a context manager that acknowledges the message if its block succeeds.
 
         If the block raises an `Exception`, the exception is logged and suppressed, and the message
@@ -371,7 +369,7 @@ class Client:
         self._timeout_s = client._timeout_s
         self.client_id = client.client_id
 
-    def _call(self, method: Callable[..., Awaitable[T]], *arguments: Any, **options: Any) -> T:
+    def _call[T](self, method: Callable[..., Awaitable[T]], *arguments: Any, **options: Any) -> T:
         """Run *method* of the async client in the event loop thread, and wait for the result."""
         timeout_s, remaining_s = self._timeout_of(options), deadlines.remaining_s()
         if method is AsyncClient.send and (direct := self._direct) and direct.lock.acquire(False):
@@ -441,7 +439,7 @@ class Client:
         return SyncContext(context, "mq.lite_consumer(...) as messages")
 
     @contextmanager
-    def _open_consumer(
+    def _open_consumer[T](
         self, manager: AbstractAsyncContextManager[Any], kind: Callable[[LoopThread, Any], T]
     ) -> Iterator[T]:
         with self._thread.open(manager) as consumer:

@@ -8,10 +8,7 @@ mistakes.
 from collections.abc import Callable
 from contextlib import AbstractAsyncContextManager, AbstractContextManager
 from functools import wraps
-from typing import Any, Generic, NoReturn, ParamSpec, TypeVar
-
-P = ParamSpec("P")
-T = TypeVar("T")
+from typing import Any, NoReturn
 
 
 class _UsageErrors:
@@ -31,7 +28,7 @@ class _UsageErrors:
         raise AttributeError(f"the context manager has no attribute {name!r}; {self._usage}")
 
 
-class AsyncContext(_UsageErrors, Generic[T]):
+class AsyncContext[T](_UsageErrors):
     """Wraps *manager* so that misusing it suggests `async with <statement>:`."""
 
     def __init__(self, manager: AbstractAsyncContextManager[T], statement: str) -> None:
@@ -53,7 +50,7 @@ class AsyncContext(_UsageErrors, Generic[T]):
     __exit__ = __enter__  # Python requires both methods before it calls either.
 
 
-class SyncContext(_UsageErrors, Generic[T]):
+class SyncContext[T](_UsageErrors):
     """Wraps *manager* so that misusing it suggests `with <statement>:`."""
 
     def __init__(self, manager: AbstractContextManager[T], statement: str) -> None:
@@ -75,7 +72,7 @@ class SyncContext(_UsageErrors, Generic[T]):
     __aexit__ = __aenter__  # Python requires both methods before it calls either.
 
 
-def returns_async_context(
+def returns_async_context[**P, T](
     statement: str,
 ) -> Callable[
     [Callable[P, AbstractAsyncContextManager[T]]], Callable[P, AbstractAsyncContextManager[T]]

@@ -27,7 +27,7 @@ class AttachedCluster:
     state: ClusterState
 
     @classmethod
-    def find(cls, directory: Path) -> "AttachedCluster":
+    def find(cls, directory: Path) -> AttachedCluster:
         """Attach to the cluster in *directory*.
 
         **Raises** NotRunning if no cluster was ever started there.

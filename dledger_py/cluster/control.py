@@ -99,7 +99,7 @@ async def _handle_request(cluster: LocalCluster, line: bytes) -> dict[str, Any]:
         await cluster.start(str(request["start"]))
     except ClusterError as error:
         return {"error": error.args[0], "hint": error.hint}
-    except (ValueError, KeyError, TypeError):
+    except ValueError, KeyError, TypeError:
         return {"error": f"invalid request: {line[:80]!r}"}
     return {"ok": True}
 

@@ -207,7 +207,7 @@ class Layout:
         number = self.broker_names.index(broker_name) if self.group_processes else 0
         return group_address(self.member(node).peer_address, number)
 
-    def with_joined(self, member: MemberPorts) -> "Layout":
+    def with_joined(self, member: MemberPorts) -> Layout:
         """Return a copy of the layout with a new member, which has not yet joined its groups."""
         return evolve(self, members=(*self.members, member), joined=(*self.joined, member.node))
 

@@ -208,7 +208,7 @@ class LocalCluster:
     _nursery: trio.Nursery | None = field(default=None, init=False)
 
     @asynccontextmanager
-    async def running(self) -> AsyncIterator["LocalCluster"]:
+    async def running(self) -> AsyncIterator[LocalCluster]:
         """Start all servers, wait until they are ready, and stop them when the block exits.
 
         **Raises** PortTaken if a port is in use, AlreadyRunning if another cluster is using the

@@ -47,7 +47,7 @@ class ProcessId:
     boot: str
 
     @classmethod
-    def of(cls, pid: int) -> "ProcessId | None":
+    def of(cls, pid: int) -> ProcessId | None:
         """Return the process that currently has this id, or None if there is none."""
         state, ticks = _state_and_start(pid)
         if state in "ZX":
@@ -64,7 +64,7 @@ class ProcessId:
         """Whether the process is stopped by a signal (SIGSTOP)."""
         return self.alive and _state_and_start(self.pid)[0] == "T"
 
-    def children(self) -> list["ProcessId"]:
+    def children(self) -> list[ProcessId]:
         """Return the running processes that this process's main thread has started."""
         try:
             pids = Path(f"/proc/{self.pid}/task/{self.pid}/children").read_text().split()

@@ -1,5 +1,7 @@
 """Locates the cluster key and certificates that are needed to connect to a local cluster."""
 
+from __future__ import annotations
+
 import os
 from collections.abc import Mapping
 from typing import TYPE_CHECKING
@@ -27,7 +29,7 @@ class SecurityFiles:
     """Whether the servers issue certificates with the authority in the key file."""
 
     @classmethod
-    def of(cls, *servers: Mapping[str, str]) -> "SecurityFiles":
+    def of(cls, *servers: Mapping[str, str]) -> SecurityFiles:
         """Return the security files for connecting to all *servers*.
 
         Each argument contains one server's settings. Missing settings are read from the
@@ -54,7 +56,7 @@ class SecurityFiles:
             issue="true" in map(str.lower, values("tls.issue")),
         )
 
-    def tls_context(self, *, with_certificate: bool = True) -> "ssl.SSLContext | bool":
+    def tls_context(self, *, with_certificate: bool = True) -> ssl.SSLContext | bool:
         """Return the `tls` argument for a client of these servers.
 
         **Raises** InvalidSetting if a key or certificate file is invalid.
@@ -79,7 +81,7 @@ class SecurityFiles:
         except ValueError as error:
             raise InvalidSetting(str(error)) from error
 
-    def admin(self, namesrv_address: str, timeout_s: float) -> "Admin":
+    def admin(self, namesrv_address: str, timeout_s: float) -> Admin:
         """Return an `Admin` with all permissions.
 
         **Raises** InvalidSetting if a key or certificate file is invalid.

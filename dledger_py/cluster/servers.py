@@ -47,14 +47,14 @@ class ServerProcess:
     module: str
     arguments: Sequence[str]
     log_path: Path
-    on_exit: Callable[["ServerProcess", bool], None] = lambda server, expected: None
+    on_exit: Callable[[ServerProcess, bool], None] = lambda server, expected: None
     """Called when the process exits.
 
     The second argument is True if the exit was requested or happened during startup.
     """
     listeners: Sequence[socket.socket] = ()
     """The listening sockets that the process inherits."""
-    _popen: "subprocess.Popen[bytes] | None" = field(default=None, init=False)
+    _popen: subprocess.Popen[bytes] | None = field(default=None, init=False)
     _exit_event: trio.Event = field(factory=trio.Event, init=False)
     _exit_is_expected: bool = field(default=False, init=False)
     paused: bool = field(default=False, init=False)
@@ -132,7 +132,7 @@ class ServerProcess:
         """Return the last lines of the server's log, with a heading that names the file."""
         return f"last lines of {self.log_path}:\n{log_tail(self.log_path)}"
 
-    def _require_popen(self) -> "subprocess.Popen[bytes]":
+    def _require_popen(self) -> subprocess.Popen[bytes]:
         if self._popen is None:
             raise NotRunning(f"{self.name} is not running")
         return self._popen
@@ -147,7 +147,7 @@ class ServerProcess:
         self._signal(number)
         return [process for process in children if process.signal(number)]
 
-    def _spawn(self, ready_fd: int) -> "subprocess.Popen[bytes]":
+    def _spawn(self, ready_fd: int) -> subprocess.Popen[bytes]:
         # This must not run in a worker thread, because the child dies with the thread that started
         # it.
         self.log_path.parent.mkdir(parents=True, exist_ok=True)
@@ -188,7 +188,7 @@ class ServerProcess:
             problem = f"terminated with {describe_exit(self.exit_code)}"
         raise ServerFailed(f"{self.name} {problem}", hint=self.tail())
 
-    async def _watch(self, popen: "subprocess.Popen[bytes]", pidfd: int) -> None:
+    async def _watch(self, popen: subprocess.Popen[bytes], pidfd: int) -> None:
         try:
             # The wait ends when the process exits, which `LocalCluster.running` guarantees.
             with trio.CancelScope(shield=True):

@@ -232,7 +232,7 @@ def _earlier_state(directory: Path) -> ClusterState | None:
     try:
         state = read_state(directory)
         return None if _is_copy(directory, state) else state
-    except (ClusterError, OSError):
+    except ClusterError, OSError:
         return None
 
 

@@ -107,7 +107,7 @@ def _indent_json(body: bytes) -> str | None:
             )
             level = [value for values in children for value in values]
         text = "" if level else msgspec.json.format(body).decode()
-    except (msgspec.DecodeError, ValueError, RecursionError):
+    except msgspec.DecodeError, ValueError, RecursionError:
         return None
     return text if 0 < len(text) <= 4 * TEXT_BYTES_MAX else None
 

@@ -75,7 +75,7 @@ async def _read_body(request: Request) -> bytearray:
             async for chunk in request.stream():
                 if len(body) <= FORM_BYTES_MAX:
                     body += chunk
-    except (trio.TooSlowError, ClientDisconnect):
+    except trio.TooSlowError, ClientDisconnect:
         raise Rejected("Timed out while receiving the form.", 408) from None
     if len(body) > FORM_BYTES_MAX:
         raise Rejected(f"The form is larger than {FORM_BYTES_MAX // 1024} KiB.", 413)

@@ -33,7 +33,7 @@ class Disk:
         return (self.used_share or 0) >= WARNING_SHARE
 
     @classmethod
-    def of(cls, member: MemberState) -> "Disk":
+    def of(cls, member: MemberState) -> Disk:
         free, growth = member.index("diskFreeBytes"), member.index("diskGrowthBytesPerSecond")
         first, end = member.index("commitLogMinOffset"), member.index("commitLogMaxOffset")
         used, full_in_s, share = member.index("diskUsedBytes"), None, None
@@ -124,7 +124,7 @@ class ClusterStatus:
     groups: tuple[BrokerGroupStatus, ...]
 
     @classmethod
-    def of(cls, health: Health, members: Sequence[MemberState]) -> "ClusterStatus":
+    def of(cls, health: Health, members: Sequence[MemberState]) -> ClusterStatus:
         sorted_members = sorted(
             members, key=lambda member: (len(member.node), member.node, member.address)
         )

@@ -16,12 +16,12 @@ from attrs import define, evolve, field, frozen
 from dledger_py.admin import Admin, MemberState, NameServerState
 from dledger_py.admin.records import StableAddressState
 from dledger_py.client.errors import CallTimedOut, ClientError, Unreachable
-from dledger_py.client.transport.connection import SILENCE_TIMEOUT_S, HeaderT, Reply
+from dledger_py.client.transport.connection import SILENCE_TIMEOUT_S, Reply
 from dledger_py.client.transport.pool import Pool
 from dledger_py.remoting.commands.operations import GetFeatureLevel
 from dledger_py.remoting.commands.routes import BrokerData, ClusterInfo, TopicRoute
 from dledger_py.remoting.wire.codes import ResponseCode
-from dledger_py.remoting.wire.schema import Request
+from dledger_py.remoting.wire.schema import Header, Request
 
 PROBE_DURATION_S_MAX: Final = (
     60.0  # Probing stops after this time, as the member may have been removed.
@@ -37,7 +37,7 @@ class ConsoleConnections:
     _nursery: trio.Nursery
     _unresponsive: set[str] = field(factory=set, init=False)
 
-    async def request(
+    async def request[HeaderT: Header | None](
         self,
         address: str,
         request: Request[HeaderT],
@@ -108,7 +108,7 @@ class Reader(Admin):
 
     connections: ConsoleConnections = field(kw_only=True)
 
-    async def _ask(
+    async def _ask[HeaderT: Header | None](
         self,
         address: str,
         request: Request[HeaderT],

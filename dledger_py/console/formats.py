@@ -79,7 +79,7 @@ def moment(at: float | datetime, *, precise: bool = False) -> str:
         return NO_VALUE
     try:
         time = at if isinstance(at, datetime) else datetime.fromtimestamp(at / 1000, UTC)
-    except (ValueError, OverflowError, OSError):  # Clients can write arbitrary values into traces.
+    except ValueError, OverflowError, OSError:  # Clients can write arbitrary values into traces.
         return NO_VALUE
     text = time.replace(tzinfo=None).isoformat(" ", "milliseconds" if precise else "seconds")
     return text.removeprefix(f"{datetime.now(UTC).date()} ")

@@ -3,7 +3,7 @@
 import time
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
-from typing import Final, Generic, TypeVar
+from typing import Final
 
 import structlog
 from attrs import define, frozen
@@ -24,7 +24,6 @@ from dledger_py.values.counts import parse_count
 
 log = structlog.get_logger()
 
-T = TypeVar("T")
 
 FIELD_CHARACTERS_MAX: Final = 1024
 NUMBER_MAX: Final = 10**18  # An offset plus a count still fits in the protocol's 64 bits.
@@ -32,7 +31,7 @@ ROWS_MAX: Final = 50
 
 
 @frozen(kw_only=True)
-class Slice(Generic[T]):
+class Slice[T]:
     """The rows of a long list that appear on one page."""
 
     rows: Sequence[T]
@@ -98,7 +97,7 @@ class PageRequest:
             raise Rejected(f"The queue id {queue_id} is out of range.")
         return Queue(self.text("topic"), self.text("broker"), queue_id)
 
-    def slice(self, rows: Sequence[T], field: str = "page") -> Slice[T]:
+    def slice[T](self, rows: Sequence[T], field: str = "page") -> Slice[T]:
         last = max(1, -(-len(rows) // ROWS_MAX))
         page = min(max(1, self.number(field, 1)), last)
         first = (page - 1) * ROWS_MAX

@@ -1,5 +1,7 @@
 """Serves the console on a socket, and loads the web libraries on the first connection."""
 
+from __future__ import annotations
+
 import importlib
 import socket
 from collections.abc import Callable, Sequence
@@ -30,10 +32,10 @@ def load() -> None:
 async def serve(
     listener: socket.socket,
     name_servers: str,
-    tls: "Tls" = None,
+    tls: Tls = None,
     *,
     host_names: Sequence[str] = (),
-    https: "Callable[[], ssl.SSLContext] | None" = None,
+    https: Callable[[], ssl.SSLContext] | None = None,
     read_only: bool = False,
     requires_sign_in: bool = False,
 ) -> None:

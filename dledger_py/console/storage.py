@@ -30,7 +30,7 @@ class DefaultRetention:
     def limits(self) -> str:
         return _common(self.by_broker) or "set by the brokers"
 
-    def within(self, brokers: Container[str]) -> "DefaultRetention":
+    def within(self, brokers: Container[str]) -> DefaultRetention:
         return DefaultRetention({b: text for b, text in self.by_broker.items() if b in brokers})
 
     def explain(self, rule: str) -> str:

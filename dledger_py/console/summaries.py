@@ -47,7 +47,7 @@ class UnavailableRow:
     failure: str
 
     @classmethod
-    def of(cls, name: str, error: ClientError) -> "UnavailableRow":
+    def of(cls, name: str, error: ClientError) -> UnavailableRow:
         return cls(name, "No permission" if isinstance(error, AccessDenied) else reason(error))
 
 
@@ -152,7 +152,7 @@ async def group_summary(admin: Admin, group: str, topic: str | None = None) -> G
         progress = GroupProgress(group=group, queues=(), consume_tps=0, online=0)
     try:
         dead_letters = await topic_summary(admin, DEAD_LETTER_PREFIX + group)
-    except (NoRoute, GroupsMissing):  # Reading the progress has reported the missing groups.
+    except NoRoute, GroupsMissing:  # Reading the progress has reported the missing groups.
         dead_letters = TopicSummary(DEAD_LETTER_PREFIX + group)
     except AccessDenied:
         dead_letters = None

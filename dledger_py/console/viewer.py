@@ -12,7 +12,7 @@ import ssl
 from collections.abc import Awaitable, Callable, Hashable, Mapping
 from contextlib import AbstractAsyncContextManager, suppress
 from math import inf
-from typing import Any, Final, TypeVar, cast
+from typing import Any, Final, cast
 
 import trio
 from attrs import evolve
@@ -31,8 +31,6 @@ from dledger_py.console.connections import ConsoleConnections, Reader
 from dledger_py.console.history import RETENTION_S, SAMPLE_INTERVAL_S, History
 from dledger_py.console.summaries import group_summary
 from dledger_py.remoting.commands.operations import GetFeatureLevel
-
-T = TypeVar("T")
 
 STATUS_TIMEOUT_S: Final = 1.0  # After this timeout, a server is marked as unresponsive.
 STATUS_CACHE_S: Final = 1.0
@@ -105,7 +103,7 @@ class Viewer:
             return False
         return True
 
-    async def get_cached(
+    async def get_cached[T](
         self,
         name: str,
         age_s_max: float,

@@ -10,7 +10,7 @@ See also: docs/reference/testing.md describes the requests.
 import json
 from datetime import timedelta
 from http import HTTPStatus
-from typing import Final, TypeVar
+from typing import Final
 
 import h11
 import msgspec
@@ -30,8 +30,6 @@ RECEIVE_TIMEOUT_S: Final = 30.0
 PATIENCE_MAX_S: Final = 600.0  # Other requests have to wait while the clock advances.
 METHODS: Final = {"/clock": "GET", "/advance": "POST", "/reset": "POST"}
 BROWSER_HEADERS: Final = frozenset({"origin", "referer", "sec-fetch-site"})
-
-BodyT = TypeVar("BodyT")
 
 
 class AdvanceBody(msgspec.Struct, forbid_unknown_fields=True):
@@ -80,7 +78,7 @@ class Controller:
             status, content = error.status, {"error": str(error)}
         except ClusterError as error:
             status, content = 503, {"error": str(error)}
-        except (h11.RemoteProtocolError, trio.TooSlowError):
+        except h11.RemoteProtocolError, trio.TooSlowError:
             status, content = 400, {"error": "expected an HTTP/1.1 request without TLS"}
         data = json.dumps(content).encode() + b"\n"
         headers = [
@@ -151,7 +149,7 @@ class Controller:
         }
 
 
-def _decode(body: bytes, kind: type[BodyT]) -> BodyT:
+def _decode[BodyT](body: bytes, kind: type[BodyT]) -> BodyT:
     try:
         return msgspec.json.decode(body or b"{}", type=kind)
     except (msgspec.DecodeError, UnicodeDecodeError) as error:

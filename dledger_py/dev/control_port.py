@@ -55,7 +55,7 @@ class ControlPort:
         with connection:
             try:
                 await self._dispatch(trio.SocketStream(connection))
-            except* (OSError, trio.BrokenResourceError):
+            except* OSError, trio.BrokenResourceError:
                 pass  # The client or the server has closed its connection.
             except* Exception:
                 log.exception("dev.control_failed")

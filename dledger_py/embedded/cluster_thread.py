@@ -11,7 +11,7 @@ from collections.abc import Awaitable, Callable, Coroutine
 from concurrent.futures import Future
 from contextlib import AbstractAsyncContextManager, suppress
 from functools import partial, wraps
-from typing import Any, Concatenate, Generic, ParamSpec, TypeVar
+from typing import Any, Concatenate
 
 import anyio
 import anyio.lowlevel
@@ -21,12 +21,8 @@ from dledger_py.client.telemetry.probes import Caller
 from dledger_py.embedded.clock import CALLER
 from dledger_py.embedded.errors import ClusterError
 
-P = ParamSpec("P")
-T = TypeVar("T")
-R = TypeVar("R")
 
-
-class ClusterThread(Generic[T]):
+class ClusterThread[T]:
     """Runs a Trio event loop in a thread that starts when the object is created.
 
     If a caller is cancelled or interrupted, the corresponding task in the Trio thread is also
@@ -65,7 +61,7 @@ class ClusterThread(Generic[T]):
             self._thread.join()
             self.ended.result()
 
-    def call(self, function: Callable[[], Awaitable[R]]) -> R:
+    def call[R](self, function: Callable[[], Awaitable[R]]) -> R:
         """Run *function* in the cluster thread, and block until it returns."""
         __tracebackhide__ = True
         scope = trio.CancelScope()
@@ -76,7 +72,7 @@ class ClusterThread(Generic[T]):
             self._cancel(scope)
         return self._outcome(result)
 
-    async def call_async(self, name: str, function: Callable[[], Awaitable[R]]) -> R:
+    async def call_async[R](self, name: str, function: Callable[[], Awaitable[R]]) -> R:
         """Run *function* in the cluster thread, and await its result on Trio or asyncio."""
         __tracebackhide__ = True
         self.unawaited.remove(name)
@@ -89,7 +85,7 @@ class ClusterThread(Generic[T]):
             self._cancel(scope)
         return self._outcome(result)
 
-    def _outcome(self, result: Future[R]) -> R:
+    def _outcome[R](self, result: Future[R]) -> R:
         __tracebackhide__ = True
         error = result.exception()
         if isinstance(error, trio.RunFinishedError):
@@ -98,7 +94,7 @@ class ClusterThread(Generic[T]):
             raise error.with_traceback(None)  # Show only the test's line in the traceback.
         return result.result()
 
-    def _submit(
+    def _submit[R](
         self, function: Callable[[], Awaitable[R]], caller: Caller, scope: trio.CancelScope
     ) -> Future[R]:
         if os.getpid() != self._pid:
@@ -187,7 +183,7 @@ class Handle:
         return getattr(self._target, name)
 
 
-def blocking(
+def blocking[**P, R](
     method: Callable[Concatenate[Any, P], Awaitable[R]],
 ) -> Callable[Concatenate[Handle, P], R]:
     """Create a `Handle` method that calls *method* on the target and blocks until it returns."""
@@ -201,7 +197,7 @@ def blocking(
     return call
 
 
-def awaitable(
+def awaitable[**P, R](
     method: Callable[Concatenate[Any, P], Awaitable[R]],
 ) -> Callable[Concatenate[Handle, P], Coroutine[Any, Any, R]]:
     """Create an async `Handle` method that calls *method* on the target."""

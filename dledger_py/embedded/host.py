@@ -13,7 +13,7 @@ import time
 from collections.abc import Callable, Mapping
 from contextlib import suppress
 from functools import partial
-from typing import Any, Final, TypeVar, TypeVarTuple, Unpack
+from typing import Any, Final, Unpack
 from weakref import WeakSet
 
 import anyio
@@ -25,9 +25,6 @@ from dledger_py.embedded.network import Network
 from dledger_py.embedded.virtual_time import ClockOffset
 from dledger_py.runtime.host import RealHost, RealWorker, Socket, Work
 from dledger_py.runtime.pollers import Poller
-
-T = TypeVar("T")
-Ts = TypeVarTuple("Ts")
 
 JOIN_TIMEOUT_S: Final = 1.0  # Enough for a worker to finish, unless the disk hangs.
 
@@ -76,7 +73,7 @@ class EmbeddedHost(RealHost):
     def uptime_ns(self) -> int:
         return RealHost.uptime_ns() + self._offset.ms * 1_000_000
 
-    async def run_in_thread(  # type: ignore[override]
+    async def run_in_thread[*Ts, T](  # type: ignore[override]
         self,
         fn: Callable[[Unpack[Ts]], T],
         *args: *Ts,
@@ -139,7 +136,7 @@ class _Worker(RealWorker[Any]):
         self._context = contextvars.copy_context()
         super().start(work)
 
-    def call_soon(self, fn: Callable[[Unpack[Ts]], object], *args: *Ts) -> None:
+    def call_soon[*Ts](self, fn: Callable[[Unpack[Ts]], object], *args: *Ts) -> None:
         super().call_soon(self._context.copy().run, partial(fn, *args))
 
     def join(self) -> None:
@@ -178,8 +175,8 @@ class _Listener(socket.socket):
             self._host.network.hold(self.family, address)
 
 
-def _unless_blocked(call: Callable[..., T]) -> Callable[..., T]:
-    def wrapper(connection: "_Connection", *arguments: Any) -> T:
+def _unless_blocked[T](call: Callable[..., T]) -> Callable[..., T]:
+    def wrapper(connection: _Connection, *arguments: Any) -> T:
         if connection.host.blocks(connection.peer):
             raise BlockingIOError
         return call(connection, *arguments)

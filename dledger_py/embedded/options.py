@@ -4,7 +4,7 @@ from collections.abc import Mapping
 from functools import lru_cache, partial
 from os import PathLike
 from pathlib import Path
-from typing import Final, TypeVar
+from typing import Final
 
 from attrs import evolve, field, frozen
 
@@ -12,8 +12,6 @@ from dledger_py.broker.settings.config import BrokerConfig
 from dledger_py.namesrv.config import NamesrvConfig
 from dledger_py.runtime.addresses import join_address
 from dledger_py.runtime.settings import SettingsError, load
-
-T = TypeVar("T")
 
 LOOPBACK: Final = "127.0.0.1"
 NODE_COUNTS: Final = (1, 3, 5)
@@ -127,7 +125,7 @@ class Layout:
         )
 
 
-def _load(kind: type[T], overrides: tuple[str, ...]) -> T:
+def _load[T](kind: type[T], overrides: tuple[str, ...]) -> T:
     try:
         return load(kind, overrides=overrides)
     except SettingsError as error:

@@ -18,7 +18,7 @@ from dledger_py.broker.components import Components
 from dledger_py.broker.context import BrokerContext
 from dledger_py.broker.delay.deliveries import Deliveries
 from dledger_py.broker.delay.requested_delays import INTEGER_PATTERN
-from dledger_py.broker.leadership.scheduler import KeyT, Scheduler
+from dledger_py.broker.leadership.scheduler import Scheduler
 from dledger_py.broker.pop.lite_cleanup import SUBSCRIPTION_TIMEOUT_MS, LiteCleanup
 from dledger_py.broker.pop.redelivery import Redelivery
 from dledger_py.broker.pop.selected import QueueBlocked, QueueQuery, SelectedMessages
@@ -102,7 +102,7 @@ class PausableSelection(PopSelection):
         return None if group in self._paused else super().select(query, limit, bytes_max)
 
 
-class SteppedScheduler(Scheduler[KeyT]):
+class SteppedScheduler[KeyT](Scheduler[KeyT]):
     """Lets the clock start any work that is due and detect when that work has finished."""
 
     finished = 0

@@ -238,7 +238,7 @@ class GrpcServer:
                 for _ in range(ACCEPTS_MAX):
                     sock, peer = listener.accept()
                     self._admit(sock, unmapped(peer))
-            except (BlockingIOError, ConnectionAbortedError):
+            except BlockingIOError, ConnectionAbortedError:
                 pass
             except OSError as error:
                 if self._log_limit.allows("", "accept", trio.current_time()):

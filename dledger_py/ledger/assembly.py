@@ -20,8 +20,6 @@ The driver and several other components refer to each other. The driver is there
 and `Driver.connect` later gives it references to those components.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from functools import partial
 from typing import Any
@@ -173,9 +171,6 @@ def assemble(
         ticker=ticker,
     )
     snapshotter = Snapshotter(restored, applier, log, driver, config, host) if restored else None
-    scrubber = Chore(
-        "scrubber", partial(Scrubber, log, config.scrub_max_bytes_per_s, members, driver, host)
-    )
     tasks = (
         essential("log writer", writer),
         essential("driver", driver),
@@ -189,7 +184,7 @@ def assemble(
         *((essential("proof recorder", proof),) if proof.is_old_directory else ()),
         essential("background copy", background_copy),
         *((essential("snapshotter", snapshotter),) if snapshotter is not None else ()),
-        *((chore_branch("chores", [scrubber]),) if config.scrub_max_bytes_per_s else ()),
+        *_chores(config, log, members, driver, host),
     )
     return Parts(
         core=core,
@@ -293,6 +288,16 @@ def _connections(
     if peer_acceptor is not None:
         return GroupAcceptor(peer_acceptor, config.group, admission.admit), links
     return PeerListener(listener, admission.admit, host, credentials, {config.group: proof}), links
+
+
+def _chores(
+    config: LedgerConfig, log: Log, members: Members, driver: Driver, host: Host
+) -> list[Child[Any]]:
+    """Return the branch of the tasks that the log can do without, if there are any."""
+    if not (bytes_per_s := config.scrub_max_bytes_per_s):
+        return []
+    scrubber = Chore("scrubber", partial(Scrubber, log, bytes_per_s, members, driver, host))
+    return [chore_branch("chores", [scrubber])]
 
 
 def _entry_reader(log: Log, driver: Driver, host: Host) -> Child[Any]:

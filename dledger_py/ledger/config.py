@@ -1,7 +1,5 @@
 """The settings of a ledger. The name of each setting includes its unit."""
 
-from __future__ import annotations
-
 from typing import Literal
 
 from attrs import frozen

@@ -8,8 +8,6 @@
   `dledger_py.actors.FailStop`.
 """
 
-from __future__ import annotations
-
 from dledger_py.actors import FailStop, fail_stop_in
 from dledger_py.storage import Corrupt
 

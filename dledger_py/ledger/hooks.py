@@ -1,7 +1,5 @@
 """The callbacks and guards that an application registers with its `Ledger`."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 from attrs import define, field

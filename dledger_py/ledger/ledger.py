@@ -17,8 +17,6 @@ See also: `pending_proposals` for when callbacks are called, and `dledger_py.raf
 algorithm.
 """
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterator, Awaitable, Callable, Collection, Sequence
 from contextlib import asynccontextmanager
 from operator import itemgetter

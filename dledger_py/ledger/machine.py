@@ -9,8 +9,6 @@ The state machine returns any side effects in `Applied.effects`. They are perfor
 and again after a restart, so they must be idempotent.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from typing import Any, Final, Literal, Protocol, runtime_checkable
 

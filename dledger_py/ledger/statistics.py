@@ -1,7 +1,5 @@
 """The state of a ledger, for metrics and operators."""
 
-from __future__ import annotations
-
 from attrs import frozen
 
 from dledger_py.ledger.assembly import Parts

@@ -35,7 +35,7 @@ class ServerProtection(msgspec.Struct, frozen=True, kw_only=True):
         """Read the report from a broker's runtime statistics or a name server's settings."""
         try:
             return msgspec.json.decode(table[_KEY], type=cls)
-        except (KeyError, msgspec.DecodeError):
+        except KeyError, msgspec.DecodeError:
             return None
 
     def to_table(self) -> dict[str, str]:

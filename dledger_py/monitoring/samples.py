@@ -32,7 +32,7 @@ class Samples:
     families: dict[str, Family] = field(factory=dict)
     labels: Mapping[str, str] = field(factory=dict)
 
-    def labelled(self, **labels: str) -> "Samples":
+    def labelled(self, **labels: str) -> Samples:
         """Return a view of the same scrape that applies additional labels to each value."""
         return Samples(self.families, {**self.labels, **labels})
 

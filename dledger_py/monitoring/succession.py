@@ -57,7 +57,7 @@ class Profile:
             "isRegistered": "" if self.is_registered is None else str(self.is_registered).lower(),
         }
 
-    def differences(self, leader: "Profile") -> tuple[str, ...]:
+    def differences(self, leader: Profile) -> tuple[str, ...]:
         """Return the settings whose difference from the leader's is unlikely to be intended."""
         return tuple(
             name
@@ -65,7 +65,7 @@ class Profile:
             if name in leader.settings and _differs(name, own, leader.settings[name])
         )
 
-    def objection(self, leader: "Profile", *, is_same_site: bool) -> str | None:
+    def objection(self, leader: Profile, *, is_same_site: bool) -> str | None:
         """Return the reason why this member must not succeed `leader`, to follow its name.
 
         A stricter access mode is accepted, so that a misconfigured leader can be replaced.

@@ -1,9 +1,8 @@
 """The interface of the extension module. Each docstring names the equivalent Python code."""
 
 from collections.abc import Callable, Sequence
-from typing import Any, Protocol, TypeVar
+from typing import Any, Protocol
 
-T = TypeVar("T")
 Run = tuple[int, int, Sequence[int]]
 PublisherSecret = Callable[[Any, str, str, str], bytes | None]
 
@@ -111,7 +110,7 @@ class HotPath(Protocol):
     ) -> None:
         """Add message identities to the cache, like `DeduplicationCache._add`. (identities.c)"""
 
-    def encode_batch(
+    def encode_batch[T](
         self,
         batch: bytes,
         shared: tuple[Any, ...],
@@ -283,7 +282,7 @@ class HotPath(Protocol):
     ) -> bytes | None:
         """Return the data of the batch that `batch.encode` returns. (entries.c)"""
 
-    def describe_entries(self, before: object, data: bytes, batch_type: type[T], /) -> T | None:
+    def describe_entries[T](self, before: object, data: bytes, batch_type: type[T], /) -> T | None:
         """Build a batch like `batch.batch_from_verified`.
 
         Decline entries that have several terms or contain a configuration. (entries.c)

@@ -24,7 +24,7 @@ from attrs import frozen
 
 from dledger_py.client.credentials import Credentials
 from dledger_py.client.errors import CallTimedOut, ClientError, ConnectionLost
-from dledger_py.client.transport.connection import Connection, HeaderT, Reply, ResponseHandler
+from dledger_py.client.transport.connection import Connection, Reply, ResponseHandler
 from dledger_py.client.transport.member_choice import MemberChooser
 from dledger_py.client.transport.retry import ATTEMPT_TIMEOUT_S, CALL_TIMEOUT_S, BackOff
 from dledger_py.proxy.clocks import BrokerClocks
@@ -172,7 +172,7 @@ class Brokers:
         group = self._name_servers.groups.get(broker)
         return group is not None and group.leader is not None
 
-    async def call(
+    async def call[HeaderT: schema.Header | None](
         self,
         sender: RequestSender,
         broker: str,
@@ -185,7 +185,7 @@ class Brokers:
         response = await self.exchange(sender, broker, request.code, schema.encode(request), body)
         return _reply(request, response, accept)
 
-    async def attempt(
+    async def attempt[HeaderT: schema.Header | None](
         self,
         sender: RequestSender,
         broker: str,
@@ -322,7 +322,7 @@ def is_transient(response: Frame) -> bool:
     return response.code == ResponseCode.GO_AWAY or response.remark == OUTCOME_UNKNOWN
 
 
-def _reply(
+def _reply[HeaderT: schema.Header | None](
     request: schema.Request[HeaderT], response: Frame, accept: Collection[int]
 ) -> Reply[HeaderT]:
     if response.code not in accept:

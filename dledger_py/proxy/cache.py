@@ -6,7 +6,7 @@ is kept if the servers do not respond, but is dropped if they return an error.
 
 from collections.abc import Awaitable, Callable
 from math import inf
-from typing import Final, Generic, TypeVar
+from typing import Final
 
 import trio
 from attrs import define, field
@@ -22,9 +22,6 @@ STALE_TIMEOUT_S: Final = 0.5  # how long a caller waits before it uses the stale
 ENTRIES_MAX: Final = 10_000
 LOADS_MAX: Final = 1_000  # concurrent loads, including those whose callers were cancelled
 
-KeyT = TypeVar("KeyT")
-ValueT = TypeVar("ValueT")
-
 
 @define(eq=False)
 class _Load:
@@ -36,7 +33,7 @@ class _Load:
 
 
 @define(eq=False)
-class Cache(Generic[KeyT, ValueT]):
+class Cache[KeyT, ValueT]:
     """A cache that refreshes values with `load`. Its async methods propagate any ProxyError."""
 
     _nursery: trio.Nursery

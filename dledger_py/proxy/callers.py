@@ -54,7 +54,7 @@ class Caller:
     def address(self) -> str:
         return f"{self.remote[0]}:{self.remote[1]}"
 
-    def detached(self) -> "Caller":
+    def detached(self) -> Caller:
         """Return a copy without a deadline, for requests that outlive the call."""
         return evolve(self, deadline=inf)
 
@@ -101,7 +101,7 @@ class Caller:
             fields = self._credentials.signed(fields, body)
         return proxied_fields(fields, client=self.address, keys=self._users.keys)
 
-    def as_consumer(self) -> "ConsumerSender":
+    def as_consumer(self) -> ConsumerSender:
         return ConsumerSender(self, self.deadline)
 
     def _has_permission(

@@ -28,7 +28,7 @@ def client_quota(group: GroupConfig) -> int:
     """Return the number of lite topics to which each client of the group may subscribe."""
     try:
         quota = int(group.attributes[keys.LITE_CLIENT_QUOTA])
-    except (KeyError, ValueError):
+    except KeyError, ValueError:
         return keys.LITE_CLIENT_QUOTA_DEFAULT
     return quota if 0 <= quota < _UNLIMITED else _UNLIMITED
 

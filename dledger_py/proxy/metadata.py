@@ -9,7 +9,7 @@ from collections.abc import Awaitable, Callable, Collection, Iterator, Mapping
 from functools import partial
 from itertools import count
 from math import inf
-from typing import Final, TypeVar
+from typing import Final
 
 import trio
 from attrs import evolve, field, frozen
@@ -35,8 +35,6 @@ MIXED: Final = "MIXED"
 STAGGER_DELAY_S: Final = 0.2  # the delay before also querying the next broker group
 OTHERS_WAIT_S: Final = 1.0  # how long a silent broker group may delay the start of a client
 _GROUP_TOPIC_PREFIXES: Final = ("%RETRY%", "%DLQ%")
-
-ValueT = TypeVar("ValueT")
 
 
 @frozen(kw_only=True)
@@ -332,7 +330,7 @@ class Metadata:
         )
 
 
-async def _first_found(
+async def _first_found[ValueT](
     brokers: list[str], find: Callable[[str], Awaitable[ValueT | None]], wait_s: float = inf
 ) -> tuple[str, ValueT] | None:
     """Return the first broker group that has a value, together with that value.
@@ -367,7 +365,7 @@ async def _first_found(
     return results[0] if results else None
 
 
-async def _responses(
+async def _responses[ValueT](
     brokers: list[str], query: Callable[[str], Awaitable[ValueT]]
 ) -> dict[str, ValueT]:
     """Return the results of the broker groups that respond within `OTHERS_WAIT_S` of the first.

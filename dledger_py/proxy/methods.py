@@ -1,7 +1,7 @@
 """Adapters for unary and streaming methods, which decode a request and call its handler."""
 
 from collections.abc import Awaitable, Callable
-from typing import Final, Generic, Protocol, TypeVar
+from typing import Final, Protocol
 
 from attrs import frozen
 from google.protobuf.message import DecodeError, Message
@@ -19,8 +19,6 @@ _RESPONSE_TYPES: Final[dict[str, Callable[..., Message]]] = {
     for method in rpc.DESCRIPTOR.services_by_name["MessagingService"].methods
 }
 """The class of each method's responses, which has a `status` field."""
-
-RequestT = TypeVar("RequestT", bound=Message)
 
 
 class Method(Protocol):
@@ -57,7 +55,7 @@ class Translation(Protocol):
 
 
 @frozen
-class Unary(Generic[RequestT]):
+class Unary[RequestT: Message]:
     """A method with one request, whose handler returns the response."""
 
     request: type[RequestT]
@@ -73,7 +71,7 @@ class Unary(Generic[RequestT]):
 
 
 @frozen
-class Streaming(Generic[RequestT]):
+class Streaming[RequestT: Message]:
     """A method with one request, whose handler streams the responses."""
 
     request: type[RequestT]
@@ -88,7 +86,7 @@ def error_response(call: GrpcCall, error: ProxyError) -> bytes:
     return _RESPONSE_TYPES[call.method](status=error.status).SerializeToString()
 
 
-def decode(kind: type[RequestT], data: bytes | None) -> RequestT:
+def decode[RequestT: Message](kind: type[RequestT], data: bytes | None) -> RequestT:
     """Parse a request message.
 
     **Raises** GrpcError if the request is missing or malformed.

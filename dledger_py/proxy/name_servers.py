@@ -2,7 +2,7 @@
 
 from collections.abc import Sequence
 from contextlib import suppress
-from typing import Final, TypeVar
+from typing import Final
 
 import structlog
 import trio
@@ -24,8 +24,6 @@ log = structlog.get_logger()
 RESPONSE_TIMEOUT_S: Final = 1.0  # A name server responds from memory.
 UNLISTED_GROUP_TTL_S: Final = 10.0  # A restarted name server may not list every group yet.
 COMPARE_INTERVAL_S: Final = 10.0
-
-BodyT = TypeVar("BodyT")
 
 
 class NameServers:
@@ -82,7 +80,7 @@ class NameServers:
             with suppress(Transient):
                 await self._query(GetClusterInfo(), ClusterInfo, compare=True)
 
-    async def _query(
+    async def _query[BodyT](
         self, request: Request[None], kind: type[BodyT], *, compare: bool = False
     ) -> BodyT | None:
         async def send(address: str) -> Reply[None]:

@@ -21,6 +21,8 @@ Invariants:
   the longest log to take over.
 """
 
+from __future__ import annotations
+
 from typing import TYPE_CHECKING
 
 from attrs import define
@@ -61,7 +63,7 @@ class PendingChange:
     """The index of the latest entry that was appended for this change."""
 
 
-def begin(raft: "Raft", event: ChangeMembers) -> None:
+def begin(raft: Raft, event: ChangeMembers) -> None:
     """Append the first configuration entry of a change, or reject the change immediately."""
     leader = raft.role
     ticket = event.ticket
@@ -94,7 +96,7 @@ def begin(raft: "Raft", event: ChangeMembers) -> None:
     append(raft, leader, configuration)
 
 
-def _reason_to_wait(raft: "Raft", leader: Leader) -> str:
+def _reason_to_wait(raft: Raft, leader: Leader) -> str:
     """Return the reason why a change cannot start yet, or an empty string if it can."""
     if not own_term_is_committed(raft, leader):
         return "the leader has not committed an entry in its current term yet"
@@ -103,7 +105,7 @@ def _reason_to_wait(raft: "Raft", leader: Leader) -> str:
     return ""
 
 
-def own_term_is_committed(raft: "Raft", leader: Leader) -> bool:
+def own_term_is_committed(raft: Raft, leader: Leader) -> bool:
     """Check whether the leader has committed an entry from its current term.
 
     This is required before any membership change (Ongaro's 2015 erratum to thesis §4.1).
@@ -111,7 +113,7 @@ def own_term_is_committed(raft: "Raft", leader: Leader) -> bool:
     return raft.commit >= leader.start_index
 
 
-def is_caught_up(raft: "Raft", leader: Leader, learner: NodeId) -> bool:
+def is_caught_up(raft: Raft, leader: Leader, learner: NodeId) -> bool:
     """Check whether `learner` can become a voter without delaying commits (thesis §4.2.1).
 
     The learner must be in the streaming state and must have responded within an election timeout.
@@ -129,7 +131,7 @@ def is_caught_up(raft: "Raft", leader: Leader, learner: NodeId) -> bool:
     )
 
 
-def append(raft: "Raft", leader: Leader, configuration: Configuration) -> None:
+def append(raft: Raft, leader: Leader, configuration: Configuration) -> None:
     """Append a configuration to the log, where it takes effect immediately."""
     entry = Entry(
         index=raft.log.last_index + 1,
@@ -140,7 +142,7 @@ def append(raft: "Raft", leader: Leader, configuration: Configuration) -> None:
     raft.append_and_replicate(leader, entry)
 
 
-def update_followers(raft: "Raft", leader: Leader) -> None:
+def update_followers(raft: Raft, leader: Leader) -> None:
     """Update the leader's set of followers to match a new configuration.
 
     Replication to an added member starts at the configuration entry. Replication to a removed
@@ -163,7 +165,7 @@ def _forget_follower(leader: Leader, peer: NodeId) -> None:
     del leader.acknowledged_round[peer], leader.last_contact_tick[peer]
 
 
-def continue_change(raft: "Raft", leader: Leader) -> None:
+def continue_change(raft: Raft, leader: Leader) -> None:
     """Continue the current membership change after the commit index has advanced.
 
     The core keeps calling this function until the current configuration is known to be final.
@@ -186,7 +188,7 @@ def continue_change(raft: "Raft", leader: Leader) -> None:
         raft.step_down()  # See thesis §4.2.2.
 
 
-def leadership_ended(raft: "Raft", pending: PendingChange) -> None:
+def leadership_ended(raft: Raft, pending: PendingChange) -> None:
     """Report a pending change as `Lost`, because a later leader may complete or discard it."""
     raft.change = None
     term = raft.log.term_at(pending.index)

@@ -41,6 +41,8 @@ See also: replication.py for ordinary replication, `Raft` and `LogView.trim_befo
 and `ledger.repair.log_installer` for copying the log.
 """
 
+from __future__ import annotations
+
 from typing import TYPE_CHECKING
 
 from dledger_py.raft.log_view import LogView
@@ -52,7 +54,7 @@ if TYPE_CHECKING:
     from dledger_py.raft.raft import Raft
 
 
-def needs_trimmed_entries(raft: "Raft", progress: FollowerProgress) -> bool:
+def needs_trimmed_entries(raft: Raft, progress: FollowerProgress) -> bool:
     """Check whether a follower's next entry has been trimmed, and update `progress` to match."""
     if progress.next >= raft.log.first_index:
         return False
@@ -60,7 +62,7 @@ def needs_trimmed_entries(raft: "Raft", progress: FollowerProgress) -> bool:
     return True
 
 
-def too_far_behind(raft: "Raft", leader: Leader) -> TooFarBehind:
+def too_far_behind(raft: Raft, leader: Leader) -> TooFarBehind:
     """Create the heartbeat for a follower that is too far behind, using a new round number."""
     leader.round += 1
     first_index = raft.log.first_index
@@ -72,14 +74,14 @@ def too_far_behind(raft: "Raft", leader: Leader) -> TooFarBehind:
     )
 
 
-def report_fell_behind(raft: "Raft", leader: NodeId, first_index: Index) -> None:
+def report_fell_behind(raft: Raft, leader: NodeId, first_index: Index) -> None:
     """Notify the driver, at most once per term, that this member is too far behind the leader."""
     if raft.fell_behind_term != raft.term:
         raft.fell_behind_term = raft.term
         raft.emit(FellBehind(leader=leader, first_index=first_index))
 
 
-def report_if_diverged(raft: "Raft", leader: NodeId, index: Index) -> bool:
+def report_if_diverged(raft: Raft, leader: NodeId, index: Index) -> bool:
     """Handle a mismatch at `index`. Return True if the leader has lost a committed entry there.
 
     The entry may have been applied, so truncating it is not enough. The driver replaces the log.

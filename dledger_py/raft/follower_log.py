@@ -7,6 +7,8 @@ See also: replication.py for the leader's side, and rules.py for the table that 
 functions.
 """
 
+from __future__ import annotations
+
 from typing import TYPE_CHECKING
 
 from dledger_py.raft import far_behind
@@ -29,7 +31,7 @@ if TYPE_CHECKING:
     from dledger_py.raft.raft import Raft
 
 
-def handle_append_entries(raft: "Raft", sender: NodeId, message: AppendEntries) -> None:
+def handle_append_entries(raft: Raft, sender: NodeId, message: AppendEntries) -> None:
     """Handle `AppendEntries` as specified in §5.3 and figure 2.
 
     Run the consistency check, remove conflicting entries, append the new entries, advance the
@@ -56,7 +58,7 @@ def handle_append_entries(raft: "Raft", sender: NodeId, message: AppendEntries) 
     acknowledge(raft, sender, verified_index, message.round, message.commit)
 
 
-def keep_contact(raft: "Raft", event: Receiving) -> None:
+def keep_contact(raft: Raft, event: Receiving) -> None:
     """Let an append that is still arriving stand in for the heartbeats that wait behind it.
 
     The response proves to the leader that this member follows it, but acknowledges no entry and no
@@ -68,7 +70,7 @@ def keep_contact(raft: "Raft", event: Receiving) -> None:
         _report_term(raft, event.sender)
 
 
-def is_consistent(raft: "Raft", index: Index, term: Term) -> bool:
+def is_consistent(raft: Raft, index: Index, term: Term) -> bool:
     """Check whether the local log matches the leader's up to its entry with `term` at `index`.
 
     A trimmed entry is committed, so the leader has it too, unless a promotion has lost it.
@@ -81,7 +83,7 @@ def is_consistent(raft: "Raft", index: Index, term: Term) -> bool:
 
 
 def acknowledge(
-    raft: "Raft", leader: NodeId, verified_index: Index, round: Round, leader_commit: Index = 0
+    raft: Raft, leader: NodeId, verified_index: Index, round: Round, leader_commit: Index = 0
 ) -> None:
     """Report how far the local log matches the leader's.
 
@@ -100,7 +102,7 @@ def acknowledge(
     raft.send_once_durable(leader, AppendAccepted(term=raft.term, match=match, round=round))
 
 
-def truncate_conflicting_entries(raft: "Raft", conflicting: Entry) -> None:
+def truncate_conflicting_entries(raft: Raft, conflicting: Entry) -> None:
     """Remove the local entry at the index of `conflicting`, and all later entries (§5.3).
 
     While a member is running, this is the only function that removes entries from the end of the
@@ -118,7 +120,7 @@ def truncate_conflicting_entries(raft: "Raft", conflicting: Entry) -> None:
     raft.truncate_log(conflicting.index)
 
 
-def skip_known_entries(raft: "Raft", entries: tuple[Entry, ...]) -> tuple[Entry, ...]:
+def skip_known_entries(raft: Raft, entries: tuple[Entry, ...]) -> tuple[Entry, ...]:
     """Return the suffix of `entries` that starts at the first new or conflicting entry (§5.3).
 
     A delayed or duplicated append contains no new entries and must not truncate the log.
@@ -132,7 +134,7 @@ def skip_known_entries(raft: "Raft", entries: tuple[Entry, ...]) -> tuple[Entry,
     return ()
 
 
-def handle_too_far_behind(raft: "Raft", sender: NodeId, message: TooFarBehind) -> None:
+def handle_too_far_behind(raft: Raft, sender: NodeId, message: TooFarBehind) -> None:
     """Handle a heartbeat from a leader that has trimmed this member's next entry.
 
     If the local log now extends to the start of the leader's log, acknowledge the heartbeat.
@@ -148,7 +150,7 @@ def handle_too_far_behind(raft: "Raft", sender: NodeId, message: TooFarBehind) -
         refuse_append(raft, sender, previous_index, message.previous_term, message.round)
 
 
-def refuse_append(raft: "Raft", sender: NodeId, index: Index, term: Term, round: Round) -> None:
+def refuse_append(raft: Raft, sender: NodeId, index: Index, term: Term, round: Round) -> None:
     """Reject an append because the local log has no entry with `term` at `index` (§5.3).
 
     The response contains the highest index at which the logs can still match, so that the leader
@@ -167,9 +169,7 @@ def refuse_append(raft: "Raft", sender: NodeId, index: Index, term: Term, round:
     )
 
 
-def refuse_stale_append(
-    raft: "Raft", sender: NodeId, message: AppendEntries | TooFarBehind
-) -> None:
+def refuse_stale_append(raft: Raft, sender: NodeId, message: AppendEntries | TooFarBehind) -> None:
     """Reject an append from an older term (§5.1).
 
     By the time the response arrives, the sender may have become the leader of the current term. The
@@ -179,7 +179,7 @@ def refuse_stale_append(
     _report_term(raft, sender)
 
 
-def _report_term(raft: "Raft", to: NodeId) -> None:
+def _report_term(raft: Raft, to: NodeId) -> None:
     """Send a rejection that refers to no append, so that it carries only this member's term."""
     raft.send_once_durable(
         to, AppendRefused(term=raft.term, prev_index=0, hint_index=0, hint_term=0, round=0)

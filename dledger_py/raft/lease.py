@@ -26,6 +26,8 @@ Invariants:
 Without a valid lease, a read barrier requires a round of messages (see reads.py).
 """
 
+from __future__ import annotations
+
 from collections import defaultdict, deque
 from typing import TYPE_CHECKING
 
@@ -83,7 +85,7 @@ def new_lease(config: RaftConfig) -> Lease | None:
     return Lease(ticks=config.lease_ticks) if config.lease_ticks else None
 
 
-def holds(raft: "Raft", leader: "Leader") -> bool:
+def holds(raft: Raft, leader: Leader) -> bool:
     """Check whether the leader has a valid lease.
 
     With a valid lease, no other member can be the leader at this tick, and the local commit index

@@ -124,7 +124,7 @@ class Configuration:
             return min(number, quorum.agreed(self.voters_old, values))
         return number
 
-    def changed(self, change: Change) -> "Configuration":
+    def changed(self, change: Change) -> Configuration:
         """Return the configuration to append for `change`.
 
         The result is a joint configuration if the set of voters changes.
@@ -199,12 +199,12 @@ class Configuration:
                 )
                 return evolve(self, details=(*_details_without(self.details, nodes), *details))
 
-    def final_configuration(self) -> "Configuration":
+    def final_configuration(self) -> Configuration:
         """Return the final configuration that follows this joint configuration."""
         removed = tuple(node for node in self.voters_old if node not in self.voters + self.learners)
         return evolve(self, voters_old=(), details=_details_without(self.details, removed))
 
-    def _joint(self, voters: tuple[NodeId, ...], learners: tuple[NodeId, ...]) -> "Configuration":
+    def _joint(self, voters: tuple[NodeId, ...], learners: tuple[NodeId, ...]) -> Configuration:
         return evolve(self, voters=voters, learners=learners, voters_old=self.voters)
 
 
@@ -251,7 +251,7 @@ def decode(payload: bytes | memoryview) -> Configuration:
             name = reader.name()
             (length,) = _LENGTH.unpack(reader.read(_LENGTH.size))
             details.append((name, reader.read(length)))
-    except (IndexError, struct_error):
+    except IndexError, struct_error:
         raise ValueError(f"the configuration is truncated after {len(reader.data)} bytes") from None
     if reader.offset != len(reader.data):
         raise ValueError(f"the configuration has {len(reader.data) - reader.offset} trailing bytes")

@@ -18,8 +18,10 @@ Invariants:
   election, and it does not assume that the leader has its committed entries (see follower_log.py).
 """
 
+from __future__ import annotations
+
 from collections.abc import Mapping
-from typing import TYPE_CHECKING, TypeVar
+from typing import TYPE_CHECKING
 
 from attrs import frozen
 
@@ -31,28 +33,26 @@ from dledger_py.terms import epoch_of, first_term_of
 if TYPE_CHECKING:
     from dledger_py.raft.raft import Raft
 
-KeyT = TypeVar("KeyT")
 
-
-def may_fence(raft: "Raft", term: Term) -> bool:
+def may_fence(raft: Raft, term: Term) -> bool:
     """Check whether `term` starts an epoch, and this member is still free to vote in it."""
     is_free = term > raft.term or (term == raft.term and raft.vote is raft.leader is None)
     return is_free and term == first_term_of(epoch_of(term)) > raft.log.last_term
 
 
-def fence(raft: "Raft", event: Fence) -> None:
+def fence(raft: Raft, event: Fence) -> None:
     """Enter the term of a promotion, and use up this member's vote in it."""
     if may_fence(raft, event.term):
         raft.learn_term(event.term)
         raft.vote_for(raft.node)
 
 
-def may_take_over(raft: "Raft", term: Term) -> bool:
+def may_take_over(raft: Raft, term: Term) -> bool:
     """Check whether this member has accepted the fence of `term`, and nothing has followed it."""
     return raft.is_fenced and (raft.term, raft.vote, raft.leader) == (term, raft.node, None)
 
 
-def take_over(raft: "Raft", event: TakeOver) -> None:
+def take_over(raft: Raft, event: TakeOver) -> None:
     """Become the first leader of an epoch."""
     if may_take_over(raft, event.term):
         assert raft.node in membership.decode(event.configuration).voters
@@ -83,7 +83,7 @@ class LogSummary:
         return self.term_at(self.last_index)
 
 
-def choose_log(logs: Mapping[KeyT, LogSummary]) -> KeyT:
+def choose_log[KeyT](logs: Mapping[KeyT, LogSummary]) -> KeyT:
     """Return the key of the log that loses the least. Of equal logs, return the first.
 
     Raft's own comparison (§5.4.1) is safe only among a majority of the voters. Among other members,

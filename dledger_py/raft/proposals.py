@@ -1,5 +1,7 @@
 """Turns the application's proposals into entries of the leader's log (§5.3)."""
 
+from __future__ import annotations
+
 from typing import TYPE_CHECKING
 
 from dledger_py.raft.log_view import ENTRY_OVERHEAD_BYTES
@@ -20,11 +22,11 @@ if TYPE_CHECKING:
     from dledger_py.raft.raft import Raft
 
 
-def propose(raft: "Raft", event: Propose) -> None:
+def propose(raft: Raft, event: Propose) -> None:
     propose_all(raft, ProposeAll(proposals=(event,)))
 
 
-def propose_all(raft: "Raft", event: ProposeAll) -> None:
+def propose_all(raft: Raft, event: ProposeAll) -> None:
     """Append the proposals that fit within the limit on uncommitted bytes, and reject the rest."""
     role = raft.role
     if type(role) is not Leader or raft.transfer is not None:

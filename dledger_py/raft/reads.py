@@ -14,6 +14,8 @@ Invariants:
   meantime share the next round. Ordinary appends also confirm barriers.
 """
 
+from __future__ import annotations
+
 from typing import TYPE_CHECKING
 
 from dledger_py.raft import lease, replication
@@ -24,7 +26,7 @@ if TYPE_CHECKING:
     from dledger_py.raft.raft import Raft
 
 
-def begin_read(raft: "Raft", leader: Leader, ticket: Ticket) -> None:
+def begin_read(raft: Raft, leader: Leader, ticket: Ticket) -> None:
     """Complete a barrier immediately if the lease is valid, and queue it otherwise.
 
     The first barrier in the queue starts a round of heartbeats.
@@ -39,7 +41,7 @@ def begin_read(raft: "Raft", leader: Leader, ticket: Ticket) -> None:
         complete_confirmed(raft, leader)  # A single voter is a majority by itself.
 
 
-def complete_confirmed(raft: "Raft", leader: Leader) -> None:
+def complete_confirmed(raft: Raft, leader: Leader) -> None:
     """Complete the barriers that a majority has confirmed, and start another round if needed."""
     if raft.commit < leader.start_index:
         return
@@ -53,14 +55,14 @@ def complete_confirmed(raft: "Raft", leader: Leader) -> None:
         replication.send_to_all(raft, leader)
 
 
-def clock_stalled(raft: "Raft", event: ClockStalled) -> None:
+def clock_stalled(raft: Raft, event: ClockStalled) -> None:
     """Invalidate the leader's lease, because the clock has stalled."""
     leader = raft.role
     if type(leader) is Leader and leader.lease is not None:
         leader.lease.clock_stalled()
 
 
-def refuse_all(raft: "Raft", leader: Leader) -> None:
+def refuse_all(raft: Raft, leader: Leader) -> None:
     """Reject all queued barriers after a loss of leadership.
 
     A read has no side effects, so the outcome is definite.

@@ -13,6 +13,8 @@ Invariants:
 See also: follower_log.py for the follower's side, and rules.py for the handling of responses.
 """
 
+from __future__ import annotations
+
 from typing import TYPE_CHECKING
 
 from dledger_py.raft import far_behind
@@ -36,7 +38,7 @@ BUSY_APPENDS = 2
 """After this many appends within one tick, another one is expected in the next tick."""
 
 
-def send_new(raft: "Raft", leader: Leader, entries: tuple[Entry, ...]) -> None:
+def send_new(raft: Raft, leader: Leader, entries: tuple[Entry, ...]) -> None:
     """Send new entries to each follower that is otherwise up to date and has room in its window."""
     leader.appends_in_tick += 1
     first, size = entries[0].index, 0
@@ -57,14 +59,14 @@ def send_new(raft: "Raft", leader: Leader, entries: tuple[Entry, ...]) -> None:
             send_more(raft, leader, progress)
 
 
-def send_batches(raft: "Raft", leader: Leader, standbys: tuple[NodeId, ...]) -> None:
+def send_batches(raft: Raft, leader: Leader, standbys: tuple[NodeId, ...]) -> None:
     """Send these members the entries that have accumulated for them."""
     for standby in standbys:
         if (progress := leader.followers.get(standby)) is not None:
             send_more(raft, leader, progress)
 
 
-def send_more(raft: "Raft", leader: Leader, progress: FollowerProgress) -> None:
+def send_more(raft: Raft, leader: Leader, progress: FollowerProgress) -> None:
     """Send a follower as many outstanding entries as its window allows."""
     log = raft.log
     config = raft.config
@@ -78,7 +80,7 @@ def send_more(raft: "Raft", leader: Leader, progress: FollowerProgress) -> None:
         send_entries(raft, leader, progress, entries)
 
 
-def send_entries_read(raft: "Raft", leader: Leader, event: EntriesRead) -> None:
+def send_entries_read(raft: Raft, leader: Leader, event: EntriesRead) -> None:
     """Send the entries that were read from disk, if they are still needed and still in the log."""
     progress = leader.followers.get(event.peer)
     if (
@@ -103,7 +105,7 @@ def send_entries_read(raft: "Raft", leader: Leader, event: EntriesRead) -> None:
     send_more(raft, leader, progress)
 
 
-def send_heartbeats(raft: "Raft", leader: Leader) -> None:
+def send_heartbeats(raft: Raft, leader: Leader) -> None:
     """Send a heartbeat to each follower that is due for one or has an outdated commit index.
 
     While appends are frequent, the commit index waits one more tick for the next append.
@@ -123,13 +125,13 @@ def send_heartbeats(raft: "Raft", leader: Leader) -> None:
             send_heartbeat(raft, leader, progress)
 
 
-def send_to_all(raft: "Raft", leader: Leader) -> None:
+def send_to_all(raft: Raft, leader: Leader) -> None:
     """Send a heartbeat to all followers immediately, to confirm leadership for pending reads."""
     for progress in leader.followers.values():
         send_heartbeat(raft, leader, progress)
 
 
-def send_heartbeat(raft: "Raft", leader: Leader, progress: FollowerProgress) -> None:
+def send_heartbeat(raft: Raft, leader: Leader, progress: FollowerProgress) -> None:
     """Send an append without entries.
 
     Its `prev_index` is the last entry that was sent, so the follower rejects the heartbeat if an
@@ -141,7 +143,7 @@ def send_heartbeat(raft: "Raft", leader: Leader, progress: FollowerProgress) -> 
     send(raft, progress, new_append(raft, leader, progress.next - 1, ()))
 
 
-def has_room(raft: "Raft", progress: FollowerProgress) -> bool:
+def has_room(raft: Raft, progress: FollowerProgress) -> bool:
     """Check whether the follower's window has room for another append with entries."""
     return (
         progress.state in REPLICATING_STATES
@@ -151,7 +153,7 @@ def has_room(raft: "Raft", progress: FollowerProgress) -> bool:
     )
 
 
-def read_from_disk(raft: "Raft", progress: FollowerProgress) -> None:
+def read_from_disk(raft: Raft, progress: FollowerProgress) -> None:
     """Request a disk read for entries that have been dropped from memory."""
     if far_behind.needs_trimmed_entries(raft, progress):
         return
@@ -163,7 +165,7 @@ def read_from_disk(raft: "Raft", progress: FollowerProgress) -> None:
 
 
 def send_entries(
-    raft: "Raft", leader: Leader, progress: FollowerProgress, entries: tuple[Entry, ...]
+    raft: Raft, leader: Leader, progress: FollowerProgress, entries: tuple[Entry, ...]
 ) -> None:
     """Send `entries`, which must start at the follower's next index."""
     append = new_append(raft, leader, progress.next - 1, entries)
@@ -172,7 +174,7 @@ def send_entries(
 
 
 def new_append(
-    raft: "Raft", leader: Leader, prev_index: Index, entries: tuple[Entry, ...]
+    raft: Raft, leader: Leader, prev_index: Index, entries: tuple[Entry, ...]
 ) -> AppendEntries:
     """Create an `AppendEntries` message with a new round number."""
     leader.round += 1
@@ -186,7 +188,7 @@ def new_append(
     )
 
 
-def send(raft: "Raft", progress: FollowerProgress, message: AppendEntries | TooFarBehind) -> None:
+def send(raft: Raft, progress: FollowerProgress, message: AppendEntries | TooFarBehind) -> None:
     """Send a message immediately, without waiting for the leader's own disk write."""
     progress.sent_at = raft.now
     if type(message) is AppendEntries:

@@ -4,7 +4,6 @@ These classes contain only data. rules.py handles messages, and raft.py handles 
 """
 
 from collections import deque
-from typing import TypeAlias
 
 from attrs import define, field
 
@@ -120,6 +119,6 @@ class Leader:
         )
 
 
-Role: TypeAlias = Follower | PreCandidate | Candidate | Leader
+type Role = Follower | PreCandidate | Candidate | Leader
 
 ROLES: tuple[type[Role], ...] = (Follower, PreCandidate, Candidate, Leader)

@@ -11,8 +11,10 @@ Invariants:
   `append_entries`.
 """
 
+from __future__ import annotations
+
 from collections.abc import Callable
-from typing import TYPE_CHECKING, Any, TypeAlias
+from typing import TYPE_CHECKING, Any
 
 from dledger_py.raft import far_behind, reads, replication, transfer
 from dledger_py.raft.follower_log import (
@@ -48,13 +50,13 @@ if TYPE_CHECKING:
 
 # The message type is Any because each rule accepts a different type of message. A dict annotation
 # cannot express that.
-Rule: TypeAlias = Callable[["Raft", NodeId, Any], None]
+type Rule = Callable[["Raft", NodeId, Any], None]
 
 
 # -------------------------------------------------------------------------------------- elections
 
 
-def handle_pre_vote(raft: "Raft", sender: NodeId, message: PreVote) -> None:
+def handle_pre_vote(raft: Raft, sender: NodeId, message: PreVote) -> None:
     """Grant or deny a pre-vote, without changing this member's state (thesis §9.6).
 
     The pre-vote is denied if this member has recently heard from a leader or has a more up-to-date
@@ -68,12 +70,12 @@ def handle_pre_vote(raft: "Raft", sender: NodeId, message: PreVote) -> None:
         raft.send_once_durable(sender, PreVoteRefused(term=raft.term))
 
 
-def refuse_pre_vote(raft: "Raft", sender: NodeId, message: PreVote) -> None:
+def refuse_pre_vote(raft: Raft, sender: NodeId, message: PreVote) -> None:
     """Deny a pre-vote, because this member is the leader or the request is from an older term."""
     raft.send_once_durable(sender, PreVoteRefused(term=raft.term))
 
 
-def count_pre_vote(raft: "Raft", sender: NodeId, message: PreVoteGranted) -> None:
+def count_pre_vote(raft: Raft, sender: NodeId, message: PreVoteGranted) -> None:
     """Count a pre-vote, and start an election once a majority has granted one (thesis §9.6)."""
     role = raft.role
     assert type(role) is PreCandidate
@@ -82,9 +84,7 @@ def count_pre_vote(raft: "Raft", sender: NodeId, message: PreVoteGranted) -> Non
         raft.campaign()
 
 
-def handle_vote_request(
-    raft: "Raft", sender: NodeId, message: RequestVote | RequestVoteNow
-) -> None:
+def handle_vote_request(raft: Raft, sender: NodeId, message: RequestVote | RequestVoteNow) -> None:
     """Grant or deny a vote.
 
     A member votes for at most one candidate per term, on a first-come-first-served basis (§5.2). It
@@ -103,12 +103,12 @@ def handle_vote_request(
         raft.send_once_durable(sender, VoteRefused(term=raft.term))
 
 
-def refuse_vote(raft: "Raft", sender: NodeId, message: RequestVote | RequestVoteNow) -> None:
+def refuse_vote(raft: Raft, sender: NodeId, message: RequestVote | RequestVoteNow) -> None:
     """Deny a vote, because this member has voted for itself or the request is stale (§5.2)."""
     raft.send_once_durable(sender, VoteRefused(term=raft.term))
 
 
-def count_vote(raft: "Raft", sender: NodeId, message: VoteGranted | VoteAfterCrash) -> None:
+def count_vote(raft: Raft, sender: NodeId, message: VoteGranted | VoteAfterCrash) -> None:
     """Count a vote, and become the leader once a majority has granted one (§5.2)."""
     role = raft.role
     assert type(role) is Candidate
@@ -116,12 +116,12 @@ def count_vote(raft: "Raft", sender: NodeId, message: VoteGranted | VoteAfterCra
     raft.lead_if_elected(role)
 
 
-def retry_election_soon(raft: "Raft", sender: NodeId, message: VoteRefused) -> None:
+def retry_election_soon(raft: Raft, sender: NodeId, message: VoteRefused) -> None:
     """Retry the election after a short random delay, because the vote may be split (§5.2)."""
     raft.timer.retry_election_soon()
 
 
-def campaign_immediately(raft: "Raft", sender: NodeId, message: TimeoutNow) -> None:
+def campaign_immediately(raft: Raft, sender: NodeId, message: TimeoutNow) -> None:
     """Start an election at the leader's request, skipping the pre-vote (thesis §3.10)."""
     if raft.may_campaign(leader_requested=True):
         raft.campaign(leader_requested=True)
@@ -130,7 +130,7 @@ def campaign_immediately(raft: "Raft", sender: NodeId, message: TimeoutNow) -> N
 # ------------------------------------------------------------------------------------ replication
 
 
-def advance_match(raft: "Raft", sender: NodeId, message: AppendAccepted) -> None:
+def advance_match(raft: Raft, sender: NodeId, message: AppendAccepted) -> None:
     """Handle a follower's acknowledgement (§5.3, §5.4.2).
 
     Update the follower's match index, advance the commit index if possible, and send more entries.
@@ -160,7 +160,7 @@ def advance_match(raft: "Raft", sender: NodeId, message: AppendAccepted) -> None
         reads.complete_confirmed(raft, leader)
 
 
-def probe_lower(raft: "Raft", sender: NodeId, message: AppendRefused) -> None:
+def probe_lower(raft: Raft, sender: NodeId, message: AppendRefused) -> None:
     """Handle a rejected append by probing at a lower index (§5.3).
 
     The leader skips back a whole term at a time, but not below the follower's match index.
@@ -192,7 +192,7 @@ def probe_lower(raft: "Raft", sender: NodeId, message: AppendRefused) -> None:
         reads.complete_confirmed(raft, leader)
 
 
-def record_contact(raft: "Raft", leader: Leader, sender: NodeId, round: Round) -> None:
+def record_contact(raft: Raft, leader: Leader, sender: NodeId, round: Round) -> None:
     """Record that the sender has responded in this term, and therefore recognises this leader.
 
     See thesis §6.2 and §6.4.
@@ -207,11 +207,11 @@ def record_contact(raft: "Raft", leader: Leader, sender: NodeId, round: Round) -
 # ---------------------------------------------------------------- ignored and impossible messages
 
 
-def ignore(raft: "Raft", sender: NodeId, message: Message) -> None:
+def ignore(raft: Raft, sender: NodeId, message: Message) -> None:
     """Ignore an obsolete message, such as a late response. Its term has already been checked."""
 
 
-def impossible(raft: "Raft", sender: NodeId, message: Message) -> None:
+def impossible(raft: Raft, sender: NodeId, message: Message) -> None:
     """Stop the process, because a correct cluster cannot produce this message.
 
     Either the term has two leaders, or this member has received an append acknowledgement in a term

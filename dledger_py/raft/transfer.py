@@ -17,6 +17,8 @@ Invariants:
 See also: rules.py for how the target handles `TimeoutNow`.
 """
 
+from __future__ import annotations
+
 from typing import TYPE_CHECKING
 
 from attrs import define
@@ -55,7 +57,7 @@ class Transfer:
     """
 
 
-def start(raft: "Raft", event: TransferLeadership) -> None:
+def start(raft: Raft, event: TransferLeadership) -> None:
     """Start a leadership transfer, or reject the request immediately."""
     role = raft.role
     ticket = event.ticket
@@ -74,7 +76,7 @@ def start(raft: "Raft", event: TransferLeadership) -> None:
         send_timeout_now(raft, role, raft.transfer)
 
 
-def send_timeout_now(raft: "Raft", leader: Leader, transfer: Transfer) -> None:
+def send_timeout_now(raft: Raft, leader: Leader, transfer: Transfer) -> None:
     """Send `TimeoutNow` once the target has caught up, at most once per heartbeat interval."""
     if leader.match.get(transfer.to) != raft.log.last_index:
         return
@@ -86,7 +88,7 @@ def send_timeout_now(raft: "Raft", leader: Leader, transfer: Transfer) -> None:
         raft.emit(Send(to=transfer.to, message=TimeoutNow(term=raft.term)))
 
 
-def nominate_successor(raft: "Raft", leader: Leader) -> None:
+def nominate_successor(raft: Raft, leader: Leader) -> None:
     """Ask the most up-to-date voter to start an election as this leader steps down.
 
     This saves the other members from waiting for an election timeout. The message is only a hint
@@ -100,7 +102,7 @@ def nominate_successor(raft: "Raft", leader: Leader) -> None:
         raft.emit(Send(to=successor, message=TimeoutNow(term=raft.term)))
 
 
-def tick(raft: "Raft", transfer: Transfer) -> None:
+def tick(raft: Raft, transfer: Transfer) -> None:
     """Abort the transfer if it has timed out. Otherwise resend `TimeoutNow` when due."""
     role = raft.role
     if raft.now >= transfer.deadline_tick:
@@ -109,12 +111,12 @@ def tick(raft: "Raft", transfer: Transfer) -> None:
         send_timeout_now(raft, role, transfer)
 
 
-def leadership_ended(raft: "Raft", transfer: Transfer) -> None:
+def leadership_ended(raft: Raft, transfer: Transfer) -> None:
     """Extend the deadline after a loss of leadership, to wait for the next leader."""
     transfer.deadline_tick = raft.now + raft.config.election_timeout_ticks
 
 
-def on_leader_elected(raft: "Raft", transfer: Transfer, leader: NodeId) -> None:
+def on_leader_elected(raft: Raft, transfer: Transfer, leader: NodeId) -> None:
     """Complete the transfer. It has succeeded if the new `leader` is the target."""
     if leader == transfer.to:
         _complete(raft, transfer, Transferred(leader=leader))
@@ -122,17 +124,17 @@ def on_leader_elected(raft: "Raft", transfer: Transfer, leader: NodeId) -> None:
         fail(raft, f"{leader} was elected instead of {transfer.to}")
 
 
-def fail(raft: "Raft", reason: str) -> None:
+def fail(raft: Raft, reason: str) -> None:
     """Abort the transfer. If this member is still the leader, it accepts proposals again."""
     transfer = raft.transfer
     assert transfer is not None
     _complete(raft, transfer, TransferFailed(reason=reason))
 
 
-def _complete(raft: "Raft", transfer: Transfer, outcome: Outcome) -> None:
+def _complete(raft: Raft, transfer: Transfer, outcome: Outcome) -> None:
     raft.transfer = None
     raft.emit(Complete(ticket=transfer.ticket, outcome=outcome))
 
 
-def _refuse(raft: "Raft", ticket: Ticket, reason: str) -> None:
+def _refuse(raft: Raft, ticket: Ticket, reason: str) -> None:
     raft.emit(Complete(ticket=ticket, outcome=TransferFailed(reason=reason)))

@@ -21,29 +21,29 @@ messages, and storage.formats for the disk format of entries.
 """
 
 from enum import Enum, IntEnum, StrEnum, auto
-from typing import NewType, TypeAlias, get_args
+from typing import NewType, get_args
 
 from msgspec import Struct
 
 NodeId = NewType("NodeId", str)
 
-Term: TypeAlias = int
+type Term = int
 """A Raft term. Terms start at 1. An empty log and a member that has never voted have term 0."""
 
-Index: TypeAlias = int
+type Index = int
 """The index of a log entry, starting at 1. Index 0 precedes the first entry and always matches."""
 
-Ticket: TypeAlias = int
+type Ticket = int
 """An id that the caller chooses for a request. The core returns it with the outcome."""
 
-WriteId: TypeAlias = int
+type WriteId = int
 """The sequence number of a `Persist` effect.
 
 The numbers start at 1 in each process and have no gaps. They are never reused, even after a
 truncation.
 """
 
-Round: TypeAlias = int
+type Round = int
 """The sequence number of an `AppendEntries` message within one leader's term.
 
 A response echoes the round number of the request.
@@ -242,7 +242,7 @@ class TimeoutNow(Struct, frozen=True, kw_only=True):
     term: Term
 
 
-Message: TypeAlias = (
+type Message = (
     PreVote
     | PreVoteGranted
     | PreVoteRefused
@@ -258,7 +258,7 @@ Message: TypeAlias = (
     | TimeoutNow
 )
 
-MESSAGES: tuple[type[Message], ...] = get_args(Message)
+MESSAGES: tuple[type[Message], ...] = get_args(Message.__value__)
 
 REQUESTS: tuple[type[Message], ...] = (
     AppendEntries,
@@ -451,7 +451,7 @@ class Describe(Struct, frozen=True, kw_only=True):
     details: tuple[tuple[NodeId, bytes], ...]
 
 
-Change: TypeAlias = AddLearner | MakeVoter | Remove | Replace | Reset | Switch | Describe
+type Change = AddLearner | MakeVoter | Remove | Replace | Reset | Switch | Describe
 
 
 class ChangeMembers(Struct, frozen=True, kw_only=True):
@@ -491,7 +491,7 @@ class TakeOver(Struct, frozen=True, kw_only=True):
     configuration: bytes
 
 
-Event: TypeAlias = (
+type Event = (
     Tick
     | Received
     | Receiving
@@ -627,7 +627,7 @@ class ChangeRefused(Struct, frozen=True, kw_only=True):
     passing: bool = False
 
 
-Outcome: TypeAlias = (
+type Outcome = (
     NotLeader
     | Busy
     | Transferring
@@ -679,9 +679,7 @@ class FellBehind(Struct, frozen=True, kw_only=True, repr_omit_defaults=True):
     """Whether the leader lacks this member's committed entry at `first_index` (see `LossRisk`)."""
 
 
-Effect: TypeAlias = (
-    Persist | Send | Commit | Proposed | Complete | RoleChanged | ReadEntries | FellBehind
-)
+type Effect = Persist | Send | Commit | Proposed | Complete | RoleChanged | ReadEntries | FellBehind
 
 
 # ------------------------------------------------------------------------------------------ start

@@ -207,7 +207,7 @@ class ConnectionTable(ABC):
         for _ in range(ACCEPTS_MAX):
             try:
                 sock, peer = listener.accept()
-            except (BlockingIOError, InterruptedError, ConnectionAbortedError):
+            except BlockingIOError, InterruptedError, ConnectionAbortedError:
                 return
             except OSError as error:
                 if error.errno in _BROKEN_LISTENER:

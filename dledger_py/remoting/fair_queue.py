@@ -20,7 +20,7 @@ Source: Goyal, Vin, Cheng, "Start-time Fair Queuing", SIGCOMM 1996.
 """
 
 import heapq
-from typing import Final, Generic, Protocol, TypeVar
+from typing import Final, Protocol
 
 AVERAGING_WINDOW_NS: Final = 20_000_000
 """The window for averaging the typical service time, measured in time spent serving connections."""
@@ -45,10 +45,7 @@ class QueuedConnection(Protocol):
     queued: bool
 
 
-ConnectionT = TypeVar("ConnectionT", bound=QueuedConnection)
-
-
-class FairQueue(Generic[ConnectionT]):
+class FairQueue[ConnectionT: QueuedConnection]:
     """The connections that are waiting for a turn, ordered by how much service they have used."""
 
     __slots__ = ("_sequence", "_service_time_ns", "_virtual_ns", "waiting")

@@ -19,6 +19,8 @@ See also: the `pending` module chooses a connection to close when there are too 
 handshakes. The `accepted_tls` and `proxy_protocol` modules implement the two protocols.
 """
 
+from __future__ import annotations
+
 import socket
 from collections import OrderedDict
 from typing import TYPE_CHECKING, Final
@@ -73,7 +75,7 @@ class Handshakes:
 
     def __init__(
         self,
-        table: "ConnectionTable",
+        table: ConnectionTable,
         tls: ClientTls | None,
         balancers: TrustedBalancers,
         host: Host,

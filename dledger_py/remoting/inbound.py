@@ -10,6 +10,8 @@ every limit. Each byte limit is capped at the connection's share of the free mem
 hold even if one read contains many small requests with large responses.
 """
 
+from __future__ import annotations
+
 import socket
 from collections import deque
 from collections.abc import Callable, Iterable
@@ -199,7 +201,7 @@ class InboundConnection:
 
     slot: ConnectionSlot  # The server sets this when it admits the connection.
 
-    def __init__(self, number: int, sock: Socket, peer: Any, server: "ConnectionTable") -> None:
+    def __init__(self, number: int, sock: Socket, peer: Any, server: ConnectionTable) -> None:
         self.id = number
         self.socket = sock
         self.tls: AcceptedTls | None = None  # the same object as `socket` after a TLS handshake

@@ -12,7 +12,7 @@ See also: `dledger_py.runtime.machine_memory` determines how much memory is avai
 """
 
 from collections.abc import Iterable
-from typing import Final, Protocol, TypeVar
+from typing import Final, Protocol
 
 from dledger_py.limits import Usage, capacity
 from dledger_py.remoting.router import Refused
@@ -58,9 +58,6 @@ class MemoryConsumer(Protocol):
     def droppable_bytes(self) -> int:
         """Return the number of bytes that closing the connection would free immediately."""
         ...
-
-
-ConnectionT = TypeVar("ConnectionT", bound=MemoryConsumer)
 
 
 class MemoryBudget:
@@ -115,7 +112,9 @@ class MemoryBudget:
         connection.counted_bytes = 0
         self._update_share()
 
-    def choose_victims(self, candidates: Iterable[tuple[ConnectionT, float]]) -> list[ConnectionT]:
+    def choose_victims[ConnectionT: MemoryConsumer](
+        self, candidates: Iterable[tuple[ConnectionT, float]]
+    ) -> list[ConnectionT]:
         """Choose which connections to close to free an eighth of the budget.
 
         `candidates` pairs each connection with its idle time in seconds. Connections are ranked by

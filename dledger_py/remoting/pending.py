@@ -7,7 +7,7 @@ provided that it completes the handshake or authentication before its connection
 """
 
 from collections import Counter
-from typing import Generic, Protocol, TypeVar
+from typing import Protocol
 
 
 class PendingConnection(Protocol):
@@ -19,10 +19,7 @@ class PendingConnection(Protocol):
     def remote(self) -> tuple[str, int]: ...
 
 
-PendingT = TypeVar("PendingT", bound=PendingConnection)
-
-
-class PendingConnections(Generic[PendingT]):
+class PendingConnections[PendingT: PendingConnection]:
     """The pending connections with their deadlines and memory use, grouped by client address."""
 
     def __init__(self) -> None:

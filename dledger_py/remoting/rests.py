@@ -4,6 +4,8 @@ Waking up for a few requests costs the server far more than rejecting them. Afte
 connection therefore *rests*, which means that the server does not read from it for a moment.
 """
 
+from __future__ import annotations
+
 from collections.abc import Callable
 from typing import TYPE_CHECKING, Final
 
@@ -49,7 +51,7 @@ class Rests:
         return size_bytes <= READ_BYTES_MAX and clock_ns() - self._since_ns >= THROTTLED_NS
 
 
-async def rest(server: "ConnectionTable", connection: "InboundConnection") -> None:
+async def rest(server: ConnectionTable, connection: InboundConnection) -> None:
     """Pause the connection, and let a flush resume it after `REST_S`."""
     if connection.paused or connection.closed:
         return

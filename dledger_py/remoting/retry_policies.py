@@ -57,7 +57,7 @@ class CustomizedPolicy:
         """Return the delay for a message that has already been retried `retries` times."""
         return self.delays_ms[min(retry_level(retries), len(self.delays_ms)) - 1]
 
-    def limited(self) -> "CustomizedPolicy":
+    def limited(self) -> CustomizedPolicy:
         """Return the policy with no delay above `DELAY_MS_MAX`."""
         return CustomizedPolicy(tuple(min(delay_ms, DELAY_MS_MAX) for delay_ms in self.delays_ms))
 
@@ -79,7 +79,7 @@ class ExponentialPolicy:
         factor: int = self.multiplier ** min(max(retries, 0), EXPONENT_MAX)
         return min(self.longest_ms, self.initial_ms * factor)
 
-    def limited(self) -> "ExponentialPolicy":
+    def limited(self) -> ExponentialPolicy:
         """Return the policy with no delay above `DELAY_MS_MAX`."""
         initial_ms, longest_ms = (
             min(ms, DELAY_MS_MAX) for ms in (self.initial_ms, self.longest_ms)

@@ -31,10 +31,7 @@ from typing import (
     Any,
     ClassVar,
     Final,
-    Generic,
-    ParamSpec,
     Protocol,
-    TypeVar,
     cast,
     overload,
 )
@@ -51,9 +48,6 @@ from dledger_py.remoting.wire.schema import (
     encode,
     request_variants,
 )
-
-ReplyT = TypeVar("ReplyT", bound="Header | None")
-P = ParamSpec("P")
 
 
 class Refused(Exception):
@@ -74,7 +68,7 @@ class Refused(Exception):
 
 
 @define(eq=False)
-class Response(Generic[ReplyT]):
+class Response[ReplyT: "Header | None"]:
     """A response, consisting of header fields, a body and a code.
 
     Hot paths set `rendered` instead of `header`, to pass header fields that are already encoded as
@@ -173,7 +167,7 @@ class RequestContext:
         """The name of the client's `LanguageCode`, or the unrecognised string that it sent."""
         return self.frame.language
 
-    def deferred(self) -> "DeferredResponse[Any]":
+    def deferred(self) -> DeferredResponse[Any]:
         """Create a response that the handler can return immediately and complete later."""
         frame = self.frame
         return DeferredResponse(
@@ -181,7 +175,7 @@ class RequestContext:
         )
 
 
-class DeferredResponse(Generic[ReplyT]):
+class DeferredResponse[ReplyT: "Header | None"]:
     """A response that is completed later, exactly once, from any task of the event loop."""
 
     __slots__ = ("_connection", "_flag", "_opaque", "_serialization", "_size", "completed")
@@ -286,28 +280,28 @@ class BulkHandler(Protocol):
         """
 
 
-class _HandlerDecorator(Protocol[ReplyT]):
+class _HandlerDecorator[ReplyT: Header | None](Protocol):
     """The type of the `handles(...)` decorator, which checks the method's response type."""
 
     @overload
-    def __call__(
+    def __call__[**P](
         self, method: Callable[P, Response[ReplyT]], /
     ) -> Callable[P, Response[ReplyT]]: ...
     @overload
-    def __call__(
+    def __call__[**P](
         self, method: Callable[P, DeferredResponse[ReplyT]], /
     ) -> Callable[P, DeferredResponse[ReplyT]]: ...
     @overload
-    def __call__(
+    def __call__[**P](
         self, method: Callable[P, Awaitable[Response[ReplyT]]], /
     ) -> Callable[P, Awaitable[Response[ReplyT]]]: ...
     @overload
-    def __call__(
+    def __call__[**P](
         self, method: Callable[P, Response[ReplyT] | DeferredResponse[ReplyT]], /
     ) -> Callable[P, Response[ReplyT] | DeferredResponse[ReplyT]]: ...
 
 
-def handles(request: type[Request[ReplyT]]) -> _HandlerDecorator[ReplyT]:
+def handles[ReplyT: "Header | None"](request: type[Request[ReplyT]]) -> _HandlerDecorator[ReplyT]:
     """Mark a method as the handler for `request`.
 
     **Raises** TypeError if the method's request parameter is annotated with a different class.

@@ -395,7 +395,7 @@ class Server(ConnectionTable):
     def _read(self, connection: InboundConnection, is_over: Callable[[], bool]) -> None:
         try:
             size = connection.socket.recv_into(self._buffer)
-        except (BlockingIOError, InterruptedError):
+        except BlockingIOError, InterruptedError:
             return
         except TlsError as error:
             self.close(connection, f"TLS: {error}", broken=True)
@@ -606,7 +606,7 @@ class Server(ConnectionTable):
             chunk = connection.next_chunk(SEND_SIZE)
             try:
                 sent_bytes = connection.socket.send(chunk)
-            except (BlockingIOError, InterruptedError):
+            except BlockingIOError, InterruptedError:
                 sent_bytes = 0
             except OSError as error:
                 self.close(connection, f"socket error: {error.strerror}")

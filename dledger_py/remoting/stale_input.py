@@ -12,7 +12,7 @@ Invariants:
 """
 
 from collections.abc import Callable, Iterable
-from typing import Final, Generic, Protocol, TypeVar
+from typing import Final, Protocol
 
 from attrs import define, field
 
@@ -58,9 +58,6 @@ class _Connection(Protocol):
     is_stale: bool
 
 
-C = TypeVar("C", bound=_Connection)
-
-
 @define(eq=False)
 class _Progress:
     stale_since_s: float
@@ -69,7 +66,7 @@ class _Progress:
 
 
 @define(eq=False)
-class StaleInput(Generic[C]):
+class StaleInput[C: _Connection]:
     """Sets and clears `is_stale` on the connections of one server."""
 
     _clock_s: Callable[[], float]

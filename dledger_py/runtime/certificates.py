@@ -16,7 +16,7 @@ from datetime import UTC, datetime
 from ipaddress import ip_address
 from pathlib import Path
 from threading import Lock
-from typing import TYPE_CHECKING, Final, Generic, Protocol, TypeVar
+from typing import TYPE_CHECKING, Final, Protocol
 
 import structlog
 import trio
@@ -70,10 +70,7 @@ class CertificateSource(Protocol):
     def expires(self) -> Expiry | None: ...
 
 
-LoadedT = TypeVar("LoadedT", bound=CertificateSource)
-
-
-class WatchedFiles(Generic[LoadedT]):
+class WatchedFiles[LoadedT: CertificateSource]:
     """Holds an object that is loaded from files, and reloads it when the files change."""
 
     def __init__(self, files: Sequence[str], load: Callable[[], LoadedT], *, used_for: str) -> None:
@@ -218,7 +215,7 @@ class Scope:
 
         try:
             extensions = [extension.value for extension in _read(certificate)[0].extensions]
-        except (IndexError, ValueError, x509.DuplicateExtension, x509.UnsupportedGeneralNameType):
+        except IndexError, ValueError, x509.DuplicateExtension, x509.UnsupportedGeneralNameType:
             return None
         hosts: set[str] = set()
         is_for_servers = True

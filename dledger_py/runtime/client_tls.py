@@ -8,8 +8,6 @@ See also: `certificates` handles renewal and expiry, and `dledger_py.remoting.ha
 handshakes.
 """
 
-from __future__ import annotations
-
 import ssl
 from collections.abc import Iterable
 from typing import Final, Literal

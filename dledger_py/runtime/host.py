@@ -9,8 +9,6 @@ See also: `dledger_py.storage.files` abstracts files, and `dledger_py.client.env
 equivalent for clients, which do not import this module.
 """
 
-from __future__ import annotations
-
 import random
 import socket
 import threading
@@ -19,7 +17,7 @@ from collections.abc import Callable, Generator, Sequence
 from contextlib import suppress
 from functools import partial
 from queue import Empty, SimpleQueue
-from typing import Any, Final, Generic, Protocol, TypeVar, TypeVarTuple, Unpack
+from typing import Any, Final, Protocol, Unpack
 
 import trio
 
@@ -27,10 +25,7 @@ from dledger_py.runtime import system
 from dledger_py.runtime.addresses import is_ip, resolve_local_address
 from dledger_py.runtime.pollers import Poller
 
-T = TypeVar("T")
-Ts = TypeVarTuple("Ts")
-
-Work = Generator[float | None, T | None, None]
+type Work[T] = Generator[float | None, T | None]
 """A generator that runs in a worker thread.
 
 The generator yields how long to wait for the next item, or None to wait indefinitely. The worker
@@ -44,7 +39,7 @@ THREAD_CALLER: Final[trio.lowlevel.RunVar[Callable[[Callable[[], object]], None]
 """A cheaper equivalent of Trio's `run_sync_soon`, which `reactor.install` provides."""
 
 
-class Worker(Protocol[T]):
+class Worker[T](Protocol):
     """A thread that processes items from a queue."""
 
     def put(self, item: T) -> None:
@@ -70,7 +65,7 @@ class Worker(Protocol[T]):
         """Return the next queued item, or None if there is none. Only the worker may call this."""
         ...
 
-    def call_soon(self, fn: Callable[[Unpack[Ts]], object], *args: *Ts) -> None:
+    def call_soon[*Ts](self, fn: Callable[[Unpack[Ts]], object], *args: *Ts) -> None:
         """Schedule a call on the event loop, preserving order. Only the worker may call this.
 
         **Raises** RunFinishedError if the event loop has exited.
@@ -133,7 +128,7 @@ class Host(Protocol):
         """
         ...
 
-    async def run_in_thread(
+    async def run_in_thread[*Ts, T](
         self,
         fn: Callable[[Unpack[Ts]], T],
         *args: *Ts,
@@ -231,7 +226,7 @@ class RealHost:
         return sock
 
 
-class RealWorker(Generic[T]):
+class RealWorker[T]:
     """The `Worker` implementation that uses an operating system thread."""
 
     def __init__(self, name: str) -> None:
@@ -266,7 +261,7 @@ class RealWorker(Generic[T]):
     def take_nowait(self) -> T | None:
         return None if self._queue.empty() else self._queue.get_nowait()
 
-    def call_soon(self, fn: Callable[[Unpack[Ts]], object], *args: *Ts) -> None:
+    def call_soon[*Ts](self, fn: Callable[[Unpack[Ts]], object], *args: *Ts) -> None:
         if self._handoff_lock.acquire(blocking=False):
             self._handoff_calls.put(partial(fn, *args))
         else:

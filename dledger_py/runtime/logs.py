@@ -6,8 +6,6 @@ as readable text on a terminal. Values bound with `structlog.contextvars` (such 
 `conn`) are inherited by Trio tasks and added to every line.
 """
 
-from __future__ import annotations
-
 import logging
 import sys
 from contextlib import suppress

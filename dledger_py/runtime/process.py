@@ -10,8 +10,6 @@ Invariants:
   `DLEDGER_READY_FD`, so the parent does not have to poll a port.
 """
 
-from __future__ import annotations
-
 import ctypes
 import gc
 import os
@@ -19,7 +17,7 @@ import resource
 import signal
 import sys
 from collections.abc import Awaitable, Callable
-from typing import Final, TypeVarTuple, Unpack
+from typing import Final, Unpack
 
 import msgspec
 import structlog
@@ -30,7 +28,6 @@ from dledger_py.runtime import reactor, system
 from dledger_py.runtime.resolver import SharedResolver
 from dledger_py.runtime.signals import Signals, open_signals
 
-Ts = TypeVarTuple("Ts")
 log = structlog.get_logger()
 
 GC_THRESHOLDS: Final = (10_000, 10, 10)
@@ -57,7 +54,7 @@ EXIT_BY_SIGNAL = 128
 """The offset that shells add to the number of the signal that terminated a process."""
 
 
-def run(
+def run[*Ts](
     main: Callable[[Unpack[Ts]], Awaitable[object]], *args: *Ts, supervised: bool = False
 ) -> int:
     """Run an async main function under Trio and return the exit code.
@@ -135,7 +132,7 @@ def freeze_heap() -> None:
     gc.set_threshold(*GC_THRESHOLDS)
 
 
-async def _until_signalled(
+async def _until_signalled[*Ts](
     main: Callable[[Unpack[Ts]], Awaitable[object]], args: tuple[*Ts], supervised: bool
 ) -> None:
     trio.socket.set_custom_hostname_resolver(SharedResolver())

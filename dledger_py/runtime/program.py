@@ -8,7 +8,7 @@ import os
 import sys
 from collections.abc import Awaitable, Callable, Iterable, Sequence
 from pathlib import Path
-from typing import Protocol, TypeVar
+from typing import Protocol
 
 import structlog
 
@@ -28,10 +28,7 @@ class ServerConfig(Protocol):
     def log_level(self) -> str: ...
 
 
-ConfigT = TypeVar("ConfigT", bound=ServerConfig)
-
-
-def run_server(
+def run_server[ConfigT: ServerConfig](
     name: str,
     description: str,
     config: type[ConfigT],

@@ -15,8 +15,6 @@ See also: `docs/decisions/reactor.md` has the measurements, and explains the use
 internals.
 """
 
-from __future__ import annotations
-
 import select
 import socket
 from collections import deque

@@ -26,8 +26,6 @@ Invariants:
 - Each component receives only its own part of the tree.
 """
 
-from __future__ import annotations
-
 import difflib
 import json
 import os
@@ -35,7 +33,7 @@ import re
 import tomllib
 from collections.abc import Iterator, Mapping, Sequence
 from pathlib import Path
-from typing import Any, Final, Generic, Literal, TypeVar, get_args, get_origin
+from typing import Any, Final, Literal, get_args, get_origin
 
 import attrs
 import cattrs
@@ -45,7 +43,6 @@ from dledger_py.readers.text_files import decode_text, read_file
 from dledger_py.runtime.property_settings import PropertyFormat
 from dledger_py.values.quantities import quantity_of
 
-T = TypeVar("T")
 Key = tuple[str, ...]
 
 PREFIX = "DLEDGER_"
@@ -90,7 +87,7 @@ class SettingsError(ValueError):
     exit_code = EXIT_SETTINGS
 
 
-def setting(default: T, *, doc: str, must_be_written: bool = False) -> T:
+def setting[T](default: T, *, doc: str, must_be_written: bool = False) -> T:
     """Declare one setting of an attrs class. `doc` describes the setting and its unit.
 
     `must_be_written` means that writing the default is a decision, so `print_config` prints an
@@ -100,13 +97,13 @@ def setting(default: T, *, doc: str, must_be_written: bool = False) -> T:
     return field(default=default, metadata={"doc": doc, "must_be_written": must_be_written})
 
 
-def derived(default: T, *, eq: bool = True) -> T:
+def derived[T](default: T, *, eq: bool = True) -> T:
     """Declare a field of a settings class that only the program sets."""
     return field(default=default, eq=eq, metadata={"derived": True})
 
 
 @frozen(kw_only=True)
-class LoadedSettings(Generic[T]):
+class LoadedSettings[T]:
     """The loaded settings, and the source of each value that is not a default."""
 
     config: T
@@ -135,7 +132,7 @@ class LoadedSettings(Generic[T]):
         return f"write {' and '.join(lines)} under [{section}] in {file}"
 
 
-def load(
+def load[T](
     cls: type[T],
     toml_path: Path | None = None,
     environ: Mapping[str, str] | None = None,
@@ -149,7 +146,7 @@ def load(
     return load_with_origins(cls, toml_path, environ, overrides, other_format).config
 
 
-def load_with_origins(
+def load_with_origins[T](
     cls: type[T],
     toml_path: Path | None = None,
     environ: Mapping[str, str] | None = None,

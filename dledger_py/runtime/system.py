@@ -115,7 +115,7 @@ def set_file_limit(hard_limit: int) -> int:
     for limit in (hard_limit, max(soft_limit, OPEN_MAX)):
         try:
             resource.setrlimit(resource.RLIMIT_NOFILE, (limit, hard_limit))
-        except (ValueError, OSError):
+        except ValueError, OSError:
             continue
         return limit
     return soft_limit

@@ -23,8 +23,6 @@ See also: `dledger_py.ledger.peers.credentials` decides which name is expected a
 reloaded, and `client_tls` builds the contexts for client ports.
 """
 
-from __future__ import annotations
-
 import os
 import ssl
 from collections.abc import Sequence

@@ -46,8 +46,6 @@ A failed write or sync sets `broken` and is never retried, because after a faile
 may drop the pages and report success the next time.
 """
 
-from __future__ import annotations
-
 from bisect import bisect_left, bisect_right
 from collections.abc import Iterable, Sequence
 from contextlib import closing

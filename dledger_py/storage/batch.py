@@ -4,8 +4,6 @@ The same `data` is written to disk and sent to the peers, so entries are encoded
 are created by a `Log`, because each batch is chained to the last entry of a specific log.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 from attrs import frozen

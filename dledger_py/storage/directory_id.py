@@ -22,8 +22,6 @@ Flag 1 is set in this case, because the directory may already contain votes.
 See also: `ledger.membership.members` stores directory ids and handles mismatches.
 """
 
-from __future__ import annotations
-
 import struct
 from collections.abc import Callable
 from contextlib import closing

@@ -12,8 +12,6 @@ Every implementation follows these rules:
 Only its owner can access a file or directory that `RealFiles` creates, whatever the umask.
 """
 
-from __future__ import annotations
-
 import errno
 import fcntl
 import os

@@ -23,8 +23,6 @@ See also: `appender` defines the order of writes, and `recovery` decides how unr
 handled.
 """
 
-from __future__ import annotations
-
 import struct
 from collections.abc import Sequence
 from typing import Protocol

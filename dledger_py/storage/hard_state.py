@@ -9,8 +9,6 @@ See also: `formats` defines the layout and explains why a slot with no readable 
 Raft's `Persist` specifies what must be saved before a message is sent.
 """
 
-from __future__ import annotations
-
 from contextlib import closing
 
 from dledger_py.storage.files import File, FileSystem

@@ -15,8 +15,6 @@ See also: `ledger.repair.log_installer` chooses the source member and ensures th
 committed, and `log_replacement` replaces the member's log with the copy.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from contextlib import closing
 from typing import Final

@@ -17,8 +17,6 @@ This module does no I/O.
 See also: `log_replacement` and `incoming` use the file.
 """
 
-from __future__ import annotations
-
 import struct
 from enum import IntEnum
 from typing import Final

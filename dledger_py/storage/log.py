@@ -13,8 +13,6 @@ See also: `appender` and `retention` define the order of file changes, `recovery
 `formats` defines the on-disk layout.
 """
 
-from __future__ import annotations
-
 import errno
 import threading
 from bisect import bisect_right
@@ -492,7 +490,7 @@ class Log:
                 floor = self._sparse_index.floor(first_index)
             try:
                 return self._read(floor, first_index, max_bytes, limit)
-            except (Corrupt, FileNotFoundError):
+            except Corrupt, FileNotFoundError:
                 # A concurrent truncation may have changed these bytes, or a trim may have removed
                 # the files. In that case, read again. Otherwise the error is real.
                 if truncations == self._truncations_requested and start is self._start:
@@ -588,7 +586,7 @@ class Log:
                 floor = self._sparse_index.floor_position(position)
             try:
                 stop = self._scrub(floor, position, max_bytes, limit)
-            except (Corrupt, FileNotFoundError):
+            except Corrupt, FileNotFoundError:
                 # Retry after a concurrent truncation or trim, as in `read_run`.
                 if truncations == self._truncations_requested and start is self._start:
                     raise

@@ -20,8 +20,6 @@ See also: `ledger.repair.log_installer` decides whether the copy may replace the
 builds the copy.
 """
 
-from __future__ import annotations
-
 from contextlib import closing
 from typing import Final
 

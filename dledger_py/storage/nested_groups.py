@@ -33,5 +33,5 @@ def _names_in(files: FileSystem, directory: str) -> list[str]:
 def _group_of(files: FileSystem, directory: str) -> str | None:
     try:
         return read_hard_state(files, directory).identity.group
-    except (OSError, Corrupt):
+    except OSError, Corrupt:
         return None

@@ -7,8 +7,6 @@ Invariant: *the term and vote are written last*, as in `restore`. Recovery rejec
 hard state, so a directory cannot be opened before `activate` has returned.
 """
 
-from __future__ import annotations
-
 from dledger_py.storage.appender import Appender, create_segment
 from dledger_py.storage.batch import Batch
 from dledger_py.storage.directory_id import DirectoryId, create_directory_id

@@ -26,8 +26,6 @@ See also: `scan` reads and checks the files, and `appender` and `retention` defi
 writes on which recovery relies.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from contextlib import ExitStack, closing
 from itertools import pairwise, zip_longest

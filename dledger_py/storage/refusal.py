@@ -10,8 +10,6 @@ the conflict. `dledger log rescue` also deletes it, because that command turns t
 new group.
 """
 
-from __future__ import annotations
-
 from contextlib import closing
 from typing import Final
 

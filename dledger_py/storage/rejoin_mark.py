@@ -4,8 +4,6 @@ It contains the last term of that log, in decimal, so it does not apply to the l
 promotion gives the member. A damaged file matches no log, and the operator repeats the command.
 """
 
-from __future__ import annotations
-
 from contextlib import closing
 from typing import Final
 

@@ -35,8 +35,6 @@ See also: `ledger.repair.log_repairer` chooses the source members and ensures th
 committed.
 """
 
-from __future__ import annotations
-
 from contextlib import closing, suppress
 from itertools import pairwise
 

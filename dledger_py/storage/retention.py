@@ -37,8 +37,6 @@ See also: `log` handles readers and positions, and `recovery` finishes an interr
 ledger allows entries to be trimmed once they are applied and no consumer or peer needs them.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from contextlib import closing
 

@@ -4,8 +4,6 @@
 header blocks, walks over entries, and decides what may be removed (see `recovery` for the rule).
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Sequence
 from contextlib import closing
 

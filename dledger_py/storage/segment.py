@@ -7,8 +7,6 @@ never closed or reused during a read, even if its segment is removed.
 See also: `appender` writes the segments, and `log` interprets their entries.
 """
 
-from __future__ import annotations
-
 import errno
 import os
 import threading

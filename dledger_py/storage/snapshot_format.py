@@ -21,8 +21,6 @@ first copy is unreadable and the second was never written, the snapshot was neve
 nothing is lost. If both were written and neither is readable, the file is damaged.
 """
 
-from __future__ import annotations
-
 import struct
 from typing import Final
 

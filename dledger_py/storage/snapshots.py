@@ -17,8 +17,6 @@ See also: `snapshot_format` defines the header, the state machine defines the bo
 `ledger.persistence.snapshotter` decides when to take a snapshot.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from contextlib import closing
 from typing import Final
@@ -146,7 +144,7 @@ class Snapshots:
         """Return the size of the newest snapshot's body, or 0 if there is none or it is damaged."""
         try:
             return self.newest().body_bytes
-        except (Corrupt, LookupError, OSError):
+        except Corrupt, LookupError, OSError:
             return 0
 
     def read_chunk(self, index: int, offset: int, max_bytes: int) -> bytes:

@@ -5,8 +5,6 @@ one 64 KiB read, starting at an index point. A busy broker writes about that muc
 so nearly every group has an indexed entry. This module does no I/O.
 """
 
-from __future__ import annotations
-
 from array import array
 from bisect import bisect_left, bisect_right
 from collections.abc import Sequence

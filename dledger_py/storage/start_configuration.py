@@ -18,8 +18,6 @@ always has at least one intact file.
 See also: `dledger_py.raft.membership` defines the payload.
 """
 
-from __future__ import annotations
-
 import struct
 from contextlib import closing
 from typing import Final

@@ -42,8 +42,6 @@ See also: `appender` decides when a segment is full, `recovery` uses summaries a
 `ledger.repair.scrubber` verifies the segments in the background.
 """
 
-from __future__ import annotations
-
 import struct
 from collections.abc import Sequence
 from contextlib import closing, suppress

@@ -5,6 +5,8 @@ The guide is docs/guide/applications/testing.md.
 pytest imports this package on every run, so the fixture types are loaded only on first use.
 """
 
+from __future__ import annotations
+
 from importlib import import_module
 from typing import TYPE_CHECKING
 

@@ -16,12 +16,12 @@ class _Fixture(Handle):
     _target: Assertions
 
     @property
-    def blocking(self) -> "RocketMQ":
+    def blocking(self) -> RocketMQ:
         """The blocking interface, for synchronous fixtures shared by sync and async tests."""
         return RocketMQ(self._thread, self._target)
 
     @property
-    def awaitable(self) -> "AsyncRocketMQ":
+    def awaitable(self) -> AsyncRocketMQ:
         """The async interface, for async code shared by sync and async tests."""
         return AsyncRocketMQ(self._thread, self._target)
 

@@ -3,6 +3,8 @@
 It does not import the broker until a fixture is used.
 """
 
+from __future__ import annotations
+
 import inspect
 import sys
 from argparse import ArgumentTypeError
@@ -61,7 +63,7 @@ def pytest_addoption(parser: pytest.Parser) -> None:
         )
 
 
-def _parse_cluster(text: str) -> "str | ClusterUrl":
+def _parse_cluster(text: str) -> str | ClusterUrl:
     """Convert a URL to an object that hides its secret in test reports."""
     from dledger_py.values.cluster_urls import ClusterUrl, is_url
 
@@ -85,19 +87,19 @@ def pytest_itemcollected(item: pytest.Item) -> None:
 
 
 @pytest.fixture
-def rocketmq(request: pytest.FixtureRequest) -> Iterator["RocketMQ | AsyncRocketMQ"]:
+def rocketmq(request: pytest.FixtureRequest) -> Iterator[RocketMQ | AsyncRocketMQ]:
     """Provide an empty broker, with `.address`, `.grpc_address`, `.clock` and assertions."""
     yield from _provide(request, nodes=1)
 
 
 @pytest.fixture
-def rocketmq_cluster(request: pytest.FixtureRequest) -> Iterator["RocketMQ | AsyncRocketMQ"]:
+def rocketmq_cluster(request: pytest.FixtureRequest) -> Iterator[RocketMQ | AsyncRocketMQ]:
     """Provide three brokers that support `kill_leader`, `pause`, `partition` and `heal`."""
     yield from _provide(request, nodes=3)
 
 
 @pytest.fixture
-def rocketmq_worker(request: pytest.FixtureRequest) -> "WorkerFixture":
+def rocketmq_worker(request: pytest.FixtureRequest) -> WorkerFixture:
     """Run a worker against the test's broker: `with rocketmq_worker(app) as worker`."""
     from dledger_py.testing.workers import WorkerFixture
 
@@ -106,7 +108,7 @@ def rocketmq_worker(request: pytest.FixtureRequest) -> "WorkerFixture":
     return WorkerFixture(cluster._thread, request.config.getini("rocketmq_timeout"))
 
 
-def _provide(request: pytest.FixtureRequest, nodes: int) -> Iterator["RocketMQ | AsyncRocketMQ"]:
+def _provide(request: pytest.FixtureRequest, nodes: int) -> Iterator[RocketMQ | AsyncRocketMQ]:
     from dledger_py.embedded import Options
     from dledger_py.testing.backends import open_embedded, open_external
     from dledger_py.testing.handles import running
@@ -128,7 +130,7 @@ def _provide(request: pytest.FixtureRequest, nodes: int) -> Iterator["RocketMQ |
         handles.remove(handle)
 
 
-def _redirect_environment(monkeypatch: pytest.MonkeyPatch, address: "str | ClusterUrl") -> None:
+def _redirect_environment(monkeypatch: pytest.MonkeyPatch, address: str | ClusterUrl) -> None:
     """Make code that follows the environment use the test's broker, and never a real cluster."""
     from dledger_py.readers.environment import (
         KEY_FILE_VARIABLE,

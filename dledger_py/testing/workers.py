@@ -164,7 +164,7 @@ class WorkerFixture:
 
     def __call__(
         self, app: Worker, *, backend: Literal["asyncio", "trio"] = "asyncio", **options: Any
-    ) -> "_WorkerContext":
+    ) -> _WorkerContext:
         """Return a context manager that runs *app*, and drains it on exit.
 
         With `async with`, the worker runs in the test's event loop. With a plain `with`, it runs in

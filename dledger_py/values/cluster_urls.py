@@ -45,7 +45,7 @@ class ClusterUrl:
     """The identifiers of the certificate authorities to trust. See `dledger_py.authority`."""
 
     @classmethod
-    def parse(cls, text: str) -> "ClusterUrl":
+    def parse(cls, text: str) -> ClusterUrl:
         """Parse a URL, or the whole line `DLEDGER_URL=…`. **Raises** ValueError."""
         url, path, _ = parse_with_options(text, ())
         if path:
@@ -56,7 +56,7 @@ class ClusterUrl:
             raise ValueError(f"the URL needs both a user and a secret, as in {_FORM}")
         return url
 
-    def without(self, *, credentials: bool = False, authorities: bool = False) -> "ClusterUrl":
+    def without(self, *, credentials: bool = False, authorities: bool = False) -> ClusterUrl:
         """Return a copy that lacks the selected parts."""
         url = evolve(self, user="", secret="") if credentials else self
         return evolve(url, authorities=()) if authorities else url

@@ -68,7 +68,7 @@ def format_time(time_ms: int, *, zone: tzinfo | None = None) -> str:
     """
     try:
         moment = (_EPOCH + time_ms * _MILLISECOND).astimezone(zone)
-    except (OverflowError, ValueError, OSError):
+    except OverflowError, ValueError, OSError:
         return str(time_ms)
     return moment.isoformat(" ", "milliseconds" if time_ms % 1000 else "seconds")
 
@@ -126,7 +126,7 @@ def _from_fields(text: str, fields: re.Match[str], zone: tzinfo | None) -> int:
         zone = _zone(text, fields[8])
     try:
         first, second = (moment.replace(tzinfo=zone, fold=fold).timestamp() for fold in (0, 1))
-    except (OverflowError, ValueError, OSError):
+    except OverflowError, ValueError, OSError:
         raise ValueError(f"{text!r} is outside the range of times; {_EXAMPLES}") from None
     if first != second:
         earlier, later = (format_time(int(at) * 1000, zone=zone) for at in sorted((first, second)))

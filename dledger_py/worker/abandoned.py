@@ -5,11 +5,9 @@ from collections.abc import Callable
 from concurrent.futures import Executor, Future
 from contextvars import ContextVar
 from functools import partial
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 
 import anyio
-
-T = TypeVar("T")
 
 Checks = set[Callable[[], bool]]
 """Each function returns whether one thread has finished its work for a call."""
@@ -43,7 +41,7 @@ class _RunInExecutor:
         self._loop = loop
         self._original = loop.run_in_executor
 
-    def __call__(
+    def __call__[T](
         self, executor: Executor | None, func: Callable[..., T], *args: object
     ) -> asyncio.Future[T]:
         if (threads := abandoned_threads.get(None)) is None:

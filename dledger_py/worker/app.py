@@ -7,7 +7,7 @@ from contextlib import AbstractAsyncContextManager, suppress
 from contextvars import Context
 from datetime import timedelta, tzinfo
 from functools import partial
-from typing import Any, Final, Literal, TypeVar
+from typing import Any, Final, Literal
 
 from attrs import evolve
 
@@ -31,10 +31,6 @@ from dledger_py.worker.periodic import Scheduler, timers_hook, topic_of
 from dledger_py.worker.periodic_schedules import parse_schedule
 from dledger_py.worker.running import RunningWorker, open_worker
 from dledger_py.worker.signatures import Function, UnresolvedAnnotation, name_of
-
-F = TypeVar("F", bound=Callable[..., object])
-L = TypeVar("L", bound=Callable[..., AsyncIterator[None]])
-R = TypeVar("R", Handler, Hook)
 
 BATCH_WAIT_S: Final = 0.1
 
@@ -69,7 +65,7 @@ class Worker:
         """The registered handlers, each of which has a `name`, a `topic` and a `group`."""
         return tuple(self._handlers)
 
-    def handler(
+    def handler[F: Callable[..., object]](
         self,
         topic: str,
         *,
@@ -144,7 +140,7 @@ class Worker:
 
         return register
 
-    def periodic(
+    def periodic[F: Callable[..., object]](
         self,
         name: str,
         *,
@@ -188,7 +184,7 @@ class Worker:
 
         return register
 
-    def on_startup(self, function: F) -> F:
+    def on_startup[F: Callable[..., object]](self, function: F) -> F:
         """Register a function that runs before the first message. It may take the `Client`.
 
         If it raises an exception, the worker does not start.
@@ -196,17 +192,17 @@ class Worker:
         self._add_hook("on_startup", function)
         return function
 
-    def on_shutdown(self, function: F) -> F:
+    def on_shutdown[F: Callable[..., object]](self, function: F) -> F:
         """Register a function that runs after the drain. It may take the `Client`."""
         self._add_hook("on_shutdown", function)
         return function
 
-    def lifespan(self, function: L) -> L:
+    def lifespan[L: Callable[..., AsyncIterator[None]]](self, function: L) -> L:
         """Register an async generator that yields once. The handlers run during the `yield`."""
         self._add_hook("lifespan", function)
         return function
 
-    def around_calls(self, function: F) -> F:
+    def around_calls[F: Callable[..., object]](self, function: F) -> F:
         """Register a generator that yields once. Each call of a handler runs during the `yield`.
 
         A plain generator surrounds the plain handlers, in their threads, and an async generator
@@ -261,7 +257,7 @@ class Worker:
         options.setdefault("startup_wait_s", 0)  # The worker waits, and warns only once.
         return open_worker(create_worker, partial(connect, name_servers, **options), connect_wait_s)
 
-    def _surrounded(self, item: R) -> R:
+    def _surrounded[R: (Handler, Hook)](self, item: R) -> R:
         if not self._around:
             return item
         function = surround(item.function, self._around)

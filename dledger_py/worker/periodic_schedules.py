@@ -117,7 +117,7 @@ def _parse_zone(timezone: object) -> tzinfo:
         raise TypeError(f"timezone must be a str or a ZoneInfo, not {timezone!r}")
     try:
         return ZoneInfo(timezone)
-    except (ZoneInfoNotFoundError, ValueError, OSError):
+    except ZoneInfoNotFoundError, ValueError, OSError:
         raise ValueError(
             f"unknown time zone {timezone!r}; use a name such as 'Europe/Berlin', and install the "
             "package tzdata if the system has no time zone database"

@@ -1,14 +1,14 @@
 """Determines from a function's annotations which arguments the worker passes to it."""
 
 import inspect
-import sys
+from annotationlib import Format
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from enum import IntEnum
 from functools import partial
 from importlib import import_module
 from operator import attrgetter, methodcaller
 from types import SimpleNamespace
-from typing import Any, Final, get_args, get_origin, get_type_hints
+from typing import Any, Final, TypeAliasType, get_args, get_origin, get_type_hints
 
 import msgspec.inspect
 from attrs import frozen
@@ -77,11 +77,7 @@ def is_async(function: Function) -> bool:
 
 def signature_of(function: Function) -> inspect.Signature:
     """Like `inspect.signature`, but an annotation that cannot be evaluated is not an error."""
-    if sys.version_info >= (3, 14):
-        from annotationlib import Format
-
-        return inspect.signature(function, annotation_format=Format.FORWARDREF)
-    return inspect.signature(function)
+    return inspect.signature(function, annotation_format=Format.FORWARDREF)
 
 
 def read_signature(
@@ -160,7 +156,8 @@ def _annotation(
     global_names = getattr(inner, "__globals__", getattr(type(inner).__call__, "__globals__", {}))
     holder = SimpleNamespace(__annotations__={"value": parameter.annotation})
     try:
-        return get_type_hints(holder, global_names, local_names, include_extras=True)["value"]
+        hints = get_type_hints(holder, global_names, local_names, include_extras=True)
+        return _without_alias(hints["value"])
     except (NameError, AttributeError) as error:
         raise _unresolved(where, error) from None
 
@@ -172,10 +169,17 @@ def _unresolved(where: str, error: Exception) -> UnresolvedAnnotation:
     )
 
 
+def _without_alias(annotation: Any) -> Any:
+    """Return the type that a name from a `type` statement stands for."""
+    while isinstance(annotation, TypeAliasType):
+        annotation = annotation.__value__
+    return annotation
+
+
 def _item_type(annotation: Any) -> Any:
     """Return the `X` of `list[X]` or `Sequence[X]`, or None for any other annotation."""
     if get_origin(annotation) in (list, Sequence) and get_args(annotation):
-        return get_args(annotation)[0]
+        return _without_alias(get_args(annotation)[0])
     return None
 
 

@@ -1,7 +1,5 @@
 """Tests for start order, restart strategies and limits, and graceful and forced shutdown."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

@@ -1,7 +1,5 @@
 """Tests for supervised tasks."""
 
-from __future__ import annotations
-
 import trio
 import trio.testing
 from attrs import define, field

@@ -75,7 +75,7 @@ def group(members):
         (topic("")[:-1], "a closing bracket is missing"),
         (topic("") + "}", "an extra closing bracket"),
         ("```json\n" + topic("") + "\n```", "line 1, column 1: .*found '```json'"),
-        pytest.param("[" * 20_000, "nested too deeply", id="deep"),
+        pytest.param("[" * 2_000_000, "nested too deeply", id="deep"),
         pytest.param(topic(f'"perm": {"9" * 5_000}'), "a number that is too long", id="long"),
     ],
 )

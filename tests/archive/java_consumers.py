@@ -49,7 +49,7 @@ class JavaConsumers:
     grpc_address: str
     _started: int = 0
 
-    async def start(self, protocol: Protocol, group: str, topic: str) -> "JavaConsumer":
+    async def start(self, protocol: Protocol, group: str, topic: str) -> JavaConsumer:
         """Start a push consumer. A group can have one running remoting consumer."""
         self._started += 1
         consumer = JavaConsumer(self, protocol, group, f"consumer-{self._started}")

@@ -37,7 +37,7 @@ from tests.polling import wait_until
 _next_due_in_ms = clock_module._next_due_in_ms
 _read = EmbeddedBackend.read
 _expected = _WorkerWatch._expected
-_clocks: WeakSet["AwkwardClock"] = WeakSet()
+_clocks: WeakSet[AwkwardClock] = WeakSet()
 
 
 def install(patch: pytest.MonkeyPatch) -> None:

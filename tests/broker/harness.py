@@ -151,7 +151,7 @@ class FakeLedger:
     machine: ReplicatedState
     perform: Callable[[Entry, Applied], None]
     set_electable: Callable[[bool], None]
-    members: "Members"
+    members: Members
     config: LedgerConfig
     view: RoleView = RoleView(role="leader", term=7, leader="n0", ready=True)
     proposed: list[tuple[bytes, Callable[[Any], None]]] = field(factory=list)
@@ -169,7 +169,7 @@ class FakeLedger:
     first_position = committed_position = 0
 
     @property
-    def log(self) -> "FakeLedger":
+    def log(self) -> FakeLedger:
         return self
 
     def read(self, first_index: int, max_bytes: int) -> tuple[Any, ...]:
@@ -262,7 +262,7 @@ class FakeLedger:
 class Clock(RealHost):
     """The real host, except that its clocks are controlled by the harness."""
 
-    def __init__(self, harness: "BrokerHarness") -> None:
+    def __init__(self, harness: BrokerHarness) -> None:
         super().__init__()
         self.now_ns = self.uptime_ns = lambda: harness.now_ms * 1_000_000
         self.monotonic_ns = lambda: harness.ticks_ms * 1_000_000

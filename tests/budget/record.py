@@ -50,13 +50,13 @@ class Cost:
     elapsed_s: float = 0.0
     """This excludes the time that the test waited for a free core."""
 
-    def __add__(self, other: "Cost") -> "Cost":
+    def __add__(self, other: Cost) -> Cost:
         return Cost(self.cpu_s + other.cpu_s, self.elapsed_s + other.elapsed_s)
 
-    def __sub__(self, other: "Cost") -> "Cost":
+    def __sub__(self, other: Cost) -> Cost:
         return self + other * -1
 
-    def __mul__(self, factor: float) -> "Cost":
+    def __mul__(self, factor: float) -> Cost:
         return Cost(self.cpu_s * factor, self.elapsed_s * factor)
 
     def __str__(self) -> str:
@@ -79,7 +79,7 @@ class Entry:
     @classmethod
     def measured(
         cls, file: str, tests: Mapping[str, Cost], with_setup: Collection[str] = ()
-    ) -> "Entry":
+    ) -> Entry:
         """Return a new entry. The tests in `with_setup` use an expensive shared fixture."""
         expensive = {
             name: cost for name, cost in tests.items() if cost.is_expensive or name in with_setup
@@ -112,7 +112,7 @@ class Record(dict[str, Entry]):
         return Entry(file=file, expensive={})
 
     @classmethod
-    def read(cls, path: Path = RECORD) -> "Record":
+    def read(cls, path: Path = RECORD) -> Record:
         record = cls()
         for line in path.read_text().splitlines():
             match line.split():

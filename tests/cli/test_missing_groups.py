@@ -95,6 +95,7 @@ ANSWERED_BY_FOLLOWERS = {
 
 WITH_THEIR_OWN_REPORT = (
     *("health", "admin clusterList", "admin raftStatus", "admin repairDefinitions"),
+    "tree",
     *("admin quota set -t Both --messages 5", "admin quota clear -t Both"),
     *("access add-user bob", "access update-user ann --super", "access update-user nobody --super"),
     *("access allow ann Topic:Both --actions Pub", "access deny ann Topic:Both --actions Sub"),

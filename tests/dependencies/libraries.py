@@ -72,7 +72,6 @@ TESTS = {
     "uvicorn": _EXAMPLES,
     "watchfiles": ("integrations/check_worker_command.py",),
     "zlib-ng": ("client/test_bodies.py",),
-    "zstandard": ("remoting/test_compression.py",),
 }
 """The files in `tests/` for each library."""
 

@@ -1,7 +1,5 @@
 """Parses the manual's pages into prose, links, anchors and code blocks."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterator
 from functools import cached_property

@@ -1,7 +1,5 @@
 """Tests that every command and option shown in the manual exists."""
 
-from __future__ import annotations
-
 import re
 import shlex
 from importlib.util import find_spec

@@ -1,7 +1,5 @@
 """Tests that a worker decodes message bodies with pydantic."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from typing import Annotated, Literal
 

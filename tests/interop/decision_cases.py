@@ -1,7 +1,5 @@
 """Generates random policies, requests and signatures as input for `mqadmin/…/Decisions.java`."""
 
-from __future__ import annotations
-
 import json
 from base64 import b64encode
 from collections.abc import Mapping

@@ -1,7 +1,5 @@
 """The intended differences between the permissions that requests need here and at Apache."""
 
-from __future__ import annotations
-
 import re
 
 from decision_cases import CLUSTER

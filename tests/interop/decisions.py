@@ -4,8 +4,6 @@ The comparison covers policy decisions, required permissions and signatures. The
 differences in required permissions are listed in `decision_differences.py`.
 """
 
-from __future__ import annotations
-
 import json
 import subprocess
 import time

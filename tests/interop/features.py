@@ -5,8 +5,6 @@ cluster and verifies the result itself. When it prints `halfway`, the driver eit
 or lets the program continue undisturbed.
 """
 
-from __future__ import annotations
-
 import subprocess
 import time
 from collections.abc import Awaitable, Callable, Mapping

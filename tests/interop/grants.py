@@ -1,7 +1,5 @@
 """The permissions of each program in a cluster that enforces access control."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 
 Grants = Mapping[str, str]

@@ -1,7 +1,5 @@
 """Verifies the output of one client's programs in a run. This module does no I/O."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Callable, Iterable
 

@@ -4,8 +4,6 @@ A feature is *proven* by the scenario or check with the given name. Unless state
 runs once undisturbed and once with the leader killed midway.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 
 from attrs import evolve, field, frozen

@@ -5,8 +5,6 @@ consumer is online while they run. The table in docs/reference/differences.md li
 subcommands that are covered.
 """
 
-from __future__ import annotations
-
 import re
 import subprocess
 import time

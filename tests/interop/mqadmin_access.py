@@ -1,7 +1,5 @@
 """Steps that test mqadmin's user and policy subcommands by their effect on the user `alice`."""
 
-from __future__ import annotations
-
 from mqadmin import Step, step
 
 

@@ -1,7 +1,5 @@
 """The mqadmin steps for lite topics and group attributes, which need mqadmin 5.5.0."""
 
-from __future__ import annotations
-
 from mqadmin import Step, step
 from security import Access
 

@@ -1,7 +1,5 @@
 """The oldest release of each remoting client. These are tested only for sending and consuming."""
 
-from __future__ import annotations
-
 import shutil
 from collections.abc import Sequence
 from functools import partial

@@ -4,8 +4,6 @@ The requests query the consumer's state or make it consume one message. A respon
 come from the consumer itself is an error.
 """
 
-from __future__ import annotations
-
 import trio
 from security import Access
 

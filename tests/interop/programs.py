@@ -1,7 +1,5 @@
 """The client programs and their capabilities. chaos/apache/programs.py builds the main ones."""
 
-from __future__ import annotations
-
 import shutil
 import sys
 from collections.abc import Callable, Sequence

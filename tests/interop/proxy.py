@@ -1,7 +1,5 @@
 """Tests a RocketMQ 5 client through Apache's proxy in front of a cluster."""
 
-from __future__ import annotations
-
 import json
 import os
 import subprocess

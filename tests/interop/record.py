@@ -6,8 +6,6 @@ in `recorded/CLIENT.json`, which `test_recorded.py` replays. Frames of the same 
 similar, so only the first few on each connection are kept.
 """
 
-from __future__ import annotations
-
 import argparse
 import base64
 import json
@@ -163,7 +161,7 @@ async def frames(stream: trio.SocketStream) -> AsyncIterator[tuple[bytes, bytes]
             buffer = buffer[4 + size :]
         try:
             chunk = await stream.receive_some()
-        except (trio.BrokenResourceError, trio.ClosedResourceError):
+        except trio.BrokenResourceError, trio.ClosedResourceError:
             return
         if not chunk:
             return

@@ -3,8 +3,6 @@
 The same producer must succeed with the right settings.
 """
 
-from __future__ import annotations
-
 import time
 from collections.abc import Mapping
 from pathlib import Path

@@ -15,8 +15,6 @@ run.
 With --secure, the servers enforce access control and TLS, and each program is a normal user.
 """
 
-from __future__ import annotations
-
 import argparse
 import random
 import shutil

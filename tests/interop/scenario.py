@@ -1,7 +1,5 @@
 """Runs one client's producer and consumer programs, optionally with a fault in between."""
 
-from __future__ import annotations
-
 import math
 import subprocess
 import time

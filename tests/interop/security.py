@@ -1,7 +1,5 @@
 """Starts clusters with or without access control and TLS, and gives programs access to them."""
 
-from __future__ import annotations
-
 import json
 import os
 import secrets

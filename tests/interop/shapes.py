@@ -1,7 +1,5 @@
 """Extracts the stable parts of a response: its code, its field names and the kind of body."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Mapping
 from typing import Any

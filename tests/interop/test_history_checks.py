@@ -1,7 +1,5 @@
 """Tests that the checker of client runs detects the failures that it is meant to detect."""
 
-from __future__ import annotations
-
 import pytest
 
 from tests.interop.history_checks import (

@@ -1,7 +1,5 @@
 """Tests that the table of clients and features is complete and matches the manual."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 from tests.interop.matrix import CLIENTS, FEATURES, SCENARIOS, table

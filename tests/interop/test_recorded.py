@@ -4,8 +4,6 @@
 clients.
 """
 
-from __future__ import annotations
-
 import base64
 import json
 import struct

@@ -4,8 +4,6 @@ The killed member is first the leader, and then the follower at the write-only n
 until the producer has finished. docs/reference/write-only-names.md describes the expected failures.
 """
 
-from __future__ import annotations
-
 import subprocess
 import time
 from collections.abc import AsyncIterator, Awaitable, Callable, Sequence

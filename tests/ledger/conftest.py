@@ -1,7 +1,5 @@
 """Fixtures for a group of ledgers in one process, with real actors and loopback sockets."""
 
-from __future__ import annotations
-
 import socket
 from collections.abc import AsyncIterator, Callable
 from contextlib import ExitStack, asynccontextmanager

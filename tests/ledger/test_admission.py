@@ -1,7 +1,5 @@
 """Tests for rejecting peers that do not belong to the group, and for what each side logs."""
 
-from __future__ import annotations
-
 import pytest
 from structlog.testing import capture_logs
 

@@ -1,7 +1,5 @@
 """Only committed entries are applied, even if uncommitted entries were read with them."""
 
-from __future__ import annotations
-
 from types import SimpleNamespace
 
 import trio

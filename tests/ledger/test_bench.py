@@ -1,7 +1,5 @@
 """Checks that the micro-benchmark runs, because the manual quotes its results."""
 
-from __future__ import annotations
-
 import json
 import subprocess
 import sys

@@ -1,7 +1,5 @@
 """Tests for what a follower's driver keeps in its log when the test sends it frames."""
 
-from __future__ import annotations
-
 import trio
 
 from dledger_py.actors import fail_stop_in

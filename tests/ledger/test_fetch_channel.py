@@ -1,7 +1,5 @@
 """Tests for fetching from a running member over a real socket."""
 
-from __future__ import annotations
-
 import pytest
 import trio
 from structlog.testing import capture_logs

@@ -1,7 +1,5 @@
 """The fetch channel's encoding is reversible, canonical, bounded and stable across versions."""
 
-from __future__ import annotations
-
 import attrs
 import cbor2
 import pytest

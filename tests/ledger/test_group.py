@@ -1,7 +1,5 @@
 """Tests for three ledgers in one process, with the real Raft core, storage, sockets and actors."""
 
-from __future__ import annotations
-
 import threading
 from types import SimpleNamespace
 

@@ -1,7 +1,5 @@
 """A member that needs entries that the others have trimmed installs a copy of another log."""
 
-from __future__ import annotations
-
 import errno
 from itertools import count
 

@@ -1,7 +1,5 @@
 """Tests for lease-based read barriers in a group of real members."""
 
-from __future__ import annotations
-
 import pytest
 import trio
 

@@ -1,7 +1,5 @@
 """Tests for the log tail, which keeps the newest entries in memory."""
 
-from __future__ import annotations
-
 from types import SimpleNamespace
 
 from dledger_py.ledger.persistence.log_tail import LogTail

@@ -54,7 +54,7 @@ class Thread:
     def disk_is_fast(self) -> bool:
         return self.fast_path
 
-    def worker(self, name: str) -> "Thread":
+    def worker(self, name: str) -> Thread:
         return self
 
     # --- runtime.host.Worker

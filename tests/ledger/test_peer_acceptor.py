@@ -1,7 +1,5 @@
 """Tests for several groups that share one listener, with both fake and real ledgers."""
 
-from __future__ import annotations
-
 import socket
 from collections.abc import Iterator
 from contextlib import asynccontextmanager

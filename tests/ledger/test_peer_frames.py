@@ -1,7 +1,5 @@
 """The peer protocol's encoding is reversible, canonical and bounded."""
 
-from __future__ import annotations
-
 import re
 import struct
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Tests for a one-way link between two members, over real sockets."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 import pytest

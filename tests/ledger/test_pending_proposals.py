@@ -1,7 +1,5 @@
 """Each pending call is completed exactly once, with the right result and at the right time."""
 
-from __future__ import annotations
-
 import trio
 
 from dledger_py.ledger.consensus.pending_proposals import PendingProposals

@@ -1,7 +1,5 @@
 """A member with a corrupt log is repaired from its peers without losing entries."""
 
-from __future__ import annotations
-
 from itertools import count
 
 import pytest

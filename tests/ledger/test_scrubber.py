@@ -3,8 +3,6 @@
 The corruption is logged, and it is repaired when the data directory is reopened.
 """
 
-from __future__ import annotations
-
 import pytest
 import trio
 from structlog.testing import capture_logs

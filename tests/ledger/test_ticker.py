@@ -1,7 +1,5 @@
 """Tests for the Raft ticker, using a virtual clock."""
 
-from __future__ import annotations
-
 import trio
 import trio.testing
 

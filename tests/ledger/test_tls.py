@@ -1,7 +1,5 @@
 """Tests for mutual TLS authentication between members."""
 
-from __future__ import annotations
-
 import ssl
 from contextlib import asynccontextmanager
 from datetime import UTC, datetime, timedelta

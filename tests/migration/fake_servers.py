@@ -86,7 +86,7 @@ class FakeAdmin:
     servers: dict[str, FakeServer]
     user = "root"
 
-    async def ask(self, address, request, body=b""):
+    async def _ask(self, address, request, body, **_options):
         return SimpleNamespace(body=self.servers[address].respond(request, body))
 
 

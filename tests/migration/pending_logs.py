@@ -1,6 +1,7 @@
 """A commit log in memory, and a driver that surveys it for pending messages as the import does."""
 
 from collections.abc import Sequence
+from contextlib import closing
 from pathlib import Path
 
 from attrs import frozen
@@ -67,11 +68,12 @@ def survey(
     levels_ms: Sequence[int] = LEVELS_MS,
 ) -> Outcome:
     pending = PendingMessages(store, metadata, levels_ms=levels_ms, now_ms=now_ms)
-    for record in records:
-        if pending.wants(record.topic):
-            pending.observe(record)
-        elif record.prepared_offset:
-            pending.observe_commit(record.prepared_offset)
-    summary = pending.finish(MemoryLog(records))
+    with closing(pending):
+        for record in records:
+            if pending.wants(record.topic):
+                pending.observe(record)
+            elif record.prepared_offset:
+                pending.observe_commit(record.prepared_offset)
+        summary = pending.finish(MemoryLog(records))
     wanted = [record for record in records if pending.wants(record.topic)]
     return Outcome(summary, list(filter(None, map(pending.convert, wanted))))

@@ -90,7 +90,7 @@ class Disk:
             ],
         )
 
-    def dropped(self, before: int) -> "Disk":
+    def dropped(self, before: int) -> Disk:
         """Return a copy without the entries up to `before`."""
         gone = self.entries[: before - self.before]
         configuration = self.configuration

@@ -1,7 +1,5 @@
 """Text files in any common encoding are either read correctly or rejected with advice."""
 
-from __future__ import annotations
-
 import pytest
 
 from dledger_py.readers.text_files import NotText, decode_text, read_text

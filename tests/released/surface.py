@@ -172,7 +172,7 @@ def _parameters(function):
         return None
     try:
         signature = inspect.signature(function)
-    except (TypeError, ValueError):
+    except TypeError, ValueError:
         return None
     return [_parameter(parameter) for parameter in signature.parameters.values()]
 

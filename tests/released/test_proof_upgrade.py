@@ -37,7 +37,7 @@ async def make_leader(cluster, node):
     while await cluster.wait_leader() != node:
         try:
             await cluster.admin().transfer_leader(node)
-        except (ResponseError, UnknownName):  # The member is behind, or the route is outdated.
+        except ResponseError, UnknownName:  # The member is behind, or the route is outdated.
             await wait_next_poll()
 
 

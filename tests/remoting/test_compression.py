@@ -83,12 +83,15 @@ def test_zstd_stops_at_the_limit_instead_of_expanding_everything():
         tracemalloc.stop()
 
 
-@pytest.mark.parametrize("name, module", [("lz4", "lz4.frame"), ("zstd", "zstandard")])
-def test_the_error_for_a_missing_package_names_the_extra(monkeypatch, name, module):
+@pytest.mark.parametrize(
+    "name, module, remedy",
+    [("lz4", "lz4.frame", r"dledger-py\[compression\]"), ("zstd", "compression.zstd", "libzstd")],
+)
+def test_the_error_for_a_missing_library_names_the_remedy(monkeypatch, name, module, remedy):
     monkeypatch.setitem(sys.modules, module, None)
-    with pytest.raises(MissingPackage, match=r"dledger-py\[compression\]"):
+    with pytest.raises(MissingPackage, match=remedy):
         compress(CONTENT, name)
-    with pytest.raises(MissingPackage, match=r"dledger-py\[compression\]"):
+    with pytest.raises(MissingPackage, match=remedy):
         decompress(b"", sys_flag_of(name), 1)
 
 

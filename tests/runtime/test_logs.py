@@ -1,7 +1,5 @@
 """Logs are written as JSON or as human-readable lines, and never to standard output."""
 
-from __future__ import annotations
-
 import io
 import json
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """Tests for the signals, readiness reports and exit codes of a real child process."""
 
-from __future__ import annotations
-
 import json
 import os
 import resource

@@ -1,7 +1,5 @@
 """Tests for merging settings from four sources, and for errors that name their source."""
 
-from __future__ import annotations
-
 import os
 import subprocess
 import sys

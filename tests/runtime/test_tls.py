@@ -1,7 +1,5 @@
 """Tests for TLS over sockets with partial reads and writes, and for unusable certificate files."""
 
-from __future__ import annotations
-
 import os
 import ssl
 from collections import deque

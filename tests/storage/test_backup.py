@@ -313,7 +313,7 @@ def check_stopped(files: FaultyFiles) -> bool:
     """Return whether a backup exists, and check that it is complete if it does."""
     try:
         found = check_backup(files, TO)
-    except (NoLog, BadBackup):
+    except NoLog, BadBackup:
         return False
     assert () == found.damage
     assert 9 == found.manifest.end.index

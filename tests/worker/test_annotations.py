@@ -1,10 +1,7 @@
-"""Tests annotations that cannot be evaluated when their function is defined.
-
-`make test-wheel` runs this file under Python 3.14, which defers annotations without being asked.
-"""
+"""Tests annotations that cannot be evaluated when their function is defined."""
 
 import sys
-from types import ModuleType
+from types import ModuleType, SimpleNamespace
 
 import pytest
 
@@ -55,13 +52,12 @@ LateClient = Client
 """
 
 
-@pytest.fixture
-def load(monkeypatch):
+@pytest.fixture(params=["", "from __future__ import annotations"], ids=["deferred", "strings"])
+def load(request, monkeypatch):
     def load_module(source):
         module = ModuleType("annotated_shop")
         monkeypatch.setitem(sys.modules, module.__name__, module)
-        future = "from __future__ import annotations" if sys.version_info < (3, 14) else ""
-        exec(future + IMPORTS + source, vars(module))
+        exec(request.param + IMPORTS + source, vars(module))
         return module
 
     return load_module
@@ -86,3 +82,27 @@ def test_arguments_can_be_bound_whatever_the_annotations_are(load):
     signature = signature_of(load("def remind(order: Missing) -> int[str]: ...").remind)
 
     assert {"order": 4711} == signature.bind(4711).arguments
+
+
+ALIASES = """
+type Text = str
+type Delivery = Message
+type Lines = list[Text]
+
+@app.handler("Notes", group="single")
+def read(note: Text, message: Delivery):
+    return note, message
+
+@app.handler("Notes", group="batched", batch=10)
+def read_all(notes: Lines): ...
+"""
+
+
+def test_a_name_from_a_type_statement_means_what_it_stands_for(load):
+    shop = load(ALIASES)
+    shop.app.running()
+    single, batched = (handler.signature for handler in shop.app.handlers)
+    message = SimpleNamespace(text="not JSON")
+
+    assert ("body", "message") == single.call("body", "message", "client")
+    assert "not JSON" == single.decode(message) == batched.decode(message)

@@ -3,8 +3,6 @@
 The exit status is 1 if an invariant is violated, or if `--all-pairs` finds a missing pair.
 """
 
-from __future__ import annotations
-
 import argparse
 import sys
 import time

@@ -10,8 +10,6 @@ Copies are compared byte for byte with the first copy that was complete. `archiv
 W18 and W19, `archive_clients` checks W20, and `bucket` checks W23.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Callable, Iterator
 from functools import partial

@@ -6,8 +6,6 @@ delete its message, so the change races with the trim. The run must trim the log
 - W25: No message is deleted from a topic after the topic has been given the rule `forever`.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Iterator, Sequence
 from random import Random

@@ -6,8 +6,6 @@ delivered once, a half message can be committed, and a popped message that is no
 redelivered, even if the log has been trimmed in the meantime.
 """
 
-from __future__ import annotations
-
 from collections import Counter, deque
 from collections.abc import Awaitable, Callable, Mapping
 from functools import partial

@@ -6,8 +6,6 @@
 A send that was not acknowledged may be stored at any later time, so it can supersede a message.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import NamedTuple
 

@@ -1,7 +1,5 @@
 """Planted bugs in archiving, copying, trimming, compaction and garbage collection."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Sequence
 from contextlib import suppress
 from typing import Any

@@ -4,8 +4,6 @@ A run passes only if it has archived kept and pending messages, trimmed and comp
 clients continue to send after healing until all of that has happened.
 """
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable
 
 import trio

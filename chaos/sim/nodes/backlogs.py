@@ -8,8 +8,6 @@ The check covers every consumer group of the first broker group. It keeps its ow
 use, and does not read the broker's.
 """
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Callable, Iterator, Mapping
 from random import Random

@@ -1,7 +1,5 @@
 """Lowers the limits that backlogs must reach, and notices when the broker copes with bad jobs."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from random import Random
 from typing import Any

@@ -4,8 +4,6 @@ The bucket checks that no request to it runs on a member's event loop (W23), and
 chunk has its object (W21).
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import contextmanager
 from random import Random

@@ -26,8 +26,6 @@ Votes and terms are read from the network traffic, as the other members see them
 byte for byte, using the simulated files. `chaos.checkers` checks what clients observe.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from zlib import crc32
 

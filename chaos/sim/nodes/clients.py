@@ -4,12 +4,9 @@ Each client records an event from `chaos.checkers` before and after every attemp
 also written to the event log, so that the run's checksum covers them.
 """
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable, Sequence
 from contextlib import AbstractAsyncContextManager
 from random import Random
-from typing import TypeVar
 
 import trio
 from attrs import define, field
@@ -58,8 +55,6 @@ COMMITTER_PAUSE_S = 0.5
 RETRY_DELAY_S = 0.5
 SETTLING_S = 0.6
 """After this time, a new topic is on disk and in the routes."""
-
-ResultT = TypeVar("ResultT")
 
 
 @define(eq=False)
@@ -169,7 +164,7 @@ class Clients:
                 receipt = await client.send(TOPIC, body, queue=queue)
             except SendUncertain:
                 self._add(Unknown(at_ns=self._now(), producer=name, value=value))
-            except (SendRefused, NoQueue):  # A closed broker group has no queues to send to.
+            except SendRefused, NoQueue:  # A closed broker group has no queues to send to.
                 self._add(Refused(at_ns=self._now(), producer=name, value=value))
             else:
                 self.acknowledged += 1
@@ -262,7 +257,9 @@ class Clients:
                 offset = result.next_offset
         return messages
 
-    async def _retry(self, call: Callable[..., Awaitable[ResultT]], *args: object) -> ResultT:
+    async def _retry[ResultT](
+        self, call: Callable[..., Awaitable[ResultT]], *args: object
+    ) -> ResultT:
         """Retry until the call succeeds. Calls can fail just after corruption is detected."""
         while True:
             try:

@@ -1,7 +1,5 @@
 """Finds the features that a run has exercised, and counts the runs with each pair of them."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Collection, Iterator
 from itertools import combinations_with_replacement

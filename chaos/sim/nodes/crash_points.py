@@ -3,8 +3,6 @@
 A run is deterministic, so a run without faults lists the operations that any repetition reaches.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from functools import partial
 from typing import NamedTuple

@@ -6,8 +6,6 @@ find them, without a second site or an awkward situation. If a change in the cod
 run, it tries other task orders, and then other seeds with the same features.
 """
 
-from __future__ import annotations
-
 import sys
 from collections.abc import Sequence
 from itertools import islice

@@ -1,7 +1,5 @@
 """A machine's disk, and the access that a process has to it until the process dies."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 from attrs import define, field, frozen

@@ -4,8 +4,6 @@ The log contains all process output, faults and client outcomes. Each event is r
 simulated time and its source.
 """
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Callable, Iterator, Mapping, MutableMapping
 from contextlib import contextmanager

@@ -7,8 +7,6 @@ as on the simulated disk in `chaos.doubles.fault_injection`.
 The model covers files that grow in place. A deleted file never reappears.
 """
 
-from __future__ import annotations
-
 import os
 import shutil
 from collections.abc import Callable, Iterator

@@ -1,7 +1,5 @@
 """Keeps producers away from a broker group or a topic, by stopping, closing or pausing it."""
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterator
 from contextlib import AsyncExitStack, asynccontextmanager, suppress
 

@@ -1,7 +1,5 @@
 """Planted bugs in broker groups that stop, close or pause. Each has a short plan that finds it."""
 
-from __future__ import annotations
-
 from attrs import evolve
 
 from chaos.sim.mutants.mutant import Patch

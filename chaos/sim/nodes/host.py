@@ -5,13 +5,11 @@ machine loses power, its tasks have no further visible effect. Its sockets are c
 operations fail, and every waiting task gets a PowerCut exception.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Callable
 from contextvars import copy_context
 from random import Random
-from typing import Any, TypeVar, TypeVarTuple, Unpack
+from typing import Any, Unpack
 
 import anyio
 import trio
@@ -25,9 +23,6 @@ from chaos.sim.nodes.scheduling import TASKS, Agenda, Tasks, random_source
 from chaos.sim.nodes.wait_queue import WaitingTasks, WaitQueue
 from dledger_py.client.environment import ClientEnvironment
 from dledger_py.runtime.host import Socket, Work
-
-T = TypeVar("T")
-Ts = TypeVarTuple("Ts")
 
 EPOCH_NS = 1_750_000_000 * 10**9
 """The wall-clock time at the start of every run."""
@@ -143,7 +138,7 @@ class Process:
     def monotonic_ns(self) -> int:
         return int(self.machine.agenda.now * 1e6) * 1000
 
-    async def run_in_thread(
+    async def run_in_thread[*Ts, T](
         self,
         fn: Callable[[Unpack[Ts]], T],
         *args: *Ts,
@@ -287,7 +282,7 @@ class SimWorker:
     def take_nowait(self) -> Any:
         return self._queue.popleft() if self._queue else None
 
-    def call_soon(self, fn: Callable[[Unpack[Ts]], object], *args: *Ts) -> None:
+    def call_soon[*Ts](self, fn: Callable[[Unpack[Ts]], object], *args: *Ts) -> None:
         self._calls.append((fn, args))
 
     def _wait(self, wait_s: float | None) -> None:

@@ -7,8 +7,6 @@
 - W31: A suspect has a pop to itself.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Callable, Sequence
 from random import Random

@@ -8,8 +8,6 @@
 The limits of lite topics are minutes long, so the simulation treats each minute as a second.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 from contextlib import AbstractContextManager
 from typing import Any

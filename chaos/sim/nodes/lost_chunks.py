@@ -5,8 +5,6 @@ pending messages must overtake it exactly once (W20). The applications' chunks s
 everything else has been delivered.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 import trio

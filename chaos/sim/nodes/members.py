@@ -1,7 +1,5 @@
 """Starts and stops the members of a simulated broker group."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Mapping
 from pathlib import Path
 

@@ -4,8 +4,6 @@ A feature that is always on can hide a bug, for example because an operator's de
 loss. Runs therefore differ in how many features they use, as well as in which.
 """
 
-from __future__ import annotations
-
 from enum import StrEnum
 from random import Random
 

@@ -3,8 +3,6 @@
 Each mutant patches the code with a mistake that has occurred in a real implementation.
 """
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import Any
 

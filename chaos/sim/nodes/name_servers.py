@@ -1,7 +1,5 @@
 """Starts and stops the name servers of a simulated cluster. Each site has one."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 import trio

@@ -1,7 +1,5 @@
 """Injects each fault of a plan at its scheduled time, and repairs it afterwards."""
 
-from __future__ import annotations
-
 import errno
 from collections.abc import Awaitable, Callable
 

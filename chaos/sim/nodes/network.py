@@ -15,8 +15,6 @@ Invariants:
 from the connecting sides.
 """
 
-from __future__ import annotations
-
 import errno
 import os
 import select

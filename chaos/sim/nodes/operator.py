@@ -5,8 +5,6 @@ membership. The operator uses the normal protocol and retries each request, beca
 be lost or the leader may change.
 """
 
-from __future__ import annotations
-
 import trio
 from attrs import define, field, frozen
 

@@ -4,8 +4,6 @@ The other group may then treat the consumer group as new, which is an exception 
 in docs/reference/guarantees.md.
 """
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Callable
 from math import inf

@@ -4,19 +4,14 @@ Because the plan is a list, `shrink` can simplify a failing run by omitting faul
 remaining faults still occur at the same times.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from random import Random
-from typing import TypeVar
 
 from attrs import evolve, frozen
 
 from chaos.sim.nodes.members import DISK_FLOOR_BYTES, FIRST_GROUP, SECOND_GROUP
 from chaos.sim.nodes.mix import Feature, Mix, Workload
 from chaos.sim.nodes.site_outages import Outage, draw_outage
-
-T = TypeVar("T")
 
 LEADER = "leader"
 """A target that refers to whichever member is the leader at the time of the fault."""
@@ -277,7 +272,7 @@ def draw_group_faults(random: Random, member: str, seconds: float) -> tuple[Faul
     )
 
 
-def shrink(
+def shrink[T](
     faults: tuple[T, ...], fails: Callable[[tuple[T, ...]], bool], runs_max: int
 ) -> tuple[T, ...]:
     """Return a shorter plan that still `fails`, using at most `runs_max` runs.

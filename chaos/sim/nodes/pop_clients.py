@@ -5,8 +5,6 @@ actual failures. If a pop's response is lost, the pop may count as a failed atte
 response therefore raises the bound by one.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Callable
 from random import Random

@@ -4,8 +4,6 @@ The clients keep running. `checks` finds out which writes were lost once the new
 first entries.
 """
 
-from __future__ import annotations
-
 from contextlib import suppress
 from random import Random
 

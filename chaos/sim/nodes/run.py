@@ -1,7 +1,5 @@
 """Runs one seed of the broker simulation."""
 
-from __future__ import annotations
-
 import tempfile
 from collections.abc import Sequence
 from pathlib import Path

@@ -1,12 +1,10 @@
 """Scales the broker's sizes and intervals down, so that a short run reaches them."""
 
-from __future__ import annotations
-
 import uuid
 from collections.abc import Callable
 from pathlib import Path
 from random import Random
-from typing import Any, TypeVar
+from typing import Any
 
 # This module copies `trio.to_thread.run_sync`, so it must be loaded before a run patches that.
 import anyio._backends._trio  # noqa: F401
@@ -24,8 +22,6 @@ from dledger_py.broker.retention import retention, unfinished
 from dledger_py.broker.state import archive
 from dledger_py.ledger.peers import proof_exchange
 from dledger_py.remoting.secret_files import create_secret_file
-
-T = TypeVar("T")
 
 TRIMMED_SEGMENT_BYTES = 16 << 10
 TRIMMED_LOG_BYTES = 32 << 10
@@ -102,7 +98,7 @@ def settings_of(mix: Mix, folder: Path) -> dict[str, Any]:
     return settings
 
 
-async def _run_inline(call: Callable[[], T]) -> T:
+async def _run_inline[T](call: Callable[[], T]) -> T:
     await trio.lowlevel.checkpoint()
     return call()
 

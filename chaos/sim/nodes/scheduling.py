@@ -12,21 +12,17 @@ Trio has no public API for this (python-trio/trio#2675). Only this module uses T
 and only with releases that are known to work.
 """
 
-from __future__ import annotations
-
 import gc
 from collections.abc import Awaitable, Callable, Iterator
 from contextlib import contextmanager
 from contextvars import ContextVar
 from heapq import heappop, heappush
 from random import Random
-from typing import Any, NoReturn, TypeVar
+from typing import Any, NoReturn
 
 import trio
 from attrs import define
 from trio._core import _run as scheduler
-
-T = TypeVar("T")
 
 TESTED_TRIO_RELEASES = ("0.35.",)
 """The Trio releases whose private names have been checked."""
@@ -123,7 +119,7 @@ class Clock(trio.abc.Clock):
         return 0.0
 
 
-def run(main: Callable[..., Awaitable[T]], *args: Any, seed: str) -> T:
+def run[T](main: Callable[..., Awaitable[T]], *args: Any, seed: str) -> T:
     """Run `main` like `trio.run`, but deterministically, with the agenda as its first argument."""
     agenda = Agenda()
     with _seeded(seed), _pausable(), _rare_collections():

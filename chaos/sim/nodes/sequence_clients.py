@@ -6,8 +6,6 @@ number is its position in the log. `chaos.checkers.sequences` checks the recorde
 See also: `lite_checks` compresses the time limits of lite topics, and records what is deleted.
 """
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from random import Random

@@ -1,7 +1,5 @@
 """Planted bugs in order per message group and in lite topics."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from typing import Any
 

@@ -5,8 +5,6 @@
 The reports of deleted messages become part of the applications' history.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Collection, Mapping
 from traceback import format_exception
 from typing import Any

@@ -6,8 +6,6 @@
 - W38: A topic that a send has created exists in both broker groups, unless one was retiring.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from contextlib import suppress
 from functools import partial

@@ -17,8 +17,6 @@ What a member has been told is observed where it decodes a message, before it ca
 `site_disasters` checks what must happen soon.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Any
 

@@ -6,8 +6,6 @@ limits start only when the cluster is healed, and the outage lasts beyond that i
 See also: `site_outages` describes outages, and `site_checks` lists the invariants.
 """
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterator, Callable
 from contextlib import asynccontextmanager
 from random import Random

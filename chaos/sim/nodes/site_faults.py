@@ -4,8 +4,6 @@ The clients keep running. All other faults continue, except that no member is da
 until the old site has rejoined.
 """
 
-from __future__ import annotations
-
 from random import Random
 
 import trio

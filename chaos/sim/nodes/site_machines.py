@@ -1,7 +1,5 @@
 """Applies the troubles of an outage to the machines of both sites, and repairs them."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Sequence
 from random import Random
 

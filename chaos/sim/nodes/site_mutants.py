@@ -1,7 +1,5 @@
 """Planted bugs in standby sites. Each has a short plan that finds it within a few seeds."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from typing import Any
 

@@ -4,11 +4,8 @@ The operator looks inside the members only to decide when to act. It outlives th
 promotion that has started must be completed.
 """
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable, Collection, Mapping
 from functools import partial
-from typing import TypeVar
 
 import trio
 from attrs import define, field, frozen
@@ -22,15 +19,13 @@ from dledger_py.admin.sites.sites import GroupSites
 from dledger_py.client import ClientError
 from dledger_py.client.credentials import Credentials
 from dledger_py.client.transport.addresses import parse_address
-from dledger_py.client.transport.connection import HeaderT, Reply, open_connection
+from dledger_py.client.transport.connection import Reply, open_connection
 from dledger_py.remoting.commands.sites import SiteStatus
 from dledger_py.remoting.wire.codes import ResponseCode
-from dledger_py.remoting.wire.schema import Request
+from dledger_py.remoting.wire.schema import Header, Request
 from dledger_py.terms import MAIN_SITE, epoch_of
 
 POLL_INTERVAL_S = 0.3
-
-ResultT = TypeVar("ResultT")
 
 
 @frozen
@@ -42,7 +37,7 @@ class SimulatedAdmin(Admin):
     errors: dict[str, Callable[[str], ClientError]] = field(kw_only=True, factory=dict)
     """The error with which each request to a machine fails, by IP address."""
 
-    async def _ask(
+    async def _ask[HeaderT: Header | None](
         self,
         address: str,
         request: Request[HeaderT],
@@ -110,7 +105,7 @@ class SiteOperator:
             return set()
         return {node for node, status in group.statuses.items() if status.state == "standby"}
 
-    async def _command(
+    async def _command[ResultT](
         self, name: str, command: Callable[[GroupSites, str], Awaitable[ResultT]], site: str
     ) -> ResultT | None:
         try:

@@ -5,8 +5,6 @@ A plan does not know which site will be active, so an outage names roles instead
 See also: `site_disasters` carries an outage out.
 """
 
-from __future__ import annotations
-
 from enum import StrEnum
 from random import Random
 

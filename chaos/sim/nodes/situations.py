@@ -3,8 +3,6 @@
 - W36: A situation that a run has drawn has really occurred (checked in `settling`).
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from random import Random
 

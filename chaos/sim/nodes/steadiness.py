@@ -4,8 +4,6 @@ Some promises depend on what only the leader knows, such as the consumer that ho
 can be checked only in such a period.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from math import inf
 

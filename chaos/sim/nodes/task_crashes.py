@@ -5,8 +5,6 @@ no hook for this: the exception appears at the `await` at which a task waits, or
 chore that another task has called back.
 """
 
-from __future__ import annotations
-
 import inspect
 from collections.abc import Iterator
 from random import Random

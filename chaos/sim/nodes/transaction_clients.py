@@ -5,8 +5,6 @@ succeeded, never if a rollback succeeded, and at most once otherwise. Some trans
 that the producer deletes just before the verdicts, so that entries contain declined verdicts.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from contextlib import suppress
 from random import Random

@@ -1,7 +1,5 @@
 """Planted bugs in batches of transaction verdicts."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from chaos.sim.nodes.mix import Mix, Workload

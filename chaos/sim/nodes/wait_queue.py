@@ -1,7 +1,5 @@
 """Suspends tasks that wait for simulated events, and wakes them if their process dies."""
 
-from __future__ import annotations
-
 import outcome
 import trio
 from attrs import define, field

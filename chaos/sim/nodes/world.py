@@ -7,14 +7,12 @@ See also: mix.py (which features are used), plan.py (which faults occur and when
 they are injected), checks.py and settling.py (the invariants).
 """
 
-from __future__ import annotations
-
 import random
 from collections import Counter
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import ExitStack, contextmanager
 from functools import partial
-from typing import Any, TypeVarTuple, Unpack
+from typing import Any, Unpack
 
 import trio
 from attrs import define, evolve, field
@@ -79,8 +77,6 @@ REOPEN_DELAY_S = 0.05
 
 COMPARE_INTERVAL_S = 1.0
 """The interval at which the members' states are compared."""
-
-Ts = TypeVarTuple("Ts")
 
 
 @define(eq=False)
@@ -568,7 +564,7 @@ class World:
                 if context.ledger.committed_position == len(self.checks.committed):
                     self.bucket.check_objects(context.state.archive.chunks.values())
 
-    def _guarded(self, check: Callable[[Unpack[Ts]], None]) -> Callable[[Unpack[Ts]], None]:
+    def _guarded[*Ts](self, check: Callable[[Unpack[Ts]], None]) -> Callable[[Unpack[Ts]], None]:
         """Wrap a check that runs inside a member, so that the member cannot swallow a violation."""
 
         def run(*args: *Ts) -> None:

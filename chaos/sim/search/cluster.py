@@ -1,7 +1,5 @@
 """The servers of a story: their machines, their settings and the service manager that runs them."""
 
-from __future__ import annotations
-
 import shutil
 from collections import Counter
 from collections.abc import Iterator

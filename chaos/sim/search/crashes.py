@@ -1,7 +1,5 @@
 """Adds crashes of the members' tasks to a story, and leaves its other steps as they are."""
 
-from __future__ import annotations
-
 from random import Random
 
 from attrs import evolve

@@ -3,8 +3,6 @@
 The operator does only what the manual asks for, which is mostly to repeat a command.
 """
 
-from __future__ import annotations
-
 import shlex
 from collections import Counter
 from math import inf

@@ -4,14 +4,11 @@ As in swarm testing, each story first draws a small cast and a few kinds of step
 those. Features therefore meet in one consumer group, one topic and one key.
 """
 
-from __future__ import annotations
-
 import json
 from collections.abc import Callable, Sequence
 from itertools import product
 from math import inf
 from random import Random
-from typing import TypeVar
 
 from attrs import define, evolve, field
 
@@ -44,8 +41,6 @@ from chaos.sim.search.model.history import (
 from chaos.sim.search.story import Step, Story
 from dledger_py.broker.clients.tags_in_force import IN_FORCE_MS
 from dledger_py.terms import MAIN_SITE
-
-T = TypeVar("T")
 
 LARGE_THEMES = ("members", "machines", "sites")
 LARGE_CASTS = (["members"], ["members"], ["machines"], ["sites"], ["sites", "members"])
@@ -136,10 +131,10 @@ class _Author:
 
     # ---- chance
 
-    def pick(self, *choices: T) -> T:
+    def pick[T](self, *choices: T) -> T:
         return self.random.choice(choices)
 
-    def some(self, choices: Sequence[T], *counts: int) -> list[T]:
+    def some[T](self, choices: Sequence[T], *counts: int) -> list[T]:
         return self.random.sample(choices, min(len(choices), self.pick(*counts)))
 
     def mostly(self, what: str, choices: Sequence[str]) -> str:
@@ -147,7 +142,7 @@ class _Author:
         favourite = self._favourites.setdefault(what, self.pick(*choices))
         return self.pick(favourite, self.pick(*choices))
 
-    def varied(self, what: str, choices: Sequence[T]) -> T:
+    def varied[T](self, what: str, choices: Sequence[T]) -> T:
         """Prefer another choice than the last time, because changes cause most faults."""
         others = [choice for choice in choices if choice != self._last_choices.get(what)]
         self._last_choices[what] = choice = self.pick(*choices, *others, *others)

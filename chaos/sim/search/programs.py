@@ -4,8 +4,6 @@ These programs were written for a real machine. `patches` directs the few calls 
 client's environment to the process that the current task belongs to.
 """
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Awaitable, Callable
 from contextvars import ContextVar

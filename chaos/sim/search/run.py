@@ -1,7 +1,5 @@
 """Performs one story in a simulated cluster, and has the model judge it."""
 
-from __future__ import annotations
-
 import gc
 import os
 import random

@@ -1,7 +1,5 @@
 """Shortens a story for as long as it breaks the same rule."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 from typing import Any
 

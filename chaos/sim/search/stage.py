@@ -1,7 +1,5 @@
 """The state of one run, which the actions of its story share."""
 
-from __future__ import annotations
-
 import re
 import shlex
 from collections import defaultdict

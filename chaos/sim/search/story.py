@@ -9,11 +9,9 @@ The first line starts with the seed of the task order and of the network. Each f
 time in seconds, an action, and the fields that differ from their defaults. `#` starts a comment.
 """
 
-from __future__ import annotations
-
 import shlex
 from enum import Enum
-from typing import Any, TypeVar, get_type_hints
+from typing import Any, get_type_hints
 
 from attrs import NOTHING, fields, frozen
 
@@ -32,9 +30,6 @@ from chaos.sim.search.actions.servers import (
     StartGroup,
 )
 from chaos.sim.search.cluster import Layout
-
-T = TypeVar("T")
-A = TypeVar("A", bound=Action)
 
 QUIET_S = 3.0
 """The time between the last step and the ending."""
@@ -62,7 +57,7 @@ class Story:
         """The time at which the ending starts."""
         return max((step.at_s for step in self.steps), default=0) + QUIET_S
 
-    def actions(self, kind: type[A]) -> list[A]:
+    def actions[A: Action](self, kind: type[A]) -> list[A]:
         return [step.action for step in self.steps if isinstance(step.action, kind)]
 
     def __str__(self) -> str:
@@ -126,7 +121,7 @@ def _parse(classes: tuple[type, ...], name: str = "", *settings: str) -> Any:
     return record(**values)
 
 
-def _choose(word: str, choices: dict[str, T]) -> T:
+def _choose[T](word: str, choices: dict[str, T]) -> T:
     if word not in choices:
         raise ValueError(f"{word!r} is not one of {', '.join(choices)}")
     return choices[word]

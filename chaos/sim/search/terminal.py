@@ -4,15 +4,13 @@ A command is synchronous code that calls `trio.run`. greenback lets it wait for 
 event loop instead. Commands can overlap, so each has its own output and its own click contexts.
 """
 
-from __future__ import annotations
-
 import io
 import sys
 from collections import defaultdict
 from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import asynccontextmanager
 from contextvars import ContextVar
-from typing import Any, TypeVar
+from typing import Any
 
 import click.globals
 import greenback
@@ -32,8 +30,6 @@ from dledger_py.cli.options import timestamps
 from dledger_py.cli.terminal import progress
 from dledger_py.client.errors import ClientClosed, ResponseError
 from dledger_py.client.transport.connection import Connection, open_connection
-
-T = TypeVar("T")
 
 
 @frozen(kw_only=True)
@@ -109,7 +105,7 @@ def _main(arguments: list[str]) -> int:
     raise AssertionError("a command always exits")
 
 
-def _run_event_loop(function: Callable[..., Awaitable[T]], *arguments: object) -> T:
+def _run_event_loop[T](function: Callable[..., Awaitable[T]], *arguments: object) -> T:
     async def run() -> T:
         terminal = _TERMINAL.get()
         terminal.idle_connections = defaultdict(list)

@@ -4,7 +4,7 @@ from collections.abc import Coroutine
 from copy import copy
 from functools import cache
 from types import SimpleNamespace
-from typing import Any, Final, NamedTuple, TypeVar, cast
+from typing import Any, Final, NamedTuple, cast
 
 from attrs import evolve, frozen
 
@@ -24,8 +24,6 @@ from dledger_py.raft.raft import Raft
 from dledger_py.raft.types import Event, HardState, NodeId, Persist, Persisted, TermLearned
 from dledger_py.remoting.commands.sites import LogPlace, SiteMember, SiteStatus
 from dledger_py.storage import DirectoryId
-
-ResultT = TypeVar("ResultT")
 
 SITES: Final = {"m": "main", "w": "west"}
 """The site of a member, by the first letter of its name."""
@@ -61,7 +59,7 @@ class Member(NamedTuple):
     """Whether it has accepted the fence of `term`, and has not followed a leader since."""
     is_rejoining: bool = False
     knows_of_removal: bool = False
-    informants: "tuple[Member, ...]" = ()
+    informants: tuple[Member, ...] = ()
     """The senders of the hellos whose configurations it has adopted since it started."""
 
     def __str__(self) -> str:
@@ -79,7 +77,7 @@ class Member(NamedTuple):
     def details(self) -> Details:
         return Details(address=f"{self.name}:1", directory_id=self.directory_id)
 
-    def in_term(self, term: int) -> "Member":
+    def in_term(self, term: int) -> Member:
         return self._replace(term=term, has_voted=False) if term > self.term else self
 
 
@@ -98,7 +96,7 @@ def stub(**attributes: object) -> Any:
     return SimpleNamespace(**attributes)
 
 
-def complete(coroutine: Coroutine[Any, Any, ResultT]) -> ResultT:
+def complete[ResultT](coroutine: Coroutine[Any, Any, ResultT]) -> ResultT:
     """Run a coroutine that has nothing to wait for."""
     try:
         coroutine.send(None)

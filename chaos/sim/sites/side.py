@@ -3,7 +3,7 @@
 from collections.abc import Iterable
 from contextlib import suppress
 from functools import cache
-from typing import Any, TypeAlias
+from typing import Any
 from unittest.mock import patch
 
 from chaos.sim.sites.member import (
@@ -34,10 +34,10 @@ from dledger_py.remoting.commands.json_bodies import encode_body
 from dledger_py.remoting.commands.sites import FenceMember, PromoteSite, SiteStatus, TakeOver
 from dledger_py.remoting.router import Refused
 
-Side: TypeAlias = tuple[Member, ...]
+type Side = tuple[Member, ...]
 """Members that can reach each other. They have different names, and are sorted by them."""
 
-Stages: TypeAlias = tuple[Side, ...]
+type Stages = tuple[Side, ...]
 """What a side looks like at each point at which a step can be interrupted, and at its end."""
 
 

@@ -7,7 +7,6 @@ must be signed with the cluster key (see `Admin.with_cluster_key`).
 """
 
 from collections.abc import Awaitable, Callable, Collection, Iterable, Sequence
-from typing import TypeVar
 
 from attrs import frozen
 
@@ -38,8 +37,6 @@ from dledger_py.remoting.commands.access import (
 )
 from dledger_py.remoting.commands.json_bodies import encode_body
 from dledger_py.remoting.wire.codes import ResponseCode
-
-RecordT = TypeVar("RecordT", User, PolicyEntry)
 
 
 @frozen
@@ -252,7 +249,7 @@ def _user_body(
     )
 
 
-async def _compare_groups(
+async def _compare_groups[RecordT: (User, PolicyEntry)](
     groups: Sequence[GroupEndpoint], read: Callable[[GroupEndpoint], Awaitable[set[RecordT]]]
 ) -> dict[RecordT, tuple[str, ...]]:
     groups = await responding(groups)

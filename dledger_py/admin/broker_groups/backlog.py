@@ -71,7 +71,7 @@ class Backlog:
     queues: Mapping[str, Mapping[int, QueueOffsets]]
     """The offsets of the queues, keyed by topic and queue id."""
 
-    def arrivals_since(self, earlier: "Backlog") -> list[Remainder]:
+    def arrivals_since(self, earlier: Backlog) -> list[Remainder]:
         return [
             Remainder(kind="new messages", topic=topic, count=count)
             for topic, queues in self.queues.items()

@@ -321,7 +321,7 @@ class MemberAdmin(AccessAdmin):
             return NameServerState(address=address, error=error)
         try:
             settings = decode_settings((await ask(self, address, GetNamesrvConfig())).body)
-        except (ClientError, MalformedBody):
+        except ClientError, MalformedBody:
             # Other name server implementations may not report their settings.
             settings = {}
         return NameServerState(

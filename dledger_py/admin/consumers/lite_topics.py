@@ -4,7 +4,6 @@ A topic can span several broker groups, so each function queries all of them.
 """
 
 from collections.abc import Sequence
-from typing import TypeVar
 
 from attrs import evolve
 
@@ -19,8 +18,6 @@ from dledger_py.remoting.commands import lite_admin as wire
 from dledger_py.remoting.commands.attribute_names import LITE_PARENT
 from dledger_py.remoting.commands.routes import BrokerData
 from dledger_py.remoting.wire.schema import Request
-
-BodyT = TypeVar("BodyT")
 
 RANKING_TIMEOUT_S = 30.0
 """The timeout for a ranking, for which a broker visits all of its lite topics."""
@@ -89,7 +86,7 @@ async def parent_of(admin: Admin, group: str) -> str:
     raise UnknownName(f"consumer group {group!r} is not a lite group: it has no {LITE_PARENT}")
 
 
-async def query_groups(
+async def query_groups[BodyT](
     admin: Admin, brokers: Sequence[BrokerData], request: Request[None], kind: type[BodyT]
 ) -> dict[str, BodyT]:
     """Send a request to each broker group, and return the decoded responses by broker name."""

@@ -9,7 +9,7 @@ See also: docs/decisions/confirmations.md.
 """
 
 from collections.abc import Awaitable, Iterable, Sequence
-from typing import Protocol, TypeVar
+from typing import Protocol
 
 from attrs import frozen
 
@@ -27,9 +27,6 @@ class Consequence(Protocol):
         """Whether the change drops, strands or reorders messages, or may do so."""
 
 
-ConsequenceT = TypeVar("ConsequenceT", bound=Consequence)
-
-
 @frozen
 class Cost:
     """A consequence that always needs consent."""
@@ -44,7 +41,9 @@ class Cost:
         return self.text
 
 
-def needing_consent(consequences: Iterable[ConsequenceT]) -> list[ConsequenceT]:
+def needing_consent[ConsequenceT: Consequence](
+    consequences: Iterable[ConsequenceT],
+) -> list[ConsequenceT]:
     """Return the consequences that the operator must accept."""
     return [consequence for consequence in consequences if consequence.needs_consent]
 

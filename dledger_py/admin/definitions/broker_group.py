@@ -2,7 +2,7 @@
 
 from collections.abc import Iterable, Mapping
 from functools import partial
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 
 from attrs import evolve, frozen
 
@@ -33,8 +33,6 @@ from dledger_py.remoting.commands.statistics import (
 )
 from dledger_py.remoting.commands.topics import PERM_WRITE, GetAllTopics, TopicConfig, TopicTable
 from dledger_py.remoting.wire.schema import Request
-
-BodyT = TypeVar("BodyT")
 
 SYSTEM_GROUP_PREFIX: Final = "CID_RMQ_SYS_"
 
@@ -97,7 +95,7 @@ class BrokerGroup:
             group for group, online in self.consumers.items() if topic in online.subscription_table
         ]
 
-    async def query(self, request: Request[Any], body_type: type[BodyT]) -> BodyT:
+    async def query[BodyT](self, request: Request[Any], body_type: type[BodyT]) -> BodyT:
         return await ask_for(self.admin, self.address, request, body_type)
 
     async def queues(self, topic: str, count_min: int = 0) -> dict[int, QueueOffsets]:
@@ -142,7 +140,7 @@ class BrokerGroup:
     async def put_topics(self, topics: Iterable[TopicConfig]) -> None:
         await definitions.apply(self.admin, self.plan(topics))
 
-    async def reread(self) -> "BrokerGroup":
+    async def reread(self) -> BrokerGroup:
         return await read_broker_group(self.admin, self.name, self.address)
 
 

@@ -187,7 +187,7 @@ class Layout:
     def by_node(self) -> dict[str, Machine]:
         return {machine.node: machine for machine in self.machines}
 
-    def with_site(self, name: str, site: str) -> "Layout":
+    def with_site(self, name: str, site: str) -> Layout:
         """Return the layout in which all members of a group are at *site*."""
         group = self.groups[name]
         sites = ",".join(f"{node}={site}" for node in group.sites)

@@ -172,7 +172,7 @@ async def _queues(client: Client, group: str) -> list[tuple[Queue, Range, QueueM
     return found
 
 
-async def _read(client: Client, queue: Queue, ranges: Ranges) -> AsyncGenerator[Message, None]:
+async def _read(client: Client, queue: Queue, ranges: Ranges) -> AsyncGenerator[Message]:
     for offsets in ranges:
         async with aclosing(read_range(client, queue, *offsets)) as letters:
             async for letter in letters:

@@ -45,7 +45,7 @@ async def read_range(
     tags: Selection = "*",
     on_failure: Callable[[ClientError], object] | None = None,
     turns: anyio.Semaphore | None = None,
-) -> AsyncGenerator[Message, None]:
+) -> AsyncGenerator[Message]:
     """Yield the messages of *queue* from *offset* up to, but not including, *end*.
 
     If *end* is None, wait for new messages indefinitely. With *on_failure*, an error that may be

@@ -21,7 +21,7 @@ Invariants:
 
 import re
 from collections.abc import Callable, Iterable, Mapping, Sequence
-from typing import Final, TypeVar
+from typing import Final
 
 from attrs import define, field, frozen
 
@@ -123,8 +123,6 @@ class Recalled:
 
 Record = Sent | DeliveryStarted | DeliveryFinished | TransactionEnded | Recalled
 
-TimedT = TypeVar("TimedT", Sent, TransactionEnded, Recalled)
-
 
 @frozen(kw_only=True)
 class Consumed:
@@ -218,7 +216,9 @@ def trace_of(message_id: str, bodies: Iterable[bytes]) -> Trace:
     )
 
 
-def _sorted_by_time(records: Iterable[TimedT]) -> tuple[TimedT, ...]:
+def _sorted_by_time[TimedT: (Sent, TransactionEnded, Recalled)](
+    records: Iterable[TimedT],
+) -> tuple[TimedT, ...]:
     return tuple(sorted(records, key=lambda record: record.at_ms))
 
 

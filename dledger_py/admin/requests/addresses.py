@@ -45,7 +45,7 @@ async def _resolve(host: str) -> Sequence[str]:
     with anyio.move_on_after(RESOLVE_TIMEOUT_S):
         try:
             results = await anyio.getaddrinfo(host, None, type=socket.SOCK_STREAM)
-        except (OSError, UnicodeError):
+        except OSError, UnicodeError:
             return ()
         return sorted({str(address[0]) for *_, address in results})
     return ()

@@ -12,7 +12,7 @@ Invariants:
 
 from collections.abc import Awaitable, Callable, Sequence
 from itertools import cycle
-from typing import Final, TypeVar
+from typing import Final
 
 from attrs import frozen
 
@@ -42,8 +42,6 @@ from dledger_py.remoting.commands.routing import GetClusterInfo
 from dledger_py.remoting.wire.codes import ResponseCode
 from dledger_py.remoting.wire.schema import Request
 from dledger_py.retries import Retries
-
-ResultT = TypeVar("ResultT")
 
 RETRY_TIMEOUT_FACTOR: Final = 3
 """How long to keep retrying a broker group, as a multiple of the request timeout.
@@ -172,7 +170,7 @@ async def read_registrations(
     return responses
 
 
-async def change_all(
+async def change_all[ResultT](
     groups: Sequence[GroupEndpoint], change: Callable[[GroupEndpoint], Awaitable[ResultT]]
 ) -> dict[str, ResultT]:
     """Apply *change* to every broker group, and return the results by group name.

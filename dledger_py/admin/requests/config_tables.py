@@ -2,7 +2,7 @@
 
 from collections.abc import Awaitable, Callable, Mapping
 from functools import partial
-from typing import Final, TypeVar
+from typing import Final
 
 from dledger_py.admin.requests.requester import (
     Requester,
@@ -18,12 +18,10 @@ from dledger_py.remoting.commands.groups import GetAllGroups, GroupConfig, Group
 from dledger_py.remoting.commands.topics import GetAllTopics, TopicConfig, TopicTable
 from dledger_py.remoting.wire.codes import ResponseCode
 
-ConfigT = TypeVar("ConfigT")
-
 ATTEMPTS_MAX: Final = 5
 PAGE_SIZE: Final = 1_000_000  # This lets each broker send as many entries as it can.
 
-_Page = tuple[Mapping[str, ConfigT], object, int | None]
+type _Page[ConfigT] = tuple[Mapping[str, ConfigT], object, int | None]
 """The entries, the table's version, and the size of the whole table if this is only a part."""
 
 
@@ -75,7 +73,7 @@ async def read_request_modes(
     }
 
 
-async def _read_pages(
+async def _read_pages[ConfigT](
     page: Callable[[int], Awaitable[_Page[ConfigT]]], subject: str
 ) -> dict[str, ConfigT]:
     for _ in range(ATTEMPTS_MAX):

@@ -1,15 +1,13 @@
 """Repeats an administrative request that has failed because a broker group changed its leader."""
 
 from collections.abc import Awaitable, Callable
-from typing import Final, TypeVar
+from typing import Final
 
 from dledger_py.client.errors import ClientError, Indefinite, ResponseError
 from dledger_py.remoting.wire.codes import OUTCOME_UNKNOWN, ResponseCode
 from dledger_py.retries import Retries
 
 RETRY_PAUSE_S: Final = 0.1  # An election takes a fraction of a second.
-
-ResultT = TypeVar("ResultT")
 
 
 def is_leader_change(error: ClientError) -> bool:
@@ -26,7 +24,7 @@ def is_outcome_unknown(error: ClientError) -> bool:
     return isinstance(error, Indefinite)
 
 
-async def retry(
+async def retry[ResultT](
     attempt: Callable[[], Awaitable[ResultT]],
     *,
     when: Callable[[ClientError], bool],

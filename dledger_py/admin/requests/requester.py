@@ -17,7 +17,7 @@ from collections.abc import (
 from contextlib import AbstractAsyncContextManager, asynccontextmanager, contextmanager, suppress
 from functools import partial
 from pathlib import Path
-from typing import Any, Final, Self, TypeVar, cast
+from typing import Any, Final, Self, cast
 
 import anyio
 from attrs import evolve, field, frozen
@@ -53,7 +53,7 @@ from dledger_py.client.errors import (
     Unreachable,
 )
 from dledger_py.client.transport.addresses import parse_address
-from dledger_py.client.transport.connection import Connection, HeaderT, Reply, open_connection
+from dledger_py.client.transport.connection import Connection, Reply, open_connection
 from dledger_py.client.transport.name_server_queries import NameServerQueries
 from dledger_py.client.transport.tls import Tls, find_context
 from dledger_py.readers.environment import DEFAULT_NAME_SERVERS
@@ -65,7 +65,7 @@ from dledger_py.remoting.commands.routing import GetClusterInfo, GetRoute
 from dledger_py.remoting.commands.versions import UNKNOWN_VERSION, is_overtaken, reported_version
 from dledger_py.remoting.wire.codes import ResponseCode
 from dledger_py.remoting.wire.message import MalformedRecord
-from dledger_py.remoting.wire.schema import Request
+from dledger_py.remoting.wire.schema import Header, Request
 from dledger_py.retries import Retries
 
 FEATURE_LEVEL_RETRIES: Final = 8
@@ -86,12 +86,8 @@ TIMEOUT_S = 5.0
 
 MASTER_ID = 0
 
-BodyT = TypeVar("BodyT")
-ItemT = TypeVar("ItemT")
-ResultT = TypeVar("ResultT")
 
-
-async def map_concurrently(
+async def map_concurrently[ItemT, ResultT](
     items: Iterable[ItemT], fn: Callable[[ItemT], Awaitable[ResultT]]
 ) -> tuple[ResultT, ...]:
     """Call `fn(item)` for all items in parallel, and return the results in the same order.
@@ -118,7 +114,7 @@ async def map_concurrently(
     return tuple(results[number] for number in range(len(item_list)))
 
 
-async def try_concurrently(
+async def try_concurrently[ResultT](
     keys: Iterable[str], fn: Callable[[str], Awaitable[ResultT]]
 ) -> tuple[dict[str, ResultT], dict[str, ClientError]]:
     """Like `map_concurrently`, but return the results and the errors, both by name or address."""
@@ -135,7 +131,7 @@ async def try_concurrently(
     return results, failures
 
 
-async def change_concurrently(
+async def change_concurrently[ResultT](
     keys: Iterable[str], change: Callable[[str], Awaitable[ResultT]]
 ) -> tuple[ResultT, ...]:
     """Make a change in several broker groups, like `map_concurrently`.
@@ -145,7 +141,7 @@ async def change_concurrently(
     return _all_changed(*await try_concurrently(keys, change))
 
 
-async def edit_concurrently(
+async def edit_concurrently[ResultT](
     keys: Sequence[str], edit: Callable[[str], Awaitable[ResultT]]
 ) -> tuple[ResultT, ...]:
     """Like `change_concurrently`, for requests with a `ledger_base`.
@@ -161,7 +157,7 @@ async def edit_concurrently(
     return _all_changed(results | other_results, failures | other_failures)
 
 
-def _all_changed(
+def _all_changed[ResultT](
     results: Mapping[str, ResultT], failures: Mapping[str, ClientError]
 ) -> tuple[ResultT, ...]:
     if not failures:
@@ -252,7 +248,7 @@ def preferred_address(group: BrokerData) -> str:
     return group.broker_addrs[min(group.broker_addrs)]
 
 
-def decode_response(kind: type[BodyT], body: bytes, address: str) -> BodyT:
+def decode_response[BodyT](kind: type[BodyT], body: bytes, address: str) -> BodyT:
     """Decode the body of a response. **Raises** MalformedAnswer if the body is invalid."""
     with decoding_from(address):
         return decode_body(kind, body, dialect_bytes_max=len(body))
@@ -465,7 +461,7 @@ class Requester:
             )
         return names[0]
 
-    async def _ask(
+    async def _ask[HeaderT: Header | None](
         self,
         address: str,
         request: Request[HeaderT],
@@ -498,7 +494,7 @@ class Requester:
             tls=self._context,
         )
 
-    async def _ask_once(
+    async def _ask_once[HeaderT: Header | None](
         self,
         address: str,
         request: Request[HeaderT],
@@ -520,7 +516,7 @@ class Requester:
                 raise
 
 
-async def ask(
+async def ask[HeaderT: Header | None](
     requester: Requester,
     address: str,
     request: Request[HeaderT],
@@ -540,14 +536,14 @@ async def ask(
     return await requester._ask(address, request, body, accept=accept, timeout_s=timeout_s)
 
 
-async def ask_for(
+async def ask_for[BodyT](
     requester: Requester, address: str, request: Request[Any], kind: type[BodyT], **options: Any
 ) -> BodyT:
     """Call `ask` with these *options*, and decode the body of the response as *kind*."""
     return decode_response(kind, (await ask(requester, address, request, **options)).body, address)
 
 
-async def ask_for_optional(
+async def ask_for_optional[BodyT](
     requester: Requester, address: str, request: Request[Any], kind: type[BodyT], none_code: int
 ) -> BodyT | None:
     """Like `ask_for`, but return None if the response code is *none_code*."""
@@ -559,21 +555,23 @@ async def ask_for_optional(
         return None
 
 
-async def ask_each_for(
+async def ask_each_for[BodyT](
     requester: Requester, addresses: Iterable[str], request: Request[Any], kind: type[BodyT]
 ) -> tuple[BodyT, ...]:
     """Call `ask_for` for all addresses in parallel, and return the results in the same order."""
     return await map_concurrently(addresses, lambda at: ask_for(requester, at, request, kind))
 
 
-async def ask_name_server(requester: Requester, request: Request[HeaderT]) -> Reply[HeaderT]:
+async def ask_name_server[HeaderT: Header | None](
+    requester: Requester, request: Request[HeaderT]
+) -> Reply[HeaderT]:
     """Return the first response, combined with those of other name servers if it is partial."""
     return await requester._queries.query(
         requester.name_servers, request, lambda address: ask(requester, address, request)
     )
 
 
-async def ask_every_name_server(
+async def ask_every_name_server[HeaderT: Header | None](
     requester: Requester, request: Request[HeaderT]
 ) -> tuple[Reply[HeaderT], ...]:
     """Send a change to all name servers, and return their responses.
@@ -698,7 +696,9 @@ def version_retries() -> Retries[ResponseError]:
 
 
 # Any: a request of any class, which may have the field `ledger_version`.
-async def _send_with_version(request: Any, send: Callable[[Any], Awaitable[ResultT]]) -> ResultT:
+async def _send_with_version[ResultT](
+    request: Any, send: Callable[[Any], Awaitable[ResultT]]
+) -> ResultT:
     """Send a request, and repeat it with the version that each refusal reports.
 
     Only a sender that is still waiting learns the current version. A late copy of an attempt that

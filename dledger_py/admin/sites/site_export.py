@@ -13,7 +13,7 @@ from collections import Counter
 from collections.abc import Iterable, Sequence
 from contextlib import closing
 from pathlib import Path
-from typing import BinaryIO, Final, TypeVar
+from typing import BinaryIO, Final
 
 import msgspec
 from attrs import define, evolve, field
@@ -40,7 +40,6 @@ from dledger_py.terms import epoch_of
 
 PAGE_TIMEOUT_S: Final = 60.0  # The largest page may have to cross a slow link between the sites.
 
-T = TypeVar("T")
 
 _IN_LOG: Final = 2**63 - 1  # The messages from the log follow those from the archive.
 
@@ -215,7 +214,7 @@ async def _fetch_archive(
     )
 
 
-async def _ask(
+async def _ask[T](
     admin: Requester, address: str, request: Request[None], kind: type[T], body: bytes = b""
 ) -> T:
     reply = await ask(admin, address, request, body, timeout_s=PAGE_TIMEOUT_S)

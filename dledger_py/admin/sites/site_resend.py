@@ -17,7 +17,7 @@ from collections.abc import Callable, Iterator, Mapping
 from contextlib import AsyncExitStack, closing, suppress
 from itertools import groupby, islice
 from pathlib import Path
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 
 import anyio
 import msgspec
@@ -51,7 +51,7 @@ from dledger_py.admin.sites.resend_plan import (
 )
 from dledger_py.client.errors import ClientError, NoRoute, ResponseError
 from dledger_py.client.produce import queue_choice
-from dledger_py.client.transport.connection import Connection, HeaderT, Reply
+from dledger_py.client.transport.connection import Connection, Reply
 from dledger_py.client.transport.route_tables import (
     DEFAULT_TOPIC,
     DEFAULT_TOPIC_QUEUES,
@@ -78,11 +78,9 @@ from dledger_py.remoting.commands.transactions import COMMIT, EndTransaction
 from dledger_py.remoting.wire import properties as props
 from dledger_py.remoting.wire.codes import RequestCode, ResponseCode
 from dledger_py.remoting.wire.message import parse_offset_message_id
-from dledger_py.remoting.wire.schema import Request
+from dledger_py.remoting.wire.schema import Header, Request
 from dledger_py.retries import Retries
 from dledger_py.runtime.progress import SILENT, ProgressReporter
-
-T = TypeVar("T")
 
 PRODUCER_GROUP: Final = "dledger-site-resend"
 ALL_TOPICS: Final = "*"
@@ -130,7 +128,7 @@ class _Groups:
             self._connections[name] = await self.stack.enter_async_context(opening)
         return self._connections[name]
 
-    async def call(
+    async def call[HeaderT: Header | None](
         self, name: str, request: Request[HeaderT], body: bytes = b"", code: int | None = None
     ) -> Reply[HeaderT]:
         connection = await self.connection(name)
@@ -144,7 +142,7 @@ class _Groups:
             lambda: connection.call(request, body, timeout_s=SEND_TIMEOUT_S, code=code)
         )
 
-    async def query(self, name: str, request: Request[None], body: object, kind: type[T]) -> T:
+    async def query[T](self, name: str, request: Request[None], body: object, kind: type[T]) -> T:
         reply = await self.call(name, request, msgspec.msgpack.encode(body))
         with decoding_from(preferred_address(self.routes[name])):
             return msgspec.msgpack.decode(reply.body, type=kind)

@@ -3,7 +3,7 @@
 from collections.abc import Awaitable, Callable, Mapping, Sequence
 from functools import partial, wraps
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import Any
 
 import click
 import trio
@@ -17,8 +17,6 @@ from dledger_py.cli.options.connection import name_servers_option
 from dledger_py.cli.options.declarations import usage_errors
 from dledger_py.cli.terminal.output import Field, as_document, print_json, print_records, printable
 from dledger_py.cli.terminal.partial_results import naming_missing_groups
-
-T = TypeVar("T")
 
 FILE = click.Path(dir_okay=False, path_type=Path)
 
@@ -48,7 +46,7 @@ class AccessTarget:
     def has_cluster_key(self) -> bool:
         return self.admin.user == SERVER_USER
 
-    def run(self, method: Callable[..., Awaitable[T]], *arguments: Any, **options: Any) -> T:
+    def run[T](self, method: Callable[..., Awaitable[T]], *arguments: Any, **options: Any) -> T:
         """Call a method of `admin` for this cluster, and return the result."""
         return trio.run(partial(method, *arguments, **options, cluster=self.cluster))
 
@@ -83,7 +81,7 @@ def describe_change(change: str, groups: Sequence[str]) -> str:
     return printable(f"{change} (in {', '.join(groups)})")
 
 
-def print_with_missing_groups(
+def print_with_missing_groups[T](
     missing_in: Mapping[T, Sequence[str]], fields: Sequence[Field], *, as_json: bool
 ) -> None:
     """Print records, and list the broker groups that lack each record.

@@ -7,7 +7,7 @@ in docs/internals/admin-commands.md.
 from collections.abc import Awaitable, Callable
 from functools import partial, wraps
 from pathlib import Path
-from typing import Any, Concatenate, ParamSpec, TypeVar
+from typing import Any, Concatenate
 
 import click
 import trio
@@ -28,9 +28,6 @@ from dledger_py.cli.terminal.partial_results import naming_missing_groups
 from dledger_py.client.errors import ClientError
 from dledger_py.client.transport.addresses import parse_address
 from dledger_py.remoting.commands.job_ids import JobId, JobPlace
-
-P = ParamSpec("P")
-T = TypeVar("T")
 
 TOPIC = click.option("-t", "--topic", required=True, help="Topic name.")
 GROUP = click.option("-g", "--groupName", "group", required=True, help="Consumer group name.")
@@ -58,7 +55,7 @@ def common_options(command: Callable[..., None]) -> Callable[..., None]:
     return name_servers_option(key_file_option(JSON(command)))
 
 
-def run_admin(
+def run_admin[**P, T](
     function: Callable[Concatenate[Admin, P], Awaitable[T]],
     /,
     *arguments: P.args,

@@ -6,6 +6,8 @@ See also: `dledger_py.backup.backup` and `dledger_py.ledger.repair.group_recover
 operations.
 """
 
+from __future__ import annotations
+
 import sys
 import time
 from collections.abc import Callable, Iterator, Sequence
@@ -107,9 +109,9 @@ def backup(
 class TakenBackup:
     """A backup that has just been taken."""
 
-    result: "BackupResult"
-    archive: "BackupArchive"
-    source: "LogSource"
+    result: BackupResult
+    archive: BackupArchive
+    source: LogSource
     damage: tuple[str, ...]
 
     def report(self, path: str, *, as_json: bool) -> dict[str, Any]:
@@ -215,7 +217,7 @@ def verify_backup(directory: str, config: Path | None = None, *, as_json: bool) 
     return document | (archive.as_document() if archive else {})
 
 
-def source_document(source: "LogSource") -> dict[str, Any]:
+def source_document(source: LogSource) -> dict[str, Any]:
     """Return the JSON fields that say what a log is a copy of."""
     return {"source": {"state": source.state, "site": source.site}, "outdated": source.is_outdated}
 
@@ -284,12 +286,12 @@ class Restore:
 
     source: str
     directory: str
-    archive: "BackupArchive"
-    origin: "LogSource"
+    archive: BackupArchive
+    origin: LogSource
     old_members: tuple[str, ...]
     accept_data_loss: bool
     as_json: bool
-    finished: "RecoveredMember | None"
+    finished: RecoveredMember | None
     """The member, if an earlier run of the command has already restored it."""
 
     @classmethod
@@ -301,7 +303,7 @@ class Restore:
         *,
         accept_data_loss: bool,
         as_json: bool,
-        finished: "RecoveredMember | None" = None,
+        finished: RecoveredMember | None = None,
     ) -> Self:
         """Check the restore without changing anything."""
         from dledger_py.backup.backup import read_manifest
@@ -388,7 +390,7 @@ class Restore:
         } | source_document(self.origin)
 
 
-def _claim_objects(archive: "BackupArchive", identity: "Identity", directory: str) -> list[str]:
+def _claim_objects(archive: BackupArchive, identity: Identity, directory: str) -> list[str]:
     """Keep the objects for a restored member, and describe whatever went wrong."""
     try:
         return archive.claim_for(identity, without_trailing_slash(directory))
@@ -448,15 +450,15 @@ def _waiter(seconds: float) -> Callable[[], bool]:
     return keep_waiting
 
 
-def _file_reporter(verb: str, *, as_json: bool) -> "Callable[[BackupFile], None]":
-    def report(file: "BackupFile") -> None:
+def _file_reporter(verb: str, *, as_json: bool) -> Callable[[BackupFile], None]:
+    def report(file: BackupFile) -> None:
         if not as_json:
             say(f"{verb} {file.name}, {format_size(file.size_bytes)}")
 
     return report
 
 
-def _print_summary(verdict: str, manifest: "Manifest", source: "LogSource") -> None:
+def _print_summary(verdict: str, manifest: Manifest, source: LogSource) -> None:
     member = manifest.identity.member + ("" if source.state == "active" else f" ({source.state})")
     say(
         f"{verdict}: entries {manifest.start.index + 1} to {manifest.end.index} of {member}, term"
@@ -469,7 +471,7 @@ def without_trailing_slash(directory: str) -> str:
     return directory.rstrip("/") or "/"
 
 
-def _as_document(directory: str, manifest: "Manifest", damage: tuple[str, ...]) -> dict[str, Any]:
+def _as_document(directory: str, manifest: Manifest, damage: tuple[str, ...]) -> dict[str, Any]:
     return {
         "backup": directory,
         "sound": not damage,

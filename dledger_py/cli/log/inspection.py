@@ -3,6 +3,8 @@
 See also: `dledger_py.backup.inspection` reads the directory, and `backups` copies it.
 """
 
+from __future__ import annotations
+
 import json
 import os
 import sys
@@ -206,7 +208,7 @@ def _reported_errors(directory: str) -> Iterator[None]:
 # -- verify
 
 
-def _print_inspection(inspection: "Inspection") -> None:
+def _print_inspection(inspection: Inspection) -> None:
     state = inspection.hard_state
     say(
         str(inspection.identity)
@@ -235,7 +237,7 @@ def _print_inspection(inspection: "Inspection") -> None:
     say(f"sound{tail}: {entries} entries", style="green")
 
 
-def _row(segment: "SegmentSummary") -> tuple[object, ...]:
+def _row(segment: SegmentSummary) -> tuple[object, ...]:
     name = segment.file.rpartition("/")[2]
     severities = [finding.severity.value for finding in segment.findings]
     state = next(
@@ -252,12 +254,12 @@ def _row(segment: "SegmentSummary") -> tuple[object, ...]:
     return name, segment.size_bytes, first, last, terms, segment.entries, watermark, state
 
 
-def _location(finding: "Finding") -> str:
+def _location(finding: Finding) -> str:
     entry = "" if finding.index is None else f", entry {finding.index}"
     return f"{finding.file}, byte {finding.offset}{entry}"
 
 
-def _as_document(inspection: "Inspection") -> dict[str, Any]:
+def _as_document(inspection: Inspection) -> dict[str, Any]:
     identity, state = inspection.identity, inspection.hard_state
     first = inspection.first_damage
     return {
@@ -271,7 +273,7 @@ def _as_document(inspection: "Inspection") -> dict[str, Any]:
     }
 
 
-def _finding_document(finding: "Finding") -> dict[str, Any]:
+def _finding_document(finding: Finding) -> dict[str, Any]:
     return {
         "severity": finding.severity.name.lower(),
         "file": finding.file,
@@ -283,7 +285,7 @@ def _finding_document(finding: "Finding") -> dict[str, Any]:
     }
 
 
-def _segment_document(segment: "SegmentSummary") -> dict[str, Any]:
+def _segment_document(segment: SegmentSummary) -> dict[str, Any]:
     return {
         "file": segment.file,
         "sizeBytes": segment.size_bytes,
@@ -303,7 +305,7 @@ def _segment_document(segment: "SegmentSummary") -> dict[str, Any]:
 # -- dump
 
 
-def _print_entries(entries: "Iterator[DumpedEntry]", limit: int, *, as_json: bool) -> int | None:
+def _print_entries(entries: Iterator[DumpedEntry], limit: int, *, as_json: bool) -> int | None:
     """Print at most `limit` entries, and return the index of the next entry if there is one.
 
     They are printed one at a time, so that dumping a complete log needs little memory.
@@ -329,7 +331,7 @@ def _print_entries(entries: "Iterator[DumpedEntry]", limit: int, *, as_json: boo
     return None
 
 
-def _up_to(entries: "Iterator[DumpedEntry]", last: int | None) -> "Iterator[DumpedEntry]":
+def _up_to(entries: Iterator[DumpedEntry], last: int | None) -> Iterator[DumpedEntry]:
     """Yield the entries up to `last`. Later entries are not read, because they may be damaged."""
     for entry in entries:
         if last is not None and entry.index > last:
@@ -342,7 +344,7 @@ def _up_to(entries: "Iterator[DumpedEntry]", last: int | None) -> "Iterator[Dump
 _TABLE = "{:>10}  {:>6}  {:<7}  {:>14}  {:>8}  {:<8}  {}"
 
 
-def _preview(entry: "DumpedEntry") -> str:
+def _preview(entry: DumpedEntry) -> str:
     more = "…" if len(entry.preview) < entry.size_bytes and entry.preview else ""
     return f"{entry.preview.hex(' ', -4)}{more}  {_text(entry.preview)}{more}"
 

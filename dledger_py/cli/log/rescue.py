@@ -3,6 +3,8 @@
 See also: `dledger_py.ledger.repair.group_recovery` implements the operation.
 """
 
+from __future__ import annotations
+
 from pathlib import Path
 from secrets import randbits
 from typing import TYPE_CHECKING, Any
@@ -84,7 +86,7 @@ def rescue(
         fail(f"{best.identity.member} has the best log. {advice}")
 
 
-def _show_extents(extents: "list[LogExtent]", advice: str, *, as_json: bool) -> None:
+def _show_extents(extents: list[LogExtent], advice: str, *, as_json: bool) -> None:
     if as_json:
         print_json({"reach": [_extent_document(log) for log in extents], "rescued": False})
         return
@@ -105,7 +107,7 @@ def _show_extents(extents: "list[LogExtent]", advice: str, *, as_json: bool) -> 
     say(advice)
 
 
-def _warn(survivor: "LogExtent") -> None:
+def _warn(survivor: LogExtent) -> None:
     member = survivor.identity.member
     others = ", ".join(survivor.others) or "the other members"
     say(
@@ -121,7 +123,7 @@ def _warn(survivor: "LogExtent") -> None:
     )
 
 
-def _rescue(extent: "LogExtent", *, as_json: bool) -> None:
+def _rescue(extent: LogExtent, *, as_json: bool) -> None:
     from dledger_py.ledger.repair.group_recovery import rescue_member
     from dledger_py.storage import RealFiles
 
@@ -147,7 +149,7 @@ def _rescue(extent: "LogExtent", *, as_json: bool) -> None:
     )
 
 
-def _extent_document(extent: "LogExtent") -> dict[str, Any]:
+def _extent_document(extent: LogExtent) -> dict[str, Any]:
     return {
         "directory": extent.directory,
         "member": extent.identity.member,

@@ -5,6 +5,8 @@ Invariants:
 - Only a group's subdirectory within a dated directory is ever deleted.
 """
 
+from __future__ import annotations
+
 import shutil
 from collections.abc import Sequence
 from contextlib import suppress
@@ -25,7 +27,7 @@ FREE_SHARE_MIN: Final = 0.25
 """The share of the broker's own disk that a backup leaves free, so that a backlog can grow."""
 
 
-def start_next(series: Path, machine: "BrokerConfig", groups: Sequence[str], *, keep: int) -> Path:
+def start_next(series: Path, machine: BrokerConfig, groups: Sequence[str], *, keep: int) -> Path:
     """Delete the oldest backups of `groups`, and return the directory for the next one.
 
     The deletion comes first, so that the series never needs room for more than `keep` backups.
@@ -46,7 +48,7 @@ def start_next(series: Path, machine: "BrokerConfig", groups: Sequence[str], *, 
     return series / datetime.now(UTC).strftime(NAME_FORMAT)
 
 
-def _check_room(series: Path, machine: "BrokerConfig") -> None:
+def _check_room(series: Path, machine: BrokerConfig) -> None:
     """Exit if the backup would take disk space that the broker needs."""
     if series.stat().st_dev != machine.data_dir.stat().st_dev:
         return

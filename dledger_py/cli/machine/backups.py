@@ -8,6 +8,8 @@ Invariant: A group's subdirectory gets its name only when the backup in it is co
 See also: `log.backups` handles a single group.
 """
 
+from __future__ import annotations
+
 import shutil
 from collections.abc import Collection, Sequence
 from pathlib import Path
@@ -89,7 +91,7 @@ def backup(
     _finish(root, names, documents, elsewhere, as_json=as_json)
 
 
-def _has_member(group: "BrokerConfig") -> bool:
+def _has_member(group: BrokerConfig) -> bool:
     """Check whether this machine has a member of the group, even if its data is damaged."""
     from dledger_py.broker.waiting.removal_record import is_removed
     from dledger_py.storage import Corrupt
@@ -111,7 +113,7 @@ def _commit_index(directory: Path) -> int:
     return read_hard_state(RealFiles(), str(directory)).state.commit
 
 
-def _add(root: Path, group: "BrokerConfig", as_json: bool) -> dict[str, Any] | None:
+def _add(root: Path, group: BrokerConfig, as_json: bool) -> dict[str, Any] | None:
     """Add one group to the backup and describe the result, or explain why it was left out."""
     from dledger_py.backup.backup import BackupError
     from dledger_py.backup.inspection import NoLog
@@ -226,7 +228,7 @@ def restore_members(
         print_json({"groups": documents})
 
 
-def _find_restored(root: Path, group: "BrokerConfig") -> "RecoveredMember | None":
+def _find_restored(root: Path, group: BrokerConfig) -> RecoveredMember | None:
     """Return the group's member if an earlier run of the same command has restored it."""
     from dledger_py.ledger.repair.group_recovery import find_restored_member
     from dledger_py.storage.files import RealFiles
@@ -244,17 +246,17 @@ def _find_restored(root: Path, group: "BrokerConfig") -> "RecoveredMember | None
         )
 
 
-def _members(group: "BrokerConfig") -> list[str]:
+def _members(group: BrokerConfig) -> list[str]:
     return list(group.ledger.peers or [group.node])
 
 
-def _group_names(machine: "BrokerConfig", without: Collection[str]) -> list[str]:
+def _group_names(machine: BrokerConfig, without: Collection[str]) -> list[str]:
     """Return the cluster's groups, including those of `[[groups]]` that omit this machine."""
     names = [group.broker_name for group in machine.groups or machine.by_group()]
     return [name for name in names if name not in without] or fail("no group is left", USAGE)
 
 
-def _groups(machine: "BrokerConfig", names: Collection[str]) -> "list[BrokerConfig]":
+def _groups(machine: BrokerConfig, names: Collection[str]) -> list[BrokerConfig]:
     return [group for group in machine.by_group() if group.broker_name in names]
 
 

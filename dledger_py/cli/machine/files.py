@@ -1,5 +1,7 @@
 """The `dledger machine files` command, which generates the files that follow from the settings."""
 
+from __future__ import annotations
+
 import re
 from pathlib import Path
 from typing import TYPE_CHECKING
@@ -92,7 +94,7 @@ def files(
         )
 
 
-def _current_hosts(config: "BrokerConfig", added: dict[str, str]) -> dict[str, str]:
+def _current_hosts(config: BrokerConfig, added: dict[str, str]) -> dict[str, str]:
     """Return the site's machines from the cluster, or from `members` if it is not running.
 
     **Raises** ValueError if they are not known.

@@ -5,7 +5,7 @@ Invariant: An existing file keeps its comments, and every setting that the comma
 
 from collections.abc import Sequence
 from pathlib import Path
-from typing import Any, Final, Generic, TypeVar
+from typing import Any, Final
 
 import tomlkit
 from attrs import frozen
@@ -19,8 +19,6 @@ from dledger_py.readers.text_files import read_text
 from dledger_py.runtime.addresses import join_address
 from dledger_py.runtime.settings import load_with_origins, setting_types, to_toml
 
-T = TypeVar("T")
-
 NAMESRV_PORT: Final = 9876
 
 ALL_ADDRESSES: Final = "::"
@@ -31,7 +29,7 @@ _SHARED: Final = ("access.", "tls.", "proxy_protocol_from", "anonymous_routes")
 
 
 @frozen
-class SettingsFile(Generic[T]):
+class SettingsFile[T]:
     """The new text of a settings file, and the settings that a server will read from it."""
 
     path: Path
@@ -110,7 +108,7 @@ def _is_for_name_server_only(change: str) -> bool:
     )
 
 
-def _changed(
+def _changed[T](
     cls: type[T], path: Path, values: dict[str, Any], changes: Sequence[str]
 ) -> SettingsFile[T]:
     """Apply `values`, and then the arguments of `--set`, to the file if there is one."""

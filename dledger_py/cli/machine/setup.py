@@ -7,6 +7,8 @@ Invariants:
 See also: docs/decisions/secure-by-default.md.
 """
 
+from __future__ import annotations
+
 import os
 import re
 import time
@@ -147,7 +149,7 @@ def setup(
     if backup and system.is_active("dledger-broker"):
         fail("the broker is running; stop it on every machine before you restore a backup")
 
-    def files(placement: Placement | None) -> "tuple[BrokerConfig, dict[Path, str]]":
+    def files(placement: Placement | None) -> tuple[BrokerConfig, dict[Path, str]]:
         try:
             broker = broker_file(
                 paths, keys.machines, placement, changes, open_metrics=open_metrics
@@ -197,7 +199,7 @@ def _read_secret_file(path: Path) -> ClusterKeys:
     return keys
 
 
-def _current_settings(system: System) -> "BrokerConfig | None":
+def _current_settings(system: System) -> BrokerConfig | None:
     """Return the broker's settings from an earlier run, or exit if they were written by hand."""
     paths = system.paths
     if not paths.broker_settings.exists():
@@ -211,13 +213,13 @@ def _current_settings(system: System) -> "BrokerConfig | None":
     return config
 
 
-def _has_data(config: "BrokerConfig") -> bool:
+def _has_data(config: BrokerConfig) -> bool:
     from dledger_py.storage.hard_state import HARD_STATE_NAME
 
     return next(config.data_dir.rglob(HARD_STATE_NAME), None) is not None
 
 
-def _check_keeps_data(current: "BrokerConfig", new: "BrokerConfig", node: str | None) -> None:
+def _check_keeps_data(current: BrokerConfig, new: BrokerConfig, node: str | None) -> None:
     """Exit unless the broker will find its data, under the node name that the data has."""
     if not _has_data(new):
         fail(
@@ -249,7 +251,7 @@ def _own_host(machines: Sequence[str], given: str | None) -> str:
     return hosts[0]
 
 
-def _ask_cluster(config: "BrokerConfig", secret_file: Path) -> tuple[MemberState, ...] | None:
+def _ask_cluster(config: BrokerConfig, secret_file: Path) -> tuple[MemberState, ...] | None:
     """Return the members that the name servers know, or None if no name server responds.
 
     Exit if the name servers belong to a cluster with another secret file.
@@ -294,7 +296,7 @@ def _restore(system: System, backup: Path, without: Sequence[str], settings_text
         settings.unlink()
 
 
-def _start(system: System, config: "BrokerConfig", *, restart: bool) -> None:
+def _start(system: System, config: BrokerConfig, *, restart: bool) -> None:
     """Start the services, and wait until the broker accepts connections."""
     system.run("systemctl", "daemon-reload")
     system.run("systemctl", "enable", *SERVERS, BACKUP_TIMER)

@@ -4,7 +4,7 @@ import shlex
 from collections.abc import Awaitable, Callable, Mapping
 from functools import wraps
 from pathlib import Path
-from typing import Any, Final, Literal, TypeVar
+from typing import Any, Final, Literal
 
 import click
 import trio
@@ -34,8 +34,6 @@ from dledger_py.migration.live.cluster_view import Migration, UserOptions
 from dledger_py.migration.live.ordered_topics import Ordering
 from dledger_py.migration.live.status import Phase, Status, read_status
 from dledger_py.values.durations import format_duration
-
-T = TypeVar("T")
 
 SETTLE_S: Final = 60.0
 """By default, Java clients fetch routes every 30 s and rebalance every 20 s."""
@@ -129,7 +127,7 @@ class _Arguments:
     accepted_users: tuple[str, ...]
     as_json: bool
 
-    def run(self, step: Callable[[Migration], Awaitable[T]]) -> T:
+    def run[T](self, step: Callable[[Migration], Awaitable[T]]) -> T:
         users = self._user_options()
         migration = Migration(
             admin=evolve(new_admin(), timeout_s=REQUEST_TIMEOUT_S),
@@ -201,7 +199,7 @@ class _Output:
     as_json: bool
     _messages: list[str] = field(factory=list)
 
-    def __enter__(self) -> "_Output":
+    def __enter__(self) -> _Output:
         return self
 
     def __exit__(self, kind: type[BaseException] | None, *_: object) -> None:

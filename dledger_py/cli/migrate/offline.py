@@ -3,6 +3,8 @@
 See also: `dledger_py.migration.offline` implements the import.
 """
 
+from __future__ import annotations
+
 import time
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
@@ -109,7 +111,7 @@ def import_command(members: str, broker_conf: Path | None, as_json: bool, **argu
         _print_next_steps(options, document)
 
 
-def _as_document(options: "ImportOptions", result: "ImportResult") -> dict[str, Any]:
+def _as_document(options: ImportOptions, result: ImportResult) -> dict[str, Any]:
     plan, pending, metadata = result.plan, result.plan.pending, result.plan.metadata
     directories = (
         {} if options.into is None else {m: str(options.into / m) for m in options.members}
@@ -193,7 +195,7 @@ def _print_findings(document: dict[str, Any]) -> None:
         say(f"note: {printable(note)}", style="yellow")
 
 
-def _print_next_steps(options: "ImportOptions", document: dict[str, Any]) -> None:
+def _print_next_steps(options: ImportOptions, document: dict[str, Any]) -> None:
     say("verified: the count and the checksum of every queue match the source", style="green")
     say("Copy each directory to its member's machine, and add these settings to its broker.toml:")
     say(f'  cluster_name = "{document["clusterName"]}"')

@@ -1,5 +1,7 @@
 """Reads a broker's configuration file for the commands that run on its machine."""
 
+from __future__ import annotations
+
 import os
 from pathlib import Path
 from typing import TYPE_CHECKING, Final
@@ -26,7 +28,7 @@ machine_config_option: Final = click.option(
 )
 
 
-def load_broker_config(file: Path) -> "BrokerConfig":
+def load_broker_config(file: Path) -> BrokerConfig:
     """Return the settings from the file and the environment, or exit if they are invalid."""
     from dledger_py.broker.settings.config import BrokerConfig
 
@@ -36,7 +38,7 @@ def load_broker_config(file: Path) -> "BrokerConfig":
         fail(str(error), USAGE)
 
 
-def broker_admin(name_servers: Cluster, key_file: str, settings: "TlsSettings") -> Admin:
+def broker_admin(name_servers: Cluster, key_file: str, settings: TlsSettings) -> Admin:
     """Return an `Admin` that connects with a broker's cluster key and certificates.
 
     Command-line options take precedence. **Raises** ValueError if the settings are invalid.

@@ -3,10 +3,12 @@
 `dledger worker` loads this module, so Trio and the client are imported only where they are needed.
 """
 
+from __future__ import annotations
+
 import os
 from collections.abc import Awaitable, Callable
 from pathlib import Path
-from typing import TYPE_CHECKING, Final, TypedDict, TypeVar
+from typing import TYPE_CHECKING, Final, TypedDict
 
 import click
 from attrs import evolve
@@ -25,7 +27,6 @@ from dledger_py.values.cluster_urls import ClusterUrl, is_url
 if TYPE_CHECKING:
     from dledger_py.client import Client
 
-T = TypeVar("T")
 
 NAMESRV: Final = str(DEFAULT_NAME_SERVERS)
 
@@ -146,7 +147,7 @@ def security_options() -> SecurityOptions:
     }
 
 
-def run_client(action: "Callable[[Client], Awaitable[T]]") -> T:
+def run_client[T](action: Callable[[Client], Awaitable[T]]) -> T:
     """Connect a client, pass it to *action*, and return the result."""
     import trio
 

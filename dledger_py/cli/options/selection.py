@@ -40,7 +40,7 @@ class Selection:
             return f"{self.cluster.without(credentials=True)} with the cluster key"
         return str(self.cluster)
 
-    def without(self, *, credentials: bool, authorities: bool) -> "Selection":
+    def without(self, *, credentials: bool, authorities: bool) -> Selection:
         if isinstance(self.cluster, str):
             return self
         url = self.cluster.without(credentials=credentials, authorities=authorities)

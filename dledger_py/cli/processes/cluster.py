@@ -1,5 +1,7 @@
 """The `dledger cluster` commands, which run a complete cluster on this machine."""
 
+from __future__ import annotations
+
 import os
 import subprocess
 import sys
@@ -181,9 +183,7 @@ def status(directory: Path, as_json: bool) -> None:
     raise click.exceptions.Exit(code)
 
 
-def _status_document(
-    attached: "AttachedCluster", groups: Sequence["GroupStatus"]
-) -> dict[str, Any]:
+def _status_document(attached: AttachedCluster, groups: Sequence[GroupStatus]) -> dict[str, Any]:
     """Return the status as a JSON document.
 
     The top-level `leader`, and the `role` and `term` of each server, refer to the first broker
@@ -229,7 +229,7 @@ def _status_document(
     }
 
 
-def _show_status(attached: "AttachedCluster", groups: Sequence["GroupStatus"]) -> None:
+def _show_status(attached: AttachedCluster, groups: Sequence[GroupStatus]) -> None:
     servers = attached.servers()
     rows: list[tuple[object, ...]]
     if len(groups) == 1:
@@ -390,13 +390,13 @@ class GroupStatus:
         return self.roles.get(node, ("", ""))[1]
 
 
-def _attach(directory: Path) -> "AttachedCluster":
+def _attach(directory: Path) -> AttachedCluster:
     from dledger_py.cluster.attached import AttachedCluster
 
     return AttachedCluster.find(directory)
 
 
-def _query_groups(attached: "AttachedCluster") -> Sequence["GroupStatus"]:
+def _query_groups(attached: AttachedCluster) -> Sequence[GroupStatus]:
     """Return the state of every broker group, based on the servers that respond."""
     import trio
 
@@ -439,7 +439,7 @@ def _query_groups(attached: "AttachedCluster") -> Sequence["GroupStatus"]:
 
 
 def _wait_leaders(
-    attached: "AttachedCluster",
+    attached: AttachedCluster,
     wait_s: float,
     groups: Collection[str],
     *,

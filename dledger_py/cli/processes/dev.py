@@ -180,7 +180,7 @@ def _post(control: str, path: str, body: dict[str, object]) -> dict[str, Any]:
             raise ValueError(address)
         connection = HTTPConnection(host.strip("[]"), int(port), timeout=CONNECT_TIMEOUT_S)
         connection.connect()
-    except (ValueError, HTTPException):
+    except ValueError, HTTPException:
         problem = f"expected HOST:PORT, got {control!r}"
         raise click.BadParameter(problem, param_hint="--control") from None
     except OSError as error:
@@ -200,7 +200,7 @@ def _post(control: str, path: str, body: dict[str, object]) -> dict[str, Any]:
             )
     try:
         content = dict(json.loads(data))
-    except (ValueError, TypeError):
+    except ValueError, TypeError:
         content = {}
     if "ahead_ms" not in content:
         message = content.get("error", f"{address} is not the control port of `dledger dev`")

@@ -1,5 +1,7 @@
 """The `dledger site export` and `resend` commands, which recover a superseded site's messages."""
 
+from __future__ import annotations
+
 import sys
 from pathlib import Path
 from typing import TYPE_CHECKING
@@ -53,7 +55,7 @@ def export_messages(as_json: bool, broker_name: str | None, name: str, path: Pat
     """
     from dledger_py.admin.sites.site_export import export_site
 
-    async def export(admin: Admin) -> "list[GroupExport]":
+    async def export(admin: Admin) -> list[GroupExport]:
         groups = await admin.site_status(broker_name=broker_name)
         with progress_reporter(as_json=as_json) as progress:
             return await export_site(admin, groups, name, path, progress)
@@ -137,7 +139,7 @@ def _print_summary(topics: list[TopicSummary], *, as_json: bool) -> None:
         sys.stdout.flush()
 
 
-def _report(resender: "Resender", *, as_json: bool) -> None:
+def _report(resender: Resender, *, as_json: bool) -> None:
     sent, line, topics = resender.sent, resender.next_line, resender.topics or ()
     if as_json:
         print_json(

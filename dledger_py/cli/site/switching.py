@@ -240,7 +240,7 @@ def _promotion_outcome(group: GroupSites, chosen: Promotion, *, dry_run: bool) -
 
 def _change_groups(
     broker_name: str | None,
-    change: "Callable[[Admin, GroupSites], Awaitable[_Outcome]]",
+    change: Callable[[Admin, GroupSites], Awaitable[_Outcome]],
     *,
     as_json: bool,
 ) -> None:

@@ -3,6 +3,8 @@
 On a terminal, progress is shown as a bar. Otherwise, a line is printed at regular intervals.
 """
 
+from __future__ import annotations
+
 import os
 import sys
 import time
@@ -43,7 +45,7 @@ class _Lines(TimedProgress):
 
 
 class _Bar(TimedProgress):
-    _live: "Live | None" = None
+    _live: Live | None = None
 
     def show(self, step: StepState) -> None:
         from rich.console import Console

@@ -6,16 +6,12 @@ others wait in the order in which they were read. Queues do not block each other
 
 from collections import deque
 from collections.abc import Hashable, Iterable
-from typing import Generic, TypeVar
 
 from attrs import define, field
 
-QueueT = TypeVar("QueueT", bound=Hashable)
-ItemT = TypeVar("ItemT")
-
 
 @define
-class OrderedBuffer(Generic[QueueT, ItemT]):
+class OrderedBuffer[QueueT: Hashable, ItemT]:
     """The unfinished messages of each queue. Only the first one is delivered."""
 
     _by_queue: dict[QueueT, deque[ItemT]] = field(factory=dict)

@@ -91,7 +91,7 @@ class PullBudget:
     buffered_bytes: int = field(default=0, init=False)
     reserved_bytes: int = field(default=0, init=False)
     links: defaultdict[str, _Link] = field(factory=lambda: defaultdict(_Link), init=False)
-    waiting: dict["ReaderBudget", anyio.Event] = field(factory=dict, init=False)
+    waiting: dict[ReaderBudget, anyio.Event] = field(factory=dict, init=False)
 
     def start_transfers(self) -> None:
         """Start the waiting transfers for which there is room."""

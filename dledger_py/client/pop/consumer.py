@@ -243,7 +243,7 @@ class PopConsumer:
     if not TYPE_CHECKING:  # Type checkers should still reject a plain `for` loop.
         __iter__ = reject_sync_iteration
 
-    def __aiter__(self) -> "PopConsumer":
+    def __aiter__(self) -> PopConsumer:
         return self
 
     async def __anext__(self) -> Message:

@@ -201,7 +201,7 @@ def _lite_position(parent: str, record: Record) -> tuple[str, int]:
     offsets = (record.property(property_text.MULTI_QUEUE_OFFSET) or "").split(",")
     try:
         offset = int(offsets[queues.index(lite_queue_name(parent, name))])
-    except (ValueError, IndexError):
+    except ValueError, IndexError:
         offset = -1
     if not 0 <= offset <= NUMBER_MAX:
         raise Malformed(f"a message from lite topic {name!r} has no valid offset")

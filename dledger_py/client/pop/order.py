@@ -16,15 +16,12 @@ Invariants:
 
 from collections import deque
 from collections.abc import Hashable, Iterable
-from typing import Generic, TypeVar
 
 from attrs import define, field
 
-ItemT = TypeVar("ItemT")
-
 
 @define
-class PopOrder(Generic[ItemT]):
+class PopOrder[ItemT]:
     """The unfinished messages of an ordered pop consumer. Items are compared by identity."""
 
     _by_queue: dict[Hashable, deque[ItemT]] = field(factory=dict)

@@ -12,7 +12,7 @@ Invariants:
 import random
 from collections.abc import Awaitable, Callable, Iterable, Sequence
 from functools import partial
-from typing import Final, TypeVar
+from typing import Final
 
 import anyio
 from attrs import define, field
@@ -33,7 +33,6 @@ from dledger_py.retries import Retries
 
 logger = escaping_logger(__name__)
 
-T = TypeVar("T")
 
 FALLBACK_S: Final = 10.0
 """How long a broker group that has refused `ReportFailure` is assumed to lack it."""
@@ -141,14 +140,14 @@ class OutcomeReporter:
         popped.is_reported = True
         self.on_reported()
 
-    async def _repeat(self, popped: PoppedMessage, request: Callable[[], Awaitable[T]]) -> T:
+    async def _repeat[T](self, popped: PoppedMessage, request: Callable[[], Awaitable[T]]) -> T:
         """Repeat one *request* of a report. Each call of it takes `REPORT_TIMEOUT_S` to fail."""
         try:
             return await request()
         except ClientError as error:
             return await self._repeat_after(popped, request, error)
 
-    async def _repeat_after(
+    async def _repeat_after[T](
         self, popped: PoppedMessage, request: Callable[[], Awaitable[T]], error: ClientError
     ) -> T:
         """Continue to repeat a *request* whose first call has failed with *error*."""

@@ -3,6 +3,8 @@
 See also: docs/decisions/worker-consumers.md.
 """
 
+from __future__ import annotations
+
 import random
 import time
 from collections import deque
@@ -60,7 +62,7 @@ _spacing = _Spacing()
 
 
 def return_other_tag(
-    consumer: "PopConsumer", popped: PoppedMessage, handed_over: deque[str], *, ordered: bool
+    consumer: PopConsumer, popped: PoppedMessage, handed_over: deque[str], *, ordered: bool
 ) -> None:
     """Leave a message for a consumer that subscribes to its tag, or finally reject it.
 
@@ -77,7 +79,7 @@ def return_other_tag(
 
 
 def postpone_popped(
-    consumer: "PopConsumer", popped: PoppedMessage, reason: str, delay_s: float | None = None
+    consumer: PopConsumer, popped: PoppedMessage, reason: str, delay_s: float | None = None
 ) -> bool:
     """Release a delivered message with a delay, or return False if it has waited long enough."""
     since = _unknown_since(popped.message)

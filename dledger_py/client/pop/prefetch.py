@@ -394,5 +394,5 @@ async def _is_priority_topic(requester: QueueRequester, queue: Queue) -> bool:
         request = GetTopic(topic=queue.topic)
         reply = await requester.request(queue, request, retry.ATTEMPT_TIMEOUT_S)
         return decode_body(TopicConfig, reply.body).attributes.get(MESSAGE_TYPE) == "PRIORITY"
-    except (ClientError, Malformed):
+    except ClientError, Malformed:
         return False

@@ -53,7 +53,7 @@ class _Process:
     """Held while a marked suspect is in progress."""
     is_reserved: bool = False
     """Whether that suspect is to be alone."""
-    guards: WeakSet["SuspectGuard"] = field(factory=WeakSet)
+    guards: WeakSet[SuspectGuard] = field(factory=WeakSet)
     guards_lock: Lock = field(factory=Lock)
 
     def is_busy(self) -> bool:

@@ -18,7 +18,7 @@ from collections.abc import Awaitable, Callable, Iterable
 from contextlib import nullcontext
 from itertools import count, islice
 from math import inf
-from typing import Final, NamedTuple, TypeVar
+from typing import Final, NamedTuple
 
 import anyio
 from attrs import define, field
@@ -33,8 +33,6 @@ from dledger_py.client.telemetry.metrics import ClientMetrics
 from dledger_py.client.transport import pending_call
 from dledger_py.client.transport.route_tables import TopicRoute
 from dledger_py.client.transport.routes import RouteCache
-
-T = TypeVar("T")
 
 IN_FLIGHT_BYTES_MAX: Final = 16 * 1024 * 1024
 """The room for all sends. One line gets half, which is as much as a connection buffers."""
@@ -81,7 +79,7 @@ class Destination(NamedTuple):
 class _Waiter:
     destination: Destination
     number: int
-    line: "_Line"
+    line: _Line
     woken: pending_call.Event
 
 
@@ -158,7 +156,9 @@ class Admission:
             reason = "the timeout expired while it waited behind earlier sends"
             raise SendRefused(to.topic, self._new_id(), reason, retryable=True)
 
-    async def hold(self, name: LineName | None, encoded: EncodedSend, sending: Awaitable[T]) -> T:
+    async def hold[T](
+        self, name: LineName | None, encoded: EncodedSend, sending: Awaitable[T]
+    ) -> T:
         """Count *encoded* as in flight during *sending*. *name* is None if it did not `wait`."""
         size_bytes = len(encoded.body) + len(encoded.properties) + SEND_BYTES
         self._in_flight_bytes += size_bytes

@@ -191,7 +191,7 @@ def extend_recall_handle(encoded: EncodedSend, frame: Frame, brokers: Iterable[s
     """Add the broker groups that may have another copy to the response's recall handle, if any."""
     try:
         handle = RecallHandle.decode(frame.fields["recallHandle"])
-    except (KeyError, ValueError):
+    except KeyError, ValueError:
         return
     if others := tuple(sorted(set(brokers) - {handle.broker_name})):
         properties = props.decode(msgspec.json.decode(encoded.properties, type=str))

@@ -71,7 +71,7 @@ class _Send:
     finished: pending_call.Event
     outcome: Stored | Exception | None = None
     batch_sends_max: int = BATCH_MESSAGES_MAX
-    request: "_Request | None" = None
+    request: _Request | None = None
     """The request in flight that contains this send."""
 
     def abandon(self) -> None:

@@ -204,7 +204,7 @@ def delay_properties(delay: float | timedelta | datetime) -> dict[str, str]:
     if isinstance(delay, int | float) and not isinstance(delay, bool):
         try:
             delay = timedelta(seconds=delay)
-        except (OverflowError, ValueError):
+        except OverflowError, ValueError:
             raise ValueError(f"delay is out of range, got {delay} s") from None
     if isinstance(delay, timedelta):
         if delay < timedelta():

@@ -363,7 +363,7 @@ class Producer:
                 opaque = connection.next_opaque()
                 data = self.head(encoded, queue, opaque) + encoded.body
                 frame = await connection.exchange(opaque, data, budget_s, deadline)
-        except (ClientClosed, SendUncertain):
+        except ClientClosed, SendUncertain:
             raise
         except UnsupportedFeature as error:
             self._handle_missing_feature(encoded, route, attempts, group, error)

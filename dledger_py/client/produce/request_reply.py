@@ -122,7 +122,7 @@ class Requests:
         )
 
     @asynccontextmanager
-    async def expect_reply(self, correlation_id: str) -> AsyncIterator["PendingReply"]:
+    async def expect_reply(self, correlation_id: str) -> AsyncIterator[PendingReply]:
         """Accept a reply with *correlation_id* for the duration of the block."""
         pending_reply = self._pending_replies[correlation_id] = PendingReply()
         try:

@@ -31,7 +31,7 @@ class UniqueIds:
         self._count = self._randbits(16)
         self.restart()
 
-    def for_another_thread(self) -> "UniqueIds":
+    def for_another_thread(self) -> UniqueIds:
         """Return a generator with other random bytes. A generator is not thread-safe."""
         return UniqueIds(self._address, self._environment)
 

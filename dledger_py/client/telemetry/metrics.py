@@ -11,7 +11,7 @@ import time
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import contextmanager
 from functools import partial
-from typing import TYPE_CHECKING, Final, Literal, TypeAlias
+from typing import TYPE_CHECKING, Final, Literal
 from weakref import WeakKeyDictionary, ref
 
 from attrs import define, field, frozen
@@ -25,9 +25,9 @@ from dledger_py.remoting.wire.frame import Frame
 if TYPE_CHECKING:
     from prometheus_client import CollectorRegistry
 
-Metrics: TypeAlias = "bool | CollectorRegistry"
+type Metrics = "bool | CollectorRegistry"
 
-Status: TypeAlias = Literal["success", "failure", "released"]
+type Status = Literal["success", "failure", "released"]
 """How a delivery has ended."""
 
 TOPICS_MAX: Final = 1000

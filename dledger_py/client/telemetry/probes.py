@@ -46,7 +46,7 @@ class _Sender(Protocol):
 class Probe:
     """Observes one consumer, and the tasks and threads that receive from it."""
 
-    watch: "Watch"
+    watch: Watch
     consumer: _Consumer
     group: str
     subscriptions: Mapping[str, Subscription]

@@ -5,6 +5,8 @@ This module imports OpenTelemetry only if the application has already imported i
 Source: OpenTelemetry's semantic conventions for messaging spans.
 """
 
+from __future__ import annotations
+
 import sys
 from collections.abc import Mapping
 from contextlib import ExitStack
@@ -41,10 +43,10 @@ class ProcessSpan:
     """
 
     _exit_stack: ExitStack | None = None
-    _span: "Span"
-    _message: "Received"
+    _span: Span
+    _message: Received
 
-    def begin(self, message: "Received", group: str) -> None:
+    def begin(self, message: Received, group: str) -> None:
         if _API not in sys.modules:
             return
         from opentelemetry import context, propagate, trace
@@ -86,7 +88,7 @@ class ProcessSpan:
             self._span.set_status(StatusCode.ERROR, f"the message was settled with {outcome}()")
 
 
-def _process_attributes(message: "Received", group: str) -> dict[str, Any]:
+def _process_attributes(message: Received, group: str) -> dict[str, Any]:
     attributes = {
         "messaging.system": "rocketmq",
         "messaging.operation.name": "process",

@@ -38,7 +38,7 @@ from collections import OrderedDict
 from collections.abc import AsyncIterator, Callable, Collection, Container
 from contextlib import asynccontextmanager
 from functools import partial
-from typing import Generic, Protocol, TypeVar
+from typing import Protocol
 
 import anyio
 import anyio.lowlevel
@@ -143,7 +143,6 @@ _OPAQUE_MAX = 2**31 - 1
 
 _STREAM_ENDED = (anyio.EndOfStream, anyio.BrokenResourceError, anyio.ClosedResourceError)
 
-HeaderT = TypeVar("HeaderT", bound="schema.Header | None")
 
 OnRequest = Callable[["Connection", Frame], None]
 """A callback for requests from the server. It runs in the event loop and must not block. Any
@@ -161,7 +160,7 @@ class ResponseHandler(pending_call.Timed, Protocol):
 
 
 @frozen
-class Reply(Generic[HeaderT]):
+class Reply[HeaderT: "schema.Header | None"]:
     """A server's response to a call."""
 
     header: HeaderT
@@ -279,7 +278,7 @@ class Connection:
 
     # --- calling ---------------------------------------------------------------------------------
 
-    async def call(
+    async def call[HeaderT: schema.Header | None](
         self,
         request: schema.Request[HeaderT],
         body: bytes = b"",
@@ -393,7 +392,9 @@ class Connection:
         """Drop the handler of a request that was sent with `try_start`."""
         self._pending.pop(opaque, None)
 
-    def send_oneway_nowait(self, request: schema.Request[HeaderT], body: bytes = b"") -> None:
+    def send_oneway_nowait[HeaderT: schema.Header | None](
+        self, request: schema.Request[HeaderT], body: bytes = b""
+    ) -> None:
         """Send *request* one-way, even if the send buffer is full.
 
         There is no response, and the request may be lost.
@@ -443,7 +444,7 @@ class Connection:
                 self._opaque = opaque
                 return opaque
 
-    def _fields(
+    def _fields[HeaderT: schema.Header | None](
         self, request: schema.Request[HeaderT], body: bytes, code: int | None = None
     ) -> dict[str, str]:
         fields = schema.encode(request, code)
@@ -499,7 +500,7 @@ class Connection:
         try:
             local = self._stream.extra(SocketAttribute.local_address)
             remote = self._stream.extra(SocketAttribute.remote_address)
-        except (OSError, anyio.TypedAttributeLookupError):
+        except OSError, anyio.TypedAttributeLookupError:
             return None
         return (str(local[0]), int(local[1])), (str(remote[0]), int(remote[1]))
 

@@ -18,15 +18,12 @@ from concurrent.futures import CancelledError, Future, ThreadPoolExecutor
 from contextlib import AbstractAsyncContextManager, AbstractContextManager, closing, suppress
 from functools import partial
 from inspect import isawaitable
-from typing import Any, Generic, ParamSpec, TypeVar
+from typing import Any
 
 import anyio
 import gevent
 from gevent.event import Event
 from gevent.monkey import get_original
-
-P = ParamSpec("P")
-T = TypeVar("T")
 
 
 class GeventPortal:
@@ -42,7 +39,7 @@ class GeventPortal:
         self._calls: asyncio.Queue[_Call | None]
         self._loop, self._calls = started.result()
 
-    def _run(self, started: "_Outcome") -> None:
+    def _run(self, started: _Outcome) -> None:
         async def serve() -> None:
             loop = asyncio.get_running_loop()
             loop.set_default_executor(_GreenletExecutor())
@@ -62,13 +59,13 @@ class GeventPortal:
             gevent.get_hub().destroy(destroy_loop=True)
             self.ended.resolve(None)
 
-    def start(self, function: Callable[[], Any]) -> "_Call":
+    def start(self, function: Callable[[], Any]) -> _Call:
         """Run a sync or async *function* in a new task."""
         call = _Call(self._loop, self.ended, function)
         self._loop.call_soon_threadsafe(self._calls.put_nowait, call)
         return call
 
-    def wrap(self, manager: AbstractAsyncContextManager[T]) -> AbstractContextManager[T]:
+    def wrap[T](self, manager: AbstractAsyncContextManager[T]) -> AbstractContextManager[T]:
         """Return a blocking context manager that enters and exits *manager* in one task."""
         return _Context(self, manager)
 
@@ -94,7 +91,7 @@ class _Outcome:
     def fail(self, error: BaseException) -> None:
         self.resolve(None, error)
 
-    def wait(self, *others: "_Outcome", timeout_s: float | None = None) -> None:
+    def wait(self, *others: _Outcome, timeout_s: float | None = None) -> None:
         """Block the greenlet until this outcome or one of *others* is set."""
         outcomes, hub_loop, done = (self, *others), gevent.get_hub().loop, Event()
 
@@ -173,7 +170,7 @@ class _Call(_Outcome):
             self._scope.cancel()
 
 
-class _Context(Generic[T]):
+class _Context[T]:
     """A blocking wrapper for an async context manager. Stopping the loop also exits it."""
 
     def __init__(self, portal: GeventPortal, manager: AbstractAsyncContextManager[T]) -> None:
@@ -214,7 +211,7 @@ class _GreenletExecutor(ThreadPoolExecutor):
     The standard executor joins its patched threads from the main thread when the process exits.
     """
 
-    def submit(self, fn: Callable[P, T], /, *args: P.args, **kwargs: P.kwargs) -> Future[T]:
+    def submit[**P, T](self, fn: Callable[P, T], /, *args: P.args, **kwargs: P.kwargs) -> Future[T]:
         future: Future[T] = Future()
         loop = asyncio.get_running_loop()
 

@@ -15,7 +15,7 @@ from concurrent.futures import CancelledError, Future
 from contextlib import AbstractAsyncContextManager, AbstractContextManager
 from functools import partial
 from threading import Thread
-from typing import Any, Generic, Protocol, TypeVar
+from typing import Any, Protocol
 
 import anyio
 import anyio.to_thread
@@ -24,8 +24,6 @@ from anyio.from_thread import BlockingPortal
 from dledger_py.client.deadlines import GRACE_S, as_lock_timeout
 from dledger_py.client.errors import CallTimedOut, ClientClosed, ClientForked
 from dledger_py.client.transport.thread_calls import ThreadCalls, open_thread_calls
-
-T = TypeVar("T")
 
 BLOCKED_LOOP_S = 1.0
 """How long after a call's timeout its thread stops waiting for the event loop."""
@@ -44,7 +42,7 @@ class _Portal(Protocol):
 
     def start(self, function: Callable[[], Any]) -> _Call: ...
 
-    def wrap(self, manager: AbstractAsyncContextManager[T]) -> AbstractContextManager[T]: ...
+    def wrap[T](self, manager: AbstractAsyncContextManager[T]) -> AbstractContextManager[T]: ...
 
     def end(self) -> None: ...
 
@@ -110,12 +108,12 @@ class LoopThread:
         if not self.forked and not self.ended:
             self._portal.start(function)
 
-    def open(self, manager: AbstractAsyncContextManager[T]) -> AbstractContextManager[T]:
+    def open[T](self, manager: AbstractAsyncContextManager[T]) -> AbstractContextManager[T]:
         """Wrap *manager* so that it is entered and exited in the same event loop task."""
         return _BlockingContext(self, manager)
 
 
-async def run_blocking(function: Callable[[], T]) -> T:
+async def run_blocking[T](function: Callable[[], T]) -> T:
     """Call *function* without blocking the event loop. A cancellation leaves it running."""
     # AnyIO's worker threads cannot be greenlets if it was imported before gevent's patch.
     if is_patched_by_gevent():
@@ -156,7 +154,7 @@ class AnyioPortal:
     def start(self, function: Callable[[], Any]) -> _Call:
         return self._calls.start(function)
 
-    def wrap(self, manager: AbstractAsyncContextManager[T]) -> AbstractContextManager[T]:
+    def wrap[T](self, manager: AbstractAsyncContextManager[T]) -> AbstractContextManager[T]:
         return self._portal.wrap_async_context_manager(manager)
 
     def end(self) -> None:
@@ -195,7 +193,7 @@ class _ThreadPortal(AnyioPortal):
         self._thread.join()
 
 
-class _BlockingContext(Generic[T]):
+class _BlockingContext[T]:
     """A synchronous wrapper for an async context manager that runs in the event loop thread."""
 
     def __init__(self, thread: LoopThread, manager: AbstractAsyncContextManager[T]) -> None:
@@ -212,7 +210,7 @@ class _BlockingContext(Generic[T]):
             return None  # The context belongs to the parent process.
         try:
             return self._wrapped.__exit__(*exception)
-        except (RuntimeError, CancelledError):
+        except RuntimeError, CancelledError:
             if self._thread.ended:  # Stopping the loop has already exited the context manager.
                 return None
             raise

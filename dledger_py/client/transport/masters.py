@@ -92,7 +92,7 @@ async def identify(connection: Connection, timeout_s: float) -> None:
     """
     try:
         await connection.call(GetFeatureLevel(), timeout_s=timeout_s)
-    except (ClientClosed, TlsFailed):
+    except ClientClosed, TlsFailed:
         raise
     except ClientError as error:
         if connection.software is None:

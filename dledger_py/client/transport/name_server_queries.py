@@ -13,13 +13,13 @@ See also: docs/decisions/incomplete-routes.md.
 
 from collections.abc import Awaitable, Callable, Sequence
 from math import inf
-from typing import Any, Final, Generic
+from typing import Any, Final
 
 import anyio
 from attrs import define, field
 
 from dledger_py.client.errors import ClientClosed, ClientError, MalformedAnswer, ResponseError
-from dledger_py.client.transport.connection import HeaderT, Reply
+from dledger_py.client.transport.connection import Reply
 from dledger_py.remoting.commands.combined_routes import (
     BODY_TYPES,
     Body,
@@ -29,7 +29,7 @@ from dledger_py.remoting.commands.combined_routes import (
 )
 from dledger_py.remoting.commands.json_bodies import MalformedBody, decode_body, encode_body
 from dledger_py.remoting.wire.codes import ResponseCode
-from dledger_py.remoting.wire.schema import Request
+from dledger_py.remoting.wire.schema import Header, Request
 
 HEAD_START_S: Final = 0.25
 """How long the preferred name server may take before the others are queried too."""
@@ -48,7 +48,7 @@ class NameServerQueries:
     _failed_at: dict[str, float] = field(factory=dict, init=False)
     _silent_at: dict[str, float] = field(factory=dict, init=False)
 
-    async def query(
+    async def query[HeaderT: Header | None](
         self,
         addresses: Sequence[str],
         request: Request[HeaderT],
@@ -91,7 +91,7 @@ class NameServerQueries:
         self._failed_at |= dict.fromkeys(superseded(query.bodies), anyio.current_time())
         return query.result(order)
 
-    def _record(self, address: str, query: "_Query[Any]", started_at: float) -> None:
+    def _record(self, address: str, query: _Query[Any], started_at: float) -> None:
         now = anyio.current_time()
         if query.has_responded(address):
             self._silent_at.pop(address, None)
@@ -102,7 +102,7 @@ class NameServerQueries:
 
 
 @define(eq=False)
-class _Query(Generic[HeaderT]):
+class _Query[HeaderT: Header | None]:
     """The responses to one query. It cancels `scope` when no more are worth waiting for."""
 
     request: Request[HeaderT]

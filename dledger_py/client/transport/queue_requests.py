@@ -10,7 +10,6 @@ not repeated while the master may still be executing them.
 import random
 from collections.abc import Awaitable, Callable
 from functools import partial
-from typing import TypeVar
 
 import anyio
 
@@ -25,7 +24,7 @@ from dledger_py.client.errors import (
 )
 from dledger_py.client.queues import Queue
 from dledger_py.client.transport import masters, retry
-from dledger_py.client.transport.connection import HeaderT, Reply
+from dledger_py.client.transport.connection import Reply
 from dledger_py.client.transport.member_choice import MemberChooser
 from dledger_py.client.transport.pool import Pool
 from dledger_py.client.transport.retry import RetryDecision
@@ -44,12 +43,10 @@ from dledger_py.remoting.commands.pull import PullMessage
 from dledger_py.remoting.commands.queries import QueryMessage
 from dledger_py.remoting.commands.statistics import MessageQueue
 from dledger_py.remoting.wire.codes import ResponseCode
-from dledger_py.remoting.wire.schema import Request
+from dledger_py.remoting.wire.schema import Header, Request
 from dledger_py.retries import Retries
 
 _READS = (PullMessage, GetMinOffset, GetMaxOffset, SearchOffset, QueryMessage, CheckClientConfig)
-
-BodyT = TypeVar("BodyT")
 
 
 def _needs_master(request: object, group: BrokerGroup) -> bool:
@@ -81,7 +78,7 @@ class QueueRequester:
         software = self.software(queue)
         return software is not None and software.is_apache
 
-    async def request_once(
+    async def request_once[HeaderT: Header | None](
         self,
         queue: Queue,
         request: Request[HeaderT],
@@ -143,7 +140,7 @@ class QueueRequester:
             self._members.failed(group, address)
         await self._routes.try_refresh(topic, self._routes.get_cached(topic))
 
-    async def request(
+    async def request[HeaderT: Header | None](
         self,
         queue: Queue,
         request: Request[HeaderT],
@@ -182,7 +179,7 @@ class QueueRequester:
         raise CallTimedOut(f"a request for {queue} received no response within {timeout_s:g} s")
 
 
-def decode_response(kind: type[BodyT], body: bytes, queue: Queue) -> BodyT:
+def decode_response[BodyT](kind: type[BodyT], body: bytes, queue: Queue) -> BodyT:
     """Decode the JSON body of a response about *queue*. **Raises** MalformedAnswer."""
     try:
         return decode_body(kind, body)

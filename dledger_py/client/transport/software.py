@@ -28,6 +28,6 @@ class Software:
     version: int
 
     @classmethod
-    def of(cls, frame: Frame) -> "Software":
+    def of(cls, frame: Frame) -> Software:
         """Identify the sender of *frame*."""
         return cls(is_apache=frame.language == "JAVA", version=frame.version)

@@ -35,7 +35,7 @@ class Call:
     _is_cancelled = False
     _scope: anyio.CancelScope | None = None
 
-    def __init__(self, calls: "ThreadCalls", function: Callable[[], Any]) -> None:
+    def __init__(self, calls: ThreadCalls, function: Callable[[], Any]) -> None:
         self._calls = calls
         self._function = function
         self._running = Lock()

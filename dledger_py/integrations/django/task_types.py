@@ -22,7 +22,7 @@ class DledgerTask(Task):
 
     def using(
         self, *, idempotency_key: str | None = None, unique_key: str | None = None, **options: Any
-    ) -> "DledgerTask":
+    ) -> DledgerTask:
         """Return a copy with other options."""
         keys = {"idempotency_key": idempotency_key, "unique_key": unique_key}
         given: dict[str, Any] = {name: key for name, key in keys.items() if key is not None}

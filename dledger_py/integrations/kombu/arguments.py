@@ -42,7 +42,7 @@ def parse_rule(queue: str, arguments: Mapping[str, Any]) -> DeadLetterRule | Non
     exchange, routing_key, ttl_ms = map(arguments.get, names)
     try:
         return None if exchange is None else DeadLetterRule(exchange, routing_key, ttl_ms)
-    except (TypeError, ValueError):
+    except TypeError, ValueError:
         raise ValueError(
             f"the arguments {', '.join(names)} of queue {queue!r} must be two strings and an"
             f" integer from 0 to {TTL_MS_MAX}, got {exchange!r}, {routing_key!r} and {ttl_ms!r}"

@@ -3,6 +3,8 @@
 See also: `publisher` for the routing of messages.
 """
 
+from __future__ import annotations
+
 import logging
 import os
 from collections.abc import Callable, Iterator, Mapping
@@ -451,7 +453,7 @@ class Channel(virtual.Channel):
         payload["properties"]["delivery_tag"] = str(next(_delivery_numbers))
         try:
             return self.Message(payload, channel=self)
-        except (AttributeError, TypeError, ValueError):
+        except AttributeError, TypeError, ValueError:
             return None
 
     def _record_delivery(self, message: Any, no_ack: bool) -> Any:

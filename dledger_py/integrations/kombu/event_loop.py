@@ -19,7 +19,7 @@ CHECK_S: Final = 0.25
 class Arrival(Event):
     """An event that also wakes an event loop, once it has a reader."""
 
-    reader: "LoopReader | None" = None
+    reader: LoopReader | None = None
 
     def set(self) -> None:
         """Report, from any thread, that a channel may have a message to deliver."""

@@ -8,13 +8,13 @@ import re
 import time
 from datetime import UTC, datetime
 from hashlib import sha256
-from typing import Any, Final, TypeAlias
+from typing import Any, Final
 from urllib.parse import quote
 
 from kombu.compression import decompress
 from kombu.utils import json
 
-Payload: TypeAlias = dict[str, Any]
+type Payload = dict[str, Any]
 """A message as Kombu's virtual transports represent it."""
 
 TAG_CHARACTERS_MAX: Final = 200
@@ -103,7 +103,7 @@ def due_time(payload: Payload) -> datetime | None:
     """Return a task's `eta` if it is in the future. As in Celery, the default time zone is UTC."""
     try:
         due = datetime.fromisoformat(payload["headers"]["eta"])
-    except (KeyError, TypeError, ValueError):
+    except KeyError, TypeError, ValueError:
         return None
     due = due if due.tzinfo else due.replace(tzinfo=UTC)
     return due if due > datetime.now(UTC) else None
@@ -149,7 +149,7 @@ def decode(body: bytes) -> Payload:
             and isinstance(payload["headers"], dict)
             and isinstance(payload["body"], str | bytes)
         )
-    except (ArithmeticError, AttributeError, KeyError, RecursionError, TypeError, ValueError):
+    except ArithmeticError, AttributeError, KeyError, RecursionError, TypeError, ValueError:
         is_valid = False
     if not is_valid:
         raise ValueError("the body is not a Kombu message")

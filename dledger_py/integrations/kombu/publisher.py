@@ -122,7 +122,7 @@ class Publisher:
                     continue
                 try:
                     handles += self._store(target, letter, due)
-                except (ChannelError, ClientError, ValueError):
+                except ChannelError, ClientError, ValueError:
                     if due is not None:  # No message will carry the handles of the earlier copies.
                         self.recall(handles)
                     raise
@@ -245,7 +245,7 @@ class Publisher:
                 message = formats.with_queue_ttl(message, ttl_ms, arrival)
             try:
                 receipt = work_queues.publish(process.client, topic, message, priority, due)
-            except (Refused, ValueError):  # After any other error, the message may need its copy.
+            except Refused, ValueError:  # After any other error, the message may need its copy.
                 self.recall(handles)
                 raise
         return [*handles, receipt.recall_handle] if receipt.recall_handle else handles

@@ -55,7 +55,7 @@ class BrokerUrl:
     options: Mapping[str, str]
 
     @classmethod
-    def parse(cls, urls: Sequence[str]) -> "BrokerUrl":
+    def parse(cls, urls: Sequence[str]) -> BrokerUrl:
         """Combine a connection's alternative URLs into one, because the client fails over itself.
 
         **Raises** ValueError, which never quotes a secret.

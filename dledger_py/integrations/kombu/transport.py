@@ -6,7 +6,7 @@ See also: `publisher` for routing, and docs/guide/applications/celery.md.
 import os
 import time
 from collections.abc import Callable
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 
 from attrs import evolve
 from kombu.transport import virtual
@@ -21,8 +21,6 @@ from dledger_py.integrations.kombu.publisher import Declaration
 from dledger_py.integrations.kombu.settings import BrokerUrl, read_settings
 from dledger_py.integrations.kombu.threads import sigterm_blocked
 from dledger_py.values.cluster_urls import DEFAULT_PORT
-
-T = TypeVar("T")
 
 _WORKER_STEP: Final = "dledger_py.integrations.kombu.celery_worker:WorkerStep"
 """Celery imports a step by its name, so a process that only sends never loads the worker's code."""
@@ -108,7 +106,7 @@ class Transport(virtual.Transport):
             for channel in list(self.channels):
                 channel.recover_from_fork(self.arrived)
 
-    def wait_for(self, attempt: Callable[[], T], timeout_s: float | None) -> T:
+    def wait_for[T](self, attempt: Callable[[], T], timeout_s: float | None) -> T:
         """Repeat *attempt* after each arrival, until its result is true or the time is up."""
         deadline = None if timeout_s is None else time.monotonic() + timeout_s
         while True:

@@ -14,8 +14,6 @@ Invariants:
   been partially updated.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable
 
 import trio

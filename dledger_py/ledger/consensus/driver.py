@@ -21,8 +21,6 @@ See also: `dledger_py.raft` for the events and effects, `log_writer` and `outbox
 network I/O, `pending_proposals` for completion callbacks, and `site_gate` for standby sites.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Callable, Sequence
 from typing import Any, Final, Never
@@ -566,7 +564,7 @@ class Driver:
     def _read(self, effect: raft.ReadEntries) -> None:
         try:
             self._entry_reader.tell_nowait(effect)
-        except (trio.WouldBlock, ActorDown):
+        except trio.WouldBlock, ActorDown:
             # The reader is stopping, or its mailbox is full, so report an empty result. The core
             # retries the read at a later heartbeat.
             self.post(raft.EntriesRead(peer=effect.peer, first=effect.first, entries=()))

@@ -5,7 +5,6 @@ its entries were written or read.
 """
 
 from collections.abc import Sequence
-from typing import TypeAlias
 
 from attrs import define, field
 
@@ -17,7 +16,7 @@ from dledger_py.ledger.persistence.log_tail import LogTail
 from dledger_py.raft.types import AppendEntries, Entry, Message, Send
 from dledger_py.storage import Log
 
-Parts: TypeAlias = Sequence[bytes | memoryview]
+type Parts = Sequence[bytes | memoryview]
 
 
 @define(eq=False)

@@ -13,8 +13,6 @@ Invariants:
 See also: `driver` for the outcomes that the core reports, and `machine` for replies.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Callable
 from heapq import heappop, heappush

@@ -1,7 +1,5 @@
 """Creates a member's Raft core from its settings, its log and its hard state."""
 
-from __future__ import annotations
-
 from dledger_py.actors import FailStop
 from dledger_py.ledger.config import LedgerConfig
 from dledger_py.ledger.machine import LOSS_COMMAND, AppliedPoint

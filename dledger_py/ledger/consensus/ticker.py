@@ -11,8 +11,6 @@ core before any later event does, so the core sees the same sequence of events a
 been on time. They are limited to one short sleep, however long a stall lasts.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from math import inf
 from typing import Final

@@ -26,8 +26,6 @@ Invariants:
   written the new addresses to the log.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from typing import Final
 

@@ -1,7 +1,5 @@
 """What all membership changes have in common: waiting their turn, and keeping a majority."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from typing import Final
 

@@ -19,8 +19,6 @@ These bytes are stored as the `details` of a configuration entry (see `dledger_p
 See also: the `members` module, which explains how the metadata is collected and used.
 """
 
-from __future__ import annotations
-
 from struct import Struct
 from struct import error as struct_error
 from typing import Final

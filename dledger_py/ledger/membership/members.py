@@ -36,8 +36,6 @@ See also: `dledger_py.raft` for the rules of membership changes, `updater` for r
 metadata and making learners voters, and `links` for the connections.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping
 from hashlib import blake2b
 

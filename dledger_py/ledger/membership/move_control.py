@@ -3,8 +3,6 @@
 See also: `moves` for the rules.
 """
 
-from __future__ import annotations
-
 from attrs import frozen
 
 from dledger_py.ledger.config import split_address

@@ -31,8 +31,6 @@ Invariants:
 See also: `updater` takes the steps, and `move_control` starts a move.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 
 from attrs import evolve

@@ -10,8 +10,6 @@ lower bound. To state its exact epoch, a sender replaces them with one fork in t
 See also: `members`, which uses the data directory ids of the newest configuration that it knows.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 
 from attrs import evolve, frozen

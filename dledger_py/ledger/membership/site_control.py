@@ -3,9 +3,7 @@
 See also: `sites` for the rules, and `raft.promotion` for the steps of a forced promotion.
 """
 
-from __future__ import annotations
-
-from typing import Final, Literal, TypeAlias
+from typing import Final, Literal
 
 import structlog
 import trio
@@ -27,7 +25,7 @@ from dledger_py.terms import EPOCH_MAX, epoch_of, is_promoted_in
 
 log = structlog.get_logger()
 
-SiteState: TypeAlias = Literal["active", "standby", "switching", "joining", "fenced", "superseded"]
+type SiteState = Literal["active", "standby", "switching", "joining", "fenced", "superseded"]
 
 POLL_INTERVAL_S: Final = 0.005
 """How often a step checks the core's progress. Events for this would burden the send path."""

@@ -8,8 +8,6 @@ Invariants: A group has at most two sites, and one of them is `MAIN_SITE`.
 See also: `raft.promotion` for the steps of a promotion, and `site_control` for performing them.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Collection, Sequence
 from typing import Final, Protocol

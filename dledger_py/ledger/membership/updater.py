@@ -9,9 +9,7 @@ In a new group, the metadata of all initial members is recorded in one entry. If
 connect within `INITIAL_MEMBERS_TIMEOUT_S`, its metadata is recorded later.
 """
 
-from __future__ import annotations
-
-from typing import Final, Protocol, TypeAlias
+from typing import Final, Protocol
 
 import structlog
 import trio
@@ -31,7 +29,7 @@ from dledger_py.raft.types import Describe, MakeVoter, NodeId, Remove, Replace, 
 
 log = structlog.get_logger()
 
-Step: TypeAlias = Describe | MakeVoter | Remove | Replace | Reset
+type Step = Describe | MakeVoter | Remove | Replace | Reset
 
 POLL_INTERVAL_S: Final = 0.1
 """The interval at which learners are checked and rejected changes are retried."""

@@ -8,8 +8,6 @@ startup.
 See also: `duplicates`, `configured_peers` and `members`, which detect the conflicts.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from typing import Final
 

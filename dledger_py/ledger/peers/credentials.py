@@ -15,8 +15,6 @@ See also: `dledger_py.runtime.tls` for TLS itself, and `peer_link` and `fetch_cl
 connections are handled.
 """
 
-from __future__ import annotations
-
 from attrs import define, field
 
 from dledger_py.ledger.config import LedgerConfig

@@ -21,8 +21,6 @@ Invariants:
 See also: `admission` for what a rejected process does.
 """
 
-from __future__ import annotations
-
 from typing import Final
 
 import trio

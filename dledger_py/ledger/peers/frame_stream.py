@@ -6,8 +6,6 @@ waits for the other, and frames are never dropped.
 See also: `fetch_frames` for the requests and responses of the fetch channel.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from math import inf
 

@@ -10,8 +10,6 @@ Invariants:
   links' tasks are started and stopped shortly afterwards.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping
 from functools import partial
 from typing import Final

@@ -14,8 +14,6 @@ Invariants:
 See also: `proof_exchange` for the frames, and `docs/decisions/one-cluster-key.md` for the reasons.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from contextlib import suppress
 from typing import Final, Protocol

@@ -16,8 +16,6 @@ Invariants:
   with its own listener behaves in the same way.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Never
 

@@ -22,8 +22,6 @@ See also: `peer_link` for the sockets, `dledger_py.storage` for checking that en
 local log, and `dledger_py.raft` for the meaning of the messages.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from struct import Struct
 from typing import Any

@@ -21,8 +21,6 @@ and most sends here do not need to wait.
 See also: `peer_frames` for the wire format.
 """
 
-from __future__ import annotations
-
 import os
 import socket
 from collections import deque

@@ -14,8 +14,6 @@ See also: `peer_link` for the connecting side, `admission` for which peers are a
 `peer_acceptor` for sharing a listener among several groups.
 """
 
-from __future__ import annotations
-
 from collections import Counter, deque
 from collections.abc import Awaitable, Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress

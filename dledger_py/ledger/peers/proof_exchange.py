@@ -16,8 +16,6 @@ Invariants:
 See also: `member_proof` for when the proof is required, and `peer_frames` for the framing.
 """
 
-from __future__ import annotations
-
 import hmac
 import secrets
 from collections.abc import Mapping

@@ -1,7 +1,5 @@
 """Reads entries from disk when a follower needs entries that are not cached in memory."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 
 from dledger_py.actors import Inbox

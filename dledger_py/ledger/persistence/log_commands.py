@@ -1,7 +1,5 @@
 """Reads committed commands from the log files."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 from dledger_py.ledger.machine import Committed, is_loss_command

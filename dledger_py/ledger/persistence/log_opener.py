@@ -4,8 +4,6 @@ See also: `dledger_py.storage` for recovery, `log_repairer` and `snapshot_repair
 corruption, and `log_installer` for copying the log from another member.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from functools import partial
 

@@ -12,8 +12,6 @@ Invariants:
   its entries have been dropped.
 """
 
-from __future__ import annotations
-
 from bisect import bisect_left, bisect_right
 from collections.abc import Sequence
 from itertools import groupby

@@ -35,8 +35,6 @@ state that the lock protects.
 See also: `dledger_py.storage` for the files, and `dledger_py.raft` for what must be durable.
 """
 
-from __future__ import annotations
-
 import threading
 from collections import deque
 from collections.abc import Callable

@@ -15,8 +15,6 @@ See also: `raft.types.LossRisk` for the rules of the core, and `docs/decisions/g
 for the reasons.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from contextlib import closing, suppress
 from typing import Final

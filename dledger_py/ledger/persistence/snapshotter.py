@@ -12,8 +12,6 @@ Invariants:
   them.
 """
 
-from __future__ import annotations
-
 from functools import partial
 from typing import Never
 

@@ -16,8 +16,6 @@ complete, its old log can still be exported or promoted.
 See also: `log_installer` for the copy and the conditions under which it may replace the log.
 """
 
-from __future__ import annotations
-
 from typing import Final
 
 import trio

@@ -9,8 +9,6 @@ See also: `log_repairer` and `log_installer` for the callers, and `fetch_server`
 side.
 """
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterator, Iterable
 from contextlib import ExitStack, asynccontextmanager, closing
 

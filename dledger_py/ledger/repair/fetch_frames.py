@@ -21,9 +21,7 @@ Invariants:
 See also: `fetch_server` and `fetch_client`.
 """
 
-from __future__ import annotations
-
-from typing import Any, TypeAlias
+from typing import Any
 
 from attrs import fields, frozen
 from crc32c import crc32c
@@ -134,10 +132,8 @@ class Unavailable:
     reason: str
 
 
-Request: TypeAlias = DescribeLog | ReadLog | ReadSnapshot
-FetchResponse: TypeAlias = (
-    DescribeLogResponse | ReadLogResponse | ReadSnapshotResponse | Unavailable
-)
+type Request = DescribeLog | ReadLog | ReadSnapshot
+type FetchResponse = DescribeLogResponse | ReadLogResponse | ReadSnapshotResponse | Unavailable
 
 _REQUESTS: dict[int, type[Request]] = {1: DescribeLog, 2: ReadLog, 3: ReadSnapshot}
 _RESPONSES: dict[int, type[FetchResponse]] = {
@@ -151,10 +147,10 @@ _TAGS: dict[type[Request | FetchResponse], int] = {
     kind: tag for tag, kind in (*_REQUESTS.items(), *_RESPONSES.items())
 }
 _INTEGER_FIELDS = {
-    kind: tuple(field.name for field in fields(kind) if field.type == "int") for kind in _TAGS
+    kind: tuple(field.name for field in fields(kind) if field.type is int) for kind in _TAGS
 }
 _BODY_FIELDS: dict[type[Request | FetchResponse], str] = {
-    kind: field.name for kind in _TAGS for field in fields(kind) if field.type == "bytes"
+    kind: field.name for kind in _TAGS for field in fields(kind) if field.type is bytes
 }
 
 

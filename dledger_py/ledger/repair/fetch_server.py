@@ -13,8 +13,6 @@ Invariants:
 See also: `fetch_frames` for the wire format, and `admission` for which peers are accepted.
 """
 
-from __future__ import annotations
-
 import structlog
 import trio
 from attrs import define, field

@@ -25,8 +25,6 @@ Invariants:
 The functions in this module block, and the data directory must not be open in any process.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 
 from attrs import evolve, field, frozen
@@ -166,7 +164,7 @@ def find_restored_member(
     try:
         record = read_hard_state(files, directory)
         directory_id = read_directory_id(files, directory).number
-    except (OSError, Corrupt):
+    except OSError, Corrupt:
         return None
     expected_id = restored_directory_id(_describe_log(manifest, payload), lambda bits: 1)
     if (

@@ -25,8 +25,6 @@ See also: `storage.incoming` and `storage.log_replacement` for the files, `fetch
 connection, and `dledger_py.raft` for how a member detects that it has fallen behind.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from contextlib import closing, contextmanager, suppress
 from enum import Enum, auto

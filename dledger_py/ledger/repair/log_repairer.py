@@ -19,8 +19,6 @@ See also: `storage.repair` for how files are checked and completed, `log_install
 log, and `fetch_client` for the connection.
 """
 
-from __future__ import annotations
-
 from contextlib import closing
 
 import structlog

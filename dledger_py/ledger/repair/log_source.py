@@ -6,8 +6,6 @@ had the group's log. It is a separate file because earlier releases reject new f
 The functions in this module block.
 """
 
-from __future__ import annotations
-
 from contextlib import closing, suppress
 from typing import Final
 
@@ -117,5 +115,5 @@ def _is_another(files: FileSystem, directory: str, recorded_id: int) -> bool:
     """Check whether the log describes an earlier directory of a member that has been replaced."""
     try:
         return read_directory_id(files, directory).number != recorded_id
-    except (FileNotFoundError, Corrupt):
+    except FileNotFoundError, Corrupt:
         return False

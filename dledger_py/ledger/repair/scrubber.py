@@ -10,8 +10,6 @@ and the undamaged entries are still usable.
 See also: `Log.scrub` for the verification, and `log_repairer` for the repair.
 """
 
-from __future__ import annotations
-
 import structlog
 import trio
 from attrs import define

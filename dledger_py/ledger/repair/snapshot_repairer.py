@@ -17,8 +17,6 @@ See also: `storage.snapshots` for the files, `log_repairer` for the repair of th
 `snapshotter` for how the snapshot is restored afterwards.
 """
 
-from __future__ import annotations
-
 import structlog
 import trio
 from attrs import define

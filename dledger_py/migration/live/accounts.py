@@ -211,7 +211,7 @@ async def read_servers(group: BrokerGroup, addresses: Mapping[int, str]) -> list
     for address in sorted(set(addresses.values()) - {group.address}):
         try:
             ((_, settings),) = await read_settings(group.admin, broker_address=address)
-        except (Unreachable, Indefinite):
+        except Unreachable, Indefinite:
             settings = group.settings  # The member is still needed if it has its own users.
         members.append(evolve(group, address=address, settings=settings))
     if not group.is_apache:  # The strictest member matters, because any member may become leader.

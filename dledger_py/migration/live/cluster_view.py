@@ -64,7 +64,7 @@ class Migration:
     """The topics and consumer groups whose remaining messages may be lost."""
     users: UserOptions = UserOptions()
 
-    def reversed(self) -> "Migration":
+    def reversed(self) -> Migration:
         return evolve(self, source=self.target, target=self.source)
 
     async def read_group(self, group: BrokerData) -> BrokerGroup:

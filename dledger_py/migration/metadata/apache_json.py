@@ -96,7 +96,7 @@ def _follow(reference: str, document: dict[str, Any]) -> Any:
     try:
         for name, quoted_name, index in _REFERENCE_STEP.findall(reference):
             target = target[int(index) if index else quoted_name or name.replace("\\", "")]
-    except (LookupError, TypeError):
+    except LookupError, TypeError:
         target = document
     if target is document:
         raise InvalidJson(f"the reference {reference[:200]!r} does not point to a value")

@@ -12,7 +12,7 @@ def list_directory(path: Path) -> list[Path]:
     """
     try:
         return list(path.iterdir())
-    except (FileNotFoundError, NotADirectoryError):
+    except FileNotFoundError, NotADirectoryError:
         return []
     except OSError as error:
         raise UnreadableStore(path, f"cannot read the directory ({error.strerror})") from error

@@ -11,7 +11,7 @@ import struct
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import ExitStack, contextmanager
 from pathlib import Path
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 
 from attrs import define, field, frozen
 
@@ -22,8 +22,6 @@ from dledger_py.migration.metadata.rocksdb import Database, is_database, open_da
 from dledger_py.remoting.commands import json_bodies
 from dledger_py.remoting.commands.groups import GroupConfig
 from dledger_py.remoting.commands.topics import DataVersion, TopicConfig
-
-T = TypeVar("T")
 
 COPY_DURATION_MAX_S: Final = 10
 """Modification times that differ by less than this are treated as equal, because a copy of the
@@ -311,7 +309,7 @@ def _add_version(tables: ApacheTables, entry: Any) -> None:
         tables.changed_ms = max(tables.changed_ms, version.timestamp)
 
 
-def _decode(kind: type[T], name: str, entry: Any, original: Any = None) -> T:
+def _decode[T](kind: type[T], name: str, entry: Any, original: Any = None) -> T:
     """Decode an entry. An error names the entry, and its line if `original` came from a file."""
     try:
         return json_bodies.decode_parsed(kind, entry)

@@ -73,7 +73,7 @@ class Metadata:
         """Check whether Apache's broker uses the topic for its own purposes."""
         return self.broker_names.is_internal(topic)
 
-    def with_topics_of(self, queues: Iterable[tuple[str, int]]) -> "Metadata":
+    def with_topics_of(self, queues: Iterable[tuple[str, int]]) -> Metadata:
         """Add the topics that have messages in the commit log, if their definitions may be lost.
 
         Otherwise, a topic without a definition has been deleted, and is not added.

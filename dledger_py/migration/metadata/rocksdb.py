@@ -5,6 +5,8 @@ A private temporary directory gets copies of the manifest and the write-ahead lo
 most recent changes, and links to the table files, which RocksDB never modifies.
 """
 
+from __future__ import annotations
+
 import shutil
 import tempfile
 from collections.abc import Iterator
@@ -27,7 +29,7 @@ class Database:
 
     path: Path
     column_families: tuple[str, ...]
-    _handle: "Rdict"
+    _handle: Rdict
     _copy: Path
 
     def items(

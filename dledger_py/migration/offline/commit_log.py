@@ -261,7 +261,7 @@ class CommitLogReader:
                         location = f"byte {found.offset} of {file.path.name}"
                         raise DamagedLog(self.end, f"{reason}, but the log continues at {location}")
 
-    def _is_newer(self, found: "_Found") -> bool:
+    def _is_newer(self, found: _Found) -> bool:
         if found.term == self.term == PLAIN:
             return found.stored_ms >= self.stored_ms
         return found.term >= self.term and found.index > self.index

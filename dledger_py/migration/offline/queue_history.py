@@ -28,7 +28,7 @@ class QueueHistory:
     run_offset: int
     """The offset of the first message after the last irregularity."""
     earlier_runs: list[range] = field(factory=list, init=False)
-    counters: "array[int]" = field(init=False)
+    counters: array[int] = field(init=False)
     """The values that change with each message. The compiled code updates them in place."""
 
     def __attrs_post_init__(self) -> None:

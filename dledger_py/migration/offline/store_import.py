@@ -1,7 +1,7 @@
 """Runs an offline import from start to finish."""
 
 from collections.abc import Iterator, Sequence
-from contextlib import ExitStack
+from contextlib import ExitStack, closing
 from functools import partial
 from pathlib import Path
 
@@ -169,14 +169,15 @@ def _survey(
         lite_parents={name for name, topic in metadata.topics.items() if topic_type(topic) == LITE},
         accept_data_loss=options.accept_data_loss,
     )
-    survey.run(progress)
-    metadata = without_short_rules(
-        metadata.with_topics_of(survey.queues), conf.retention_hours or FILE_RESERVED_HOURS
-    )
-    notes = list(findings.log_notes(survey, ends))
-    topics = importable_topics(metadata, cluster, broker)
-    selection = select_queues(survey, topics, ends, metadata.offsets)
-    summary = pending.finish(selection)
+    with closing(pending):
+        survey.run(progress)
+        metadata = without_short_rules(
+            metadata.with_topics_of(survey.queues), conf.retention_hours or FILE_RESERVED_HOURS
+        )
+        notes = list(findings.log_notes(survey, ends))
+        topics = importable_topics(metadata, cluster, broker)
+        selection = select_queues(survey, topics, ends, metadata.offsets)
+        summary = pending.finish(selection)
     plan = make_plan(selection, metadata, summary, cluster=cluster, broker=broker, now_ms=now_ms)
     losses = [*findings.losses(plan, ends), *rule_losses(plan)]
     if survey.reader.term != PLAIN and (loss := majority_note(len(stores), conf.dledger_members)):

@@ -72,9 +72,9 @@ class Survey:
     newest_ms: int = field(default=0, init=False)
     damage: DamagedLog | None = field(default=None, init=False)
     """The damage at which the survey stopped, if the operator accepts the loss."""
-    _counters: "dict[bytes, array[int]]" = field(factory=dict, init=False)
-    _sample_times: "array[int]" = field(factory=lambda: array("q"), init=False)
-    _sample_positions: "array[int]" = field(factory=lambda: array("q"), init=False)
+    _counters: dict[bytes, array[int]] = field(factory=dict, init=False)
+    _sample_times: array[int] = field(factory=lambda: array("q"), init=False)
+    _sample_positions: array[int] = field(factory=lambda: array("q"), init=False)
 
     def run(self, progress: ProgressReporter) -> None:
         """Read the whole log. **Raises** UnreadableStore if it is damaged."""

@@ -34,7 +34,7 @@ from dledger_py.broker.store.queue_files import DIRECTORY_NAME, OPEN_FILES_MAX, 
 from dledger_py.ledger.machine import Applied, AppliedPoint, Committed
 from dledger_py.migration.errors import MigrationRefused
 from dledger_py.raft.membership import Configuration, encode
-from dledger_py.raft.types import Entry, Index, NodeId, Term
+from dledger_py.raft.types import Entry, NodeId
 from dledger_py.storage import DirectoryInUse, Identity, RealFiles, batch, open_snapshots
 from dledger_py.storage.directory_id import DIRECTORY_ID_BITS
 from dledger_py.storage.files import replace_file
@@ -155,9 +155,7 @@ class GroupWriter:
             indexed.append(IndexMessages(LITE_INDEX, 0, last.first_offset, last.units))
         for member in self._members:
             member.queues.index_all(indexed)
-        self._entries.append(
-            Entry(index=Index(index), term=Term(term), kind=KIND_COMMAND, payload=payload)
-        )
+        self._entries.append(Entry(index=index, term=term, kind=KIND_COMMAND, payload=payload))
         self._entries_bytes += ENTRY_HEADER_BYTES + len(payload)
         if self._entries_bytes >= WRITE_BYTES:
             self.flush()

@@ -84,7 +84,7 @@ class Pops:
                 queue = self._queue_number(ack.key)
                 for offset in ack.batch or (ack.offset,):
                     self._acknowledged.add(queue, offset, ack.first_offset, ack.pop_ms)
-        except (msgspec.DecodeError, UnicodeDecodeError):
+        except msgspec.DecodeError, UnicodeDecodeError:
             self._destinations.malformed(record)
 
     def narrow(self) -> int | None:

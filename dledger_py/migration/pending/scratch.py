@@ -43,7 +43,7 @@ class Scratch:
         self._database.execute("PRAGMA journal_mode = OFF")
         self._tables: list[Table] = []
 
-    def table(self, name: str, *columns: str) -> "Table":
+    def table(self, name: str, *columns: str) -> Table:
         """Create a table. A row is ignored if its primary key already exists."""
         self.run(f"CREATE TABLE {name} ({', '.join(columns)})")
         placeholders = ", ".join("?" * len(columns))

@@ -5,7 +5,7 @@ finished.
 """
 
 from collections.abc import Mapping, Sequence
-from contextlib import closing
+from contextlib import ExitStack, closing
 from pathlib import Path
 from typing import Final
 
@@ -68,13 +68,20 @@ class PendingMessages:
     ) -> None:
         self._store, self._metadata, self._now_ms = store, metadata, now_ms
         self._scratch = scratch = Scratch()
-        self._copies = copies = Copies(scratch)
-        self._destinations = destinations = Destinations(metadata.topics)
-        self._delays = Delays(
-            store, scratch, copies, destinations, levels_ms=levels_ms, now_ms=now_ms
-        )
-        self._transactions = Transactions(metadata, scratch, destinations)
-        self._pops = Pops(store, metadata, scratch, copies, destinations)
+        with ExitStack() as on_error:
+            on_error.callback(scratch.close)
+            self._copies = copies = Copies(scratch)
+            self._destinations = destinations = Destinations(metadata.topics)
+            self._delays = Delays(
+                store, scratch, copies, destinations, levels_ms=levels_ms, now_ms=now_ms
+            )
+            self._transactions = Transactions(metadata, scratch, destinations)
+            self._pops = Pops(store, metadata, scratch, copies, destinations)
+            on_error.pop_all()
+
+    def close(self) -> None:
+        """Delete the temporary database. `finish` does this too."""
+        self._scratch.close()
 
     def wants(self, topic: str) -> bool:
         """Check whether a topic's records must be observed and converted instead of copied."""

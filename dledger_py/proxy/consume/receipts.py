@@ -9,7 +9,7 @@ Invariant: a dead letter is stored before the original message is acknowledged.
 Source: RocketMQ's ReceiptHandle.java.
 """
 
-from typing import Final, TypeAlias
+from typing import Final
 
 from attrs import define, evolve, field
 from google.protobuf.duration_pb2 import Duration
@@ -41,7 +41,7 @@ from dledger_py.remoting.wire.frame import Frame
 INVISIBLE_MS_MAX: Final = 12 * 3_600_000  # the brokers' limit
 HANDLE_CHARS_MAX: Final = 512  # enough for seven numbers, a broker name and a lite topic
 
-Pop: TypeAlias = PopMessage | PopLiteMessage
+type Pop = PopMessage | PopLiteMessage
 
 _NOT_FOUND_CODES: Final = (
     ResponseCode.NO_MESSAGE,
@@ -79,7 +79,7 @@ class ReceiptHandle:
         text = f"{self.handle.encode()} {-1 if self.position is None else self.position}"
         self.text = f"{text} {self.lite_topic}" if self.lite_topic else text
 
-    def renewable(self) -> "ReceiptHandle":
+    def renewable(self) -> ReceiptHandle:
         """Return the form of this handle that stays valid when the invisible time changes."""
         return evolve(self, handle=evolve(self.handle, revive_qid=RENEWABLE))
 
@@ -129,7 +129,7 @@ class ReceiptHandle:
 
     async def report(
         self, brokers: Brokers, caller: Caller, outcome: Outcome, invisible_ms: int
-    ) -> "ReceiptHandle":
+    ) -> ReceiptHandle:
         """Keep the message invisible for `invisible_ms` from now, and return its new handle."""
         handle = self.handle
         request = ChangeInvisibleTime.reporting(

@@ -67,13 +67,13 @@ class Gaps:
                 first = parts[-1][1]
         return tuple(parts)
 
-    def extended(self, start: int, end: int) -> "Gaps":
+    def extended(self, start: int, end: int) -> Gaps:
         """Add a gap after all others."""
         if self.ranges and self.ranges[-1][1] == start:
             return Gaps((*self.ranges[:-1], (self.ranges[-1][0], end)))
         return Gaps((*self.ranges, (start, end)))
 
-    def folded(self, below: int) -> "Gaps":
+    def folded(self, below: int) -> Gaps:
         """Replace the gaps that end below a number by one, without changing any rank after them."""
         old = [gap for gap in self.ranges if gap[1] < below]
         if len(old) < 2:

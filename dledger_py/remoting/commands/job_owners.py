@@ -15,7 +15,7 @@ class JobOwner:
     groups: tuple[str, ...] = ()
     """The consumer groups of the worker's handlers. They are omitted if the job has an `owner`."""
 
-    def is_same_as(self, other: "JobOwner") -> bool:
+    def is_same_as(self, other: JobOwner) -> bool:
         """Check whether two workers, which may run different releases, are one application."""
         if self.groups and other.groups:
             return not set(self.groups).isdisjoint(other.groups)

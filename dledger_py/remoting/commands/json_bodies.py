@@ -31,7 +31,7 @@ import re
 from collections.abc import Callable, Mapping
 from enum import IntEnum
 from functools import cache
-from typing import Any, Final, TypeVar, get_args, get_origin, get_type_hints
+from typing import Any, Final, get_args, get_origin, get_type_hints
 
 import attrs
 from msgspec import DecodeError, Raw
@@ -40,8 +40,6 @@ from msgspec.json import encode as json_encode
 
 from dledger_py.remoting.wire.headers_json import text as java_text
 from dledger_py.remoting.wire.schema import Int32, Malformed, other_wire_name, value_type, wire_name
-
-BodyT = TypeVar("BodyT")
 
 _decode_json: Final = Decoder().decode
 
@@ -68,7 +66,7 @@ def encode_body(body: object) -> bytes:
     return json_encode(_writer(type(body))(body))
 
 
-def decode_body(
+def decode_body[BodyT](
     body_type: type[BodyT], body: bytes, *, dialect_bytes_max: int = DIALECT_BYTES_MAX
 ) -> BodyT:
     """Decode `body` as an instance of `body_type`.
@@ -78,7 +76,7 @@ def decode_body(
     return decode_parsed(body_type, parse(body, dialect_bytes_max))
 
 
-def decode_parsed(body_type: type[BodyT], value: Any) -> BodyT:
+def decode_parsed[BodyT](body_type: type[BodyT], value: Any) -> BodyT:
     """Convert a value that `parse` returned to an instance of `body_type`.
 
     **Raises** MalformedBody if a member is missing or invalid.
@@ -281,7 +279,7 @@ def _read_int(value: Any, path: str) -> int:
 def _read_float(value: Any, path: str) -> float:
     try:
         number = float(value)
-    except (TypeError, ValueError, OverflowError):
+    except TypeError, ValueError, OverflowError:
         number = math.nan
     if not math.isfinite(number):
         raise MalformedBody(f"{path}: {value!r:.40} is not a number")

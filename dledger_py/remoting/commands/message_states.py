@@ -80,7 +80,7 @@ class StateCounts:
         return count
 
     @classmethod
-    def sum_of(cls, parts: Iterable["StateCounts"], topic: str = "") -> "StateCounts":
+    def sum_of(cls, parts: Iterable[StateCounts], topic: str = "") -> StateCounts:
         """Add up counts. The age is the greatest of the known ages."""
         parts = list(parts)
         ages = [part.oldest_ready_ms for part in parts if part.oldest_ready_ms is not None]

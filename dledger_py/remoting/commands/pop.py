@@ -233,7 +233,7 @@ def order_counts(queues: Iterable[PoppedQueue]) -> str:
     return ";".join(parts)
 
 
-def parse_popped(reply: "PopReply") -> Mapping[tuple[Origin, int], PoppedQueue]:
+def parse_popped(reply: PopReply) -> Mapping[tuple[Origin, int], PoppedQueue]:
     """Return the offsets in a pop response, keyed by origin and queue id.
 
     The offsets are not needed for messages with a `POP_CK` property, which already contains the

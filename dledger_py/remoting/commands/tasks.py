@@ -60,5 +60,5 @@ def failing_chores_in(table: Mapping[str, str]) -> tuple[TaskState, ...]:
     """Read the failing chores from a broker's runtime statistics or a name server's settings."""
     try:
         return decode_body(TaskList, table[_FAILING_KEY].encode()).tasks
-    except (KeyError, MalformedBody):
+    except KeyError, MalformedBody:
         return ()

@@ -1,7 +1,7 @@
 """Compresses and decompresses message bodies in the formats of Apache's clients.
 
-A record's `sys_flag` says whether its body is compressed, and in which format. LZ4 and Zstandard
-need the packages of the `compression` extra, which are imported on first use.
+A record's `sys_flag` says whether its body is compressed, and in which format. LZ4 needs the
+package of the `compression` extra. It is imported on first use, and so is Zstandard.
 
 Invariant: decompression stops at a limit that the caller sets, so a small body cannot exhaust the
 memory.
@@ -26,11 +26,10 @@ ZLIB_LEVEL: Final = 5
 ZLIB_OR_GZIP: Final = 32 + zlib.MAX_WBITS
 """Makes zlib accept both headers. Some gRPC clients send gzip, which has no flag of its own."""
 
-ZSTD_STEP_BYTES: Final = 256
-"""How much Zstandard input to decompress between checks of the limit.
-
-The library has no output limit. Four bytes can expand to 128 KiB, so a step yields at most 8 MiB.
-"""
+_REMEDIES: Final = {
+    "lz4.frame": "lz4 needs the `compression` extra: pip install 'dledger-py[compression]'",
+    "compression.zstd": "zstd needs a Python that was built with libzstd",
+}
 
 
 class CompressionError(ValueError):
@@ -109,13 +108,11 @@ def _flagged(sys_flag: int) -> _Format:
     return _BY_TYPE_BITS[type_bits]
 
 
-def _library(module: str, compression: Compression) -> Any:
+def _library(module: str) -> Any:
     try:
         return import_module(module)
     except ImportError:
-        raise MissingPackage(
-            f"{compression} needs the `compression` extra: pip install 'dledger-py[compression]'"
-        ) from None
+        raise MissingPackage(_REMEDIES[module]) from None
 
 
 def _compress_zlib(body: bytes) -> bytes:
@@ -132,11 +129,11 @@ def _decompress_zlib(body: bytes, count: int) -> tuple[bytes, bool]:
 
 def _compress_lz4(body: bytes) -> bytes:
     # Java's LZ4FrameInputStream rejects linked blocks, which are this library's default.
-    return bytes(_library("lz4.frame", "lz4").compress(body, block_linked=False))
+    return bytes(_library("lz4.frame").compress(body, block_linked=False))
 
 
 def _decompress_lz4(body: bytes, count: int) -> tuple[bytes, bool]:
-    decompressor = _library("lz4.frame", "lz4").LZ4FrameDecompressor()
+    decompressor = _library("lz4.frame").LZ4FrameDecompressor()
     try:
         content = decompressor.decompress(body, count)
     except RuntimeError as error:
@@ -145,21 +142,17 @@ def _decompress_lz4(body: bytes, count: int) -> tuple[bytes, bool]:
 
 
 def _compress_zstd(body: bytes) -> bytes:
-    return bytes(_library("zstandard", "zstd").compress(body))
+    return bytes(_library("compression.zstd").compress(body))
 
 
 def _decompress_zstd(body: bytes, count: int) -> tuple[bytes, bool]:
-    zstandard = _library("zstandard", "zstd")
-    decompressor = zstandard.ZstdDecompressor().decompressobj()
-    content, position = bytearray(), 0
+    zstd = _library("compression.zstd")
+    decompressor = zstd.ZstdDecompressor()
     try:
-        while position < len(body) and len(content) < count and not decompressor.eof:
-            content += decompressor.decompress(body[position : position + ZSTD_STEP_BYTES])
-            position += ZSTD_STEP_BYTES
-    except zstandard.ZstdError as error:
+        content = decompressor.decompress(body, count)
+    except zstd.ZstdError as error:
         raise CompressionError(f"corrupt zstd data: {error}") from error
-    is_complete = decompressor.eof and position >= len(body) and not decompressor.unused_data
-    return bytes(content), is_complete
+    return content, decompressor.eof and not decompressor.unused_data
 
 
 _ZLIB: Final = _Format("zlib", 0x300, _compress_zlib, _decompress_zlib)

@@ -24,7 +24,7 @@ class FrameError(Exception):
     frames that preceded the invalid data.
     """
 
-    def __init__(self, reason: str, frames: "list[Frame] | None" = None) -> None:
+    def __init__(self, reason: str, frames: list[Frame] | None = None) -> None:
         super().__init__(reason)
         self.reason = reason
         self.frames: list[Frame] = frames if frames is not None else []

@@ -28,9 +28,7 @@ from typing import (
     Any,
     ClassVar,
     Final,
-    Generic,
     NoReturn,
-    TypeVar,
     Union,
     get_args,
     get_origin,
@@ -78,12 +76,8 @@ class Header:
             _register(cls)
 
 
-ReplyT_co = TypeVar("ReplyT_co", bound="Header | None", covariant=True)
-HeaderT = TypeVar("HeaderT", bound=Header)
-
-
 @define(kw_only=True)
-class Request(Header, Generic[ReplyT_co]):
+class Request[ReplyT_co: "Header | None"](Header):
     """A request header. The response to a `Request[None]` has no header fields."""
 
     code: ClassVar[RequestCode]
@@ -138,7 +132,7 @@ def request_variants() -> Iterator[RequestVariant]:
     return iter(sorted(_VARIANTS.values(), key=lambda variant: variant.code))
 
 
-def decode(header: type[HeaderT], fields: Mapping[str, str]) -> HeaderT:
+def decode[HeaderT: Header](header: type[HeaderT], fields: Mapping[str, str]) -> HeaderT:
     """Decode `fields` as an instance of `header`, using the default wire names.
 
     **Raises** MalformedHeader if a field is missing or invalid.
@@ -166,12 +160,12 @@ def reply_type(request: type[Request[Any]]) -> type[Header] | None:
     raise TypeError(f"{request.__name__} must derive from Request[<reply type>]")
 
 
-def wire_name(field: "attrs.Attribute[Any]") -> str:
+def wire_name(field: attrs.Attribute[Any]) -> str:
     """Return the wire name of a field in a header or a JSON body."""
     return field.metadata.get(_WIRE_NAME) or _camel(field.name)
 
 
-def other_wire_name(field: "attrs.Attribute[Any]") -> str:
+def other_wire_name(field: attrs.Attribute[Any]) -> str:
     """Return the alternative name of a field in a JSON body, or an empty string if it has none."""
     name: str = field.metadata.get(_OTHER_NAME, "")
     return name

@@ -33,7 +33,7 @@ def compute_signature(
 
 
 @lru_cache(maxsize=_SECRETS_MAX)
-def hmac_states(secret: bytes) -> "tuple[hashlib._Hash, hashlib._Hash]":
+def hmac_states(secret: bytes) -> "tuple[hashlib._Hash, hashlib._Hash]":  # noqa: UP037
     """Return the SHA-1 states after hashing the inner and outer key pads (RFC 2104, section 4)."""
     if len(secret) > _SHA1_BLOCK_BYTES:
         secret = hashlib.sha1(secret).digest()

@@ -85,7 +85,7 @@ class Child:
             return self._receive()
         except TimeoutError:
             return _unresponsive()
-        except (EOFError, OSError):
+        except EOFError, OSError:
             return Report(why_not_ready=["the process has exited"])
         finally:
             self._lock.release()

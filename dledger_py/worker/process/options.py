@@ -28,7 +28,7 @@ class Options:
     reload: bool
     listen: tuple[str, int] | None
     log_level: str
-    load: "Callable[[Options], tuple[Worker, dict[str, Any]]]"
+    load: Callable[[Options], tuple[Worker, dict[str, Any]]]
     """Imports the application, and returns it with the arguments for `Worker.running`."""
     may_have_time_limit: bool = False
     """Whether even a single process needs a supervisor, which replaces it after a time-out."""

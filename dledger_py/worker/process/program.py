@@ -4,6 +4,8 @@ A single process needs a supervisor only if a handler has a time limit. That is 
 application has been imported, so the command then starts again, with the same process id.
 """
 
+from __future__ import annotations
+
 import os
 import signal
 import sys
@@ -63,7 +65,7 @@ def _restart_as_supervisor(stop: StopRequest, directory: str, environment: dict[
         os.execve(sys.executable, command, environment | {_RESTARTED: "1"})
 
 
-def _serve(options: Options, sources: "Sequence[Source]") -> str | None:
+def _serve(options: Options, sources: Sequence[Source]) -> str | None:
     """Start the HTTP endpoint if one was requested, and return its URL."""
     if options.listen is None:
         return None

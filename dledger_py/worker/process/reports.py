@@ -1,5 +1,7 @@
 """What a worker process reports to the HTTP endpoint."""
 
+from __future__ import annotations
+
 from collections.abc import Sequence
 from typing import TYPE_CHECKING
 
@@ -15,4 +17,4 @@ class Report:
 
     why_not_ready: Sequence[str] = ()
     why_not_live: Sequence[str] = ()
-    metrics: "Sequence[Metric]" = ()
+    metrics: Sequence[Metric] = ()

@@ -616,7 +616,9 @@ async def test_a_rejected_write_is_not_repeated_after_a_later_one_was_executed(
             member.receive(b"".join(map(member.encode, (b"1", b"2", b"3"))))
             await leader.wait_for(lambda: len(leader.requests) == 3)
             leader.handlers[FORWARD] = responding_with(0)
-            await leader.peers[0].send(b"".join(map(stored_or, leader.requests, (14, 0, 14))))
+            await leader.peers[0].send(
+                b"".join(map(stored_or, leader.requests, (14, 0, 14), strict=True))
+            )
             if is_elected:
                 await wait_until(lambda: member.client.answers and not member.leadership.in_flight)
                 member.become("leader", "n0", ready=True)
@@ -761,7 +763,7 @@ async def test_responses_may_be_split_anywhere_and_arrive_in_any_order() -> None
             for cut in range(0, 500, 13):
                 member.receive(b"".join(map(member.encode, (b"1", b"2", b"3"))))
                 await leader.wait_for(lambda: len(bodies_at(leader)) == 3)
-                data = b"".join(map(stored_or, leader.requests[::-1], (0, 13, 0)))
+                data = b"".join(map(stored_or, leader.requests[::-1], (0, 13, 0), strict=False))
                 leader.requests.clear()
                 link = member.leadership._links["n1"]
                 link.feed(data[:cut])

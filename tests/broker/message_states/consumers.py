@@ -62,7 +62,7 @@ class PopConsumer:
             max_msg_nums=most, invisible_time=LEASE_MS, init_mode=0, **self.options
         )
         positions = (record.physical_offset for record in got.records)
-        return list(map(Delivery, got.bodies, got.handles, positions))
+        return list(map(Delivery, got.bodies, got.handles, positions, strict=True))
 
     def ack(self, delivery: Delivery) -> None:
         assert 0 == self.harness.ack(delivery.handle)

@@ -116,7 +116,7 @@ class OrderingHarness(PopHarness):
 
     # --- lite topics -----------------------------------------------------------------------------
 
-    def with_lite(self, **attributes: str) -> "OrderingHarness":
+    def with_lite(self, **attributes: str) -> OrderingHarness:
         """Create the parent and a bound group. `sub_model` stands for `lite.sub.model`."""
         assert self.create_topic(PARENT, "+message.type=LITE").code == 0
         changes = {f"+lite.{key.replace('_', '.')}": value for key, value in attributes.items()}

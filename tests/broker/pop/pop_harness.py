@@ -72,7 +72,7 @@ class PopHarness(BrokerHarness):
         self.redelivery.start_due()
         self.end_iteration()
 
-    def populate(self) -> "PopHarness":
+    def populate(self) -> PopHarness:
         self.ask(CreateTopic(topic="orders", read_queue_nums=2, write_queue_nums=2, perm=6))
         self.beat(GROUP, "orders")
         return self
@@ -90,7 +90,7 @@ class PopHarness(BrokerHarness):
                 body,
             )
 
-    def pop(self, **how: Any) -> "PopResult":
+    def pop(self, **how: Any) -> PopResult:
         """Send a pop request, which by default does not wait for messages."""
         by = {name: how.pop(name) for name in ("by", "fields") if name in how}
         frame = self.ask(pop(**how), **by)
@@ -125,7 +125,7 @@ class PopResult:
         self._read(frame.code, decode(PopReply, frame.fields), frame.body, topic)
 
     @classmethod
-    def of(cls, code: int, reply: PopReply, body: bytes) -> "PopResult":
+    def of(cls, code: int, reply: PopReply, body: bytes) -> PopResult:
         """Decode a response that was received over a real connection."""
         got = cls.__new__(cls)
         got.remark = None

@@ -1,7 +1,5 @@
 """Tests that a RocketMQ broker configuration file takes effect and ignored keys are reported."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

@@ -143,7 +143,7 @@ class ModelledQueues:
             len(self.log),
         )
 
-    def reborn(self, queues: ConsumeQueues, saved: Saved) -> "ModelledQueues":
+    def reborn(self, queues: ConsumeQueues, saved: Saved) -> ModelledQueues:
         """Return queues resumed from the saved data, before the rest of the log is applied."""
         model = {key: list(positions) for key, positions in saved.model.items()}
         return ModelledQueues(queues, model, self.position, self.log[:])

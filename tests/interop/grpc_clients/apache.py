@@ -1,7 +1,5 @@
 """Runs Apache's name server, broker and proxy 5.5.0, with lite topics enabled."""
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterator, Mapping
 from contextlib import asynccontextmanager, closing
 from pathlib import Path

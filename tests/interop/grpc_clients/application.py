@@ -1,7 +1,5 @@
 """Drives the clients of one check as an application would."""
 
-from __future__ import annotations
-
 import math
 import time
 from collections.abc import Callable, Sequence

@@ -3,8 +3,6 @@
 It has its own host name and port, and sends each connection to the next backend that accepts it.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import AsyncIterator, Sequence
 from contextlib import asynccontextmanager, suppress

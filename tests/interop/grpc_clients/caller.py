@@ -1,7 +1,5 @@
 """Makes raw calls through one proxy, and records the responses under the name of each case."""
 
-from __future__ import annotations
-
 import hashlib
 import json
 from base64 import b64encode

@@ -1,7 +1,5 @@
 """The valid and invalid calls that are made through both proxies. Each script has its own topic."""
 
-from __future__ import annotations
-
 import gzip
 from datetime import UTC, datetime, timedelta
 

@@ -1,7 +1,5 @@
 """Lists the checks by name, each with its topic and consumer group."""
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable
 from functools import partial
 

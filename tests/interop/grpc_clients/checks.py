@@ -1,7 +1,5 @@
 """The checks of the basic features. `Deliveries.problems` also verifies each of them."""
 
-from __future__ import annotations
-
 import math
 import random
 import re

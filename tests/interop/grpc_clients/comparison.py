@@ -1,7 +1,5 @@
 """Compares the responses of two proxies, field by field."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterator, Mapping, Sequence
 from typing import Any
@@ -49,7 +47,14 @@ def compare(
             rules = [
                 rule
                 for rule in intended
-                if all(map(re.fullmatch, (rule.case, rule.field, rule.ours), (case, field, found)))
+                if all(
+                    map(
+                        re.fullmatch,
+                        (rule.case, rule.field, rule.ours),
+                        (case, field, found),
+                        strict=True,
+                    )
+                )
             ]
             unused = [rule for rule in unused if rule not in rules]
             if not rules:

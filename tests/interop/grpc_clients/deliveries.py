@@ -1,7 +1,5 @@
 """Records and verifies the messages that one check sent and consumed."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Iterator, Sequence
 from itertools import pairwise

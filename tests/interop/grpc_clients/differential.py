@@ -1,7 +1,5 @@
 """Makes the same calls through Apache's proxy and ours, and compares the responses."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import AsyncIterator, Awaitable, Callable, Mapping, Sequence
 from contextlib import AbstractAsyncContextManager, asynccontextmanager

@@ -1,7 +1,5 @@
 """Describes how each client library's program is built and started, and its limitations."""
 
-from __future__ import annotations
-
 import shutil
 from collections.abc import Sequence
 from fnmatch import fnmatchcase

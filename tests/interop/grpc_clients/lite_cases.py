@@ -1,7 +1,5 @@
 """The calls for priorities and lite topics that are made to Apache's servers and to ours."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from typing import Any
 

@@ -1,7 +1,5 @@
 """The checks of priorities, lite topics and order per message group."""
 
-from __future__ import annotations
-
 import math
 import time
 from collections.abc import AsyncIterator, Sequence

@@ -1,7 +1,5 @@
 """Creates the topic and the consumer group of a check, on our brokers or on Apache's."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 
 from attrs import Factory, frozen

@@ -1,7 +1,5 @@
 """Runs all checks of all clients in parallel on one cluster, with or without leader kills."""
 
-from __future__ import annotations
-
 import math
 import ssl
 from collections.abc import Mapping, Sequence

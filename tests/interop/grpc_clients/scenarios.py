@@ -1,7 +1,5 @@
 """Runs and reports the gRPC scenarios of `run.py`, each on a separate cluster."""
 
-from __future__ import annotations
-
 import argparse
 import time
 from collections.abc import AsyncIterator, Mapping, Sequence

@@ -5,8 +5,6 @@
 or SQL92, and does not report the queue in which a message was stored.
 """
 
-from __future__ import annotations
-
 import argparse
 import json
 import os

@@ -115,7 +115,7 @@ class Operator:
         async def is_saved():
             try:
                 return read_metadata(self.broker.store, without_users=True).offsets[key] == offset
-            except (MigrationRefused, KeyError):  # The broker is still writing.
+            except MigrationRefused, KeyError:  # The broker is still writing.
                 return False
 
         await self.wait(is_saved)

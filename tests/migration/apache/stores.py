@@ -106,7 +106,7 @@ class Source:
         (folder / "expected.json").write_text(json.dumps(fields, indent=1, ensure_ascii=False))
 
     @classmethod
-    def load(cls, folder: Path) -> "Source":
+    def load(cls, folder: Path) -> Source:
         fields = json.loads((folder / "expected.json").read_text())
         stores = [folder / store for store in fields.pop("stores")]
         consumers = {group: Consumer(**found) for group, found in fields.pop("consumers").items()}
@@ -196,7 +196,7 @@ def _are_offsets_saved(store: Path, expected: Expected) -> bool:
             json.loads(re.sub(r"([{,]\s*)(\d+):", r'\1"\2":', path.read_text()))["offsetTable"]
             for path in (consumer_file, store / "config/delayOffset.json")
         )
-    except (FileNotFoundError, ValueError):  # The broker is replacing the file.
+    except FileNotFoundError, ValueError:  # The broker is replacing the file.
         return False
     return delayed.get("1") == FIRST_LEVEL_COUNT and all(
         consumed.get(f"{topic}@{group}", {}).get(str(queue)) == offset

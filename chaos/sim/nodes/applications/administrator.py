@@ -4,8 +4,6 @@ A request that gets no response may take effect at any time until the network ha
 decision is therefore recorded again after healing, with a period that covers all that time.
 """
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import asynccontextmanager, nullcontext
 from functools import partial

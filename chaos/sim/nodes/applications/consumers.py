@@ -1,7 +1,5 @@
 """Consumers that start late, stop for long periods, crash, freeze, and fail some messages."""
 
-from __future__ import annotations
-
 from contextlib import AbstractAsyncContextManager
 from random import Random
 from typing import Literal

@@ -1,7 +1,5 @@
 """What the producers, the consumers and the administrator of a run share."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 from contextlib import AbstractAsyncContextManager, contextmanager
 from typing import Any

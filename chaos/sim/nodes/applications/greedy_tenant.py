@@ -4,8 +4,6 @@ It pops messages without acknowledging them, locks queues, and leaves transactio
 checks its own messages. The run passes only if the other applications still receive all of theirs.
 """
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable
 from random import Random
 

@@ -1,7 +1,5 @@
 """The producers of the topics that show whether two broker groups behave as one cluster."""
 
-from __future__ import annotations
-
 from contextlib import suppress
 from itertools import count
 from random import Random
@@ -82,7 +80,7 @@ class KeyProducers:
                 is_stored = await self.proxy.send(topic.name, value, body, key) or None
             else:
                 receipt, is_stored = await client.send(topic.name, body, group=key), True
-        except (SendRefused, NoQueue):
+        except SendRefused, NoQueue:
             is_stored = False
         except ClientError as error:
             self.context.event_log.add("app", f"{value} may have been stored: {error}")

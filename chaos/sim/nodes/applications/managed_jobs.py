@@ -1,7 +1,5 @@
 """Jobs that wait, and an operator who runs, cancels and purges them."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from contextlib import suppress
 from itertools import count

@@ -3,8 +3,6 @@
 A run has few topics, so that its features meet in the same topic.
 """
 
-from __future__ import annotations
-
 import re
 from enum import Enum, auto
 from random import Random

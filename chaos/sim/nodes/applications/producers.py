@@ -1,7 +1,5 @@
 """Producers that send every kind of message that a topic and the run's features allow."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from contextlib import contextmanager
 from random import Random
@@ -158,7 +156,7 @@ class Producer:
         self.context.features_of |= dict.fromkeys(values, features)
         try:
             yield send
-        except (SendRefused, NoQueue):
+        except SendRefused, NoQueue:
             send.is_stored = False
         except CommitUncertain:
             send.is_repeated = True

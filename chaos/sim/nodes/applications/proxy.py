@@ -3,8 +3,6 @@
 The service reaches the brokers over the simulated network. HTTP/2 and TLS are not simulated.
 """
 
-from __future__ import annotations
-
 import hmac
 from collections.abc import Callable, Mapping
 from contextlib import suppress

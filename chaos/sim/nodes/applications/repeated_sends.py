@@ -1,7 +1,5 @@
 """Producers that repeat sends with idempotency keys, and a consumer that counts the copies."""
 
-from __future__ import annotations
-
 from contextlib import suppress
 from itertools import count
 from random import Random

@@ -1,7 +1,5 @@
 """Runs the applications during the faults, and judges their history afterwards."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 from random import Random
 

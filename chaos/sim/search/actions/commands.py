@@ -1,7 +1,5 @@
 """Operators, who run real `dledger` commands, and have accidents while they do."""
 
-from __future__ import annotations
-
 import shlex
 from contextlib import nullcontext, suppress
 from functools import partial

@@ -1,7 +1,5 @@
 """Consumers of every kind, whose handlers take time, fail, and forward messages."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Awaitable, Callable
 from contextlib import AbstractAsyncContextManager

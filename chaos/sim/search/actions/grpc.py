@@ -1,7 +1,5 @@
 """A gRPC simple consumer, which behaves like those of Apache's clients."""
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable
 from datetime import timedelta
 from itertools import count

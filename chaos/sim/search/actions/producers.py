@@ -1,7 +1,5 @@
 """Producers, which send, delay, recall and repeat messages, and use transactions."""
 
-from __future__ import annotations
-
 from contextlib import suppress
 from datetime import UTC, datetime
 from typing import Any

@@ -1,7 +1,5 @@
 """What happens to servers, machines and the network, and the offline tools that repair it."""
 
-from __future__ import annotations
-
 from itertools import product
 from typing import cast
 

@@ -1,7 +1,5 @@
 """A breach of a rule, with the facts that an excuse may need."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from enum import StrEnum
 

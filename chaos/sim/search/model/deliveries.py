@@ -1,7 +1,5 @@
 """For each consumer group and message: whether it is owed, running, waiting, dead or done."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Iterator
 from datetime import datetime

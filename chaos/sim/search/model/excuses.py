@@ -3,8 +3,6 @@
 Invariant: Each entry quotes the sentence of the manual that allows it, and a test finds it there.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Callable, Iterator
 from itertools import combinations, product

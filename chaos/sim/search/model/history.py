@@ -1,7 +1,5 @@
 """What the clients and the operators of one run did and saw. Times are seconds since its start."""
 
-from __future__ import annotations
-
 import json
 import re
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """Reads from the output of commands what the rules compare."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 from chaos.sim.search.model.cases import RECOVERY_S, Rule

@@ -1,7 +1,5 @@
 """The rules. Each yields the cases that break it, unless one of the `excuses` applies."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Iterator
 from itertools import combinations, groupby, pairwise, permutations, product

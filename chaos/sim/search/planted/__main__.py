@@ -4,8 +4,6 @@ Each story first runs without a bug, and then once with each bug that it has rea
 run counts towards the time, so each bug meets the seeds that a search of its own would have tried.
 """
 
-from __future__ import annotations
-
 import argparse
 import sys
 import time

@@ -14,7 +14,7 @@ import time
 from collections.abc import AsyncIterator, Callable
 from copy import copy
 from functools import partial
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 
 import anyio.to_thread
 from django import db
@@ -36,7 +36,6 @@ from dledger_py.worker.outcomes import RETRY_DELAY_S_MAX, TimeLimitExceeded, Unk
 
 logger = escaping_logger(__name__)
 
-T = TypeVar("T")
 
 SWEEP_INTERVAL_S: Final = 3.0
 SWEEP_ROWS_MAX: Final = 500
@@ -206,7 +205,7 @@ class TableRunner(QueueRunner):
             self.backend.send_row(row)
 
 
-def _with_database(step: Callable[[], T]) -> T:
+def _with_database[T](step: Callable[[], T]) -> T:
     """Repeat *step* until the database is available. The worker keeps the message meanwhile."""
     level = logging.WARNING
     while True:
