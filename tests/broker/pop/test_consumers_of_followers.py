@@ -55,7 +55,12 @@ async def test_the_messages_of_a_consumer_that_leaves_are_available_immediately(
         leave = UnregisterClient(client_id="c1", consumer_group="shop")
         await consumer.call(leave, timeout_s=PATIENCE_S)
 
-        assert [b"0"] == (await popped(consumer, poll_time=15_000)).bodies
+        # A follower that has not applied the first pop forwards this one, which then does not wait.
+        with trio.fail_after(PATIENCE_S):
+            while not (got := await popped(consumer, poll_time=15_000)).bodies:
+                pass
+
+        assert [b"0"] == got.bodies
 
 
 async def test_a_worker_keeps_its_lease_while_it_is_silent_and_its_polls_are_heard(group):
