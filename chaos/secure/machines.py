@@ -21,7 +21,7 @@ import trio
 from attrs import define, field, frozen
 
 from chaos.machines.network import BRIDGE, create_bridge
-from dledger_py.cli.machine.system import HIDDEN_BY_THE_SANDBOX
+from dledger_py.cli.machine.system import HIDDEN_BY_THE_SANDBOX, System, hidden_path
 
 SYSTEMD: Final = Path("/lib/systemd/systemd")
 HOME: Final = "/var/root"
@@ -73,9 +73,8 @@ def check_host() -> None:
         sys.exit(f"this scenario needs {', '.join(missing)} (Debian: apt install systemd iproute2)")
     if os.geteuid() != 0:
         sys.exit("this scenario creates namespaces, so it must be run as root")
-    for path in (Path(sys.prefix), Path(sys.executable).resolve()):
-        if any(map(path.is_relative_to, (*HIDDEN_BY_THE_SANDBOX, "/var"))):
-            sys.exit(f"the services cannot see {path}; use a checkout and a Python in /opt or /usr")
+    if path := hidden_path(System().program, (*HIDDEN_BY_THE_SANDBOX, "/var")):
+        sys.exit(f"the services cannot see {path}; use a checkout and a Python in /opt or /usr")
 
 
 @frozen(eq=False, kw_only=True)

@@ -4,17 +4,19 @@
 """
 
 import os
+import sysconfig
 from pathlib import Path
 
 import pytest
 from attrs import evolve, field, frozen
 
+import dledger_py
 from dledger_py.access.cluster_keys import ClusterKeys
 from dledger_py.admin.records import MemberState
 from dledger_py.broker.settings.config import BrokerConfig
 from dledger_py.cli.machine import placement, setup
 from dledger_py.cli.machine.placement import place
-from dledger_py.cli.machine.system import HostPaths, System
+from dledger_py.cli.machine.system import HostPaths, System, hidden_path
 from dledger_py.cli.main import main
 from dledger_py.namesrv.config import NamesrvConfig
 from dledger_py.runtime.settings import load
@@ -128,6 +130,54 @@ def test_bad_input_changes_nothing(system, capsys, arguments, error):
     assert error in capsys.readouterr().err
     assert not system.paths.root.exists()
     assert not Path("other").exists()
+
+
+def test_an_installation_in_a_home_directory_is_refused_before_any_change(
+    system, monkeypatch, capsys
+):
+    (system.paths.root / "run/systemd/system").mkdir(parents=True)
+    monkeypatch.setattr(os, "geteuid", lambda: 0)
+    monkeypatch.setattr(RecordingSystem, "check_suitable", System.check_suitable)
+    monkeypatch.setattr(setup, "SYSTEM", evolve(system, program=Path("/home/ann/bin/dledger")))
+
+    assert machine("setup", "cluster.secret") == 1
+    error = " ".join(capsys.readouterr().err.split())
+    assert "cannot use /home/ann/bin/dledger" in error
+    assert "Install Python in /opt or /usr" in error
+    assert (os.listdir(system.paths.root), system.commands) == (["run"], [])
+
+
+@pytest.mark.parametrize(
+    ("target", "is_hidden"),
+    [
+        ("../../opt/python", False),
+        ("../../opt/loop", False),
+        ("../../home/python", True),
+        ("../../opt/inward/python", True),
+        ("../../home/outward/python", True),
+    ],
+)
+def test_every_link_to_the_interpreter_must_be_visible(tmp_path, target, is_hidden):
+    for directory in ("venv/bin", "opt", "home"):
+        (tmp_path / directory).mkdir(parents=True)
+    (tmp_path / "opt/loop").symlink_to("loop")
+    (tmp_path / "opt/inward").symlink_to(tmp_path / "home")
+    (tmp_path / "home/outward").symlink_to(tmp_path / "opt")
+    (tmp_path / "venv/bin/python").symlink_to("python3")
+    (tmp_path / "venv/bin/python3").symlink_to(target)
+
+    hidden = hidden_path(tmp_path / "venv/bin/dledger", [tmp_path / "home"])
+
+    assert (hidden is not None) == is_hidden
+
+
+@pytest.mark.parametrize(
+    "directory",
+    [Path(sysconfig.get_path("stdlib")), Path(dledger_py.__file__).parent],
+    ids=["standard library", "package"],
+)
+def test_the_imported_code_must_be_visible(tmp_path, directory):
+    assert hidden_path(tmp_path / "dledger", [directory]) == directory
 
 
 @pytest.mark.parametrize(

@@ -6,7 +6,7 @@ import socket
 import subprocess
 import sys
 import sysconfig
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from contextlib import suppress
 from importlib import resources
 from pathlib import Path
@@ -15,6 +15,7 @@ from typing import Final
 
 from attrs import frozen
 
+import dledger_py
 from dledger_py.cli.terminal.exits import fail
 
 ACCOUNT: Final = "dledger"
@@ -25,6 +26,9 @@ DOCUMENTED_PROGRAM: Final = "/opt/dledger/bin/dledger"
 """The program that the units name. The installed units name the one that is running instead."""
 
 HIDDEN_BY_THE_SANDBOX: Final = ("/home", "/root", "/run/user", "/tmp", "/var/tmp")
+
+LINKS_MAX: Final = 40
+"""Linux follows at most this many symbolic links in one path."""
 
 _LOOPBACK: Final = {"::": "127.0.0.1", "0.0.0.0": "127.0.0.1"}
 
@@ -79,12 +83,13 @@ class System:
                 "this machine does not run systemd; for a container, see "
                 "docs/guide/operations/container.md"
             )
-        for path in (self.program, self.program.with_name("python").resolve()):
-            if any(map(path.is_relative_to, HIDDEN_BY_THE_SANDBOX)):
-                fail(
-                    f"the services cannot use {path}, because they see no home or temporary "
-                    "directories; install dledger-py in /opt/dledger with the system's Python"
-                )
+        if hidden := hidden_path(self.program):
+            fail(
+                f"the services cannot use {hidden}, because they see no home or temporary "
+                "directories, so nothing was changed. Install Python in /opt or /usr, create a new "
+                "virtual environment with it in /opt/dledger, and install dledger-py there; see "
+                "docs/guide/operations/install.md"
+            )
 
     def create_account(self) -> None:
         """Create the servers' account if it is missing, and check that it can run the program."""
@@ -152,6 +157,33 @@ class System:
         result = subprocess.run(command, capture_output=True, text=True, errors="replace", cwd="/")
         if result.returncode != 0:
             fail(f"`{shlex.join(command)}` failed: {(result.stderr or result.stdout).strip()}")
+
+
+def hidden_path(program: Path, hidden: Sequence[str | Path] = HIDDEN_BY_THE_SANDBOX) -> Path | None:
+    """Return a path in a hidden directory that `program` needs in order to start, if there is one.
+
+    The standard library and this package can be elsewhere than the interpreter, as after
+    `venv --copies` or `pip install --editable`.
+    """
+    library, package = Path(sysconfig.get_path("stdlib")), Path(dledger_py.__file__).parent
+    for needed in (program, program.with_name("python"), library, package):
+        for path in _follow_links(needed):
+            if any(map(Path(os.path.normpath(path)).is_relative_to, hidden)):
+                return path
+    return None
+
+
+def _follow_links(path: Path) -> Iterator[Path]:
+    """Yield `path`, and what it becomes as each symbolic link in it is replaced by its target.
+
+    `Path.resolve` is not enough, because a link in a home directory may lead out of it again.
+    """
+    for _ in range(LINKS_MAX):
+        yield path
+        link = next(filter(Path.is_symlink, (*reversed(path.parents), path)), None)
+        if link is None:
+            return
+        path = link.parent / link.readlink() / path.relative_to(link)
 
 
 def _create_public_directory(directory: Path) -> None:
