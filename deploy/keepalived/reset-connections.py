@@ -8,6 +8,8 @@ connection has failed. This script sends an empty TCP segment on each connection
 HAProxy instances has recorded. The client's kernel responds with an acknowledgement. This machine's
 kernel does not know the connection, so it responds with a reset. Working connections are not
 affected. The technique is known as a "tickle ACK".
+
+The distribution's Python runs this script, so it must work with Python 3.11, which Debian 12 has.
 """
 
 import re

@@ -3,6 +3,7 @@
 `make chaos SCENARIO=machines` runs HAProxy and keepalived with these files.
 """
 
+import ast
 import re
 import runpy
 import struct
@@ -23,7 +24,8 @@ INSTALL = read("docs/guide/operations/load-balancer.md")
 DEPLOYMENT = read("docs/reference/deployment.md")
 HAPROXY = (ROOT / "deploy/haproxy/haproxy.cfg").read_text()
 KEEPALIVED = (ROOT / "deploy/keepalived/keepalived.conf").read_text()
-SCRIPT = runpy.run_path(str(ROOT / "deploy/keepalived/reset-connections.py"))
+SCRIPT_FILE = ROOT / "deploy/keepalived/reset-connections.py"
+SCRIPT = runpy.run_path(str(SCRIPT_FILE))
 
 
 def section(title: str) -> str:
@@ -166,3 +168,7 @@ def test_the_script_builds_an_acknowledgement_with_a_valid_checksum(client_port:
 
     assert (10901, client_port, 0, 0, 0x50, 0x10) == struct.unpack_from("!HHIIBB", segment)
     assert 0xFFFF == (total & 0xFFFF) + (total >> 16)
+
+
+def test_the_script_for_keepalived_has_the_syntax_of_the_distributions_python() -> None:
+    assert ast.parse(SCRIPT_FILE.read_text(), feature_version=(3, 11)).body
