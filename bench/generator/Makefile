@@ -2,7 +2,7 @@
 CC ?= cc
 CFLAGS ?= -O2
 BINARY ?= load
-FLAGS := -std=c11 -D_GNU_SOURCE -Wall -Wextra -Werror
+FLAGS := -std=c23 -D_GNU_SOURCE -Wall -Wextra -Werror
 ifdef SANITIZE
 FLAGS += -g -fsanitize=address,undefined -fno-sanitize-recover=all
 endif

@@ -102,7 +102,7 @@ static void long_string(struct buffer *b, const char *text, size_t size) {
 
 /* Send a method and free its arguments. */
 static void method_put(struct buffer *out, uint32_t method, struct buffer *arguments) {
-    struct buffer payload = {0};
+    struct buffer payload = {};
     buffer_u32(&payload, method);
     buffer_put(&payload, arguments->bytes, arguments->end);
     frame_put(out, METHOD, method >> 16 == 10 ? 0 : 1, &payload);
@@ -168,11 +168,10 @@ static bool call(struct connection *c, uint32_t method, struct buffer *arguments
 
 /* -- setup ------------------------------------------------------------------------------------ */
 
-static bool amqp_handshake(struct connection *c, const struct options *o, int64_t until_ns) {
+static bool amqp_handshake(struct connection *c, const struct options *, int64_t until_ns) {
     static const char SECRET[] = "\0guest\0guest";
-    struct buffer arguments = {0};
+    struct buffer arguments = {};
     struct frame f;
-    (void)o;
     c->own = calloc(1, sizeof(struct channel));
     if (!c->own)
         die("out of memory");
@@ -203,7 +202,7 @@ static bool amqp_handshake(struct connection *c, const struct options *o, int64_
 }
 
 static bool declare_queue(struct connection *c, const char *queue, int64_t until_ns) {
-    struct buffer arguments = {0}, table = {0};
+    struct buffer arguments = {}, table = {};
     short_string(&table, "x-queue-type");
     buffer_u8(&table, 'S');
     long_string(&table, "quorum", 6);
@@ -227,7 +226,7 @@ static void group_name(char *into, size_t size, const struct options *o, int gro
 
 static bool declare_fanout(struct connection *c, const struct options *o) {
     char exchange[NAME_MAX_BYTES], queue[NAME_MAX_BYTES];
-    struct buffer arguments = {0};
+    struct buffer arguments = {};
     exchange_name(exchange, sizeof exchange, o);
     buffer_u16(&arguments, 0);
     short_string(&arguments, exchange);
@@ -265,10 +264,8 @@ static bool amqp_declare(struct connection *c, const struct options *o) {
     return (!fans_out(o) && !prepares) || declare_fanout(c, o);
 }
 
-static bool amqp_attach_publisher(struct connection *c, const struct options *o,
-                                  int64_t until_ns) {
-    struct buffer arguments = {0};
-    (void)o;
+static bool amqp_attach_publisher(struct connection *c, const struct options *, int64_t until_ns) {
+    struct buffer arguments = {};
     buffer_u8(&arguments, 0);
     return call(c, CONFIRM_SELECT, &arguments, CONFIRM_SELECT_OK, until_ns);
 }
@@ -276,7 +273,7 @@ static bool amqp_attach_publisher(struct connection *c, const struct options *o,
 static bool amqp_attach_consumer(struct connection *c, const struct options *o, int group,
                                  int64_t until_ns) {
     struct channel *channel = c->own;
-    struct buffer arguments = {0};
+    struct buffer arguments = {};
     channel->consumes = true;
     channel->stored = group < 0;
     if (group < 0)
@@ -292,7 +289,7 @@ static bool amqp_attach_consumer(struct connection *c, const struct options *o, 
 static void amqp_consume(struct connection *c) {
     enum { NO_WAIT = 8 }; /* The first delivery serves as the response. */
     struct channel *channel = c->own;
-    struct buffer arguments = {0};
+    struct buffer arguments = {};
     buffer_u16(&arguments, 0);
     short_string(&arguments, channel->queue);
     short_string(&arguments, "load");
@@ -305,7 +302,7 @@ static void amqp_consume(struct connection *c) {
 /* -- publishing ------------------------------------------------------------------------------- */
 
 static void compose_method(struct buffer *out, const char *exchange, const char *key) {
-    struct buffer arguments = {0};
+    struct buffer arguments = {};
     buffer_u16(&arguments, 0);
     short_string(&arguments, exchange);
     short_string(&arguments, key);
@@ -315,7 +312,7 @@ static void compose_method(struct buffer *out, const char *exchange, const char 
 
 static void compose_content(size_t size) {
     enum { HAS_DELIVERY_MODE = 1 << 12, PART = FRAME_BYTES - FRAME_AROUND };
-    struct buffer payload = {0};
+    struct buffer payload = {};
     buffer_u16(&payload, 60);
     buffer_u16(&payload, 0);
     buffer_u64(&payload, size);
@@ -350,8 +347,8 @@ static void amqp_compose(const struct options *o) {
     compose_content(o->body_bytes * o->batch);
 }
 
-static void amqp_publish(struct connection *c, uint64_t id, const struct stamp *stamp) {
-    (void)id; /* The server counts the messages too. */
+/* The id is not sent, because the server counts the messages too. */
+static void amqp_publish(struct connection *c, uint64_t, const struct stamp *stamp) {
     const struct buffer *method = &publisher.methods[publisher.place];
     if (++publisher.place == publisher.topics)
         publisher.place = 0;
@@ -385,7 +382,7 @@ static void confirmed(struct connection *c, const struct frame *f) {
 static void acknowledge(struct connection *c) {
     enum { MULTIPLE = 1 };
     struct channel *channel = c->own;
-    struct buffer arguments = {0};
+    struct buffer arguments = {};
     buffer_u64(&arguments, channel->tag);
     buffer_u8(&arguments, MULTIPLE);
     method_put(&c->out, BASIC_ACK, &arguments);
@@ -450,7 +447,7 @@ static void amqp_receive(struct connection *c) {
 
 static bool amqp_finish_consumer(struct connection *c, int64_t until_ns) {
     struct channel *channel = c->own;
-    struct buffer arguments = {0};
+    struct buffer arguments = {};
     if (channel->tag > channel->acked_tag)
         acknowledge(c);
     /* The response to close confirms that the server has processed the earlier acknowledgements. */

@@ -28,7 +28,7 @@ static int epoll_fd = -1;
 static struct connection *in_loop[CONNECTIONS_MAX];
 static unsigned in_loop_count;
 
-int64_t clock_ns(void) {
+int64_t clock_ns() {
     struct timespec now;
     clock_gettime(CLOCK_MONOTONIC, &now);
     return (int64_t)now.tv_sec * S + now.tv_nsec;

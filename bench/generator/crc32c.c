@@ -19,8 +19,8 @@ static uint32_t by_table(uint32_t crc, const uint8_t *at, size_t size) {
 }
 
 #ifdef __x86_64__
-__attribute__((target("sse4.2"))) static uint32_t by_instruction(uint32_t crc, const uint8_t *at,
-                                                                 size_t size) {
+[[gnu::target("sse4.2")]]
+static uint32_t by_instruction(uint32_t crc, const uint8_t *at, size_t size) {
     for (uint64_t word; size >= sizeof word; at += sizeof word, size -= sizeof word) {
         memcpy(&word, at, sizeof word);
         crc = (uint32_t)__builtin_ia32_crc32di(crc, word);

@@ -44,7 +44,7 @@ int64_t histogram_at(const struct histogram *h, double share) {
     return h->max_ns;
 }
 
-static double cpu_s(void) {
+static double cpu_s() {
     struct rusage usage;
     getrusage(RUSAGE_SELF, &usage);
     return (double)(usage.ru_utime.tv_sec + usage.ru_stime.tv_sec) +

@@ -10,7 +10,6 @@
 #define GENERATOR_H
 
 #include <stdarg.h>
-#include <stdbool.h>
 #include <stddef.h>
 #include <stdint.h>
 
@@ -30,9 +29,10 @@ enum {
     SECRET_BYTES_MAX = 64, /* HMAC would have to hash a longer secret first. */
 };
 
-#define ID_FIRST 1000000000u /* Ids have ten digits, so they can be overwritten in place. */
-#define MS ((int64_t)1000000)
-#define S ((int64_t)1000000000)
+/* Ids have ten digits, so they can be overwritten in place. */
+constexpr unsigned ID_FIRST = 1'000'000'000;
+constexpr int64_t MS = 1'000'000;
+constexpr int64_t S = 1'000 * MS;
 
 struct connection;
 
@@ -58,7 +58,7 @@ struct options {
 };
 
 /* Print the message to stderr and exit with status 1. */
-_Noreturn void die(const char *format, ...) __attribute__((format(printf, 1, 2)));
+[[noreturn, gnu::format(printf, 1, 2)]] void die(const char *format, ...);
 
 /* -- buffers ---------------------------------------------------------------------------------- */
 
@@ -72,7 +72,7 @@ struct buffer {
 /* Ensure that at least `size` bytes are free at `end`. */
 uint8_t *buffer_room(struct buffer *b, size_t size);
 void buffer_put(struct buffer *b, const void *bytes, size_t size);
-void buffer_text(struct buffer *b, const char *format, ...) __attribute__((format(printf, 2, 3)));
+[[gnu::format(printf, 2, 3)]] void buffer_text(struct buffer *b, const char *format, ...);
 void buffer_u8(struct buffer *b, uint8_t value);
 void buffer_u16(struct buffer *b, uint16_t value);
 void buffer_u32(struct buffer *b, uint32_t value);
@@ -142,7 +142,7 @@ struct connection {
 /* The loop's cached time, which is updated after each wait and each receive. */
 extern int64_t woken_ns;
 
-int64_t clock_ns(void);
+int64_t clock_ns();
 /* Return the deadline for an operation that starts now. */
 int64_t deadline_ns(const struct options *o);
 
@@ -156,8 +156,7 @@ bool connection_wait(struct connection *c, int64_t until_ns);
 /* Block until all output has been sent. This is only for setup. */
 bool connection_flush(struct connection *c, int64_t until_ns);
 /* Record the reason for a failure. This always returns false, so a caller can return its result. */
-bool connection_fail(struct connection *c, const char *format, ...)
-    __attribute__((format(printf, 2, 3)));
+[[gnu::format(printf, 2, 3)]] bool connection_fail(struct connection *c, const char *format, ...);
 
 /* Start the handshake, which continues as the connection sends and receives. */
 void tls_start(struct connection *c);

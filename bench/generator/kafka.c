@@ -414,8 +414,8 @@ static bool call(struct connection *c, size_t request, struct reader *answer, in
     return true;
 }
 
-static bool kafka_handshake(struct connection *c, const struct options *o, int64_t until_ns) {
-    (void)until_ns; /* A client that knows its versions needs no handshake. */
+/* A client that knows its versions needs no handshake. */
+static bool kafka_handshake(struct connection *c, const struct options *o, int64_t) {
     struct session *session = c->own = calloc(1, sizeof *session);
     if (!session)
         die("out of memory");
@@ -523,9 +523,7 @@ static bool kafka_declare(struct connection *c, const struct options *o) {
     return true;
 }
 
-static bool kafka_attach_publisher(struct connection *c, const struct options *o,
-                                   int64_t until_ns) {
-    (void)c, (void)o, (void)until_ns;
+static bool kafka_attach_publisher(struct connection *, const struct options *, int64_t) {
     return true;
 }
 
@@ -553,8 +551,7 @@ static bool kafka_attach_consumer(struct connection *c, const struct options *o,
     return true;
 }
 
-static bool kafka_finish_consumer(struct connection *c, int64_t until_ns) {
-    (void)c, (void)until_ns;
+static bool kafka_finish_consumer(struct connection *, int64_t) {
     return true;
 }
 

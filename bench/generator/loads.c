@@ -25,7 +25,7 @@ static struct {
     int64_t progress_ns;                         /* the time of the last acceptance or arrival */
 } run;
 
-static int64_t timeout_ns(void) { return (int64_t)(run.o->timeout_s * 1e9); }
+static int64_t timeout_ns() { return (int64_t)(run.o->timeout_s * 1e9); }
 
 static struct connection *open_or_die(const struct options *o, unsigned number,
                                       const char *address) {
@@ -70,11 +70,9 @@ static void count_refusal(const struct connection *c, const char *why) {
             run.refused + run.accepted);
 }
 
-static void nothing_arrives(struct connection *c, const uint8_t *body, size_t size) {
-    (void)c, (void)body, (void)size;
-}
+static void nothing_arrives(struct connection *, const uint8_t *, size_t) {}
 
-static void nothing_fetched(struct connection *c, int64_t took_ns) { (void)c, (void)took_ns; }
+static void nothing_fetched(struct connection *, int64_t) {}
 
 /* -- send: a closed loop ---------------------------------------------------------------------- */
 
@@ -140,8 +138,7 @@ void load_send(const struct options *o) {
 
 /* -- drain: read stored messages --------------------------------------------------------------- */
 
-static void drain_arrived(struct connection *c, const uint8_t *body, size_t size) {
-    (void)c, (void)body;
+static void drain_arrived(struct connection *, const uint8_t *, size_t size) {
     run.progress_ns = woken_ns;
     if (run.arrived++ >= run.target) /* The last response may contain extra messages. */
         return;
@@ -151,17 +148,15 @@ static void drain_arrived(struct connection *c, const uint8_t *body, size_t size
         figures_end(&run.figures, woken_ns);
 }
 
-static void drain_fetched(struct connection *c, int64_t took_ns) {
-    (void)c;
+static void drain_fetched(struct connection *, int64_t took_ns) {
     histogram_add(&run.figures.latencies, took_ns);
 }
 
-static void consume_refused(struct connection *c, uint64_t id, const char *why) {
-    (void)id;
+static void consume_refused(struct connection *c, uint64_t, const char *why) {
     count_refusal(c, why);
 }
 
-static void nothing_accepted(struct connection *c, uint64_t id) { (void)c, (void)id; }
+static void nothing_accepted(struct connection *, uint64_t) {}
 
 static const struct listener DRAINING = {nothing_accepted, consume_refused, drain_arrived,
                                          drain_fetched};
@@ -327,17 +322,17 @@ void load_e2e(const struct options *given) {
 /* -- gap: the longest time without an accepted send -------------------------------------------- */
 
 /* Sends must be accepted for this long to count as steady. */
-static const int64_t STEADY_NS = S;
-static const int64_t PAUSE_NS = 5 * MS;         /* the pause after all nodes have rejected a send */
-static const int64_t PROBE_NS = 20 * MS;        /* the interval of extra sends during a gap */
+constexpr int64_t STEADY_NS = S;
+constexpr int64_t PAUSE_NS = 5 * MS;         /* the pause after all nodes have rejected a send */
+constexpr int64_t PROBE_NS = 20 * MS;        /* the interval of extra sends during a gap */
 /* An unanswered request is resent after this time. */
-static const int64_t GIVE_UP_NS = S;
+constexpr int64_t GIVE_UP_NS = S;
 /* Switch nodes if the leader is silent for this long. */
-static const int64_t LEADER_SILENT_NS = S;
-static const int64_t SERVER_SILENT_NS = 10 * S; /* the same limit if any node accepts sends */
+constexpr int64_t LEADER_SILENT_NS = S;
+constexpr int64_t SERVER_SILENT_NS = 10 * S; /* the same limit if any node accepts sends */
 /* Switch nodes after this long with only rejections. */
-static const int64_t REFUSING_NS = 100 * MS;
-static const double OPEN_MAX_S = 3;
+constexpr int64_t REFUSING_NS = 100 * MS;
+constexpr double OPEN_MAX_S = 3;
 
 static struct {
     struct connection *c;
@@ -380,20 +375,20 @@ static void gap_refused(struct connection *c, uint64_t id, const char *why) {
 static const struct listener SURVIVING = {gap_accepted, gap_refused, nothing_arrives,
                                           nothing_fetched};
 
-static void gap_next_address(void) {
+static void gap_next_address() {
     gap.place = (gap.place + 1) % run.o->address_count;
     if (++gap.failures % run.o->address_count == 0)
         gap.pause_until_ns = clock_ns() + PAUSE_NS;
 }
 
-static void gap_leave(void) {
+static void gap_leave() {
     connection_close(gap.c);
     gap.c = NULL;
     gap.moves_on = false;
     gap_next_address();
 }
 
-static double open_s(void) {
+static double open_s() {
     return run.o->timeout_s < OPEN_MAX_S ? run.o->timeout_s : OPEN_MAX_S;
 }
 

@@ -44,7 +44,7 @@ static const struct {
     {"prepare", load_prepare},
 };
 
-_Noreturn void die(const char *format, ...) {
+[[noreturn]] void die(const char *format, ...) {
     va_list arguments;
     va_start(arguments, format);
     fprintf(stderr, "load: ");

@@ -31,8 +31,8 @@ enum {
 };
 
 /* A request is retried after this time without a response, for example if there is no leader. */
-static const int64_t CALL_NS = 5 * S;
-static const int64_t DECLARE_MAX_NS = 20 * S;
+constexpr int64_t CALL_NS = 5 * S;
+constexpr int64_t DECLARE_MAX_NS = 20 * S;
 
 struct session {
     char stream[NAME_MAX_BYTES], consumer[NAME_MAX_BYTES], last_reply[NAME_MAX_BYTES];
@@ -61,7 +61,7 @@ static struct {
 
 /* Return this process's inbox, which keeps its subscriptions apart from those of other
  * processes. */
-static const char *inbox(void) {
+static const char *inbox() {
     static char name[64];
     if (!name[0])
         snprintf(name, sizeof name, "_INBOX.%llx%x", (unsigned long long)clock_ns(),
@@ -223,9 +223,8 @@ static bool call(struct connection *c, const char *subject, const char *request,
     return true;
 }
 
-static bool nats_handshake(struct connection *c, const struct options *o, int64_t until_ns) {
+static bool nats_handshake(struct connection *c, const struct options *, int64_t until_ns) {
     struct session *session = c->own = calloc(1, sizeof *session);
-    (void)o;
     if (!session)
         die("out of memory");
     buffer_text(&c->out,
@@ -275,9 +274,7 @@ static const char *nats_leader(struct connection *c, const struct options *o,
     return NULL;
 }
 
-static bool nats_attach_publisher(struct connection *c, const struct options *o,
-                                  int64_t until_ns) {
-    (void)c, (void)o, (void)until_ns;
+static bool nats_attach_publisher(struct connection *, const struct options *, int64_t) {
     return true;
 }
 
@@ -361,7 +358,7 @@ static void acknowledged(struct connection *c, const struct message *m) {
 static void pull_more(struct connection *c) {
     struct session *session = c->own;
     static const char REQUEST[] = "{\"batch\":500,\"expires\":30000000000}";
-    _Static_assert(PULL_MESSAGES == 500, "must match the number in REQUEST");
+    static_assert(PULL_MESSAGES == 500, "must match the number in REQUEST");
     while (session->asked_for <= (PULLS - 1) * PULL_MESSAGES) {
         buffer_text(&c->out, "PUB $JS.API.CONSUMER.MSG.NEXT.%s.%s %s.%0*u.pulled %zu\r\n%s\r\n",
                     session->stream, session->consumer, inbox(), CONNECTION_DIGITS, c->number,

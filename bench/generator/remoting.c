@@ -34,7 +34,7 @@ enum {
     RETRY_NS = 20 * MS,
 };
 
-static const int64_t DECLARE_MAX_NS = 5 * S; /* for a broker that has just become leader */
+constexpr int64_t DECLARE_MAX_NS = 5 * S; /* for a broker that has just become leader */
 
 /* Identify as our own client, because our broker limits other languages to 32 messages per pull. */
 static const char HEADER_END[] = "},\"flag\":0,\"language\":\"PYTHON\",\"opaque\":%llu,"
@@ -165,7 +165,7 @@ static uint8_t *send_frame(struct buffer *out, uint64_t request, uint64_t id,
 
 /* A signature does not cover the request id or the connection, so it can be computed in advance. */
 static void sign_ahead(const struct options *o) {
-    struct buffer frame = {0};
+    struct buffer frame = {};
     uint64_t requests = (o->warm + o->count) / o->batch;
     publisher.secret_key = o->secret_key;
     for (uint64_t request = 0; request < requests && request < SIGNED_AHEAD_MAX; request++) {
@@ -214,7 +214,7 @@ static void remoting_compose(const struct options *o) {
     snprintf(opaque, sizeof opaque, "%u", ID_FIRST);
     for (unsigned place = 0; place < publisher.template_count; place++) {
         struct template *made = &publisher.templates[place];
-        struct buffer header = {0};
+        struct buffer header = {};
         topic_name(topic, sizeof topic, o, place % o->topics);
         send_header(&header, o, topic, place / o->topics, o->batch > 1, key, ID_FIRST);
         frame_head(&made->bytes, &header, publisher.body.end);
@@ -296,7 +296,7 @@ static void each_message(struct connection *c, const struct answer *a) {
 static void pull(struct connection *c, unsigned queue) {
     struct consumer *consumer = c->own;
     int64_t offset = consumer->offsets[queue];
-    struct buffer header = {0};
+    struct buffer header = {};
     /* Java's consumers commit with the next pull. At offset 0, there is nothing to commit yet. */
     int flags = MAY_SUSPEND | CARRIES_SUBSCRIPTION | (offset > 0 ? COMMITS_OFFSET : 0);
     buffer_text(&header,
@@ -354,8 +354,8 @@ static void remoting_receive(struct connection *c) {
 
 /* -- setup ------------------------------------------------------------------------------------ */
 
-static bool remoting_handshake(struct connection *c, const struct options *o, int64_t until_ns) {
-    (void)c, (void)o, (void)until_ns; /* There is no handshake. */
+static bool remoting_handshake(struct connection *, const struct options *, int64_t) {
+    /* There is no handshake. */
     return true;
 }
 
@@ -365,7 +365,7 @@ static bool remoting_declare(struct connection *c, const struct options *o) {
     struct answer a;
     int64_t give_up_ns = clock_ns() + DECLARE_MAX_NS;
     for (unsigned number = 0; number < o->topics;) {
-        struct buffer header = {0};
+        struct buffer header = {};
         topic_name(topic, sizeof topic, o, number);
         key_text(key);
         send_header(&header, o, topic, 0, false, key, CALL_ID);
@@ -388,9 +388,7 @@ static bool remoting_declare(struct connection *c, const struct options *o) {
     return true;
 }
 
-static bool remoting_attach_publisher(struct connection *c, const struct options *o,
-                                      int64_t until_ns) {
-    (void)c, (void)o, (void)until_ns;
+static bool remoting_attach_publisher(struct connection *, const struct options *, int64_t) {
     return true;
 }
 
@@ -404,7 +402,7 @@ static bool remoting_attach_consumer(struct connection *c, const struct options 
     snprintf(consumer->group, sizeof consumer->group, group < 0 ? "bench-drain" : "bench-group-%d",
              group);
     for (unsigned queue = 0; group >= 0 && queue < o->queues; queue++) {
-        struct buffer header = {0};
+        struct buffer header = {};
         struct answer a;
         char why[FAILURE_MAX];
         buffer_text(&header, "{\"code\":%d,\"extFields\":{\"topic\":\"%s\",\"queueId\":\"%u\"",
@@ -430,8 +428,7 @@ static void remoting_consume(struct connection *c) {
 }
 
 /* Offsets are committed with the next pull, so there is nothing left to do. */
-static bool remoting_finish_consumer(struct connection *c, int64_t until_ns) {
-    (void)c, (void)until_ns;
+static bool remoting_finish_consumer(struct connection *, int64_t) {
     return true;
 }
 

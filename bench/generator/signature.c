@@ -29,7 +29,7 @@ static void add_block(uint32_t state[5], const uint8_t *block) {
 static void keyed_hash(const char *secret, uint8_t pad, const uint8_t *at, size_t size,
                        uint8_t *digest) {
     uint32_t state[5] = {0x67452301, 0xEFCDAB89, 0x98BADCFE, 0x10325476, 0xC3D2E1F0};
-    uint8_t first[BLOCK_BYTES], last[2 * BLOCK_BYTES] = {0};
+    uint8_t first[BLOCK_BYTES], last[2 * BLOCK_BYTES] = {};
     uint64_t bits = 8 * (uint64_t)(BLOCK_BYTES + size);
     for (int i = 0; i < BLOCK_BYTES; i++)
         first[i] = pad ^ (uint8_t)(*secret ? *secret++ : 0);
@@ -48,7 +48,7 @@ static void keyed_hash(const char *secret, uint8_t pad, const uint8_t *at, size_
 
 void signature_write(uint8_t *to, const char *secret, const uint8_t *content, size_t size) {
     static const char DIGITS[] = "ABCDEFGHIJKLMNOPQRSTUVWXYZabcdefghijklmnopqrstuvwxyz0123456789+/";
-    uint8_t inner[DIGEST_BYTES], digest[DIGEST_BYTES + 1] = {0};
+    uint8_t inner[DIGEST_BYTES], digest[DIGEST_BYTES + 1] = {};
     keyed_hash(secret, 0x36, content, size, inner);
     keyed_hash(secret, 0x5C, inner, sizeof inner, digest);
     for (int bit = 0; bit < 8 * DIGEST_BYTES; bit += 6)

@@ -50,10 +50,8 @@ void tls_start(struct connection *c) {
 }
 
 bool tls_is_established(const struct connection *c) { return c->tls; }
-void tls_encrypt(struct connection *c) { (void)c; }
-bool tls_decrypt(struct connection *c, const uint8_t *received, size_t size) {
-    return (void)c, (void)received, (void)size, false;
-}
-void tls_free(struct connection *c) { (void)c; }
+void tls_encrypt(struct connection *) {}
+bool tls_decrypt(struct connection *, const uint8_t *, size_t) { return false; }
+void tls_free(struct connection *) {}
 
 #endif

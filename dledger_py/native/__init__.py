@@ -28,7 +28,7 @@ def _load() -> tuple[HotPath | None, str]:
     try:
         return cast(HotPath, import_module("dledger_py.native._hot_path")), "compiled"
     except ModuleNotFoundError:
-        return None, "Python (installed without a C compiler or Python's headers)"
+        return None, "Python (installed without a C23 compiler or Python's headers)"
     except ImportError as error:
         return None, f"Python ({error})"
 

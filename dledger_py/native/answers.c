@@ -105,7 +105,7 @@ static PyObject *by_topic(const Send *sends, Py_ssize_t count) {
     return runs;
 }
 
-PyObject *render_answers(PyObject *Py_UNUSED(module), PyObject *arguments) {
+PyObject *render_answers(PyObject *, PyObject *arguments) {
     PyObject *tuples, *replies, *result = NULL;
     Span t[TEMPLATE_PARTS];
     if (!PyArg_ParseTuple(arguments, "O!O(y#y#y#y#y#y#)", &PyList_Type, &tuples, &replies, &t[0].at,

@@ -8,7 +8,7 @@ enum { ENTRY_SIZE_AT = 4, ENTRY_INDEX_AT = 8, ENTRY_TERM_AT = 16, ENTRY_POSITION
 enum { ENTRY_BODY_SIZE_AT = 44, OFFSETS_BYTES = 16, INNER_BATCH_BITS = 0xC0 };
 enum { NEXT_OFFSET, CHECKSUM, SIZE_BYTES, LAST_POSITION, LAST_STORED_MS, COUNTERS };
 
-static const long long OFFSET_MAX = 1LL << 56; /* survey.py */
+constexpr long long OFFSET_MAX = 1LL << 56; /* survey.py */
 
 /* The position of a reader in a `commit_log.Span`. */
 typedef struct {
@@ -24,7 +24,7 @@ typedef struct {
 } Next;
 
 static bool open_reader(PyObject *span, Reader *reader) {
-    *reader = (Reader){0};
+    *reader = (Reader){};
     if (!PyArg_ParseTuple(span, "w*nnLLL", &reader->buffer, &reader->at, &reader->stop,
                           &reader->position, &reader->index, &reader->term))
         return false;
@@ -120,7 +120,7 @@ static Outcome count_record(const Reader *reader, const Next *next, PyObject *ta
     return outcome;
 }
 
-PyObject *survey_apache_records(PyObject *Py_UNUSED(module), PyObject *arguments) {
+PyObject *survey_apache_records(PyObject *, PyObject *arguments) {
     PyObject *span, *table, *special_words;
     Reader reader;
     if (!PyArg_ParseTuple(arguments, "O!OO!", &PyTuple_Type, &span, &table, &PyTuple_Type,
@@ -155,7 +155,7 @@ static Outcome copy_record(const Next *next, PyObject *topics, PyObject *message
     return append_new(messages, message) ? DONE : FAILED;
 }
 
-PyObject *copy_apache_records(PyObject *Py_UNUSED(module), PyObject *arguments) {
+PyObject *copy_apache_records(PyObject *, PyObject *arguments) {
     PyObject *span, *topics, *special_words, *messages;
     Py_ssize_t bytes_max;
     long long first_ms, last_ms;

@@ -33,7 +33,7 @@ static bool set_field(PyObject *tuple, Py_ssize_t index, PyObject *value) {
 }
 
 /* Create a `Message`. It is filled in place, because `tuple.__new__` would make a batch 60% slower.
- * This leaves the cached hash of a Python 3.14 tuple at 0, so the result must not be hashed. */
+ * This leaves the tuple's cached hash at 0, so the result must not be hashed. */
 static PyObject *new_message(PyTypeObject *type, PyObject *topic, int code, Record *record) {
     PyObject *message = PyType_GenericAlloc(type, 4);
     if (message && !(set_field(message, 0, Py_NewRef(topic)) &&
@@ -44,7 +44,7 @@ static PyObject *new_message(PyTypeObject *type, PyObject *topic, int code, Reco
     return message;
 }
 
-PyObject *encode_batch(PyObject *Py_UNUSED(module), PyObject *arguments) {
+PyObject *encode_batch(PyObject *, PyObject *arguments) {
     Span rest;
     Record r;
     PyObject *topic, *slow_words;

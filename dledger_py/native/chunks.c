@@ -59,14 +59,14 @@ static bool add_records(Columns *columns, Span rest) {
     return true;
 }
 
-PyObject *index_records(PyObject *Py_UNUSED(module), PyObject *arguments) {
+PyObject *index_records(PyObject *, PyObject *arguments) {
     PyObject *bytes;
     if (!PyArg_ParseTuple(arguments, "S", &bytes))
         return NULL;
     Span records = {PyBytes_AsString(bytes), PyBytes_Size(bytes)};
-    Columns columns = {0};
+    Columns columns = {};
     if (!add_records(&columns, records))
-        return Py_NewRef(Py_None);
+        Py_RETURN_NONE;
     PyObject *times = PyBytes_FromStringAndSize(NULL, 8 * columns.messages);
     PyObject *keys = times ? PyBytes_FromStringAndSize(NULL, 8 * columns.key_count) : NULL;
     if (!keys) {
@@ -83,7 +83,7 @@ PyObject *index_records(PyObject *Py_UNUSED(module), PyObject *arguments) {
 /* Sort by one byte at a time. After the eight passes, the result is in `numbers`. */
 static void radix_sort(uint64_t *numbers, uint64_t *spare, size_t count) {
     for (int shift = 0; shift < 64; shift += 8) {
-        size_t starts[257] = {0};
+        size_t starts[257] = {};
         for (size_t i = 0; i < count; i++)
             starts[(numbers[i] >> shift & 0xFF) + 1]++;
         for (int byte = 0; byte < 256; byte++)
@@ -96,7 +96,7 @@ static void radix_sort(uint64_t *numbers, uint64_t *spare, size_t count) {
     }
 }
 
-PyObject *sort_numbers(PyObject *Py_UNUSED(module), PyObject *arguments) {
+PyObject *sort_numbers(PyObject *, PyObject *arguments) {
     PyObject *bytes;
     if (!PyArg_ParseTuple(arguments, "S", &bytes))
         return NULL;

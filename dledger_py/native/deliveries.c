@@ -154,8 +154,8 @@ static Outcome copy_next_record(Copier *copier, Span *rest) {
     return deliver(copier, record, deliver_ms);
 }
 
-PyObject *copy_due_records(PyObject *Py_UNUSED(module), PyObject *arguments) {
-    Copier c = {0};
+PyObject *copy_due_records(PyObject *, PyObject *arguments) {
+    Copier c = {};
     Py_buffer records;
     if (!PyArg_ParseTuple(arguments, "y*L(O!OOOO)O!O!", &records, &c.now_ms, &PyTuple_Type,
                           &c.slow_words, &c.find_destination, &c.find_deletion, &c.is_recalled,

@@ -49,7 +49,7 @@ static Py_ssize_t verify_next(Span rest, End *end, PyObject *crc32c) {
     return entry.size;
 }
 
-PyObject *walk_entries(PyObject *Py_UNUSED(module), PyObject *arguments) {
+PyObject *walk_entries(PyObject *, PyObject *arguments) {
     Py_buffer buffer;
     Py_ssize_t at;
     End end;
@@ -138,7 +138,7 @@ static Outcome collect_payloads(PyObject *entries, PyObject *payloads, Py_ssize_
     return DONE;
 }
 
-PyObject *encode_entries(PyObject *Py_UNUSED(module), PyObject *arguments) {
+PyObject *encode_entries(PyObject *, PyObject *arguments) {
     PyObject *before, *entries, *crc32c, *data = NULL;
     if (!PyArg_ParseTuple(arguments, "OOO", &before, &entries, &crc32c))
         return NULL;
@@ -161,7 +161,7 @@ PyObject *encode_entries(PyObject *Py_UNUSED(module), PyObject *arguments) {
     return result_of(outcome, data);
 }
 
-PyObject *describe_entries(PyObject *Py_UNUSED(module), PyObject *arguments) {
+PyObject *describe_entries(PyObject *, PyObject *arguments) {
     PyObject *before, *data, *batch_type;
     if (!PyArg_ParseTuple(arguments, "OOO", &before, &data, &batch_type))
         return NULL;

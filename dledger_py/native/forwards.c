@@ -94,8 +94,8 @@ static Outcome copy_send(Run *run, Span json, Span body) {
     return is_stored ? DONE : FAILED;
 }
 
-PyObject *forward_sends(PyObject *Py_UNUSED(module), PyObject *arguments) {
-    Run run = {0};
+PyObject *forward_sends(PyObject *, PyObject *arguments) {
+    Run run = {};
     Py_buffer received;
     int requests_max, first_id;
     if (!PyArg_ParseTuple(arguments, "y*Oiis#s#OO!", &received, &run.connection, &requests_max,
@@ -115,7 +115,7 @@ PyObject *forward_sends(PyObject *Py_UNUSED(module), PyObject *arguments) {
         used += PREFIX_BYTES + json.size + body.size;
     PyObject *result = NULL;
     if (outcome != FAILED)
-        result = !used ? Py_NewRef(Py_None)
+        result = !used ? Py_None
                        : Py_BuildValue("ns#s#OO", used, run.user.at, run.user.size, run.topic.at,
                                        run.topic.size, run.copies, run.originals);
     Py_XDECREF(run.copies);
@@ -189,7 +189,7 @@ static Outcome copy_response(Span json, Span body, const Span parts[3], PyObject
     return outcome;
 }
 
-PyObject *relay_responses(PyObject *Py_UNUSED(module), PyObject *arguments) {
+PyObject *relay_responses(PyObject *, PyObject *arguments) {
     Span rest, parts[3], json, body;
     PyObject *originals;
     if (!PyArg_ParseTuple(arguments, "y#O!(y#y#y#)", &rest.at, &rest.size, &PyDict_Type, &originals,

@@ -21,7 +21,7 @@ enum { NORMAL = 1, FIFO = 2, IDENTITY = 1, GZIP = 2, MD5 = 2 };
 /* The encoded fields of a message, without its body, must fit in this space. */
 enum { FIELDS_BYTES_MAX = 4096 };
 
-static const int64_t TIME_MS_MAX = 253402300799999;
+constexpr int64_t TIME_MS_MAX = 253'402'300'799'999;
 
 /* A buffer that records an overflow instead of writing past its end. */
 typedef struct {
@@ -196,7 +196,7 @@ static void write_system_properties(Writer *system, const char *record, KnownPro
     write_text(system, TRACE_CONTEXT, known.trace);
 }
 
-PyObject *encode_received_message(PyObject *Py_UNUSED(module), PyObject *arguments) {
+PyObject *encode_received_message(PyObject *, PyObject *arguments) {
     Span record, topic, receipt;
     long long attempt;
     PyObject *special, *md5;
@@ -204,7 +204,7 @@ PyObject *encode_received_message(PyObject *Py_UNUSED(module), PyObject *argumen
                           &receipt.at, &receipt.size, &attempt, &PyDict_Type, &special, &md5))
         return NULL;
     Writer message, system, scratch;
-    KnownProperties known = {0};
+    KnownProperties known = {};
     clear(&message);
     clear(&system);
     clear(&scratch);

@@ -151,7 +151,7 @@ static bool add_system_properties(Properties *properties, const Parsed *system) 
            host.at[host.size - 1] != ' ' && add_pair(properties, LITERAL("UNIQ_KEY"), id);
 }
 
-PyObject *read_grpc_send(PyObject *Py_UNUSED(module), PyObject *arguments) {
+PyObject *read_grpc_send(PyObject *, PyObject *arguments) {
     Span data;
     PyObject *declined_keys;
     if (!PyArg_ParseTuple(arguments, "y#O!", &data.at, &data.size, &PyFrozenSet_Type,

@@ -29,7 +29,7 @@ static void find_functions(Hash *hash, void *library) {
     hash->final = dlsym(library, hash->symbols[2]);
 }
 
-bool import_hashes(void) {
+bool import_hashes() {
     PyObject *module = PyImport_ImportModule("_hashlib");
     PyObject *file = module ? PyModule_GetFilenameObject(module) : NULL;
     const char *path = file ? PyUnicode_AsUTF8AndSize(file, NULL) : NULL;
@@ -50,7 +50,7 @@ bool import_hashes(void) {
 
 static bool hash_with_key(const Hash *hash, Span key, char pad, Span one, Span other, char *to) {
     uint64_t context[CONTEXT_WORDS];
-    char block[BLOCK_BYTES] = {0};
+    char block[BLOCK_BYTES] = {};
     put_span(block, key);
     for (int i = 0; i < BLOCK_BYTES; i++)
         block[i] ^= pad;

@@ -10,7 +10,7 @@ enum { HEAD_BYTES = 9, PRIORITY_BYTES = 5, PAYLOAD_BYTES_MAX = 16384 }; /* grpc/
 enum { STATIC_FIELDS = 61, FIELD_BYTES = 32, HEADER_BYTES_MAX = 64 << 10 };
 enum { CODE_BITS_MAX = 15, ADDED_MAX = 64, TEXT_BYTES_MAX = 2048 }; /* Larger ones are declined. */
 
-PyObject *split_call_frames(PyObject *Py_UNUSED(module), PyObject *arguments) {
+PyObject *split_call_frames(PyObject *, PyObject *arguments) {
     Span data;
     Py_ssize_t position, frames_max;
     if (!PyArg_ParseTuple(arguments, "y#nn", &data.at, &data.size, &position, &frames_max))
@@ -178,8 +178,8 @@ static bool update_table(const Decoder *decoder) {
     return PyList_SetSlice(decoder->table, end, PY_SSIZE_T_MAX, NULL) == 0;
 }
 
-PyObject *decode_headers(PyObject *Py_UNUSED(module), PyObject *arguments) {
-    Decoder decoder = {0};
+PyObject *decode_headers(PyObject *, PyObject *arguments) {
+    Decoder decoder = {};
     Span rest;
     if (!PyArg_ParseTuple(arguments, "y#O!nny#", &rest.at, &rest.size, &PyList_Type, &decoder.table,
                           &decoder.bytes, &decoder.bytes_max, &decoder.code.at, &decoder.code.size))

@@ -2,7 +2,7 @@
 
 #include "native.h"
 
-PyObject *add_identities(PyObject *Py_UNUSED(module), PyObject *arguments) {
+PyObject *add_identities(PyObject *, PyObject *arguments) {
     PyObject *table, *slots, *identities, *place;
     unsigned char generation;
     if (!PyArg_ParseTuple(arguments, "O!YbO!O", &PyDict_Type, &table, &slots, &generation,
@@ -18,5 +18,5 @@ PyObject *add_identities(PyObject *Py_UNUSED(module), PyObject *arguments) {
         if (PyDict_SetItem(table, identity, place) < 0)
             return NULL;
     }
-    return Py_NewRef(Py_None);
+    Py_RETURN_NONE;
 }

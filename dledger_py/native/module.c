@@ -34,7 +34,7 @@ static PyMethodDef functions[] = {
     {"copy_apache_records", copy_apache_records, METH_VARARGS, NULL},
     {"index_records", index_records, METH_VARARGS, NULL},
     {"sort_numbers", sort_numbers, METH_VARARGS, NULL},
-    {NULL, NULL, 0, NULL},
+    {},
 };
 
 static PyModuleDef definition = {
@@ -44,7 +44,7 @@ static PyModuleDef definition = {
     .m_methods = functions,
 };
 
-PyMODINIT_FUNC PyInit__hot_path(void) {
+PyMODINIT_FUNC PyInit__hot_path() {
     bool ready = import_crc32() && import_hashes() && intern_queue_attributes();
     return ready ? PyModule_Create(&definition) : NULL;
 }

@@ -2,22 +2,9 @@
 
 #pragma once
 
-#define Py_LIMITED_API 0x030B0000 /* one binary for Python 3.11 and later */
-#define PY_SSIZE_T_CLEAN
+#define Py_LIMITED_API 0x030E0000 /* one binary for Python 3.14 and later */
 #include <Python.h>
 
-/* Python 3.11 and 3.12 accept `#` in a format only under these names. The stable ABI keeps them,
- * but the headers of Python 3.13 and newer do not select them for PY_SSIZE_T_CLEAN. */
-#if PY_VERSION_HEX >= 0x030D0000
-#define PyArg_ParseTuple _PyArg_ParseTuple_SizeT
-#define PyObject_CallFunction _PyObject_CallFunction_SizeT
-#define Py_BuildValue _Py_BuildValue_SizeT
-PyAPI_FUNC(int) PyArg_ParseTuple(PyObject *arguments, const char *format, ...);
-PyAPI_FUNC(PyObject *) PyObject_CallFunction(PyObject *callable, const char *format, ...);
-PyAPI_FUNC(PyObject *) Py_BuildValue(const char *format, ...);
-#endif
-
-#include <stdbool.h>
 #include <stdint.h>
 #include <string.h>
 
@@ -50,7 +37,7 @@ enum { STORE_HOST_AT = 64, RECONSUME_TIMES_AT = 72, PREPARED_OFFSET_AT = 76, BOD
 enum { COMPRESSION_BITS = 0x701, TRANSACTION_PREPARED = 4, IPV6_BITS = 0x30 };
 
 /* Larger positions and offsets are declined, so that adding a size to them cannot overflow. */
-#define POSITION_MAX (1LL << 62)
+constexpr long long POSITION_MAX = 1LL << 62;
 
 static inline bool equals(Span one, Span other) {
     return one.size == other.size && memcmp(one.at, other.at, one.size) == 0;
@@ -99,7 +86,7 @@ static inline PyObject *result_of(Outcome outcome, PyObject *result) {
     if (outcome == DONE)
         return result;
     Py_XDECREF(result);
-    return outcome == DECLINED ? Py_NewRef(Py_None) : NULL;
+    return outcome == DECLINED ? Py_None : NULL;
 }
 
 /* text.c */
@@ -147,7 +134,7 @@ Py_ssize_t write_signed_values(const SendHeader *header, char *to);
 /* hmacs.c */
 typedef struct Hash Hash;
 extern Hash sha1, sha256;
-bool import_hashes(void);
+bool import_hashes();
 /* Write the HMAC of two spans. Return false if an exception was raised. */
 bool write_hmac(const Hash *hash, PyObject *secret, Span one, Span other, char *to);
 
@@ -174,7 +161,7 @@ typedef struct {
     int64_t body_crc;
 } Record;
 
-bool import_crc32(void);
+bool import_crc32();
 int64_t checksum(PyObject *function, Span bytes, uint32_t so_far);
 int64_t continue_crc32(Span bytes, uint32_t so_far);
 int64_t body_crc(Span body);
@@ -195,7 +182,7 @@ typedef struct {
 } Attributes;
 
 extern Attributes attributes;
-bool intern_queue_attributes(void);
+bool intern_queue_attributes();
 long long get_int_attr(PyObject *object, PyObject *name);
 bool set_int_attr(PyObject *object, PyObject *name, long long value);
 PyObject *find_queue(PyObject *queues, PyObject *topic, PyObject *queue_id);

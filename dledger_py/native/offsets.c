@@ -153,8 +153,8 @@ static Outcome read_put(Put *put, Span payload, long long position) {
     return outcome == DONE ? check_targets(put) : outcome;
 }
 
-PyObject *apply_put_messages(PyObject *Py_UNUSED(module), PyObject *arguments) {
-    Put put = {0};
+PyObject *apply_put_messages(PyObject *, PyObject *arguments) {
+    Put put = {};
     Py_buffer payload;
     long long position;
     if (!PyArg_ParseTuple(arguments, "y*LO!O!O", &payload, &position, &PyDict_Type, &put.configs,

@@ -28,7 +28,7 @@ static bool take_integer(Span *rest, uint64_t *value) {
     return *value <= INT64_MAX && put_integer(shortest, *value) - shortest == 1 + more;
 }
 
-PyObject *encode_integers(PyObject *Py_UNUSED(module), PyObject *arguments) {
+PyObject *encode_integers(PyObject *, PyObject *arguments) {
     PyObject *values;
     int body_size;
     if (!PyArg_ParseTuple(arguments, "Oi", &values, &body_size))
@@ -61,7 +61,7 @@ static bool read_header(Span rest, int tag, int count, uint64_t *values) {
     return !rest.size;
 }
 
-PyObject *decode_raft_message(PyObject *Py_UNUSED(module), PyObject *arguments) {
+PyObject *decode_raft_message(PyObject *, PyObject *arguments) {
     Span header;
     PyObject *body, *append_type, *accepted_type, *entry_type, *crc32c;
     if (!PyArg_ParseTuple(arguments, "y#S(OOOO)", &header.at, &header.size, &body, &append_type,
@@ -90,7 +90,7 @@ static Py_ssize_t size_of_frame(Span rest, Py_ssize_t limit) {
     return is_valid && total <= rest.size - 4 ? 4 + total : 0;
 }
 
-PyObject *split_peer_frames(PyObject *Py_UNUSED(module), PyObject *arguments) {
+PyObject *split_peer_frames(PyObject *, PyObject *arguments) {
     Py_buffer buffer;
     Py_ssize_t limit, at = 0, size;
     if (!PyArg_ParseTuple(arguments, "y*n", &buffer, &limit))

@@ -78,7 +78,7 @@ static bool append_words(PyObject *words, Span raw, const char *at, Span name, c
     return append_new(words, PyBytes_FromStringAndSize(word, at - word));
 }
 
-PyObject *find_keys(PyObject *Py_UNUSED(module), PyObject *arguments) {
+PyObject *find_keys(PyObject *, PyObject *arguments) {
     const Span keys = LITERAL("KEYS\1"), unique_key = LITERAL("UNIQ_KEY\1");
     Span raw;
     if (!PyArg_ParseTuple(arguments, "y#", &raw.at, &raw.size))

@@ -49,7 +49,7 @@ static Py_ssize_t count_within(const Wanted *all, Py_ssize_t count, long long me
     return count;
 }
 
-PyObject *plan_reads(PyObject *Py_UNUSED(module), PyObject *arguments) {
+PyObject *plan_reads(PyObject *, PyObject *arguments) {
     Span units;
     PyObject *chosen, *runs = NULL;
     long long messages_max, bytes_max, gap_max, read_max;
@@ -101,7 +101,7 @@ static Outcome check_run(Span buffer, const Wanted *all, Py_ssize_t count) {
     return outcome;
 }
 
-PyObject *extract_records(PyObject *Py_UNUSED(module), PyObject *arguments) {
+PyObject *extract_records(PyObject *, PyObject *arguments) {
     Py_buffer buffer;
     Span units;
     PyObject *numbers;
@@ -141,7 +141,7 @@ static int is_listed(Span value, PyObject *values, Span *listed) {
 }
 
 /* The log's own checksums cover the properties, so the CRCs of the bodies are not checked. */
-PyObject *count_leading(PyObject *Py_UNUSED(module), PyObject *arguments) {
+PyObject *count_leading(PyObject *, PyObject *arguments) {
     Py_buffer buffer;
     Span units, key, listed = {NULL, 0};
     PyObject *numbers, *values;
@@ -176,7 +176,7 @@ PyObject *count_leading(PyObject *Py_UNUSED(module), PyObject *arguments) {
 }
 
 /* Like `extract_records` for all units, but leave the buffer, which starts at `start`, intact. */
-PyObject *copy_records(PyObject *Py_UNUSED(module), PyObject *arguments) {
+PyObject *copy_records(PyObject *, PyObject *arguments) {
     Py_buffer buffer;
     Span units;
     long long start;

@@ -60,7 +60,7 @@ static PyObject *join(long long stamped_ms, const Message *first, const Message 
     return payload;
 }
 
-PyObject *encode_put_messages(PyObject *Py_UNUSED(module), PyObject *arguments) {
+PyObject *encode_put_messages(PyObject *, PyObject *arguments) {
     long long stamped_ms;
     PyObject *tuples;
     if (!PyArg_ParseTuple(arguments, "LO", &stamped_ms, &tuples))

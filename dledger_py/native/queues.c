@@ -6,7 +6,7 @@ Attributes attributes;
 
 #define INTERN(name) (attributes.name = PyUnicode_InternFromString(#name))
 
-bool intern_queue_attributes(void) {
+bool intern_queue_attributes() {
     return INTERN(read_queues) && INTERN(write_queues) && INTERN(next_offset) &&
            INTERN(last_stored_ms) && INTERN(tail) && INTERN(topic) && INTERN(queue_id) &&
            INTERN(first_offset) && INTERN(units) && INTERN(index) && INTERN(term) &&

@@ -3,7 +3,7 @@
 
 #include "native.h"
 
-static const uint32_t MAGIC_V1 = 0xDAA320A7, BODY_CRC_MASK = 0x7FFFFFFF;
+enum : uint32_t { MAGIC_V1 = 0xDAA320A7, BODY_CRC_MASK = 0x7FFFFFFF };
 
 /* The CRC function from zlib-ng, which uses the processor's carry-less multiplication. Calling it
  * through Python is cheaper than running zlib's loop over 1 KiB, and avoids a build dependency. */
@@ -25,10 +25,10 @@ static int get_input(PyObject *self, Py_buffer *view, int flags) {
 static PyType_Spec input_spec = {
     .name = "dledger_py.native._hot_path.ChecksumInput",
     .basicsize = sizeof(Input),
-    .slots = (PyType_Slot[]){{Py_bf_getbuffer, get_input}, {0, NULL}},
+    .slots = (PyType_Slot[]){{Py_bf_getbuffer, get_input}, {}},
 };
 
-bool import_crc32(void) {
+bool import_crc32() {
     PyObject *library = PyImport_ImportModule("zlib_ng.zlib_ng");
     crc32 = library ? PyObject_GetAttrString(library, "crc32") : NULL;
     Py_XDECREF(library);

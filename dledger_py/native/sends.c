@@ -231,7 +231,7 @@ static Outcome gather(Reader *reader, const Encoded *encoded, PyObject *send) {
 static Outcome store_send(Reader *reader, const SendHeader *header, const Placement *placement,
                           PyObject *unique_id) {
     Span body = reader->record.body;
-    Encoded encoded = {0};
+    Encoded encoded = {};
     Outcome outcome = header->is_batch ? encode_items(reader, body, &encoded)
                                        : encode_single(reader, placement, unique_id, &encoded);
     if (outcome == DONE && encoded.identity)
@@ -361,8 +361,8 @@ static Outcome read_send(Reader *reader, Span json, Span body) {
     return outcome;
 }
 
-PyObject *read_sends(PyObject *Py_UNUSED(module), PyObject *arguments) {
-    Reader r = {0};
+PyObject *read_sends(PyObject *, PyObject *arguments) {
+    Reader r = {};
     Py_buffer received;
     Py_ssize_t requests_max, requests = 0, used = 0;
     if (!PyArg_ParseTuple(arguments, "y*Oy#Ln(y#y#nO!O!O!OOOO!OO!)(O!O!O!O!O!nn)(Yi)Op", &received,

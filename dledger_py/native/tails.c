@@ -45,9 +45,9 @@ static Outcome append_effect(Tails *tails, PyObject *effect) {
     return outcome;
 }
 
-PyObject *append_units(PyObject *Py_UNUSED(module), PyObject *arguments) {
+PyObject *append_units(PyObject *, PyObject *arguments) {
     PyObject *effects;
-    Tails tails = {0};
+    Tails tails = {};
     if (!PyArg_ParseTuple(arguments, "OO!n", &effects, &PyDict_Type, &tails.queues,
                           &tails.full_bytes))
         return NULL;

@@ -79,12 +79,12 @@ static int parse_queue_id(Span text) {
     return value;
 }
 
-PyObject *parse_half(PyObject *Py_UNUSED(module), PyObject *arguments) {
+PyObject *parse_half(PyObject *, PyObject *arguments) {
     PyObject *data, *tuple;
     Keys timing_keys;
     if (!PyArg_ParseTuple(arguments, "SO!", &data, &PyTuple_Type, &tuple))
         return NULL;
-    Record r = {0};
+    Record r = {};
     if (!split_record((Span){PyBytes_AsString(data), PyBytes_Size(data)}, &r) ||
         !borrow_keys(tuple, &timing_keys))
         return result_of(DECLINED, NULL);
@@ -100,7 +100,7 @@ PyObject *parse_half(PyObject *Py_UNUSED(module), PyObject *arguments) {
                          queue_id, w.tag.at, w.tag.size, w.is_timed ? Py_True : Py_False);
 }
 
-PyObject *committed_record(PyObject *Py_UNUSED(module), PyObject *arguments) {
+PyObject *committed_record(PyObject *, PyObject *arguments) {
     Span data, topic, properties, store_host;
     Record r;
     int queue_id, sys_flag;
