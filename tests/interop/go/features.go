@@ -77,7 +77,7 @@ func (f *features) sends() error {
 	sent["sync"] = true
 	f.halfway()
 	answers := make(chan string, 10)
-	for i := 0; i < 10; i++ {
+	for i := range 10 {
 		key := fmt.Sprintf("async-%d", i)
 		err := f.retrying(func() error {
 			return p.SendAsync(context.Background(), func(_ context.Context, _ *primitive.SendResult, err error) {
@@ -91,7 +91,7 @@ func (f *features) sends() error {
 			return err
 		}
 	}
-	for i := 0; i < 10; i++ {
+	for range 10 {
 		if key := <-answers; key != "" {
 			sent[key] = true
 		} else if !f.failover {
@@ -99,7 +99,7 @@ func (f *features) sends() error {
 		}
 	}
 	var batch []*primitive.Message
-	for i := 0; i < 10; i++ {
+	for i := range 10 {
 		batch = append(batch, f.message(fmt.Sprintf("batch-%d", i)))
 		sent[fmt.Sprintf("batch-%d", i)] = true
 	}
@@ -126,7 +126,7 @@ func (f *features) reuse() error {
 		return err
 	}
 	m := f.message("reused")
-	for i := 0; i < 10; i++ {
+	for i := range 10 {
 		if i == 2 {
 			f.halfway()
 		}
@@ -155,7 +155,7 @@ func (f *features) delay() error {
 	}
 	due := map[string]time.Time{}
 	sent := map[string]bool{}
-	for i := 0; i < 20; i++ {
+	for i := range 20 {
 		key := fmt.Sprintf("delay-%d", i)
 		m := f.message(key)
 		now := time.Now()
@@ -283,11 +283,11 @@ func (f *features) orderly() error {
 	if err != nil {
 		return err
 	}
-	for number := 0; number < each; number++ {
+	for number := range each {
 		if number == each/2 {
 			f.halfway()
 		}
-		for key := 0; key < keys; key++ {
+		for key := range keys {
 			name := fmt.Sprintf("k%d", key)
 			m := f.message(fmt.Sprintf("%s-%d", name, number)).WithShardingKey(name)
 			// Tried again until it is acknowledged, or the next would come before it.
@@ -333,7 +333,7 @@ func (f *features) broadcast() error {
 		return err
 	}
 	sent := map[string]bool{}
-	for i := 0; i < 20; i++ {
+	for i := range 20 {
 		if i == 10 {
 			f.halfway()
 		}
@@ -394,7 +394,7 @@ func (f *features) pull() error {
 		return err
 	}
 	sent := map[string]bool{}
-	for i := 0; i < 20; i++ {
+	for i := range 20 {
 		key := fmt.Sprintf("pull-%d", i)
 		sent[key] = true
 		if err := f.send(p, f.message(key)); err != nil {
@@ -602,7 +602,7 @@ func (f *features) trace() error {
 			return err
 		})
 	}
-	for i := 0; i < 10; i++ {
+	for i := range 10 {
 		if err := send(fmt.Sprintf("before-%d", i)); err != nil {
 			return err
 		}

@@ -1,14 +1,14 @@
 <?xml version="1.0" encoding="UTF-8"?>
 <project xmlns="http://maven.apache.org/POM/4.0.0">
   <modelVersion>4.0.0</modelVersion>
-  <groupId>interop</groupId>
+  <parent>
+    <groupId>interop</groupId>
+    <artifactId>parent</artifactId>
+    <version>1</version>
+  </parent>
   <artifactId>interop5</artifactId>
-  <version>1</version>
-  <packaging>jar</packaging>
 
   <properties>
-    <project.build.sourceEncoding>UTF-8</project.build.sourceEncoding>
-    <maven.compiler.release>11</maven.compiler.release>
     <rocketmq.version>5.0.7</rocketmq.version>
     <build.dir>${project.basedir}/../.build/java5</build.dir>
   </properties>
@@ -20,31 +20,4 @@
       <version>${rocketmq.version}</version>
     </dependency>
   </dependencies>
-
-  <build>
-    <directory>${build.dir}</directory>
-    <finalName>interop5</finalName>
-    <plugins>
-      <plugin>
-        <artifactId>maven-compiler-plugin</artifactId>
-        <version>3.13.0</version>
-      </plugin>
-      <plugin>
-        <artifactId>maven-dependency-plugin</artifactId>
-        <version>3.8.1</version>
-        <executions>
-          <execution>
-            <phase>package</phase>
-            <goals>
-              <goal>copy-dependencies</goal>
-            </goals>
-            <configuration>
-              <outputDirectory>${build.dir}/lib</outputDirectory>
-              <includeScope>runtime</includeScope>
-            </configuration>
-          </execution>
-        </executions>
-      </plugin>
-    </plugins>
-  </build>
 </project>

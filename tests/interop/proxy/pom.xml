@@ -2,9 +2,12 @@
 <!-- Nothing to compile: brings Apache's proxy with all that it needs. -->
 <project xmlns="http://maven.apache.org/POM/4.0.0">
   <modelVersion>4.0.0</modelVersion>
-  <groupId>interop</groupId>
+  <parent>
+    <groupId>interop</groupId>
+    <artifactId>parent</artifactId>
+    <version>1</version>
+  </parent>
   <artifactId>proxy</artifactId>
-  <version>1</version>
   <packaging>pom</packaging>
 
   <dependencies>
@@ -14,13 +17,4 @@
       <version>5.3.3</version>
     </dependency>
   </dependencies>
-
-  <build>
-    <plugins>
-      <plugin>
-        <artifactId>maven-dependency-plugin</artifactId>
-        <version>3.8.1</version>
-      </plugin>
-    </plugins>
-  </build>
 </project>

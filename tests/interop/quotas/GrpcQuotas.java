@@ -39,7 +39,7 @@ public final class GrpcQuotas {
             .setAwaitDuration(Duration.ofSeconds(10))
             .setSubscriptionExpressions(Map.of("Orders", FilterExpression.SUB_ALL))
             .build();
-        consumer.ack(consumer.receive(1, Duration.ofSeconds(60)).get(0));
+        consumer.ack(consumer.receive(1, Duration.ofSeconds(60)).getFirst());
         start = System.nanoTime();
         try {
             consumer.receive(1, Duration.ofSeconds(60));

@@ -1,14 +1,17 @@
 module oldest
 
-go 1.21
+go 1.27
 
 require github.com/apache/rocketmq-client-go/v2 v2.0.0
 
+// The release's own version of reflect2 crashes with Go 1.18 and later.
 require (
 	github.com/emirpasic/gods v1.12.0 // indirect
 	github.com/golang/mock v1.3.1 // indirect
+	github.com/json-iterator/go v1.1.12 // indirect
 	github.com/konsorten/go-windows-terminal-sequences v1.0.1 // indirect
 	github.com/modern-go/concurrent v0.0.0-20180228061459-e0a39a4cb421 // indirect
+	github.com/modern-go/reflect2 v1.0.2 // indirect
 	github.com/pkg/errors v0.8.1 // indirect
 	github.com/sirupsen/logrus v1.4.1 // indirect
 	github.com/tidwall/gjson v1.2.1 // indirect
@@ -19,10 +22,4 @@ require (
 	golang.org/x/sys v0.0.0-20190215142949-d0b11bdaac8a // indirect
 	golang.org/x/tools v0.0.0-20191029041327-9cc4af7d6b2c // indirect
 	stathat.com/c/consistent v1.0.0 // indirect
-)
-
-// The release's own version of reflect2 crashes with Go 1.18 and later.
-require (
-	github.com/json-iterator/go v1.1.12 // indirect
-	github.com/modern-go/reflect2 v1.0.2 // indirect
 )

@@ -48,7 +48,7 @@ func produce() {
 	must(err)
 	must(client.Start())
 	say("ready", facts{})
-	for number := 0; number < count; number++ {
+	for number := range count {
 		key := fmt.Sprintf("%s-%06d", options["--group"], number)
 		message := primitive.NewMessage(options["--topic"], []byte("body of "+key))
 		result, err := client.SendSync(context.Background(), message.WithKeys([]string{key}).WithTag(tag))

@@ -2,9 +2,8 @@
 
 use std::collections::HashMap;
 use std::error::Error;
-use std::future::Future;
 use std::pin::Pin;
-use std::sync::{mpsc, Arc, LazyLock, Mutex};
+use std::sync::{Arc, LazyLock, Mutex, mpsc};
 use std::time::Duration;
 
 use rocketmq::conf::{ClientOption, ProducerOption, SimpleConsumerOption};
@@ -13,7 +12,7 @@ use rocketmq::model::common::{FilterExpression, FilterType};
 use rocketmq::model::message::{Message, MessageBuilder, MessageView};
 use rocketmq::model::transaction::{Transaction, TransactionResolution};
 use rocketmq::{Producer, SimpleConsumer};
-use serde_json::{json, Value};
+use serde_json::{Value, json};
 
 type Outcome<T = Value> = Result<T, Box<dyn Error + Send + Sync>>;
 type Table<T> = LazyLock<Mutex<HashMap<String, T>>>;
@@ -160,7 +159,7 @@ async fn send_batch(producer: Arc<Producer>, command: &Value) -> Outcome {
     Ok(ids.map(|id| json!({"message_id": id})).collect())
 }
 
-fn message(fields: &Value) -> Result<impl Message, ClientError> {
+fn message(fields: &Value) -> Result<impl Message + use<>, ClientError> {
     let mut message = MessageBuilder::builder()
         .set_topic(text(fields, "topic"))
         .set_body(text(fields, "body").into())

@@ -87,6 +87,6 @@ class GrpcReminderTest {
     static MessageView receiveOne() throws Exception {
         List<MessageView> messages = consumer.receive(1, INVISIBLE_TIME);
         assertEquals(1, messages.size());
-        return messages.get(0);
+        return messages.getFirst();
     }
 }

@@ -67,17 +67,19 @@ public final class Driver {
 
     private Object run(JSONObject command) throws Exception {
         switch (command.getString("op")) {
-            case "open":
+            case "open" -> {
                 if (command.getString("kind").equals("producer")) {
                     openProducer(command);
                 } else {
                     openConsumer(command);
                 }
-                break;
-            case "send": return send(command);
-            case "recall": producer.recallMessage(command.getString("topic"), command.getString("handle")); break;
-            case "close": consumers.remove(command.getString("client")).shutdown(); break;
-            default: throw new IllegalArgumentException(command.getString("op"));
+            }
+            case "send" -> {
+                return send(command);
+            }
+            case "recall" -> producer.recallMessage(command.getString("topic"), command.getString("handle"));
+            case "close" -> consumers.remove(command.getString("client")).shutdown();
+            default -> throw new IllegalArgumentException(command.getString("op"));
         }
         return Map.of();
     }
@@ -127,12 +129,12 @@ public final class Driver {
         }
         if (kind.equals("orderly")) {
             consumer.registerMessageListener((MessageListenerOrderly) (messages, context) ->
-                ask(client, messages.get(0)).equals("SUCCESS") ? ConsumeOrderlyStatus.SUCCESS
+                ask(client, messages.getFirst()).equals("SUCCESS") ? ConsumeOrderlyStatus.SUCCESS
                     : ConsumeOrderlyStatus.SUSPEND_CURRENT_QUEUE_A_MOMENT);
         } else {
             consumer.registerMessageListener((MessageListenerConcurrently) (messages, context) -> {
                 context.setDelayLevelWhenNextConsume(1);
-                return ask(client, messages.get(0)).equals("SUCCESS") ? ConsumeConcurrentlyStatus.CONSUME_SUCCESS
+                return ask(client, messages.getFirst()).equals("SUCCESS") ? ConsumeConcurrentlyStatus.CONSUME_SUCCESS
                     : ConsumeConcurrentlyStatus.RECONSUME_LATER;
             });
         }

@@ -60,25 +60,25 @@ final class Features {
     void run(String check) throws Exception {
         try {
             switch (check) {
-                case "sends": sends(); break;
-                case "reuse": reuse(); break;
-                case "delay": delay(); break;
-                case "recall": recall(); break;
-                case "retry": retry(); break;
-                case "orderly": orderly(); break;
-                case "broadcast": broadcast(); break;
-                case "tags": tags(); break;
-                case "pull": pull(); break;
-                case "lite-pull": litePull(); break;
-                case "topics": topics(); break;
-                case "reset": reset(); break;
-                case "queries": queries(); break;
-                case "retry-policy": retryPolicy(); break;
-                case "namespace": namespace(); break;
-                case "trace": trace(); break;
-                case "pop": new Popping(this).run(); break;
-                case "pop-calls": new PopCalls(this).run(); break;
-                default: throw new IllegalArgumentException("no check " + check);
+                case "sends" -> sends();
+                case "reuse" -> reuse();
+                case "delay" -> delay();
+                case "recall" -> recall();
+                case "retry" -> retry();
+                case "orderly" -> orderly();
+                case "broadcast" -> broadcast();
+                case "tags" -> tags();
+                case "pull" -> pull();
+                case "lite-pull" -> litePull();
+                case "topics" -> topics();
+                case "reset" -> reset();
+                case "queries" -> queries();
+                case "retry-policy" -> retryPolicy();
+                case "namespace" -> namespace();
+                case "trace" -> trace();
+                case "pop" -> new Popping(this).run();
+                case "pop-calls" -> new PopCalls(this).run();
+                default -> throw new IllegalArgumentException("no check " + check);
             }
         } finally {
             for (AutoCloseable each : open) {
@@ -233,7 +233,7 @@ final class Features {
         consumer.setMaxReconsumeTimes(2);
         consumer.subscribe(topic, "*");
         consumer.registerMessageListener((MessageListenerConcurrently) (messages, context) -> {
-            MessageExt message = messages.get(0);
+            MessageExt message = messages.getFirst();
             times.merge(message.getKeys(), message.getReconsumeTimes(), Math::max);
             context.setDelayLevelWhenNextConsume(1);
             boolean good = message.getKeys().equals("good")
@@ -473,7 +473,7 @@ final class Features {
         demand(queues.size() == 3 * namesPerGroup(queues), "queues: " + queues);
         String namesrv = program.option("namesrv");
         retrying(() -> client.getMQClientAPIImpl().deleteTopicInBroker(
-            client.findBrokerAddressInPublish(queues.get(0).getBrokerName()), name, 5_000));
+            client.findBrokerAddressInPublish(queues.getFirst().getBrokerName()), name, 5_000));
         retrying(() -> Versions.deleteTopicInNameServer(client, namesrv, name));
         DefaultMQProducer other = new DefaultMQProducer(group("other"), Security.SIGNER);
         other.setNamesrvAddr(namesrv);
@@ -544,7 +544,7 @@ final class Features {
     }
 
     private void closeLast() throws Exception {
-        open.remove(open.size() - 1).close();
+        open.removeLast().close();
     }
 
     /** As mqadmin's resetOffsetByTime asks for it; a negative time is the end. */
@@ -601,7 +601,7 @@ final class Features {
         DefaultMQPushConsumer consumer = newConsumer("retry-policy");
         consumer.subscribe(topic, "*");
         consumer.registerMessageListener((MessageListenerConcurrently) (messages, context) -> {
-            MessageExt message = messages.get(0);
+            MessageExt message = messages.getFirst();
             stored.put(message.getReconsumeTimes(), System.currentTimeMillis());
             return message.getReconsumeTimes() < 2
                 ? ConsumeConcurrentlyStatus.RECONSUME_LATER
@@ -632,7 +632,7 @@ final class Features {
         consumer.setMaxReconsumeTimes(1);
         consumer.subscribe(topic, "*");
         consumer.registerMessageListener((MessageListenerConcurrently) (messages, context) -> {
-            MessageExt message = messages.get(0);
+            MessageExt message = messages.getFirst();
             context.setDelayLevelWhenNextConsume(1);
             if (!message.getTopic().equals(topic)) {
                 return ConsumeConcurrentlyStatus.RECONSUME_LATER;

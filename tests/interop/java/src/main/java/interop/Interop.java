@@ -54,34 +54,26 @@ public final class Interop {
         for (int i = 1; i + 1 < args.length; i += 2) {
             program.options.put(args[i].replaceFirst("^--", ""), args[i + 1]);
         }
-        int code = 2;
+        int code;
         try {
             program.warmUp();
-            switch (args.length == 0 ? "" : args[0]) {
-                case "producer":
-                    code = program.produce();
-                    break;
-                case "transactions":
-                    code = program.transact();
-                    break;
-                case "consumer":
-                    code = program.consume();
-                    break;
-                case "check":
+            code = switch (args.length == 0 ? "" : args[0]) {
+                case "producer" -> program.produce();
+                case "transactions" -> program.transact();
+                case "consumer" -> program.consume();
+                case "check" -> {
                     new Features(program).run(program.option("check"));
                     say("done", Map.of());
-                    code = 0;
-                    break;
-                case "requester":
-                    code = program.request();
-                    break;
-                case "replier":
-                    code = program.reply();
-                    break;
-                default:
+                    yield 0;
+                }
+                case "requester" -> program.request();
+                case "replier" -> program.reply();
+                default -> {
                     System.err.println(
                         "usage: interop.Interop producer|transactions|consumer|requester|replier|check …");
-            }
+                    yield 2;
+                }
+            };
         } catch (Exception error) {
             say("error", Map.of("error", String.valueOf(error)));
             code = 1;
@@ -159,14 +151,11 @@ public final class Interop {
         producer.setTransactionListener(new TransactionListener() {
             @Override
             public LocalTransactionState executeLocalTransaction(Message message, Object number) {
-                switch ((Integer) number % 4) {
-                    case 0:
-                        return LocalTransactionState.COMMIT_MESSAGE;
-                    case 1:
-                        return LocalTransactionState.ROLLBACK_MESSAGE;
-                    default:
-                        return LocalTransactionState.UNKNOW;
-                }
+                return switch ((Integer) number % 4) {
+                    case 0 -> LocalTransactionState.COMMIT_MESSAGE;
+                    case 1 -> LocalTransactionState.ROLLBACK_MESSAGE;
+                    default -> LocalTransactionState.UNKNOW;
+                };
             }
 
             @Override

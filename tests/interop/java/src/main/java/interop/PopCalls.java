@@ -8,7 +8,6 @@ import java.util.TreeMap;
 import java.util.UUID;
 import java.util.concurrent.CompletableFuture;
 import java.util.concurrent.TimeUnit;
-import java.util.stream.Collectors;
 import org.apache.rocketmq.client.ClientConfig;
 import org.apache.rocketmq.client.consumer.AckResult;
 import org.apache.rocketmq.client.consumer.AckStatus;
@@ -79,7 +78,7 @@ final class PopCalls {
     void run() throws Exception {
         producer = features.producer();
         client = producer.getDefaultMQProducerImpl().getMqClientFactory();
-        broker = producer.fetchPublishMessageQueues(topic).get(0).getBrokerName();
+        broker = producer.fetchPublishMessageQueues(topic).getFirst().getBrokerName();
         calls = new MQClientAPIExt(new ClientConfig(), new NettyClientConfig(),
             new DoNothingClientRemotingProcessor(null), Security.SIGNER);
         calls.start();
@@ -173,7 +172,7 @@ final class PopCalls {
 
         void end() throws Exception {
             ackAll(group, first.values().stream().filter(each -> !isOdd(each))
-                .map(PopCalls::handle).collect(Collectors.toList()));
+                .map(PopCalls::handle).toList());
             for (MessageExt each : first.values()) {
                 if (isOdd(each)) {
                     giveBack(each);
@@ -276,7 +275,7 @@ final class PopCalls {
             for (MessageExt each : others) {
                 Features.demand(each.getQueueId() != ORDERED, each.getKeys() + " out of order");
             }
-            ackAll(group, others.stream().map(PopCalls::handle).collect(Collectors.toList()));
+            ackAll(group, others.stream().map(PopCalls::handle).toList());
         }
 
         private MessageExt one(CompletableFuture<PopResult> pop, int number, int returns)
@@ -284,9 +283,9 @@ final class PopCalls {
             List<MessageExt> popped = found(pop);
             List<String> expected = List.of("ordered-" + number);
             Features.demand(keys(popped).equals(expected), keys(popped) + " instead of " + expected);
-            int told = popped.get(0).getReconsumeTimes();
+            int told = popped.getFirst().getReconsumeTimes();
             Features.demand(told == returns, expected + " came before: " + told + ", not " + returns);
-            return popped.get(0);
+            return popped.getFirst();
         }
     }
 
@@ -420,7 +419,7 @@ final class PopCalls {
     }
 
     private static List<String> keys(List<MessageExt> messages) {
-        return messages.stream().map(MessageExt::getKeys).collect(Collectors.toList());
+        return messages.stream().map(MessageExt::getKeys).toList();
     }
 
     private static String handle(MessageExt message) {

@@ -116,7 +116,7 @@ final class Popping implements RPCHook {
         consumer.setPopBatchNums(8);
         consumer.subscribe(topic, MessageSelector.bySql("TAGS = 'tag'"));
         consumer.registerMessageListener((MessageListenerConcurrently) (messages, context) ->
-            take(messages.get(0)));
+            take(messages.getFirst()));
         features.start(consumer);
         return consumer;
     }

@@ -50,11 +50,11 @@ public final class Checks {
     public static void main(String[] arguments) throws Exception {
         Checks checks = new Checks(arguments[0], arguments[1]);
         switch (arguments[0]) {
-            case "acknowledge": checks.acknowledge(); break;
-            case "order": checks.order(); break;
-            case "delay": checks.delay(); break;
-            case "transaction": checks.transaction(); break;
-            default: throw new IllegalArgumentException(arguments[0]);
+            case "acknowledge" -> checks.acknowledge();
+            case "order" -> checks.order();
+            case "delay" -> checks.delay();
+            case "transaction" -> checks.transaction();
+            default -> throw new IllegalArgumentException(arguments[0]);
         }
         checks.problems.forEach(System.out::println);
         System.exit(checks.problems.isEmpty() ? 0 : 1);

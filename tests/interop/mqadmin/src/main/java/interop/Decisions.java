@@ -75,18 +75,13 @@ public final class Decisions {
     }
 
     private Object answer(JSONObject question) {
-        switch (question.getString("ask")) {
-            case "allows":
-                return allows(question);
-            case "fields":
-                return fields(question.getIntValue("code"));
-            case "needs":
-                return needs(request(question));
-            case "signatures":
-                return signatures(request(question), question.getString("secret"));
-            default:
-                throw new IllegalArgumentException(question.toString());
-        }
+        return switch (question.getString("ask")) {
+            case "allows" -> allows(question);
+            case "fields" -> fields(question.getIntValue("code"));
+            case "needs" -> needs(request(question));
+            case "signatures" -> signatures(request(question), question.getString("secret"));
+            default -> throw new IllegalArgumentException(question.toString());
+        };
     }
 
     private boolean allows(JSONObject question) {

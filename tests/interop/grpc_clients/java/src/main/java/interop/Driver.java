@@ -93,21 +93,25 @@ public final class Driver {
             return runLite(client, command, view, invisible);
         }
         switch (command.op) {
-            case "open":
+            case "open" -> {
                 clients.put(command.client, open(command));
                 if (command.kind.startsWith("lite-")) {
                     liteClients.add(command.client);
                 }
-                break;
-            case "send": return send((Producer) client, command);
-            case "commit": transactions.get(command.messageId).commit(); break;
-            case "rollback": transactions.get(command.messageId).rollback(); break;
-            case "recall": ((Producer) client).recallMessage(command.topic, command.handle); break;
-            case "receive": return remember(command.client, ((SimpleConsumer) client).receive(16, invisible));
-            case "ack": ((SimpleConsumer) client).ack(view); break;
-            case "change": ((SimpleConsumer) client).changeInvisibleDuration(view, invisible); break;
-            case "close": client.close(); break;
-            default: throw new IllegalArgumentException(command.op);
+            }
+            case "send" -> {
+                return send((Producer) client, command);
+            }
+            case "commit" -> transactions.get(command.messageId).commit();
+            case "rollback" -> transactions.get(command.messageId).rollback();
+            case "recall" -> ((Producer) client).recallMessage(command.topic, command.handle);
+            case "receive" -> {
+                return remember(command.client, ((SimpleConsumer) client).receive(16, invisible));
+            }
+            case "ack" -> ((SimpleConsumer) client).ack(view);
+            case "change" -> ((SimpleConsumer) client).changeInvisibleDuration(view, invisible);
+            case "close" -> client.close();
+            default -> throw new IllegalArgumentException(command.op);
         }
         return Map.of();
     }
@@ -115,16 +119,22 @@ public final class Driver {
     /** The lite consumers have no interface in common with each other or with other consumers. */
     private Object runLite(Closeable client, Command command, MessageView view, Duration invisible) throws Exception {
         switch ((client instanceof LitePushConsumer ? "push " : "") + command.op) {
-            case "push subscribe": ((LitePushConsumer) client).subscribeLite(command.liteTopic); break;
-            case "push unsubscribe": ((LitePushConsumer) client).unsubscribeLite(command.liteTopic); break;
-            case "push subscriptions": return ((LitePushConsumer) client).getLiteTopicSet();
-            case "subscribe": ((LiteSimpleConsumer) client).subscribeLite(command.liteTopic); break;
-            case "unsubscribe": ((LiteSimpleConsumer) client).unsubscribeLite(command.liteTopic); break;
-            case "subscriptions": return ((LiteSimpleConsumer) client).getLiteTopicSet();
-            case "receive": return remember(command.client, ((LiteSimpleConsumer) client).receive(16, invisible));
-            case "ack": ((LiteSimpleConsumer) client).ack(view); break;
-            case "change": ((LiteSimpleConsumer) client).changeInvisibleDuration(view, invisible); break;
-            default: throw new IllegalArgumentException(command.op);
+            case "push subscribe" -> ((LitePushConsumer) client).subscribeLite(command.liteTopic);
+            case "push unsubscribe" -> ((LitePushConsumer) client).unsubscribeLite(command.liteTopic);
+            case "push subscriptions" -> {
+                return ((LitePushConsumer) client).getLiteTopicSet();
+            }
+            case "subscribe" -> ((LiteSimpleConsumer) client).subscribeLite(command.liteTopic);
+            case "unsubscribe" -> ((LiteSimpleConsumer) client).unsubscribeLite(command.liteTopic);
+            case "subscriptions" -> {
+                return ((LiteSimpleConsumer) client).getLiteTopicSet();
+            }
+            case "receive" -> {
+                return remember(command.client, ((LiteSimpleConsumer) client).receive(16, invisible));
+            }
+            case "ack" -> ((LiteSimpleConsumer) client).ack(view);
+            case "change" -> ((LiteSimpleConsumer) client).changeInvisibleDuration(view, invisible);
+            default -> throw new IllegalArgumentException(command.op);
         }
         return Map.of();
     }
