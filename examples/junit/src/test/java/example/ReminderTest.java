@@ -32,6 +32,7 @@ class ReminderTest {
         broker.reset(); // The first HTTP request also shows the broker its remapped address.
         producer.setNamesrvAddr(broker.address);
         producer.setSendMsgTimeout(30_000); // A JVM that has just started is slow.
+        producer.setMqClientApiTimeout(30_000);
         producer.start();
         producer.send(reminder("ready")); // This creates the topic.
 
