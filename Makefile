@@ -55,7 +55,7 @@ $(READY): $(BUILD_INPUTS) | $(BIN)/pip
 	@rm -f $(EXTENSION)
 	$(PIP) --quiet --no-deps --editable . & $(INSTALL) '.[dev]'; status=$$?; wait $$! && exit $$status
 	@test -e $(EXTENSION) || ! command -v $(CC) >/dev/null || { echo "The C extension did not compile."; \
-		$(CC) -fsyntax-only $(PYTHON_HEADERS) dledger_py/native/*.c; exit 1; }
+		$(CC) -std=c23 -fsyntax-only $(PYTHON_HEADERS) dledger_py/native/*.c; exit 1; }
 	@touch $(DLEDGER) $@
 
 $(SPHINX): pyproject.toml | $(DLEDGER)
@@ -208,7 +208,7 @@ SANITIZERS := -fsanitize=address,undefined -fno-sanitize-recover=all
 sanitize: $(READY)  ## suite: The C extension, with AddressSanitizer and UndefinedBehaviorSanitizer
 	rm -rf $(SANITIZED) && mkdir -p $(SANITIZED) && cp -rL dledger_py pyproject.toml $(SANITIZED)
 	tar -c --exclude=interop tests chaos/__init__.py chaos/doubles chaos/nemesis bench/*.py | tar -xC $(SANITIZED)
-	gcc $(SANITIZERS) -O1 -g -Wall -Wextra -Werror -shared -fPIC dledger_py/native/*.c \
+	gcc -std=c23 $(SANITIZERS) -O1 -g -Wall -Wextra -Werror -shared -fPIC dledger_py/native/*.c \
 		$(PYTHON_HEADERS) -o $(SANITIZED)/$(EXTENSION)
 	cd $(SANITIZED) && LD_PRELOAD=$$(gcc -print-file-name=libasan.so) ASAN_OPTIONS=detect_leaks=0 \
 		PYTHONMALLOC=malloc $(abspath $(BIN))/python -m pytest --exhaustive --capture=sys \

@@ -58,6 +58,10 @@ class Message(NamedTuple):
     """The hash of the tag, or the due time of a delayed message."""
     record: bytes
 
+    def __hash__(self) -> int:
+        """Ignore the tuple's cached hash, which the compiled code cannot initialise."""
+        return hash(self[:])
+
 
 class PutMessages(Struct, frozen=True, kw_only=True):
     """The messages to store, decoded just enough to assign their offsets."""

@@ -70,7 +70,7 @@ def build_extension(clang: str) -> None:
     BUILD.mkdir(parents=True, exist_ok=True)
     sources = sorted((ROOT / "dledger_py" / "native").glob("*.c"))
     include = f"-I{sysconfig.get_path('include')}"
-    command = [clang, *COMPILER_OPTIONS.split(), "-shared", "-fPIC", include, *sources]
+    command = [clang, "-std=c23", *COMPILER_OPTIONS.split(), "-shared", "-fPIC", include, *sources]
     try:
         subprocess.run([*command, "-o", EXTENSION], check=True)
     except (OSError, subprocess.CalledProcessError) as error:
