@@ -5,7 +5,7 @@ import sysconfig
 
 
 def describe_interpreter() -> str:
-    """Return a description for logs and reports, such as `CPython 3.12.3 (optimised)`."""
+    """Return a description for logs and reports, such as `CPython 3.14.8 (optimised)`."""
     name = f"{platform.python_implementation()} {platform.python_version()}"
     build = f"{sysconfig.get_config_vars('CONFIG_ARGS', 'PY_CORE_CFLAGS')}"
     if "--enable-optimizations" in build or "-fprofile-use" in build:

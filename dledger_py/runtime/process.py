@@ -34,7 +34,7 @@ GC_THRESHOLDS: Final = (10_000, 10, 10)
 """The arguments for `gc.set_threshold`.
 
 The first is the net number of container allocations that triggers a collection of the youngest
-generation (Python's default is 700). The other two specify how many collections of one generation
+generation (Python's default is 2,000). The other two specify how many collections of one generation
 trigger a collection of the next.
 """
 

@@ -20,7 +20,6 @@ def shake_hands(tmp_path, issuer, trusted, host):
     listening = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
     listening.load_cert_chain(file)
     dialling = ssl.create_default_context(cadata=trusted)
-    dialling.verify_flags |= ssl.VERIFY_X509_STRICT  # This is the default since Python 3.13.
     to_server, to_client = ssl.MemoryBIO(), ssl.MemoryBIO()
     client = dialling.wrap_bio(to_client, to_server, server_hostname=host)
     server = listening.wrap_bio(to_server, to_client, server_side=True)

@@ -6,11 +6,13 @@ The cost is measured in executed lines of the broker, name server and client, no
 from contextlib import AsyncExitStack
 from functools import partial
 from math import inf
+from unittest.mock import AsyncMock
 
 import pytest
 import trio
 
 from dledger_py.admin import Admin
+from dledger_py.broker.housekeeping import Housekeeping
 from dledger_py.client import connect
 from dledger_py.client.transport import heartbeats, routes
 from dledger_py.client.transport.addresses import parse_address
@@ -44,6 +46,8 @@ async def test_one_more_topic_or_group_costs_the_same_among_many(monkeypatch):
     monkeypatch.setattr(routes, "REFRESH_INTERVAL_S", inf)
     # So can a snapshot, which becomes due on a slow machine and writes every new queue.
     monkeypatch.setattr(snapshotter, "APPLY_INTERVAL_S", inf)
+    # The rates of all names are sampled each second, which a repetition can take on a busy machine.
+    monkeypatch.setattr(Housekeeping, "_run_round", AsyncMock())
     settings = {"register_period_s": 60}
     async with AsyncExitStack() as stack:
         cluster = await stack.enter_async_context(open_cluster(Options(settings=settings)))

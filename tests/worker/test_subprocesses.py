@@ -20,6 +20,8 @@ def wait_interrupted(ready):
         ready.send(signal.set_wakeup_fd(-1))
         while True:
             time.sleep(0.01)
+            # After a fork in a thread, CPython 3.14 notices a signal only in a call that checks.
+            signal.pthread_sigmask(signal.SIG_BLOCK, [])
     except KeyboardInterrupt:
         os._exit(7)
 
