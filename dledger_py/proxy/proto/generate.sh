@@ -1,5 +1,5 @@
 #!/bin/sh
-# Generates the *_pb2 files. Run it from the repository root with Python 3.11 or 3.12.
+# Generates the *_pb2 files. Run it from the repository root. It needs npm and micromamba.
 set -eu
 work=$(mktemp -d)
 trap 'rm -r "$work"' EXIT
@@ -11,10 +11,11 @@ for name in definition service; do
         "$work/package/proto/apache/rocketmq/v2/$name.proto" >"$work/$here/$name.proto"
 done
 generate() {
-    python -m pip install --quiet --target "$work/$1" "grpcio-tools==$1"
-    PYTHONPATH="$work/$1" python -m grpc_tools.protoc -I "$work" "$2" "$work/$here"/*.proto
+    prefix=$(mktemp -du -p "$work")
+    micromamba create --quiet --yes --prefix "$prefix" --override-channels --channel conda-forge "$1"
+    "$prefix/bin/protoc" -I "$work" "$2" "$work/$here"/*.proto
 }
 # The code of later versions refuses an older protobuf, and some newer ones warn about it.
-generate 1.62.3 --python_out=.
-# The stubs of earlier versions do not accept a timedelta for a duration.
-generate 1.74.0 --pyi_out=.
+generate libprotobuf=4.25.1 --python_out=.
+# The stubs of that version do not accept a timedelta for a duration.
+generate libprotobuf --pyi_out=.
