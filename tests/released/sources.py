@@ -19,7 +19,6 @@ def extract_previous_release(folder):
     if archive.returncode:
         pytest.skip(f"this checkout does not have commit {COMMIT}: {archive.stderr.decode()}")
     with tarfile.open(fileobj=io.BytesIO(archive.stdout)) as tar:
-        tar.extraction_filter = getattr(tarfile, "data_filter", None)  # since Python 3.11.4
         tar.extractall(folder)
     # Otherwise, all servers of a cluster would compile the same modules at the same time.
     subprocess.run([sys.executable, "-c", "import dledger_py.broker.app"], cwd=folder, check=True)

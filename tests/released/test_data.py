@@ -162,7 +162,6 @@ def pretend_reboot(folder):
 
 def unpack(archive, folder):
     with tarfile.open(archive) as tar:
-        tar.extraction_filter = getattr(tarfile, "data_filter", None)  # since Python 3.11.4
         tar.extractall(folder)
     pretend_reboot(folder)
     return folder
