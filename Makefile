@@ -2,6 +2,8 @@
 # The default is the one in .python-version, because rocksdict, which the tests need, has no build for Python 3.15.
 PINNED_PYTHON := python$(shell cat .python-version)
 PYTHON ?= $(if $(shell command -v $(PINNED_PYTHON)),$(PINNED_PYTHON),python3)
+# Two suites also use the newest Python. `make release-check` installs it in build/tools if the machine lacks it.
+NEWEST_PYTHON ?= $(or $(wildcard build/tools/python3.15/bin/python3.15),python3.15)
 CAN_BUILD = import ensurepip, os, sysconfig; os.stat(sysconfig.get_path("include") + "/Python.h")
 VENV   ?= .venv
 BIN    := $(VENV)/bin
@@ -38,7 +40,7 @@ CHOSEN := $(if $(filter command,$(origin NAME)),$(NAME))
 
 EXTENSION      := dledger_py/native/_hot_path.abi3.so
 PYTHON_HEADERS  = -I$$($(BIN)/python -c "import sysconfig; print(sysconfig.get_path('include'))")
-BUILD_INPUTS   := pyproject.toml $(wildcard dledger_py/native/*.[ch])
+BUILD_INPUTS   := pyproject.toml setup.py $(wildcard dledger_py/native/*.[ch])
 $(BIN)/pip:
 	$(PYTHON) -m venv $(VENV)
 
@@ -51,7 +53,7 @@ $(DLEDGER): $(BUILD_INPUTS) | $(BIN)/pip
 # pip ignores the compiler's errors, because the extension is optional.
 $(READY): $(BUILD_INPUTS) | $(BIN)/pip
 	@echo "Installing dledger-py and the tools for checks, tests and benchmarks into $(VENV) (about 400 MB, once)"
-	$(PIP) --quiet --no-compile 'pip>=26.3' 'setuptools>=77'
+	$(PIP) --quiet --no-compile 'pip>=26.3.1' 'setuptools>=84.2.1'
 	@rm -f $(EXTENSION)
 	$(PIP) --quiet --no-deps --editable . & $(INSTALL) '.[dev]'; status=$$?; wait $$! && exit $$status
 	@test -e $(EXTENSION) || ! command -v $(CC) >/dev/null || { echo "The C extension did not compile."; \
@@ -60,7 +62,7 @@ $(READY): $(BUILD_INPUTS) | $(BIN)/pip
 
 $(SPHINX): pyproject.toml | $(DLEDGER)
 	@echo "Installing the documentation tools into $(VENV)"
-	$(PIP) --quiet --no-compile 'pip>=26.3'
+	$(PIP) --quiet --no-compile 'pip>=26.3.1'
 	$(INSTALL) '.[docs]'
 	@touch $@
 
@@ -145,25 +147,15 @@ test-integrations: $(READY)  ## suite: The examples with released frameworks, an
 	$(INSTALL) '.[integrations]' --quiet
 	$(BIN)/python -m pytest $(PYTEST_OPTIONS) tests/integrations/check_*.py
 
-# `make release-check` installs Python 3.12 in build/tools if the machine lacks it.
-DJANGO_PYTHON ?= $(or $(wildcard build/tools/python3.12/bin/python3.12),python3.12)
-DJANGO_BIN    := build/django/bin
-$(DJANGO_BIN)/django-admin: $(BUILD_INPUTS)
-	@$(DJANGO_PYTHON) -c 'import sys; assert sys.version_info >= (3, 12)' || { \
-		echo "Django 6 needs Python 3.12 or later. Install python=3.12 from conda-forge, or set DJANGO_PYTHON."; exit 1; }
-	$(DJANGO_PYTHON) -m venv build/django
-	$(DJANGO_BIN)/python -m pip install --disable-pip-version-check --quiet --no-compile \
-		--editable '.[test,django]' 'django>=6' gunicorn hypothesis 'psycopg[binary]' pytest-django
-	@touch $@
-
-test-django: $(DJANGO_BIN)/django-admin  ## suite: The Django integration and its task backends, with Django 6 and PostgreSQL
-	$(DJANGO_BIN)/python -m pytest $(PYTEST_OPTIONS) tests/integrations/django/check_*.py tests/integrations/django/test_*.py
+test-django: $(READY)  ## suite: The Django integration and its task backends, with Django 6 and PostgreSQL
+	$(INSTALL) '.[django-suite]' --quiet
+	$(BIN)/python -m pytest $(PYTEST_OPTIONS) tests/integrations/django/check_*.py tests/integrations/django/test_*.py
 
 test-celery: $(READY)  ## suite: Celery's and Kombu's own integration suites, against the transport
 	$(BIN)/python -m tests.integrations.upstream $(SUITE) $(PYTEST_OPTIONS)
 
 test-dependencies: $(READY)  ## suite: The lowest and the newest versions of our dependencies, and mixtures
-	$(BIN)/python -m tests.dependencies $(VERSIONS) $(PYTEST_OPTIONS)
+	NEWEST_PYTHON=$(NEWEST_PYTHON) $(BIN)/python -m tests.dependencies $(VERSIONS) $(PYTEST_OPTIONS)
 
 test-migration: $(READY)  ## suite: Migration from Apache's real servers, and our client against them
 	$(BIN)/python -m pytest $(PYTEST_OPTIONS) \
@@ -224,20 +216,19 @@ dist: $(READY)   ## Build the source archive and a wheel for this platform in di
 	rm -rf dist && $(BIN)/python -m build
 	$(BIN)/python -m zipfile --list dist/*.whl | grep _hot_path
 
-NEWEST_PYTHON ?= python3.14
-OLDEST_PYTHON ?= python3.11
+# The import fails if the extension does not load, whereas the product would continue without it.
 WHEEL := build/wheel
-test-wheel: $(READY)  ## suite: A wheel that is built with one Python version and used with another
-	@for python in $(NEWEST_PYTHON) $(OLDEST_PYTHON); do $$python -c '$(CAN_BUILD)' || { \
-		echo "$$python was not found, or its venv module or C headers are missing. Set NEWEST_PYTHON and OLDEST_PYTHON."; exit 1; }; done
-	rm -rf $(WHEEL) && $(BIN)/python -m build --sdist --outdir $(WHEEL)
-	$(NEWEST_PYTHON) -m venv $(WHEEL)/newest && $(OLDEST_PYTHON) -m venv $(WHEEL)/oldest
+test-wheel: $(READY)  ## suite: A wheel that is built with Python 3.15, and used with 3.14 and 3.15
+	@$(NEWEST_PYTHON) -c '$(CAN_BUILD)' || { \
+		echo "$(NEWEST_PYTHON) was not found, or its venv module or C headers are missing. Set NEWEST_PYTHON."; exit 1; }
+	rm -rf $(WHEEL) && $(BIN)/python -m build --no-isolation --sdist --outdir $(WHEEL)
+	$(NEWEST_PYTHON) -m venv $(WHEEL)/newest && $(BIN)/python -m venv $(WHEEL)/oldest
 	$(WHEEL)/newest/bin/python -m pip wheel --quiet --no-deps --no-cache-dir --wheel-dir $(WHEEL) $(WHEEL)/*.tar.gz
-	for venv in oldest newest; do \
-		$(WHEEL)/$$venv/bin/python -m pip install --quiet "$$(echo $(WHEEL)/*.whl)[test]" hypothesis trustme || exit; done
 	tar -c --exclude=interop tests chaos/__init__.py chaos/doubles chaos/nemesis bench/*.py pyproject.toml | tar -xC $(WHEEL)
-	cd $(WHEEL) && oldest/bin/python -m pytest -m 'not e2e' tests/native
-	cd $(WHEEL) && newest/bin/python -m pytest tests/worker/test_annotations.py
+	cd $(WHEEL) && for python in oldest/bin/python newest/bin/python; do \
+		$$python -m pip install --quiet --no-compile "$$(echo *.whl)[test]" hypothesis trustme && \
+		$$python -c 'import dledger_py.native._hot_path' && \
+		$$python -m pytest -m 'not e2e' tests/native tests/worker/test_annotations.py || exit; done
 
 SEED ?= 1
 RUNS ?= 200

@@ -107,27 +107,20 @@ KUBERNETES: Final = _conda(
     "kubernetes-helm kubernetes-server kubernetes-client etcd",
     "helm kubectl etcd kube-apiserver kube-controller-manager kube-scheduler kube-proxy",
 )
-NEWEST_PYTHON: Final = _conda("python3.14", "python=3.14", "python3.14")
-OLDEST_PYTHON: Final = _conda("python3.11", "python=3.11", "python3.11")
-DJANGO_PYTHON: Final = evolve(
-    _conda("python3.12", "python=3.12", "python3.12"),
+NEWEST_PYTHON: Final = evolve(
+    _conda("python3.15", "python=3.15", "python3.15"),
     # pyenv has a program of this name for a version that is not selected, and that program fails.
-    probe=f"test -x {TOOLS}/python3.12/bin/python3.12 || python3.12 -c 'import ensurepip'",
+    probe=f"test -x {TOOLS}/python3.15/bin/python3.15 || python3.15 -c 'import ensurepip'",
 )
 
 SELENIUM: Final = _extra("browser", "selenium")
 FRAMEWORKS: Final = _extra("integrations", "celery, fastapi, flask, gevent, gunicorn, uvicorn")
+DJANGO: Final = _extra("django-suite", "django.tasks, psycopg, pytest_django")
 ATHERIS: Final = _extra("fuzz", "atheris")
 SPHINX: Final = Need(
     name="the extra `docs`",
     probe="make --question $BIN/sphinx-build",
     install="make $BIN/sphinx-build",
-)
-DJANGO: Final = Need(
-    name="an environment with Django 6",
-    probe="make --question build/django/bin/django-admin",
-    install="make build/django/bin/django-admin",
-    installer=DJANGO_PYTHON,
 )
 
 BASE_IMAGE: Final = Need(

@@ -299,7 +299,7 @@ PARTS: Final = (
         20,
         SHARED,
         "test-dependencies",
-        (needs.GCC,),
+        (needs.GCC, needs.NEWEST_PYTHON),
     ).reading(*_TESTED, "docs/guide/applications/testing.md"),
     Part(
         "console",
@@ -341,7 +341,7 @@ PARTS: Final = (
         2,
         SHARED,
         "test-wheel",
-        (needs.GCC, needs.NEWEST_PYTHON, needs.OLDEST_PYTHON),
+        (needs.GCC, needs.NEWEST_PYTHON),
     ).reading("tests/native/*", "tests/worker/test_annotations.py"),
     Part(
         "manual",

@@ -4,6 +4,7 @@ The versions come from `pyproject.toml`.
 """
 
 import tomllib
+from collections.abc import Iterable
 from pathlib import Path
 
 from packaging.requirements import Requirement
@@ -76,10 +77,10 @@ TESTS = {
 """The files in `tests/` for each library."""
 
 
-def requirements() -> dict[str, Requirement]:
-    """Return the required dependencies and those of `EXTRAS`, by their names."""
+def requirements(extras: Iterable[str] = EXTRAS) -> dict[str, Requirement]:
+    """Return the required dependencies and those of the *extras*, by their names."""
     project = tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]
-    lines = [line for extra in EXTRAS for line in project["optional-dependencies"][extra]]
+    lines = [line for extra in extras for line in project["optional-dependencies"][extra]]
     parsed = map(Requirement, project["dependencies"] + lines)
     return {entry.name: entry for entry in parsed if entry.name != project["name"]}
 

@@ -106,10 +106,10 @@ def test_the_worker_command_refuses_an_unsupported_django(tmp_path, reserved_por
         f"import sys; sys.argv[1:] = ['worker', 'shop:app', '-n', '127.0.0.1:{reserved_port}']\n"
         "from dledger_py.cli.__main__ import start; start()"
     )
-    result = run_with("django", "4.1.13", program, tmp_path)
+    result = run_with("django", "5.1.15", program, tmp_path)
 
     assert 0 != result.returncode
-    assert "django 4.1.13 is installed" in result.stderr
+    assert "django 5.1.15 is installed" in result.stderr
     assert "Traceback" not in result.stderr
 
 

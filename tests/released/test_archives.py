@@ -21,7 +21,7 @@ def test_a_wheel_contains_the_servers_under_one_top_level_package(
     for folder in FOLDERS:
         built = shutil.ignore_patterns("__pycache__", "*.so")
         shutil.copytree(ROOT / folder, tmp_path / folder, symlinks=True, ignore=built)
-    for file in ("pyproject.toml", "README.md", "LICENSE"):
+    for file in ("pyproject.toml", "setup.py", "README.md", "LICENSE"):
         shutil.copy(ROOT / file, tmp_path)
     subprocess.run(
         [sys.executable, "-m", "build", "--no-isolation"],
@@ -29,7 +29,7 @@ def test_a_wheel_contains_the_servers_under_one_top_level_package(
         env={**os.environ, "CC": compiler},
         check=True,
     )
-    with ZipFile(*tmp_path.glob("dist/*-cp311-abi3-*.whl")) as wheel:
+    with ZipFile(*tmp_path.glob("dist/*-cp314-abi3-*.whl")) as wheel:
         files = {name for name in wheel.namelist() if ".dist-info/" not in name}
 
     found = (path.relative_to(ROOT) for folder in FOLDERS for path in (ROOT / folder).rglob("*.*"))
