@@ -33,7 +33,7 @@ class Supported(NamedTuple):
 
 SUPPORTED: Final = {
     "asgiref": Supported("django", "3.12", below="4"),
-    "billiard": Supported("celery", "4.2.1", below="4.4"),
+    "billiard": Supported("celery", "4.2.4", below="4.4"),
     "celery": Supported("celery", "5.5", below="5.8"),
     "django": Supported("django", "5.2"),
     "kombu": Supported("celery", "5.5.2", below="5.8"),
