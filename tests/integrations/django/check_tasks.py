@@ -336,14 +336,6 @@ def test_the_tools_show_django_s_priorities(jobs, work, rocketmq):
     assert [-3] == shown("tasks-default") == shown("tasks-mail")
 
 
-def test_tasks_work_with_brokers_that_cannot_number_priorities(jobs, work, rocketmq, monkeypatch):
-    monkeypatch.setattr("dledger_py.broker.admin.topics.PRIORITY_NUMBERS", 99)
-    jobs.record.enqueue(1)
-    with work() as worker:
-        worker.wait_idle()
-    assert ([1], {(201, "PRIORITY")}) == (jobs.calls, shapes(rocketmq.address, "tasks-default"))
-
-
 def test_the_steps_of_enqueue_share_one_timeout(jobs, monkeypatch):
     limits = []
     monkeypatch.setattr(

@@ -9,7 +9,6 @@ pytestmark = pytest.mark.e2e
 WITHOUT_TASKS = """
 INSTALLED_APPS, MIDDLEWARE, TEMPLATES, TASKS, ROOT_URLCONF = ["orders", "mail"], [], [], {}, None
 DEFAULT_AUTO_FIELD = "django.db.models.BigAutoField"
-del DATABASES["default"]["OPTIONS"]  # They need Django 5.1.
 """
 BILLING = """
 from django.core.management import call_command
