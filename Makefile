@@ -207,7 +207,7 @@ sanitize: $(READY)  ## suite: The C extension, with AddressSanitizer and Undefin
 		-m 'not e2e' tests/native
 
 FUZZ_SECONDS ?= 600
-CLANG ?= clang
+CLANG ?= clang-22
 fuzz: $(READY)   ## suite: Coverage-guided fuzzers for the network parsers
 	$(INSTALL) '.[fuzz]' --quiet
 	$(BIN)/python -m tests.fuzz --seconds $(FUZZ_SECONDS) --clang $(CLANG) $(if $(INPUT),--input $(INPUT)) $(TARGETS)

@@ -82,13 +82,21 @@ HISTORY: Final = Need(
 )
 LOOP_DEVICES: Final = Need(name="a free loop device", probe="losetup --find")
 
-JAVA: Final = _debian("default-jdk-headless maven", "javac mvn")
+# Debian's JDK, Node.js and GCC are too old, and would hide newer ones that were appended to `PATH`.
+JAVA: Final = Need(
+    name="JDK 25 and Maven 3.10, or newer", probe="javac --release 25 --version && command -v mvn"
+)
+NODE: Final = Need(
+    name="Node.js 26 or newer",
+    probe="command -v npm && node -e 'process.exit(+(parseInt(process.versions.node) < 26))'",
+)
+GCC: Final = Need(name="GCC 14 or newer", probe="gcc -std=c23 -fsyntax-only -x c /dev/null")
 GO: Final = _conda("go", "go", "go")
 RUST: Final = _conda("rust", "rust", "cargo")
-NODE: Final = _debian("nodejs npm", "node npm")
-GCC: Final = _debian("gcc libc6-dev", "gcc")
 CLANG: Final = _debian(
-    "clang libclang-rt-dev", "clang", also='ls "$(clang -print-runtime-dir)"/*asan*'
+    "clang-22 libclang-rt-22-dev",
+    "clang-22",
+    also='find "$(clang-22 -print-resource-dir)" | grep asan',
 )
 CHROMIUM: Final = _debian("chromium chromium-driver", "chromium chromedriver")
 SYSTEMD: Final = _debian("systemctl", "systemd")

@@ -41,7 +41,7 @@ def main() -> int:
     parser.add_argument("targets", nargs="*", help=f"default: {' '.join(TARGETS)}")
     parser.add_argument("--seconds", type=int, default=600, help="how long to fuzz each target")
     parser.add_argument("--input", type=Path, help="run only this file, to reproduce a finding")
-    parser.add_argument("--clang", default="clang", help="the compiler for the C extension")
+    parser.add_argument("--clang", default="clang-22", help="the compiler for the C extension")
     options = parser.parse_args()
     if unknown := sorted(set(options.targets) - set(TARGETS)):
         parser.error(f"there is no target {unknown[0]!r}; the targets are {', '.join(TARGETS)}")
@@ -77,7 +77,7 @@ def build_extension(clang: str) -> None:
         reason = getattr(error, "strerror", "see its output above")
         sys.exit(
             f"{clang} could not build the C extension for fuzzing ({reason}). Install clang (on "
-            "Debian: apt-get install clang libclang-rt-dev), or name it: make fuzz CLANG=clang-19"
+            "Debian: apt-get install clang-22 libclang-rt-22-dev), or set CLANG"
         )
 
 
