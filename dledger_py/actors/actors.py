@@ -19,10 +19,12 @@ See also: `supervision` starts, restarts and stops actors.
 
 from collections import deque
 from collections.abc import Callable
-from typing import Protocol
+from typing import Generic, Protocol, TypeVar
 
 import trio
 from attrs import define, field
+
+M_contra = TypeVar("M_contra", contravariant=True)
 
 MAILBOX_LENGTH_MAX = 256
 """The default capacity of a mailbox.
@@ -50,17 +52,17 @@ class Actor[M](Protocol):
         """
 
 
-class Ref[M]:
+@define(eq=False)
+class Ref(Generic[M_contra]):  # noqa: UP046 - mypy would infer that it is invariant
     """The address of an actor. Its only purpose is to send messages to that actor.
 
     It is valid before the actor starts and across restarts. `Ref` is contravariant, so a
     `Ref[Write | Read]` can be used where a `Ref[Write]` is expected.
     """
 
-    def __init__(self, mailbox: Mailbox[M]) -> None:
-        self._mailbox = mailbox
+    _mailbox: Mailbox[M_contra]
 
-    def tell_nowait(self, message: M) -> None:
+    def tell_nowait(self, message: M_contra) -> None:
         """Put `message` into the mailbox without waiting.
 
         **Raises** `trio.WouldBlock` if the mailbox is full, and `ActorDown` if it is closed.
