@@ -138,11 +138,11 @@ def test_an_installation_in_a_home_directory_is_refused_before_any_change(
     (system.paths.root / "run/systemd/system").mkdir(parents=True)
     monkeypatch.setattr(os, "geteuid", lambda: 0)
     monkeypatch.setattr(RecordingSystem, "check_suitable", System.check_suitable)
-    monkeypatch.setattr(setup, "SYSTEM", evolve(system, program=Path("/home/ann/bin/dledger")))
+    monkeypatch.setattr(setup, "SYSTEM", evolve(system, program=Path("/var/tmp/venv/bin/dledger")))
 
     assert machine("setup", "cluster.secret") == 1
     error = " ".join(capsys.readouterr().err.split())
-    assert "cannot use /home/ann/bin/dledger" in error
+    assert "cannot use /var/tmp/venv/bin/dledger" in error
     assert "Install Python in /opt or /usr" in error
     assert (os.listdir(system.paths.root), system.commands) == (["run"], [])
 
