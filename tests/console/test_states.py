@@ -81,7 +81,7 @@ async def test_pages_show_offsets_if_the_brokers_cannot_count_states(monkeypatch
         first = await first_offset(admin)
         warnings = ["1 warning", "2 warnings"][len(await admin.masters(None, None)) - 1]
         for path, text in [
-            ("/", f"with {warnings} acknowledged writes may have been" if first else "is healthy"),
+            ("/", f"is available, with {warnings}" if first else "is healthy"),
             ("/groups", "Offset lag Dead letters billing Orders Offline 0 1 0"),
             ("/group?name=billing", "Offset lag 1 In flight"),
             ("/messages?q=k", "billing Unknown"),

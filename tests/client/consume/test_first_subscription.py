@@ -11,10 +11,10 @@ from dledger_py.embedded import Options, open_cluster
 async def test_the_group_has_subscribed_when_the_block_starts(kind):
     async with open_cluster(Options()) as cluster, connect(cluster.address) as client:
         await client.create_topic("Orders")
-        clients = (await cluster.group.wait_leader()).broker.context.client_table
+        state = (await cluster.group.wait_leader()).broker.context.state
 
         async with getattr(client, kind)("billing", "Orders"):
-            assert ["billing"] == list(clients.consumer_groups_of("Orders"))
+            assert "Orders" in state.subscribed_topics("billing")
 
 
 @pytest.mark.parametrize("kind", ["consumer", "pop_consumer"])
