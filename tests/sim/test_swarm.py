@@ -23,7 +23,8 @@ MIXES = {
 def test_applications_skip_nothing_after_a_loss(name: str) -> None:
     mix = Mix.of(Workload.APPLICATIONS, *map(Feature, MIXES[name]))
 
-    fault = Fault(at_s=8, kind=name, target="n1", other="n0", for_s=1.5)
+    # If the leader is rescued, writes are lost only once the others have elected a new one.
+    fault = Fault(at_s=8, kind=name, target="n1", other="n0", for_s=3)
 
     result = run(4, 3, 14.0, (fault,), mix=mix)
 
