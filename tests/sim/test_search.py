@@ -15,7 +15,7 @@ from chaos.sim.search.actions.producers import Send
 from chaos.sim.search.actions.servers import BadLink, Crash, LoseDisk, Mishap, Outage, Restore
 from chaos.sim.search.cluster import Layout
 from chaos.sim.search.command_lines import COMMANDS, NOT_DRAWN
-from chaos.sim.search.generator import draw_story
+from chaos.sim.search.drawing import draw_story
 from chaos.sim.search.run import run
 from chaos.sim.search.shrinker import shrink
 from chaos.sim.search.story import ACTIONS, Step, Story

@@ -10,7 +10,7 @@ from collections import Counter
 from pathlib import Path
 
 from chaos.sim.search.crashes import CRASH_SHARE
-from chaos.sim.search.generator import draw_story
+from chaos.sim.search.drawing import draw_story
 from chaos.sim.search.run import Result, fix_hash_seed, run, seeds_from
 from chaos.sim.search.shrinker import shrink
 from chaos.sim.search.story import Story

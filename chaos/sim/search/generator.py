@@ -1,4 +1,4 @@
-"""Draws a story from a seed.
+"""Draws the plot of a story from a seed.
 
 As in swarm testing, each story first draws a small cast and a few kinds of step, and then uses only
 those. Features therefore meet in one consumer group, one topic and one key.
@@ -30,7 +30,6 @@ from chaos.sim.search.actions.servers import (
 )
 from chaos.sim.search.cluster import GROUPS, SPARE, Layout
 from chaos.sim.search.command_lines import COMMANDS, OCCASIONS, QUERIES, WITHOUT_DRY_RUN
-from chaos.sim.search.crashes import CRASH_SHARE, add_crashes
 from chaos.sim.search.model.history import (
     DEAD_LETTERS,
     LITE_GROUP,
@@ -57,13 +56,9 @@ TAG_EXPIRY_S = IN_FORCE_MS / 1000 + 20
 """After this pause, the tags of the consumers that have stopped are no longer in force."""
 
 
-def draw_story(seed: int, crash_share: float = CRASH_SHARE) -> Story:
-    """Return the story of a seed. Those of even seeds have no faults of networks or machines."""
-    has_faults, random = seed % 2 == 1, Random(f"{seed}/crashes")
-    story = _Author(Random(f"{seed}/story"), has_faults).write(seed)
-    if random.random() >= crash_share:
-        return story
-    return add_crashes(story, random, includes_core=has_faults)
+def draw_plot(seed: int, *, has_faults: bool) -> Story:
+    """Return what the users and the operator do, and what happens to servers and links."""
+    return _Author(Random(f"{seed}/story"), has_faults).write(seed)
 
 
 @define(eq=False)

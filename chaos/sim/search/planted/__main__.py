@@ -8,7 +8,7 @@ import argparse
 import sys
 import time
 
-from chaos.sim.search.generator import draw_story
+from chaos.sim.search.drawing import draw_story
 from chaos.sim.search.planted.bugs import BUGS
 from chaos.sim.search.planted.planting import planted
 from chaos.sim.search.run import fix_hash_seed, run, seeds_from
