@@ -21,7 +21,7 @@ from chaos.sim.nodes.folder import DataDirectories
 from chaos.sim.nodes.mix import Mix
 from chaos.sim.nodes.network import Network, NetworkConditions
 from chaos.sim.nodes.server_logs import ServerLogs
-from chaos.sim.search import programs, terminal
+from chaos.sim.search import confirmations, programs, terminal
 from chaos.sim.search.cluster import Cluster
 from chaos.sim.search.ending import end, observe
 from chaos.sim.search.model.history import PERIOD_S, RARE_PERIOD_S, SETTLING_S, History
@@ -121,6 +121,7 @@ async def _run(agenda: scheduling.Agenda, story: Story, event_log: EventLog) -> 
     network = Network(agenda, scheduling.random_source(seed, "network"), NetworkConditions())
     patches = scale.patches_of(Mix.of(), scheduling.random_source(seed, "secrets"))
     patches += _QUICK_RECOVERY
+    patches += confirmations.patches(history)
     patches += scale.SHORT_INTERVALS * story.layout.trims
     patches += _SHORT_ROUTE_INTERVALS * story.layout.has_short_routes
     patches += _SHORT_LIVED_KEYS * story.layout.has_rare_ticks

@@ -15,6 +15,7 @@ from attrs.validators import in_
 from chaos.sim.search.actions.action import Action
 from chaos.sim.search.actions.grpc import SimpleConsumer
 from chaos.sim.search.actions.producers import send
+from chaos.sim.search.confirmations import stored_at
 from chaos.sim.search.model import history
 from chaos.sim.search.model.history import (
     DEAD_LETTERS,
@@ -225,9 +226,12 @@ class _Application:
             broker=message.queue.broker,
             attempt=message.delivery_attempt,
             message_id=message.message_id,
+            stored_at=stored_at(message),
             began_s=trio.current_time(),
         )
         await self._handle(run, forward if self.action.forwards_to else None)
+        if self.action.kind is Kind.BROADCAST and run.outcome == "ack":
+            run.confirmed_s = run.ended_s  # It keeps its own offsets.
         return run
 
     # ---- the client library

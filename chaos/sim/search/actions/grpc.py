@@ -95,6 +95,7 @@ class SimpleConsumer:
             long_polling_timeout=timedelta(seconds=POLL_S),
             attempt_id=f"{record.name}-{record.began_s}-{next(self._attempt_ids)}",
         )
+        requested_s = trio.current_time()
         responses = await self._call(request, POLL_S)
         for message in (response.message for response in responses if response.HasField("message")):
             text = message.system_properties.receipt_handle
@@ -108,8 +109,11 @@ class SimpleConsumer:
                 began_s=trio.current_time(),
             )
             await handle(run)
-            await self._call(self._report(run, message))
+            has_succeeded = bool(await self._call(self._report(run, message)))
             if run.outcome == "ack":
+                # A broker also responds with success if the lease has expired.
+                if has_succeeded and trio.current_time() < requested_s + record.lease_s:
+                    run.confirmed_s = trio.current_time()
                 await self._receive(queue, handle)
         return bool(responses)
 

@@ -8,7 +8,7 @@ from functools import cached_property
 from math import inf
 from typing import Any, Literal
 
-from attrs import define, field
+from attrs import define, field, frozen
 
 EPOCH_S = 1_750_000_000
 """The wall-clock time at the start of a run."""
@@ -176,6 +176,12 @@ class Consumer(Span):
         return self.kind.is_python_pop and not self.uses_sql
 
 
+@frozen(kw_only=True)
+class StoredAt:
+    queue: str
+    offset: int
+
+
 @define(eq=False, kw_only=True)
 class Run(Span):
     """One call of a handler."""
@@ -189,6 +195,14 @@ class Run(Span):
     message_id: str = ""
     outcome: Literal["ack", "retry", "reject", "release", "interrupted"] = "interrupted"
     retry_after_s: float = 0.0
+    stored_at: StoredAt | None = None
+    """Where the message was delivered from. A gRPC consumer does not record this."""
+    confirmed_s: float = inf
+    """When a broker had confirmed the acknowledgement, or a commit of a later offset."""
+
+    @property
+    def is_confirmed(self) -> bool:
+        return self.confirmed_s < inf
 
 
 @define(eq=False, kw_only=True)
