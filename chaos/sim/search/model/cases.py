@@ -138,9 +138,7 @@ class Case:
     def commands(self, *names: str, since_s: float | None = None) -> Iterator[Command]:
         """Yield the commands that may have taken effect in the case's period, or since a time."""
         since_s = self.began_s if since_s is None else since_s
-        for command in self.delivery.commands(*names):
-            if command.began_s <= self.ended_s and since_s <= self.history.effect_until_s(command):
-                yield command
+        return self.delivery.commands_between(since_s, self.ended_s, *names)
 
     def has_command(self, *names: str, since_s: float | None = None) -> bool:
         return any(self.commands(*names, since_s=since_s))
@@ -179,5 +177,5 @@ class Case:
             for fault in self.history.disturbances()
             if fault.overlaps(since_s - RECOVERY_S, self.ended_s)
             and fault.client in clients
-            and not (fault.brokers and brokers and fault.brokers.isdisjoint(brokers))
+            and fault.disturbs(brokers)
         ]

@@ -5,7 +5,7 @@ from collections.abc import Iterator
 from datetime import datetime
 from enum import Enum, auto
 from functools import cached_property
-from itertools import pairwise
+from itertools import groupby, pairwise
 from math import inf
 
 from attrs import define, evolve, frozen
@@ -73,6 +73,12 @@ class Delivery:
                 self.group.partition("/")[0],
             )
             if command.may_have_effect and is_meant:
+                yield command
+
+    def commands_between(self, since_s: float, until_s: float, *names: str) -> Iterator[Command]:
+        """Yield those of its `commands` that may have taken effect in this period."""
+        for command in self.commands(*names):
+            if command.began_s <= until_s and since_s <= self.history.effect_until_s(command):
                 yield command
 
     @cached_property
@@ -215,6 +221,16 @@ def deliveries_in(history: History) -> list[Delivery]:
                     own_letters = []
                 deliveries.append(Delivery(history, group, message, readers, own_runs, own_letters))
     return deliveries
+
+
+def by_key(deliveries: list[Delivery]) -> Iterator[list[Delivery]]:
+    """Yield the deliveries of each key to each group. A message without a key is on its own."""
+
+    def key_of(delivery: Delivery) -> tuple[str, str, str]:
+        message = delivery.message
+        return delivery.group, message.topic, message.key or f"only {message.name}"
+
+    return (list(same) for _, same in groupby(sorted(deliveries, key=key_of), key_of))
 
 
 def _as_dead_letter(message: Message, topic: str, letters: list[Letter]) -> Message:

@@ -300,6 +300,10 @@ class Fault(Span):
     loses_since_s: float = inf
     """The writes since this time may be lost."""
 
+    def disturbs(self, brokers: set[str]) -> bool:
+        """Check whether it affects one of these broker groups. An empty set stands for all."""
+        return not (self.brokers and brokers and self.brokers.isdisjoint(brokers))
+
 
 @define(eq=False)
 class History:

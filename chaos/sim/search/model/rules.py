@@ -2,13 +2,13 @@
 
 from collections import Counter
 from collections.abc import Iterator
-from itertools import combinations, groupby, pairwise, permutations, product
+from itertools import combinations, pairwise, permutations, product
 from math import inf
 
 from attrs import define, evolve, field
 
 from chaos.sim.search.model.cases import Case, Rule
-from chaos.sim.search.model.deliveries import Delivery, State, deliveries_in
+from chaos.sim.search.model.deliveries import Delivery, State, by_key, deliveries_in
 from chaos.sim.search.model.excuses import EXCUSES, Excuse
 from chaos.sim.search.model.history import (
     NEW_PRODUCER,
@@ -40,15 +40,12 @@ class Model:
 
     def violations(self) -> list[Case]:
         cases = (
-            *self.stored_messages_are_finished(),
+            *self.cases_about_runs(),
             *self.idle_consumers_get_ready_messages(),
             *self.only_owed_messages_run(),
             *self.dropped_messages_do_not_run(),
-            *self.finished_messages_do_not_run_again(),
             *self.ticks_are_enqueued_once(),
             *self.attempts_are_counted(),
-            *self.keys_keep_their_order(),
-            *self.runs_do_not_overlap(),
             *self.sends_succeed(),
             *self.messages_are_stored_once_and_in_order(),
             *self.topics_have_only_their_messages(),
@@ -66,11 +63,18 @@ class Model:
             *self.things_change_only_by_command(),
             *self.the_cluster_recovers(),
         )
-        verdicts = [(case, self._excuse_for(case)) for case in cases]
+        verdicts = [(case, self.excuse_for(case)) for case in cases]
         self.excused = Counter(excuse.name for _, excuse in verdicts if excuse)
         return sorted((case for case, excuse in verdicts if not excuse), key=lambda c: c.ended_s)
 
-    def _excuse_for(self, case: Case) -> Excuse | None:
+    def cases_about_runs(self) -> Iterator[Case]:
+        """Yield the losses, repeats, overtaken messages and overlaps, whether excused or not."""
+        yield from self.stored_messages_are_finished()
+        yield from self.finished_messages_do_not_run_again()
+        yield from self.keys_keep_their_order()
+        yield from self.runs_do_not_overlap()
+
+    def excuse_for(self, case: Case) -> Excuse | None:
         return next((e for e in EXCUSES if case.rule in e.rules and e.applies(case)), None)
 
     def _surely_owed(self, command: Command, rule: Rule) -> Iterator[Delivery]:
@@ -87,13 +91,13 @@ class Model:
             ):
                 omission = Case.of(rule, delivery, "", message.began_s, command.ended_s)
                 if not (
-                    self._may_be_dropped(delivery, command.ended_s) or self._excuse_for(omission)
+                    self._may_be_dropped(delivery, command.ended_s) or self.excuse_for(omission)
                 ):
                     yield delivery
 
     def _may_be_dropped(self, delivery: Delivery, at_s: float) -> bool:
         return bool(
-            self._excuse_for(Case.of(Rule.LOSS, delivery, "", delivery.message.began_s, at_s))
+            self.excuse_for(Case.of(Rule.LOSS, delivery, "", delivery.message.began_s, at_s))
         )
 
     # ---- messages
@@ -221,19 +225,12 @@ class Model:
 
     # ---- keys
 
-    def _by_key(self) -> Iterator[list[Delivery]]:
-        def key_of(delivery: Delivery) -> tuple[str, str, str]:
-            message = delivery.message
-            return delivery.group, message.topic, message.key or f"only {message.name}"
-
-        return (list(same) for _, same in groupby(sorted(self.deliveries, key=key_of), key_of))
-
     def keys_keep_their_order(self) -> Iterator[Case]:
         """In an ordered group, a message starts only when its key's earlier ones have ended.
 
         Nothing holds it back once it is stored in another queue.
         """
-        for deliveries in self._by_key():
+        for deliveries in by_key(self.deliveries):
             for first, second in permutations(deliveries, 2):
                 a, b = first.message, second.message
                 if not (a.precedes(b) and second.runs):
@@ -250,7 +247,7 @@ class Model:
 
     def runs_do_not_overlap(self) -> Iterator[Case]:
         """A message runs in one handler at a time, and so does a key of an ordered group."""
-        for deliveries in self._by_key():
+        for deliveries in by_key(self.deliveries):
             runs = sorted(((r, d) for d in deliveries for r in d.runs), key=lambda x: x[0].began_s)
             for (run, first), (later, second) in combinations(runs, 2):
                 are_ordered = run.consumer.kind.is_ordered and later.consumer.kind.is_ordered
@@ -339,7 +336,7 @@ class Model:
 
     def resent_messages_follow_their_keys(self) -> Iterator[Case]:
         """An ordered pop consumer gets a resent dead letter from the broker group of its key."""
-        for deliveries in self._by_key():
+        for deliveries in by_key(self.deliveries):
             runs = [(r, d) for d in deliveries for r in d.runs if r.began_s > self.history.calm_s]
             for (run, resent), (other, new) in permutations(runs, 2):
                 is_ordered = all(c.kind.is_ordered and not c.kind.pulls for c in resent.consumers)
