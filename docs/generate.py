@@ -24,6 +24,7 @@ import click
 DOCS = Path(__file__).parent
 sys.path.insert(0, str(DOCS.parent))
 
+from chaos.sim.search.model.limitations import Limitation  # noqa: E402
 from dledger_py.access.permissions import MESSAGE_RULES, RULES  # noqa: E402
 from dledger_py.broker.admin.unsupported import UNSUPPORTED  # noqa: E402
 from dledger_py.broker.admin.whole_group import LEADER_READ_CODES  # noqa: E402
@@ -210,6 +211,15 @@ def raft_rules() -> Iterator[Row]:
         yield message.__name__, *(RULE_DESCRIPTIONS[rule] for rule in applied)
 
 
+# --- limitations
+
+
+def limitations() -> Iterator[Row]:
+    """List the situations in which the generated search accepts that a promise is not kept."""
+    yield "Situation", "Effect", "Remedy"
+    yield from (limitation.value for limitation in Limitation)
+
+
 TABLES: dict[str, Callable[..., Iterable[Row]]] = {
     table.__name__: table
     for table in (
@@ -219,6 +229,7 @@ TABLES: dict[str, Callable[..., Iterable[Row]]] = {
         result_codes,
         commands,
         raft_rules,
+        limitations,
     )
 }
 

@@ -1,6 +1,6 @@
 """Search for faults with generated stories: `python -m chaos.sim.search --seed 0 --minutes 5`.
 
-The exit status is 1 if a story breaks a rule.
+The exit status is 1 if a story breaks a rule, or if the model misses too many forgeries.
 """
 
 import argparse
@@ -8,9 +8,11 @@ import sys
 import time
 from collections import Counter
 from pathlib import Path
+from random import Random
 
 from chaos.sim.search.crashes import CRASH_SHARE
 from chaos.sim.search.drawing import draw_story
+from chaos.sim.search.falsification.verdicts import Tally, falsify
 from chaos.sim.search.run import Result, fix_hash_seed, run, seeds_from
 from chaos.sim.search.shrinker import shrink
 from chaos.sim.search.story import Story
@@ -21,6 +23,7 @@ def main() -> int:
     if options.story is not None:
         return _report(options.story, options)
     started_s, totals, excused = time.process_time(), Counter[str](), Counter[str]()
+    forgeries = Tally()
     for seed in seeds_from(options.seed):
         minutes = (time.process_time() - started_s) / 60
         if minutes >= options.minutes if options.minutes else totals["stories"] >= options.runs:
@@ -33,6 +36,8 @@ def main() -> int:
             print(f"seed {seed}: {result.violation[:300]}", flush=True)
             if not options.keep_going:
                 return _report(story, options, result)
+        elif options.falsify:
+            forgeries.verdicts += falsify(result.history, Random(f"{seed}/forgeries"))
     print(
         "stories with each excuse:",
         ", ".join(f"{times} {name}" for name, times in excused.most_common()),
@@ -41,7 +46,9 @@ def main() -> int:
         f"{totals['failures']} of {totals['stories']} stories failed; in each minute of CPU time, "
         f"{totals['stories'] / minutes:.0f} stories with {totals['steps'] / minutes:.0f} steps ran"
     )
-    return int(totals["failures"] > 0)
+    if options.falsify:
+        print(*forgeries.lines(), sep="\n")
+    return int(totals["failures"] > 0 or (options.falsify and not forgeries.is_strict))
 
 
 def _report(story: Story, options: argparse.Namespace, result: Result | None = None) -> int:
@@ -79,6 +86,11 @@ def _parse_arguments() -> argparse.Namespace:
         type=float,
         default=CRASH_SHARE,
         help="the share of stories in which tasks crash",
+    )
+    parser.add_argument(
+        "--falsify",
+        action="store_true",
+        help="also measure how many falsified copies of the histories the model notices",
     )
     parser.add_argument("--story", type=_read_story, help="run the story in this file instead")
     parser.add_argument("--keep-going", action="store_true", help="only list the seeds that fail")

@@ -9,7 +9,7 @@ from collections.abc import Awaitable, Callable, Iterator
 import trio
 
 from chaos.sim.mutants.mutant import Patch
-from chaos.sim.search.model.history import History, Run, StoredAt
+from chaos.sim.search.model.history import History, Place, Run
 from chaos.sim.search.programs import PROGRAM
 from dledger_py.client import ClientError, Message
 from dledger_py.client.consume.queue_reader import QueueReader
@@ -17,8 +17,9 @@ from dledger_py.client.pop.handles import PoppedMessage
 from dledger_py.client.pop.outcomes import OutcomeReporter
 
 
-def stored_at(message: Message) -> StoredAt:
-    return StoredAt(queue=str(message.queue), offset=message.queue_offset)
+def place_of(message: Message) -> Place:
+    stored_ms = round(message.stored_at.timestamp() * 1000)
+    return Place(queue=str(message.queue), offset=message.queue_offset, stored_ms=stored_ms)
 
 
 def patches(history: History) -> tuple[Patch, ...]:
@@ -58,18 +59,16 @@ def _confirm_pop(history: History, popped: PoppedMessage) -> None:
     # A broker also responds with success if the lease has expired, which confirms nothing.
     if trio.current_time() >= popped.until - popped.transit_s:
         return
-    message = popped.message
     for run in _unconfirmed_runs(history):
-        if (run.message_id, run.stored_at) == (message.message_id, stored_at(message)):
+        if run.place == place_of(popped.message):
             run.confirmed_s = trio.current_time()
 
 
 def _confirm_commit(history: History, reader: QueueReader, began_s: float) -> None:
     for run in _unconfirmed_runs(history):
-        assert run.stored_at is not None
         assert reader._last_commit is not None
-        is_passed = run.stored_at.offset < reader._last_commit and run.ended_s <= began_s
-        if run.stored_at.queue == str(reader.queue) and is_passed:
+        is_passed = run.place.offset < reader._last_commit and run.ended_s <= began_s
+        if run.place.queue == str(reader.queue) and is_passed:
             run.confirmed_s = trio.current_time()
 
 

@@ -13,12 +13,13 @@ from attrs import evolve
 from chaos.sim.search.actions.commands import Dledger
 from chaos.sim.search.actions.consumers import KEYS, Consume
 from chaos.sim.search.actions.producers import Send, producer_named, send
-from chaos.sim.search.model.cases import RECOVERY_S, Case, Rule
+from chaos.sim.search.model.cases import Case, Rule
 from chaos.sim.search.model.history import (
     LITE_GROUP,
     LITE_TOPIC,
     MEMBER_COMMANDS,
     NEW_PRODUCER,
+    RECOVERY_S,
     Command,
     Kind,
     Message,

@@ -15,7 +15,7 @@ from attrs.validators import in_
 from chaos.sim.search.actions.action import Action
 from chaos.sim.search.actions.grpc import SimpleConsumer
 from chaos.sim.search.actions.producers import send
-from chaos.sim.search.confirmations import stored_at
+from chaos.sim.search.confirmations import place_of
 from chaos.sim.search.model import history
 from chaos.sim.search.model.history import (
     DEAD_LETTERS,
@@ -226,7 +226,7 @@ class _Application:
             broker=message.queue.broker,
             attempt=message.delivery_attempt,
             message_id=message.message_id,
-            stored_at=stored_at(message),
+            place=place_of(message),
             began_s=trio.current_time(),
         )
         await self._handle(run, forward if self.action.forwards_to else None)

@@ -9,10 +9,10 @@ import trio
 from attrs import define, field
 
 from chaos.sim.nodes.applications.proxy import Proxy
-from chaos.sim.search.model.history import DEAD_LETTERS, Consumer, Run
+from chaos.sim.search.model.history import DEAD_LETTERS, Consumer, Place, Run
 from chaos.sim.search.stage import Stage
 from dledger_py.access.settings import AccessSettings
-from dledger_py.client import Sql
+from dledger_py.client import Queue, Sql
 from dledger_py.proxy.consume.receipts import decode_receipt
 from dledger_py.proxy.proto import definition_pb2 as pb
 from dledger_py.proxy.proto import service_pb2 as rpc
@@ -99,12 +99,18 @@ class SimpleConsumer:
         responses = await self._call(request, POLL_S)
         for message in (response.message for response in responses if response.HasField("message")):
             text = message.system_properties.receipt_handle
-            receipt = decode_receipt(text, group=record.group, topic=queue.topic.name)
+            lease = decode_receipt(text, group=record.group, topic=queue.topic.name).handle
+            place = Place(
+                queue=str(Queue(queue.topic.name, lease.broker_name, lease.queue_id)),
+                offset=lease.offset,
+                stored_ms=message.system_properties.store_timestamp.ToMilliseconds(),
+            )
             run = Run(
                 consumer=record,
                 message=message.body.decode(),
                 is_dead_letter=queue.topic.name.startswith(DEAD_LETTERS),
-                broker=receipt.handle.broker_name,
+                broker=lease.broker_name,
+                place=place,
                 attempt=message.system_properties.delivery_attempt,
                 began_s=trio.current_time(),
             )

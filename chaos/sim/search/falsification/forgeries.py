@@ -1,4 +1,4 @@
-"""The ways to falsify a history. Each changes the runs of one message, as a fault of the product would.
+"""The ways to falsify a history. Each changes the runs of one message, as a real fault would.
 
 Invariant: Nothing here consults the model's excuses, so a wider excuse can only lower the share
 that the model notices.
@@ -13,7 +13,7 @@ from attrs import evolve, frozen
 
 from chaos.sim.search.model.cases import Rule
 from chaos.sim.search.model.deliveries import Delivery, State, by_key
-from chaos.sim.search.model.history import History, Run
+from chaos.sim.search.model.history import REPLAY_COMMANDS, History, Run
 
 REPEAT_DELAY_MAX_S = 30.0
 """A repeat follows its confirmation within this time, which covers a lease and a rebalance."""
@@ -23,7 +23,6 @@ DROPPING_COMMANDS = (
     *("purgeQueue", "skipAccumulatedMessage", "resetOffsetByTime", "cloneGroupOffset"),
     *("deleteTopic", "deleteSubGroup", "unsubscribeGroup"),
 )
-REPLAYING_COMMANDS = ("resetOffsetByTime", "cloneGroupOffset", "deleteSubGroup", "unsubscribeGroup")
 
 
 @frozen(kw_only=True)
@@ -70,8 +69,11 @@ def repeated(deliveries: list[Delivery], random: Random) -> Iterator[Forgery]:
         ]
         if running:
             copy = evolve(run, consumer=random.choice(running), began_s=at_s, ended_s=at_s)
+            if not (copy.consumer.kind.is_ordered or copy.consumer.kind.pulls):
+                # The broker would deliver it as a retry.
+                copy.place, copy.attempt = evolve(run.place, stored_ms=0), run.attempt + 1
             yield Forgery(
-                rule=Rule.REPEAT,
+                rule=Rule.REDELIVERY,
                 delivery=delivery,
                 added=[evolve(copy, confirmed_s=at_s + INSTANT_S)],
                 is_meant=_was_meant_to_be_replayed(delivery, at_s),
@@ -85,7 +87,7 @@ def swapped(deliveries: list[Delivery], _random: Random) -> Iterator[Forgery]:
 
 
 def overlapped(deliveries: list[Delivery], _random: Random) -> Iterator[Forgery]:
-    """In an ordered group, a message starts just before the next one of its key, and outlasts that start."""
+    """In an ordered group, a message is still running when the next one of its key starts."""
     for first, run, next_run in _consecutive_runs(deliveries):
         yield _moved(Rule.OVERLAP, first, run, next_run.began_s - INSTANT_S)
 
@@ -99,7 +101,7 @@ KINDS: tuple[Callable[[list[Delivery], Random], Iterator[Forgery]], ...] = (
 
 
 def _consecutive_runs(deliveries: list[Delivery]) -> Iterator[tuple[Delivery, Run, Run]]:
-    """Yield each message that ran once, with that run and the first run of its key's next message."""
+    """Yield each message that ran once, that run, and the first run of its key's next message."""
     for same_key in by_key(deliveries):
         for first, second in pairwise(d for d in same_key if d.runs):
             run, next_run = first.runs[0], second.runs[0]
@@ -137,7 +139,7 @@ def _was_meant_to_be_dropped(delivery: Delivery, until_s: float) -> bool:
 
 def _was_meant_to_be_replayed(delivery: Delivery, until_s: float) -> bool:
     since_s = delivery.message.began_s
-    return any(delivery.commands_between(since_s, until_s, *REPLAYING_COMMANDS)) or _was_undone(
+    return any(delivery.commands_between(since_s, until_s, *REPLAY_COMMANDS)) or _was_undone(
         delivery, delivery.runs[-1].ended_s, delivery.runs[-1].confirmed_s
     )
 
@@ -145,6 +147,8 @@ def _was_meant_to_be_replayed(delivery: Delivery, until_s: float) -> bool:
 def _was_undone(delivery: Delivery, began_s: float, ended_s: float) -> bool:
     """Check whether a restore or a forced promotion has discarded the writes of this period."""
     return any(
-        loss.loses_since_s <= ended_s and began_s <= loss.ended_s and loss.disturbs(delivery.brokers)
+        loss.loses_since_s <= ended_s
+        and began_s <= loss.ended_s
+        and loss.disturbs(delivery.brokers)
         for loss in delivery.history.disturbances()
     )

@@ -1,10 +1,11 @@
 """Asks the model about falsified copies of a history."""
 
+from collections import Counter
 from collections.abc import Iterator
 from random import Random
 from typing import Literal
 
-from attrs import frozen
+from attrs import define, field, frozen
 
 from chaos.sim.search.falsification.forgeries import KINDS, Forgery
 from chaos.sim.search.model.deliveries import deliveries_in
@@ -37,10 +38,36 @@ def falsify(history: History, random: Random) -> Iterator[Verdict]:
             yield _judge(kind.__name__, forgery)
 
 
-def share_noticed(verdicts: list[Verdict], kind: str) -> float:
-    """Return the share of a kind's forgeries that the model has noticed, or 0 if there are none."""
-    outcomes = [v.outcome for v in verdicts if v.kind == kind and v.outcome != "meant"]
-    return outcomes.count("noticed") / max(1, len(outcomes))
+@define
+class Tally:
+    """The verdicts of many stories."""
+
+    verdicts: list[Verdict] = field(factory=list)
+
+    def share_noticed(self, kind: str) -> float:
+        """Return the share of a kind's forgeries that the model noticed, or 0 if there are none."""
+        outcomes = self._outcomes(kind)
+        return outcomes["noticed"] / max(1, outcomes["noticed"] + outcomes["missed"])
+
+    @property
+    def is_strict(self) -> bool:
+        return all(self.share_noticed(kind.__name__) >= SHARE_MIN for kind in KINDS)
+
+    def lines(self) -> Iterator[str]:
+        """Describe each kind's share, and the excuses that caused the misses."""
+        for kind in (kind.__name__ for kind in KINDS):
+            outcomes = self._outcomes(kind)
+            yield (
+                f"{kind}: the model noticed {self.share_noticed(kind):.1%} of"
+                f" {outcomes['noticed'] + outcomes['missed']} forgeries;"
+                f" {outcomes['meant']} more were what a command was meant to do"
+            )
+            misses = (v for v in self.verdicts if v.kind == kind and v.outcome == "missed")
+            causes = Counter(" and ".join(miss.excuses) or "no rule applied" for miss in misses)
+            yield from (f"{times:6} missed: {cause}" for cause, times in causes.most_common())
+
+    def _outcomes(self, kind: str) -> Counter[str]:
+        return Counter(verdict.outcome for verdict in self.verdicts if verdict.kind == kind)
 
 
 def _judge(kind: str, forgery: Forgery) -> Verdict:

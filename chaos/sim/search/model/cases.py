@@ -9,6 +9,7 @@ from chaos.sim.search.model.deliveries import Delivery
 from chaos.sim.search.model.history import (
     OPERATOR,
     PERIODIC_GROUP,
+    RECOVERY_S,
     SETTLING_S,
     Command,
     Fault,
@@ -16,9 +17,6 @@ from chaos.sim.search.model.history import (
     Message,
     Run,
 )
-
-RECOVERY_S = 8.0
-"""The time after a fault in which servers start, elect a leader and are found by their clients."""
 
 
 class Rule(StrEnum):
@@ -29,6 +27,8 @@ class Rule(StrEnum):
     FILTER = "filter"
     DROPPED = "dropped"
     REPEAT = "repeat"
+    REDELIVERY = "redelivery"
+    """A repeat although a broker had confirmed the acknowledgement."""
     EARLY_RETRY = "early retry"
     ATTEMPT = "attempt"
     DEATH = "death"
@@ -130,6 +130,19 @@ class Case:
             or len(self.delivery.brokers | second.brokers) > 1  # Ticks and copies have no receipt.
             or (one.broker, one.queue_id) != (other.broker, other.queue_id)
         )
+
+    @property
+    def has_repeat(self) -> bool:
+        """Whether one of its two messages was delivered again or has become a dead letter.
+
+        A key continues only in these ways after its running message has lost its lease.
+        """
+        return any(len(d.runs) > 1 or d.letters for d in (self.delivery, self.other) if d)
+
+    @property
+    def is_of_another_copy(self) -> bool:
+        """Whether its two runs received their message from different places."""
+        return self.runs[0].place != self.runs[1].place
 
     @property
     def is_in_two_broker_groups(self) -> bool:

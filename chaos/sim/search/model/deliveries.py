@@ -13,6 +13,7 @@ from attrs import define, evolve, frozen
 from chaos.sim.search.model.history import (
     DEAD_LETTERS,
     EPOCH_S,
+    HEARTBEAT_S,
     PERIODIC_GROUP,
     Command,
     Consumer,
@@ -64,22 +65,87 @@ class Delivery:
 
     def commands(self, *names: str) -> Iterator[Command]:
         """Yield those of these commands that name no other topic and no other group."""
-        for command in self.history.commands:
-            if command.name not in names:
-                continue
-            topic, group = command.option("-t"), command.option("-g") or command.option("-d")
-            is_meant = topic in ("", self.message.topic) and group in (
-                "",
-                self.group.partition("/")[0],
-            )
-            if command.may_have_effect and is_meant:
-                yield command
+        return self.commands_between(0, inf, *names)
 
     def commands_between(self, since_s: float, until_s: float, *names: str) -> Iterator[Command]:
-        """Yield those of its `commands` that may have taken effect in this period."""
-        for command in self.commands(*names):
-            if command.began_s <= until_s and since_s <= self.history.effect_until_s(command):
+        """Yield those of its `commands` that may have taken effect in a period."""
+        for command in self.history.commands_between(since_s, until_s, *names):
+            topic, group = command.option("-t"), command.option("-g") or command.option("-d")
+            if topic in ("", self.message.topic) and group in ("", self.group.partition("/")[0]):
                 yield command
+
+    def departures(self, *, since_s: float, until_s: float) -> list[Command]:
+        """Return the commands that removed its group, or the group whose dead letter it is."""
+        names = "unsubscribeGroup", "deleteSubGroup"
+        commands = list(self.commands_between(since_s, until_s, *names))
+        if self.message.is_dead_letter:
+            source = self.message.topic.removeprefix(DEAD_LETTERS)
+            all_commands = self.history.commands_between(since_s, until_s, *names)
+            commands += [command for command in all_commands if command.option("-g") == source]
+        return commands
+
+    def returned_s(self, departure: Command) -> float:
+        """Return when the group had surely subscribed again after one of its `departures`."""
+        history, left_s = self.history, self.history.effect_until_s(departure)
+        times = [
+            history.subscribed_s(consumer, self.message.topic)
+            for consumer in self.consumers
+            if consumer.began_s > left_s
+        ]
+        # A consumer that kept running subscribes with its next heartbeat.
+        faults = (f for f in history.faults if f.overlaps(left_s, left_s + HEARTBEAT_S))
+        heard_s = max([left_s, *(fault.recovered_s for fault in faults)]) + HEARTBEAT_S
+        if any(c.joined_s < left_s < heard_s < history.leaves_s(c) for c in self.consumers):
+            times.append(heard_s)
+        return min(times, default=inf)
+
+    @cached_property
+    def precedes_a_return(self) -> bool:
+        """Whether it was sent before its group, which an operator had removed, subscribed again."""
+        departures = self.departures(since_s=0, until_s=inf)
+        return any(self.message.began_s < self.returned_s(command) for command in departures)
+
+    @cached_property
+    def has_earlier_reader(self) -> bool:
+        """Whether another group may have finished it before this group subscribed."""
+        return any(
+            self.message.topic in consumer.topics and consumer.began_s < self.joined_s
+            for consumer in self.history.consumers
+            if consumer not in self.consumers
+        )
+
+    @cached_property
+    def has_lost_its_queue(self) -> bool:
+        """Whether a route has shown that its queue is not read, or its queue is unknown."""
+        message = self.message
+        if not message.has_known_queue:
+            return True
+        for route in self.history.results("topicRoute"):
+            if route.option("-t") == message.topic and route.ended_s > message.began_s:
+                counts = {r["brokerName"]: r["readQueueNums"] for r in route.result["queueDatas"]}
+                if counts.get(message.broker, 0) <= message.queue_id:
+                    return True
+        return False
+
+    def was_passed_by(self, consumer: Consumer) -> bool:
+        """Check whether a consumer has started a message that was stored later in its queue."""
+        message = self.message
+        names = {run.message for run in self.history.runs if run.consumer is consumer}
+        return message.has_known_queue and any(
+            (other.topic, other.broker, other.queue_id)
+            == (message.topic, message.broker, message.queue_id)
+            and other.has_known_queue
+            and other.began_s > message.ended_s
+            for other in self.history.messages.values()
+            if other.name in names
+        )
+
+    def has_run(self, before_s: float) -> bool:
+        return any(run.began_s <= before_s for run in self.runs)
+
+    @property
+    def is_broadcast(self) -> bool:
+        return any(consumer.kind is Kind.BROADCAST for consumer in self.consumers)
 
     @cached_property
     def joined_s(self) -> float:
@@ -145,6 +211,15 @@ class Delivery:
         for run, later in pairwise(self.runs):
             if run.outcome == "retry" and run.retry_after_s and not self.was_given_up(run.ended_s):
                 yield later, run.ended_s + run.retry_after_s
+
+    def is_redelivery(self, run: Run, later: Run) -> bool:
+        """Check whether a run repeats one whose acknowledgement had been confirmed.
+
+        An earlier run without a confirmation can have left a retry, which is a message of its own.
+        """
+        earlier = (other for other in self.runs if other.began_s < run.began_s)
+        may_be_retry = later.place != run.place and not all(r.is_confirmed for r in earlier)
+        return run.confirmed_s < later.began_s and not may_be_retry
 
     def failures(self, before_s: float = inf) -> int:
         return sum(run.outcome == "retry" and run.ended_s <= before_s for run in self.runs)
@@ -281,7 +356,8 @@ def _ticks(history: History) -> Iterator[Message]:
     workers = [consumer for consumer in history.consumers if consumer.kind is Kind.PERIODIC]
     start_s = min((worker.joined_s for worker in workers), default=inf)
     times = {int(run.message[5:]) for run in history.runs if run.consumer in workers}
-    times |= {s for s in range(0, int(history.ending_s) + 1, history.period_s) if s > start_s + 1}
+    end_s = max([int(history.ending_s), *times])
+    times |= {s for s in range(0, end_s + 1, history.period_s) if s > start_s + 1}
     for at_s in sorted(times):
         yield Message(
             name=f"tick-{at_s}",

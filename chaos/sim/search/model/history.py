@@ -27,6 +27,11 @@ NEW_PRODUCER = "newcomer"
 OPERATOR = "operator"
 SETTLING_S = 0.5
 """The time in which a change reaches the name servers."""
+SET_UP_S = 2.4
+"""Until this time, commands only create the topics."""
+RECOVERY_S = 8.0
+"""The time after a fault in which servers start, elect a leader and are found by their clients."""
+HEARTBEAT_S = 30.0
 MOVE_S = 40.0
 """How long a move of a member or a leader may continue after its command."""
 
@@ -47,6 +52,11 @@ MEMBER_COMMANDS = (
     *("machine add", "machine remove", "machine replace", "machine balance", "machine cancel"),
     *("site switch", "site promote", "site rejoin"),
 )
+QUEUE_COMMANDS = (
+    *("updateTopic", "updateTopicPerm", "deleteTopic", "resizeTopic", "spreadTopics", "import"),
+    *("wipeWritePerm", "addWritePerm", "retireBrokerGroup", "removeBrokerGroup"),
+)
+REPLAY_COMMANDS = ("resetOffsetByTime", "cloneGroupOffset", "deleteSubGroup", "unsubscribeGroup")
 
 
 class Kind(StrEnum):
@@ -128,6 +138,12 @@ class Message(Span):
         return self.topic.startswith(DEAD_LETTERS)
 
     @property
+    def has_known_queue(self) -> bool:
+        """Whether its receipt names the queue from which consumers receive it."""
+        is_moved = self.delay_s or self.is_transaction or self.is_dead_letter
+        return self.queue_id >= 0 and not is_moved
+
+    @property
     def is_withdrawn(self) -> bool:
         return self.outcome in ("refused", "rolled back") or self.recall == "succeeded"
 
@@ -177,9 +193,13 @@ class Consumer(Span):
 
 
 @frozen(kw_only=True)
-class StoredAt:
+class Place:
+    """Identifies one stored copy of a message."""
+
     queue: str
     offset: int
+    stored_ms: int
+    """This distinguishes a popped retry, which is shown with its original queue."""
 
 
 @define(eq=False, kw_only=True)
@@ -195,8 +215,8 @@ class Run(Span):
     message_id: str = ""
     outcome: Literal["ack", "retry", "reject", "release", "interrupted"] = "interrupted"
     retry_after_s: float = 0.0
-    stored_at: StoredAt | None = None
-    """Where the message was delivered from. A gRPC consumer does not record this."""
+    place: Place
+    """Where the message was delivered from."""
     confirmed_s: float = inf
     """When a broker had confirmed the acknowledgement, or a commit of a later offset."""
 
@@ -300,6 +320,10 @@ class Fault(Span):
     loses_since_s: float = inf
     """The writes since this time may be lost."""
 
+    @property
+    def recovered_s(self) -> float:
+        return self.ended_s + RECOVERY_S
+
     def disturbs(self, brokers: set[str]) -> bool:
         """Check whether it affects one of these broker groups. An empty set stands for all."""
         return not (self.brokers and brokers and self.brokers.isdisjoint(brokers))
@@ -367,6 +391,13 @@ class History:
 
     def results(self, *names: str) -> list[Command]:
         return [c for c in self.commands if c.name in names and c.exit_code == 0]
+
+    def commands_between(self, since_s: float, until_s: float, *names: str) -> Iterator[Command]:
+        """Yield those of these commands that may have taken effect in a period."""
+        for command in self.commands:
+            is_candidate = command.name in names and command.began_s <= until_s
+            if is_candidate and command.may_have_effect and since_s <= self.effect_until_s(command):
+                yield command
 
     def disturbances(self) -> Iterator[Fault]:
         """Yield the faults, and the commands that change leaders."""

@@ -2,8 +2,8 @@
 
 from collections.abc import Iterator
 
-from chaos.sim.search.model.cases import RECOVERY_S, Rule
-from chaos.sim.search.model.history import Command, History
+from chaos.sim.search.model.cases import Rule
+from chaos.sim.search.model.history import RECOVERY_S, Command, History
 
 BROKERS = ("broker-a", "broker-b", "broker-c")
 MEMBERS = tuple(f"{broker}/n{number}" for broker in BROKERS for number in range(8))

@@ -9,7 +9,8 @@ from attrs import define, evolve, field
 
 from chaos.sim.search.model.cases import Case, Rule
 from chaos.sim.search.model.deliveries import Delivery, State, by_key, deliveries_in
-from chaos.sim.search.model.excuses import EXCUSES, Excuse
+from chaos.sim.search.model.excuses import EXCUSES
+from chaos.sim.search.model.excuses.excuse import Excuse
 from chaos.sim.search.model.history import (
     NEW_PRODUCER,
     PERIODIC_GROUP,
@@ -183,7 +184,9 @@ class Model:
             for run, later in pairwise(delivery.runs):
                 failures = delivery.failures(run.ended_s)
                 is_last = run.outcome == "retry" and failures >= delivery.attempts_allowed[1]
-                if run.outcome in ("ack", "reject") or is_last:
+                if delivery.is_redelivery(run, later):
+                    rule, text = Rule.REDELIVERY, "ran again after its confirmed acknowledgement"
+                elif run.outcome in ("ack", "reject") or is_last:
                     rule, text = Rule.REPEAT, f"ran again after its last attempt ({run.outcome})"
                 elif (
                     run.outcome == "retry" and later.began_s < run.ended_s + run.retry_after_s - 0.2
@@ -459,7 +462,17 @@ class Model:
         for command in self.history.commands:
             if command.preview is not None and command.exit_code == 1 and not command.lacks_force:
                 text = f"{command} failed after its dry run: {command.warnings.splitlines()[-1:]}"
-                yield Case.about(Rule.READY, self.history, command, text, command.preview.began_s)
+                yield from self._unless_disturbed(command.preview, command, text)
+
+    def _unless_disturbed(self, promise: Command, command: Command, text: str) -> Iterator[Case]:
+        """Yield a broken promise, unless a fault has started or ended since it was made."""
+        case = Case.about(Rule.READY, self.history, command, text, promise.began_s)
+        if not any(
+            fault.began_s > case.began_s - 3 or fault.ended_s < case.ended_s or fault.client
+            for fault in case.faults()
+            if fault.began_s != command.began_s
+        ):
+            yield case
 
     def ready_sites_can_be_promoted(self) -> Iterator[Case]:
         """If most members of a site are shown as ready, only a running leader prevents that."""
@@ -469,7 +482,7 @@ class Model:
                 for report, broker in ready_sites(self.history, command):
                     if errors.get(broker) and "dledger site switch" not in errors[broker]:
                         text = f"{command} failed after {report}: {errors[broker]}"
-                        yield Case.about(Rule.READY, self.history, command, text, report.began_s)
+                        yield from self._unless_disturbed(report, command, text)
 
     def things_change_only_by_command(self) -> Iterator[Case]:
         """Queues, permissions, settings, closures and members stay as a command has left them."""
