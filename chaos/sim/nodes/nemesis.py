@@ -5,7 +5,8 @@ from collections.abc import Awaitable, Callable
 
 import trio
 
-from chaos.sim.nodes.archive_checks import folder_of, id_of
+from chaos.sim.nodes.archive_checks import folder_of
+from chaos.sim.nodes.damage import damage_chunk, damage_log, damage_snapshots
 from chaos.sim.nodes.group_faults import closure, outage, resize, retirement
 from chaos.sim.nodes.lost_chunks import lose_chunk, ruin_chunk
 from chaos.sim.nodes.members import Member
@@ -19,14 +20,6 @@ from chaos.sim.nodes.task_crashes import children_of, chores_of, crash_task, kee
 from chaos.sim.nodes.world import World
 from dledger_py.broker.state.feature_level import GAPS, HIGHEST
 from dledger_py.ledger.machine import LOSS_COMMAND
-from dledger_py.storage.formats import (
-    HEADER_BLOCK_BYTES,
-    SEGMENT_SUFFIX,
-    TRAILER_BYTES,
-    TRAILER_MAGIC,
-    segment_start,
-)
-from dledger_py.storage.log_replacement import SNAPSHOTS_NAME
 
 _NEED_SPARE_MEMBER = frozenset(
     {
@@ -302,23 +295,8 @@ async def _corrupt_while_running(world: World, fault: Fault, member: Member, oth
 
 
 def _flip_a_bit(world: World, fault: Fault, member: Member) -> None:
-    disk, folder = member.machine.disk, str(member.config.data_dir)
-    segments = [name for name in disk.list(folder) if name.endswith(SEGMENT_SUFFIX)]
-    random = random_source(world.seed, f"rot {fault.at_s}")
-    if segments:
-        path = f"{folder}/{random.choice(segments)}"
-        content = disk.content(path).rstrip(b"\0")
-        if content.endswith(TRAILER_MAGIC):
-            content = content[:-TRAILER_BYTES]
-        if len(content) > HEADER_BLOCK_BYTES:
-            offset = random.randrange(HEADER_BLOCK_BYTES, len(content))
-            bit = random.randrange(8)
-            disk.flip_bit(path, offset, bit)
-            start = segment_start(path.removeprefix(f"{folder}/"))
-            assert start is not None
-            original = content[offset]
-            position = start + offset - HEADER_BLOCK_BYTES
-            world.checks.corrupted(member.name, position, original, original ^ 1 << bit)
+    if byte := damage_log(member, random_source(world.seed, f"rot {fault.at_s}")):
+        world.checks.corrupted(member.name, byte.position, byte.original, byte.damaged)
 
 
 async def _damage_snapshots(world: World, fault: Fault, member: Member, other: Member) -> None:
@@ -326,11 +304,8 @@ async def _damage_snapshots(world: World, fault: Fault, member: Member, other: M
     assert member.process is not None
     world.damaged = member
     member.process.die()
-    disk, folder = member.machine.disk, f"{member.config.data_dir}/{SNAPSHOTS_NAME}"
     random = random_source(world.seed, f"snapshot rot {fault.at_s}")
-    for name in disk.names(folder)[-1 if fault.size < 0.5 else 0 :]:
-        if size := len(disk.content(f"{folder}/{name}")):
-            disk.flip_bit(f"{folder}/{name}", random.randrange(size), random.randrange(8))
+    damage_snapshots(member, random, only_newest=fault.size < 0.5)
     await _restart_later(world, fault, member)
 
 
@@ -423,19 +398,12 @@ async def _lose_queues(world: World, fault: Fault, member: Member, other: Member
 
 async def _damage_chunk(world: World, fault: Fault, member: Member, other: Member) -> None:
     """Flip a bit in one of a member's chunks or indexes, or delete the file."""
-    disk, folder = member.machine.disk, folder_of(member)
     random = random_source(world.seed, f"chunk rot {fault.at_s}")
-    paths = [f"{folder}/{name}" for name in disk.names(folder) if id_of(name)]
-    if not (paths := [path for path in paths if disk.content(path)]):
+    if not damage_chunk(member, random, deletes=fault.kind == "lost chunk"):
         return
     world.damaged = member
     if world.archive is not None:
         world.archive.checks.damaged.add(member.name)
-    path = random.choice(paths)
-    if fault.kind == "lost chunk":
-        disk.forget(path)
-    else:
-        disk.flip_bit(path, random.randrange(len(disk.content(path))), random.randrange(8))
     if fault.size < 0.5:
         await _kill(world, fault, member, other)
 
