@@ -236,7 +236,7 @@ def with_loaded_group(test):
                 layout=clusters.Layout(members=3, uses_followers=True),
                 seed="1",
                 network=Network(agenda, random.Random(1), NetworkConditions()),
-                folder=folder,
+                folders=DataDirectories(folder),
                 event_log=event_log,
                 nursery=nursery,
             )

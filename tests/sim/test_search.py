@@ -11,8 +11,9 @@ import pytest
 from attrs import evolve
 
 from chaos.sim.search.actions.commands import Dledger
-from chaos.sim.search.actions.producers import Send
-from chaos.sim.search.actions.servers import BadLink, Crash, LoseDisk, Mishap, Outage, Restore
+from chaos.sim.search.actions.consumers import Consume
+from chaos.sim.search.actions.producers import Flood, Send
+from chaos.sim.search.actions.servers import Crash, StartGroup
 from chaos.sim.search.cluster import Layout
 from chaos.sim.search.command_lines import COMMANDS, NOT_DRAWN
 from chaos.sim.search.drawing import draw_story
@@ -93,7 +94,7 @@ def test_the_seeds_draw_every_action_and_every_command() -> None:
 def test_even_seeds_have_no_faults() -> None:
     for seed in range(0, 60, 2):
         kinds = {type(step.action) for step in draw_story(seed).steps}
-        assert kinds.isdisjoint({Outage, BadLink, Mishap, LoseDisk, Restore})
+        assert kinds <= {Send, Flood, Consume, Dledger, Crash, StartGroup}
 
 
 def test_crashes_leave_the_other_steps_of_a_story_as_they_are() -> None:

@@ -25,6 +25,10 @@ class Disk(FaultyFiles):
         prefix = f"{directory}/"
         return sorted(path.removeprefix(prefix) for path in self._names if path.startswith(prefix))
 
+    def cancel_errors(self) -> None:
+        """Cancel the errors that `fail` has scheduled."""
+        self._faults.clear()
+
     def _change(self, operation: str, path: str) -> None:
         for observe in () if self.stopped else self.observers:
             observe(operation, path)

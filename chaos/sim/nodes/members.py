@@ -49,6 +49,8 @@ class Member:
     ended: trio.Event = field(factory=set_event)
     """An event that is set once the member's process has exited completely."""
     fail_stops: int = 0
+    on_fail_stop: list[Callable[[], None]] = field(factory=list)
+    """Called when the member has stopped itself."""
     must_reopen: bool = False
     """Whether the last broker ended in a way after which a real process starts a new one."""
     bucket: ObjectStore | None = None
@@ -116,6 +118,8 @@ class Member:
         self.fail_stops += 1
         self.must_reopen = isinstance(stop, Reopen)
         self.event_log.add(self.name, f"stopped itself: {stop}")
+        for callback in self.on_fail_stop:
+            callback()
 
 
 def config_of(

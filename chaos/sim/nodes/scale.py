@@ -20,6 +20,7 @@ from dledger_py.broker.archive import garbage, repair, rewriter
 from dledger_py.broker.leadership import move_guard
 from dledger_py.broker.retention import retention, unfinished
 from dledger_py.broker.state import archive
+from dledger_py.cli.access import secrets as user_secrets
 from dledger_py.ledger.peers import proof_exchange
 from dledger_py.remoting.secret_files import create_secret_file
 
@@ -64,6 +65,7 @@ def patches_of(mix: Mix, random: Random) -> tuple[Patch, ...]:
         (trio.to_thread, "run_sync", _run_inline),
         (uuid, "uuid4", lambda: uuid.UUID(int=random.getrandbits(128), version=4)),
         (cluster_keys, "secrets", _Secrets(random)),
+        (user_secrets, "secrets", _Secrets(random)),
         (proof_exchange, "secrets", _Secrets(Random(0))),  # Nonces do not affect a run.
         (move_guard, "FORWARDING_S", 3.0),  # Otherwise few faults would follow a move.
     ]
@@ -80,8 +82,7 @@ def settings_of(mix: Mix, folder: Path) -> dict[str, Any]:
     """Return the broker settings that the run's features need. This creates the cluster key."""
     settings: dict[str, Any] = {"access": AccessSettings()}
     if Feature.ACCESS_CONTROL in mix:
-        create_secret_file(folder / "key", "the-cluster-key-of-the-simulation")
-        settings["access"] = AccessSettings(mode="enforcing", key_file=str(folder / "key"))
+        settings["access"] = enforced_access(folder)
     if Feature.TRIMMING in mix:
         settings["retention_bytes"] = TRIMMED_LOG_BYTES
     settings["keep_unfinished"] = Feature.UNFINISHED in mix
@@ -98,6 +99,12 @@ def settings_of(mix: Mix, folder: Path) -> dict[str, Any]:
     return settings
 
 
+def enforced_access(folder: Path) -> AccessSettings:
+    """Create the cluster key, and return the settings that enforce access control with it."""
+    create_secret_file(folder / "key", "the-cluster-key-of-the-simulation")
+    return AccessSettings(mode="enforcing", key_file=str(folder / "key"))
+
+
 async def _run_inline[T](call: Callable[[], T]) -> T:
     await trio.lowlevel.checkpoint()
     return call()
@@ -108,3 +115,6 @@ class _Secrets:
 
     def __init__(self, random: Random) -> None:
         self.token_bytes = random.randbytes
+
+    def token_hex(self, size_bytes: int) -> str:
+        return self.token_bytes(size_bytes).hex()

@@ -1,6 +1,5 @@
 """The servers of a story: their machines, their settings and the service manager that runs them."""
 
-import shutil
 from collections import Counter
 from collections.abc import Iterator
 from contextlib import contextmanager
@@ -11,13 +10,22 @@ from attrs import define, evolve, field, frozen
 from attrs.validators import ge, le
 
 from chaos.sim.nodes.event_log import EventLog
+from chaos.sim.nodes.folder import DataDirectories
 from chaos.sim.nodes.host import Machine, Process
-from chaos.sim.nodes.members import CLIENT_PORT, STANDBY_NAMES, STANDBY_SITE, Member, newest_leader
+from chaos.sim.nodes.members import (
+    CLIENT_PORT,
+    DISK_FLOOR_BYTES,
+    STANDBY_NAMES,
+    STANDBY_SITE,
+    Member,
+    newest_leader,
+)
 from chaos.sim.nodes.name_servers import MACHINES, PORT, NameServerNode
 from chaos.sim.nodes.network import Network
-from chaos.sim.nodes.scale import TRIMMED_LOG_BYTES, TRIMMED_SEGMENT_BYTES
+from chaos.sim.nodes.scale import TRIMMED_LOG_BYTES, TRIMMED_SEGMENT_BYTES, enforced_access
 from chaos.sim.nodes.scheduling import random_source
 from chaos.sim.nodes.situations import LoadBalancer
+from dledger_py.access.settings import AccessSettings
 from dledger_py.broker.settings.config import BrokerConfig, LedgerSettings
 from dledger_py.broker.waiting import discarding
 from dledger_py.broker.waiting.founding import has_mark
@@ -54,6 +62,8 @@ class Layout:
     """Whether clients refresh their routes five times as often, so that resizes are short."""
     has_rare_ticks: bool = False
     """Whether brokers forget idempotency keys between two ticks, as those of a nightly job."""
+    enforces_access: bool = False
+    """Whether clients sign as users, and the operator with the cluster key."""
 
     @property
     def route_age_s(self) -> float:
@@ -87,21 +97,29 @@ class Cluster:
     layout: Layout
     seed: str
     network: Network
-    folder: Path
+    folders: DataDirectories
     event_log: EventLog
     nursery: trio.Nursery
     members: list[Member] = field(factory=list)
     name_servers: dict[str, NameServerNode] = field(factory=dict)
+    access: AccessSettings = field(factory=AccessSettings)
     _holds: Counter[Server] = field(factory=Counter)
+
+    @property
+    def folder(self) -> Path:
+        return self.folders.root
 
     def start(self) -> None:
         def fail(violation: Exception) -> None:
             raise violation
 
+        if self.layout.enforces_access:
+            self.access = enforced_access(self.folder)
         for site in list(MACHINES)[: 2 if self.layout.standbys else self.layout.name_servers]:
             machine = Machine(*MACHINES[site], self.network, self.seed)
             listen, data_dir = f"{machine.address}:{PORT}", self.folder / machine.name
-            server = NameServerNode(machine, NamesrvConfig(listen=listen, data_dir=data_dir), fail)
+            config = NamesrvConfig(listen=listen, data_dir=data_dir, access=self.access)
+            server = NameServerNode(machine, config, fail)
             self.name_servers[site] = server
             server.start()
             self.nursery.start_soon(server.run)
@@ -120,7 +138,7 @@ class Cluster:
         for node in self.layout.nodes:
             host = self.layout.host(group, node)
             machine = Machine(f"{group[-1]}/{node}", host, self.network, self.seed)
-            member = Member(machine, self._config(group, node), self.event_log, lambda _: None)
+            member = Member(machine, self._config(group, node), self.event_log, self._prepare)
             self.members.append(member)
             self.nursery.start_soon(self._keep_running, member)
         if self.layout.uses_followers:
@@ -144,7 +162,8 @@ class Cluster:
             data_dir=self.folder / group / node,
             stable_address=layout.address(group, BALANCER) * layout.uses_followers,
             vip=False,
-            disk_floor_bytes=1 << 20,
+            access=self.access,
+            disk_floor_bytes=DISK_FLOOR_BYTES,
             default_topic_queues=2,
             ledger=LedgerSettings(
                 peers={name: layout.peer_address(group, name) for name in nodes},
@@ -159,6 +178,22 @@ class Cluster:
             return evolve(config, retention_bytes=TRIMMED_LOG_BYTES)
         return config
 
+    def _prepare(self, member: Member) -> None:
+        """Let a power failure reach the consume queues, and the other members on the machine."""
+        process = member.process
+        assert process is not None
+
+        def lose_power() -> None:
+            self.folders.crash(member.config.data_dir, process.random)
+            for neighbour in self.processes([*self.on_machine_of(member)]):
+                neighbour.lose_power()
+
+        process.on_power_lost = lose_power
+
+    def on_machine_of(self, member: Member) -> list[Member]:
+        """Return the member, and those that share its machine."""
+        return [other for other in self.members if other.machine.address == member.machine.address]
+
     async def _keep_running(self, member: Member) -> None:
         while True:
             if not self._holds[member]:
@@ -172,7 +207,7 @@ class Cluster:
     def empty(self, member: Member, *, joins: bool) -> None:
         """Delete the data of a member that is not running, and set its `ledger.join`."""
         member.machine.disk.empty(str(member.config.data_dir))
-        shutil.rmtree(member.config.data_dir, ignore_errors=True)
+        self.folders.empty(member.config.data_dir)
         member.config = evolve(member.config, ledger=evolve(member.config.ledger, join=joins))
 
     def servers(self, target: str) -> list[Server]:

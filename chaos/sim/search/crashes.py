@@ -2,11 +2,9 @@
 
 from random import Random
 
-from attrs import evolve
-
 from chaos.sim.search.actions.servers import Crash
 from chaos.sim.search.cluster import GROUPS
-from chaos.sim.search.story import Step, Story
+from chaos.sim.search.story import Story
 
 CRASH_SHARE = 0.25
 
@@ -37,7 +35,7 @@ CORE = (
 def add_crashes(story: Story, random: Random, *, includes_core: bool) -> Story:
     """Crash a few chores several times each, mostly just after a step has given them work."""
     chores = random.sample(BUSY_CHORES, 3) + random.sample(CHORES, 2)
-    steps = list(story.steps)
+    crashes = []
     for _ in range(random.choice((4, 10, 25))):
         group = random.choice(GROUPS[: story.layout.groups])
         node = random.choice(("leader", "leader", random.choice(story.layout.nodes)))
@@ -49,8 +47,5 @@ def add_crashes(story: Story, random: Random, *, includes_core: bool) -> Story:
         )
         if includes_core and random.random() < 0.1:
             crash = Crash(task=random.choice(CORE), target=f"{group}/{node}")
-        at_s = (
-            random.choice(story.steps).at_s + random.choice((0.003, 0.03, 1, 5)) * random.random()
-        )
-        steps.append(Step(round(min(at_s, story.steps[-1].at_s), 3), crash))
-    return evolve(story, steps=tuple(sorted(steps, key=lambda step: step.at_s)))
+        crashes.append(crash)
+    return story.with_actions(crashes, random)

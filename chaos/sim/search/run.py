@@ -22,6 +22,9 @@ from chaos.sim.nodes.mix import Mix
 from chaos.sim.nodes.network import Network, NetworkConditions
 from chaos.sim.nodes.server_logs import ServerLogs
 from chaos.sim.search import programs, terminal
+from chaos.sim.search.actions.access import add_users
+from chaos.sim.search.actions.consumers import Consume
+from chaos.sim.search.actions.producers import Send
 from chaos.sim.search.cluster import Cluster
 from chaos.sim.search.ending import end, observe
 from chaos.sim.search.model.history import PERIOD_S, RARE_PERIOD_S, SETTLING_S, History
@@ -106,11 +109,14 @@ def run(story: Story) -> Result:
     event_log = EventLog()
     with tempfile.TemporaryDirectory(dir="/dev/shm") as folder:
         event_log.folder = folder
-        with event_log.listening(), DataDirectories(Path(folder)).watched():
-            return scheduling.run(_run, story, event_log, seed=str(story.seed))
+        folders = DataDirectories(Path(folder))
+        with event_log.listening(), folders.watched():
+            return scheduling.run(_run, story, event_log, folders, seed=str(story.seed))
 
 
-async def _run(agenda: scheduling.Agenda, story: Story, event_log: EventLog) -> Result:
+async def _run(
+    agenda: scheduling.Agenda, story: Story, event_log: EventLog, folders: DataDirectories
+) -> Result:
     seed = str(story.seed)
     history = History(
         is_trimmed=story.layout.trims,
@@ -134,14 +140,14 @@ async def _run(agenda: scheduling.Agenda, story: Story, event_log: EventLog) -> 
                     layout=story.layout,
                     seed=seed,
                     network=network,
-                    folder=Path(event_log.folder),
+                    folders=folders,
                     event_log=event_log,
                     nursery=nursery,
                 )
                 stage = Stage(cluster, history)
                 event_log.on_server_event = ServerLogs(
                     members=(),
-                    injected=("empty", "rebuilt site"),
+                    injected=stage.injected,
                     fail=lambda error: violations.append(f"error: {error}"),
                 ).observe
                 try:
@@ -172,6 +178,9 @@ async def _perform(story: Story, stage: Stage) -> None:
     """Take each step at its time. Then end the faults, and wait for the commands and the sends."""
     stage.cluster.start()
     stage.cluster.nursery.start_soon(_keep_observing, story, stage)
+    if story.layout.enforces_access:
+        await trio.sleep_until(START_S)
+        await add_users(stage, story.actions(Send), story.actions(Consume))
     with trio.move_on_after(STEPS_TIMEOUT_S) as limit:
         async with trio.open_nursery() as steps:
             for step in story.steps:

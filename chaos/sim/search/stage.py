@@ -19,10 +19,13 @@ from chaos.sim.search.cluster import Cluster, Server
 from chaos.sim.search.model.history import OPERATOR, Command, Fault, History
 from chaos.sim.search.programs import Program, Watcher
 from chaos.sim.search.terminal import Accident, run_command
+from chaos.sim.search.users import Users
 from dledger_py.client import Client
 
 NO_ACCIDENT = Accident()
 HANDLER_POLLS = 30
+STOPPING_S = 0.1
+"""The time between a fatal error and the exit of the process."""
 
 
 @define(eq=False)
@@ -46,6 +49,11 @@ class Stage:
     backups: dict[str, tuple[FaultyFiles, float]] = field(factory=dict)
     """Each broker group's latest backup, and its time."""
     emptied_member: Member | None = None
+    damaged_members: dict[str, Member] = field(factory=dict)
+    """The only member of each broker group whose files may be damaged."""
+    injected: set[str] = field(factory=lambda: {"empty", "rebuilt site"})
+    """The kinds of fault that explain errors in the servers' logs (see `ServerLogs`)."""
+    users: Users = field(factory=Users)
     _hosts: dict[str, str] = field(factory=dict)
     _started: list[Program] = field(factory=list)
 
@@ -64,6 +72,13 @@ class Stage:
         self._started.append(self.programs[name])
         return self.programs[name]
 
+    def cluster_url(self, user: str, program: Program) -> str:
+        """Return what a program of this user connects to."""
+        addresses = self.cluster.name_server_addresses
+        if (credentials := self.users.deploy(user, program.machine)) is None:
+            return addresses
+        return f"dledger://{user}:{credentials.secret_key}@{addresses.replace(';', ',')}"
+
     def new_command(self, line: str) -> Command:
         command = Command(words=tuple(shlex.split(line)), began_s=trio.current_time())
         self.history.commands.append(command)
@@ -72,8 +87,10 @@ class Stage:
     async def run(self, command: Command | str, accident: Accident = NO_ACCIDENT) -> Command:
         """Run a `dledger` command on the operator's machine."""
         command = self.new_command(command) if isinstance(command, str) else command
-        name_servers = self.cluster.name_server_addresses
-        await run_command(self.new_program(OPERATOR), command, name_servers, accident)
+        options = ["-n", self.cluster.name_server_addresses]
+        if key_file := self.cluster.access.key_file:
+            options += ["--key-file", key_file]
+        await run_command(self.new_program(OPERATOR), command, options, accident)
         if command.exit_code == 2 and re.search("Error: (No such|Missing) ", command.warnings):
             raise Violation(f"{command} is not a valid command: {command.warnings}")
         if not (command.is_observation or (command.name == "health" and command.succeeded)):
@@ -92,6 +109,20 @@ class Stage:
         yield fault
         self.log("!", f"{kind} ends")
         fault.ended_s = trio.current_time()
+
+    @contextmanager
+    def recording_stops(self, member: Member, cause: str) -> Iterator[None]:
+        """Record a momentary fault whenever the member stops itself during the block."""
+
+        def record() -> None:
+            with self.fault(f"stop after {cause}", [member]) as fault:
+                fault.began_s -= STOPPING_S
+
+        member.on_fail_stop.append(record)
+        try:
+            yield
+        finally:
+            member.on_fail_stop.remove(record)
 
     def close(self) -> None:
         """Kill all processes."""

@@ -10,14 +10,25 @@ time in seconds, an action, and the fields that differ from their defaults. `#` 
 """
 
 import shlex
+from collections.abc import Iterable
 from enum import Enum
+from random import Random
 from typing import Any, get_type_hints
 
-from attrs import NOTHING, fields, frozen
+from attrs import NOTHING, evolve, fields, frozen
 
+from chaos.sim.search.actions.access import RotateSecret, Stranger
 from chaos.sim.search.actions.action import Action
 from chaos.sim.search.actions.commands import Dledger
 from chaos.sim.search.actions.consumers import Consume
+from chaos.sim.search.actions.machines import (
+    ClockJump,
+    Damage,
+    DiskError,
+    FullDisk,
+    PowerFailure,
+    SlowDisk,
+)
 from chaos.sim.search.actions.producers import Flood, Send
 from chaos.sim.search.actions.servers import (
     BackUp,
@@ -37,6 +48,7 @@ QUIET_S = 3.0
 ACTIONS = (
     *(Send, Flood, Consume, Dledger),
     *(Outage, BadLink, Mishap, Crash, StartGroup, BackUp, Restore, LoseDisk),
+    *(PowerFailure, FullDisk, SlowDisk, DiskError, Damage, ClockJump, RotateSecret, Stranger),
 )
 
 
@@ -59,6 +71,19 @@ class Story:
 
     def actions[A: Action](self, kind: type[A]) -> list[A]:
         return [step.action for step in self.steps if isinstance(step.action, kind)]
+
+    def runs(self, *commands: str) -> bool:
+        """Check whether one of its command lines starts with one of these texts."""
+        return any(action.line.startswith(commands) for action in self.actions(Dledger))
+
+    def with_actions(self, actions: Iterable[Action], random: Random) -> Story:
+        """Add each action at a random time, which is mostly just after one of the steps."""
+        steps = list(self.steps)
+        for action in actions:
+            at_s = random.choice(self.steps).at_s
+            at_s += random.choice((0.003, 0.03, 1, 5)) * random.random()
+            steps.append(Step(round(min(at_s, self.steps[-1].at_s), 3), action))
+        return evolve(self, steps=tuple(sorted(steps, key=lambda step: step.at_s)))
 
     def __str__(self) -> str:
         lines = [(str(self.seed), self.layout), *((f"{s.at_s:g}", s.action) for s in self.steps)]
@@ -103,7 +128,7 @@ def _format(record: Any) -> str:
     words = [type(record).__name__]
     for field in fields(type(record)):
         if (value := getattr(record, field.name)) != field.default:
-            text = f"{value:g}" if isinstance(value, float) else str(value)
+            text = f"{value:.10g}" if isinstance(value, float) else str(value)
             words.append(f"{field.name}={shlex.quote(text)}")
     return " ".join(words)
 

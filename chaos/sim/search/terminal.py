@@ -72,9 +72,9 @@ _TERMINAL: ContextVar[_Terminal] = ContextVar("_TERMINAL")
 
 
 async def run_command(
-    program: Program, command: Command, name_servers: str, accident: Accident
+    program: Program, command: Command, options: list[str], accident: Accident
 ) -> None:
-    """Run a command with `--json`, and fill in its result."""
+    """Run a command with `--json` and these options, and fill in its result."""
     terminal = _Terminal(program, accident)
     program.holds_back = terminal.holds_back
     program.watchers = [*program.watchers, terminal.interrupt]
@@ -85,7 +85,7 @@ async def run_command(
         nonlocal exit_code
         _TERMINAL.set(terminal)
         exit_code = await greenback.with_portal_run_sync(
-            _main, [*command.words, "--json", "-n", name_servers]
+            _main, [*command.words, "--json", *options]
         )
 
     try:

@@ -15,11 +15,12 @@ import trio
 from attrs import define, field
 
 from chaos.sim.mutants.mutant import apply_patches
-from chaos.sim.nodes.applications.model import SECRET, USER, Group
+from chaos.sim.nodes.applications.model import Group
 from chaos.sim.nodes.event_log import EventLog
 from chaos.sim.nodes.host import Machine, client_environment
 from chaos.sim.nodes.scheduling import TASKS
 from dledger_py.access.settings import AccessSettings
+from dledger_py.client.credentials import Credentials
 from dledger_py.grpc.calls import GrpcError
 from dledger_py.proxy import clocks
 from dledger_py.proxy.consume.receive_handler import INVISIBLE_MS_MIN
@@ -71,6 +72,8 @@ class Proxy:
     name_servers: tuple[str, ...]
     access: AccessSettings
     event_log: EventLog
+    credentials: Credentials | None = None
+    """The credentials of all its clients."""
     _service: MessagingService = field(init=False)
     _attempt_ids: count[int] = field(factory=count)
 
@@ -165,12 +168,13 @@ class Proxy:
         return {"x-mq-client-id": client_id, "x-mq-language": "GO", **self._signature()}
 
     def _signature(self) -> dict[str, str]:
-        if not self.access.enforces:
+        if self.credentials is None:
             return {}
         now = datetime.fromtimestamp(_WallClock(self.machine).time(), UTC)
         signed_at = now.strftime("%Y%m%dT%H%M%SZ")
-        signature = hmac.digest(SECRET.encode(), signed_at.encode(), "sha1").hex()
-        fields = f"Credential={USER}, SignedHeaders=x-mq-date-time, Signature={signature}"
+        user, secret = self.credentials.access_key, self.credentials.secret_key
+        signature = hmac.digest(secret.encode(), signed_at.encode(), "sha1").hex()
+        fields = f"Credential={user}, SignedHeaders=x-mq-date-time, Signature={signature}"
         return {"x-mq-date-time": signed_at, "authorization": f"MQv2-HMAC-SHA1 {fields}"}
 
 

@@ -15,6 +15,8 @@ from chaos.sim.nodes.applications.greedy_tenant import GreedyTenant
 from chaos.sim.nodes.applications.keys import KeyProducers
 from chaos.sim.nodes.applications.managed_jobs import ManagedJobs
 from chaos.sim.nodes.applications.model import (
+    SECRET,
+    USER,
     Group,
     Mode,
     Topic,
@@ -33,6 +35,7 @@ from chaos.sim.nodes.scheduling import TASKS, random_source
 from chaos.sim.nodes.undecided import undecided
 from dledger_py.access.settings import AccessSettings
 from dledger_py.client import ClientError
+from dledger_py.client.credentials import Credentials
 
 SENDS_PER_S = (3.0, 8.0)
 """The total rates from which each run chooses one."""
@@ -97,6 +100,7 @@ class Applications:
                 if Feature.GRPC in self.context.mix:
                     machine, context = self.new_machine("px", "10.0.4.1"), self.context
                     proxy = Proxy(machine, context.name_servers, self.access, context.event_log)
+                    proxy.credentials = Credentials(USER, SECRET) if self.access.enforces else None
                     await nursery.start(proxy.run)
                 for number, (group, name) in enumerate(self._consumers(), 1):
                     consumer = GroupConsumer(
