@@ -132,8 +132,8 @@ WITHOUT_DRY_RUN = {
 
 
 NOT_DRAWN: dict[str, str] = {
-    "access": "The cluster simulator changes users and policies, and this search has no users.",
-    "admin giveUpChunk": "The cluster simulator gives up chunks, and this search damages none.",
+    "access": "`actions/access.py` adds users and rotates secrets. No story changes a policy.",
+    "admin giveUpChunk": "The cluster simulator gives up chunks, and no story loses one.",
     "admin quota": "The cluster simulator changes quotas, which only delay requests.",
     "admin discardTransactions": "No transaction expires, because its producer keeps running.",
     "admin expiredTransactions": "No transaction expires, because its producer keeps running.",

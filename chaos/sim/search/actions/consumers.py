@@ -26,6 +26,7 @@ from chaos.sim.search.model.history import (
 )
 from chaos.sim.search.programs import Program
 from chaos.sim.search.stage import Stage
+from chaos.sim.search.users import CONSUMER
 from dledger_py.client import Client, ClientError, Consumer, Message, PopConsumer, Sql, connect
 from dledger_py.worker import Reject, Retry, Worker
 
@@ -241,7 +242,8 @@ class _Application:
                 else:
                     getattr(message, run.outcome)()
 
-        addresses, environment = self.stage.cluster.name_server_addresses, self.program.environment
+        addresses = self.stage.cluster_url(CONSUMER, self.program)
+        environment = self.program.environment
         async with (
             connect(addresses, environment=environment) as client,
             self._open(client) as messages,
@@ -316,7 +318,7 @@ class _Application:
                 ordered=action.kind.is_ordered,
                 **options,
             )(handle)
-        addresses = self.stage.cluster.name_server_addresses
+        addresses = self.stage.cluster_url(CONSUMER, self.program)
         async with app.running(addresses, environment=self.program.environment) as running:
             self._join()
             async with trio.open_nursery() as nursery:

@@ -11,7 +11,7 @@ from attrs import define, field
 from chaos.sim.nodes.applications.proxy import Proxy
 from chaos.sim.search.model.history import DEAD_LETTERS, Consumer, Run
 from chaos.sim.search.stage import Stage
-from dledger_py.access.settings import AccessSettings
+from chaos.sim.search.users import CONSUMER
 from dledger_py.client import Sql
 from dledger_py.proxy.consume.receipts import decode_receipt
 from dledger_py.proxy.proto import definition_pb2 as pb
@@ -36,7 +36,8 @@ class SimpleConsumer:
                 program = stage.new_program("proxy")
                 program.process.die()
                 addresses = tuple(cluster.name_server_addresses.split(";"))
-                proxy = Proxy(program.machine, addresses, AccessSettings(), cluster.event_log)
+                proxy = Proxy(program.machine, addresses, cluster.access, cluster.event_log)
+                proxy.credentials = stage.users.deploy(CONSUMER, program.machine)
                 with trio.CancelScope(shield=True):
                     await cluster.nursery.start(proxy.run)
                 stage.proxy = proxy

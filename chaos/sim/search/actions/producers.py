@@ -12,6 +12,7 @@ from chaos.sim.nodes.undecided import undecided
 from chaos.sim.search.actions.action import Action
 from chaos.sim.search.model.history import EPOCH_S, LITE_TOPIC, Message
 from chaos.sim.search.stage import Stage
+from chaos.sim.search.users import PRODUCER
 from dledger_py.client import Client, ClientError, NoNameServer, Outgoing, Receipt, Refused, connect
 from dledger_py.remoting.wire.properties import PRIORITY
 
@@ -177,7 +178,7 @@ async def producer_named(stage: Stage, name: str) -> Client:
     """Return the client of a process that runs from its first use until the end."""
 
     async def main() -> None:
-        addresses, environment = stage.cluster.name_server_addresses, program.environment
+        addresses, environment = stage.cluster_url(PRODUCER, program), program.environment
         while True:
             with suppress(NoNameServer):
                 async with connect(
