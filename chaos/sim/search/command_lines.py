@@ -56,6 +56,7 @@ COMMANDS: dict[str, tuple[str, ...]] = {
     ),
     "placement": (
         *_with_and_without_force("admin spreadTopics --all"),
+        "admin spreadTopics --all -b {broker} --force",
         *_with_and_without_force("admin deleteTopic -t {topic}"),
         "admin updateTopic -t {topic} -w 2 -r 2 -b {broker}{attributes} --force",
         "admin removeBrokerGroup -b {broker} --force",

@@ -91,10 +91,11 @@ class _Author:
             self._query: 0.7,
             Flood: 0.7 * self.layout.trims,
             self._start_group: 0.5 * self.sometimes("new groups", 0.3),
+            self._scale_out: self.pick(0, 1, 2),
             self._fault: self.pick(0.5, 1) * self.has_faults,
             self._restart: self.pick(0, 1, 1) * self.has_faults,
             self._mishap: self.pick(0, 0.5) * self.has_faults,
-            self._recover: self.pick(0, 0, 0, 0, 0.7) * self.has_faults,
+            self._recover: self.pick(0, 0, 0, 0.7, 1.5) * self.has_faults,
         }
         if self.has_faults and self.pick(True, False, False):
             self._add(self.pick(self._fault, self._recover)())
@@ -103,6 +104,9 @@ class _Author:
         for number in range(steps):
             if number == steps_without_consumers:
                 self._add(self._consume("billing", is_first=True))
+                if self.pick(True, False):  # All applications are deployed together.
+                    for group in [*self.groups][1:]:
+                        self._add(self._consume(group))
             (draw,) = self.random.choices(list(draws), list(draws.values()))
             if number == 0:
                 draw = self._send
@@ -164,7 +168,11 @@ class _Author:
         scale_s = self.random.choices((0.01, 0.5, 3, 12, 60), (2, 5, 6, 2, 0.15))[0]
         if isinstance(action, Outage | BadLink | Mishap):
             scale_s = min(scale_s, action.for_s / 2)
+        elif isinstance(action, Restore):
+            scale_s = min(scale_s, action.for_s + action.gap_s)
         self.now_s += self.random.random() * scale_s
+        if isinstance(action, Outage | Restore) and self.sometimes("starts during outages", 0.6):
+            self._add(self._start_producer())
 
     # ---- the cast
 
@@ -180,12 +188,14 @@ class _Author:
         self.brokers = list(GROUPS[: self.layout.groups])
         self.topics = self.pick(["Orders"], ["Orders"], ["Orders"], ["Orders", "Mail"])
         self.groups = {"billing": self.topics}
-        moves_keys = self._has_theme("resizes", "retirements", "closures", "topics", "imports")
+        moves_keys = self._has_theme(
+            "resizes", "retirements", "closures", "topics", "imports", "placement"
+        )
         for group, topics, share in (
             ("shipping", self.topics, 0.2),
             ("audit", [f"{DEAD_LETTERS}billing"], 0.3),
             (LITE_GROUP, [LITE_TOPIC], 0.12),
-            (PERIODIC_GROUP, [PERIODIC_GROUP], 0.12),
+            (PERIODIC_GROUP, [PERIODIC_GROUP], 0.3 if moves_keys else 0.12),
         ):
             if self.random.random() < share:
                 self.groups[group] = topics
@@ -227,7 +237,9 @@ class _Author:
             "closures", "retirements", "placement", "resizes", "deletions"
         )
         is_replicated = moves_members or self.random.random() < (0.15 if self.has_faults else 0.02)
-        if needs_groups:
+        if self._has_theme("placement") and self.pick(True, False):
+            groups = self.pick(1, 1, 2)  # The cluster grows later.
+        elif needs_groups:
             groups = self.pick(2, 2, 2, 2, 3)
         else:
             groups = self.pick(1, 1, 2 if self.has_faults else 1, 1 if is_replicated else 2)
@@ -239,7 +251,8 @@ class _Author:
             name_servers=self.pick(1, 1, 2) if needs_groups or self.has_faults else 1,
             has_spare=moves_members,
             uses_followers=has_fixed_followers and self.pick(True, False),
-            shares_machines=self._has_theme("machines"),
+            shares_machines=self._has_theme("machines")
+            or (groups > 1 and not has_fixed_followers and self.pick(True, False, False)),
             trims=self.random.random() < 0.12,
             has_short_routes=self._has_theme("resizes", "retirements"),
         )
@@ -253,7 +266,11 @@ class _Author:
         for topic in self.topics:
             if topic == LITE_TOPIC or self.pick(True, False):
                 queues, broker = self.pick(1, 2), self.pick("", "", " -b broker-a")
-                kind = self.pick("", "", "", " -o true", " -a +message.type=PRIORITY")
+                kinds = ["", "", "", " -o true", " -a +message.type=PRIORITY"]
+                # The model does not know that a FIFO topic makes other consumers ordered.
+                if all(kind.is_ordered for kind in self.kinds):
+                    kinds.append(" -a +message.type=FIFO")
+                kind = self.pick(*kinds)
                 options = f"-w {queues} -r {queues}{broker}{_attributes(topic) or kind}"
                 self.steps.append(Step(0, Dledger(line=f"admin updateTopic -t {topic} {options}")))
         self.now_s = 0.5
@@ -302,6 +319,20 @@ class _Author:
             rolls_back=is_transaction and self.pick(True, False, False),
         )
 
+    def _start_producer(self) -> Action:
+        """Start a producer, which has no routes yet, and is patient enough to outlast a fault."""
+        return Send(
+            name=f"m{len(self.steps)}",
+            topic=self.pick(*self.topics),
+            producer=f"p{len(self.steps)}",
+            key=",".join(self.keys),
+            tag="a" * any(self.filters),
+            count=self.pick(3, 6),
+            every_s=self.pick(0.0, 1.5),
+            concurrently=self.pick(True, False),
+            timeout_s=60.0,
+        )
+
     def _add_steady_traffic(self) -> None:
         """Send to each topic from the first message until now, so that every step meets work."""
         start = next(i for i, step in enumerate(self.steps) if isinstance(step.action, Send))
@@ -329,6 +360,14 @@ class _Author:
         if self.has_faults and self.pick(True, False):  # The brokers may be deployed too.
             self._add(self._restart())
         return self.pick(self._consume("billing"), self._consume("billing"), None)
+
+    def _scale_out(self) -> Action | None:
+        """Start another process of a consumer that is running."""
+        by_group = [list(self._running(group).values()) for group in self.groups]
+        growing = [running for running in by_group if 0 < len(running) < CONSUMERS_MAX]
+        if not growing:
+            return None
+        return evolve(self.pick(*min(growing, key=len)), name=f"c{len(self.steps)}")
 
     def _stop_consumers(self, group: str, at_s: float) -> None:
         for index, action in self._running(group).items():
@@ -421,7 +460,11 @@ class _Author:
 
     def _command(self) -> Action:
         """Add a few commands of one theme, as an operator does in one sitting. Return the last."""
-        templates = COMMANDS[self.pick(*self.themes)]
+        theme = self.pick(*self.themes)
+        templates = COMMANDS[theme]
+        if theme == "placement" and (len(self.brokers) == 1 or self.pick(True, False, False)):
+            self._add(self._start_group())
+            self.now_s += self.pick(1, 4)
         if self.has_faults and len(self.brokers) > 1 and self.sometimes("missing groups", 0.6):
             self._add(Outage(target=self.pick(*self.brokers), for_s=self.pick(3.0, 10.0, 10.0)))
         drawn = self.some(templates, 1, 2, 2, 3)
@@ -448,7 +491,7 @@ class _Author:
         request = self.pick(1, 1, 1, 2, 2, 3, 4, 6)
         return Dledger(
             line=line,
-            interrupts="{group}" in template and self.pick(True, True, True, False),
+            interrupts=self.random.random() < (0.75 if "{group}" in template else 0.25),
             previews=not WITHOUT_DRY_RUN & {*line.split()} and self.pick(True, False, False),
             kill_at=request * (accident == "kill"),
             ctrl_c_at=request * (accident == "ctrl-c"),
@@ -514,10 +557,26 @@ class _Author:
         return BadLink(source=source, target=server, how=how, for_s=for_s)
 
     def _recover(self) -> Action:
+        """Back up or restore one broker group, or the whole cluster."""
         backups = [step.action.group for step in self.steps if isinstance(step.action, BackUp)]
-        if backups and self.random.random() < 2 / 3:
-            return Restore(group=self.pick(*backups), for_s=self.pick(1.0, 10.0))
-        return BackUp(group=self.pick(*self.brokers))
+        if not backups or self.random.random() < 1 / 3:
+            return BackUp(group=self.pick(self.pick(*self.brokers), ",".join(self.brokers)))
+        saved, for_s = self.pick(*backups).split(","), self.pick(1.0, 10.0)
+        unsaved = [broker for broker in self.brokers if broker not in saved]
+        if len(self.brokers) == 1 or len(unsaved) > 1 or self.pick(True, False, False):
+            return Restore(group=self.pick(*saved), for_s=for_s)
+        without = self.pick(*unsaved or ("", *self.brokers))
+        if without and self.layout.nodes != self.layout.founders:  # See `AVOIDED`.
+            return Restore(group=self.pick(*saved), for_s=for_s)
+        # An empty group can learn of the others only from its settings or from a name server.
+        may_forget = self.layout.shares_machines or not without
+        return Restore(
+            group=",".join(self.some(self.brokers, len(self.brokers))),
+            without=without,
+            for_s=for_s,
+            gap_s=self.pick(0.0, 3.0, 8.0, 20.0),
+            name_servers=self.pick("", "restarted", *["emptied"] * may_forget),
+        )
 
 
 def _attributes(topic: str) -> str:

@@ -1,5 +1,6 @@
 """What happens to servers, machines and the network, and the offline tools that repair it."""
 
+import shutil
 from itertools import product
 from typing import cast
 
@@ -201,51 +202,80 @@ class BackUp(Action):
     """Backs up the leader of a broker group. Like the command, it waits for its last entries."""
 
     group: str = "broker-a"
+    """If there are several, separated by commas, they are copied one after another."""
 
     async def perform(self, stage: Stage) -> None:
-        is_empty = all(message.broker != self.group for message in stage.history.messages.values())
+        for group in self.group.split(","):
+            await self._back_up(stage, group)
+
+    async def _back_up(self, stage: Stage, group: str) -> None:
+        is_empty = all(message.broker != group for message in stage.history.messages.values())
         if is_empty and stage.cluster.layout.nodes != stage.cluster.layout.founders:
             return
-        leaders = cast(list[Member], stage.cluster.servers(f"{self.group}/leader"))
+        leaders = cast(list[Member], stage.cluster.servers(f"{group}/leader"))
         started_s, written_index = trio.current_time(), 0
         for leader in leaders * BACKUP_TRIES:
             disk, directory = leader.machine.disk.copy(seed=0), str(leader.config.data_dir)
             try:
                 result = back_up(disk, directory, BACKUP, taken="", members_of=members_of)
             except BackupError as error:
-                return stage.log("op", f"the backup of {self.group} failed: {error}")
+                return stage.log("op", f"the backup of {group} failed: {error}")
             written_index = written_index or result.manifest.end.index + result.left_out
             if result.manifest.end.index >= written_index:
-                stage.backups[self.group] = disk, started_s
+                stage.backups[group] = disk, started_s
                 return
             await trio.sleep(0.6)
 
 
 @frozen(kw_only=True)
 class Restore(Action):
-    """Stops a broker group, and restores its latest backup on the founders' machines."""
+    """Stops broker groups, and restores their latest backups on the founders' machines."""
 
     group: str = "broker-a"
+    """If there are several, separated by commas, they start in this order."""
+    without: str = ""
+    """One of these groups, which starts empty, as after `machine restore --without`."""
     for_s: float = 1.0
+    gap_s: float = 0.0
+    """The time between the starts of two groups."""
+    name_servers: str = field(default="", validator=in_(("", "restarted", "emptied")))
+    """What happens to the name servers. They are down for `for_s`."""
 
     async def perform(self, stage: Stage) -> None:
-        cluster = stage.cluster
-        if self.group not in stage.backups:
+        groups = [group for group in self.group.split(",") if group in stage.cluster.groups]
+        if not {*groups} <= {*stage.backups, self.without}:
             return
-        backup, taken_s = stage.backups[self.group]
-        servers, founders = cluster.servers(self.group), cluster.layout.founders
-        with (
-            stage.fault(f"restore of {self.group}", servers) as fault,
-            cluster.holding_down(servers),
-        ):
+        async with trio.open_nursery() as nursery:
+            for number, group in enumerate(groups):
+                nursery.start_soon(self._restore, stage, group, self.for_s + number * self.gap_s)
+            if self.name_servers:
+                nursery.start_soon(self._restart_name_servers, stage)
+
+    async def _restore(self, stage: Stage, group: str, for_s: float) -> None:
+        cluster = stage.cluster
+        backup, taken_s = (None, 0.0) if group == self.without else stage.backups[group]
+        servers, founders = cluster.servers(group), cluster.layout.founders
+        with stage.fault(f"restore of {group}", servers) as fault, cluster.holding_down(servers):
             fault.loses_since_s = taken_s
             await _end(servers)
             for member in cast(list[Member], servers):
                 cluster.empty(member, joins=member.config.node not in founders)
-                if member.config.node in founders:
+                if backup is None:  # The record of the founding can be beside the directory.
+                    member.machine.disk.empty(str(member.config.data_dir.parent))
+                elif member.config.node in founders:
                     random = random_source(cluster.seed, f"{member.name} {fault.began_s}")
                     restore_files(backup, member, founders, random)
                     member.machine.disk.empty(BACKUP)
+            await stage.sleep(for_s)
+
+    async def _restart_name_servers(self, stage: Stage) -> None:
+        servers = stage.cluster.servers("namesrv")
+        with stage.fault("kill of namesrv", servers), stage.cluster.holding_down(servers):
+            await _end(servers)
+            if self.name_servers == "emptied":
+                for server in servers:
+                    server.machine.disk.empty(str(server.config.data_dir))
+                    shutil.rmtree(str(server.config.data_dir), ignore_errors=True)
             await stage.sleep(self.for_s)
 
 
