@@ -13,7 +13,7 @@ from attrs import evolve, frozen
 
 from chaos.sim.search.model.cases import Rule
 from chaos.sim.search.model.deliveries import Delivery, State, by_key
-from chaos.sim.search.model.history import REPLAY_COMMANDS, History, Run
+from chaos.sim.search.model.history import QUEUE_COMMANDS, REPLAY_COMMANDS, History, Run, Span
 
 REPEAT_DELAY_MAX_S = 30.0
 """A repeat follows its confirmation within this time, which covers a lease and a rebalance."""
@@ -29,7 +29,8 @@ DROPPING_COMMANDS = (
 class Forgery:
     """Runs to remove from a history and runs to add, which together break a rule."""
 
-    rule: Rule
+    rules: tuple[Rule, ...]
+    """The model must report a violation of one of these."""
     delivery: Delivery
     removed: Sequence[Run] = ()
     added: Sequence[Run] = ()
@@ -49,7 +50,7 @@ def erased(deliveries: list[Delivery], _random: Random) -> Iterator[Forgery]:
         is_owed = delivery.message.outcome == "stored" and not delivery.letters
         if is_owed and delivery.state() is State.DONE:
             yield Forgery(
-                rule=Rule.LOSS,
+                rules=(Rule.LOSS,),
                 delivery=delivery,
                 removed=delivery.runs,
                 is_meant=_was_meant_to_be_dropped(delivery, inf),
@@ -73,7 +74,7 @@ def repeated(deliveries: list[Delivery], random: Random) -> Iterator[Forgery]:
                 # The broker would deliver it as a retry.
                 copy.place, copy.attempt = evolve(run.place, stored_ms=0), run.attempt + 1
             yield Forgery(
-                rule=Rule.REDELIVERY,
+                rules=(Rule.REDELIVERY, Rule.REPEAT),
                 delivery=delivery,
                 added=[evolve(copy, confirmed_s=at_s + INSTANT_S)],
                 is_meant=_was_meant_to_be_replayed(delivery, at_s),
@@ -82,14 +83,14 @@ def repeated(deliveries: list[Delivery], random: Random) -> Iterator[Forgery]:
 
 def swapped(deliveries: list[Delivery], _random: Random) -> Iterator[Forgery]:
     """In an ordered group, a message runs just after the next one of its key."""
-    for first, run, next_run in _consecutive_runs(deliveries):
-        yield _moved(Rule.ORDER, first, run, next_run.ended_s + INSTANT_S)
+    for first, next_run in _consecutive_runs(deliveries):
+        yield _moved(Rule.ORDER, first, next_run, next_run.ended_s + INSTANT_S)
 
 
 def overlapped(deliveries: list[Delivery], _random: Random) -> Iterator[Forgery]:
     """In an ordered group, a message is still running when the next one of its key starts."""
-    for first, run, next_run in _consecutive_runs(deliveries):
-        yield _moved(Rule.OVERLAP, first, run, next_run.began_s - INSTANT_S)
+    for first, next_run in _consecutive_runs(deliveries):
+        yield _moved(Rule.OVERLAP, first, next_run, next_run.began_s - INSTANT_S)
 
 
 KINDS: tuple[Callable[[list[Delivery], Random], Iterator[Forgery]], ...] = (
@@ -100,8 +101,8 @@ KINDS: tuple[Callable[[list[Delivery], Random], Iterator[Forgery]], ...] = (
 )
 
 
-def _consecutive_runs(deliveries: list[Delivery]) -> Iterator[tuple[Delivery, Run, Run]]:
-    """Yield each message that ran once, that run, and the first run of its key's next message."""
+def _consecutive_runs(deliveries: list[Delivery]) -> Iterator[tuple[Delivery, Run]]:
+    """Yield each message that ran once, and the first run of its key's next message."""
     for same_key in by_key(deliveries):
         for first, second in pairwise(d for d in same_key if d.runs):
             run, next_run = first.runs[0], second.runs[0]
@@ -112,43 +113,48 @@ def _consecutive_runs(deliveries: list[Delivery]) -> Iterator[tuple[Delivery, Ru
                 and run.ended_s <= next_run.began_s <= next_run.ended_s < inf
                 and first.is_ordered(next_run.ended_s)
             ):
-                yield first, run, next_run
+                yield first, next_run
 
 
-def _moved(rule: Rule, delivery: Delivery, run: Run, began_s: float) -> Forgery:
+def _moved(rule: Rule, delivery: Delivery, next_run: Run, began_s: float) -> Forgery:
+    (run,) = delivery.runs
+    changes = delivery.commands_between(0, began_s, *QUEUE_COMMANDS)
+    was_moved_by_force = run.place.queue != next_run.place.queue and any(
+        "--force" in command.words for command in changes
+    )
     ended_s = began_s + max(run.ended_s - run.began_s, 2 * INSTANT_S)
     confirmed_s = ended_s + run.confirmed_s - run.ended_s
     return Forgery(
-        rule=rule,
+        rules=(rule,),
         delivery=delivery,
         removed=[run],
         added=[evolve(run, began_s=began_s, ended_s=ended_s, confirmed_s=confirmed_s)],
-        is_meant=_was_meant_to_be_dropped(delivery, began_s),
+        is_meant=was_moved_by_force or _was_meant_to_be_dropped(delivery, began_s),
     )
 
 
 def _was_meant_to_be_dropped(delivery: Delivery, until_s: float) -> bool:
     """Check whether the operator has consented to losing the message by that time."""
-    commands = delivery.commands_between(delivery.message.began_s, until_s, *DROPPING_COMMANDS)
+    message = delivery.message
+    commands = list(delivery.commands_between(message.began_s, until_s, *DROPPING_COMMANDS))
+    commands += [
+        command
+        for command in delivery.commands_between(message.began_s, until_s, "updateTopic")
+        if command.option("-r") and int(command.option("-r")) <= message.queue_id
+    ]
     return (
         any("--force" in command.words for command in commands)
-        or any(command.job == delivery.message.name for command in delivery.commands("cancelJob"))
-        or _was_undone(delivery, delivery.message.began_s, delivery.message.ended_s)
+        or any(command.job == message.name for command in delivery.commands("cancelJob"))
+        or _was_undone(delivery, message)
     )
 
 
 def _was_meant_to_be_replayed(delivery: Delivery, until_s: float) -> bool:
-    since_s = delivery.message.began_s
-    return any(delivery.commands_between(since_s, until_s, *REPLAY_COMMANDS)) or _was_undone(
-        delivery, delivery.runs[-1].ended_s, delivery.runs[-1].confirmed_s
-    )
+    replays = delivery.commands_between(delivery.message.began_s, until_s, *REPLAY_COMMANDS)
+    run = delivery.runs[-1]
+    return any(replays) or _was_undone(delivery, Span(began_s=run.ended_s, ended_s=run.confirmed_s))
 
 
-def _was_undone(delivery: Delivery, began_s: float, ended_s: float) -> bool:
-    """Check whether a restore or a forced promotion has discarded the writes of this period."""
-    return any(
-        loss.loses_since_s <= ended_s
-        and began_s <= loss.ended_s
-        and loss.disturbs(delivery.brokers)
-        for loss in delivery.history.disturbances()
-    )
+def _was_undone(delivery: Delivery, write: Span) -> bool:
+    """Check whether a restore or a forced promotion has discarded a write."""
+    return any(loss.loses(write, delivery.brokers) for loss in delivery.history.disturbances())

@@ -71,7 +71,7 @@ class Tally:
 
 
 def _judge(kind: str, forgery: Forgery) -> Verdict:
-    """Count only a violation of the forgery's own rule, by its own message."""
+    """Count only a violation of the forgery's own rules, by its own message."""
     subject = str(forgery.delivery)
     if forgery.is_meant:
         return Verdict(kind=kind, subject=subject, outcome="meant")
@@ -79,7 +79,7 @@ def _judge(kind: str, forgery: Forgery) -> Verdict:
     excuses = [
         model.excuse_for(case)
         for case in model.cases_about_runs()
-        if case.rule is forgery.rule and str(case.delivery) == subject
+        if case.rule in forgery.rules and str(case.delivery) == subject
     ]
     if None in excuses:
         return Verdict(kind=kind, subject=subject, outcome="noticed")

@@ -125,6 +125,9 @@ class Case:
         """Whether its two messages may have been in different queues."""
         second = self.other or self.delivery
         one, other = self.message, second.message
+        queues = {run.place.queue for run in (*self.delivery.runs, *second.runs)}
+        if self.delivery.runs and second.runs and len(queues) == 1:
+            return False
         return (
             any(m.delay_s or m.is_transaction or m.is_idempotent for m in (one, other))
             or len(self.delivery.brokers | second.brokers) > 1  # Ticks and copies have no receipt.

@@ -15,6 +15,7 @@ from chaos.sim.search.model.history import (
     EPOCH_S,
     HEARTBEAT_S,
     PERIODIC_GROUP,
+    QUEUE_COMMANDS,
     Command,
     Consumer,
     History,
@@ -116,15 +117,24 @@ class Delivery:
 
     @cached_property
     def has_lost_its_queue(self) -> bool:
-        """Whether a route has shown that its queue is not read, or its queue is unknown."""
+        """Whether the routes have shown that consumers may have stopped reading its queue."""
         message = self.message
-        if not message.has_known_queue:
-            return True
-        for route in self.history.results("topicRoute"):
-            if route.option("-t") == message.topic and route.ended_s > message.began_s:
-                counts = {r["brokerName"]: r["readQueueNums"] for r in route.result["queueDatas"]}
-                if counts.get(message.broker, 0) <= message.queue_id:
-                    return True
+        routes = [r for r in self.history.results("topicRoute") if r.option("-t") == message.topic]
+        if not routes:  # The operator looks only at the topics of producers.
+            return any(c.option("-t") == message.topic for c in self.commands(*QUEUE_COMMANDS))
+        queues: set[tuple[str, int]] = set()
+        if message.has_known_queue:
+            queues.add((message.broker, message.queue_id))
+        for route in routes:
+            readable = {
+                (row["brokerName"], queue_id)
+                for row in route.result["queueDatas"]
+                for queue_id in range(row["readQueueNums"])
+            }
+            if route.ended_s > message.began_s and not queues <= readable:
+                return True
+            if not message.has_known_queue:
+                queues |= readable
         return False
 
     def was_passed_by(self, consumer: Consumer) -> bool:

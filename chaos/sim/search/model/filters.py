@@ -4,14 +4,20 @@ from collections.abc import Iterator, Sequence
 from math import inf
 
 from chaos.sim.search.model.deliveries import Delivery
-from chaos.sim.search.model.history import QUEUE_COMMANDS, RECOVERY_S, SET_UP_S, Consumer, Fault
+from chaos.sim.search.model.history import (
+    QUEUE_COMMANDS,
+    RECOVERY_S,
+    SET_UP_S,
+    Consumer,
+    Fault,
+    Period,
+    calm_periods,
+)
 
 IN_FORCE_S = 290
 """A recorded filter surely stays in force for this long."""
 RECORDING_S = 2
 """The time in which a leader records a filter."""
-
-Period = tuple[float, float]
 
 
 def may_be_unwanted(delivery: Delivery, until_s: float, faults: Sequence[Fault]) -> bool:
@@ -60,7 +66,7 @@ def _reached_s(delivery: Delivery, owner: Consumer) -> float:
     runs = (run for run in history.runs if run.consumer is owner and run.broker == message.broker)
     times = [run.began_s + RECORDING_S for run in runs]
     subscribed_s = history.subscribed_s(owner, message.topic)
-    for began_s, ended_s in _calm_periods(subscribed_s, history.leaves_s(owner), history.faults):
+    for began_s, ended_s in calm_periods(subscribed_s, history.leaves_s(owner), history.faults):
         changes = delivery.commands_between(max(SET_UP_S, subscribed_s), ended_s, *QUEUE_COMMANDS)
         routed_s = max(
             (history.effect_until_s(c) + history.route_age_s for c in changes), default=0
@@ -78,19 +84,9 @@ def _periods_in_force(
     if owner.shares_tags:
         yield subscribed_s + RECORDING_S, owner.ended_s + IN_FORCE_S
         return
-    yield from _calm_periods(subscribed_s, left_s, faults)
+    yield from calm_periods(subscribed_s, left_s, faults)
     for other in (other for other in delivery.consumers if other.tags != owner.tags):
         met_s = max(subscribed_s, history.subscribed_s(other, topic))
-        for began_s, ended_s in _calm_periods(met_s, min(left_s, history.leaves_s(other)), faults):
+        for began_s, ended_s in calm_periods(met_s, min(left_s, history.leaves_s(other)), faults):
             if began_s + RECORDING_S < ended_s:
                 yield began_s, ended_s + IN_FORCE_S
-
-
-def _calm_periods(since_s: float, until_s: float, faults: Sequence[Fault]) -> Iterator[Period]:
-    """Yield the parts of a period without a fault or the recovery from one."""
-    for fault in sorted(faults, key=lambda fault: fault.began_s):
-        if since_s < min(fault.began_s, until_s):
-            yield since_s, min(fault.began_s, until_s)
-        since_s = max(since_s, fault.recovered_s)
-    if since_s < until_s:
-        yield since_s, until_s

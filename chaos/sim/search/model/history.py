@@ -2,7 +2,7 @@
 
 import json
 import re
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from enum import StrEnum
 from functools import cached_property
 from math import inf
@@ -32,6 +32,7 @@ SET_UP_S = 2.4
 RECOVERY_S = 8.0
 """The time after a fault in which servers start, elect a leader and are found by their clients."""
 HEARTBEAT_S = 30.0
+"""A running consumer registers with its leaders at least this often."""
 MOVE_S = 40.0
 """How long a move of a member or a leader may continue after its command."""
 
@@ -324,9 +325,27 @@ class Fault(Span):
     def recovered_s(self) -> float:
         return self.ended_s + RECOVERY_S
 
+    def loses(self, write: Span, brokers: set[str]) -> bool:
+        """Check whether it may have undone a write to one of these broker groups."""
+        is_loss = self.loses_since_s < inf and self.disturbs(brokers)
+        return is_loss and write.overlaps(self.loses_since_s - 1, self.ended_s)
+
     def disturbs(self, brokers: set[str]) -> bool:
         """Check whether it affects one of these broker groups. An empty set stands for all."""
         return not (self.brokers and brokers and self.brokers.isdisjoint(brokers))
+
+
+Period = tuple[float, float]
+
+
+def calm_periods(since_s: float, until_s: float, faults: Sequence[Fault]) -> Iterator[Period]:
+    """Yield the parts of a period without a fault or the recovery from one."""
+    for fault in sorted(faults, key=lambda fault: fault.began_s):
+        if since_s < min(fault.began_s, until_s):
+            yield since_s, min(fault.began_s, until_s)
+        since_s = max(since_s, fault.recovered_s)
+    if since_s < until_s:
+        yield since_s, until_s
 
 
 @define(eq=False)
@@ -383,11 +402,31 @@ class History:
             and not (fault.kind.startswith("kill") and fault.kind.endswith("majority"))
             for fault in self.faults
         )
-        if created_s < consumer.began_s and not (is_cut_off or consumer.kind.is_grpc):
+        # A gRPC consumer has joined when it has received from one of its topics.
+        has_joined_all = not consumer.kind.is_grpc or len(consumer.topics) == 1
+        if created_s < consumer.began_s and has_joined_all and not is_cut_off:
             times.append(consumer.joined_s)
+        if not any(self.commands_between(created_s, inf, "deleteTopic")):
+            since_s, until_s = max(created_s, consumer.joined_s), self.leaves_s(consumer)
+            times += [
+                began_s + self.route_age_s
+                for began_s, ended_s in calm_periods(since_s, until_s, self.faults)
+                if began_s + self.route_age_s < ended_s and not consumer.kind.is_grpc
+            ]
         losses = [fault for fault in self.disturbances() if fault.loses_since_s < inf]
         kept = (s for s in times if not any(f.loses_since_s - 1 <= s <= f.ended_s for f in losses))
         return min(kept, default=inf)
+
+    def has_kept(self, topic: str) -> bool:
+        """Check whether a broker group has had a topic since before the first fault."""
+        first_fault_s = min((fault.began_s for fault in self.faults), default=inf)
+        return not any(self.commands_between(0, inf, "deleteTopic")) and any(
+            message.topic == topic
+            and message.broker
+            and message.ended_s < first_fault_s
+            and not any(fault.loses(message, {message.broker}) for fault in self.disturbances())
+            for message in self.messages.values()
+        )
 
     def results(self, *names: str) -> list[Command]:
         return [c for c in self.commands if c.name in names and c.exit_code == 0]

@@ -7,6 +7,7 @@ from chaos.sim.search.model.cases import Case, Rule
 from chaos.sim.search.model.excuses.excuse import REPEATS, REPLAYS, SKIPS, clause
 from chaos.sim.search.model.filters import may_be_unknown, may_be_unwanted
 from chaos.sim.search.model.history import (
+    HEARTBEAT_S,
     PERIODIC_GROUP,
     QUEUE_COMMANDS,
     RARE_PERIOD_S,
@@ -14,11 +15,14 @@ from chaos.sim.search.model.history import (
     SET_UP_S,
     Consumer,
     Kind,
+    Run,
 )
 from chaos.sim.search.model.limitations import Limitation
 
 LOCK_S = 30
 """An ordered push consumer stops using a lock that it has not renewed for this long."""
+REGISTRATION_S = 5
+"""A gRPC consumer is known to its leaders within this time."""
 HANDOVER_S = 15
 """A push consumer waits this long for the previous owner of a queue."""
 
@@ -157,7 +161,9 @@ def finished_by_another_kind(case: Case) -> object:
     """A consumer of another kind did not see the acknowledgement."""
     run, later = case.runs
     kinds = {run.consumer.kind, later.consumer.kind}
-    pops_unregistered = any(k.pulls for k in kinds) and any(k.is_grpc for k in kinds)
+    pops_unregistered = any(kind.pulls for kind in kinds) and any(
+        _may_precede_registration(case, popped) for popped in case.runs
+    )
     share_no_locks = kinds == {Kind.PUSH, Kind.ORDERED_PUSH}
     if (pops_unregistered or share_no_locks) and later.consumer.began_s < run.confirmed_s:
         return True
@@ -174,18 +180,29 @@ def finished_by_another_kind(case: Case) -> object:
     )
 
 
+def _may_precede_registration(case: Case, run: Run) -> bool:
+    """Check whether the leader may not have known the gRPC consumer that popped a message."""
+    since_s = run.began_s - HEARTBEAT_S
+    return run.consumer.kind.is_grpc and (
+        run.began_s < run.consumer.began_s + REGISTRATION_S
+        or any(fault.overlaps(since_s, run.began_s) for fault in case.history.disturbances())
+    )
+
+
 @clause(*REPLAYS, Rule.OVERLAP, of=Limitation.MIXED_KINDS)
 def topic_taken_back_by_pop_consumers(case: Case) -> object:
     """Pop consumers returned before the push consumers had committed the message."""
     if case.rule is Rule.OVERLAP and not case.has_repeat:
         return False
+    if case.rule is Rule.REDELIVERY and all(run.consumer.kind.pulls for run in case.runs):
+        return False
     pushes = [consumer for consumer in case.delivery.consumers if consumer.kind.pulls]
     pops = [consumer for consumer in case.delivery.consumers if not consumer.kind.pulls]
-    pushed = [run for run in case.delivery.runs if run.consumer in pushes]
-    return pushed and any(
+    commits = [run.confirmed_s for run in case.delivery.runs if run.consumer in pushes]
+    return commits and any(
         first.overlaps(push.began_s, push.ended_s)
         and case.history.leaves_s(first) < returning.joined_s
-        and returning.began_s < min(case.ended_s, max(run.confirmed_s for run in pushed))
+        and returning.overlaps(case.message.began_s, min(case.ended_s, max(commits)))
         and any(other.overlaps(returning.began_s, returning.joined_s) for other in pushes)
         for first, returning, push in product(pops, pops, pushes)
     )
@@ -314,7 +331,7 @@ def first_ticks_caught_up_by_several_workers(case: Case) -> object:
     workers = case.delivery.consumers
     first_run_s = min((r.began_s for r in case.history.runs if r.consumer in workers), default=inf)
     return case.message.topic == PERIODIC_GROUP and any(
-        case.message.began_s < worker.joined_s and worker.began_s < first_run_s
+        case.message.began_s < min(worker.joined_s, first_run_s) and worker.began_s < first_run_s
         for worker in workers
     )
 

@@ -1,6 +1,5 @@
 """The intended effects of the commands that change queues, settings and members."""
 
-import re
 from collections.abc import Callable
 from itertools import combinations
 from math import inf
@@ -11,13 +10,12 @@ from chaos.sim.search.model.history import (
     LITE_TOPIC,
     MEMBER_COMMANDS,
     MOVE_S,
+    PERIODIC_GROUP,
     QUEUE_COMMANDS,
     SET_UP_S,
     SETTLING_S,
     Command,
 )
-
-_KEYS_MOVE = re.compile("Changing the queues of|keys (also )?move ")
 
 
 @effect(*SKIPS, Rule.LEFTOVER, page="guide/operations/topics-and-groups")
@@ -108,17 +106,23 @@ def keys_moved_with_consent(case: Case) -> object:
             case.rule is Rule.MOVE  # These two move keys, but must keep their order.
             if command.name in ("resizeTopic", "deleteTopic")
             # Without --force, a command moves keys only if it has found no sign of them.
-            else _KEYS_MOVE.search(command.warnings)
+            else _warns_of_moved_keys(command, case.message.topic)
             and ("--force" in command.words or "No ordered consumer was found" in command.warnings)
             for command in changes
         )
     )
 
 
+def _warns_of_moved_keys(command: Command, topic: str) -> bool:
+    if "--all" in command.words and topic == PERIODIC_GROUP:
+        return False  # Its runs must not overlap, so only an operator who names it can mean that.
+    return f"queues of {topic} " in command.warnings or "keys also move" in command.warnings
+
+
 @effect(*MOVES, page="reference/definitions")
 def keys_of_an_empty_topic_moved(case: Case) -> object:
     """unless the topic stores no messages"""
-    if not case.has_moved_key:
+    if not case.has_moved_key or case.message.topic == PERIODIC_GROUP:  # No send records a tick.
         return False
     messages = [m for m in case.history.messages.values() if m.topic == case.message.topic]
     stored = [m.ended_s + m.delay_s for m in messages if m.outcome == "stored"]

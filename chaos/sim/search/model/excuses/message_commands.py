@@ -8,6 +8,7 @@ from chaos.sim.search.model.history import (
     DEAD_LETTERS,
     PERIODIC_GROUP,
     QUEUE_COMMANDS,
+    SET_UP_S,
     Command,
     Fault,
     Kind,
@@ -120,7 +121,8 @@ def timer_dropped(case: Case) -> object:
     since_s = max((s - needed_s for worker, s in ends if worker.joined_s < s - needed_s), default=0)
     names = ("purgeQueue", "cancelJob", "skipAccumulatedMessage", "resetOffsetByTime")
     losses = (fault.loses_since_s < inf for fault in case.faults(since_s))
-    return any(losses) or case.has_command(*names, since_s=since_s)
+    commands = case.commands(*names, since_s=since_s)
+    return any(losses) or any(command.option("-s") != "0" for command in commands)
 
 
 @effect(Rule.LOSS, page="guide/operations/jobs")
@@ -226,17 +228,30 @@ def writes_lost(case: Case) -> object:
 
 
 def _lost_its_writes(case: Case, loss: Fault) -> bool:
-    message, since_s = case.message, loss.loses_since_s - 1
+    message, delivery = case.message, case.delivery
+    is_lost = loss.loses(message, delivery.brokers)
     if case.rule in SKIPS:
-        is_lost = message.ended_s >= since_s or bool(case.delivery.letters)
-        return is_lost and message.began_s <= loss.ended_s
+        return is_lost or (bool(delivery.letters) and message.began_s <= loss.ended_s)
     if case.rule is Rule.SEND:  # The commit is refused, because the half message is lost.
-        return message.is_transaction and since_s <= message.began_s <= loss.ended_s
-    if case.rule is Rule.REDELIVERY and case.runs[0].confirmed_s < since_s:
-        return False
-    if case.rule is Rule.OVERLAP and case.runs[1].began_s < loss.began_s:
-        return False
+        return message.is_transaction and is_lost
+    if case.rule is Rule.MOVE and case.history.has_kept(message.topic):
+        return False  # A broker group still has the topic's list of queues.
+    if case.rule is Rule.REDELIVERY:
+        return (is_lost and case.is_of_another_copy) or _lost_the_progress(case, loss)
+    if case.rule is Rule.OVERLAP and not case.has_moved_key:
+        return case.has_repeat or (is_lost and case.ended_s > loss.began_s)
     return message.began_s <= loss.ended_s + case.history.route_age_s
+
+
+def _lost_the_progress(case: Case, loss: Fault) -> bool:
+    """Check whether a loss may have undone the delivery of a confirmed run, or its confirmation."""
+    run, consumer = case.runs[0], case.runs[0].consumer
+    if run.confirmed_s < loss.loses_since_s - 1 or case.message.began_s > loss.ended_s:
+        return False
+    # A consumer that has kept running can still have messages from before the loss.
+    return consumer.began_s < loss.ended_s and (
+        consumer.kind.pulls or run.began_s < loss.ended_s + consumer.lease_s
+    )
 
 
 def _lost_a_definition(case: Case, loss: Fault) -> bool:
@@ -248,6 +263,8 @@ def _lost_a_definition(case: Case, loss: Fault) -> bool:
         return any(case.delivery.commands_between(since_s, loss.ended_s, "updateSubGroup")) and any(
             consumer.kind is Kind.ORDERED_GRPC for consumer in case.delivery.consumers
         )
+    if case.rule in MOVES and case.history.has_kept(case.message.topic):
+        since_s = max(since_s, SET_UP_S)
     names = ("updateSubGroup", *QUEUE_COMMANDS)
     return case.rule not in REPEATS and any(
         case.delivery.commands_between(since_s, loss.ended_s, *names)

@@ -109,7 +109,8 @@ def keys_sent_with_the_list_of_a_deleted_topic(case: Case) -> object:
 @clause(*MOVES, of=Limitation.STALE_ROUTE)
 def keys_sent_with_the_list_of_the_template(case: Case) -> object:
     """A send created the topic during a fault, with other queues than its producer expected."""
-    return case.has_moved_key and _was_created_during_a_fault(case)
+    is_new = not case.history.has_kept(case.message.topic)
+    return case.has_moved_key and is_new and _was_created_during_a_fault(case)
 
 
 def _was_created_during_a_fault(case: Case) -> bool:
