@@ -8,6 +8,7 @@ import tempfile
 import traceback
 from collections import Counter
 from collections.abc import Iterator
+from copy import deepcopy
 from itertools import count
 from pathlib import Path
 
@@ -158,6 +159,7 @@ async def _run(
                 finally:
                     event_log.has_failed = True
                     event_log.on_server_event = lambda *_event: None
+                    history = deepcopy(history)  # The model has not seen the processes end.
                     stage.close()
         except* Violation as failures:
             violations.insert(0, f"crash: {_first(failures)}")

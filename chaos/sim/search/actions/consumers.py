@@ -334,4 +334,4 @@ class _Application:
 
     async def _receive(self) -> None:
         consumer = await SimpleConsumer.open(self.stage, self.record, self._filter)
-        await consumer.run(self._handle, self._join, self.stop)
+        await consumer.run(self._handle, self.stop)

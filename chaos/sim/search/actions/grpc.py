@@ -47,12 +47,7 @@ class SimpleConsumer:
             expression = pb.FilterExpression(type=pb.TAG, expression=selection)
         return cls(stage.proxy, record, expression)
 
-    async def run(
-        self,
-        handle: Callable[[Run], Awaitable[None]],
-        on_joined: Callable[[], None],
-        stop: trio.Event,
-    ) -> None:
+    async def run(self, handle: Callable[[Run], Awaitable[None]], stop: trio.Event) -> None:
         """Receive from each broker group of each topic in turn."""
         group = pb.Resource(name=self.record.group)
         entries = [
@@ -67,8 +62,8 @@ class SimpleConsumer:
                 await self._call(rpc.HeartbeatRequest(group=group, client_type=pb.SIMPLE_CONSUMER))
                 for topic in self.record.topics:
                     for queue in await self._queues(topic):
-                        if not stop.is_set() and await self._receive(queue, handle):
-                            on_joined()
+                        if not stop.is_set():
+                            await self._receive(queue, handle)
                 await trio.sleep(0.5)
             nursery.cancel_scope.cancel()
 
@@ -85,7 +80,7 @@ class SimpleConsumer:
 
     async def _receive(
         self, queue: pb.MessageQueue, handle: Callable[[Run], Awaitable[None]]
-    ) -> bool:
+    ) -> None:
         record = self.record
         request = rpc.ReceiveMessageRequest(
             group=pb.Resource(name=record.group),
@@ -98,6 +93,8 @@ class SimpleConsumer:
         )
         requested_s = trio.current_time()
         responses = await self._call(request, POLL_S)
+        if responses:
+            record.joined_s = min(record.joined_s, trio.current_time())
         for message in (response.message for response in responses if response.HasField("message")):
             text = message.system_properties.receipt_handle
             lease = decode_receipt(text, group=record.group, topic=queue.topic.name).handle
@@ -122,7 +119,6 @@ class SimpleConsumer:
                 if has_succeeded and trio.current_time() < requested_s + record.lease_s:
                     run.confirmed_s = trio.current_time()
                 await self._receive(queue, handle)
-        return bool(responses)
 
     def _report(self, run: Run, message: pb.Message) -> object:
         handle, message_id = (

@@ -84,13 +84,13 @@ def repeated(deliveries: list[Delivery], random: Random) -> Iterator[Forgery]:
 def swapped(deliveries: list[Delivery], _random: Random) -> Iterator[Forgery]:
     """In an ordered group, a message runs just after the next one of its key."""
     for first, next_run in _consecutive_runs(deliveries):
-        yield _moved(Rule.ORDER, first, next_run, next_run.ended_s + INSTANT_S)
+        yield _moved((Rule.ORDER, Rule.PASSED), first, next_run, next_run.ended_s + INSTANT_S)
 
 
 def overlapped(deliveries: list[Delivery], _random: Random) -> Iterator[Forgery]:
     """In an ordered group, a message is still running when the next one of its key starts."""
     for first, next_run in _consecutive_runs(deliveries):
-        yield _moved(Rule.OVERLAP, first, next_run, next_run.began_s - INSTANT_S)
+        yield _moved((Rule.OVERLAP,), first, next_run, next_run.began_s - INSTANT_S)
 
 
 KINDS: tuple[Callable[[list[Delivery], Random], Iterator[Forgery]], ...] = (
@@ -116,7 +116,7 @@ def _consecutive_runs(deliveries: list[Delivery]) -> Iterator[tuple[Delivery, Ru
                 yield first, next_run
 
 
-def _moved(rule: Rule, delivery: Delivery, next_run: Run, began_s: float) -> Forgery:
+def _moved(rules: tuple[Rule, ...], delivery: Delivery, next_run: Run, began_s: float) -> Forgery:
     (run,) = delivery.runs
     changes = delivery.commands_between(0, began_s, *QUEUE_COMMANDS)
     was_moved_by_force = run.place.queue != next_run.place.queue and any(
@@ -125,7 +125,7 @@ def _moved(rule: Rule, delivery: Delivery, next_run: Run, began_s: float) -> For
     ended_s = began_s + max(run.ended_s - run.began_s, 2 * INSTANT_S)
     confirmed_s = ended_s + run.confirmed_s - run.ended_s
     return Forgery(
-        rules=(rule,),
+        rules=rules,
         delivery=delivery,
         removed=[run],
         added=[evolve(run, began_s=began_s, ended_s=ended_s, confirmed_s=confirmed_s)],
@@ -134,7 +134,7 @@ def _moved(rule: Rule, delivery: Delivery, next_run: Run, began_s: float) -> For
 
 
 def _was_meant_to_be_dropped(delivery: Delivery, until_s: float) -> bool:
-    """Check whether the operator has consented to losing the message by that time."""
+    """Check whether an operator, or the producer with a recall, has asked to drop it by then."""
     message = delivery.message
     commands = list(delivery.commands_between(message.began_s, until_s, *DROPPING_COMMANDS))
     commands += [
@@ -145,6 +145,7 @@ def _was_meant_to_be_dropped(delivery: Delivery, until_s: float) -> bool:
     return (
         any("--force" in command.words for command in commands)
         or any(command.job == message.name for command in delivery.commands("cancelJob"))
+        or bool(message.recall)
         or _was_undone(delivery, message)
     )
 

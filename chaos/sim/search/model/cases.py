@@ -33,6 +33,8 @@ class Rule(StrEnum):
     ATTEMPT = "attempt"
     DEATH = "death"
     ORDER = "order"
+    PASSED = "passed"
+    """A message was overtaken and then not delivered, as one that the group has skipped."""
     OVERLAP = "overlap"
     SEND = "send"
     COPY = "copy"

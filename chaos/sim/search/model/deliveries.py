@@ -16,6 +16,7 @@ from chaos.sim.search.model.history import (
     HEARTBEAT_S,
     PERIODIC_GROUP,
     QUEUE_COMMANDS,
+    REPLAY_COMMANDS,
     Command,
     Consumer,
     History,
@@ -148,6 +149,17 @@ class Delivery:
             and other.began_s > message.ended_s
             for other in self.history.messages.values()
             if other.name in names
+        )
+
+    def may_be_skipped_at(self, at_s: float) -> bool:
+        """Check whether it did not run after this time, or only because it was brought back."""
+        later_s = min((run.began_s for run in self.runs if run.began_s >= at_s), default=inf)
+        since_s, names = self.message.began_s, (*REPLAY_COMMANDS, "resendDeadLetters")
+        losses = (loss for loss in self.history.disturbances() if loss.loses_since_s < inf)
+        return (
+            later_s == inf
+            or any(self.commands_between(since_s, later_s, *names))
+            or any(loss.overlaps(since_s, later_s) for loss in losses)
         )
 
     def has_run(self, before_s: float) -> bool:

@@ -489,7 +489,7 @@ class History:
         if command.exit_code != 0 or command.late_code == DELETE_ROUTE:
             until_s = max(until_s, min(command.late_until_s, self._overruled_s(command))) + 1
             for fault in self.faults:
-                if fault.overlaps(command.began_s, until_s):
+                if fault.client in ("", OPERATOR) and fault.overlaps(command.began_s, until_s):
                     until_s = max(until_s, fault.ended_s + 5)
         return until_s
 

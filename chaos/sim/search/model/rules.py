@@ -246,7 +246,8 @@ class Model:
                     )
                 if first.is_ordered(second.runs[0].began_s) and not first.may_have_ended(at_s):
                     ended_s = second.runs[0].began_s
-                    yield Case.of(Rule.ORDER, first, text, a.began_s, ended_s, other=second)
+                    rule = Rule.PASSED if first.may_be_skipped_at(ended_s) else Rule.ORDER
+                    yield Case.of(rule, first, text, a.began_s, ended_s, other=second)
 
     def runs_do_not_overlap(self) -> Iterator[Case]:
         """A message runs in one handler at a time, and so does a key of an ordered group."""

@@ -4,7 +4,7 @@ from itertools import combinations, product
 from math import inf
 
 from chaos.sim.search.model.cases import Case, Rule
-from chaos.sim.search.model.excuses.excuse import REPEATS, REPLAYS, SKIPS, clause
+from chaos.sim.search.model.excuses.excuse import OVERTAKINGS, REPEATS, REPLAYS, SKIPS, clause
 from chaos.sim.search.model.filters import may_be_unknown, may_be_unwanted
 from chaos.sim.search.model.history import (
     HEARTBEAT_S,
@@ -170,13 +170,14 @@ def finished_by_another_kind(case: Case) -> object:
     if run.consumer.kind.pulls or not run.consumer.kind.is_ordered:
         return False
     # Push consumers start at the first message of the queue that ordered pops have not finished.
-    consumers = case.delivery.consumers
-    return any(c.kind.pulls and c.overlaps(run.began_s, later.began_s) for c in consumers) and any(
+    runs = [other for other in case.history.runs if other.consumer in case.delivery.consumers]
+    finished = {other.message for other in runs if other.confirmed_s <= run.confirmed_s}
+    has_pushed = any(r.consumer.kind.pulls and r.overlaps(run.began_s, later.began_s) for r in runs)
+    return has_pushed and any(
         other.place.queue == run.place.queue
         and other.place.offset < run.place.offset
-        and other.confirmed_s > run.confirmed_s
-        for other in case.history.runs
-        if other.consumer in consumers
+        and other.message not in finished
+        for other in runs
     )
 
 
@@ -325,14 +326,22 @@ def periodic_job_never_started(case: Case) -> object:
     )
 
 
-@clause(Rule.ORDER, of=Limitation.FIRST_TICKS)
+@clause(*OVERTAKINGS, of=Limitation.FIRST_TICKS)
 def first_ticks_caught_up_by_several_workers(case: Case) -> object:
     """A worker that had started after the tick was the first to catch up."""
     workers = case.delivery.consumers
     first_run_s = min((r.began_s for r in case.history.runs if r.consumer in workers), default=inf)
-    return case.message.topic == PERIODIC_GROUP and any(
-        case.message.began_s < min(worker.joined_s, first_run_s) and worker.began_s < first_run_s
-        for worker in workers
+    is_hindered = any(fault.began_s < first_run_s for fault in case.faults(0)) or any(
+        case.delivery.commands_between(0, first_run_s, "wipeWritePerm", "retireBrokerGroup")
+    )
+    return (
+        is_hindered
+        and case.message.topic == PERIODIC_GROUP
+        and any(
+            case.message.began_s < min(worker.joined_s, first_run_s)
+            and worker.began_s < first_run_s
+            for worker in workers
+        )
     )
 
 

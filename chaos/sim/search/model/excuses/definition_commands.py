@@ -18,7 +18,7 @@ from chaos.sim.search.model.history import (
 )
 
 
-@effect(*SKIPS, Rule.LEFTOVER, page="guide/operations/topics-and-groups")
+@effect(*SKIPS, Rule.ORDER, Rule.LEFTOVER, page="guide/operations/topics-and-groups")
 def read_queues_removed(case: Case) -> object:
     """If you reduce `readQueueNums`, the messages in the removed queues are not delivered"""
     if case.rule is Rule.LEFTOVER:

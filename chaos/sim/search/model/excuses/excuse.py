@@ -7,13 +7,14 @@ from attrs import frozen
 from chaos.sim.search.model.cases import Case, Rule
 from chaos.sim.search.model.limitations import Limitation
 
-SKIPS = (Rule.LOSS, Rule.ORDER)
-"""A message that the group skips is also overtaken."""
+SKIPS = (Rule.LOSS, Rule.PASSED)
+"""A message that the group skips is also passed by the later ones of its key."""
+OVERTAKINGS = (Rule.ORDER, Rule.PASSED)
 REPEATS = (Rule.REPEAT, Rule.EARLY_RETRY, Rule.ATTEMPT)
 """A message that is delivered twice has two sequences of attempts."""
 REPLAYS = (*REPEATS, Rule.REDELIVERY)
 """Few causes can also repeat a message whose acknowledgement was confirmed."""
-MOVES = (Rule.MOVE, Rule.ORDER, Rule.OVERLAP)
+MOVES = (Rule.MOVE, *OVERTAKINGS, Rule.OVERLAP)
 """Nothing keeps the messages of a key apart once they are in different queues."""
 
 Condition = Callable[[Case], object]

@@ -3,7 +3,14 @@
 from math import inf
 
 from chaos.sim.search.model.cases import Case, Rule
-from chaos.sim.search.model.excuses.excuse import MOVES, REPEATS, REPLAYS, SKIPS, effect
+from chaos.sim.search.model.excuses.excuse import (
+    MOVES,
+    OVERTAKINGS,
+    REPEATS,
+    REPLAYS,
+    SKIPS,
+    effect,
+)
 from chaos.sim.search.model.history import (
     DEAD_LETTERS,
     PERIODIC_GROUP,
@@ -97,13 +104,13 @@ def cancelled(case: Case) -> object:
 
 @effect(
     *(Rule.PHANTOM, Rule.EARLY, Rule.EARLY_RETRY, Rule.JOBS),
-    *(Rule.REPEAT, Rule.REDELIVERY, Rule.ORDER, Rule.COPY),
+    *(Rule.REPEAT, Rule.REDELIVERY, *OVERTAKINGS, Rule.COPY),
     page="guide/operations/jobs",
 )
 def run_by_hand(case: Case) -> object:
     """`runJob` delivers a retrying or scheduled message immediately"""
     is_tick = case.message.topic == PERIODIC_GROUP
-    if case.rule in (Rule.ORDER, Rule.COPY, Rule.REDELIVERY) and not is_tick:
+    if case.rule in (*OVERTAKINGS, Rule.COPY, Rule.REDELIVERY) and not is_tick:
         return False  # Only a periodic job gets an additional run, which can precede a due tick.
     names = (case.message.name, "a tick" if is_tick else None)
     commands = case.history.commands_between(0, case.ended_s, "runJob")
@@ -209,7 +216,7 @@ def counted_while_unsubscribed(case: Case) -> object:
     )
 
 
-@effect(Rule.ORDER, Rule.OVERLAP, page="guide/features/pop")
+@effect(*OVERTAKINGS, Rule.OVERLAP, page="guide/features/pop")
 def order_deleted_with_the_settings(case: Case) -> object:
     """A gRPC consumer pops in order if its group has `consumeMessageOrderly`."""
     return any(
@@ -230,7 +237,7 @@ def writes_lost(case: Case) -> object:
 def _lost_its_writes(case: Case, loss: Fault) -> bool:
     message, delivery = case.message, case.delivery
     is_lost = loss.loses(message, delivery.brokers)
-    if case.rule in SKIPS:
+    if case.rule in (*SKIPS, Rule.ORDER):
         return is_lost or (bool(delivery.letters) and message.began_s <= loss.ended_s)
     if case.rule is Rule.SEND:  # The commit is refused, because the half message is lost.
         return message.is_transaction and is_lost

@@ -5,7 +5,7 @@ from math import inf
 from attrs import evolve
 
 from chaos.sim.search.model.cases import Case, Rule
-from chaos.sim.search.model.excuses.excuse import MOVES, REPLAYS, SKIPS, clause
+from chaos.sim.search.model.excuses.excuse import MOVES, OVERTAKINGS, REPLAYS, SKIPS, clause
 from chaos.sim.search.model.history import (
     DEAD_LETTERS,
     QUEUE_COMMANDS,
@@ -132,7 +132,7 @@ def _was_topic_absent(case: Case) -> bool:
     )
 
 
-@clause(Rule.ORDER, Rule.OVERLAP, of=Limitation.READ_AFTER_A_RESIZE)
+@clause(*OVERTAKINGS, Rule.OVERLAP, of=Limitation.READ_AFTER_A_RESIZE)
 def replayed_across_a_resize(case: Case) -> object:
     """The group read both the key's old queue and its new one."""
     sent_s = min(delivery.message.began_s for delivery in (case.delivery, case.other) if delivery)
@@ -143,7 +143,7 @@ def replayed_across_a_resize(case: Case) -> object:
     )
 
 
-@clause(*SKIPS, of=Limitation.READ_AFTER_A_RESIZE)
+@clause(*SKIPS, Rule.ORDER, of=Limitation.READ_AFTER_A_RESIZE)
 def queue_left_before_it_was_owed(case: Case) -> object:
     """The message's queue was hidden before the group subscribed, or before it was reset."""
     delivery = case.delivery
@@ -158,7 +158,7 @@ def queue_left_before_it_was_owed(case: Case) -> object:
         case.message.began_s, inf, "resizeTopic", "retireBrokerGroup"
     ):
         # The resize of a topic that has no reader must be refused.
-        is_resize = command.name == "resizeTopic" and case.rule is Rule.ORDER
+        is_resize = command.name == "resizeTopic" and case.rule in OVERTAKINGS
         had_reader = read_since_s < (command.began_s + 1 if is_resize else command.ended_s)
         if had_reader and command.began_s < max(since_s, delivery.joined_s):
             return True
@@ -235,7 +235,7 @@ def topic_unknown_to_the_running_groups(case: Case) -> object:
 @clause(*Rule, of=Limitation.REMOVAL_AFTER_A_LOST_DISK)
 def removed_before_a_lost_disk_was_noticed(case: Case) -> object:
     """The broker group has had no majority since the removal."""
-    if case.rule in (Rule.REDELIVERY, Rule.ORDER, Rule.PHANTOM, Rule.EARLY, Rule.FILTER):
+    if case.rule in (Rule.REDELIVERY, *OVERTAKINGS, Rule.PHANTOM, Rule.EARLY, Rule.FILTER):
         return False
     # The leader counts a member as reachable for one election timeout after its last response.
     return any(
