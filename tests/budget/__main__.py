@@ -4,7 +4,7 @@ import os
 import subprocess
 import sys
 
-from tests.budget.record import BUDGETS_CPU_S, ROOT, Record, functions_in
+from tests.budget.record import ALWAYS_FIRST, BUDGETS_CPU_S, ROOT, Record, functions_in, unmatched
 
 
 def main(paths: list[str]) -> int | str:
@@ -22,6 +22,8 @@ def main(paths: list[str]) -> int | str:
         print(
             f"The {tier} tier uses {Record.read().cpu_s(tier):.0f} of its {budget_s} CPU seconds."
         )
+    for name in unmatched(ALWAYS_FIRST):
+        print(f"No test matches {name}. Update ALWAYS_FIRST in tests/budget/record.py.")
     return status
 
 

@@ -169,6 +169,12 @@ def files_in(directory: Path) -> list[str]:
     return sorted(path.relative_to(ROOT).as_posix() for path in found)
 
 
+def unmatched(prefixes: Iterable[str]) -> list[str]:
+    """Return the prefixes, such as those in `ALWAYS_FIRST`, with which no test's name starts."""
+    tests = [f"{file}::{test}" for file in files_in(ROOT / "tests") for test in functions_in(file)]
+    return [prefix for prefix in prefixes if not any(test.startswith(prefix) for test in tests)]
+
+
 def function_of(node_id: str) -> str:
     """Return the name under which `functions_in` lists one of pytest's test cases."""
     return node_id.partition("[")[0].split("::")[1]

@@ -65,6 +65,15 @@ def test_the_work_of_a_shared_server_moves_its_users_to_the_second_tier(run, tmp
     assert float(busy_line.split()[0]) > 0.1
 
 
+def test_new_and_renamed_tests_run_in_the_first_tier_although_the_record_is_stale(run, tmp_path):
+    record = "9 9 tests/test_a.py 1\n9 9 test_old\n9 9 tests/test_deleted.py 1\n9 9 test_deleted\n"
+    (tmp_path / "tests/budget/costs.txt").write_text(record)
+    (tmp_path / "tests/test_a.py").write_text("def test_renamed(): pass")
+    (tmp_path / "tests/test_b.py").write_text("def test_new(): pass")
+
+    assert (0, ["test_new", "test_renamed"]) == run("--tier first")
+
+
 @pytest.mark.parametrize("paths", ["tests", "tests/test_a.py tests/test_b.py::test_b"])
 def test_every_test_runs_once_even_with_more_workers_than_files(run, tmp_path, paths):
     for name in "ab":

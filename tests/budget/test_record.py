@@ -1,8 +1,8 @@
-"""Tests that the record is current and within its budgets, and that the tiers follow from it."""
+"""Tests that the record is within its budgets, and that the tiers follow from it."""
 
 import pytest
 
-from tests.budget.record import ALWAYS_FIRST, BUDGETS_CPU_S, Cost, Entry, Record, functions_in
+from tests.budget.record import BUDGETS_CPU_S, Cost, Entry, Record, unmatched
 
 TESTS = {"test_cheap": Cost(0.1, 0.1), "test_busy": Cost(2, 0.5), "test_waiting": Cost(0.1, 3)}
 
@@ -14,10 +14,6 @@ def record(pytestconfig):
     return Record.read()
 
 
-def test_every_test_has_been_measured(record):
-    assert [] == record.outdated(), "Run `make costs`, and commit the record."
-
-
 @pytest.mark.parametrize("tier", BUDGETS_CPU_S)
 def test_each_tier_is_within_its_budget(record, tier):
     advice = "Make some tests cheaper. See docs/internals/testing.md."
@@ -25,9 +21,11 @@ def test_each_tier_is_within_its_budget(record, tier):
     assert cpu_s <= BUDGETS_CPU_S[tier], advice
 
 
-def test_the_tests_that_are_always_in_the_first_tier_exist(record):
-    tests = [f"{file}::{test}" for file in record for test in functions_in(file)]
-    assert [] == [kept for kept in ALWAYS_FIRST if not any(t.startswith(kept) for t in tests)]
+def test_a_name_that_matches_no_test_is_reported():
+    this_file = "tests/budget/test_record.py"
+    absent = [f"{this_file}::test_renamed", "tests/deleted/"]
+
+    assert absent == unmatched([this_file, f"{this_file}::test_a_name_that", *absent])
 
 
 def test_a_test_that_computes_or_waits_for_long_is_in_the_second_tier(tmp_path):
