@@ -7,6 +7,34 @@ import pytest
 from tests.budget import quick
 from tests.budget.record import Cost, Entry, Record
 
+FILES = {
+    "pyproject.toml": "[tool.mypy]\npackages = ['dledger_py']\nmodules = []",
+    "LICENSE": "",
+    "broker/app.py": "",
+    "broker/consume/pull_handler.py": "",
+    "tests/polling.py": "",
+    "tests/test_limits.py": "from dledger_py import limits",
+    "tests/broker/test_routes.py": "PAGE = 'docs/reference/requests.md'",
+    "tests/broker/consume/test_held_pull.py": "import dledger_py.broker.consume.pull_handler",
+    "tests/broker/consume/test_pull_handler.py": "",
+    "tests/dev/check_container.py": "",
+    "tests/docs/test_links.py": "",
+    "tests/ledger/test_frames.py": "from dledger_py.ledger.peers import peer_frames",
+    "tests/ledger/test_peer_frames.py": "",
+    "tests/runtime/test_sizes.py": "from dledger_py import limits",
+}
+
+
+@pytest.fixture(autouse=True)
+def small_project(tmp_path_factory, monkeypatch):
+    """Replace the checkout, so that its real tests can be renamed and deleted."""
+    root = tmp_path_factory.mktemp("project")
+    for name, text in FILES.items():
+        (root / name).parent.mkdir(parents=True, exist_ok=True)
+        (root / name).write_text(text)
+    monkeypatch.setattr("tests.budget.quick.ROOT", root)
+    monkeypatch.setattr("tests.budget.record.ROOT", root)
+
 
 @pytest.mark.parametrize(
     "file, closest",
