@@ -25,7 +25,7 @@ COMMAND_LIMIT_S = 40.0
 """The timeout of a subcommand. Several wait a few seconds for their own threads to exit."""
 
 WAIT_LIMIT_S = 30.0
-"""How long to retry a step that depends on a consumer or a name server learning of a change."""
+"""How long a step waits for a follower, a consumer or a name server to learn of a change."""
 
 MESSAGES = 12
 
@@ -44,7 +44,11 @@ class Step:
     command: str
     expected: tuple[str, ...]
     eventually: bool = False
-    """Whether to retry until the output matches, because another process has to act first."""
+    """Whether to wait until the output matches, because another process has to act first.
+
+    This applies to every read of a recent change that a follower may serve from its own state. A
+    change is confirmed once a majority has stored it, which may be before any follower applies it.
+    """
     needs_leader: bool = False
     """Whether the output matches only if `routed` points to the leader."""
     prepare: Callable[[Access, str], Awaitable[None]] | None = None
@@ -75,7 +79,10 @@ STEPS = (
         r"^update broker config success, {routed}",
     ),
     step(
-        "getBrokerConfig -b {follower}", r"^maxMessageSize += +1000000$", r"^brokerRole += +SLAVE"
+        "getBrokerConfig -b {follower}",
+        r"^maxMessageSize += +1000000$",
+        r"^brokerRole += +SLAVE",
+        eventually=True,
     ),
     step("getBrokerConfig -b {leader}", r"^brokerId += +0$"),
     step("updateBrokerConfig -b {follower} -k brokerPermission -v 4", r"CODE: 16 .* wipeWritePerm"),
@@ -118,6 +125,7 @@ STEPS = (
         "queryMsgById -i {message_id} -t broker-a",
         r"^OffsetID: +{message_id}$",
         r"^Topic: +broker-a$",
+        eventually=True,
     ),
     step(
         "queryMsgByKey -t orders -k shop-producer-000003",
@@ -173,7 +181,7 @@ STEPS = (
         r"^Consume Diff Total: 0$",
         eventually=True,
     ),
-    step("consumerProgress", r"^shop +1 +V5_\S+ .* 0$"),
+    step("consumerProgress", r"^shop +1 +V5_\S+ .* 0$", eventually=True),
     step("brokerConsumeStats -b {routed}", r"^orders +shop +broker-a +0 +3 +3 +0 "),
     step("statsAll -t orders", r"^orders +shop +0 +\d\S+ +\d\S+ +12 +12 *$", eventually=True),
     step("cloneGroupOffset -s shop -d audit -t orders -o true", r"^clone group offset success"),

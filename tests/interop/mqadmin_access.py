@@ -32,9 +32,9 @@ ACCESS_STEPS = (
     step("createUser -c DefaultCluster -u alice -p first-secret", *EVERYWHERE),
     step("createUser -b {follower} -u bob -p secret-of-bob -t Super", r"to {follower} success"),
     step("createUser -b {leader} -u alice -p other-secret", r"CODE: 1 "),
-    step("getUser -c DefaultCluster -u alice", r"^alice +null +Normal +enable"),
+    step("getUser -c DefaultCluster -u alice", r"^alice +null +Normal +enable", eventually=True),
     step("listUser -c DefaultCluster", r"^alice +null +Normal", r"^bob +null +Super +enable"),
-    step("listUser -b {follower} -f ali", r"^alice ", _without("bob")),
+    step("listUser -b {follower} -f ali", r"^alice ", _without("bob"), eventually=True),
     *_alice_asks("first-secret", REFUSED),
     # Policies.
     step(
@@ -48,7 +48,9 @@ ACCESS_STEPS = (
         r"^User:alice +Custom +Group:shop ",
     ),
     step("listAcl -c DefaultCluster", r"^User:alice .* Group:shop ", r"^User:shop-producer "),
-    step("listAcl -b {follower} -s alice -r ord", r" Topic:ord\* ", _without("shop")),
+    step(
+        "listAcl -b {follower} -s alice -r ord", r" Topic:ord\* ", _without("shop"), eventually=True
+    ),
     *_alice_sends("first-secret", SENT),
     step(
         "updateAcl -c DefaultCluster -s User:alice -r Topic:ord* -a Sub -d Allow",
