@@ -43,11 +43,6 @@ RECOVERY_TIMEOUT_S: Final = 150.0
 (60 s) and the rebalance interval (20 s).
 """
 
-START_ATTEMPTS: Final = 4
-"""The number of attempts to start a program. On a busy machine, a cold JVM can time out on its
-first request and fail to start the client.
-"""
-
 START_TIMEOUT_S: Final = 90.0
 POLL_INTERVAL_S: Final = 0.1
 UNLIMITED: Final = 10**6
@@ -98,12 +93,16 @@ async def open_load(
     prefix: Sequence[str] = (),
     unordered: Collection[str] = (),
     interval_ms: int = INTERVAL_MS,
+    first_namesrv: str | None = None,
 ) -> AsyncIterator[Load]:
     """Create the topics, start the programs, and wait until messages flow in every stream.
 
     `prefix` is prepended to every command and must `exec` the command, as `ip netns exec` does. The
     calling process does not connect to the cluster itself. The clients listed in `unordered` do not
     run an ordered stream. Leaving the block stops the producers and waits for the last deliveries.
+
+    A Java client chooses a name server at random, and uses it until it fails. `first_namesrv` makes
+    that choice instead. Only the client `java` supports it.
 
     **Raises** CalledProcessError if a topic cannot be created.
     """
@@ -121,7 +120,7 @@ async def open_load(
             for stream in streams:
                 for role, nursery in (("consumer", consumers), ("producer", producers)):
                     ready = trio.Event()
-                    run = partial(run_program, interval_ms=interval_ms)
+                    run = partial(run_program, interval_ms=interval_ms, first_namesrv=first_namesrv)
                     nursery.start_soon(run, stream, role, namesrv, folder, prefix, ready)
                     # JVMs that start together can be so slow that their requests time out.
                     with trio.move_on_after(START_TIMEOUT_S):
@@ -153,6 +152,7 @@ async def run_program(
     name: str = "",
     *,
     interval_ms: int = INTERVAL_MS,
+    first_namesrv: str | None = None,
 ) -> None:
     """Run one program until this task is cancelled. `name` distinguishes those with one role."""
     name = name or role
@@ -171,28 +171,20 @@ async def run_program(
         "log": folder / "client.log",
     }.items():
         command += [f"--{option}", str(value)]
-    start_error: dict[str, object] = {}
+    if first_namesrv is not None:
+        command += ["--first-namesrv", first_namesrv]
 
     def record(line: dict[str, object]) -> None:
-        nonlocal start_error
         if line.get("event") == "ready":
             ready.set()
-        if line.get("event") == "error" and not ready.is_set():
-            start_error = line
-        else:
-            stream.record(line, trio.current_time())
+        stream.record(line, trio.current_time())
 
-    for _ in range(START_ATTEMPTS):
-        code = await _run_once(command, folder, record)
-        if ready.is_set():
-            break
-    else:
-        stream.record(start_error, trio.current_time())
+    code = await _run_process(command, folder, record)
     stream.errors.append(f"the {role} exited with code {code}; its logs are in {folder}")
     ready.set()
 
 
-async def _run_once(
+async def _run_process(
     command: Sequence[str], folder: Path, record: Callable[[dict[str, object]], None]
 ) -> int:
     with (folder / "stderr.log").open("ab") as stderr:

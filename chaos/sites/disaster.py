@@ -376,16 +376,15 @@ async def _verdict(disaster: _Disaster, history: History, counts: Mapping[str, i
 
 @asynccontextmanager
 async def _java_load(sites: TwoSites) -> AsyncIterator[Stream]:
-    """Run a Java producer and consumer that use the name server of `main`.
-
-    They would choose one at random, so the other one is down while they start.
-    """
-    await sites.kill([NAME_SERVERS[WEST]])
-    folder = sites.directory / "clients"
+    """Run a Java producer and consumer that know both name servers, and use the one of `main`."""
     async with open_load(
-        sites.namesrv_address, ["java"], folder, unordered=["java"], interval_ms=JAVA_INTERVAL_MS
+        sites.namesrv_address,
+        ["java"],
+        sites.directory / "clients",
+        unordered=["java"],
+        interval_ms=JAVA_INTERVAL_MS,
+        first_namesrv=sites.name_server(MAIN),
     ) as load:
-        await sites.start([NAME_SERVERS[WEST]])
         yield load.streams[0]
 
 

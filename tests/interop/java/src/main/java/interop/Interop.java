@@ -1,5 +1,6 @@
 package interop;
 
+import java.lang.reflect.Field;
 import java.nio.charset.StandardCharsets;
 import java.util.List;
 import java.util.Map;
@@ -8,6 +9,7 @@ import java.util.TreeMap;
 import java.util.concurrent.ConcurrentHashMap;
 import java.util.concurrent.CountDownLatch;
 import java.util.concurrent.TimeUnit;
+import java.util.concurrent.atomic.AtomicInteger;
 import java.util.function.Consumer;
 import org.apache.rocketmq.client.consumer.DefaultMQPushConsumer;
 import org.apache.rocketmq.client.consumer.MessageSelector;
@@ -15,6 +17,8 @@ import org.apache.rocketmq.client.consumer.listener.ConsumeConcurrentlyStatus;
 import org.apache.rocketmq.client.consumer.listener.ConsumeOrderlyStatus;
 import org.apache.rocketmq.client.consumer.listener.MessageListenerConcurrently;
 import org.apache.rocketmq.client.consumer.listener.MessageListenerOrderly;
+import org.apache.rocketmq.client.impl.MQClientAPIImpl;
+import org.apache.rocketmq.client.impl.factory.MQClientInstance;
 import org.apache.rocketmq.client.producer.DefaultMQProducer;
 import org.apache.rocketmq.client.producer.LocalTransactionState;
 import org.apache.rocketmq.client.producer.SendResult;
@@ -202,7 +206,7 @@ public final class Interop {
         CountDownLatch finished = new CountDownLatch(1);
         long expected = number("count", 0);
         DefaultMQPushConsumer consumer = Security.pushConsumer(option("group"));
-        consumer.setNamesrvAddr(option("namesrv"));
+        consumer.setNamesrvAddr(initialNameServers());
         consumer.setConsumeFromWhere(ConsumeFromWhere.CONSUME_FROM_FIRST_OFFSET);
         consumer.subscribe(option("topic"), options.containsKey("sql")
             ? MessageSelector.bySql(option("sql")) : MessageSelector.byTag(TAG));
@@ -224,6 +228,9 @@ public final class Interop {
             });
         }
         consumer.start();
+        if (options.containsKey("first-namesrv")) {
+            addOtherNameServers(consumer.getDefaultMQPushConsumerImpl().getmQClientFactory());
+        }
         say("ready", Map.of());
         atEndOfInput(finished);
         boolean complete = finished.await(number("deadline-s", 60), TimeUnit.SECONDS);
@@ -312,9 +319,29 @@ public final class Interop {
 
     private DefaultMQProducer producer(String group) throws Exception {
         DefaultMQProducer producer = new DefaultMQProducer(group, Security.SIGNER);
-        producer.setNamesrvAddr(option("namesrv"));
+        producer.setNamesrvAddr(initialNameServers());
         producer.start();
+        if (options.containsKey("first-namesrv")) {
+            addOtherNameServers(producer.getDefaultMQProducerImpl().getMqClientFactory());
+        }
         return producer;
+    }
+
+    private String initialNameServers() {
+        return options.getOrDefault("first-namesrv", option("namesrv"));
+    }
+
+    /** Leaves the client as if it had known all the name servers, and had drawn the first one. */
+    private void addOtherNameServers(MQClientInstance client) throws Exception {
+        MQClientAPIImpl api = client.getMQClientAPIImpl();
+        // A client keeps the name server that it has used, as long as that one is in the new list.
+        api.getTopicRouteInfoFromNameServer(option("topic"), WARM_UP_MS);
+        api.updateNameServerAddressList(option("namesrv"));
+        // After a failure it tries the next index, which must not lead to the same name server.
+        Field index = NettyRemotingClient.class.getDeclaredField("namesrvIndex");
+        index.setAccessible(true);
+        int position = api.getNameServerAddressList().indexOf(option("first-namesrv"));
+        ((AtomicInteger) index.get(api.getRemotingClient())).set(position);
     }
 
     /** The end of standard input is the driver's word that all has been seen. */
