@@ -2,7 +2,7 @@
 # The default is the one in .python-version, because rocksdict, which the tests need, has no build for Python 3.15.
 PINNED_PYTHON := python$(shell cat .python-version)
 PYTHON ?= $(if $(shell command -v $(PINNED_PYTHON)),$(PINNED_PYTHON),python3)
-# Two suites also use the newest Python. `make release-check` installs it in build/tools if the machine lacks it.
+# Two suites also use the newest Python. `make soak` installs it in build/tools if the machine lacks it.
 NEWEST_PYTHON ?= $(or $(wildcard build/tools/python3.15/bin/python3.15),python3.15)
 CAN_BUILD = import ensurepip, os, sysconfig; os.stat(sysconfig.get_path("include") + "/Python.h")
 VENV   ?= .venv
@@ -28,11 +28,10 @@ SUITES   := $(shell $(call described,suite: ) | cut -f 1)
 
 .PHONY: help setup dev cluster check pytest pytest-pure pytest-sim test test-slow suite sim chaos bench docs
 .PHONY: check-format check-lint check-imports check-types quick costs
-.PHONY: clean release-check freeze dist image base-image manifest deploy-files $(SUITES)
+.PHONY: clean gate soak freeze dist image base-image manifest deploy-files $(SUITES)
 
 help:            ## List the main targets
 	@$(call described,) | grep -v '\ssuite: ' | expand -t 15
-	@echo
 	@echo "docs/internals/testing.md and benchmarks.md describe all options, and what each target needs."
 
 # NAME counts only on the command line, because some systems set it in the environment.
@@ -133,8 +132,11 @@ SITUATIONS ?= follower,gap
 test-awkward: $(READY)  ## suite: A sample of the tests of clients and tools, on an awkward cluster
 	@$(MAKE) --no-print-directory pytest PYTEST_OPTIONS="--awkward $(SITUATIONS) $(PYTEST_OPTIONS)"
 
-release-check: $(READY)  ## Run or resume every long check on this commit. Options: PARTS, INSTALL_ONLY=1
-	@$(BIN)/python -m release $(if $(INSTALL_ONLY),--install-only) $(PARTS)
+gate: $(READY)   ## Run the checks that a release must pass in one run. Options: PARTS, INSTALL_ONLY=1
+	@$(BIN)/python -m release gate $(if $(INSTALL_ONLY),--install-only) $(PARTS)
+
+soak: $(READY)   ## Run or resume the long suites and the fresh seeds. Options: PARTS, INSTALL_ONLY=1
+	@$(BIN)/python -m release soak $(if $(INSTALL_ONLY),--install-only) $(PARTS)
 
 freeze: $(READY)  ## Record a release's interface and a data set in tests/released. Options: COMMIT
 	$(BIN)/python -m tests.released.freeze $(COMMIT)
@@ -239,7 +241,8 @@ sim: $(READY)    ## Simulate clusters with injected faults. Options: SEED, RUNS,
 	$(if $(WHOLE)$(SEARCH),,$(BIN)/python -m chaos.sim --seed $(SEED) --profile all --members 3 5 $(SIM_LENGTH))
 	$(if $(SEARCH),,$(BIN)/python -m chaos.sim.nodes --seed $(SEED) $(if $(ALL_PAIRS),--all-pairs) \
 		$(if $(WHOLE),$(SIM_LENGTH),--runs $(WHOLE_RUNS)))
-	$(if $(WHOLE)$(MUTANTS),,$(BIN)/python -m chaos.sim.search --seed $(SEED) --minutes $(MINUTES))
+	$(if $(WHOLE)$(MUTANTS),,$(BIN)/python -m chaos.sim.search --seed $(SEED) --minutes $(MINUTES) \
+		$(if $(ALL_FAILURES),--keep-going))
 	$(if $(and $(MUTANTS),$(SEARCH)),$(BIN)/python -m chaos.sim.search.planted --seed $(SEED))
 	$(if $(SEARCH),,$(if $(MUTANTS),$(BIN)/python -m chaos.sim.mutants))
 	$(if $(SEARCH),,$(if $(MUTANTS),$(BIN)/python -m chaos.sim.nodes.delivery_mutants))

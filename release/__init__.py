@@ -1,1 +1,1 @@
-"""`make release-check`: runs every long check. See docs/internals/releasing.md."""
+"""`make gate` and `make soak`: the checks of a release. See docs/internals/releasing.md."""

@@ -44,6 +44,16 @@ def tool_directories(root: Path) -> list[str]:
     return [os.fspath(path) for path in sorted((root / TOOLS).glob("*/bin"))]
 
 
+def client_programs(clients: str, scenario: str) -> Need:
+    """Return the part of `CLIENT_PROGRAMS` that some clients need for one interop scenario."""
+    options = f"--build-only --clients {clients} --scenarios {scenario}"
+    return Need(
+        name=f"the test programs of {clients} for `{scenario}`",
+        probe=None,
+        install=f"$BIN/python tests/interop/run.py {options}",
+    )
+
+
 def _on_path(programs: str) -> str:
     return " && ".join(f"command -v {program}" for program in programs.split())
 

@@ -1,13 +1,13 @@
-"""Judges a part's output, stores the result under the key of its inputs, and formats the table.
+"""Judges a part's output, and keeps the seed, the results and the logs of a run.
 
 Invariants:
-- A part has passed only if its last attempt exited with 0 and skipped no test that applies.
-- A result counts for exactly those trees in which the part has the same commands and inputs.
+- A part has passed only if it exited with 0 and skipped no test that applies.
+- A part that has run to its end keeps that result for the rest of the run.
 """
 
 import json
 import re
-from collections.abc import Mapping, Sequence
+from collections.abc import Sequence
 from enum import StrEnum
 from pathlib import Path
 
@@ -26,8 +26,6 @@ class Outcome(StrEnum):
     """No test failed, but some were skipped."""
     MISSING = "MISSING"
     """The part did not start, because something that it needs is missing."""
-    OUTDATED = "OUTDATED"
-    """One of the part's inputs was edited during the run."""
     NOT_RUN = "not run"
 
 
@@ -36,8 +34,6 @@ class Result:
     outcome: Outcome
     duration_s: float = 0
     remark: str = ""
-    commit: str = ""
-    """The commit that was checked out when the part ran."""
 
 
 def judge(part: Part, status: int, output: str, duration_s: float) -> Result:
@@ -56,50 +52,55 @@ def judge(part: Part, status: int, output: str, duration_s: float) -> Result:
     return Result(outcome=Outcome.INCOMPLETE, duration_s=duration_s, remark=remark)
 
 
-@frozen
+@frozen(kw_only=True)
 class Results:
-    """The results and logs of one tree. Each attempt of a part adds a line to the part's file."""
+    """The directory of one run, which has a result and a log for each part."""
 
     directory: Path
-    keys: Mapping[Part, str]
+    seed: int
 
-    def attempts(self, part: Part) -> list[Result]:
-        path = self._path(part)
-        rows = map(json.loads, path.read_text().splitlines() if path.exists() else ())
-        return [Result(**row | {"outcome": Outcome(row["outcome"])}) for row in rows]
+    @classmethod
+    def open(cls, directory: Path, seed: int) -> Results:
+        """Start a run with this seed, or continue the one in the directory with its own seed."""
+        directory.mkdir(parents=True, exist_ok=True)
+        path = directory / "seed"
+        if not path.exists():
+            path.write_text(f"{seed}\n")
+        return cls(directory=directory, seed=int(path.read_text()))
 
-    def last(self, part: Part) -> Result:
-        return (self.attempts(part) or [Result(outcome=Outcome.NOT_RUN)])[-1]
+    def of(self, part: Part) -> Result:
+        if not self._path(part).exists():
+            return Result(outcome=Outcome.NOT_RUN)
+        row = json.loads(self._path(part).read_text())
+        return Result(**row | {"outcome": Outcome(row["outcome"])})
 
-    def passed(self, part: Part) -> bool:
-        return self.last(part).outcome is Outcome.PASSED
+    def has_run(self, part: Part) -> bool:
+        return self.of(part).outcome not in (Outcome.NOT_RUN, Outcome.MISSING)
 
-    def add(self, part: Part, result: Result) -> None:
-        with self._path(part).open("a") as file:
-            file.write(json.dumps(asdict(result)) + "\n")
+    def record(self, part: Part, result: Result) -> None:
+        assert not self.has_run(part), f"{part.name} already has a result"
+        self._path(part).write_text(json.dumps(asdict(result)) + "\n")
 
-    def next_log(self, part: Part) -> Path:
-        return self._path(part).with_suffix(f".{len(self.attempts(part)) + 1}.log")
+    def log_path(self, part: Part) -> Path:
+        return self.directory / f"{part.name}.log"
 
     def table(self, parts: Sequence[Part]) -> str:
-        """Return a Markdown table. A part that passed only when it was repeated says so."""
-        rows: list[Sequence[str]] = [("Part", "Result", "Duration", "Ran on", "Remarks")]
+        """Return a Markdown table."""
+        rows: list[Sequence[str]] = [("Part", "Result", "Duration", "Remarks")]
         rows += map(self._row, parts)
-        widths = [max(len(row[column]) for row in rows) for column in range(4)] + [7]
+        widths = [max(len(row[column]) for row in rows) for column in range(3)] + [7]
         rows.insert(1, ["-" * width for width in widths])
         return "\n".join(
             f"| {' | '.join(map(str.ljust, row, widths, strict=True))} |" for row in rows
         )
 
     def _row(self, part: Part) -> Sequence[str]:
-        last = self.last(part)
-        failures = sum(result.outcome is Outcome.FAILED for result in self.attempts(part)[:-1])
-        remarks = [last.remark, f"earlier attempts that failed: {failures}" if failures else ""]
-        duration = minutes(last.duration_s) if last.duration_s else ""
-        return part.name, last.outcome, duration, last.commit, "; ".join(filter(None, remarks))
+        result = self.of(part)
+        duration = minutes(result.duration_s) if result.duration_s else ""
+        return part.name, result.outcome, duration, result.remark
 
     def _path(self, part: Part) -> Path:
-        return self.directory / f"{part.name}.{self.keys[part]}.jsonl"
+        return self.directory / f"{part.name}.json"
 
 
 def minutes(duration_s: float) -> str:

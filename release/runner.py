@@ -2,7 +2,7 @@
 
 Invariants:
 - Nothing is installed while a part runs, because pip may replace a package that it uses.
-- A part can pass only if its inputs are untouched since the run started.
+- A result is recorded for a commit only if the checkout still equals that commit.
 """
 
 import os
@@ -18,9 +18,9 @@ from pathlib import Path
 from typing import Final
 
 import trio
-from attrs import evolve, frozen
+from attrs import frozen
 
-from release.inputs import Tree
+from release.checkout import Checkout
 from release.needs import Need, provide, tool_directories
 from release.parts import Lane, Part
 from release.results import Outcome, Result, Results, judge, minutes
@@ -37,17 +37,9 @@ HIDDEN_VARIABLES: Final = "MAKEFLAGS PYTEST_ADDOPTS DLEDGER_PURE APACHE_STORES A
 @frozen(kw_only=True)
 class Runner:
     root: Path
-    tree: Tree
     results: Results
-
-    @classmethod
-    def open(cls, root: Path, parts: Sequence[Part]) -> Runner:
-        """Find the results that count for the checkout as it is."""
-        tree = Tree.read(root)
-        directory = root / "build" / "release-check"
-        directory.mkdir(parents=True, exist_ok=True)
-        keys = {part: tree.key(part.inputs, part.recipe) for part in parts}
-        return cls(root=root, tree=tree, results=Results(directory, keys))
+    pinned: Checkout | None
+    """The checkout for whose commit the results count. A trial run has none."""
 
     def install(self, parts: Sequence[Part]) -> list[Part]:
         """Install what the parts need, and return the parts that can run."""
@@ -71,6 +63,9 @@ class Runner:
         return ready
 
     async def run(self, parts: Sequence[Part]) -> None:
+        """**Raises** CheckoutChanged, in a group, after stopping the parts that are running."""
+        foreground_s = 60 * sum(part.minutes for part in parts if part.lane is not Lane.BACKGROUND)
+
         def waiting_in(lane: Lane) -> Iterator[Part]:
             """The longest parts start first, so that the lanes finish at about the same time."""
             chosen = (part for part in parts if part.lane is lane)
@@ -78,8 +73,12 @@ class Runner:
 
         async def work(waiting: Iterator[Part]) -> None:
             for part in waiting:
-                result = self._outdated(part) or await self._run_part(part)
-                self._record(part, self._outdated(part) or result)
+                # A part in the background may get no CPU time until all the others have finished.
+                wait_s = 2 * foreground_s if part.lane is Lane.BACKGROUND else 0
+                result = await self._run_part(part, part.limit_s + wait_s)
+                if self.pinned is not None:
+                    self.pinned.check_unchanged()
+                self._record(part, result)
 
         async with trio.open_nursery() as background:
             simulations = waiting_in(Lane.BACKGROUND)
@@ -91,16 +90,18 @@ class Runner:
                     lanes.start_soon(work, shared)
             await work(waiting_in(Lane.ALONE))
 
-    async def _run_part(self, part: Part) -> Result:
-        log_path, started_s = self.results.next_log(part), time.monotonic()
+    async def _run_part(self, part: Part, limit_s: float) -> Result:
+        log_path, started_s = self.results.log_path(part), time.monotonic()
         _say(f"{part.name}: started, and logs to {log_path.relative_to(self.root)}")
         # `install` has done the work of the targets' own pip commands.
-        commands = " && ".join(f"make INSTALL=true {target}" for target in part.targets)
-        script = f"time ({commands})"
+        commands = part.commands(self.results.seed)
+        script = f"time ({' && '.join(f'{command} INSTALL=true' for command in commands)})"
         if part.lane is Lane.BACKGROUND:
             # Linux may schedule each session as a group, which has a priority of its own.
             script = f"renice -n 19 $$; echo 19 >/proc/self/autogroup; {script}"
-        with log_path.open("w") as log, trio.move_on_after(part.limit_s) as limit:
+        with log_path.open("a") as log, trio.move_on_after(limit_s) as limit:
+            start = log.tell()  # The output of an interrupted attempt is kept, but not judged.
+            print(*(f"$ {command}" for command in commands), sep="\n", file=log, flush=True)
             done = await trio.run_process(
                 ["bash", "-c", script],
                 cwd=self.root,
@@ -115,15 +116,11 @@ class Runner:
         duration_s = time.monotonic() - started_s
         if limit.cancelled_caught:
             return Result(outcome=Outcome.FAILED, duration_s=duration_s, remark="timed out")
-        return judge(part, done.returncode, log_path.read_text(errors="replace"), duration_s)
-
-    def _outdated(self, part: Part) -> Result | None:
-        edited = self.tree.edited(part.inputs)
-        return Result(outcome=Outcome.OUTDATED, remark=f"{edited[0]} changed") if edited else None
+        output = log_path.read_bytes()[start:].decode(errors="replace")
+        return judge(part, done.returncode, output, duration_s)
 
     def _record(self, part: Part, result: Result) -> None:
-        commit = self.tree.commit + ("+" if self.tree.dirty else "")
-        self.results.add(part, evolve(result, commit=commit))
+        self.results.record(part, result)
         duration = f" after {minutes(result.duration_s)}" if result.duration_s else ""
         _say(f"{part.name}: {result.outcome}{duration} {result.remark}")
 

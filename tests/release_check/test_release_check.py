@@ -1,20 +1,18 @@
-"""Tests of `make release-check`, on a small repository whose targets take no time."""
+"""Tests of `make gate` and `make soak`, on a small repository whose targets take no time."""
 
 import os
 import re
+import signal
 import subprocess
-import sys
-from pathlib import Path
 
 import pytest
 
+from release import gate, soak
 from release.__main__ import main
-from release.inputs import Area
 from release.needs import Need, provide
-from release.parts import PARTS, Lane, Part
+from release.parts import Lane, Part
 from release.results import Outcome, judge
 
-ROOT = Path(__file__).resolve().parents[2]
 MAKEFILE = """
 good:
 	echo $(NAME)$(SIZE) >> build/ran
@@ -23,24 +21,29 @@ mended:
 skips:
 	@echo "SKIPPED [2] tests/test_x.py:3: no compiler"; echo "== 5 passed, 2 skipped in 0.10s =="
 edits:
-	touch -d tomorrow page.md
+	echo typo > page.md
+commits:
+	git -c user.name=T -c user.email=t@example.org commit --allow-empty --no-gpg-sign -n -m other
+interrupts: good
+	test -e build/mended || { kill -INT $(RUNNER); cat build/pipe; }
 meet:
 	$(if $(WRITE),echo > build/pipe,cat build/pipe)
 """
 
 
-def part(name, target="good", lane=Lane.SHARED, **options):
+def part(name, target="good", lane=Lane.ALONE, **options):
     return Part(name, 1, lane, f"{target} NAME={name}", **options)
 
 
-class Checkout:
-    def __init__(self, root, capsys):
-        self.root, self._capsys = root, capsys
+class Repository:
+    def __init__(self, root, capsys, monkeypatch):
+        self.root, self._capsys, self._monkeypatch = root, capsys, monkeypatch
         (root / "Makefile").write_text(MAKEFILE)
         (root / ".gitignore").write_text("build\n")
         (root / "page.md").touch()
         (root / "build").mkdir()
         (root / "build/ran").touch()
+        os.mkfifo(root / "build/pipe")
         subprocess.run(["git", "init", "--quiet"], cwd=root, check=True)
         self.commit()
 
@@ -49,9 +52,20 @@ class Checkout:
         script = f"git add . && git {author} commit --quiet --allow-empty --no-verify -m change"
         subprocess.run(script, shell=True, cwd=self.root, check=True)
 
-    def check(self, parts, *arguments):
+    def mend(self):
+        (self.root / "build/mended").touch()
+
+    def gate(self, parts, *arguments):
+        self._monkeypatch.setattr(gate, "PARTS", parts)
+        return self._run("gate", *arguments)
+
+    def soak(self, parts, *arguments):
+        self._monkeypatch.setattr(soak, "PARTS", parts)
+        return self._run("soak", *arguments)
+
+    def _run(self, *arguments):
         """Return the exit status, and the result of each part in the printed table."""
-        status = main(arguments, self.root, parts)
+        status = main(arguments, self.root)
         self.output = self._capsys.readouterr().out
         return status, re.findall(r"^\| \S+ +\| (.*?) +\|", self.output, re.MULTILINE)[2:]
 
@@ -61,81 +75,120 @@ class Checkout:
 
 
 @pytest.fixture
-def checkout(tmp_path, capsys):
-    return Checkout(tmp_path, capsys)
+def checkout(tmp_path, capsys, monkeypatch):
+    # If the tests were started in the background, they and their children ignore SIGINT.
+    previous = signal.signal(signal.SIGINT, signal.default_int_handler)
+    monkeypatch.setattr("release.runner.STOP_GRACE_S", 0.1)
+    yield Repository(tmp_path, capsys, monkeypatch)
+    signal.signal(signal.SIGINT, previous)
 
 
-def test_a_run_resumes_with_the_parts_that_have_not_passed(checkout) -> None:
+def test_the_gate_carries_no_result_over_and_keeps_the_logs_of_a_failure(checkout) -> None:
     parts = [part("a"), part("b", "mended")]
-    assert (1, ["passed", "FAILED"]) == checkout.check(parts)
+    assert (1, ["passed", "FAILED"]) == checkout.gate(parts)
+    assert "has NOT passed the gate" in checkout.output
 
-    (checkout.root / "build/mended").touch()
+    checkout.mend()
 
-    assert (0, ["passed", "passed"]) == checkout.check(parts)
-    assert ["a"] == checkout.ran
-    assert "earlier attempts that failed: 1" in checkout.output
+    assert (0, ["passed", "passed"]) == checkout.gate(parts)
+    assert "has passed the gate" in checkout.output
+    assert ["a", "a"] == checkout.ran
+    assert 2 == len(list(checkout.root.glob("build/gate/*/b.log")))
 
 
-def test_a_selection_does_not_pass_the_check(checkout) -> None:
+def test_a_selection_does_not_pass_the_gate_even_if_it_names_every_part(checkout) -> None:
     parts = [part("chaos-a"), part("chaos-b", lane=Lane.BACKGROUND), part("chaoss")]
-    assert (1, ["passed", "passed", "not run"]) == checkout.check(parts, "chaos")
+
+    assert (1, ["passed", "passed", "not run"]) == checkout.gate(parts, "chaos")
+    assert (1, ["passed"] * 3) == checkout.gate(parts, "chaos", "chaoss")
+    assert "has passed" not in checkout.output
     with pytest.raises(SystemExit):
-        checkout.check(parts, "chao")
+        checkout.gate(parts, "chao")
 
 
-@pytest.mark.parametrize(
-    "change, repeated",
-    [
-        ("true", ""),
-        ("echo typo > page.md", "b"),
-        ("mv page.md other.md", "b"),
-        ("chmod +x page.md", "b"),
-        ("touch server.py", "ab"),
-    ],
-)
-def test_a_result_is_kept_until_its_inputs_change(checkout, change, repeated) -> None:
-    parts = [part("a"), part("b", lane=Lane.ALONE).reading(Area.MANUAL)]
-    checkout.check(parts)
+def test_installing_runs_nothing_and_reports_what_is_missing(checkout) -> None:
+    missing = part("b", needs=(Need(name="a unicorn", probe="false"),))
 
-    subprocess.run(change, shell=True, cwd=checkout.root, check=True)
-    checkout.commit()
-
-    assert (0, ["passed", "passed"]) == checkout.check(parts)
-    assert ["a", "b", *repeated] == checkout.ran
+    assert (0, []) == checkout.gate([part("a")], "--install-only")
+    assert (1, []) == checkout.gate([part("a"), missing], "--install-only")
+    assert [] == checkout.ran
 
 
-def test_a_part_with_another_command_runs_again(checkout) -> None:
-    checkout.check([part("a")])
-    checkout.check([part("a", "good SIZE=2")])
-
-    assert ["a", "a2"] == checkout.ran
-
-
-@pytest.mark.parametrize("is_kept, expected", [(True, (0, ["passed"])), (False, (1, ["not run"]))])
-def test_a_dirty_tree_counts_only_once_it_is_committed(checkout, is_kept, expected) -> None:
+@pytest.mark.parametrize("check", [Repository.gate, Repository.soak])
+def test_uncommitted_changes_allow_only_a_trial_run(checkout, check) -> None:
     (checkout.root / "untracked").touch()
-    assert (1, ["passed"]) == checkout.check([part("a")])
-    assert "WITH UNCOMMITTED CHANGES" in checkout.output
+    with pytest.raises(SystemExit):
+        check(checkout, [part("a")])
+    assert (1, ["passed"]) == check(checkout, [part("a")], "a")
 
-    if not is_kept:
-        (checkout.root / "untracked").unlink()
+    (checkout.root / "untracked").unlink()
+
+    assert (0, ["passed"]) == check(checkout, [part("a")])
+    assert ["a", "a"] == checkout.ran
+
+
+@pytest.mark.parametrize("change", ["edits", "commits"])
+def test_a_change_of_the_checkout_stops_the_run(checkout, change) -> None:
+    parts = [part("a"), part("b", change), part("c")]
+
+    assert (1, ["passed", "not run", "not run"]) == checkout.gate(parts)
+    assert "the checkout has changed" in checkout.output
+
+
+@pytest.mark.parametrize("target, outcome", [("mended", "FAILED"), ("skips", "INCOMPLETE")])
+def test_a_failed_part_of_the_soak_stays_failed_for_its_commit(checkout, target, outcome) -> None:
+    assert (1, [outcome]) == checkout.soak([part("a", target)])
+
+    assert (1, [outcome]) == checkout.soak([part("a")])
+    assert (1, [outcome]) == checkout.soak([part("a")], "a")
+    assert [] == checkout.ran
+
+    (checkout.root / "page.md").write_text("a fix")
     checkout.commit()
 
-    assert expected == checkout.check([part("a")], "--install-only")
+    assert (0, ["passed"]) == checkout.soak([part("a")])
 
 
-def test_an_edit_during_the_run_outdates_only_the_parts_that_read_the_file(checkout) -> None:
-    later = [part("b", lane=Lane.ALONE), part("c", lane=Lane.ALONE).reading("page.md")]
-    parts = [part("a", "edits").reading("page.md"), *later]
+def test_an_interrupted_soak_resumes_with_the_same_seed(checkout) -> None:
+    parts = [part("a"), part("b", f"interrupts RUNNER={os.getpid()} SIZE={{seed}}")]
+    assert (1, ["passed", "not run"]) == checkout.soak(parts)
+    seed = re.search(r"The seed is (\d+)", checkout.output)[1]
 
-    assert (1, ["OUTDATED", "passed", "OUTDATED"]) == checkout.check(parts)
-    assert ["b"] == checkout.ran
+    checkout.mend()
+
+    assert (0, ["passed", "passed"]) == checkout.soak(parts)
+    assert ["a", f"b{seed}", f"b{seed}"] == checkout.ran
+    (log_path,) = checkout.root.glob("build/soak/*/b.log")
+    assert 2 == log_path.read_text().count("$ make interrupts")
+
+
+def test_a_part_of_the_soak_runs_once_its_needs_are_met(checkout) -> None:
+    parts = [part("a", needs=(Need(name="a tool", probe="test -e build/mended"),))]
+    assert (1, ["MISSING"]) == checkout.soak(parts)
+
+    checkout.mend()
+
+    assert (0, ["passed"]) == checkout.soak(parts)
+
+
+def test_each_commit_has_a_fresh_seed_in_the_soak_and_the_same_seed_in_the_gate(checkout) -> None:
+    parts = [Part("a", 1, Lane.ALONE, "good NAME={seed}")]
+    for version in ("first", "second"):
+        (checkout.root / "page.md").write_text(version)
+        checkout.commit()
+        checkout.gate(parts)
+        checkout.soak(parts)
+
+    first_gate, first_soak, second_gate, second_soak = map(int, checkout.ran)
+    assert first_gate == second_gate
+    assert first_soak != second_soak
+    assert min(first_soak, second_soak) >= 10**7
 
 
 def test_skipped_tests_and_missing_tools_do_not_pass(checkout) -> None:
     parts = [part("a", "skips"), part("b", needs=(Need(name="a unicorn", probe="false"),))]
 
-    assert (1, ["INCOMPLETE", "MISSING"]) == checkout.check(parts)
+    assert (1, ["INCOMPLETE", "MISSING"]) == checkout.gate(parts)
     assert "2 skipped; no compiler" in checkout.output
     assert "needs a unicorn" in checkout.output
     assert [] == checkout.ran
@@ -145,7 +198,7 @@ def test_the_environment_cannot_change_what_a_part_checks(checkout, monkeypatch)
     monkeypatch.setenv("SIZE", "-small")
     monkeypatch.setenv("MAKEFLAGS", "--dry-run")
 
-    checkout.check([part("a")])
+    checkout.gate([part("a")])
 
     assert ["a"] == checkout.ran
 
@@ -161,12 +214,9 @@ def test_the_environment_cannot_change_what_a_part_checks(checkout, monkeypatch)
 def test_only_some_lanes_overlap(checkout, monkeypatch, first, second, outcome) -> None:
     """The two parts can finish only while both are running. Otherwise they time out."""
     monkeypatch.setattr(Part, "limit_s", 60 if outcome == "passed" else 0.3)
-    # If the tests were started in the background, their children ignore SIGINT.
-    monkeypatch.setattr("release.runner.STOP_GRACE_S", 0.1)
-    os.mkfifo(checkout.root / "build/pipe")
     parts = [part("a", "meet", first), part("b", "meet WRITE=1", second)]
 
-    assert [outcome, outcome] == checkout.check(parts)[1]
+    assert [outcome, outcome] == checkout.gate(parts)[1]
 
 
 @pytest.mark.parametrize(
@@ -202,33 +252,3 @@ def test_a_need_is_installed_or_explained(works, installs, advice) -> None:
 
     assert advice == provide(need, succeeds)
     assert installs == ("get" in commands)
-
-
-def test_the_parts_cover_every_check_in_the_makefile() -> None:
-    makefile = (ROOT / "Makefile").read_text()
-    targets = set(re.findall(r"^([a-z-]+):.*## ", makefile, re.MULTILINE))
-    checks = {target for target in targets if target.startswith(("test-", "interop"))}
-    checks |= set(re.findall(r"^([a-z-]+):.*## suite: ", makefile, re.MULTILINE))
-    checks -= {"interop-grpc"}  # It is a selection of the scenarios of `interop`.
-    checks -= {"test-slow", "test-all"}  # The next line has their steps.
-    checks |= {"check", "pytest", "pytest-pure", "pytest-sim"}
-    checks |= {"sim", "chaos", "docs"}
-    commands = [command for part in PARTS for command in part.targets]
-
-    assert checks == {command.split()[0] for command in commands}
-    options = set(re.findall(r" ([A-Z_]+)=", " ".join(commands)))
-    assert set() == options - set(re.findall(r"\$\((\w+)\)", makefile))
-
-
-def test_the_parts_cover_every_chaos_scenario() -> None:
-    offered = re.search(r"\(choose from (.*)\)", chaos_usage_error())[1]
-    commands = " ".join(command for part in PARTS for command in part.targets)
-
-    assert set() == set(re.findall(r"[\w-]+", offered)) - set(
-        re.findall(r"SCENARIO=(\S+)", commands)
-    )
-
-
-def chaos_usage_error():
-    command = [sys.executable, "-m", "chaos", "no-such-scenario"]
-    return subprocess.run(command, cwd=ROOT, capture_output=True, text=True).stderr

@@ -7,7 +7,7 @@ from fnmatch import fnmatch
 
 import pytest
 
-from release.parts import CELERY_SKIPS
+from release.soak import CELERY_SKIPS
 
 CASES = {
     "*test_BaseEventLoop::*": "it expects a new queue's messages in order and within a second",
