@@ -15,6 +15,7 @@ from attrs.validators import in_
 from chaos.sim.search.actions.action import Action
 from chaos.sim.search.actions.grpc import SimpleConsumer
 from chaos.sim.search.actions.producers import send
+from chaos.sim.search.confirmations import place_of
 from chaos.sim.search.model import history
 from chaos.sim.search.model.history import (
     DEAD_LETTERS,
@@ -26,6 +27,7 @@ from chaos.sim.search.model.history import (
 )
 from chaos.sim.search.programs import Program
 from chaos.sim.search.stage import Stage
+from chaos.sim.search.users import CONSUMER
 from dledger_py.client import Client, ClientError, Consumer, Message, PopConsumer, Sql, connect
 from dledger_py.worker import Reject, Retry, Worker
 
@@ -225,9 +227,12 @@ class _Application:
             broker=message.queue.broker,
             attempt=message.delivery_attempt,
             message_id=message.message_id,
+            place=place_of(message),
             began_s=trio.current_time(),
         )
         await self._handle(run, forward if self.action.forwards_to else None)
+        if self.action.kind is Kind.BROADCAST and run.outcome == "ack":
+            run.confirmed_s = run.ended_s  # It keeps its own offsets.
         return run
 
     # ---- the client library
@@ -241,7 +246,8 @@ class _Application:
                 else:
                     getattr(message, run.outcome)()
 
-        addresses, environment = self.stage.cluster.name_server_addresses, self.program.environment
+        addresses = self.stage.cluster_url(CONSUMER, self.program)
+        environment = self.program.environment
         async with (
             connect(addresses, environment=environment) as client,
             self._open(client) as messages,
@@ -316,7 +322,7 @@ class _Application:
                 ordered=action.kind.is_ordered,
                 **options,
             )(handle)
-        addresses = self.stage.cluster.name_server_addresses
+        addresses = self.stage.cluster_url(CONSUMER, self.program)
         async with app.running(addresses, environment=self.program.environment) as running:
             self._join()
             async with trio.open_nursery() as nursery:

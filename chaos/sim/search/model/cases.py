@@ -9,6 +9,7 @@ from chaos.sim.search.model.deliveries import Delivery
 from chaos.sim.search.model.history import (
     OPERATOR,
     PERIODIC_GROUP,
+    RECOVERY_S,
     SETTLING_S,
     Command,
     Fault,
@@ -16,9 +17,6 @@ from chaos.sim.search.model.history import (
     Message,
     Run,
 )
-
-RECOVERY_S = 8.0
-"""The time after a fault in which servers start, elect a leader and are found by their clients."""
 
 
 class Rule(StrEnum):
@@ -29,6 +27,8 @@ class Rule(StrEnum):
     FILTER = "filter"
     DROPPED = "dropped"
     REPEAT = "repeat"
+    REDELIVERY = "redelivery"
+    """A repeat although a broker had confirmed the acknowledgement."""
     EARLY_RETRY = "early retry"
     ATTEMPT = "attempt"
     DEATH = "death"
@@ -132,15 +132,26 @@ class Case:
         )
 
     @property
+    def has_repeat(self) -> bool:
+        """Whether one of its two messages was delivered again or has become a dead letter.
+
+        A key continues only in these ways after its running message has lost its lease.
+        """
+        return any(len(d.runs) > 1 or d.letters for d in (self.delivery, self.other) if d)
+
+    @property
+    def is_of_another_copy(self) -> bool:
+        """Whether its two runs received their message from different places."""
+        return self.runs[0].place != self.runs[1].place
+
+    @property
     def is_in_two_broker_groups(self) -> bool:
         return len(self.delivery.brokers) > 1 or self.before not in (None, self.broker)
 
     def commands(self, *names: str, since_s: float | None = None) -> Iterator[Command]:
         """Yield the commands that may have taken effect in the case's period, or since a time."""
         since_s = self.began_s if since_s is None else since_s
-        for command in self.delivery.commands(*names):
-            if command.began_s <= self.ended_s and since_s <= self.history.effect_until_s(command):
-                yield command
+        return self.delivery.commands_between(since_s, self.ended_s, *names)
 
     def has_command(self, *names: str, since_s: float | None = None) -> bool:
         return any(self.commands(*names, since_s=since_s))
@@ -179,5 +190,5 @@ class Case:
             for fault in self.history.disturbances()
             if fault.overlaps(since_s - RECOVERY_S, self.ended_s)
             and fault.client in clients
-            and not (fault.brokers and brokers and fault.brokers.isdisjoint(brokers))
+            and fault.disturbs(brokers)
         ]
