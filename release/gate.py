@@ -34,7 +34,7 @@ PARTS: Final = (
     Part("simulations", 10, BACKGROUND, f"pytest-sim {_EXHAUSTIVE}"),
     Part(
         "earlier-releases",
-        3,
+        4,
         ALONE,
         f"pytest {_EXHAUSTIVE} TESTS=tests/released",
         (needs.GCC, needs.HISTORY),
