@@ -42,6 +42,7 @@ from dledger_py.broker.leadership.fitness import Fitness
 from dledger_py.broker.leadership.leadership import Leadership
 from dledger_py.broker.member_keys import ClusterMemberKeys
 from dledger_py.broker.owners import owner_name
+from dledger_py.broker.peers.awaited_groups import AwaitedGroups
 from dledger_py.broker.pop.batch import PopBatch
 from dledger_py.broker.pop.held_pops import HeldPops
 from dledger_py.broker.produce.deduplication_cache import DeduplicationCache
@@ -197,6 +198,7 @@ class BrokerContext:
             is_member=lambda: not (self.watch.is_waiting or ledger.members.is_newcomer),
             now_ms=self.now_ms,
         )
+        self.awaited_groups = AwaitedGroups(config, state, self.registrar)
         self.disk = DiskMonitor(settings, environment.files, ledger, state.archive)
         self.unread_topics = UnreadTopicsReport()  # The leader's last survey found these.
 

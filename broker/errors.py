@@ -175,6 +175,19 @@ class PlacedElsewhere(Refused):
         )
 
 
+class GroupsAwaited(UnavailableOnAnyLeader):
+    """A topic is not created yet, because a broker group that has not reported may have it."""
+
+    def __init__(self, topic: str, broker_name: str, groups: list[str]) -> None:
+        reason = "no name server has responded"
+        if groups:
+            reason = (
+                f"it has no report from {', '.join(groups)}, which may have the topic; start each "
+                "such group or, if it will not return, run removeBrokerGroup --force"
+            )
+        super().__init__(f"{broker_name} cannot create topic {topic!r} yet, because {reason}")
+
+
 class QueueNotFound(Refused):
     """The topic has no queue with the requested id."""
 

@@ -82,6 +82,7 @@ class RoleTracker:
             broker.long_polls.wake_all()  # Consumers may need to switch to another member.
             broker.held_pops.polls.wake_all()
             broker.new_subscriptions.forget()
+            broker.awaited_groups.forget()
             broker.tags_in_force.role_changed()
             broker.changes.leading.publish()
             broker.quotas.release_all()  # Later sends must not overtake the held ones.

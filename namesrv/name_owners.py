@@ -37,6 +37,10 @@ class NameOwners:
     def is_owned(self, name: str) -> bool:
         return name in self._owners
 
+    def names(self) -> set[str]:
+        """Return the broker groups that have messages, whether they are running or not."""
+        return set(self._owners)
+
     def record(self, name: str, origin: RegistrationOrigin) -> None:
         """Reserve the name for a group that has messages."""
         previous = self._owners.pop(name, None)

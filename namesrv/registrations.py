@@ -150,7 +150,8 @@ class RegistrationHandler:
         objection = self._objection(request.broker_name, origin)
         self._remove_when_closed(context.connection)
         self._note_conflict(request, context, objection if origin.directory_ids else None)
-        return Response(ReserveNameReply(objection=objection))
+        others = sorted(self.table.owners.names() - {request.broker_name})
+        return Response(ReserveNameReply(objection=objection, other_groups=",".join(others)))
 
     @handles(RemoveBrokerGroup)
     def release_name(self, request: RemoveBrokerGroup, context: RequestContext) -> Response[None]:

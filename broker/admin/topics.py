@@ -145,6 +145,8 @@ class TopicHandler:
         self.missed_deletions.check_creation(name)
         changes = self._parse_attributes(attributes)
         existing = state.topics.get(name)
+        if existing is None:
+            self.broker.awaited_groups.check_creation_by_operator(name)
         current = None if existing is None else topic_on_wire(existing)
         if edit := find_edit(state, (TOPIC, name), base, current):
             config, changes = edit.settings(config), edit.attribute_changes(changes)

@@ -25,6 +25,7 @@ from dledger_py.broker.state.commands.peers import (
     RecordPeerTopics,
     RemovePeer,
 )
+from dledger_py.broker.state.names import TEMPLATE_TOPIC
 from dledger_py.broker.state.peers import PeerTopic
 from dledger_py.broker.state.replies import Declined
 from dledger_py.broker.wire_records import topic_from_wire
@@ -69,6 +70,7 @@ class PeerReceiver:
         peer = broker.state.peers.by_name.get(request.broker_name)
         latest = peer.sequence if peer else 0
         if request.sequence == 0:
+            broker.awaited_groups.record_probe(request.broker_name, latest)
             return Response(ReportReply(sequence=latest))
         if request.sequence != latest + 1 or self._nursery.current is None:
             raise IllegalOperation(f"report {request.sequence} does not follow report {latest}")
@@ -129,6 +131,8 @@ class PeerReceiver:
         planned = [plan.config.topic_name for plan in report.planned]
         # The peer learns what was declined.
         broker.changes.reports_due.publish(planned, request.broker_name)
+        if report.complete_from == "":  # The peer may have a new leader, which awaits any report.
+            broker.changes.reports_due.publish([TEMPLATE_TOPIC], request.broker_name)
         rows = []
         for name, topic in report.topics.items():
             is_copied = topic.subscribed_ms is not None and name in broker.state.topics
@@ -153,3 +157,5 @@ class PeerReceiver:
         )
         if isinstance(reply := await broker.proposer.commit(record), Declined):
             raise IllegalOperation(reply.detail)
+        if report.is_last:
+            broker.awaited_groups.record_complete_report(request.broker_name)

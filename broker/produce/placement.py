@@ -18,11 +18,13 @@ def creation_of(
 ) -> PlaceTopic | EnsureTopics:
     """Return the command that creates a topic which this broker group does not have.
 
-    **Raises** PlacedElsewhere if another group has it, because adding queues would move its keys.
+    **Raises** PlacedElsewhere if another group has it, because adding queues would move its keys,
+    and GroupsAwaited if that is not known yet.
     """
     peers, now_ms = broker.state.peers, broker.now_ms()
     if hosts := peers.hosts(topic.name):
         raise PlacedElsewhere(topic.name, broker.config.broker_name, sorted(hosts))
+    broker.awaited_groups.check_creation(topic.name)
     staying = [peer for peer in peers.members() if not peer.is_retiring]
     if is_automatic:  # The producer has chosen its queue from the template's list.
         with_template = peers.hosts(names.TEMPLATE_TOPIC)

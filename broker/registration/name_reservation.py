@@ -38,6 +38,10 @@ class NameReservation:
     _awaited: set[Hashable]
     """The name servers that have not responded yet, by `namesrv` entry until it is resolved."""
     on_change: Callable[[], None] = field(default=lambda: None, init=False)
+    has_response: bool = field(default=False, init=False)
+    """Whether any name server has been reached since this member started."""
+    other_groups: set[str] = field(factory=set, init=False)
+    """The broker groups that have messages, according to the name servers' responses."""
     _objections: dict[Hashable, str] = field(factory=dict, init=False)
     """The reason of each name server that objects, or "" if it cannot tell which group this is."""
 
@@ -72,7 +76,10 @@ class NameReservation:
         objection = None
         if not self.has_messages and not await _is_apache(connection):
             with suppress(ResponseError):  # If access is denied, the registration reports that.
-                objection = (await connection.call(request)).header.objection
+                reply = (await connection.call(request)).header
+                objection = reply.objection
+                self.other_groups.update(filter(None, reply.other_groups.split(",")))
+        self.has_response = True
         self.responded(name_server, objection if request.ledger_folders else objection and "")
         return objection is None
 

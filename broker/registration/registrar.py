@@ -96,6 +96,15 @@ class RegistrarStatistics:
     """The `namesrv` entries for which at least one name server has a route to this member."""
 
 
+@frozen(kw_only=True)
+class ListedGroups:
+    """What the name servers have said about the other broker groups."""
+
+    running: frozenset[str] = frozenset()
+    unrelated: frozenset[str] = frozenset()
+    """The groups that have been removed, or that belong to another cluster."""
+
+
 @frozen
 class _Waiter:
     """A callback that runs once the name servers have received a change, or at `deadline`."""
@@ -121,6 +130,8 @@ class Registrar:
     routed_since_ms: int = field(default=0, init=False)
     """When this member last entered a name server's routes."""
     reservation: NameReservation = field(init=False)
+    listed_groups: ListedGroups = field(factory=ListedGroups, init=False)
+    """The result of the latest call of `broker_groups`."""
     _changes: int = 0
     _changed: trio.Event = field(factory=trio.Event)
     _active_servers: set[NameServerAddress] = field(
@@ -219,11 +230,18 @@ class Registrar:
     async def broker_groups(self) -> dict[str, BrokerData]:
         """Return the groups with a leader that any reachable name server lists, keyed by name."""
         groups: dict[str, BrokerData] = {}
+        unrelated: set[str] = set()
         for connection in tuple(self._connections.values()):
             with suppress(ClientError, MalformedBody):
                 reply = await connection.call(GetClusterInfo(), timeout_s=REQUEST_TIMEOUT_S)
-                listed = decode_body(ClusterInfo, reply.body).broker_addr_table.values()
+                info = decode_body(ClusterInfo, reply.body)
+                listed = info.broker_addr_table.values()
                 groups |= {g.broker_name: g for g in listed if LEADER_ID in g.broker_addrs}
+                unrelated.update(info.removed_groups or ())
+                for group in (*listed, *(info.lost_groups or {}).values()):
+                    if group.cluster != self.config.cluster_name:
+                        unrelated.add(group.broker_name)
+        self.listed_groups = ListedGroups(running=frozenset(groups), unrelated=frozenset(unrelated))
         return groups
 
     def statistics(self) -> RegistrarStatistics:

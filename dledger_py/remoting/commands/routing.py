@@ -197,6 +197,7 @@ class RegisterBroker(Request[RegisterReply]):
 @frozen(kw_only=True)
 class ReserveNameReply(Reply):
     objection: str | None = None
+    other_groups: str = ""  # comma-separated names of the other broker groups that have messages
 
 
 @frozen(kw_only=True)
