@@ -629,6 +629,10 @@ class Producer:
             if attempts.failures > 1 or route is None:
                 pause_s = retry.SEND_BACK_OFF.pause_s(attempts.failures, random.random())
                 await anyio.sleep(pause_s)
+                if route is not None and route.inherited:
+                    # If the topic has appeared meanwhile, the template's list would misplace a key.
+                    latest = self._routes.get_cached(topic) or route
+                    await self._routes.try_refresh(topic, latest, publish=True)
 
     async def _pause_for_quota(
         self, encoded: EncodedSend, attempts: Attempts, deadline: float

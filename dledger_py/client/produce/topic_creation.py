@@ -82,7 +82,11 @@ async def _create_in_groups(services: Services, request: CreateTopic, created_on
     Return False if the topic already exists in groups that are down.
     """
     failures: dict[str, ClientError] = {}
-    for group in await services.routes.broker_groups():
+    groups = await services.routes.broker_groups()
+    # A group that has the topic may have registered since the last attempt.
+    if not created_on and await services.routes.exists(request.topic):
+        return True
+    for group in groups:
         if group.broker_name in created_on:
             continue
         is_first = not created_on

@@ -8,6 +8,7 @@ from dledger_py.broker.peers.receiver import PeerReceiver
 from dledger_py.cli.main import cli
 from dledger_py.client.errors import CallTimedOut, ResponseError
 from dledger_py.client.produce import topic_creation
+from dledger_py.client.transport.routes import RouteCache
 from dledger_py.remoting.commands.topics import DeleteTopic, GetTopic
 from tests.broker.peers.cluster import A, B, C, open_cluster
 from tests.broker.running_brokers import dial, send
@@ -133,6 +134,25 @@ async def test_a_send_does_not_add_queues_to_a_topic_of_another_group(tmp_path):
         await create(cluster, "create_topic")
 
         assert "orders" not in cluster.leader(A).state.topics
+
+
+async def test_create_topic_adds_no_group_to_a_topic_that_registers_during_the_call(
+    tmp_path, monkeypatch
+):
+    async def exists(routes, topic, original=RouteCache.exists):
+        monkeypatch.setattr(RouteCache, "exists", original)
+        is_known = await original(routes, topic)
+        await cluster.start(A)
+        return is_known
+
+    async with open_cluster(tmp_path) as cluster:
+        await cluster.create_topic("orders", A)
+        await cluster.stop(A)
+        monkeypatch.setattr(RouteCache, "exists", exists)
+
+        await create(cluster, "create_topic")
+
+        assert {A: 4} == cluster.queue_list("orders")
 
 
 @pytest.mark.parametrize("silent", [A, B])
