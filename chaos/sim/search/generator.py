@@ -273,6 +273,11 @@ class _Author:
                 kind = self.pick(*kinds)
                 options = f"-w {queues} -r {queues}{broker}{_attributes(topic) or kind}"
                 self.steps.append(Step(0, Dledger(line=f"admin updateTopic -t {topic} {options}")))
+        if PERIODIC_GROUP in self.groups and self.pick(True, True, False):
+            # A job's two keys are fixed, so the number of queues decides whether they ever move.
+            queues, broker = self.pick(1, 4), self.pick("", " -b broker-a")
+            line = f"admin updateTopic -t {PERIODIC_GROUP} -w {queues} -r {queues}{broker}"
+            self.steps.append(Step(0, Dledger(line=line)))
         self.now_s = 0.5
         for node, broker in product(self.layout.nodes, self.brokers):
             options = f"-m {node} -a {self.layout.peer_address(broker, node)} -b {broker}"
