@@ -69,6 +69,34 @@ async def test_a_topic_is_spread_with_what_its_consumers_need(tmp_path):
         assert await site.config("a", "Other") == await site.config("b", "Other")
 
 
+async def test_spreading_all_topics_moves_no_ordered_work_even_if_forced(tmp_path):
+    async with open_groups(tmp_path) as site:
+        await site.create("Fifo", "a", attributes="+message.type=FIFO")
+        for topic in ("Keyed", "Plain", "periodic-report"):
+            await site.create(topic, "a")
+        for topic, key in (("Fifo", None), ("Keyed", "key"), ("Plain", None)):
+            await site.client.send(topic, b"x", group=key)
+
+        result = await site.run("spreadTopics --all --force")
+
+        assert await site.config("b", "Plain")
+        for topic in ("Fifo", "Keyed", "periodic-report"):
+            assert None is await site.config("b", topic)
+            assert f"{topic} is skipped" in result.stderr
+
+
+async def test_a_periodic_job_without_stored_ticks_moves_only_with_confirmation(tmp_path):
+    async with open_groups(tmp_path) as site:
+        await site.create("periodic-report", "a")
+
+        for command in ("spreadTopics", "updateTopic -w 8 -r 8"):
+            refused = await site.run(f"{command} -t periodic-report", 1)
+            assert "It belongs to a periodic job" in refused.stderr
+        await site.run("spreadTopics -t periodic-report --force")
+
+        assert await site.config("b", "periodic-report")
+
+
 async def test_what_a_broker_group_has_is_not_overwritten(tmp_path):
     async with open_groups(tmp_path) as site:
         await site.create("T", "a", queues=8)

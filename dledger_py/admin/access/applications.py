@@ -5,9 +5,7 @@ from collections.abc import Iterable
 from typing import Final
 
 from dledger_py.admin.access.records import PolicyEntry, entries_for
-from dledger_py.remoting.commands.topic_prefixes import DEAD_LETTER_PREFIX
-
-PERIODIC_PREFIX: Final = "periodic-"  # See `worker.periodic`.
+from dledger_py.remoting.commands.topic_prefixes import DEAD_LETTER_PREFIX, PERIODIC_PREFIX
 
 ACTIONS: Final = ("Pub", "Sub", "Get", "Create", "Update")
 """Delete is missing, because no client needs it and a deleted topic cannot be restored."""

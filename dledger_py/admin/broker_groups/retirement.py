@@ -32,12 +32,15 @@ from dledger_py.remoting.commands.queue_lists import is_ordered, queue_counts
 from dledger_py.remoting.commands.resizes import PAUSED_KEY
 from dledger_py.remoting.commands.routes import TopicList
 from dledger_py.remoting.commands.sites import RejoinSite
-from dledger_py.remoting.commands.topic_prefixes import DEAD_LETTER_PREFIX, RETRY_PREFIX
+from dledger_py.remoting.commands.topic_prefixes import (
+    DEAD_LETTER_PREFIX,
+    PERIODIC_PREFIX,
+    RETRY_PREFIX,
+)
 from dledger_py.terms import epoch_of, is_promoted_in
 
 POLLS_MAX: Final = 50
 POLL_S: Final = 0.2  # Members get ten seconds to elect a leader, or to learn of the retirement.
-PERIODIC_PREFIX: Final = "periodic-"  # See `worker.periodic`.
 
 Runtime = Mapping[str, str]
 
@@ -147,7 +150,7 @@ async def _runtimes(admin: Admin, addresses: Collection[str]) -> dict[str, Runti
 
 
 async def check(group: Group) -> list[str]:
-    """Return the applications' topics whose keys would move if the group's retirement started.
+    """Return the topics whose keys would move if the group's retirement started.
 
     **Raises** Refused if producers would be left without a queue, or an ordered topic would be
     reordered. **Raises** GroupsMissing if another group is down, because it would miss the change.
@@ -181,8 +184,7 @@ async def check(group: Group) -> list[str]:
         )
     if problems:
         raise Refused("\n".join([f"{name} cannot be retired yet.", *problems]))
-    moved = [topic for topic in topics if not topic.startswith(PERIODIC_PREFIX)]
-    return moved if group.stage is Stage.OPEN else []
+    return topics if group.stage is Stage.OPEN else []
 
 
 async def start(group: Group) -> None:

@@ -14,6 +14,7 @@ from typing import Final
 from attrs import Factory, frozen
 
 from dledger_py.admin.wording import listing
+from dledger_py.remoting.commands.topic_prefixes import PERIODIC_PREFIX
 
 QueueList = Mapping[str, int]
 
@@ -71,8 +72,18 @@ class KeyMove:
         return self._may_be_ordered or (self.has_idempotency_keys and self._spans_groups)
 
     @property
+    def is_ordered(self) -> bool:
+        """Whether the order of the topic's messages is known to matter."""
+        return bool(self.reason) or self.is_periodic
+
+    @property
+    def is_periodic(self) -> bool:
+        """Whether this is a periodic job's topic, in which one key keeps the runs apart."""
+        return self.topic.startswith(PERIODIC_PREFIX)
+
+    @property
     def _may_be_ordered(self) -> bool:
-        return bool(self.reason or self.backlogs or self.unknown)
+        return self.is_ordered or bool(self.backlogs or self.unknown)
 
     @property
     def _spans_groups(self) -> bool:
@@ -91,6 +102,12 @@ class KeyMove:
             f"{_format(self.after)} moves {_percent(share.remoting)} of its keys to other queues "
             f"({_percent(share.grpc)} for gRPC producers)."
         )
+        if self.is_periodic:  # A resize would wait in vain for the job's timer.
+            yield (
+                "It belongs to a periodic job, whose next run may start beside one that is "
+                "unfinished, so make the change between two runs."
+            )
+            return
         if self._spans_groups:
             yield REPEATED_SENDS
             if self.has_idempotency_keys:

@@ -53,7 +53,8 @@ NewSettings = Mapping[str, Settings | None]
 async def preview(admin: BaseAdmin, topic: str, changes: NewSettings) -> KeyMove | None:
     """Return the effect of *changes*, which are keyed by the names of broker groups.
 
-    The result is None if no key moves, or if the topic is new or stores no messages.
+    The result is None if no key moves, or if the topic is new or stores no messages. A periodic job
+    always has work, because its next tick is not stored before it is due.
     """
     if topic.startswith(INTERNAL_TOPIC_PREFIXES):
         return None
@@ -72,7 +73,7 @@ async def preview(admin: BaseAdmin, topic: str, changes: NewSettings) -> KeyMove
     if missing:
         survey.unknown.append(f"Part of the backlog is unknown: {describe_missing(missing)}.")
     await map_concurrently(hosts, survey.visit)
-    if not survey.has_messages and not survey.unknown:
+    if not (survey.has_messages or survey.unknown or survey.result().is_periodic):
         return None
     if route.order_topic_conf:
         survey.reasons.append("its route has an orderTopicConf entry")

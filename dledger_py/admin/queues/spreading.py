@@ -78,9 +78,14 @@ class _Versions:
 
 
 async def plan(
-    admin: Admin, topics: Collection[str] | None, *, cluster: str | None, broker_name: str | None
+    admin: Admin,
+    topics: Collection[str] | None,
+    *,
+    cluster: str | None,
+    broker_name: str | None,
+    omitted: Collection[str] = (),
 ) -> Spread:
-    """Plan to add *topics*, or all topics, to one broker group or to every open one.
+    """Plan to add *topics*, or all but the *omitted*, to one broker group or to every open one.
 
     **Raises** UnknownName if a topic or the broker group does not exist, and Refused if that broker
     group is closed, if a target's address changes during the call, or if the newest change to one
@@ -101,6 +106,7 @@ async def plan(
     )
     if topics is None:
         topics = {topic for topic in existing.topics if not topic.startswith(DEAD_LETTER_PREFIX)}
+        topics = topics.difference(omitted)
     if missing := sorted(set(topics) - existing.topics.keys()):
         raise UnknownName(f"cluster {cluster!r} has no topic to spread named {listing(missing)}")
 

@@ -18,7 +18,12 @@ from dledger_py.cli.terminal.output import hint, print_json, print_table, say
 @admin.command("spreadTopics")
 @common_options
 @click.option("-t", "--topic", "topics", multiple=True, help="Topic name. May be repeated.")
-@click.option("--all", "all_topics", is_flag=True, help="Spread all topics.")
+@click.option(
+    "--all",
+    "all_topics",
+    is_flag=True,
+    help="Spread all topics, except ordered ones and periodic jobs.",
+)
 @click.option(
     "-b",
     "--brokerName",
@@ -44,17 +49,28 @@ def spread_topics(
     queues, the command asks for confirmation.
     """
 
+    ordered: dict[str, KeyMove] = {}
+
     async def prepare(admin: Admin) -> tuple[Spread, tuple[KeyMove, ...]]:
         chosen = None if all_topics else set(topics)
-        spread = await spreading.plan(admin, chosen, cluster=cluster, broker_name=broker)
-        await definitions.check(admin, spread.plan)
-        return spread, await resizing.preview_plan(admin, spread.plan)
+        while True:  # Each further round omits more topics.
+            spread = await spreading.plan(
+                admin, chosen, cluster=cluster, broker_name=broker, omitted=ordered
+            )
+            moves = await resizing.preview_plan(admin, spread.plan)
+            found = {move.topic: move for move in moves if all_topics and move.is_ordered}
+            if found.keys() <= ordered.keys():
+                await definitions.check(admin, spread.plan)
+                return spread, moves
+            ordered.update(found)
 
     if all_topics == bool(topics):
         raise click.UsageError("specify either -t or --all")
     spread, moves = run_admin(prepare)
     for warning in spread.warnings:
         hint(warning)
+    for move in ordered.values():
+        hint(_describe_omission(move))
     confirm_changes(moves, ask=not (force or dry_run))
     if spread.broadcast:
         hint(
@@ -71,7 +87,16 @@ def spread_topics(
         headings = ["Broker Name", "Kind", "Would Add" if dry_run else "Added"]
         print_table(headings, [tuple(row.values()) for row in added])
     else:
-        say("the broker groups already have these topics")
+        say(f"the broker groups already have {'the other' if ordered else 'these'} topics")
+
+
+def _describe_omission(move: KeyMove) -> str:
+    if move.is_periodic:
+        return f"{move.topic} is skipped, because a periodic job needs no further broker group"
+    return (
+        f"{move.topic} is skipped, because {move.reason}; to keep its order, run: "
+        f"dledger admin resizeTopic -t {move.topic} --add GROUP"
+    )
 
 
 def _additions(spread: Spread) -> list[dict[str, str]]:

@@ -7,3 +7,5 @@ from typing import Final
 
 RETRY_PREFIX: Final = "%RETRY%"
 DEAD_LETTER_PREFIX: Final = "%DLQ%"
+PERIODIC_PREFIX: Final = "periodic-"
+"""The prefix of a periodic job's topic and consumer group. See `worker.periodic`."""

@@ -136,15 +136,24 @@ async def test_simultaneous_retirements_leave_a_group_open(tmp_path, monkeypatch
         assert [B] == cluster.writable("T")
 
 
-async def test_the_output_has_no_advice_on_periodic_jobs_and_reveals_a_typo(tmp_path):
+async def test_moving_a_periodic_job_needs_confirmation(tmp_path):
     async with open_cluster(tmp_path) as cluster:
-        for topic in ("T", "periodic-report"):
-            await cluster.create_topic(topic)
-            await send_to_b(cluster, topic)
+        await cluster.create_topic("periodic-report")
+
+        result = await Groups(cluster.admin).run(f"retireBrokerGroup -b {B} --route-wait 0", 1)
+
+        assert "It belongs to a periodic job" in result.stderr
+        assert "resizeTopic" not in result.stderr
+        assert {A: 4, B: 4} == cluster.queue_list("periodic-report")
+
+
+async def test_the_output_reveals_a_typo(tmp_path):
+    async with open_cluster(tmp_path) as cluster:
+        await cluster.create_topic("T")
+        await send_to_b(cluster, "T")
 
         result = await Groups(cluster.admin).run(f"{RETIRE} --dry-run --abandon T --abandon typo")
         assert "queues of T " in result.stderr
-        assert "periodic-report" not in result.stderr
         assert "nothing that is left matches --abandon typo\n" in result.stderr
 
 
@@ -198,6 +207,7 @@ async def test_everything_that_a_group_holds_is_listed_and_blocks_its_removal(tm
         half = "TRAN_MSG\x01true\x02PGROUP\x01p\x02UNIQ_KEY\x01U\x02"
         await send_to_b(cluster, "T", sys_flag=4, properties=half)
         await Groups(cluster.admin).run("spreadTopics --all --force")
+        await Groups(cluster.admin).run("spreadTopics -t rooms -t periodic-report --force")
         await cluster.admin.update_topic_perm("rooms", 4, cluster="DefaultCluster")
 
         await retire(cluster, "--force")
