@@ -995,7 +995,17 @@ def sent_during_an_outage(case: Case) -> object:
         hosts = {m.broker for m in sends if m.broker and m.ended_s < case.began_s}
         if hosts.difference(*(fault.brokers for fault in case.faults())):
             return False
+    if message.key and not _is_key_disturbed(case):
+        return False
     return message.producer != "probe" and faults
+
+
+def _is_key_disturbed(case: Case) -> bool:
+    """Check whether a fault may concern the broker group that has the key of a failed send."""
+    sends = case.history.messages.values()
+    key = case.message.topic, case.message.key
+    homes = {m.broker for m in sends if m.broker and (m.topic, m.key) == key}
+    return len(homes) != 1 or any(not f.brokers or f.brokers & homes for f in case.faults())
 
 
 def _may_be_retried(case: Case) -> bool:
