@@ -1,11 +1,10 @@
 """Tests the simulation of complete brokers with retention rules, the archive and compaction."""
 
-import re
-
 import pytest
 
-from chaos.sim.nodes.archive_mutants import BUCKET, FOLDER, MUTANTS, ArchiveMutant
-from chaos.sim.nodes.mutants import hunt
+from chaos.sim.mutants.planted_bug import hunt
+from chaos.sim.nodes.archive_mutants import BUCKET, FOLDER, MUTANTS
+from chaos.sim.nodes.mutants import Mutant
 from chaos.sim.nodes.run import run
 
 SECONDS = 12.0
@@ -27,8 +26,5 @@ def test_kept_and_pending_messages_survive_faults(seed: int) -> None:
 
 @pytest.mark.sampled(1)
 @pytest.mark.parametrize("mutant", MUTANTS, ids=lambda mutant: mutant.name)
-def test_a_bug_in_the_archive_is_caught(mutant: ArchiveMutant) -> None:
-    result = hunt(mutant)
-
-    assert result is not None, f"{mutant.name} survived {mutant.seeds} seeds"
-    assert re.match(mutant.invariant, result.violation), result.violation
+def test_a_bug_in_the_archive_is_caught(mutant: Mutant) -> None:
+    assert hunt(mutant) is not None, f"{mutant.name} survived {mutant.seeds} seeds"

@@ -2,7 +2,7 @@
 
 import pytest
 
-from chaos.sim.mutants.mutant import apply_patches
+from chaos.sim.mutants.planted_bug import apply_patches
 from chaos.sim.nodes.applications import run as applications
 from chaos.sim.nodes.mix import BAD_JOBS, Feature, Mix, Workload
 from chaos.sim.nodes.run import run

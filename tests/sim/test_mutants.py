@@ -3,7 +3,8 @@
 import pytest
 
 from chaos.sim.mutants import MUTANTS
-from chaos.sim.mutants.mutant import Mutant, apply_patches, hunt
+from chaos.sim.mutants.mutant import Mutant
+from chaos.sim.mutants.planted_bug import apply_patches, hunt
 from dledger_py.raft.rules import RULES, STALE
 
 CLASSIC = (

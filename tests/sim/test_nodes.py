@@ -5,8 +5,9 @@ import sys
 
 import pytest
 
+from chaos.sim.mutants.planted_bug import hunt
 from chaos.sim.nodes.mix import PLAIN, SITES, Feature, Mix
-from chaos.sim.nodes.mutants import MUTANTS, Mutant, hunt
+from chaos.sim.nodes.mutants import MUTANTS, Mutant
 from chaos.sim.nodes.plan import Fault, shrink
 from chaos.sim.nodes.run import mix_of, plan_of, run
 

@@ -2,8 +2,9 @@
 
 import pytest
 
+from chaos.sim.mutants.planted_bug import hunt
 from chaos.sim.nodes.mix import Feature, Mix, Workload
-from chaos.sim.nodes.mutants import Mutant, hunt
+from chaos.sim.nodes.mutants import Mutant
 from chaos.sim.nodes.run import run
 from chaos.sim.nodes.sequence_mutants import LOST_QUEUES, MUTANTS, UNFINISHED_SEQUENCES
 

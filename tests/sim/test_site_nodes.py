@@ -4,8 +4,9 @@ from random import Random
 
 import pytest
 
+from chaos.sim.mutants.planted_bug import hunt
 from chaos.sim.nodes.mix import SITES, Feature, Mix
-from chaos.sim.nodes.mutants import Mutant, hunt
+from chaos.sim.nodes.mutants import Mutant
 from chaos.sim.nodes.plan import Fault
 from chaos.sim.nodes.run import run
 from chaos.sim.nodes.site_mutants import MUTANTS

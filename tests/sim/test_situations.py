@@ -5,12 +5,11 @@ from itertools import product
 import pytest
 from attrs import evolve
 
-from chaos.sim.mutants.mutant import apply_patches
+from chaos.sim.mutants.planted_bug import apply_patches, hunt
 from chaos.sim.nodes import world
 from chaos.sim.nodes.group_mutants import CLOSURE, MUTANTS, OUTAGE, RESIZE, RESTART, RETIREMENT
 from chaos.sim.nodes.members import CLIENT_PORT, FIRST_GROUP, SECOND_GROUP
 from chaos.sim.nodes.mix import SITUATIONS, Feature, Mix
-from chaos.sim.nodes.mutants import hunt
 from chaos.sim.nodes.plan import LEADER, Fault
 from chaos.sim.nodes.run import mix_of, run
 from chaos.sim.nodes.situations import LoadBalancer

@@ -4,7 +4,7 @@ from itertools import combinations
 
 import pytest
 
-from chaos.sim.mutants.mutant import apply_patches
+from chaos.sim.mutants.planted_bug import apply_patches
 from chaos.sim.nodes.coverage import Coverage
 from chaos.sim.nodes.mix import PLAIN, Feature, Mix, Workload
 from chaos.sim.nodes.plan import Fault

@@ -2,8 +2,9 @@
 
 import pytest
 
+from chaos.sim.mutants.planted_bug import hunt
 from chaos.sim.nodes.mix import Mix, Workload
-from chaos.sim.nodes.mutants import Mutant, hunt
+from chaos.sim.nodes.mutants import Mutant
 from chaos.sim.nodes.run import run
 from chaos.sim.nodes.transaction_mutants import MUTANTS
 
@@ -20,7 +21,4 @@ def test_transactions_end_once_despite_faults() -> None:
 @pytest.mark.sampled(1)
 @pytest.mark.parametrize("mutant", MUTANTS, ids=lambda mutant: mutant.name)
 def test_a_bug_in_verdict_batches_is_caught(mutant: Mutant) -> None:
-    result = hunt(mutant)
-
-    assert result is not None, f"{mutant.name} survived {mutant.seeds} seeds"
-    assert result.violation.startswith("W17")
+    assert hunt(mutant) is not None, f"{mutant.name} survived {mutant.seeds} seeds"

@@ -1,13 +1,17 @@
 """Report how often each planted bug is caught: `python -m chaos.sim.mutants --seeds 100`.
 
-The exit status is 1 if a harmful mutant survives or a harmless one is flagged.
+The exit status is 1 if a harmful mutant survives, a harmless one is flagged, or one is broken.
 """
 
 import argparse
 import sys
+from collections import Counter
+
+from attrs import evolve
 
 from chaos.sim.mutants import MUTANTS
-from chaos.sim.mutants.mutant import Mutant, hunt
+from chaos.sim.mutants.mutant import Mutant
+from chaos.sim.mutants.planted_bug import BrokenBug, CrashingBug, hunt
 
 
 def main() -> int:
@@ -19,39 +23,40 @@ def main() -> int:
     parser.add_argument("--seed", type=int, default=1_000_000, help="the first additional seed")
     options = parser.parse_args()
     seeds = range(options.seed, options.seed + options.seeds)
-    as_expected = caught = 0
+    verdicts = Counter[str]()
     for mutant in MUTANTS:
-        first = hunt(mutant)
-        catches = sum(_is_caught(mutant, seed) for seed in seeds)
-        print(f"{_verdict(mutant, first is not None):9} {catches:4}/{len(seeds)}  {mutant.name}")
-        if first is not None:
-            print(f"{'':20}seed {first.seed}: {first.violation[:100]}", flush=True)
-        elif mutant.harmless:
-            print(f"{'':20}{mutant.harmless}", flush=True)
-        caught += first is not None and not mutant.harmless
-        as_expected += (first is not None or catches > 0) != bool(mutant.harmless)
-    harmless = sum(bool(mutant.harmless) for mutant in MUTANTS)
-    print(f"{caught} of {len(MUTANTS) - harmless} caught, {harmless} harmless")
-    return 0 if as_expected == len(MUTANTS) else 1
+        try:
+            verdicts[_report(mutant, seeds)] += 1
+        except BrokenBug as error:
+            verdicts["BROKEN"] += 1
+            print(f"BROKEN    {str(error)[:300]}", flush=True)
+    print(", ".join(f"{count} {verdict}" for verdict, count in verdicts.items()))
+    return 0 if verdicts.keys() <= {"caught", "harmless"} else 1
 
 
-def _is_caught(mutant: Mutant, seed: int) -> bool:
-    """Check whether a run exposes the bug, which may crash a member before any check fails.
-
-    A crash with the mutant's own seeds is not counted, because it suggests an outdated patch.
-    """
-    try:
-        return hunt(mutant, range(seed, seed + 1)) is not None
-    except Exception:
-        if mutant.harmless:
-            raise
-        return True
-
-
-def _verdict(mutant: Mutant, caught: bool) -> str:
+def _report(mutant: Mutant, seeds: range) -> str:
+    """Print a mutant's results, and return its verdict. **Raises** BrokenBug."""
+    first, catches, crashes = hunt(mutant), 0, 0
+    for seed in seeds:
+        try:
+            catches += hunt(evolve(mutant, first_seed=seed, seeds=1)) is not None
+        except CrashingBug:  # A real bug may crash a member before any check fails.
+            if mutant.harmless:
+                raise
+            crashes += 1
+    is_flagged = first is not None or catches > 0
     if mutant.harmless:
-        return "ACCUSED" if caught else "harmless"
-    return "caught" if caught else "SURVIVED"
+        verdict = "ACCUSED" if is_flagged else "harmless"
+    else:
+        verdict = "caught" if is_flagged else "SURVIVED"
+    print(f"{verdict:9} {catches:4}/{len(seeds)}  {mutant.name}", flush=True)
+    if crashes:
+        print(f"{'':20}{crashes} further seeds ended with an exception, which is not a catch")
+    if first is not None:
+        print(f"{'':20}seed {first.seed}: {first.violation[:100]}")
+    elif mutant.harmless:
+        print(f"{'':20}{mutant.harmless}")
+    return verdict
 
 
 if __name__ == "__main__":

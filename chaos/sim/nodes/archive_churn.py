@@ -14,7 +14,7 @@ from typing import Any
 import trio
 from attrs import define, field
 
-from chaos.sim.mutants.mutant import Patch
+from chaos.sim.mutants.planted_bug import Patch
 from chaos.sim.nodes.clients import Clients
 from chaos.sim.nodes.event_log import Violation
 from dledger_py.broker.retention.archiver import Archiver

@@ -4,9 +4,9 @@ from collections.abc import Iterable, Sequence
 from contextlib import suppress
 from typing import Any
 
-from attrs import evolve, frozen
+from attrs import evolve
 
-from chaos.sim.mutants.mutant import Patch
+from chaos.sim.mutants.planted_bug import Patch
 from chaos.sim.nodes.archive_history import POPPED
 from chaos.sim.nodes.members import DISK_FLOOR_BYTES
 from chaos.sim.nodes.mix import Feature, Mix, Workload
@@ -39,13 +39,6 @@ from dledger_py.storage.files import File, FileSystem
 FOLDER = Mix.of(Workload.ARCHIVE)
 BUCKET = Mix.of(Workload.ARCHIVE, Feature.BUCKET)
 BACKLOGS = Mix.of(Feature.UNFINISHED)
-
-
-@frozen(kw_only=True)
-class ArchiveMutant(Mutant):
-    """A planted bug, and a pattern for the invariants that must catch it."""
-
-    invariant: str
 
 
 original_run_step, original_pending = Archiver._run_step, needs.pending_ranges
@@ -127,10 +120,10 @@ def _mutant(
     faults: tuple[Fault, ...] = (),
     mix: Mix = FOLDER,
     seconds: float = 12.0,
-) -> ArchiveMutant:
-    return ArchiveMutant(
+) -> Mutant:
+    return Mutant(
         name=name,
-        invariant=invariant,
+        finding=invariant,
         patches=patches,
         mix=mix,
         seconds=seconds,
@@ -145,7 +138,7 @@ SHRINKING_DISKS = tuple(
 )
 
 
-def _backlog_mutant(name: str, patch: Patch) -> ArchiveMutant:
+def _backlog_mutant(name: str, patch: Patch) -> Mutant:
     return _mutant(name, "W51", patch, faults=SHRINKING_DISKS, mix=BACKLOGS, seconds=25.0)
 
 

@@ -15,7 +15,7 @@ from random import Random
 import trio
 from attrs import define, field
 
-from chaos.sim.mutants.mutant import Patch
+from chaos.sim.mutants.planted_bug import Patch
 from chaos.sim.nodes.clients import Clients
 from chaos.sim.nodes.event_log import Violation
 from chaos.sim.nodes.members import Member

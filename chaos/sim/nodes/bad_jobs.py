@@ -4,7 +4,7 @@ from collections.abc import Callable
 from random import Random
 from typing import Any
 
-from chaos.sim.mutants.mutant import Patch
+from chaos.sim.mutants.planted_bug import Patch
 from chaos.sim.nodes.mix import Feature, Mix, Workload
 from dledger_py.broker.pop import key_scan, keyed_selection
 from dledger_py.broker.pop.key_scan import KeyScan

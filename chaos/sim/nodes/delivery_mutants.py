@@ -12,10 +12,10 @@ from itertools import islice
 from typing import Any
 
 from chaos.doubles.memory_store import MemoryStore
-from chaos.sim.mutants.mutant import Patch
+from chaos.sim.mutants.planted_bug import Patch, report
 from chaos.sim.nodes.archive_mutants import keep_for_no_time
 from chaos.sim.nodes.mix import SITES, SITUATIONS, Feature, Mix
-from chaos.sim.nodes.mutants import Mutant, hunt
+from chaos.sim.nodes.mutants import Mutant
 from chaos.sim.nodes.run import SECONDS, mix_of
 from dledger_py.broker.archive import claims, rewriter
 from dledger_py.broker.archive.bucket import parse_object_name
@@ -128,17 +128,5 @@ MUTANTS = (
 )
 
 
-def main() -> int:
-    """Hunt each mutant. Return 1 if any survives."""
-    survivors = 0
-    for mutant in MUTANTS:
-        result = hunt(mutant)
-        survivors += result is None
-        print(f"{'caught' if result else 'SURVIVED':9} {mutant.name}", flush=True)
-        if result is not None:
-            print(f"{'':10}seed {result.seed}: {result.violation[:150]}", flush=True)
-    return 1 if survivors else 0
-
-
 if __name__ == "__main__":
-    sys.exit(main())
+    sys.exit(report(MUTANTS))

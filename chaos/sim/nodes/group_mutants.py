@@ -2,7 +2,7 @@
 
 from attrs import evolve
 
-from chaos.sim.mutants.mutant import Patch
+from chaos.sim.mutants.planted_bug import Patch
 from chaos.sim.nodes.members import SECOND_GROUP
 from chaos.sim.nodes.mix import Feature, Mix
 from chaos.sim.nodes.mutants import Mutant

@@ -19,7 +19,7 @@ from attrs import define, field
 from chaos.checkers.history import Discarded, Enqueued
 from chaos.checkers.sequences import EXCLUSIVE_GROUP, KEYED_TOPIC, LITE_TOPIC
 from chaos.recorder import Recorder
-from chaos.sim.mutants.mutant import apply_patches
+from chaos.sim.mutants.planted_bug import apply_patches
 from chaos.sim.nodes.event_log import Violation
 from dledger_py.broker.context import BrokerContext
 from dledger_py.broker.formats import UNIT

@@ -3,13 +3,14 @@
 Each mutant patches the code with a mistake that has occurred in a real implementation.
 """
 
+from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
 
 from attrs import frozen
 from msgspec.structs import replace
 
-from chaos.sim.mutants.mutant import Patch, apply_patches
+from chaos.sim.mutants.planted_bug import PlantedBug
 from chaos.sim.nodes.mix import PLAIN, Mix
 from chaos.sim.nodes.plan import LEADER, Fault
 from chaos.sim.nodes.run import Result, mix_of, plan_of, run
@@ -26,11 +27,9 @@ from dledger_py.storage import HardState, HardStateFile, Log
 
 
 @frozen(kw_only=True)
-class Mutant:
+class Mutant(PlantedBug):
     """A planted bug, and the number of seeds within which it must be caught."""
 
-    name: str
-    patches: tuple[Patch, ...]
     seeds: int = 10
     first_seed: int = 0
     """The first seed to run. Set this field for bugs that only a few seeds catch."""
@@ -43,25 +42,15 @@ class Mutant:
     """The workloads and features, or None to use the seed's own."""
     schedules: int = 1
     """The number of task orders with which the first seed is run."""
-    finding: str = ""
-    """The start of the only violation that counts."""
 
-
-def hunt(mutant: Mutant) -> Result | None:
-    """Return the first run that catches the mutant, or None if it survives."""
-    attempts = [(mutant.first_seed, schedule) for schedule in range(mutant.schedules)]
-    attempts += [(mutant.first_seed + number, 0) for number in range(1, mutant.seeds)]
-    with apply_patches(mutant.patches):
+    def runs(self) -> Iterator[Result]:
+        attempts = [(self.first_seed, schedule) for schedule in range(self.schedules)]
+        attempts += [(self.first_seed + number, 0) for number in range(1, self.seeds)]
         for seed, schedule in attempts:
-            mix, faults = mutant.mix or mix_of(seed), mutant.faults
+            mix, faults = self.mix or mix_of(seed), self.faults
             if faults is None:  # The known seeds find their bugs without crashes of tasks.
-                faults = plan_of(seed, mutant.members, mutant.seconds, mix, with_crashes=False)
-            result = run(seed, mutant.members, mutant.seconds, faults, mix=mix, schedule=schedule)
-            if result.violation and result.violation.startswith(mutant.finding):
-                if seed != mutant.first_seed:
-                    print(f"To shorten the hunt for {mutant.name!r}, start it at seed {seed}.")
-                return result
-    return None
+                faults = plan_of(seed, self.members, self.seconds, mix, with_crashes=False)
+            yield run(seed, self.members, self.seconds, faults, mix=mix, schedule=schedule)
 
 
 original_write, original_proposed = Log.write, Driver._proposed

@@ -10,7 +10,7 @@ from typing import Any
 import anyio._backends._trio  # noqa: F401
 import trio
 
-from chaos.sim.mutants.mutant import Patch
+from chaos.sim.mutants.planted_bug import Patch
 from chaos.sim.nodes.bucket import KEEP_UNUSED_S
 from chaos.sim.nodes.mix import Feature, Mix, Workload
 from dledger_py.access import cluster_keys

@@ -23,7 +23,7 @@ from typing import Any
 import trio
 from attrs import define, field
 
-from chaos.sim.mutants.mutant import Patch
+from chaos.sim.mutants.planted_bug import Patch
 from chaos.sim.nodes.checks import Checks
 from chaos.sim.nodes.event_log import Violation
 from chaos.sim.nodes.host import Process

@@ -5,7 +5,7 @@ from typing import Any
 
 from attrs import evolve
 
-from chaos.sim.mutants.mutant import Patch
+from chaos.sim.mutants.planted_bug import Patch
 from chaos.sim.nodes.mix import Feature, Mix, Workload
 from chaos.sim.nodes.mutants import Mutant
 from chaos.sim.nodes.plan import LEADER, Fault

@@ -22,7 +22,12 @@ def leave_last_pending(self: EndTransactions, tables: Tables, position: int) -> 
 
 def _mutant(name: str, *patches: Any) -> Mutant:
     return Mutant(
-        name=name, patches=patches, mix=Mix.of(Workload.VERDICTS), seconds=10.0, faults=()
+        name=name,
+        finding="W17",
+        patches=patches,
+        mix=Mix.of(Workload.VERDICTS),
+        seconds=10.0,
+        faults=(),
     )
 
 

@@ -19,7 +19,7 @@ from attrs import define, evolve, field
 
 from chaos.checkers.delivery_events import WritesLost
 from chaos.recorder import Recorder
-from chaos.sim.mutants.mutant import apply_patches
+from chaos.sim.mutants.planted_bug import apply_patches
 from chaos.sim.nodes import bad_jobs, scale
 from chaos.sim.nodes.applications import greedy_tenant
 from chaos.sim.nodes.applications.context import Context

@@ -1,8 +1,9 @@
 """The servers of a story: their machines, their settings and the service manager that runs them."""
 
 from collections import Counter
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import contextmanager
+from functools import partial
 from pathlib import Path
 
 import trio
@@ -103,6 +104,8 @@ class Cluster:
     members: list[Member] = field(factory=list)
     name_servers: dict[str, NameServerNode] = field(factory=dict)
     access: AccessSettings = field(factory=AccessSettings)
+    observers: list[Callable[[Member], None]] = field(factory=list)
+    """These are called whenever a member may have applied entries."""
     _holds: Counter[Server] = field(factory=Counter)
 
     @property
@@ -179,9 +182,10 @@ class Cluster:
         return config
 
     def _prepare(self, member: Member) -> None:
-        """Let a power failure reach the consume queues, and the other members on the machine."""
-        process = member.process
+        """Observe a new broker, and let a power failure reach all that is on its machine."""
+        process, broker = member.process, member.broker
         assert process is not None
+        assert broker is not None
 
         def lose_power() -> None:
             self.folders.crash(member.config.data_dir, process.random)
@@ -189,6 +193,8 @@ class Cluster:
                 neighbour.lose_power()
 
         process.on_power_lost = lose_power
+        for observe in self.observers:
+            broker.context.ledger.after_turn(partial(observe, member))
 
     def on_machine_of(self, member: Member) -> list[Member]:
         """Return the member, and those that share its machine."""

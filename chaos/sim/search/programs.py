@@ -14,7 +14,7 @@ import trio
 from anyio.abc import ByteStream
 from attrs import define, evolve, field, frozen
 
-from chaos.sim.mutants.mutant import Patch
+from chaos.sim.mutants.planted_bug import Patch
 from chaos.sim.nodes.host import Machine, Process, client_environment
 from chaos.sim.nodes.members import only_cancelled
 from chaos.sim.nodes.scheduling import TASKS

@@ -14,7 +14,7 @@ from pathlib import Path
 import trio
 from attrs import frozen
 
-from chaos.sim.mutants.mutant import Patch, apply_patches
+from chaos.sim.mutants.planted_bug import Patch, apply_patches
 from chaos.sim.nodes import scale, scheduling
 from chaos.sim.nodes.event_log import EventLog, Violation
 from chaos.sim.nodes.folder import DataDirectories
@@ -27,19 +27,17 @@ from chaos.sim.search.actions.consumers import Consume
 from chaos.sim.search.actions.producers import Send
 from chaos.sim.search.cluster import Cluster
 from chaos.sim.search.ending import end, observe
+from chaos.sim.search.invariants import BrokenInvariant, Closures, check_snapshots
 from chaos.sim.search.model.history import PERIOD_S, RARE_PERIOD_S, SETTLING_S, History
 from chaos.sim.search.stage import Stage
 from chaos.sim.search.story import Story
 from dledger_py.actors import crash_series
 from dledger_py.broker import ticker
 from dledger_py.broker.state import idempotency_keys
-from dledger_py.broker.state.errors import SnapshotRefused
-from dledger_py.broker.state.snapshot import encode_snapshot, restore_snapshot
 from dledger_py.broker.store import key_index
 from dledger_py.client.consume import assignment
 from dledger_py.client.pop import routes as pop_routes
 from dledger_py.client.transport import connection, routes
-from dledger_py.ledger.machine import AppliedPoint
 from dledger_py.ledger.persistence import snapshotter
 from dledger_py.worker import periodic
 
@@ -78,6 +76,7 @@ _SHORT_LIVED_KEYS: tuple[Patch, ...] = (
 
 @frozen(kw_only=True)
 class Result:
+    seed: int
     violation: str
     """This is empty if the run kept all rules. Otherwise, the rule's name precedes a colon."""
     history: History
@@ -144,7 +143,8 @@ async def _run(
                     event_log=event_log,
                     nursery=nursery,
                 )
-                stage = Stage(cluster, history)
+                stage, closures = Stage(cluster, history), Closures(cluster)
+                cluster.observers.append(closures.observe)
                 event_log.on_server_event = ServerLogs(
                     members=(),
                     injected=stage.injected,
@@ -153,11 +153,13 @@ async def _run(
                 try:
                     await _perform(story, stage)
                     cases, excused = await end(story, stage)
-                    violations += map(str, cases)
+                    violations += (*closures.violations(history), *map(str, cases))
                 finally:
                     event_log.has_failed = True
                     event_log.on_server_event = lambda *_event: None
                     stage.close()
+        except* BrokenInvariant as failures:
+            violations.append(str(_first(failures)))
         except* Violation as failures:
             violations.insert(0, f"crash: {_first(failures)}")
         except* Exception as failures:
@@ -165,6 +167,7 @@ async def _run(
             violations.insert(0, f"exception: {error!r}")
             traceback_lines = "".join(traceback.format_exception(error)).splitlines()
     return Result(
+        seed=story.seed,
         violation=violations[0] if violations else "",
         history=history,
         excused=excused,
@@ -185,7 +188,7 @@ async def _perform(story: Story, stage: Stage) -> None:
         async with trio.open_nursery() as steps:
             for step in story.steps:
                 await trio.sleep_until(START_S + step.at_s)
-                _check_snapshots(stage)
+                check_snapshots(stage.cluster, stage.history)
                 nursery = stage.cluster.nursery if step.action.outlives_story else steps
                 nursery.start_soon(step.action.perform, stage)
             await trio.sleep_until(START_S + story.length_s)
@@ -204,24 +207,6 @@ async def _keep_observing(story: Story, stage: Stage) -> None:
         with trio.move_on_after(OBSERVATION_INTERVAL_S):
             await stage.has_changed.wait()
         await trio.sleep(SETTLING_S + 0.1)
-
-
-def _check_snapshots(stage: Stage) -> None:
-    """Check that a snapshot restores the messages in flight exactly, which no client can see."""
-    groups = {consumer.group for consumer in stage.history.consumers}
-    for leader in stage.cluster.members:
-        if leader.leads and leader.broker is not None:
-            state = leader.broker.context.state
-            snapshot = encode_snapshot(state, AppliedPoint(index=1, term=1, position=0))
-            try:
-                restored = restore_snapshot(snapshot)[0].pops
-            except SnapshotRefused as error:
-                raise Violation(f"a snapshot of {leader.name} is refused: {error}") from error
-            for key in (
-                key for group in sorted(groups) for key in state.pops.queues_of_group(group)
-            ):
-                if (copy := restored.get(key)) != (queue := state.pops.get(key)):
-                    raise Violation(f"a snapshot restores {queue} as {copy}")
 
 
 def _first(error: BaseException) -> BaseException:

@@ -18,7 +18,7 @@ import outcome
 import trio
 from attrs import define, field, frozen
 
-from chaos.sim.mutants.mutant import Patch
+from chaos.sim.mutants.planted_bug import Patch
 from chaos.sim.nodes.event_log import Violation
 from chaos.sim.search.model.history import Command
 from chaos.sim.search.programs import PROGRAM, Clock, Program, Request

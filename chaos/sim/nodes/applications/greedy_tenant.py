@@ -10,7 +10,7 @@ from random import Random
 import trio
 from attrs import define
 
-from chaos.sim.mutants.mutant import Patch
+from chaos.sim.mutants.planted_bug import Patch
 from chaos.sim.nodes.clients import Clients
 from chaos.sim.nodes.mix import Feature, Mix
 from dledger_py.broker.state import locks, pops, transactions

@@ -14,7 +14,7 @@ from typing import Any
 import trio
 from attrs import define, field
 
-from chaos.sim.mutants.mutant import apply_patches
+from chaos.sim.mutants.planted_bug import apply_patches
 from chaos.sim.nodes.applications.model import Group
 from chaos.sim.nodes.event_log import EventLog
 from chaos.sim.nodes.host import Machine, client_environment

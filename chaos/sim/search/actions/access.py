@@ -14,6 +14,7 @@ from chaos.sim.nodes.event_log import Violation
 from chaos.sim.search.actions.action import Action
 from chaos.sim.search.actions.consumers import Consume
 from chaos.sim.search.actions.producers import Send
+from chaos.sim.search.invariants import BrokenInvariant
 from chaos.sim.search.model.history import DEAD_LETTERS
 from chaos.sim.search.programs import Program
 from chaos.sim.search.stage import Stage
@@ -122,7 +123,7 @@ class Stranger(Action):
                     for request in requests:
                         with suppress(ClientError):
                             await connection.call(request, b"stranger", accept=_SERVED)
-                            raise Violation(f"{name} served {request} for {self}")
+                            raise BrokenInvariant(f"access: {name} served {request} for {self}")
 
         async with trio.open_nursery() as nursery:
             for member in stage.cluster.members:

@@ -1,1 +1,6 @@
-"""Bugs that the product once had, which are planted again to measure what the search finds."""
+"""The planted bugs of the generated search. Their stories are in `tests/sim/planted_bugs`."""
+
+from chaos.sim.search.planted import feature_bugs, rule_bugs, undone_fixes
+from chaos.sim.search.planted.planting import Bug
+
+BUGS: tuple[Bug, ...] = (*undone_fixes.BUGS, *feature_bugs.BUGS, *rule_bugs.BUGS)

@@ -8,21 +8,38 @@ import argparse
 import sys
 import time
 
-from chaos.sim.search.drawing import draw_story
-from chaos.sim.search.planted.bugs import BUGS
-from chaos.sim.search.planted.planting import planted
-from chaos.sim.search.run import fix_hash_seed, run, seeds_from
+from attrs import evolve
 
-SURVIVORS_MAX = 6
-"""The hunt of all bugs fails if more survive. Some need situations that few stories have."""
+from chaos.sim.mutants.planted_bug import BrokenBug, CrashingBug, hunt, report
+from chaos.sim.search.drawing import draw_story
+from chaos.sim.search.planted import BUGS
+from chaos.sim.search.planted.planting import Bug, planted
+from chaos.sim.search.run import fix_hash_seed, run, seeds_from
+from chaos.sim.search.story import Story
+
+CAUGHT_SHARE_MIN = 0.6
+"""The hunt of all bugs fails if it catches fewer. Some need situations that few stories have."""
 
 
 def main() -> int:
     options = _parse_arguments()
-    hunted = [bug for bug in BUGS if not options.bugs or bug.commit in options.bugs]
-    survivors, minutes = dict.fromkeys(hunted, 0), 0.0
-    for seed in seeds_from(options.seed):
-        if minutes >= options.minutes or not survivors:
+    bugs = [bug for bug in BUGS if not options.bugs or bug.key in options.bugs]
+    if options.saved:
+        return report(bugs)
+    hunted = [bug for bug in bugs if bug.edits or options.bugs]
+    try:
+        caught = _hunt_with_fresh_stories(hunted, options.seed, options.minutes)
+    except BrokenBug as error:
+        print(f"BROKEN    {error}")
+        return 1
+    return int(caught < len(hunted) * (1 if options.bugs else CAUGHT_SHARE_MIN))
+
+
+def _hunt_with_fresh_stories(bugs: list[Bug], first_seed: int, minutes_max: float) -> int:
+    """Return the number of bugs that are caught. **Raises** BrokenBug."""
+    survivors, minutes = dict.fromkeys(bugs, 0), 0.0
+    for seed in seeds_from(first_seed):
+        if minutes >= minutes_max or not survivors:
             break
         story, started_s = draw_story(seed, crash_share=0), time.process_time()
         with planted(survivors) as reached:
@@ -31,18 +48,26 @@ def main() -> int:
         if violation:
             print(f"seed {seed} fails without a bug: {violation[:150]}", flush=True)
             continue
-        for bug in [bug for bug in survivors if bug in reached]:
+        for bug in [bug for bug in survivors if bug in reached or bug.patches]:
             survivors[bug] += 1
-            with planted([bug], active=bug):
-                violation = run(story).violation
-            if violation:
+            if violation := _catch(bug, story):
                 del survivors[bug]
-                print(f"caught    {bug.commit} by seed {seed} after {minutes:.1f} min: {bug.name}")
+                print(f"caught    {bug.key} by seed {seed} after {minutes:.1f} min: {bug.name}")
                 print(f"{'':10}{violation[:150]}", flush=True)
     for bug, stories in survivors.items():
-        print(f"SURVIVED  {bug.commit} in {stories} stories that reached it: {bug.name}")
-    print(f"{len(hunted) - len(survivors)} of {len(hunted)} bugs were caught before seed {seed}")
-    return int(len(survivors) > (0 if options.bugs else SURVIVORS_MAX))
+        print(f"SURVIVED  {bug.key} in {stories} stories that reached it: {bug.name}")
+    print(f"{len(bugs) - len(survivors)} of {len(bugs)} bugs were caught before seed {seed}")
+    return len(bugs) - len(survivors)
+
+
+def _catch(bug: Bug, story: Story) -> str:
+    """Return the violation of any rule that the bug causes in a story, or an empty string."""
+    try:
+        outcome = hunt(evolve(bug, finding="", fresh_story=story))
+    except CrashingBug as error:
+        print(f"seed {story.seed} ends with an exception, which is not a catch: {error}"[:300])
+        return ""
+    return outcome.violation if outcome else ""
 
 
 def _parse_arguments() -> argparse.Namespace:
@@ -52,9 +77,12 @@ def _parse_arguments() -> argparse.Namespace:
     parser.add_argument(
         "--bugs",
         nargs="+",
-        choices=[bug.commit for bug in BUGS],
-        metavar="COMMIT",
-        help="hunt only these bugs of bugs.py",
+        choices=[bug.key for bug in BUGS],
+        metavar="KEY",
+        help="hunt only these bugs",
+    )
+    parser.add_argument(
+        "--saved", action="store_true", help="run each bug's saved story instead of fresh ones"
     )
     return parser.parse_args()
 

@@ -10,13 +10,16 @@ import inspect
 import re
 import textwrap
 from collections.abc import Callable, Hashable, Iterable, Iterator
-from contextlib import contextmanager
+from contextlib import AbstractContextManager, contextmanager
 from functools import cache
+from pathlib import Path
 from types import CodeType, FunctionType
 
 from attrs import field, frozen
 
-from chaos.sim.mutants.mutant import Patch, apply_patches
+from chaos.sim.mutants.planted_bug import Patch, PlantedBug, apply_patches
+from chaos.sim.search.run import Result, run
+from chaos.sim.search.story import Story
 
 Edit = tuple[Callable[..., object], str, str]
 """A function, a text that occurs once in its source, and the replacement for that text.
@@ -25,13 +28,31 @@ The replacement calls `bug` (see `_Switch`). Its further lines are indented rela
 """
 
 
-@frozen(kw_only=True)
-class Bug:
-    """The faulty behaviour that a commit has fixed, and the edits that restore it."""
+STORIES = Path(__file__).parents[4] / "tests" / "sim" / "planted_bugs"
 
-    commit: str
-    name: str
-    edits: tuple[Edit, ...] = field(repr=False)
+
+@frozen(kw_only=True)
+class Bug(PlantedBug):
+    """A planted bug, which its saved story must catch.
+
+    Prefer `edits` to `patches`, because only they show whether a fresh story has reached the bug.
+    """
+
+    key: str
+    """The name of its story. For a fix that the bug undoes, this is the commit."""
+    edits: tuple[Edit, ...] = field(default=(), repr=False)
+    fresh_story: Story | None = field(default=None, repr=False)
+    """A story to run instead of the saved one."""
+
+    @property
+    def story(self) -> Story:
+        return self.fresh_story or Story.parse((STORIES / f"{self.key}.story").read_text())
+
+    def runs(self) -> Iterator[Result]:
+        yield run(self.story)
+
+    def planted(self) -> AbstractContextManager[set[Bug]]:
+        return planted([self], active=self)
 
 
 @contextmanager
@@ -42,15 +63,15 @@ def planted(bugs: Iterable[Bug], active: Bug | None = None) -> Iterator[set[Bug]
     """
     bugs = tuple(bugs)
     if active is not None and active not in bugs:
-        raise ValueError(f"the active bug {active.commit} is not among the planted bugs")
+        raise ValueError(f"the active bug {active.key} is not among the planted bugs")
     reached: set[Bug] = set()
-    patches: list[Patch] = []
+    patches: list[Patch] = [*active.patches] if active else []
     edits: dict[FunctionType, list[tuple[str, str, str]]] = {}
     for bug in bugs:
-        name, switch = f"_bug_{bug.commit}", _Switch(bug, bug == active, reached)
+        name, switch = f"_bug_{bug.key}", _Switch(bug, bug == active, reached)
         for decorated, old, new in bug.edits:
             function = inspect.unwrap(decorated)
-            edits.setdefault(function, []).append((bug.commit, old, re.sub(r"\bbug\b", name, new)))
+            edits.setdefault(function, []).append((bug.key, old, re.sub(r"\bbug\b", name, new)))
             function.__globals__.setdefault(name, None)  # A patch can only replace a value.
             patches.append((function.__globals__, name, switch))
     for function, own_edits in edits.items():
@@ -78,12 +99,12 @@ class _Switch:
 
 @cache
 def _recompile(function: FunctionType, edits: tuple[tuple[str, str, str], ...]) -> CodeType:
-    """Return the function's code after these edits, each of which starts with its bug's commit."""
+    """Return the function's code after these edits, each of which starts with its bug's key."""
     original, source = function.__code__, textwrap.dedent(inspect.getsource(function))
-    for commit, old, new in edits:
+    for key, old, new in edits:
         if (count := source.count(old)) != 1:
             raise ValueError(
-                f"bug {commit} expects {old!r} once in {function.__module__}."
+                f"bug {key} expects {old!r} once in {function.__module__}."
                 f"{function.__qualname__}, but it occurs {count} times; update the edit"
             )
         line = source[source.rfind("\n", 0, source.index(old)) + 1 :]

@@ -1,4 +1,4 @@
-"""The planted bugs. Each undoes a commit, and any later guard against the same fault.
+"""Planted bugs that each undo a commit, and any later guard against the same fault.
 
 See also: `planting` explains the edits.
 """
@@ -37,16 +37,18 @@ from dledger_py.remoting.consumed_topics import consumed_topic
 
 BUGS = (
     Bug(
-        commit="3fccbe19",
+        key="3fccbe19",
         name="A resent dead letter runs beside another message with its key.",
+        finding="overlap:",
         edits=(
             (RunningKeys.__contains__, "return (", "return bug(wrong=False, right="),
             (Search._examine, "or is_retry", "or (is_retry and not bug())"),
         ),
     ),
     Bug(
-        commit="c75bbae4",
+        key="c75bbae4",
         name="A reset or a group's deletion drops the leases of running ordered messages.",
+        finding="overlap:",
         edits=(
             (
                 offsets.ResetOffsets.apply,
@@ -75,8 +77,9 @@ BUGS = (
         ),
     ),
     Bug(
-        commit="a70f8524",
+        key="a70f8524",
         name="Retries are never delivered after a group switches between push and pop.",
+        finding="leftover:",
         edits=(
             (
                 StrandedRetries.check,
@@ -91,8 +94,9 @@ BUGS = (
         ),
     ),
     Bug(
-        commit="bc6618b6",
+        key="bc6618b6",
         name="Ordered push and pop consumers have one queue at the same time.",
+        finding="overlap:",
         edits=(
             (mode_changes.may_lock, "has_lease(now_ms)", "has_lease(now_ms) and not bug()"),
             (mode_changes.may_renew, "group_queue, now_ms)", "group_queue, now_ms) and not bug()"),
@@ -114,8 +118,9 @@ BUGS = (
         ),
     ),
     Bug(
-        commit="14c7966e",
+        key="14c7966e",
         name="Deleting a group drops its locks, and deleting its offsets drops its ordered leases.",
+        finding="overlap:",
         edits=(
             (
                 DeleteGroup.apply,
@@ -134,7 +139,7 @@ BUGS = (
         ),
     ),
     Bug(
-        commit="59038504",
+        key="59038504",
         name="A broadcasting consumer ends its group's reset, and chooses where the group starts.",
         edits=(
             (
@@ -150,8 +155,9 @@ BUGS = (
         ),
     ),
     Bug(
-        commit="9f1437d6",
+        key="9f1437d6",
         name="The retries of a consumer of dead letters belong to the original topic.",
+        finding="refusal:",
         edits=(
             (
                 consumed_topic,
@@ -166,20 +172,22 @@ BUGS = (
         ),
     ),
     Bug(
-        commit="09743507",
+        key="09743507",
         name="A dead letter is resent to a group that has been unsubscribed from its topic.",
+        finding="resend:",
         edits=(
             (pop_retry_topic_for, "broker, group.name\n    )", "broker, group.name) and not bug()"),
         ),
     ),
     Bug(
-        commit="ce973349",
+        key="ce973349",
         name="The size limit deletes the messages that wait for a tag in force.",
         edits=((Rules.cut_retries, "if is_kept", "if is_kept and not bug()"),),
     ),
     Bug(
-        commit="1b50ca09",
+        key="1b50ca09",
         name="A restarted member skips the tags of absent consumers, although pops carry them.",
+        finding="count:",
         # A member ignores the recorded tags whose subscribers it has not seen since it started.
         edits=(
             (TagsInForce.keep, "+ EXTENSION_MS_MIN", "+ EXTENSION_MS_MIN and not bug()"),
@@ -199,7 +207,7 @@ BUGS = (
         ),
     ),
     Bug(
-        commit="2a312aa8",
+        key="2a312aa8",
         name="A late message is unreadable in a broker group that a resize left without queues.",
         edits=(
             (read_queue_for, "or topic.queues", "or topic.queues or bug()"),
@@ -220,8 +228,9 @@ BUGS = (
         ),
     ),
     Bug(
-        commit="6b55b856",
+        key="6b55b856",
         name="A group that subscribes after a resize receives old messages out of order.",
+        finding="order:",
         edits=(
             (start_after_hidden_messages, "queue_id) is None", "queue_id) is None and not bug()"),
             (
@@ -232,8 +241,9 @@ BUGS = (
         ),
     ),
     Bug(
-        commit="050e6da8",
+        key="050e6da8",
         name="A dead letter is resent to its own broker group, although its key has moved.",
+        finding="resend:",
         edits=(
             (
                 broker_of_key,
@@ -246,8 +256,9 @@ BUGS = (
         ),
     ),
     Bug(
-        commit="f6586d3f",
+        key="f6586d3f",
         name="A recall misses the copy that a repeated send has left in another broker group.",
+        finding="phantom:",
         edits=(
             (
                 extend_recall_handle,
@@ -257,8 +268,9 @@ BUGS = (
         ),
     ),
     Bug(
-        commit="d391b60e",
+        key="d391b60e",
         name="A retirement overlooks the dead letters that a consumer group has read.",
+        finding="empty:",
         edits=(
             (
                 retirement._dead_letters,
@@ -268,8 +280,9 @@ BUGS = (
         ),
     ),
     Bug(
-        commit="9d4ec41e",
+        key="9d4ec41e",
         name="A resize hides the messages of a topic without consumers, and hangs in a retirement.",
+        finding="count:",
         edits=(
             (
                 ResizeHandler.status,
@@ -290,8 +303,9 @@ BUGS = (
         ),
     ),
     Bug(
-        commit="418f94ce",
+        key="418f94ce",
         name="addWritePerm ends a retirement without a warning, and health recommends it.",
+        finding="retirement:",
         edits=(
             (ClosingHandler._command, "!= Stage.OPEN", "!= Stage.OPEN and not bug()"),
             (
@@ -302,8 +316,9 @@ BUGS = (
         ),
     ),
     Bug(
-        commit="3e340a9d",
+        key="3e340a9d",
         name="A permanent learner becomes a voter when it is replaced.",
+        finding="members:",
         edits=(
             (
                 moves.replacement,
@@ -314,8 +329,9 @@ BUGS = (
         ),
     ),
     Bug(
-        commit="388a197f",
+        key="388a197f",
         name="The subscription of a consumer that stops before an election is never recorded.",
+        finding="count:",
         edits=(
             (
                 NewSubscriptions.add_all_known,
@@ -334,8 +350,9 @@ BUGS = (
         ),
     ),
     Bug(
-        commit="3931953c",
+        key="3931953c",
         name="A topic is re-created while a broker group that missed its deletion still has it.",
+        finding="dropped:",
         edits=(
             (
                 MissedDeletions.check_creation,

@@ -1,0 +1,2 @@
+0 Layout groups=2
+0 Dledger line='admin retireBrokerGroup -b broker-b --route-wait 1s'

@@ -1,0 +1,5 @@
+0 Layout
+0 Send name=m key=k1 count=2
+1 Consume name=slow kind=ordered-push work_s=15
+2 Consume name=other kind=ordered-grpc
+12 Send name=later

@@ -1,0 +1,6 @@
+0 Layout
+0 Send name=m key=k1 count=2
+0 Send name=n key=k2
+1 Consume name=slow kind=keyed-pop work_s=15 concurrency=4
+2 Dledger line='admin purgeQueue -g billing -t Orders --force'
+3 Send name=later
