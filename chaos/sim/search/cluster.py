@@ -59,6 +59,8 @@ class Layout:
     """Whether each group has a stable address that passes connections to followers."""
     trims: bool = False
     """Whether the log is so short that finished messages leave it, and the others are archived."""
+    keeps_unfinished: bool = True
+    """The setting `keep_unfinished`. No seed turns it off, because the model excuses no trim."""
     has_short_routes: bool = False
     """Whether clients refresh their routes five times as often, so that resizes are short."""
     has_rare_ticks: bool = False
@@ -165,6 +167,7 @@ class Cluster:
             data_dir=self.folder / group / node,
             stable_address=layout.address(group, BALANCER) * layout.uses_followers,
             vip=False,
+            keep_unfinished=layout.keeps_unfinished,
             access=self.access,
             disk_floor_bytes=DISK_FLOOR_BYTES,
             default_topic_queues=2,

@@ -1,4 +1,4 @@
-0 Layout trims=True
+0 Layout trims=True keeps_unfinished=False
 0 Send name=first tag=a
 1 Consume name=absent tags=a for_s=2
 1 Consume name=present tags=b

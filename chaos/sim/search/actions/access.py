@@ -36,12 +36,12 @@ POLL_S = 2.0
 
 
 async def add_users(stage: Stage, sends: Iterable[Send], consumers: Iterable[Consume]) -> None:
-    """Give the producers and the consumers the names that they use, and no others."""
+    """Add a user for the producers and one for the consumers, with only the story's names."""
     topics, names = {"Logs", *(send.topic for send in sends)}, set()
     for consumer in consumers:
         read = (topic.removeprefix(DEAD_LETTERS) for topic in consumer.topics.split(","))
         names |= {consumer.group, *read, *consumer.forwards_to.split()}
-        topics |= {*consumer.forwards_to.split()}  # The ending sends to every topic.
+        topics.update(consumer.forwards_to.split())  # The ending sends to every topic.
     rights = {PRODUCER: topics, CONSUMER: names | topics, NEIGHBOUR: {f"{NEIGHBOUR}-*"}}
     for user, patterns in rights.items():
         options = [word for pattern in sorted(patterns) for word in ("--allow", pattern)]

@@ -12,7 +12,7 @@ from attrs import evolve
 
 from chaos.sim.mutants.planted_bug import BrokenBug, CrashingBug, hunt, report
 from chaos.sim.search.drawing import draw_story
-from chaos.sim.search.planted import BUGS
+from chaos.sim.search.planted import BUGS, SAVED_BUGS
 from chaos.sim.search.planted.planting import Bug, planted
 from chaos.sim.search.run import fix_hash_seed, run, seeds_from
 from chaos.sim.search.story import Story
@@ -25,7 +25,7 @@ def main() -> int:
     options = _parse_arguments()
     bugs = [bug for bug in BUGS if not options.bugs or bug.key in options.bugs]
     if options.saved:
-        return report(bugs)
+        return report(bugs if options.bugs else SAVED_BUGS)
     hunted = [bug for bug in bugs if bug.edits or options.bugs]
     try:
         caught = _hunt_with_fresh_stories(hunted, options.seed, options.minutes)

@@ -139,6 +139,7 @@ BUGS = (
         ),
     ),
     Bug(
+        # No story is known in which the model notices this bug, so it has no finding.
         key="59038504",
         name="A broadcasting consumer ends its group's reset, and chooses where the group starts.",
         edits=(
@@ -182,6 +183,7 @@ BUGS = (
     Bug(
         key="ce973349",
         name="The size limit deletes the messages that wait for a tag in force.",
+        finding="count:",
         edits=((Rules.cut_retries, "if is_kept", "if is_kept and not bug()"),),
     ),
     Bug(
@@ -209,6 +211,7 @@ BUGS = (
     Bug(
         key="2a312aa8",
         name="A late message is unreadable in a broker group that a resize left without queues.",
+        finding="resend:",
         edits=(
             (read_queue_for, "or topic.queues", "or topic.queues or bug()"),
             (
