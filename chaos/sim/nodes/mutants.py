@@ -53,7 +53,7 @@ class Mutant(PlantedBug):
             yield run(seed, self.members, self.seconds, faults, mix=mix, schedule=schedule)
 
 
-original_write, original_proposed = Log.write, Driver._proposed
+original_write, original_persisted = Log.write, Driver.persisted
 original_sync_file = checkpoints._sync_file
 original_init = LogWriter.__init__
 
@@ -68,10 +68,11 @@ def forget_to_save(self: HardStateFile, term: int, vote: str | None, commit: int
     self._state = HardState(term, vote, commit)
 
 
-def apply_on_proposal(self: Driver, effect: Any) -> None:
-    """Apply the leader's entries and respond to clients before the entries are committed."""
-    original_proposed(self, effect)
-    self._applier.advance(effect.index)
+def apply_when_persisted(self: Driver, write: int) -> None:
+    """Apply the leader's entries and respond to clients as soon as its own disk has them."""
+    original_persisted(self, write)
+    if self.view.role == "leader" and self._log.last_index > self._applier.target:
+        self._applier.advance(self._log.last_index)
 
 
 def init_with_commit_hint_at_log_end(self: LogWriter, *args: Any, **kwargs: Any) -> None:
@@ -170,7 +171,8 @@ MUTANTS = (
     ),
     Mutant(
         name="sends are acknowledged before they are committed",
-        patches=((Driver, "_proposed", apply_on_proposal),),
+        patches=((Driver, "persisted", apply_when_persisted),),
+        finding="W10",
     ),
     Mutant(
         name="the commit hint is the end of the log",
