@@ -4,8 +4,6 @@ This is the promise "No silent skips" in docs/reference/guarantees.md, for every
 consumer. A group need not handle a message only if one of the following applies:
 
 - It was sent before the group was known to be subscribed.
-- Its broker group later took the group for new, because the other broker group had stopped before
-  it could report the subscription.
 - An operator has since deleted the topic or the group, or has reset the group's offsets.
 - It was acknowledged in a period whose writes its broker group has lost, unless a promoted site has
   stored it.
@@ -22,7 +20,6 @@ from typing import Final, Protocol
 
 from chaos.checkers.delivery_events import (
     Action,
-    Closed,
     Decided,
     Failing,
     GaveUp,
@@ -31,7 +28,6 @@ from chaos.checkers.delivery_events import (
     Reported,
     Ruined,
     Subscribed,
-    TakenForNew,
     WritesLost,
 )
 from chaos.checkers.history import History
@@ -123,12 +119,12 @@ def moved(history: History) -> tuple[str, ...]:
     return tuple(
         f"{key} of {topic} is in "
         + " and in ".join(f"{broker}/{queue} ({value})" for (broker, queue), value in found.items())
-        for (topic, key), found in queues_of_keys(history).items()
+        for (topic, key), found in _queues_of_keys(history).items()
         if len(found) > 1
     )
 
 
-def queues_of_keys(history: History) -> dict[tuple[str, str], dict[tuple[str, int], str]]:
+def _queues_of_keys(history: History) -> dict[tuple[str, str], dict[tuple[str, int], str]]:
     """Return the queues of each topic and key that must not move, with a value from each queue."""
     fixed = _in_fixed_queues(history)
     # Other consumers may receive a message from a retry queue.
@@ -140,34 +136,6 @@ def queues_of_keys(history: History) -> dict[tuple[str, str], dict[tuple[str, in
         if (message := fixed.get(event.value)) and event.broker and event.queue_id is not None:
             queues[event.topic, message.key].setdefault((event.broker, event.queue_id), event.value)
     return dict(queues)
-
-
-def keys_handled(history: History, *, sent_since_s: float) -> set[tuple[str, str]]:
-    """Return each topic and key of which a message was sent since this time, and was handled."""
-    handled = {event.value for event in history.of(Handled) if event.succeeded}
-    return {
-        (message.topic, message.key)
-        for message in history.of(Published)
-        if message.began_s >= sent_since_s and message.value in handled
-    }
-
-
-def reopened(history: History) -> tuple[str, ...]:
-    """Check that a closed group or a paused topic stays so, unless the decision was lost."""
-    losses, findings = list(history.of(WritesLost)), []
-    for closed in history.of(Closed):
-        if any(loss.broker == closed.broker and _overlap(loss, closed) for loss in losses):
-            continue
-        if closed.was_offered:
-            findings.append(f"a route offered {closed.broker} to producers, although it was closed")
-        findings += [
-            f"{closed.broker} acknowledged {message.value}, although it was closed"
-            for message in history.of(Published)
-            if (message.is_marked if closed.topics is None else message.topic in closed.topics)
-            and message.broker == closed.broker
-            and closed.closed_s <= message.began_s <= message.ended_s <= closed.ended_s
-        ]
-    return tuple(findings)
 
 
 def _in_fixed_queues(history: History) -> dict[str, Published]:
@@ -193,7 +161,6 @@ def _topics(history: History) -> dict[str, str]:
 def _due(history: History, group: str, topic: str) -> Iterator[Published]:
     """Yield the messages that the group must handle unless retention deletes them."""
     losses, since_s = list(history.of(WritesLost)), _due_since_s(history, group, topic)
-    late_starts = [event for event in history.of(TakenForNew) if event.group == group]
     failing = {event.key for event in history.of(Failing) if event.group == group}
     ruined = {value for chunk in history.of(Ruined) for value in chunk.values}
     waiting = set() if any(history.of(GaveUp)) else _ruined_queues(history, topic)
@@ -203,7 +170,6 @@ def _due(history: History, group: str, topic: str) -> Iterator[Published]:
         if (
             message.is_stored
             and message.began_s >= since_s
-            and not any(_may_precede(message, start) for start in late_starts)
             and not any(_may_include(loss, message) for loss in losses)
             and message.value not in ruined
             and (message.broker, message.queue_id) not in waiting
@@ -212,10 +178,6 @@ def _due(history: History, group: str, topic: str) -> Iterator[Published]:
             and message.value not in superseded
         ):
             yield message
-
-
-def _may_precede(message: Published, start: TakenForNew) -> bool:
-    return message.broker in ("", start.broker) and message.began_s <= start.at_s
 
 
 def _may_include(loss: WritesLost, message: Published) -> bool:
@@ -308,7 +270,4 @@ def _unreported(missing: Sequence[Published], reports: Sequence[Reported]) -> li
     return remaining
 
 
-KEY_CHECKERS: Final = (reopened, moved)
-"""The checkers of where producers have stored their keys. They also apply to an unfinished run."""
-
-CHECKERS: Final = (invented, overtaken, *KEY_CHECKERS, skipped)
+CHECKERS: Final = (invented, overtaken, moved, skipped)

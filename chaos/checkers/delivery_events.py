@@ -29,8 +29,6 @@ class Published:
     """Whether the message has a message group, and neither a delay nor a transaction."""
     keeps_queue: bool = False
     """Whether the topic still has its first queues, so that the key must not have moved."""
-    is_marked: bool = False
-    """Whether the topic is marked as ordered, so that a closed group itself refuses the message."""
     supersedes: bool = False
     """Whether the topic is compacted, so that the message replaces older ones with its key."""
 
@@ -44,15 +42,6 @@ class Subscribed:
     began_s: float
     ended_s: float
     is_ordered: bool = False
-
-
-@frozen(kw_only=True)
-class TakenForNew:
-    """A broker group has subscribed a group whose subscription only a stopped broker group knew."""
-
-    group: str
-    broker: str
-    at_s: float
 
 
 @frozen(kw_only=True)
@@ -90,20 +79,6 @@ class Decided:
     name: str
     began_s: float
     ended_s: float
-
-
-@frozen(kw_only=True)
-class Closed:
-    """A broker group was closed to producers from `closed_s` until `ended_s` at least."""
-
-    broker: str
-    began_s: float
-    closed_s: float
-    ended_s: float
-    was_offered: bool = False
-    """Whether a route has nevertheless offered its queues to producers."""
-    topics: tuple[str, ...] | None = None
-    """The topics whose sends it had to reject. None stands for those that are marked as ordered."""
 
 
 @frozen(kw_only=True)
@@ -150,15 +125,5 @@ class Failing:
 
 
 DeliveryEvent = (
-    Published
-    | Subscribed
-    | TakenForNew
-    | Handled
-    | Decided
-    | Closed
-    | Reported
-    | WritesLost
-    | Ruined
-    | GaveUp
-    | Failing
+    Published | Subscribed | Handled | Decided | Reported | WritesLost | Ruined | GaveUp | Failing
 )

@@ -6,7 +6,6 @@ from attrs import evolve
 from chaos.checkers import deliveries
 from chaos.checkers.delivery_events import (
     Action,
-    Closed,
     Decided,
     Failing,
     GaveUp,
@@ -15,7 +14,6 @@ from chaos.checkers.delivery_events import (
     Reported,
     Ruined,
     Subscribed,
-    TakenForNew,
     WritesLost,
 )
 from chaos.checkers.history import History
@@ -148,19 +146,6 @@ def test_a_loss_does_not_excuse_the_messages_of_another_broker_group(broker, fin
     assert findings == len(deliveries.skipped(history))
 
 
-@pytest.mark.parametrize(
-    ("group", "broker", "at_s", "findings"),
-    [("g", "b", 15, 0), ("g", "b", 5, 1), ("g", "a", 15, 1), ("other", "b", 15, 1)],
-)
-def test_an_unreported_subscription_excuses_only_the_earlier_messages_of_that_broker_group(
-    group, broker, at_s, findings
-):
-    start = TakenForNew(group=group, broker=broker, at_s=at_s)
-    history = History((subscribed(), published(broker="b"), start))
-
-    assert findings == len(deliveries.skipped(history))
-
-
 @pytest.mark.parametrize(("lost_at_s", "findings"), [(5, 1), (15, 0)])
 def test_a_repeated_commit_may_be_among_later_lost_writes(lost_at_s, findings):
     loss = WritesLost(began_s=lost_at_s, ended_s=lost_at_s + 1)
@@ -194,20 +179,3 @@ def test_a_consumer_reveals_the_queue_of_a_message_without_a_receipt():
     history = History([subscribed(is_ordered=True), *sends, *handlings])
 
     assert deliveries.moved(history) == ("k of T is in x/0 (a) and in x/1 (b)",)
-
-
-@pytest.mark.parametrize(
-    ("events", "findings"),
-    [
-        ([published(broker="x", is_marked=True)], 1),
-        ([published(broker="x")], 0),
-        ([published(broker="y", is_marked=True)], 0),
-        ([published(at_s=4.5, broker="x", is_marked=True)], 0),
-        ([published(broker="x", is_marked=True), WritesLost(broker="x", began_s=3, ended_s=6)], 0),
-        ([Closed(broker="y", began_s=4, closed_s=5, ended_s=20, was_offered=True)], 1),
-    ],
-)
-def test_a_closed_broker_group_stays_closed(events, findings):
-    closed = Closed(broker="x", began_s=4, closed_s=5, ended_s=20)
-
-    assert findings == len(deliveries.reopened(History([closed, *events])))

@@ -6,7 +6,7 @@ import sys
 import pytest
 
 from chaos.sim.mutants.planted_bug import hunt
-from chaos.sim.nodes.mix import PLAIN, SITES, Feature, Mix
+from chaos.sim.nodes.mix import PLAIN, SITES, Mix
 from chaos.sim.nodes.mutants import MUTANTS, Mutant
 from chaos.sim.nodes.plan import Fault, shrink
 from chaos.sim.nodes.run import mix_of, plan_of, run
@@ -36,7 +36,7 @@ def test_a_run_is_identical_in_another_process(seed: int, hash_seed: str, exhaus
     """The other process has a different hash seed, and therefore a different order in every set."""
     mix = mix_of(seed)
     if not exhaustive:  # These features make a run several times as long.
-        mix = Mix(mix.workloads, mix.features - {Feature.TWO_GROUPS, *SITES})
+        mix = Mix(mix.workloads, mix.features - {*SITES})
     options = ["--seconds", "6", "--seed", str(seed), "--mix", *str(mix).split()]
     figures = subprocess.run(
         [sys.executable, "-m", "chaos.sim.nodes", *options],

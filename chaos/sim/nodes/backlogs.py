@@ -4,7 +4,7 @@
   deletes another unconsumed message of such a topic only if the consumer group has neither popped
   nor committed, and the log has not lost entries, for `abandoned_after_s`.
 
-The check covers every consumer group of the first broker group. It keeps its own record of their
+The check covers every consumer group. It keeps its own record of their
 use, and does not read the broker's.
 """
 

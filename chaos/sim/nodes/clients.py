@@ -44,7 +44,6 @@ from dledger_py.remoting.commands.operations import (
     TransferLeadership,
     UpdateBrokerConfig,
 )
-from dledger_py.remoting.commands.topics import CreateTopic
 from dledger_py.remoting.wire.schema import Request
 
 TOPIC = "Sim"
@@ -53,8 +52,6 @@ COMMITTER_GROUP = "sim-keeper"
 QUEUES = 3
 COMMITTER_PAUSE_S = 0.5
 RETRY_DELAY_S = 0.5
-SETTLING_S = 0.6
-"""After this time, a new topic is on disk and in the routes."""
 
 
 @define(eq=False)
@@ -77,18 +74,12 @@ class Clients:
     _process: Process = field(init=False)
     _offset: int = 0
 
-    async def run(
-        self,
-        create_at: Sequence[str],
-        task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED,
-    ) -> None:
-        """Run the clients until cancelled. First create the topic if `create_at` has members."""
+    async def run(self, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
+        """Run the clients until cancelled."""
         self._process = process = self.machine.boot()
         TASKS.set(process.tasks)
         try:
             with process.scope:
-                if create_at:
-                    await self._create_topic(create_at)
                 task_status.started()
                 while True:
                     try:
@@ -138,17 +129,6 @@ class Clients:
             except ClientError as error:
                 self.event_log.add(self.machine.name, f"request failed: {error}")
             await trio.sleep(RETRY_DELAY_S)
-
-    async def _create_topic(self, members: Sequence[str]) -> None:
-        """Create the topic in the first broker group only. A send would create it in both."""
-
-        async def create(connection: Connection) -> None:
-            await connection.call(
-                CreateTopic(topic=TOPIC, read_queue_nums=QUEUES, write_queue_nums=QUEUES, perm=6)
-            )
-
-        await self.keep_trying(create, members, self.random)
-        await trio.sleep(SETTLING_S)
 
     async def _produce(self, client: Client, number: int) -> None:
         name = f"{self.machine.name}p{number}"

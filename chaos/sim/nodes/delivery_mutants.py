@@ -30,13 +30,7 @@ from dledger_py.broker.state.rule_changes import RuleChanges
 
 SEEDS = 100
 SCHEDULES = 10
-LATER_FEATURES = (
-    Feature.UNFINISHED,
-    Feature.IDEMPOTENCY,
-    Feature.JOB_ACTIONS,
-    Feature.RESIZES,
-    Feature.RETIREMENT,
-)
+LATER_FEATURES = (Feature.UNFINISHED, Feature.JOB_ACTIONS)
 """The known seeds find their faults without these features."""
 
 original_plan, original_stretches = Archiver._plan, Deliveries._stretches

@@ -25,8 +25,7 @@ CLIENT_PORT = 10911
 PEER_PORT = 10912
 STANDBY_SITE = "west"
 STANDBY_NAMES = ("n5", "n6", "n7")
-FIRST_GROUP, SECOND_GROUP = "broker-a", "broker-b"
-SECOND_GROUP_MEMBER = "n8"
+FIRST_GROUP = "broker-a"
 
 
 def set_event() -> trio.Event:

@@ -65,17 +65,10 @@ class Feature(StrEnum):
     PROMOTION = "promotion"
     # A follower has received clients from the load balancer, and has forwarded requests.
     FOLLOWERS = "followers"
-    # Both broker groups have acknowledged messages of one topic.
-    TWO_GROUPS = "two-groups"
     # The plain clients' queues start after a gap in their offsets.
     INITIAL_GAP = "initial-gap"
-    # A repeated send with an idempotency key has been acknowledged.
-    IDEMPOTENCY = "idempotency"
     # An operator has run or cancelled a waiting job.
     JOB_ACTIONS = "job-actions"
-    # A topic's sends have been paused, or a broker group has been sealed.
-    RESIZES = "resizes"
-    RETIREMENT = "retirement"
 
 
 class Workload(StrEnum):
@@ -101,7 +94,7 @@ BAD_JOBS = (Feature.OUTAGE, Feature.HOT_KEY, Feature.POISON, Feature.SILENCE)
 SITES = (Feature.STANDBY, Feature.SWITCH, Feature.PROMOTION)
 """The features that need a second site."""
 
-SITUATIONS = (Feature.FOLLOWERS, Feature.TWO_GROUPS, Feature.INITIAL_GAP)
+SITUATIONS = (Feature.FOLLOWERS, Feature.INITIAL_GAP)
 """The awkward clusters. They are drawn independently of each other and of all other features."""
 
 _NOT_STRICT = LOSSES | {Feature.DRILL, Feature.DEAD_MEMBER, Feature.LOST_CHUNK}
@@ -146,8 +139,6 @@ class Mix:
         if Workload.ARCHIVE in parts or features & _NEED_TRIMMING:
             features.add(Feature.TRIMMING)
         workloads = {part for part in parts if isinstance(part, Workload)}
-        if features & {Feature.TWO_GROUPS, Feature.RESIZES, Feature.RETIREMENT}:
-            workloads.add(Workload.APPLICATIONS)
         return cls(frozenset(workloads), frozenset(features))
 
     def __contains__(self, part: Workload | Feature) -> bool:
@@ -172,11 +163,8 @@ def draw_mix(random: Random) -> Mix:
         Feature.GREEDY_TENANT,
         *SITES,
         *SITUATIONS,
-        Feature.IDEMPOTENCY,
         Feature.UNFINISHED,
         Feature.JOB_ACTIONS,
-        Feature.RESIZES,
-        Feature.RETIREMENT,
     )
     features = {
         feature for feature in Feature if feature not in later and random.random() < density
@@ -200,14 +188,8 @@ def draw_mix(random: Random) -> Mix:
         features.add(Feature.STANDBY)
         features.update(move for move in moves if random.random() < SITE_MOVE_PROBABILITY)
     features.update(feature for feature in SITUATIONS if random.random() < SITUATION_PROBABILITY)
-    if random.random() < density:
-        features.add(Feature.IDEMPOTENCY)
     if Feature.TRIMMING in features and random.random() < density:
         features.add(Feature.UNFINISHED)
     if random.random() < density:
         features.add(Feature.JOB_ACTIONS)
-    if random.random() < density:
-        features.add(Feature.RESIZES)
-    if not workloads and random.random() < density:  # Strict workloads expect no refusals.
-        features.add(Feature.RETIREMENT)
     return Mix.of(Workload.APPLICATIONS, *workloads, *features)

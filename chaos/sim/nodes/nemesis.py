@@ -7,12 +7,11 @@ import trio
 
 from chaos.sim.nodes.archive_checks import folder_of
 from chaos.sim.nodes.damage import damage_chunk, damage_log, damage_snapshots
-from chaos.sim.nodes.group_faults import closure, outage, resize, retirement
 from chaos.sim.nodes.lost_chunks import lose_chunk, ruin_chunk
 from chaos.sim.nodes.members import Member
 from chaos.sim.nodes.mix import Feature
 from chaos.sim.nodes.operator import Move
-from chaos.sim.nodes.plan import GROUP_OUTAGES, LEADER, Fault
+from chaos.sim.nodes.plan import LEADER, Fault
 from chaos.sim.nodes.recovery import drill, rescue, restore
 from chaos.sim.nodes.scheduling import random_source
 from chaos.sim.nodes.site_faults import lose_site, switch
@@ -58,8 +57,7 @@ async def inject_faults(world: World, faults: tuple[Fault, ...]) -> None:
         other = world.members[fault.other]
         if other is member:
             other = next(peer for peer in world.members.values() if peer is not member)
-        target = fault.group or f"{member.name} {other.name}"
-        world.event_log.add("!", f"{fault.kind} {target} {fault.for_s:.2f}")
+        world.event_log.add("!", f"{fault.kind} {member.name} {other.name} {fault.for_s:.2f}")
         world.injected[fault.kind] += 1
         world.checks.disks_are_reliable &= fault.kind not in DELAYING_SYNCS
         world.faults.start_soon(_INJECTORS[fault.kind], world, fault, member, other)
@@ -484,10 +482,6 @@ _INJECTORS: dict[str, Callable[[World, Fault, Member, Member], Awaitable[None]]]
     "drill": drill,
     "switch": switch,
     "disaster": lose_site,
-    **dict.fromkeys(GROUP_OUTAGES, outage),
-    "closure": closure,
-    "resize": resize,
-    "retirement": retirement,
     "bucket errors": _bucket_errors,
     "bucket hangs": _bucket_hangs,
     "name server kill": _name_server_kill,

@@ -9,7 +9,7 @@ from random import Random
 
 from attrs import evolve, frozen
 
-from chaos.sim.nodes.members import DISK_FLOOR_BYTES, FIRST_GROUP, SECOND_GROUP
+from chaos.sim.nodes.members import DISK_FLOOR_BYTES
 from chaos.sim.nodes.mix import Feature, Mix, Workload
 from chaos.sim.nodes.site_outages import Outage, draw_outage
 
@@ -31,15 +31,13 @@ class Fault:
     kind: str
     target: str
     other: str = ""
-    group: str = ""
-    """The broker group, if the fault affects all of its members."""
     for_s: float = 0.0
     size: float = 0.0
     outage: Outage | None = None
     """What fails in a disaster."""
 
     def __str__(self) -> str:
-        target = self.outage or self.group or f"{self.target} {self.other}".strip()
+        target = self.outage or f"{self.target} {self.other}".strip()
         return f"{self.at_s:8.3f} {self.kind} {target} {self.for_s:.2f} {self.size:.3g}"
 
 
@@ -229,8 +227,6 @@ _FEATURE_FAULTS = {
     Feature.LOST_CHUNK: (_uniform_fault("chunk lost for good", (5.0, 5.0), (0, 1)), 1),
     Feature.SWITCH: (_uniform_fault("switch", (0.05, 2.0), (0, 1)), 3),
     Feature.PROMOTION: (_disaster, 2),
-    Feature.RESIZES: (_uniform_fault("resize", (2.0, 10.0)), 2),
-    Feature.RETIREMENT: (_uniform_fault("retirement", (4.0, 12.0), (0, 1)), 1),
     Feature.UNFINISHED: (_shrinking_disk, 6),
 }
 FEATURE_FAULTS_FROM_S = 6.0
@@ -250,25 +246,6 @@ def draw_feature_faults(
         for feature, (draw_fault, times_max) in _FEATURE_FAULTS.items()
         if feature in mix
         for _ in range(random.randint(1, times_max))
-    )
-
-
-GROUP_OUTAGES = ("group kill", "group power cut", "group stop")
-
-
-def draw_group_faults(random: Random, member: str, seconds: float) -> tuple[Fault, ...]:
-    """Generate outages of either broker group, and at most one closure of each."""
-    groups = (FIRST_GROUP, SECOND_GROUP, SECOND_GROUP)  # The first group has many other faults.
-    kinds = [
-        (_uniform_fault(random.choice(GROUP_OUTAGES), (2.0, 10.0), (0, 1.5)), random.choice(groups))
-        for _ in range(random.randint(1, 3))
-    ]
-    closure = _uniform_fault("closure", (4.0, 15.0), (0.05, 2.0))
-    kinds += [(closure, group) for group in groups[:2] if random.random() < 0.4]
-    period_s = FEATURE_FAULTS_FROM_S, max(FEATURE_FAULTS_FROM_S, 0.85 * seconds)
-    return tuple(
-        evolve(draw_fault(random, random.uniform(*period_s), member, member), group=group)
-        for draw_fault, group in kinds
     )
 
 

@@ -12,7 +12,6 @@ from attrs import evolve
 
 from chaos.doubles.fault_injection import FaultyFiles, PowerCut
 from chaos.sim.nodes.archive_checks import folder_of
-from chaos.sim.nodes.group_faults import restart_name_servers
 from chaos.sim.nodes.members import Member, config_of, peer_address_of
 from chaos.sim.nodes.mix import Feature
 from chaos.sim.nodes.plan import Fault
@@ -186,6 +185,9 @@ def _start_all(world: World, feature: Feature) -> None:
     world.checks.group_replaced()
     world.operator.group_replaced()
     # A member that lost power before the others were stopped would stay registered for minutes.
-    restart_name_servers(world)
+    world.event_log.add("!", "the name servers restart")
+    for name_server in world.name_servers.values():
+        name_server.kill()
+        name_server.start()
     for member in world.members.values():
         world.start(member)

@@ -22,7 +22,6 @@ from chaos.sim.nodes.plan import (
     draw_archive_faults,
     draw_crashes,
     draw_feature_faults,
-    draw_group_faults,
     draw_lost_queues,
     draw_reported_losses,
 )
@@ -116,8 +115,6 @@ def plan_of(
         faults += draw_archive_faults(random, names, seconds, mix)
     faults += draw_reported_losses(random, names, seconds)
     faults += draw_feature_faults(random, names, seconds, mix)
-    if Feature.TWO_GROUPS in mix:
-        faults += draw_group_faults(random, names[0], seconds)
     if with_crashes and Workload.APPLICATIONS in mix:
         faults += draw_crashes(scheduling.random_source(f"{seed}", "crashes"), names, seconds)
     return tuple(sorted(faults, key=lambda fault: fault.at_s))

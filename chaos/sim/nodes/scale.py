@@ -49,7 +49,6 @@ ARCHIVE_ROWS: dict[Workload | Feature, int] = {
     **dict.fromkeys(Workload, 24),
     Workload.ARCHIVE: 80,
     **dict.fromkeys((Feature.MESSAGE_GROUPS, Feature.PRIORITIES, Feature.COMPACTION), 20),
-    Feature.TWO_GROUPS: 20,
     **dict.fromkeys((Feature.DELAYS, Feature.RETRIES, Feature.QUEUE_CHANGES), 16),
     **dict.fromkeys((Feature.OUTAGE, Feature.POISON, Feature.GREEDY_TENANT), 16),
     **dict.fromkeys((Feature.TRANSACTIONS, Feature.FAILING_KEY, Feature.LOST_CHUNK), 8),

@@ -2,30 +2,23 @@
 
 - W9: The cluster makes progress once it is healed, although permanent faults remain.
 - W27: The log is trimmed while rules and topics keep changing.
-- W37: While one broker group is down, the keys of the other are sent and handled.
-- W38: A topic that a send has created exists in both broker groups, unless one was retiring.
 """
 
 from collections.abc import Callable, Sequence
 from contextlib import suppress
-from functools import partial
 
 import trio
 from attrs import evolve
 
 from chaos.checkers import deliveries, messages, sequences
 from chaos.checkers.history import Acknowledged, GapLeft, History, Received, Sent, Stored
-from chaos.sim.nodes.applications.administrator import LATE_REQUEST_S
-from chaos.sim.nodes.applications.model import AUTOMATIC_TOPIC, FAILING_KEY
-from chaos.sim.nodes.applications.run import DRAIN_TIMEOUT_S, Applications
+from chaos.sim.nodes.applications.run import Applications
 from chaos.sim.nodes.clients import QUEUES, TOPIC
 from chaos.sim.nodes.event_log import Violation
-from chaos.sim.nodes.group_faults import group_down, restart_name_servers, set_closed
 from chaos.sim.nodes.lost_chunks import give_up_all
-from chaos.sim.nodes.members import FIRST_GROUP, SECOND_GROUP, describe
+from chaos.sim.nodes.members import describe
 from chaos.sim.nodes.mix import SITUATIONS, Feature
 from chaos.sim.nodes.scale import LAGGING_MEMBER_BYTES, TRIMMED_SEGMENT_BYTES
-from chaos.sim.nodes.scheduling import random_source
 from chaos.sim.nodes.world import World
 from chaos.verdict import Checker
 from dledger_py.client import ClientError
@@ -74,8 +67,6 @@ async def settle(world: World) -> None:
     world.event_log.add("-", "healed")
     world.heal()
     await world.disaster_ended.wait()
-    if world.closed_groups:
-        await _reopen_groups(world)
     await _within(world, RECOVERY_TIMEOUT_S, "acknowledged send", _new_send_condition(world))
     if world.applications is not None:
         await _finish_applications(world, world.applications)
@@ -140,12 +131,9 @@ async def _finish_applications(world: World, applications: Applications) -> None
     """Keep the load running until the log has been trimmed, and then let the consumers drain."""
     excess = len(world.checks.committed) - TRIMMED_SEGMENT_BYTES
     excess -= LAGGING_MEMBER_BYTES if world.dead is not None else 0
-    _check_history(world, deliveries.KEY_CHECKERS, applications.context.history())
+    _check_history(world, [deliveries.moved], applications.context.history())
     await applications.repair()
     await trio.sleep(HEALTHY_S)
-    if Feature.TWO_GROUPS in world.mix:
-        has_spread = partial(world.exercised.__contains__, Feature.TWO_GROUPS)
-        await _within(world, DELIVERY_TIMEOUT_S, "topic in both groups", has_spread, "W36")
     if Feature.TRIMMING in world.mix:
 
         def is_trimmed() -> bool:
@@ -155,9 +143,6 @@ async def _finish_applications(world: World, applications: Applications) -> None
             )
 
         await _within(world, TRIM_TIMEOUT_S, "trim of the log", is_trimmed, invariant="W27")
-    if Feature.TWO_GROUPS in world.mix:
-        await _check_automatic_topic(world)
-        await _check_flow_in_outage(world, applications)
     await applications.stop_producing()
     if world.dead is not None:
         world.server_logs.interrupted(world.dead.name)
@@ -166,54 +151,6 @@ async def _finish_applications(world: World, applications: Applications) -> None
         await give_up_all(world, applications)
         await applications.drain()
     applications.stop()
-
-
-async def _reopen_groups(world: World) -> None:
-    await trio.sleep(LATE_REQUEST_S)
-    with trio.move_on_after(RECOVERY_TIMEOUT_S) as timeout:
-        for group in world.closed_groups:
-            await set_closed(world, group, closed=False)
-    if timeout.cancelled_caught:
-        raise Violation(f"W9: a broker group could not be reopened: {_describe_members(world)}")
-    # The plain clients name their queues, and notice the change only at their next route refresh.
-    await _within(world, DELIVERY_TIMEOUT_S, "send after reopening", _new_send_condition(world))
-
-
-async def _check_automatic_topic(world: World) -> None:
-    def is_in_both() -> bool:
-        """A retiring group gets no new topics, not even when it reopens, which would move keys."""
-        lacking = {
-            group
-            for group in (FIRST_GROUP, SECOND_GROUP)
-            if not ((leader := world.leader_of(group)) and leader.broker)
-            or AUTOMATIC_TOPIC not in leader.broker.context.state.topics
-        }
-        return len(lacking) < 2 and lacking <= world.retiring_groups
-
-    await _within(world, DELIVERY_TIMEOUT_S, "automatic topic in both groups", is_in_both, "W38")
-
-
-async def _check_flow_in_outage(world: World, applications: Applications) -> None:
-    """Stop one broker group and restart the name server, when no other fault excuses a stall."""
-    random, context = random_source(world.seed, "last outage"), applications.context
-    absent, present = random.sample((FIRST_GROUP, SECOND_GROUP), 2)
-    if world.ruined:  # Queues of the first group may wait for the chunk.
-        absent, present = FIRST_GROUP, SECOND_GROUP
-    topics = [topic.name for topic in applications.fixed_topics]
-    waiting = {
-        (topic, key)
-        for (topic, key), queues in deliveries.queues_of_keys(context.history()).items()
-        if topic in topics and key != FAILING_KEY and {at for at, _queue in queues} == {present}
-    }
-    context.draining.set()
-    async with group_down(world, absent, random.choice(("group kill", "group stop"))):
-        restart_name_servers(world)
-        since_s = trio.current_time()
-        while waiting := waiting - deliveries.keys_handled(context.history(), sent_since_s=since_s):
-            if trio.current_time() > since_s + DRAIN_TIMEOUT_S:
-                raise Violation(f"W37: {sorted(waiting)} stalled while {absent} was down")
-            await trio.sleep(1.0)
-    await _within(world, RECOVERY_TIMEOUT_S, "acknowledged send", _new_send_condition(world))
 
 
 async def _wait_for_sequences(world: World) -> None:

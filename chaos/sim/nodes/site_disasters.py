@@ -15,7 +15,7 @@ from attrs import define, evolve, field
 
 from chaos.sim.nodes.event_log import Violation
 from chaos.sim.nodes.host import Machine, Process
-from chaos.sim.nodes.members import FIRST_GROUP, Member, describe
+from chaos.sim.nodes.members import Member, describe
 from chaos.sim.nodes.plan import Fault
 from chaos.sim.nodes.site_machines import SiteMachines
 from chaos.sim.nodes.site_outages import Effect, Outage, Role, Sequel, Trouble
@@ -194,17 +194,14 @@ class Disaster:
         }
         earlier = set(recorder.acknowledged)
 
-        def is_closed() -> bool:
-            return FIRST_GROUP in world.closed_groups
-
         await self._expect(
             "W40: a client that reaches the promoted site cannot send",
-            lambda: is_closed() or all(c.acknowledged >= goal for c, goal in goals.items()),
+            lambda: all(c.acknowledged >= goal for c, goal in goals.items()),
             SEND_TIMEOUT_S,
         )
         await self._expect(
             "W40: no consumer has received a new message",
-            lambda: is_closed() or bool((recorder.acknowledged - earlier) & recorder.received),
+            lambda: bool((recorder.acknowledged - earlier) & recorder.received),
             DELIVERY_TIMEOUT_S,
         )
 
@@ -256,8 +253,9 @@ class Disaster:
             world.folders.empty(name_server.config.data_dir)
         machines.reconnect()
         # If no name server knows the group, nothing can keep a new one from accepting messages.
-        others = [*world.client_machines, *(m.machine for m in filter(None, [world.second_group]))]
-        machines.cut((member.machine, other) for member in old_site for other in others)
+        machines.cut(
+            (member.machine, other) for member in old_site for other in world.client_machines
+        )
         machines.apply([Trouble(random.choice(CRASHES), Role.NEW_BROKERS)])
         machines.apply([Trouble(random.choice(CRASHES), Role.NEW_NAME_SERVER, share=0.3)])
         machines.restart(world.name_servers.values())

@@ -11,7 +11,6 @@ import random
 from collections import Counter
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import ExitStack, contextmanager
-from functools import partial
 from typing import Any, Unpack
 
 import trio
@@ -39,8 +38,6 @@ from chaos.sim.nodes.lite_checks import LiteChecks
 from chaos.sim.nodes.members import (
     CLIENT_PORT,
     FIRST_GROUP,
-    SECOND_GROUP,
-    SECOND_GROUP_MEMBER,
     Member,
     address_of,
     config_of,
@@ -52,7 +49,6 @@ from chaos.sim.nodes.mix import Feature, Mix, Workload
 from chaos.sim.nodes.name_servers import MACHINES, PORT, NameServerNode
 from chaos.sim.nodes.network import Link, Network, NetworkConditions
 from chaos.sim.nodes.operator import Operator
-from chaos.sim.nodes.peer_subscriptions import PeerSubscriptions
 from chaos.sim.nodes.pop_clients import PopClient
 from chaos.sim.nodes.scheduling import Agenda, random_source
 from chaos.sim.nodes.sequence_clients import SequenceClients
@@ -96,7 +92,6 @@ class World:
     injected: Counter[str] = field(factory=Counter)
     """The number of faults of each kind."""
     applications: Applications | None = None
-    peer_subscriptions: PeerSubscriptions | None = None
     pop_clients: list[PopClient] = field(factory=list)
     lease_clients: LeaseClients | None = None
     transaction_client: TransactionClient | None = None
@@ -104,14 +99,8 @@ class World:
     backlogs: Backlogs | None = None
     members: dict[str, Member] = field(factory=dict)
     balancers: list[LoadBalancer] = field(factory=list)
-    second_group: Member | None = None
-    """The only member of the second broker group. It has no bucket."""
     held_down: list[Member] = field(factory=list)
-    """The members of the broker groups that have an outage."""
-    closed_groups: list[str] = field(factory=list)
-    """The broker groups that an operator has tried to close."""
-    retiring_groups: set[str] = field(factory=set, init=False)
-    """The broker groups whose retirement has been started at some time."""
+    """The members that a disaster keeps down."""
     copies: list[Member] = field(factory=list)
     """The restored copies of the group, and the brokers that have started empty in its place."""
     shared_settings: dict[str, Any] = field(init=False)
@@ -143,7 +132,7 @@ class World:
     has_gaps: bool = False
     """Whether a loss has been reported, so that offsets need not be consecutive."""
     first_offset: int = 0
-    """The offset at which the first broker group's queues start."""
+    """The offset at which the plain clients' queues start."""
     failure: Violation | None = None
 
     def __attrs_post_init__(self) -> None:
@@ -165,7 +154,7 @@ class World:
         if Feature.TRIMMING in self.mix:
             settings = evolve(settings, segment_size_bytes=scale.TRIMMED_SEGMENT_BYTES)
         self.checks = Checks(self.members, is_async=Feature.ASYNC_FLUSH in self.mix)
-        reporters = (*self.names, *self.standbys, SECOND_GROUP_MEMBER)
+        reporters = (*self.names, *self.standbys)
         self.server_logs = ServerLogs(members=reporters, injected=self.injected, fail=self.fail)
         self.event_log.on_server_event = self.server_logs.observe
         self.network = Network(self.agenda, random_source(self.seed, "network"), conditions)
@@ -175,8 +164,6 @@ class World:
         self._create_members(settings)
         if Feature.FOLLOWERS in self.mix:
             self._create_balancers()
-        if Feature.TWO_GROUPS in self.mix:
-            self._create_second_group(settings)
         self.operator = Operator(self.members, self.clients)
         self._create_clients(rng.choice((0.1, 0.4, 1.0)))
         admin = SimulatedAdmin(
@@ -220,23 +207,6 @@ class World:
             for member in members:
                 member.config = evolve(member.config, stable_address=stable_address_of(site))
 
-    def _create_second_group(self, settings: LedgerSettings) -> None:
-        name = SECOND_GROUP_MEMBER
-        ledger = evolve(settings, peers={name: peer_address_of(name)})
-        own = config_of(name, (name,), self.folders.root, ledger)
-        config = evolve(own, broker_name=SECOND_GROUP, **self.shared_settings)
-
-        def on_broker_created(member: Member) -> None:
-            assert member.process is not None
-            crash = partial(self.folders.crash, config.data_dir, member.process.random)
-            member.process.on_power_lost = crash
-            self.server_logs.interrupted(name)
-            self._observe_subscriptions(member)
-
-        self.second_group = Member(
-            self.new_machine(name), config, self.event_log, on_broker_created
-        )
-
     def _entry_points(self, names: Iterable[str]) -> tuple[str, ...]:
         """Return what a client dials in order to reach any of these members."""
         if Feature.FOLLOWERS in self.mix:
@@ -276,7 +246,6 @@ class World:
                 event_log=self.event_log,
                 exercised=self.exercised,
                 is_subscribed=self._is_subscribed,
-                is_listed=self._is_listed,
             )
             self.server_logs.report = context.record
             self.checks.on_loss = lambda since_s, until_s, kept: context.record(
@@ -284,8 +253,6 @@ class World:
                     broker=FIRST_GROUP, began_s=since_s, ended_s=until_s, survivors=values_in(kept)
                 )
             )
-            if Feature.TWO_GROUPS in self.mix:
-                self.peer_subscriptions = PeerSubscriptions(self.leader_of, context.record)
             self.applications = Applications(
                 context=context,
                 clients=self.clients[0],
@@ -328,15 +295,15 @@ class World:
         for name_server in self.name_servers.values():
             name_server.start()
             self.nursery.start_soon(name_server.run)
-        for member in filter(None, (*self.members.values(), self.second_group)):
+        for member in self.members.values():
             self.start(member)
         if Feature.INITIAL_GAP in self.mix:
             await self._leave_gaps()
         if self.balancers:
             await self.balancers[0].wait_for_follower()
         names = self._entry_points(self.names)
-        await self.nursery.start(self.clients[0].run, names if self.second_group else ())
-        await self.nursery.start(self.clients[1].run, ())
+        for clients in self.clients:
+            await self.nursery.start(clients.run)
         if Workload.SEQUENCES in self.mix:
             rng = random_source(self.seed, "sequences")
             self.nursery.start_soon(SequenceClients(self.clients, names, rng, lite_checks).run)
@@ -371,8 +338,6 @@ class World:
 
     async def _leave_gaps(self) -> None:
         self.first_offset = await leave_gap(self.leader)
-        if self.second_group is not None:
-            await leave_gap(partial(self.leader_of, SECOND_GROUP))
         if self.archive is not None:
             self.archive.clients.history.first_offset = self.first_offset
 
@@ -389,12 +354,12 @@ class World:
             machine.disk_delay_s = 0.001
             if member.process is not None and member.process.tasks.paused:
                 member.process.tasks.resume()
-        for member in filter(None, (*self.living_members(), self.second_group)):
+        for member in self.living_members():
             self.nursery.start_soon(self._keep_running, member)
 
     def close(self) -> None:
         """Kill all processes."""
-        for member in filter(None, (*self.members.values(), self.second_group, *self.copies)):
+        for member in (*self.members.values(), *self.copies):
             if member.process is not None:
                 member.process.die()
         for name_server in self.name_servers.values():
@@ -426,10 +391,6 @@ class World:
 
     def members_at(self, site: str) -> list[Member]:
         return [member for member in self.members.values() if member.site == site]
-
-    def members_of(self, group: str) -> list[Member]:
-        everyone = filter(None, (*self.members.values(), self.second_group))
-        return [member for member in everyone if member.config.broker_name == group]
 
     def stranger_in_place_of(self, member: Member) -> Member:
         """Return a broker with the machine and settings of a member, but not of its group."""
@@ -492,25 +453,12 @@ class World:
     def leader(self) -> Member | None:
         return newest_leader(self.members)
 
-    def leader_of(self, group: str) -> Member | None:
-        return newest_leader({member.name: member for member in self.members_of(group)})
-
-    def _is_listed(self, topic: str) -> bool:
-        leaders = map(self.leader_of, (FIRST_GROUP, SECOND_GROUP))
-        return all(
-            leader and leader.broker and leader.broker.context.state.peers.hosts(topic)
-            for leader in leaders
-        )
-
     def _is_subscribed(self, group: str, topic: str) -> bool:
-        def knows(leader: Member | None) -> bool:
-            if leader is None or leader.broker is None:
-                return False
-            state = leader.broker.context.state
-            is_bound = state.groups.options(group).lite_parent == topic
-            return is_bound or group in state.subscribed_groups(topic)
-
-        return knows(self.leader()) and (self.second_group is None or knows(self.second_group))
+        if (leader := self.leader()) is None or leader.broker is None:
+            return False
+        state = leader.broker.context.state
+        is_bound = state.groups.options(group).lite_parent == topic
+        return is_bound or group in state.subscribed_groups(topic)
 
     def _on_broker_created(self, member: Member) -> None:
         broker = member.broker
@@ -542,12 +490,6 @@ class World:
 
         broker.context.ledger.after_turn(check_applied)
         broker.context.ledger.on_role_change(role_changed)
-        self._observe_subscriptions(member)
-
-    def _observe_subscriptions(self, member: Member) -> None:
-        if self.peer_subscriptions is not None and member.broker is not None:
-            observe = partial(self.peer_subscriptions.observe, member)
-            member.broker.context.ledger.after_turn(observe)
 
     # ---- checks
 

@@ -22,11 +22,9 @@ from chaos.sim.nodes.applications.model import (
     USER,
     Group,
     Mode,
-    Shape,
     Topic,
 )
 from chaos.sim.nodes.clients import Clients, wait_for_level
-from chaos.sim.nodes.members import FIRST_GROUP, SECOND_GROUP, SECOND_GROUP_MEMBER
 from chaos.sim.nodes.mix import Feature
 from dledger_py.admin.access.records import as_acls, entries_for
 from dledger_py.admin.groups import END_OF_QUEUE_MS
@@ -36,11 +34,8 @@ from dledger_py.proxy.cache import STALE_AFTER_S
 from dledger_py.remoting.commands.access import CreateAcl, CreateUser, UpdateUser, UserInfo
 from dledger_py.remoting.commands.groups import CreateGroup, DeleteGroup, UnsubscribeGroup
 from dledger_py.remoting.commands.json_bodies import decode_body, encode_body
-from dledger_py.remoting.commands.peers import SetRetirement, Stage
 from dledger_py.remoting.commands.quotas import GetQuotas, QuotaList, SetQuota
 from dledger_py.remoting.commands.resets import ResetOffsets
-from dledger_py.remoting.commands.resizes import Phase, Resize, StepResize
-from dledger_py.remoting.commands.routes import TopicList
 from dledger_py.remoting.commands.topics import DeleteTopic
 from dledger_py.remoting.wire.codes import OUTCOME_UNKNOWN, ResponseCode
 from dledger_py.remoting.wire.schema import Request
@@ -70,8 +65,8 @@ class Administrator:
     is_healed: bool = False
     """Once this is set, only retention rules and queue counts continue to change."""
     _lock: trio.Lock = field(factory=trio.Lock)
-    _chosen: dict[tuple[str, ...], str] = field(factory=dict)
-    """The member of each broker group that receives the requests until one fails."""
+    _chosen: str = ""
+    """The member that receives the requests until one fails."""
     _discards: int = 0
     _unknown_outcomes: int = 0
     _doubtful: list[Decided] = field(factory=list)
@@ -118,8 +113,7 @@ class Administrator:
             await self._define_all()
 
     async def _define_all(self) -> None:
-        for members in self._broker_groups():
-            await self.clients.keep_trying(partial(wait_for_level, HIGHEST), members, self.random)
+        await self.clients.keep_trying(partial(wait_for_level, HIGHEST), self.members, self.random)
         if Feature.ACCESS_CONTROL in self.context.mix:
             account = encode_body(UserInfo(password=SECRET, user_status="enable"))
             await self._request(CreateUser(username=USER), account, may_refuse=True)
@@ -130,8 +124,6 @@ class Administrator:
                     CreateAcl(subject=acl.subject), encode_body(acl), may_refuse=True
                 )
         for topic in self.topics:
-            if topic.resize_version:  # The resize may have been interrupted, or its end lost.
-                await self._step_resize(topic, Phase.FINISHED)
             await self._define_topic(topic)
         for group in self.groups:
             await self._define_group(group)
@@ -163,7 +155,7 @@ class Administrator:
 
     def _release_keys(self) -> Topic:
         """Choose a topic whose keys may move from now on."""
-        topic = self.random.choice([topic for topic in self.topics if not topic.is_fixed])
+        topic = self.random.choice(self.topics)
         topic.keeps_queues = False
         return topic
 
@@ -172,45 +164,6 @@ class Administrator:
         topic.draw_queues(self.random)
         await self._define_topic(topic)
         self.context.exercised.add(Feature.QUEUE_CHANGES)
-
-    async def resize(self, for_s: float) -> None:
-        """Pause a topic, change its queues and reopen it, without waiting for its consumers."""
-        async with self._lock:
-            topics = [t for t in self.topics if not t.is_fixed and t.shape is not Shape.COMPACTED]
-            topic, began_s = self.random.choice(topics), trio.current_time()
-            if any(decision.name == topic.name for decision in self._doubtful):
-                return  # A late deletion would end the pause.
-            topic.keeps_queues = False
-            if await self._step_resize(topic, Phase.DRAINING):
-                self.context.exercised.add(Feature.RESIZES)
-                with self.context.rejecting((FIRST_GROUP, SECOND_GROUP), (topic.name,), began_s):
-                    await trio.sleep(for_s / 2)
-                    topic.draw_queues(self.random)
-                    await self._step_resize(topic, Phase.PUBLISHING)
-                    await trio.sleep(for_s / 2)
-            await self._step_resize(topic, Phase.FINISHED)
-
-    async def _step_resize(self, topic: Topic, phase: Phase) -> bool:
-        topic.resize_version += 1
-        request = StepResize(
-            topic=topic.name, read_queue_nums=topic.read_queues, write_queue_nums=topic.write_queues
-        )
-        step = Resize(version=topic.resize_version, phase=phase)
-        return await self._request(request, encode_body(step), may_refuse=True)
-
-    async def seal(self, members: tuple[str, ...]) -> bool:
-        """Take a broker group out of all queue lists, and return whether it is then sealed."""
-        async with self._lock:
-            for topic in self.topics:
-                topic.keeps_queues &= Feature.TWO_GROUPS not in self.context.mix
-                if topic.is_marked or topic.shape in (Shape.LITE, Shape.COMPACTED):
-                    request = evolve(topic.definition(), write_queue_nums=0, attributes="")
-                    await self._request_from(members, request, b"", may_refuse=True)
-            for stage in (Stage.RETIRING, Stage.SEALED):
-                step, drained = SetRetirement(stage=stage), encode_body(TopicList())
-                if await self._request_from(members, step, drained, may_refuse=True) is None:
-                    return False
-            return True
 
     async def _set_quota(self) -> None:
         await self._note_throttling()
@@ -226,8 +179,8 @@ class Administrator:
         await self._request(evolve(quota, messages_per_second=rate), may_refuse=True)
 
     async def _note_throttling(self) -> None:
-        for members in self._broker_groups() if self._quotas else ():
-            body = await self._request_from(members, GetQuotas(), b"", may_refuse=False)
+        if self._quotas:
+            body = await self._call(GetQuotas(), b"", may_refuse=False)
             if body and any(q.throttled_requests for q in decode_body(QuotaList, body).quotas):
                 self.context.exercised.add(Feature.QUOTAS)
 
@@ -295,32 +248,22 @@ class Administrator:
     async def _request(
         self, request: Request[Any], body: bytes = b"", *, may_refuse: bool = False
     ) -> bool:
-        """Send a request to every broker group, and return whether none has refused it."""
-        responses = [
-            await self._request_from(members, request, body, may_refuse=may_refuse)
-            for members in self._broker_groups()
-        ]
-        return None not in responses
+        """Return False if the request is refused for good, which needs `may_refuse`."""
+        return await self._call(request, body, may_refuse=may_refuse) is not None
 
-    def _broker_groups(self) -> list[tuple[str, ...]]:
-        has_second = Feature.TWO_GROUPS in self.context.mix
-        return [self.members, (SECOND_GROUP_MEMBER,)] if has_second else [self.members]
-
-    async def _request_from(
-        self, members: tuple[str, ...], request: Request[Any], body: bytes, *, may_refuse: bool
-    ) -> bytes | None:
+    async def _call(self, request: Request[Any], body: bytes, *, may_refuse: bool) -> bytes | None:
         """Repeat a request until it succeeds, and return the response's body.
 
         If `may_refuse` is true, return None once the broker has refused it for good.
         """
         while True:
-            self._chosen[members] = self._chosen.get(members) or self.random.choice(members)
+            self._chosen = self._chosen or self.random.choice(self.members)
             try:
-                async with self.clients.dial(self._chosen[members]) as connection:
+                async with self.clients.dial(self._chosen) as connection:
                     reply = await connection.call(request, body)
             except ClientError as error:
                 self.context.event_log.add("adm", f"{request} failed: {error}")
-                del self._chosen[members]
+                self._chosen = ""
                 is_unknown = not isinstance(error, Refused) or OUTCOME_UNKNOWN in str(error)
                 self._unknown_outcomes += is_unknown
                 is_final = isinstance(error, ResponseError) and error.code not in _TRANSIENT_CODES

@@ -1,13 +1,13 @@
 """What the producers, the consumers and the administrator of a run share."""
 
-from collections.abc import Callable, Iterator
-from contextlib import AbstractAsyncContextManager, contextmanager
+from collections.abc import Callable
+from contextlib import AbstractAsyncContextManager
 from typing import Any
 
 import trio
 from attrs import define, field
 
-from chaos.checkers.delivery_events import Closed, DeliveryEvent
+from chaos.checkers.delivery_events import DeliveryEvent
 from chaos.checkers.history import History
 from chaos.sim.nodes.applications.model import SECRET, USER
 from chaos.sim.nodes.event_log import EventLog
@@ -30,8 +30,6 @@ class Context:
     """Whether the leader knows that a group reads a topic. A consumer's block also starts if the
     broker group has been unable to record that.
     """
-    is_listed: Callable[[str], bool]
-    """Whether each broker group has recorded that the other one has a topic."""
     events: list[DeliveryEvent] = field(factory=list)
     features_of: dict[str, frozenset[Feature]] = field(factory=dict)
     """The features that each message exercises when it is handled, by value."""
@@ -42,27 +40,6 @@ class Context:
     def record(self, event: DeliveryEvent) -> None:
         self.events.append(event)
         self.event_log.add("app", str(event))
-
-    @contextmanager
-    def rejecting(
-        self, brokers: tuple[str, ...], topics: tuple[str, ...], began_s: float
-    ) -> Iterator[None]:
-        """Record that these broker groups must reject the topics' sends during the block."""
-        closed_s = trio.current_time()
-        try:
-            yield
-        finally:
-            ended_s = trio.current_time()
-            for broker in brokers:
-                self.record(
-                    Closed(
-                        broker=broker,
-                        began_s=began_s,
-                        closed_s=closed_s,
-                        ended_s=ended_s,
-                        topics=topics,
-                    )
-                )
 
     def history(self) -> History:
         return History(self.events)

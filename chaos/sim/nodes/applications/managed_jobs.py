@@ -55,7 +55,7 @@ class _Job:
 
 @define(eq=False, kw_only=True)
 class ManagedJobs:
-    """Sends jobs to the first broker group, and acts on them through any of its members."""
+    """Sends jobs, and acts on them through any member."""
 
     context: Context
     clients: Clients

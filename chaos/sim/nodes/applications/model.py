@@ -21,9 +21,6 @@ PREFIX = "App"
 USER, SECRET = "application", "the secret of the application"
 """The applications' account if access control is enabled."""
 
-AUTOMATIC_TOPIC = f"{PREFIX}Automatic"
-"""In runs with two broker groups, a send creates this topic."""
-
 LITE_NAMES = ("key0", "key1", "key2", "key3")
 FAILING_KEY = "key1"
 QUEUES_MAX = 6
@@ -84,13 +81,8 @@ class Topic:
     read_queues: int
     write_queues: int
     rule: RetentionRule
-    is_marked: bool = False
-    """Whether the topic has the order flag."""
-    is_fixed: bool = False
-    """Whether the administrator neither deletes the topic nor changes its queues."""
     keeps_queues: bool = True
-    """Whether the administrator has done neither so far."""
-    resize_version: int = 0
+    """Whether the administrator has neither deleted the topic nor changed its queues."""
 
     @property
     def has_keys(self) -> bool:
@@ -118,7 +110,6 @@ class Topic:
             read_queue_nums=self.read_queues,
             write_queue_nums=self.write_queues,
             perm=6,
-            order=self.is_marked,
             attributes=",".join(f"+{name}={value}" for name, value in attributes.items()),
         )
 
@@ -201,26 +192,6 @@ def draw_groups(mix: Mix, random: Random, topics: list[Topic]) -> list[Group]:
         )
         for number, (topic, mode) in enumerate(pairs)
     ]
-
-
-def draw_fixed_groups(mix: Mix, random: Random) -> list[Group]:
-    """Draw an ordered group for each of two fixed topics, of which only one is marked."""
-    modes = (Mode.ORDERED_PULL, Mode.ORDERED_POP, Mode.KEYED_POP, Mode.KEYED_GRPC)
-    possible = [mode for mode in modes if mode.features <= mix.features] or modes[:1]
-    groups = []
-    for name in ("Marked", "Unmarked"):
-        topic = Topic(
-            name=PREFIX + name,
-            shape=Shape.KEYED,
-            read_queues=2,
-            write_queues=2,
-            rule=RetentionRule(),
-            is_marked=name == "Marked",
-            is_fixed=True,
-        )
-        mode = random.choice(possible)
-        groups.append(Group(name=f"{topic.name}-{mode.name.lower()}", topic=topic, mode=mode))
-    return groups
 
 
 def values_in(content: bytes) -> tuple[str, ...]:

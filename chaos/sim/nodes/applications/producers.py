@@ -6,7 +6,7 @@ from random import Random
 from typing import Any
 
 import trio
-from attrs import define, field
+from attrs import define
 
 from chaos.checkers.delivery_events import Published
 from chaos.sim.nodes.applications.context import Context
@@ -60,7 +60,6 @@ class Producer:
     random: Random
     interval_s: float
     _count: int = 0
-    _brokers: set[str] = field(factory=set)
     """The broker groups that have acknowledged a message."""
     _all_queues_at_s: float = 0.0
     """Until this time, a plain topic receives messages only in its first queue."""
@@ -162,9 +161,6 @@ class Producer:
             send.is_repeated = True
         except ClientError as error:
             self.context.event_log.add("app", f"{values[0]} may have been stored: {error}")
-        self._brokers |= {send.broker} - {""}
-        if len(self._brokers) > 1:
-            self.context.exercised.add(Feature.TWO_GROUPS)
         is_pending = kind in (Feature.DELAYS, Feature.TRANSACTIONS)
         for value in values:
             self.context.record(

@@ -8,25 +8,21 @@ from attrs import define, field
 
 from chaos.checkers import deliveries
 from chaos.checkers.delivery_events import Subscribed
-from chaos.sim.nodes.applications.administrator import ROUTE_DELAY_S, Administrator
+from chaos.sim.nodes.applications.administrator import Administrator
 from chaos.sim.nodes.applications.consumers import GroupConsumer
 from chaos.sim.nodes.applications.context import RETRY_DELAY_S, Context
 from chaos.sim.nodes.applications.greedy_tenant import GreedyTenant
-from chaos.sim.nodes.applications.keys import KeyProducers
 from chaos.sim.nodes.applications.managed_jobs import ManagedJobs
 from chaos.sim.nodes.applications.model import (
     SECRET,
     USER,
     Group,
     Mode,
-    Topic,
-    draw_fixed_groups,
     draw_groups,
     draw_topics,
 )
 from chaos.sim.nodes.applications.producers import Producer
 from chaos.sim.nodes.applications.proxy import Proxy
-from chaos.sim.nodes.applications.repeated_sends import RepeatedSends
 from chaos.sim.nodes.clients import Clients
 from chaos.sim.nodes.event_log import Violation
 from chaos.sim.nodes.host import Machine
@@ -58,9 +54,6 @@ class Applications:
     seed: str
     new_machine: Callable[[str, str], Machine]
     administrator: Administrator = field(init=False)
-    started: trio.Event = field(factory=trio.Event)
-    """Set once everything is defined."""
-    _repeated_sends: RepeatedSends | None = None
     _managed_jobs: ManagedJobs | None = None
     _produced: trio.Event = field(factory=trio.Event)
     _scope: trio.CancelScope = field(factory=trio.CancelScope)
@@ -69,9 +62,6 @@ class Applications:
         random = self._random("definitions")
         topics = draw_topics(self.context.mix, random)
         groups = draw_groups(self.context.mix, random, topics)
-        if Feature.TWO_GROUPS in self.context.mix:
-            groups += (fixed := draw_fixed_groups(self.context.mix, random))
-            topics += [group.topic for group in fixed]
         self.administrator = Administrator(
             context=self.context,
             clients=self.clients,
@@ -81,10 +71,6 @@ class Applications:
             random=self._random("administrator"),
         )
 
-    @property
-    def fixed_topics(self) -> list[Topic]:
-        return [topic for topic in self.administrator.topics if topic.is_fixed]
-
     def _random(self, name: str) -> Random:
         return random_source(self.seed, f"applications/{name}")
 
@@ -92,9 +78,6 @@ class Applications:
         """Run until `stop` is called."""
         with self._scope:
             await self.administrator.define_all()
-            if self.fixed_topics:
-                await self._wait_for_queue_lists()
-            self.started.set()
             async with trio.open_nursery() as nursery:
                 proxy = None
                 if Feature.GRPC in self.context.mix:
@@ -116,13 +99,6 @@ class Applications:
                     random = self._random("greedy tenant")
                     tenant = GreedyTenant(clients=self.clients, members=self.members, random=random)
                     nursery.start_soon(tenant.run)
-                if Feature.IDEMPOTENCY in self.context.mix:
-                    self._repeated_sends = RepeatedSends(
-                        context=self.context,
-                        machine=self.new_machine("r", "10.0.3.102"),
-                        random=self._random("repeated sends"),
-                    )
-                    nursery.start_soon(self._repeated_sends.run)
                 if Feature.JOB_ACTIONS in self.context.mix:
                     self._managed_jobs = ManagedJobs(
                         context=self.context,
@@ -132,14 +108,6 @@ class Applications:
                         random=self._random("managed jobs"),
                     )
                     nursery.start_soon(self._managed_jobs.run)
-
-    async def _wait_for_queue_lists(self) -> None:
-        """Wait until the topics span both broker groups. Until then, their keys may still move."""
-        while not all(self.context.is_listed(topic.name) for topic in self.administrator.topics):
-            await trio.sleep(ROUTE_DELAY_S)
-            if self.context.mix.may_lose_writes:
-                await self.administrator.define_all()
-        await trio.sleep(ROUTE_DELAY_S)
 
     def _consumers(self) -> Iterator[tuple[Group, str]]:
         """Yield each consumer's group and name. Where writes may be lost, some groups have two."""
@@ -151,7 +119,7 @@ class Applications:
     async def _produce(self, proxy: Proxy | None) -> None:
         process = self.new_machine("p", "10.0.3.100").boot()
         TASKS.set(process.tasks)
-        topics = [topic for topic in self.administrator.topics if not topic.is_fixed]
+        topics = self.administrator.topics
         interval_s = len(topics) / self._random("rate").choice(SENDS_PER_S)
         while True:
             try:
@@ -160,8 +128,6 @@ class Applications:
                 ) as client:
                     async with trio.open_nursery() as nursery:
                         nursery.start_soon(self.administrator.run)
-                        if self.fixed_topics:
-                            nursery.start_soon(self._produce_keys, proxy)
                         for topic in topics:
                             producer = Producer(
                                 context=self.context,
@@ -176,15 +142,6 @@ class Applications:
                     await trio.sleep_forever()  # The brokers may still check transactions.
             except ClientError:
                 await trio.sleep(RETRY_DELAY_S)
-
-    async def _produce_keys(self, proxy: Proxy | None) -> None:
-        await KeyProducers(
-            context=self.context,
-            topics=self.fixed_topics,
-            machine=self.new_machine("k", "10.0.3.101"),
-            proxy=proxy,
-            random=self._random("keys"),
-        ).run()
 
     async def repair(self) -> None:
         """Restore the definitions in the healed cluster. **Raises** Violation."""
@@ -213,8 +170,6 @@ class Applications:
         for checker in deliveries.CHECKERS:
             for finding in checker(history):
                 return f"{checker.__name__}: {finding}"
-        if self._repeated_sends and (stored_twice := self._repeated_sends.finding()):
-            return stored_twice
         if self._managed_jobs and (mishandled := self._managed_jobs.finding()):
             return mishandled
         subscribed = {event.group for event in history.of(Subscribed)}
