@@ -4,7 +4,7 @@
   deletes another unconsumed message of such a topic only if the consumer group has neither popped
   nor committed, and the log has not lost entries, for `abandoned_after_s`.
 
-The check covers every consumer group of the first broker group. It keeps its own record of their
+The check covers every consumer group. It keeps its own record of their
 use, and does not read the broker's.
 """
 
@@ -15,7 +15,7 @@ from random import Random
 import trio
 from attrs import define, field
 
-from chaos.sim.mutants.mutant import Patch
+from chaos.sim.mutants.planted_bug import Patch
 from chaos.sim.nodes.clients import Clients
 from chaos.sim.nodes.event_log import Violation
 from chaos.sim.nodes.members import Member

@@ -14,6 +14,7 @@ from chaos.sim.nodes.event_log import Violation
 from chaos.sim.search.actions.action import Action
 from chaos.sim.search.actions.consumers import Consume
 from chaos.sim.search.actions.producers import Send
+from chaos.sim.search.invariants import BrokenInvariant
 from chaos.sim.search.model.history import DEAD_LETTERS
 from chaos.sim.search.programs import Program
 from chaos.sim.search.stage import Stage
@@ -35,12 +36,12 @@ POLL_S = 2.0
 
 
 async def add_users(stage: Stage, sends: Iterable[Send], consumers: Iterable[Consume]) -> None:
-    """Give the producers and the consumers the names that they use, and no others."""
+    """Add a user for the producers and one for the consumers, with only the story's names."""
     topics, names = {"Logs", *(send.topic for send in sends)}, set()
     for consumer in consumers:
         read = (topic.removeprefix(DEAD_LETTERS) for topic in consumer.topics.split(","))
         names |= {consumer.group, *read, *consumer.forwards_to.split()}
-        topics |= {*consumer.forwards_to.split()}  # The ending sends to every topic.
+        topics.update(consumer.forwards_to.split())  # The ending sends to every topic.
     rights = {PRODUCER: topics, CONSUMER: names | topics, NEIGHBOUR: {f"{NEIGHBOUR}-*"}}
     for user, patterns in rights.items():
         options = [word for pattern in sorted(patterns) for word in ("--allow", pattern)]
@@ -122,7 +123,7 @@ class Stranger(Action):
                     for request in requests:
                         with suppress(ClientError):
                             await connection.call(request, b"stranger", accept=_SERVED)
-                            raise Violation(f"{name} served {request} for {self}")
+                            raise BrokenInvariant(f"access: {name} served {request} for {self}")
 
         async with trio.open_nursery() as nursery:
             for member in stage.cluster.members:
