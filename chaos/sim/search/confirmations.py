@@ -8,7 +8,7 @@ from collections.abc import Awaitable, Callable, Iterator
 
 import trio
 
-from chaos.sim.mutants.mutant import Patch
+from chaos.sim.mutants.planted_bug import Patch
 from chaos.sim.search.model.history import History, Place, Run
 from chaos.sim.search.programs import PROGRAM
 from dledger_py.client import ClientError, Message

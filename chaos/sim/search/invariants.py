@@ -9,8 +9,7 @@ from attrs import define, field
 from chaos.sim.nodes.event_log import Violation
 from chaos.sim.nodes.members import Member
 from chaos.sim.search.cluster import Cluster
-from chaos.sim.search.model.cases import RECOVERY_S
-from chaos.sim.search.model.history import History, Span
+from chaos.sim.search.model.history import RECOVERY_S, History, Span
 from dledger_py.broker.state.errors import SnapshotRefused
 from dledger_py.broker.state.snapshot import encode_snapshot, restore_snapshot
 from dledger_py.ledger.machine import AppliedPoint
