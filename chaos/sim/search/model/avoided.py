@@ -17,6 +17,11 @@ AVOIDED = (
         "An empty group gets the name of a lost one if it runs at all the client addresses",
     ),
     (
+        "An empty broker group with its own configuration file meets emptied name servers.",
+        "reference/sending",
+        "An empty group has a configuration file of its own",
+    ),
+    (
         "A handler that uses the group's retry policy fails a message more than three times.",
         "guide/features/retries",
         "after 10 s, 30 s, 1 min and so on up to 2 h",

@@ -152,7 +152,9 @@ class Delivery:
         )
 
     def may_be_skipped_at(self, at_s: float) -> bool:
-        """Check whether it did not run after this time, or only because it was brought back."""
+        """Check whether it was unfinished at a time, and ran later only if it was brought back."""
+        if self.may_have_ended(at_s):
+            return False
         later_s = min((run.began_s for run in self.runs if run.began_s >= at_s), default=inf)
         since_s, names = self.message.began_s, (*REPLAY_COMMANDS, "resendDeadLetters")
         losses = (loss for loss in self.history.disturbances() if loss.loses_since_s < inf)

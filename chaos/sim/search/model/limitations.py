@@ -122,12 +122,11 @@ class Limitation(Enum):
         remedy="Send with an idempotency key, and make handlers idempotent.",
     )
     STALE_ROUTE = Row(
-        situation="A topic's queues change, or it is deleted and re-created with other queues, or"
-        " a send creates it while one of several broker groups is down.",
+        situation="A topic's queues change, or it is deleted and re-created with other queues.",
         effect="Running clients use the old list of queues for up to 30 s. Messages in new queues"
-        " wait for that long, and those of one key can be stored in two queues.",
-        remedy="Create ordered topics before their producers start, and change their queues with"
-        " `resizeTopic`.",
+        " wait for that long. After a deletion, those of one key can be stored in two queues.",
+        remedy="Change queues with `resizeTopic`. Re-create a topic with its old queues, or stop"
+        " its producers first.",
     )
     READ_AFTER_A_RESIZE = Row(
         situation="A consumer group subscribes or is reset after a topic was resized or one of its"

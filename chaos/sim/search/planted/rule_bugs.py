@@ -34,13 +34,13 @@ BUGS = (
     Bug(
         key="tick_skipped",
         name="A late tick is skipped.",
-        finding="loss:",
+        finding="passed:",
         patches=((periodic, "was_sent", _always),),
     ),
     Bug(
         key="tick_repeated",
         name="A late request repeats a tick.",
-        finding="copy:",
+        finding="redelivery:",
         patches=((periodic, "was_sent", _never),),
     ),
     Bug(
