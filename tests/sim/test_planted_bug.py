@@ -11,7 +11,7 @@ from chaos.sim.nodes.mutants import Mutant
 from chaos.sim.search.planted.planting import Bug
 from chaos.sim.search.story import Story
 from dledger_py.broker.state.topics import Topics
-from dledger_py.raft import Raft
+from dledger_py.raft.raft import Raft
 from dledger_py.storage import Log
 
 

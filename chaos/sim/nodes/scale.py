@@ -20,7 +20,6 @@ from dledger_py.broker.archive import garbage, repair, rewriter
 from dledger_py.broker.leadership import move_guard
 from dledger_py.broker.retention import retention, unfinished
 from dledger_py.broker.state import archive
-from dledger_py.cli.access import secrets as user_secrets
 from dledger_py.ledger.peers import proof_exchange
 from dledger_py.remoting.secret_files import create_secret_file
 
@@ -64,7 +63,6 @@ def patches_of(mix: Mix, random: Random) -> tuple[Patch, ...]:
         (trio.to_thread, "run_sync", _run_inline),
         (uuid, "uuid4", lambda: uuid.UUID(int=random.getrandbits(128), version=4)),
         (cluster_keys, "secrets", _Secrets(random)),
-        (user_secrets, "secrets", _Secrets(random)),
         (proof_exchange, "secrets", _Secrets(Random(0))),  # Nonces do not affect a run.
         (move_guard, "FORWARDING_S", 3.0),  # Otherwise few faults would follow a move.
     ]
@@ -114,6 +112,3 @@ class _Secrets:
 
     def __init__(self, random: Random) -> None:
         self.token_bytes = random.randbytes
-
-    def token_hex(self, size_bytes: int) -> str:
-        return self.token_bytes(size_bytes).hex()

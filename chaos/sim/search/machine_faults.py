@@ -49,9 +49,8 @@ def add_machine_faults(story: Story, random: Random) -> Story:
 
 def _keeps_three_voters(story: Story) -> bool:
     """Check whether one member with a wrong clock or a damaged file remains a minority."""
-    return story.layout.members >= 3 and not (
-        story.actions(LoseDisk) or story.actions(Restore) or story.runs(*CHANGES_OF_VOTERS)
-    )
+    loses_data = any(isinstance(step.action, LoseDisk | Restore) for step in story.steps)
+    return story.layout.members >= 3 and not (loses_data or story.runs(*CHANGES_OF_VOTERS))
 
 
 @frozen

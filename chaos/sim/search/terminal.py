@@ -24,6 +24,7 @@ from chaos.sim.search.model.history import Command
 from chaos.sim.search.programs import PROGRAM, Clock, Program, Request
 from dledger_py import client
 from dledger_py.admin.requests import addresses, requester
+from dledger_py.cli.access import secrets
 from dledger_py.cli.admin import resize
 from dledger_py.cli.main import main
 from dledger_py.cli.options import timestamps
@@ -168,6 +169,14 @@ async def _open_connection(host: str, port: int, **options: Any) -> AsyncIterato
     idle.append(connection)
 
 
+class _Secrets:
+    """Stands in for the standard library's `secrets` module."""
+
+    @staticmethod
+    def token_hex(size_bytes: int) -> str:
+        return PROGRAM.get().process.random.randbytes(size_bytes).hex()
+
+
 async def _resolve(host: str) -> list[str]:
     return [host]
 
@@ -187,6 +196,7 @@ def patches() -> tuple[Patch, ...]:
             "connect",
             lambda *a, **k: connect(*a, environment=PROGRAM.get().environment, **k),
         ),
+        (secrets, "secrets", _Secrets),
         (addresses, "_resolve", _resolve),
         (resize, "_treat_sigterm_as_ctrl_c", lambda: None),
         *((module, "time", Clock) for module in (resize, timestamps, progress)),
