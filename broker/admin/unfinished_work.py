@@ -6,7 +6,7 @@ See also: `dledger_py.admin.costs` asks for these counts, and decides what needs
 """
 
 from collections import Counter
-from collections.abc import Collection, Iterable
+from collections.abc import Callable, Iterable
 from typing import Final
 
 import trio
@@ -51,7 +51,9 @@ class UnfinishedWorkHandler:
         deadline = trio.current_time() + COUNTING_S
         survey = _Survey(self.broker, await self.counter.start(READING_S), deadline)
         if request.consumer_group:
-            work = await survey.of_group(request.consumer_group, request.topic)
+            work = await survey.of_group(
+                request.consumer_group, request.topic, request.except_topic
+            )
         elif request.topic:
             work = await survey.of_topic(request.topic)
         else:
@@ -67,15 +69,20 @@ class _Survey:
     deadline: float
     is_complete: bool = True
 
-    async def of_group(self, group: str, topic: str | None) -> UnfinishedWork:
-        read = [name for name in current_topics(self.broker, group) if topic in (None, name)]
+    async def of_group(
+        self, group: str, topic: str | None, except_topic: str | None
+    ) -> UnfinishedWork:
+        def is_selected(name: str) -> bool:
+            return topic in (None, name) and name != except_topic
+
+        read = filter(is_selected, current_topics(self.broker, group))
         sources = [name for name in read if not names.is_retry_topic(name)]
         pop_retries = 0
         if topic:
             retry_topic = names.pop_retry_topic_name(group, topic)
             pop_retries = self._retries_in(retry_topic)
         return UnfinishedWork(
-            by_group=await self._by_group([group], [topic] if topic else None),
+            by_group=await self._by_group([group], is_selected),
             scheduled=sum(map(self._scheduled, sources)),
             pop_retries=pop_retries,
         )
@@ -85,7 +92,9 @@ class _Survey:
             retries = StateCounts(retrying=self._retries_in(topic))
             return UnfinishedWork(by_group={names.group_of_retry_topic(topic): retries})
         return UnfinishedWork(
-            by_group=await self._by_group(current_readers(self.broker, topic), [topic]),
+            by_group=await self._by_group(
+                current_readers(self.broker, topic), lambda name: name == topic
+            ),
             unread=self._unread(topic),
             scheduled=self._scheduled(topic),
             transactions=await self._transactions(topic),
@@ -100,22 +109,22 @@ class _Survey:
             totals.update(unread=self._unread(topic), dead_letters=self._dead_letters(topic))
             await self.count.yielder.step(10)
         return UnfinishedWork(
-            by_group=await self._by_group(current_groups(self.broker), topics),
+            by_group=await self._by_group(current_groups(self.broker), lambda name: name in topics),
             unread=totals["unread"],
             dead_letters=totals["dead_letters"],
         )
 
     async def _by_group(
-        self, groups: Iterable[str], topics: Collection[str] | None
+        self, groups: Iterable[str], is_selected: Callable[[str], bool]
     ) -> dict[str, StateCounts]:
-        """Count each group's messages in these topics, or in all of its topics."""
+        """Count each group's messages in the selected topics."""
         by_group = {}
         for group in groups:
             if self._is_out_of_time():
                 break
             counts = await self.count.of_group(group)
             self.is_complete &= counts.is_complete
-            rows = (row for row in counts.topics if topics is None or row.topic in topics)
+            rows = (row for row in counts.topics if is_selected(row.topic))
             total = evolve(StateCounts.sum_of(rows), scheduled=0, dead=0, oldest_ready_ms=None)
             if total != StateCounts():
                 by_group[group] = total

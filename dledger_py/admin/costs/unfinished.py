@@ -2,7 +2,7 @@
 
 from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
-from typing import Final
+from typing import Final, NamedTuple
 
 from dledger_py.admin.costs.check import Consequence, Cost, or_unknown
 from dledger_py.admin.definitions.definition_files import Settings
@@ -59,28 +59,39 @@ async def of_group_changes(
     requester: Requester, group: str, changes: Mapping[str, tuple[Settings, Settings]]
 ) -> list[Consequence]:
     """Return the costs of replacing a group's old settings with new ones, at each address."""
-    addresses: dict[tuple[str, str], list[str]] = {}
+    addresses: dict[_Risk, list[str]] = {}
     for address, (old, new) in changes.items():
         for risk in _group_risks(group, old, new):
             addresses.setdefault(risk, []).append(address)
     return [
         cost
-        for (change, verb), affected in addresses.items()
-        for cost in await of_work(requester, affected, change, verb, group=group)
+        for risk, affected in addresses.items()
+        for cost in await of_work(
+            requester, affected, risk.change, risk.verb, group=group, except_topic=risk.safe_topic
+        )
     ]
 
 
-def _group_risks(group: str, old: Settings, new: Settings) -> Iterator[tuple[str, str]]:
-    """Yield each part of a change that affects the group's work, and the verb for its effect."""
+class _Risk(NamedTuple):
+    """A part of a change that affects a group's work, and the verb for its effect."""
+
+    change: str
+    verb: str
+    safe_topic: str | None = None
+    """The work in this topic is not affected."""
+
+
+def _group_risks(group: str, old: Settings, new: Settings) -> Iterator[_Risk]:
     before, after = old["attributes"], new["attributes"]
     if before.get(LITE_PARENT) != after.get(LITE_PARENT):
-        yield f"Changing {LITE_PARENT} of {group}", "strands"
+        # The group reads the lite topics of its new parent from their first messages.
+        yield _Risk(f"Changing {LITE_PARENT} of {group}", "strands", after.get(LITE_PARENT))
     if old["consumeMessageOrderly"] and not new["consumeMessageOrderly"]:
-        yield f"Turning off consumeMessageOrderly of {group}", "may reorder"
+        yield _Risk(f"Turning off consumeMessageOrderly of {group}", "may reorder")
     elif old["consumeMessageOrderly"] and (
         after.get(ORDER_SCOPE) == "message_group" != before.get(ORDER_SCOPE)
     ):
-        yield f"Keeping only the order of message groups for {group}", "may reorder"
+        yield _Risk(f"Keeping only the order of message groups for {group}", "may reorder")
 
 
 async def of_broker_settings(
@@ -122,11 +133,14 @@ async def of_work(
     *,
     group: str | None = None,
     topic: str | None = None,
+    except_topic: str | None = None,
 ) -> list[Consequence]:
     """Return the cost of a *change* whose effect on the selected work is described by *verb*."""
 
     async def count() -> list[Cost]:
-        work = await count_work(requester, addresses, group=group, topic=topic)
+        work = await count_work(
+            requester, addresses, group=group, topic=topic, except_topic=except_topic
+        )
         return costs_of(change, verb, work)
 
     return await or_unknown(change, count())
@@ -138,9 +152,10 @@ async def count_work(
     *,
     group: str | None = None,
     topic: str | None = None,
+    except_topic: str | None = None,
 ) -> UnfinishedWork:
     """Add up the unfinished work at these brokers. See `GetUnfinishedWork` for the selection."""
-    request = GetUnfinishedWork(consumer_group=group, topic=topic)
+    request = GetUnfinishedWork(consumer_group=group, topic=topic, except_topic=except_topic)
     try:
         return _sum_of(await ask_each_for(requester, addresses, request, UnfinishedWork))
     except ResponseError as error:

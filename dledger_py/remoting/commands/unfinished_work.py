@@ -17,6 +17,8 @@ class GetUnfinishedWork(Request[None]):
     consumer_group: str | None = None
     topic: str | None = None
     """With a consumer group, this limits the count to that group's work in the topic."""
+    except_topic: str | None = None
+    """With a consumer group, this leaves out that group's work in the topic."""
 
 
 @frozen(kw_only=True)
