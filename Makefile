@@ -242,7 +242,7 @@ sim: $(READY)    ## Simulate clusters with injected faults. Options: SEED, RUNS,
 	$(if $(SEARCH),,$(BIN)/python -m chaos.sim.nodes --seed $(SEED) $(if $(ALL_PAIRS),--all-pairs) \
 		$(if $(WHOLE),$(SIM_LENGTH),--runs $(WHOLE_RUNS)))
 	$(if $(WHOLE)$(MUTANTS),,$(BIN)/python -m chaos.sim.search --seed $(SEED) --minutes $(MINUTES) \
-		$(if $(ALL_FAILURES),--keep-going))
+		$(if $(SOAK),--keep-going --falsify))
 	$(if $(and $(MUTANTS),$(SEARCH)),$(BIN)/python -m chaos.sim.search.planted --seed $(SEED))
 	$(if $(SEARCH),,$(if $(MUTANTS),$(BIN)/python -m chaos.sim.mutants))
 	$(if $(SEARCH),,$(if $(MUTANTS),$(BIN)/python -m chaos.sim.nodes.delivery_mutants))

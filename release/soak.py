@@ -93,7 +93,7 @@ PARTS: Final = (
         (needs.DJANGO, needs.POSTGRESQL),
         _NOT_AWKWARD,
     ),
-    _simulators("search", 60, "sim SEARCH=1 SEED={seed} MINUTES=60 ALL_FAILURES=1"),
+    _simulators("search", 60, "sim SEARCH=1 SEED={seed} MINUTES=60 SOAK=1"),
     _simulators("planted-bugs", 40, "sim SEARCH=1 MUTANTS=1 SEED={seed}"),
     _simulators("brokers", 35, "sim WHOLE=1 SEED={seed} RUNS=20 ALL_PAIRS=1"),
     _simulators("raft-and-mutants", 10, "sim WHOLE_RUNS=1 MUTANTS=1 SEED={seed}"),
