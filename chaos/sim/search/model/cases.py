@@ -137,6 +137,11 @@ class Case:
         )
 
     @property
+    def skippable_s(self) -> float:
+        """The earliest time at which the group can have skipped its message."""
+        return max(self.began_s, self.delivery.unskipped_s(self.ended_s))
+
+    @property
     def has_repeat(self) -> bool:
         """Whether one of its two messages was delivered again or has become a dead letter.
 

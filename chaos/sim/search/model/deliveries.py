@@ -17,6 +17,7 @@ from chaos.sim.search.model.history import (
     PERIODIC_GROUP,
     QUEUE_COMMANDS,
     REPLAY_COMMANDS,
+    SET_UP_S,
     Command,
     Consumer,
     History,
@@ -122,7 +123,8 @@ class Delivery:
         message = self.message
         routes = [r for r in self.history.results("topicRoute") if r.option("-t") == message.topic]
         if not routes:  # The operator looks only at the topics of producers.
-            return any(c.option("-t") == message.topic for c in self.commands(*QUEUE_COMMANDS))
+            changes = self.commands_between(SET_UP_S, inf, *QUEUE_COMMANDS)
+            return any(command.option("-t") == message.topic for command in changes)
         queues: set[tuple[str, int]] = set()
         if message.has_known_queue:
             queues.add((message.broker, message.queue_id))
@@ -137,6 +139,28 @@ class Delivery:
             if not message.has_known_queue:
                 queues |= readable
         return False
+
+    def unskipped_s(self, until_s: float) -> float:
+        """Return a time at which the group had surely not skipped it, judging by the earlier runs.
+
+        A purge, a reset or a filter cannot skip it without the earlier messages of its kind.
+        """
+        message = self.message
+        if not message.has_known_queue:
+            return 0
+        earlier = {
+            other.name: other
+            for other in self.history.messages.values()
+            if other.has_known_queue and other.ended_s < message.began_s and other.is_like(message)
+        }
+        # A run may have been prefetched at any time since its consumer started.
+        starts = (
+            run.consumer.began_s
+            for run in self.history.runs
+            if run.consumer in self.consumers and run.began_s <= until_s and run.message in earlier
+            if run.is_from_the_first_copy(earlier[run.message])
+        )
+        return max(starts, default=0)
 
     def was_passed_by(self, consumer: Consumer) -> bool:
         """Check whether a consumer has started a message that was stored later in its queue."""

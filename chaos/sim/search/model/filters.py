@@ -3,6 +3,7 @@
 from collections.abc import Iterator, Sequence
 from math import inf
 
+from chaos.sim.search.model.cases import Case
 from chaos.sim.search.model.deliveries import Delivery
 from chaos.sim.search.model.history import (
     QUEUE_COMMANDS,
@@ -20,16 +21,17 @@ RECORDING_S = 2
 """The time in which a leader records a filter."""
 
 
-def may_be_unwanted(delivery: Delivery, until_s: float, faults: Sequence[Fault]) -> bool:
+def may_be_unwanted(case: Case, faults: Sequence[Fault]) -> bool:
     """Check whether a consumer with another filter ran while no filter in force wanted the message.
 
     The *faults* disconnect the consumers, and only a recorded filter outlasts that.
     """
-    message = delivery.message
+    delivery, message = case.delivery, case.message
+    since_s, until_s = max(message.began_s, delivery.unskipped_s(case.ended_s)), case.ended_s
     owners = (consumer for consumer in delivery.consumers if consumer.accepts(message))
     periods = sorted(p for owner in owners for p in _periods_in_force(delivery, owner, faults))
     for consumer in _others(delivery, until_s):
-        covered_s = max(consumer.began_s, message.began_s)
+        covered_s = max(consumer.began_s, since_s)
         for began_s, ended_s in periods:
             if began_s <= covered_s:
                 covered_s = max(covered_s, ended_s)
@@ -38,12 +40,12 @@ def may_be_unwanted(delivery: Delivery, until_s: float, faults: Sequence[Fault])
     return False
 
 
-def may_be_unknown(delivery: Delivery, until_s: float) -> bool:
+def may_be_unknown(case: Case) -> bool:
     """Check whether a fault may have kept the filters that want a message from its broker group."""
-    history, message = delivery.history, delivery.message
+    delivery, history, message = case.delivery, case.history, case.message
     owners = [consumer for consumer in delivery.consumers if consumer.accepts(message)]
     known_s = min((_reached_s(delivery, owner) for owner in owners), default=inf)
-    until_s = min(until_s, known_s)
+    until_s = min(case.ended_s, known_s)
     if until_s < message.due_s or not _others(delivery, until_s):
         return False
     since_s = min((owner.began_s for owner in owners), default=inf) - RECOVERY_S

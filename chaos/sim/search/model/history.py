@@ -148,6 +148,11 @@ class Message(Span):
     def is_withdrawn(self) -> bool:
         return self.outcome in ("refused", "rolled back") or self.recall == "succeeded"
 
+    def is_like(self, other: Message) -> bool:
+        """Check whether it has the same queue, key and tag as another message."""
+        fields = "topic", "broker", "queue_id", "key", "tag"
+        return all(getattr(self, name) == getattr(other, name) for name in fields)
+
     def precedes(self, other: Message) -> bool:
         """Check whether the manual promises that it is stored before another message."""
         is_concurrent = self.producer == other.producer and other.outcome == "stored"
@@ -224,6 +229,11 @@ class Run(Span):
     @property
     def is_confirmed(self) -> bool:
         return self.confirmed_s < inf
+
+    def is_from_the_first_copy(self, message: Message) -> bool:
+        """Check that it was not a redelivery, and that no broker had stored its message again."""
+        stored_s = self.place.stored_ms / 1000 - EPOCH_S
+        return self.attempt == 1 and message.overlaps(stored_s - 0.01, stored_s + 0.01)
 
 
 @define(eq=False, kw_only=True)

@@ -52,7 +52,7 @@ def recalled(case: Case) -> object:
 @effect(*SKIPS, page="reference/consuming")
 def wanted_by_no_filter_in_force(case: Case) -> object:
     """A message that no filter in force accepts is skipped."""
-    return may_be_unwanted(case.delivery, case.ended_s, faults=())
+    return may_be_unwanted(case, faults=())
 
 
 @effect(Rule.FILTER, page="reference/pop")

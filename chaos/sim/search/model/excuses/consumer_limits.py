@@ -276,10 +276,7 @@ def _consumers_of_group(case: Case) -> list[Consumer]:
 def filter_unknown_in_an_outage(case: Case) -> object:
     """A fault kept the only filter that accepts the message from its broker group."""
     faults = case.history.faults
-    return faults and (
-        may_be_unwanted(case.delivery, case.ended_s, faults)
-        or may_be_unknown(case.delivery, case.ended_s)
-    )
+    return faults and (may_be_unwanted(case, faults) or may_be_unknown(case))
 
 
 @clause(Rule.OVERLAP, of=Limitation.RESEND_BESIDE_A_LOCK)

@@ -28,8 +28,11 @@ def read_queues_removed(case: Case) -> object:
         is_blocked = case.states <= ({"blocked", "inFlight"} if is_reported else {"blocked"})
         return is_blocked and any(command.began_s > SET_UP_S for command in commands)
     changes = case.commands("updateTopic", "import", since_s=case.routed_s)
+    queue_id = case.message.queue_id if case.message.has_known_queue else inf
     return case.delivery.has_lost_its_queue and any(
-        command.began_s > SET_UP_S and command.may_cost(case.message) for command in changes
+        command.name == "import" or (command.option("-r") and int(command.option("-r")) <= queue_id)
+        for command in changes
+        if command.began_s > SET_UP_S and command.may_cost(case.message)
     )
 
 

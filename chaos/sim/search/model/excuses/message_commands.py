@@ -41,7 +41,7 @@ def _may_drop(case: Case, command: Command) -> bool:
 @effect(*SKIPS, page="guide/operations/jobs")
 def purged(case: Case) -> object:
     """A purge drops everything that the group"""
-    purges = case.commands("purgeQueue", since_s=max(case.began_s, case.message.due_s))
+    purges = case.commands("purgeQueue", since_s=max(case.skippable_s, case.message.due_s))
     return any(_may_drop(case, purge) for purge in purges)
 
 
@@ -64,7 +64,7 @@ def purged_before_it_was_due(case: Case) -> object:
 @effect(*SKIPS, page="reference/guarantees")
 def skipped_by_a_reset(case: Case) -> object:
     """by resetting or copying the group's offsets"""
-    since_s = max(case.began_s, case.message.due_s)
+    since_s = max(case.skippable_s, case.message.due_s)
     resets = "skipAccumulatedMessage", "cloneGroupOffset", "resetOffsetByTime"
     return any(
         reset.name != "resetOffsetByTime" or reset.time_s >= case.message.due_s - 1
