@@ -1,7 +1,9 @@
 """Tests that the model of the generated search notices falsified histories."""
 
+import re
 import subprocess
 import sys
+from pathlib import Path
 from random import Random
 
 import pytest
@@ -13,6 +15,8 @@ from chaos.sim.search.model.cases import Rule
 from chaos.sim.search.model.excuses.excuse import Excuse
 from chaos.sim.search.run import run
 from chaos.sim.search.story import Story
+
+GENERATED_STORIES = Path(__file__).with_name("generated_stories")
 
 ORDERED_PAIR = """
     0 Layout
@@ -79,12 +83,20 @@ def verdicts_on(text: str) -> list[Verdict]:
 
 
 def test_the_model_notices_nine_in_ten_forgeries_of_generated_stories() -> None:
-    command = [sys.executable, "-m", "chaos.sim.search", "--seed=100", "--runs=10", "--falsify"]
+    """The stories are saved, because the share of so few varies too much. The soak draws more."""
+    stories = (path.read_text() for path in sorted(GENERATED_STORIES.iterdir()))
 
-    done = subprocess.run(command, stdout=subprocess.PIPE, text=True)
+    tally = Tally([verdict for text in stories for verdict in verdicts_on(text)])
 
-    assert done.returncode == 0, done.stdout
-    assert done.stdout.count("the model noticed") == len(KINDS)
+    assert tally.is_strict, "\n".join(tally.lines())
+
+
+def test_the_search_reports_the_share_of_each_kind() -> None:
+    command = [sys.executable, "-m", "chaos.sim.search", "--seed=88", "--falsify"]
+
+    output = subprocess.run(command, stdout=subprocess.PIPE, text=True).stdout
+
+    assert [kind.__name__ for kind in KINDS] == re.findall(r"(\w+): the model noticed", output)
 
 
 @pytest.mark.parametrize("cause", UNRELATED_CAUSES)

@@ -5,6 +5,7 @@ from itertools import combinations
 from math import inf
 
 from chaos.sim.search.model.cases import Case, Rule
+from chaos.sim.search.model.deliveries import GROUP_ATTEMPTS
 from chaos.sim.search.model.excuses.excuse import MOVES, SKIPS, effect
 from chaos.sim.search.model.history import (
     LITE_TOPIC,
@@ -12,9 +13,11 @@ from chaos.sim.search.model.history import (
     MOVE_S,
     PERIODIC_GROUP,
     QUEUE_COMMANDS,
+    RECOVERY_S,
     SET_UP_S,
     SETTLING_S,
     Command,
+    calm_periods,
 )
 
 
@@ -167,6 +170,17 @@ def read_queue_returned(case: Case) -> object:
 def settings_changed(case: Case) -> object:
     """An existing topic or group is updated."""
     return any(case.causes("updateSubGroup", "deleteSubGroup", "repairDefinitions", "import"))
+
+
+@effect(Rule.SETTINGS, page="reference/definitions")
+def settings_adopted(case: Case) -> object:
+    """groups from the older groups, and logs `definitions.adopted`."""
+    history = case.history
+    seen_s = min(command.began_s for command in history.commands if case.broker in command.output)
+    # The adoption waits until all broker groups have been available for a while.
+    calm = calm_periods(seen_s, case.began_s, history.faults)
+    is_new = seen_s > SET_UP_S and all(ended_s - began_s < RECOVERY_S for began_s, ended_s in calm)
+    return is_new and case.before == (GROUP_ATTEMPTS - 1, True)
 
 
 @effect(Rule.CLOSURE, Rule.RETIREMENT, page="guide/operations/several-groups")
