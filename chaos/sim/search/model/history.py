@@ -391,11 +391,10 @@ class History:
     def subscribed_s(self, consumer: Consumer, topic: str) -> float:
         """Return when a consumer had surely reached a broker, which needs an existing topic."""
         sends = [m for m in self.messages.values() if m.topic == topic and m.broker]
-        names = {message.name for message in sends}
         times = [
             run.began_s
             for run in self.runs
-            if run.consumer is consumer and (len(consumer.topics) == 1 or run.message in names)
+            if run.consumer is consumer and run.place.queue.startswith(f"{topic}@")
         ]
         routes = [
             c
@@ -414,7 +413,11 @@ class History:
         )
         # A gRPC consumer has joined when it has received from one of its topics.
         has_joined_all = not consumer.kind.is_grpc or len(consumer.topics) == 1
-        if created_s < consumer.began_s and has_joined_all and not is_cut_off:
+        # Without its topic, a Python consumer registers with the brokers that could create it.
+        can_reach = created_s < consumer.began_s or not (
+            consumer.kind.is_grpc or consumer.kind.is_lite or deleted_s
+        )
+        if can_reach and has_joined_all and not is_cut_off:
             times.append(consumer.joined_s)
         if not any(self.commands_between(created_s, inf, "deleteTopic")):
             since_s, until_s = max(created_s, consumer.joined_s), self.leaves_s(consumer)

@@ -128,7 +128,7 @@ def queue_read_by_two_consumers(case: Case) -> object:
         for consumer in case.delivery.consumers
         if consumer.kind is Kind.PUSH
         and consumer is not run.consumer
-        and consumer.overlaps(case.message.began_s, run.confirmed_s)
+        and consumer.overlaps(run.confirmed_s - RECOVERY_S, run.confirmed_s)
     ]
     return others and any(
         fault.overlaps(case.message.began_s - HANDOVER_S - RECOVERY_S, run.confirmed_s)
