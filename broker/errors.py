@@ -183,7 +183,8 @@ class GroupsAwaited(UnavailableOnAnyLeader):
         if groups:
             reason = (
                 f"it has no report from {', '.join(groups)}, which may have the topic; start each "
-                "such group or, if it will not return, run removeBrokerGroup --force"
+                "such group, or create the topic with updateTopic -b if you know that it is new; "
+                "run removeBrokerGroup only for a group that will not return"
             )
         super().__init__(f"{broker_name} cannot create topic {topic!r} yet, because {reason}")
 

@@ -6,7 +6,7 @@ See also: `dledger_py.admin.costs` asks for these counts, and decides what needs
 """
 
 from collections import Counter
-from collections.abc import Callable, Iterable
+from collections.abc import Collection, Iterable
 from typing import Final
 
 import trio
@@ -24,6 +24,7 @@ from dledger_py.broker.errors import MessagesTrimmed
 from dledger_py.broker.message_states.counter import Count, MessageCounter
 from dledger_py.broker.retention.sizes import stored_messages
 from dledger_py.broker.state import names
+from dledger_py.broker.state.readers import is_lite_parent
 from dledger_py.broker.store.queue_scans import read_properties
 from dledger_py.remoting.commands.json_bodies import encode_body
 from dledger_py.remoting.commands.message_states import StateCounts
@@ -51,9 +52,7 @@ class UnfinishedWorkHandler:
         deadline = trio.current_time() + COUNTING_S
         survey = _Survey(self.broker, await self.counter.start(READING_S), deadline)
         if request.consumer_group:
-            work = await survey.of_group(
-                request.consumer_group, request.topic, request.except_topic
-            )
+            work = await survey.of_group(request.consumer_group, request.topic, request.new_parent)
         elif request.topic:
             work = await survey.of_topic(request.topic)
         else:
@@ -70,19 +69,18 @@ class _Survey:
     is_complete: bool = True
 
     async def of_group(
-        self, group: str, topic: str | None, except_topic: str | None
+        self, group: str, topic: str | None, new_parent: str | None
     ) -> UnfinishedWork:
-        def is_selected(name: str) -> bool:
-            return topic in (None, name) and name != except_topic
-
-        read = filter(is_selected, current_topics(self.broker, group))
-        sources = [name for name in read if not names.is_retry_topic(name)]
+        if new_parent and not is_lite_parent(self.broker.state, new_parent):
+            new_parent = None
+        read = [name for name in current_topics(self.broker, group) if topic in (None, name)]
+        sources = [name for name in read if not names.is_retry_topic(name) and name != new_parent]
         pop_retries = 0
         if topic:
             retry_topic = names.pop_retry_topic_name(group, topic)
             pop_retries = self._retries_in(retry_topic)
         return UnfinishedWork(
-            by_group=await self._by_group([group], is_selected),
+            by_group=await self._by_group([group], [topic] if topic else None, new_parent),
             scheduled=sum(map(self._scheduled, sources)),
             pop_retries=pop_retries,
         )
@@ -92,9 +90,7 @@ class _Survey:
             retries = StateCounts(retrying=self._retries_in(topic))
             return UnfinishedWork(by_group={names.group_of_retry_topic(topic): retries})
         return UnfinishedWork(
-            by_group=await self._by_group(
-                current_readers(self.broker, topic), lambda name: name == topic
-            ),
+            by_group=await self._by_group(current_readers(self.broker, topic), [topic]),
             unread=self._unread(topic),
             scheduled=self._scheduled(topic),
             transactions=await self._transactions(topic),
@@ -109,22 +105,26 @@ class _Survey:
             totals.update(unread=self._unread(topic), dead_letters=self._dead_letters(topic))
             await self.count.yielder.step(10)
         return UnfinishedWork(
-            by_group=await self._by_group(current_groups(self.broker), lambda name: name in topics),
+            by_group=await self._by_group(current_groups(self.broker), topics),
             unread=totals["unread"],
             dead_letters=totals["dead_letters"],
         )
 
     async def _by_group(
-        self, groups: Iterable[str], is_selected: Callable[[str], bool]
+        self, groups: Iterable[str], topics: Collection[str] | None, new_parent: str | None = None
     ) -> dict[str, StateCounts]:
-        """Count each group's messages in the selected topics."""
+        """Count each group's messages in these topics, or in all of its topics."""
         by_group = {}
         for group in groups:
             if self._is_out_of_time():
                 break
             counts = await self.count.of_group(group)
             self.is_complete &= counts.is_complete
-            rows = (row for row in counts.topics if is_selected(row.topic))
+            rows = (
+                evolve(row, ready=0) if row.topic == new_parent else row
+                for row in counts.topics
+                if topics is None or row.topic in topics
+            )
             total = evolve(StateCounts.sum_of(rows), scheduled=0, dead=0, oldest_ready_ms=None)
             if total != StateCounts():
                 by_group[group] = total

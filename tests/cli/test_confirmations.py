@@ -233,6 +233,29 @@ def test_lite_messages_count(run, shop, line):
     assert "1 unfinished message" in run(shop.format(f"admin {line}"), code=1).err
 
 
+@pytest.mark.parametrize(("has_retry", "code"), [(False, 0), (True, 1)])
+def test_binding_a_group_to_the_parent_that_it_reads_strands_only_its_retries(
+    run, shop, has_retry, code
+):
+    async def leave_work(shop, client):
+        async def is_retrying():
+            return (await message_states.counts(shop.admin, shop.group)).total.retrying
+
+        await groups.update(shop.admin, shop.group, {})
+        await client.reset_offset(shop.group, shop.topic, "first", force=True)
+        if has_retry:
+            await client.send(shop.topic, b"failing", lite_topic="session")
+            async with client.pop_consumer(shop.group, shop.topic) as consumer:
+                (await anext(consumer)).nack(retry_after=HOUR_S)
+            await wait_until(is_retrying)
+        await client.send(shop.topic, b"ready", lite_topic="session")
+
+    shop.prepare(leave_work, attributes="+message.type=LITE")
+    line = "admin updateSubGroup -g {g} --attributes +lite.bind.topic={t}"
+
+    assert has_retry == ("strands 1 unfinished message" in run(shop.format(line), code=code).err)
+
+
 def test_an_import_has_the_costs_of_the_single_commands(run, shop, tmp_path):
     shop.prepare(subscribe, send)
     definitions = {

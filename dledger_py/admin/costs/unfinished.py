@@ -67,7 +67,7 @@ async def of_group_changes(
         cost
         for risk, affected in addresses.items()
         for cost in await of_work(
-            requester, affected, risk.change, risk.verb, group=group, except_topic=risk.safe_topic
+            requester, affected, risk.change, risk.verb, group=group, new_parent=risk.new_parent
         )
     ]
 
@@ -77,14 +77,12 @@ class _Risk(NamedTuple):
 
     change: str
     verb: str
-    safe_topic: str | None = None
-    """The work in this topic is not affected."""
+    new_parent: str | None = None
 
 
 def _group_risks(group: str, old: Settings, new: Settings) -> Iterator[_Risk]:
     before, after = old["attributes"], new["attributes"]
     if before.get(LITE_PARENT) != after.get(LITE_PARENT):
-        # The group reads the lite topics of its new parent from their first messages.
         yield _Risk(f"Changing {LITE_PARENT} of {group}", "strands", after.get(LITE_PARENT))
     if old["consumeMessageOrderly"] and not new["consumeMessageOrderly"]:
         yield _Risk(f"Turning off consumeMessageOrderly of {group}", "may reorder")
@@ -133,13 +131,13 @@ async def of_work(
     *,
     group: str | None = None,
     topic: str | None = None,
-    except_topic: str | None = None,
+    new_parent: str | None = None,
 ) -> list[Consequence]:
     """Return the cost of a *change* whose effect on the selected work is described by *verb*."""
 
     async def count() -> list[Cost]:
         work = await count_work(
-            requester, addresses, group=group, topic=topic, except_topic=except_topic
+            requester, addresses, group=group, topic=topic, new_parent=new_parent
         )
         return costs_of(change, verb, work)
 
@@ -152,10 +150,10 @@ async def count_work(
     *,
     group: str | None = None,
     topic: str | None = None,
-    except_topic: str | None = None,
+    new_parent: str | None = None,
 ) -> UnfinishedWork:
     """Add up the unfinished work at these brokers. See `GetUnfinishedWork` for the selection."""
-    request = GetUnfinishedWork(consumer_group=group, topic=topic, except_topic=except_topic)
+    request = GetUnfinishedWork(consumer_group=group, topic=topic, new_parent=new_parent)
     try:
         return _sum_of(await ask_each_for(requester, addresses, request, UnfinishedWork))
     except ResponseError as error:

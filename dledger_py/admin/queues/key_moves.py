@@ -104,8 +104,8 @@ class KeyMove:
         )
         if self.is_periodic:  # A resize would wait in vain for the job's timer.
             yield (
-                "It belongs to a periodic job, whose next run may start beside one that is "
-                "unfinished, so make the change between two runs."
+                "It belongs to a periodic job, whose next run may start before an earlier one has "
+                "finished, so make the change between two runs."
             )
             return
         if self._spans_groups:

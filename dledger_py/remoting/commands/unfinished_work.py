@@ -17,8 +17,10 @@ class GetUnfinishedWork(Request[None]):
     consumer_group: str | None = None
     topic: str | None = None
     """With a consumer group, this limits the count to that group's work in the topic."""
-    except_topic: str | None = None
-    """With a consumer group, this leaves out that group's work in the topic."""
+    new_parent: str | None = None
+    """The topic to which the consumer group is to be bound. If it has lite topics, the group will
+    read its ready messages there, so they are not counted. Its retries are.
+    """
 
 
 @frozen(kw_only=True)

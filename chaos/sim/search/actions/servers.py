@@ -215,6 +215,8 @@ class BackUp(Action):
         leaders = cast(list[Member], stage.cluster.servers(f"{group}/leader"))
         started_s, written_index = trio.current_time(), 0
         for leader in leaders * BACKUP_TRIES:
+            if not leader.alive:  # A restore may be emptying its disk.
+                return
             disk, directory = leader.machine.disk.copy(seed=0), str(leader.config.data_dir)
             try:
                 result = back_up(disk, directory, BACKUP, taken="", members_of=members_of)

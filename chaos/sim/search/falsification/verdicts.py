@@ -65,6 +65,8 @@ class Tally:
             misses = (v for v in self.verdicts if v.kind == kind and v.outcome == "missed")
             causes = Counter(" and ".join(miss.excuses) or "no rule applied" for miss in misses)
             yield from (f"{times:6} missed: {cause}" for cause, times in causes.most_common())
+        verdict = "has reached" if self.is_strict else "has NOT reached"
+        yield f"The model {verdict} {SHARE_MIN:.0%} for every kind. Small samples vary widely."
 
     def _outcomes(self, kind: str) -> Counter[str]:
         return Counter(verdict.outcome for verdict in self.verdicts if verdict.kind == kind)

@@ -55,7 +55,8 @@ class Limitation(Enum):
         " clustering and broadcasting ones, as during a deployment that changes the kind.",
         effect="Finished messages can be repeated: those that push consumers had not committed"
         " when pops began, and those after the first message that ordered pops had not"
-        " acknowledged. The retry of an unordered consumer does not block its key. A push"
+        " acknowledged. The retry of an unordered consumer does not block its key, and an ordered"
+        " consumer counts its attempts from the start. A push"
         " consumer's commits are ignored during an ordered lease, so its messages count as"
         " unconsumed until its next commit. A reset or a purge that the clustering consumers have"
         " not applied moves the broadcasting ones when the last of them leaves.",
@@ -122,9 +123,10 @@ class Limitation(Enum):
         remedy="Send with an idempotency key, and make handlers idempotent.",
     )
     STALE_ROUTE = Row(
-        situation="A topic's queues change, or it is deleted and re-created with other queues.",
-        effect="Running clients use the old list of queues for up to 30 s. Messages in new queues"
-        " wait for that long. After a deletion, those of one key can be stored in two queues.",
+        situation="A topic gets new queues, as when another broker group stores its first dead"
+        " letter, or it is deleted and re-created with other queues.",
+        effect="Messages in new queues wait for up to 50 s. After a deletion, running producers use"
+        " the old queues for up to 30 s, so one key's messages can be stored in two queues.",
         remedy="Change queues with `resizeTopic`. Re-create a topic with its old queues, or stop"
         " its producers first.",
     )
@@ -137,17 +139,17 @@ class Limitation(Enum):
         " repeat `retireBrokerGroup`, and reset the group's offsets.",
     )
     RESEND_WITHOUT_A_TOPIC = Row(
-        situation="A dead letter is resent, but its broker group lacks the original topic, or the"
-        " consumer group's retry topic is missing or closed. For example, `audit` reads"
-        " `%DLQ%billing`, and the only broker group that has that topic is retiring.",
-        effect="The resend is refused. If only the broker group of its key lacks the retry topic,"
-        " the dead letter is resent to another one, and can run beside that key's newer messages.",
-        remedy="Resend it to a topic with `--to`.",
+        situation="A dead letter is resent after its original topic or its consumer group's retry"
+        " topic was deleted, or while its broker group is closed or retiring.",
+        effect="The resend is refused if no broker group can accept it. If another one than that of"
+        " its key accepts it, it can run beside that key's newer messages.",
+        remedy="Reopen the broker group first, or resend the dead letter to a topic with `--to`.",
     )
     COUNT_AFTER_AN_OUTAGE = Row(
         situation="A broker group gets a topic while it is cut off from the other broker groups.",
-        effect="A consumer group's counts omit its messages until a report or a consumer has"
-        " reached it. If it fails before that, commands on the topic do not name it as missing.",
+        effect="A consumer group's counts omit its messages until it has heard of that group from"
+        " a consumer or another broker group. If it fails before that, commands on the topic do not"
+        " name it as missing.",
         remedy="Repeat the command when `dledger health` reports a healthy cluster.",
     )
     REMOVAL_AFTER_A_LOST_DISK = Row(

@@ -216,7 +216,7 @@ def counted_while_unsubscribed(case: Case) -> object:
     )
 
 
-@effect(*OVERTAKINGS, Rule.OVERLAP, page="guide/features/pop")
+@effect(*OVERTAKINGS, Rule.OVERLAP, Rule.ATTEMPT, page="guide/features/pop")
 def order_deleted_with_the_settings(case: Case) -> object:
     """A gRPC consumer pops in order if its group has `consumeMessageOrderly`."""
     return any(

@@ -104,7 +104,9 @@ def route_not_refreshed(case: Case) -> object:
     """The consumer did not know the queue yet."""
     sends = (m for m in case.history.messages.values() if m.topic == case.message.topic)
     created_s = min((message.began_s for message in sends), default=case.message.began_s)
-    return case.ended_s < created_s + case.history.route_age_s or case.has_command(
+    # A pop consumer looks for new broker groups in its route at two thirds of that interval.
+    age_s = 1.5 * case.history.route_age_s
+    return case.ended_s < created_s + age_s or case.has_command(
         *QUEUE_COMMANDS, since_s=case.began_s - case.history.route_age_s
     )
 
@@ -203,11 +205,16 @@ def resent_without_an_open_retry_topic(case: Case) -> object:
     )
 
 
-@clause(Rule.RESEND, of=Limitation.RESEND_WITHOUT_A_TOPIC)
-def resent_after_the_retry_topic_was_deleted(case: Case) -> object:
-    """The key's broker group has lost the group's retry topic."""
+@clause(Rule.RESEND, Rule.OVERLAP, of=Limitation.RESEND_WITHOUT_A_TOPIC)
+def resent_to_another_broker_group(case: Case) -> object:
+    """The key's broker group was closed, or had lost the group's retry topic."""
     deletions = case.commands("deleteSubGroup", since_s=0)
-    return not case.command and any(deletion.option("-r") == "true" for deletion in deletions)
+    is_deleted = any(deletion.option("-r") == "true" for deletion in deletions)
+    if case.rule is Rule.RESEND:
+        return is_deleted and not case.command
+    is_closed = case.has_command("wipeWritePerm", "retireBrokerGroup", since_s=0)
+    is_resent = any(delivery and delivery.letters for delivery in (case.delivery, case.other))
+    return (is_deleted or is_closed) and is_resent and case.runs[0].broker != case.runs[1].broker
 
 
 @clause(Rule.COUNT, Rule.JOBS, of=Limitation.COUNT_AFTER_AN_OUTAGE)
