@@ -123,12 +123,13 @@ class Limitation(Enum):
         remedy="Send with an idempotency key, and make handlers idempotent.",
     )
     STALE_ROUTE = Row(
-        situation="A topic gets new queues, as when another broker group stores its first dead"
-        " letter, or it is deleted and re-created with other queues.",
-        effect="Messages in new queues wait for up to 50 s. After a deletion, running producers use"
-        " the old queues for up to 30 s, so one key's messages can be stored in two queues.",
-        remedy="Change queues with `resizeTopic`. Re-create a topic with its old queues, or stop"
-        " its producers first.",
+        situation="A topic has other queues than a running client knows. It has gained queues or"
+        " was re-created, or a send has created it during an outage in which the name server and"
+        " the creating broker group knew different broker groups.",
+        effect="Messages in new queues wait for up to 50 s. After a creation, producers use the"
+        " wrong list for up to 30 s, so one key's messages can be stored in two queues.",
+        remedy="Create an ordered topic before its producers start, and change its queues with"
+        " `resizeTopic`.",
     )
     READ_AFTER_A_RESIZE = Row(
         situation="A consumer group subscribes or is reset after a topic was resized or one of its"

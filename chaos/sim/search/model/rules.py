@@ -239,7 +239,13 @@ class Model:
                 if not (a.precedes(b) and second.runs):
                     continue
                 at_s, text = second.runs[0].began_s, f"was overtaken by {b.name}"
-                if first.runs and b.broker and (a.broker, a.queue_id) != (b.broker, b.queue_id):
+                is_apart = b.broker and (a.broker, a.queue_id) != (b.broker, b.queue_id)
+                # A repeated send may have stored it again, in the queue of the later message.
+                if (
+                    is_apart
+                    and first.runs
+                    and first.runs[0].place.queue != second.runs[0].place.queue
+                ):
                     at_s, text = (
                         min(at_s, b.ended_s),
                         f"was unfinished when {b.name} left its queue",

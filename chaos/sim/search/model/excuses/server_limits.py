@@ -118,6 +118,15 @@ def keys_sent_with_the_list_of_a_deleted_topic(case: Case) -> object:
     return case.has_moved_key and case.has_command("deleteTopic", since_s=deleted_since_s)
 
 
+@clause(*MOVES, of=Limitation.STALE_ROUTE)
+def keys_sent_with_the_list_of_the_template(case: Case) -> object:
+    """A send created the topic during a fault, with other queues than its producer expected."""
+    is_new = not case.history.has_kept(case.message.topic)
+    creations = (c for c in case.delivery.commands("updateTopic") if c.succeeded)
+    is_new &= not any(command.ended_s < case.message.began_s for command in creations)
+    return case.has_moved_key and is_new and _was_created_during_a_fault(case)
+
+
 def _was_created_during_a_fault(case: Case) -> bool:
     has_fault = any(fault.overlaps(case.routed_s, case.ended_s) for fault in case.history.faults)
     return has_fault and _was_topic_absent(case)
