@@ -104,9 +104,10 @@ pytest: $(READY)
 		$(addprefix --ignore=,$(IGNORED)) --durations 10 $(PYTEST_OPTIONS) $(TESTS)
 
 # Simulations do not depend on real time, so they get the CPU time that the other tests leave unused.
+# The hash seed is fixed, because the product iterates over sets.
 pytest-sim: $(READY)
-	nice -n 15 $(BIN)/python -m pytest --numprocesses $$(nproc) --dist worksteal --tier $(TIER) --durations 10 \
-		$(PYTEST_OPTIONS) tests/sim
+	PYTHONHASHSEED=0 nice -n 15 $(BIN)/python -m pytest --numprocesses $$(nproc) --dist worksteal --tier $(TIER) \
+		--durations 10 $(PYTEST_OPTIONS) tests/sim
 
 pytest-pure: $(READY)
 	DLEDGER_PURE=1 $(BIN)/python -m pytest --quiet $(PYTEST_OPTIONS) tests/broker/produce/test_fast_*.py \
