@@ -184,6 +184,7 @@ class Delivery:
         losses = (loss for loss in self.history.disturbances() if loss.loses_since_s < inf)
         return (
             later_s == inf
+            or (self.message.is_idempotent and any(self.commands("deleteTopic")))  # Sent again.
             or any(self.commands_between(since_s, later_s, *names))
             or any(loss.overlaps(since_s, later_s) for loss in losses)
         )
