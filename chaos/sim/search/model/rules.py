@@ -238,22 +238,19 @@ class Model:
                 a, b = first.message, second.message
                 if not (a.precedes(b) and second.runs):
                     continue
-                at_s, text = second.runs[0].began_s, f"was overtaken by {b.name}"
+                run = second.runs[0]
+                at_s, text = run.began_s, f"was overtaken by {b.name}"
                 is_apart = b.broker and (a.broker, a.queue_id) != (b.broker, b.queue_id)
                 # A repeated send may have stored it again, in the queue of the later message.
-                if (
-                    is_apart
-                    and first.runs
-                    and first.runs[0].place.queue != second.runs[0].place.queue
-                ):
-                    at_s, text = (
-                        min(at_s, b.ended_s),
-                        f"was unfinished when {b.name} left its queue",
-                    )
-                if first.is_ordered(second.runs[0].began_s) and not first.may_have_ended(at_s):
-                    ended_s = second.runs[0].began_s
-                    rule = Rule.PASSED if first.may_be_skipped_at(ended_s) else Rule.ORDER
-                    yield Case.of(rule, first, text, a.began_s, ended_s, other=second)
+                if is_apart and first.runs and first.runs[0].place.queue != run.place.queue:
+                    at_s = min(at_s, b.ended_s)
+                    text = f"was unfinished when {b.name} left its queue"
+                if first.is_ordered(run.began_s) and not first.may_have_ended(at_s):
+                    # A push consumer's skip is undone if it does not commit its offset.
+                    is_undone = run.consumer.kind.pulls and not run.is_confirmed
+                    is_skip = is_undone or first.may_be_skipped_at(run.began_s)
+                    rule = Rule.PASSED if is_skip else Rule.ORDER
+                    yield Case.of(rule, first, text, a.began_s, run.began_s, other=second)
 
     def runs_do_not_overlap(self) -> Iterator[Case]:
         """A message runs in one handler at a time, and so does a key of an ordered group."""

@@ -192,14 +192,17 @@ def _may_precede_registration(case: Case, run: Run) -> bool:
 
 @clause(*REPLAYS, Rule.OVERLAP, of=Limitation.MIXED_KINDS)
 def topic_taken_back_by_pop_consumers(case: Case) -> object:
-    """Pop consumers returned before the push consumers had committed the message."""
+    """Pop consumers returned before the last commit of the push consumers."""
     if case.rule is Rule.OVERLAP and not case.has_repeat:
         return False
     if case.rule is Rule.REDELIVERY and all(run.consumer.kind.pulls for run in case.runs):
         return False
     pushes = [consumer for consumer in case.delivery.consumers if consumer.kind.pulls]
     pops = [consumer for consumer in case.delivery.consumers if not consumer.kind.pulls]
-    commits = [run.confirmed_s for run in case.delivery.runs if run.consumer in pushes]
+    # The late commit of an earlier message can also make the pops read this one again.
+    runs = case.delivery.runs if case.rule is Rule.REDELIVERY else case.history.runs
+    commits = [run.confirmed_s for run in runs if run.consumer in pushes]
+    commits = [at_s for at_s in commits if at_s > case.message.began_s]
     return commits and any(
         first.overlaps(push.began_s, push.ended_s)
         and case.history.leaves_s(first) < returning.joined_s
