@@ -616,6 +616,7 @@ class Client:
         invisible_s: float = 60.0,
         ordered: bool | None = None,
         order_by: OrderBy = "queue",
+        fair: bool = False,
         prefetch_bytes_max: int = PREFETCH_BYTES_MAX,
     ) -> AbstractAsyncContextManager[PopConsumer]:
         """Return a context manager that joins a consumer group and yields a `PopConsumer`.
@@ -634,7 +635,9 @@ class Client:
           message group. False ignores their order.
         - *order_by*: with `"message_group"`, an ordered consumer keeps only the messages of each
           message group in order. The groups of a queue are handled concurrently, and a failing
-          message blocks only its own group.
+          message blocks only its own group. They take turns.
+        - *fair*: if true, the message groups of each queue take turns without being ordered, so one
+          group's backlog does not delay the others. Brokers that lack this feature ignore it.
 
         **Raises** the same errors as `consumer`.
         """
@@ -644,6 +647,7 @@ class Client:
             from_=from_,
             ordered=ordered,
             order_by=order_by,
+            fair=fair,
             prefetch_bytes_max=prefetch_bytes_max,
         )
         context = open_pop_consumer(

@@ -155,6 +155,7 @@ async def open_worker_consumer(
     invisible_s: float,
     ordered: bool | None,
     hold_s: float,
+    fair: bool = False,
     own_retries: Mapping[str, str] | None = None,
     job_owner: JobOwner | None = None,
 ) -> AsyncIterator[WorkerConsumer]:
@@ -165,6 +166,7 @@ async def open_worker_consumer(
         from_=from_,
         ordered=ordered,
         order_by="message_group" if ordered else "queue",
+        fair=fair,
     )
     described = {
         topic: evolve(subscription, own_retries=(own_retries or {}).get(topic), job_owner=job_owner)

@@ -163,6 +163,7 @@ class PopConsumer:
         now_s: Callable[[], float],
         metrics: ClientMetrics | None = None,
         keyed: bool = False,
+        fair: bool = False,
         hold_s: float = HOLD_S_MAX,
         prefetch_bytes_max: int = PREFETCH_BYTES_MAX,
     ) -> None:
@@ -189,7 +190,7 @@ class PopConsumer:
         self._extender = Extender(
             requester=services.requester, tasks=tasks, group=group, on_extended=self._notify
         )
-        self._ordered, self._keyed = bool(ordered), keyed
+        self._ordered, self._keyed, self._fair = bool(ordered), keyed, fair
         self._order_if_fifo = ordered is None
         self._prefetch = Prefetch(
             requester=services.requester,
@@ -200,6 +201,7 @@ class PopConsumer:
             bytes_max=prefetch_bytes_max,
             order=PopOrder() if ordered else None,
             keyed=keyed,
+            fair=fair,
             on_renewed=self._notify,
         )
         self._sharer = Sharer(
@@ -640,6 +642,7 @@ class PopConsumer:
             order=self._ordered and not self._order_if_fifo,
             order_if_fifo=self._order_if_fifo or None,
             by_message_group=self._keyed if self._ordered else None,
+            fair=self._fair or None,
             hold_time=int(self._hold_s * 1000),
             confirms_suspects=True,
             returns_other_tags=bool(subscription.tags) or None,

@@ -27,6 +27,8 @@ class PopOptions:
     """None keeps order per message group in the topics that have the type FIFO."""
     keyed: bool
     """Whether order is kept per message group or lite topic, rather than per queue."""
+    fair: bool
+    """Whether the message groups of an unordered topic take turns."""
     prefetch_bytes_max: int
 
 
@@ -37,6 +39,7 @@ def pop_options(
     from_: From = "first",
     ordered: bool | None = None,
     order_by: OrderBy = "queue",
+    fair: bool = False,
     prefetch_bytes_max: int = PREFETCH_BYTES_MAX,
 ) -> PopOptions:
     """Return the options, or raise ValueError or TypeError if an argument is invalid."""
@@ -55,11 +58,19 @@ def pop_options(
         raise ValueError(f"order_by must be 'queue' or 'message_group', not {order_by!r}")
     if order_by != "queue" and not ordered:
         raise ValueError(f"order_by={order_by!r} requires ordered=True")
+    if not isinstance(fair, bool):
+        raise TypeError(f"fair must be True or False, not {fair!r:.80}")
+    if fair and ordered and order_by == "queue":
+        raise ValueError(
+            "message groups cannot take turns in a queue that is ordered as a whole; "
+            "remove fair=True, or add order_by='message_group'"
+        )
     return PopOptions(
         concurrency=concurrency,
         invisible_s=invisible_s,
         from_first=from_ == "first",
         ordered=ordered,
         keyed=order_by == "message_group",
+        fair=fair,
         prefetch_bytes_max=checked_limit(prefetch_bytes_max),
     )

@@ -89,6 +89,7 @@ class Prefetch:
     bytes_max: int
     order: PopOrder[PoppedMessage] | None
     keyed: bool
+    fair: bool = False
     on_renewed: Callable[[], None]
     renewing: int = field(default=0, init=False)
     """The number of renewals in flight."""
@@ -113,6 +114,7 @@ class Prefetch:
     _received_topics: set[str] = field(factory=set, init=False)
     _classified_topics: set[str] = field(factory=set, init=False)
     _has_priorities: bool = field(default=False, init=False)
+    """Whether a later message may be more urgent, because of its priority or its key's turn."""
 
     def __attrs_post_init__(self) -> None:
         self._window = self.waiting_max
@@ -184,6 +186,7 @@ class Prefetch:
             self._progress_at = anyio.current_time()
         if self.order is None or not popped[0].is_ordered:
             self._has_priorities |= popped[0].message.priority is not None
+            self._has_priorities |= self.fair and any(item.message.group for item in popped)
             self._ready.extend(popped)
         else:
             if key in self.order:  # The earlier messages became visible, so this pop replaces them.

@@ -318,6 +318,10 @@ class PopMessage(Request[PopReply]):
     """Whether the pop keeps order per message group if the topic has the type FIFO. This is an
     extension. The response then has the `revive_qid` `IN_ORDER`.
     """
+    fair: bool | None = None
+    """Whether an unordered pop serves the message groups of each queue in turn. This is an
+    extension, which needs feature level 10.
+    """
     hold_time: int | None = None  # ms
     """How long the broker renews the consumer's leases while the consumer is connected but silent.
     This field is an extension.
