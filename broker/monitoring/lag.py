@@ -22,6 +22,7 @@ from dledger_py.broker.message_states.positions import pull_offsets
 from dledger_py.broker.monitoring.blocked_groups import is_look_ahead_full, key_backlogs
 from dledger_py.broker.monitoring.blocked_keys import BlockedKeySurvey
 from dledger_py.broker.monitoring.events import Events
+from dledger_py.broker.monitoring.postponed_queues import is_postponed
 from dledger_py.broker.pop.retry_queues import shown_priority
 from dledger_py.broker.produce.message_types import PRIORITY, topic_type
 from dledger_py.broker.state.pops import PopQueue
@@ -202,6 +203,8 @@ class LagSurvey:
                 if old_backlog and old_backlog.committed_offset == committed_offset
                 else now_ms
             )
+            if since_ms < now_ms and is_postponed(broker, pop_queue):
+                since_ms = now_ms
             if since_ms < now_ms:
                 self._blocked_keys.add(broker, (group, topic, queue_id), offset, since_ms)
             queues.append(QueueBacklog(since_ms, committed_offset, next_offset, queue_id))

@@ -51,6 +51,7 @@ from dledger_py.remoting.commands.pop import (
     ReportFailure,
     decode_handle,
     identify_pop,
+    is_postponement,
     real_topic,
 )
 from dledger_py.remoting.router import (
@@ -237,7 +238,7 @@ class AckHandler:
         An invisible time of 0 makes the message available again immediately.
         """
         broker = self.broker
-        if request.outcome is Outcome.RELEASE:
+        if request.outcome is Outcome.RELEASE and not is_postponement(request.reason):
             group = broker.client_table.consumer_group(request.consumer_group)
             if group is not None and len(group.clients) > 1:
                 broker.held_pops.record_release(context.connection, request)

@@ -25,7 +25,7 @@ from dledger_py.client.pop.consumer import RELEASE_DELAY_S, PopConsumer
 from dledger_py.client.pop.handles import PoppedMessage
 from dledger_py.client.pop.leases import HOLD_S_MAX as HOLD_S_MAX
 from dledger_py.client.pop.options import PopOptions, pop_options
-from dledger_py.client.pop.postponements import postpone_popped
+from dledger_py.client.pop.postponements import postpone_popped, release_postponed
 from dledger_py.client.pop.suspects import deaths_of
 from dledger_py.client.produce.queue_choice import by_key
 from dledger_py.client.subscriptions import (
@@ -252,6 +252,13 @@ def postpone(message: Received, reason: str) -> bool:
     if is_postponed := popped is None or postpone_popped(consumer, popped, reason):
         message._settle("release")
     return is_postponed
+
+
+def postpone_on_request(message: Message, after_s: float, reason: str) -> None:
+    """Redeliver *message* after *after_s* seconds, because its handler has raised `Postpone`."""
+    assert isinstance(message._source, PopConsumer)
+    message._settle("release")
+    release_postponed(message._source, message, after_s, reason)
 
 
 def is_ordered(message: Message) -> bool:

@@ -10,13 +10,14 @@ docs/guide/applications/worker.md for the guide.
 """
 
 from dledger_py.worker.app import Worker
-from dledger_py.worker.outcomes import Reject, Retry
+from dledger_py.worker.outcomes import Postpone, Reject, Retry
 from dledger_py.worker.running import RunningWorker
 from dledger_py.worker.statistics import DURATION_BUCKETS_S, HandlerStatistics, WorkerStatistics
 
 __all__ = [
     "DURATION_BUCKETS_S",
     "HandlerStatistics",
+    "Postpone",
     "Reject",
     "Retry",
     "RunningWorker",

@@ -33,6 +33,7 @@ from dledger_py.client.worker_consumer import (
     acknowledge_unsettled,
     is_ordered,
     postpone,
+    postpone_on_request,
     proven_deaths,
     report_failure,
     was_acknowledged,
@@ -41,7 +42,14 @@ from dledger_py.worker.calls import Caller
 from dledger_py.worker.cancellation import CLEAN_UP_S, AsyncCall
 from dledger_py.worker.handlers import Handler
 from dledger_py.worker.host import EXIT_WAIT_S, Host, LeftCall
-from dledger_py.worker.outcomes import Reject, Retry, TimeLimitExceeded, UnknownTask, describe
+from dledger_py.worker.outcomes import (
+    Postpone,
+    Reject,
+    Retry,
+    TimeLimitExceeded,
+    UnknownTask,
+    describe,
+)
 from dledger_py.worker.statistics import Counters
 
 logger = escaping_logger(__name__)
@@ -172,6 +180,8 @@ class HandlerRunner:
             counters.record_duration(perf_counter() - started_at)
         if error is None:
             counters.succeeded += len(undecided)
+        elif isinstance(error, Postpone):
+            self._postpone(undecided, error)
         elif (logged := self._report(undecided, error)) is not None:
             with anyio.move_on_after(LOG_WAIT_S):
                 await logged.wait()
@@ -185,7 +195,7 @@ class HandlerRunner:
             if call.error is None and not call.is_timed_out:
                 return None  # It has given up on its threads on purpose.
         except anyio.get_cancelled_exc_class():
-            if call.error is not None:
+            if call.error is not None and not isinstance(call.error, Postpone):
                 logger.warning(
                     "handler %s failed while it was being cancelled: %s",
                     self.handler.name,
@@ -287,6 +297,19 @@ class HandlerRunner:
         is_retried = is_ordered(message) and self.handler.kind == "message"
         error_type = ValueError if is_retried else Reject
         self._report((message,), error_type(f"cannot decode the body: {cause}"))
+
+    def _postpone(self, messages: Sequence[Message], request: Postpone) -> None:
+        for message in self._count_acknowledged(messages):
+            postpone_on_request(message, request.after_s, str(request))
+            self.counters.postponed += 1
+            logger.debug(
+                "handler %s has postponed message %s by %g s: %s",
+                self.handler.name,
+                message.message_id,
+                request.after_s,
+                str(request) or "no reason was given",
+            )
+        drop_tracebacks(request)
 
     def _report(self, messages: Sequence[Message], error: BaseException) -> anyio.Event | None:
         """Report a failure. If its traceback is still to be logged, return an event for that."""

@@ -1,8 +1,9 @@
 """The exceptions with which a handler chooses the outcome of its message."""
 
 from datetime import timedelta
+from functools import partial
 from traceback import format_exception_only
-from typing import Final
+from typing import Any, Final
 
 from dledger_py.worker.options import checked_seconds
 
@@ -34,12 +35,26 @@ class Retry(Exception):
         *,
         after: float | str | timedelta | None = None,
     ) -> None:
-        if not isinstance(reason, str):
-            raise TypeError(f"reason must be a str, not {reason!r}; pass a delay as after=")
-        super().__init__(reason)
+        super().__init__(_checked_reason(reason))
         self.after_s = (
             None if after is None else checked_seconds("after", after, most=RETRY_DELAY_S_MAX)
         )
+
+
+class Postpone(Exception):
+    """Raise this in a handler to receive the message again later, without counting an attempt.
+
+    *after* is the delay, as for `Retry`. A message can be postponed any number of times. While it
+    waits, lists of jobs show *reason*.
+    """
+
+    def __init__(self, reason: str = "", *, after: float | str | timedelta) -> None:
+        super().__init__(_checked_reason(reason))
+        self.after_s = checked_seconds("after", after, most=RETRY_DELAY_S_MAX)
+
+    def __reduce__(self) -> tuple[Any, ...]:
+        """Let the exception leave a process pool. The default would omit *after*."""
+        return partial(type(self), after=self.after_s), self.args, vars(self)
 
 
 class TimeLimitExceeded(Retry):
@@ -48,6 +63,12 @@ class TimeLimitExceeded(Retry):
 
 class UnknownTask(Retry):
     """This worker lacks the code for a message. For a while, that does not count as an attempt."""
+
+
+def _checked_reason(reason: object) -> str:
+    if not isinstance(reason, str):
+        raise TypeError(f"reason must be a str, not {reason!r}; pass a delay as after=")
+    return reason
 
 
 def describe(error: BaseException) -> str:

@@ -17,7 +17,8 @@ class HandlerStatistics:
     - `in_progress`: the calls that are running.
     - `overdue`: the running calls that have timed out or failed, and wait only for a thread.
     - `succeeded`, `retried`, `dead_lettered`: the number of deliveries with each outcome.
-    - `released`: the deliveries that were returned to the broker without counting an attempt.
+    - `postponed`: the deliveries whose handler raised `Postpone`.
+    - `released`: the other deliveries that were returned to the broker without counting an attempt.
     - `timed_out`: the calls that exceeded the time limit.
     - `duration_s`: the total duration of the completed calls.
     - `duration_counts`: the number of completed calls in each of `DURATION_BUCKETS_S`, followed by
@@ -33,6 +34,7 @@ class HandlerStatistics:
     succeeded: int
     retried: int
     dead_lettered: int
+    postponed: int = 0
     released: int = 0
     timed_out: int
     duration_s: float
@@ -59,6 +61,7 @@ class Counters:
     succeeded: int = 0
     retried: int = 0
     dead_lettered: int = 0
+    postponed: int = 0
     released: int = 0
     timed_out: int = 0
     duration_s: float = 0.0

@@ -45,6 +45,27 @@ async def test_only_an_ordered_message_counts_as_blocking(broker, kind):
     assert (blocked,) * (kind != "unordered") == await blocked_for(broker, 300)
 
 
+@pytest.mark.parametrize(
+    ("reason", "delay_s", "other_fails", "is_stuck"),
+    [
+        ("postponed: rate limit", 600, False, False),
+        ("postponed: rate limit", 600, True, True),
+        ("postponed: rate limit", 0, False, True),
+        ("unknown task", 600, False, True),
+    ],
+)
+async def test_a_postponed_key_is_not_stuck_until_it_is_due(
+    broker, reason, delay_s, other_fails, is_stuck
+):
+    broker.send_keyed("a1 b1")
+    first, second = broker.pop_keyed().handles
+    broker.change(first, delay_s * 1000, suspend=True, reason=reason)
+    if other_fails:
+        broker.change(second, 600_000, retry=True)
+
+    assert is_stuck == bool(await blocked_for(broker, 300))
+
+
 async def test_blocked_lite_topics_are_reported_up_to_a_limit(broker):
     broker.beat(LITE_GROUP, PARENT, model=MessageModel.LITE_SELECTIVE)
     broker.send_lite("a1 b1 c1 d1")

@@ -1,4 +1,4 @@
-"""Returns a message that this consumer cannot handle, so that another consumer can receive it.
+"""Returns a message that this consumer cannot handle, or that its handler wants to receive later.
 
 See also: docs/decisions/worker-consumers.md.
 """
@@ -14,6 +14,7 @@ from typing import TYPE_CHECKING, Final
 
 from dledger_py.client.messages import Received, as_datetime
 from dledger_py.client.pop.handles import PoppedMessage
+from dledger_py.remoting.commands.pop import POSTPONED
 from dledger_py.remoting.wire.properties import FIRST_POP_TIME, LAST_ERROR
 
 if TYPE_CHECKING:
@@ -93,6 +94,16 @@ def postpone_popped(
     reason = f"{since or as_datetime(popped.since_ms):{_SINCE}}: {reason}"
     consumer._release(popped.message, delay_s + _spacing.next_s(), reason)
     return True
+
+
+def release_postponed(
+    consumer: PopConsumer, message: Received, after_s: float, reason: str
+) -> None:
+    """Release a message that this consumer can handle, so its pops need not yield to others."""
+    if (popped := consumer._end_delivery(message, "released")) is not None:
+        consumer._release_successors(popped)
+        stored_reason = f"{POSTPONED}: {reason or 'requested by the handler'}"
+        consumer._outcomes.release([popped], after_s, stored_reason)
 
 
 def _unknown_since(message: Received) -> datetime | None:

@@ -431,6 +431,15 @@ class AckMessages(Request[None]):
     code = RequestCode.BATCH_ACK_MESSAGE
 
 
+POSTPONED: Final = "postponed"
+"""The word before the colon in the reason of a release that a handler has requested."""
+
+
+def is_postponement(reason: str | None) -> bool:
+    """Check whether the reason of a release, or a message's last error, marks a postponement."""
+    return reason is not None and reason.startswith(f"{POSTPONED}: ")
+
+
 class Outcome(Enum):
     """What a consumer reports about a message when it changes the invisible time.
 

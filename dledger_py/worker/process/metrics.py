@@ -45,6 +45,7 @@ def _handler_metrics(handlers: Collection[HandlerStatistics]) -> Iterator[Metric
         messages.add_metric((*labels, "succeeded"), handler.succeeded)
         messages.add_metric((*labels, "retried"), handler.retried)
         messages.add_metric((*labels, "dead_lettered"), handler.dead_lettered)
+        messages.add_metric((*labels, "postponed"), handler.postponed)
         messages.add_metric((*labels, "released"), handler.released)
         timeouts.add_metric(labels, handler.timed_out)
         in_progress.add_metric(labels, handler.in_progress)
