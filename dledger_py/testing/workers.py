@@ -34,6 +34,7 @@ from dledger_py.embedded.virtual_time import time_controls
 from dledger_py.testing.backends import Backend
 from dledger_py.worker import RunningWorker, Worker, WorkerStatistics
 from dledger_py.worker.handlers import Handler
+from dledger_py.worker.selection import select_handlers
 
 IDLE_ROUNDS = 2
 """The worker runs in another thread, so one look could fall between two of its steps."""
@@ -173,7 +174,8 @@ class WorkerFixture:
         if not isinstance(app, Worker):
             raise TypeError(f"rocketmq_worker() needs a dledger_py.worker.Worker, not {app!r:.80}")
         cluster = self._thread.opened.result()
-        watch = _WorkerWatch(cluster, app.handlers, self._timeout_s)
+        handlers = select_handlers(app.handlers, options.get("handlers"))
+        watch = _WorkerWatch(cluster, handlers, self._timeout_s)
         async_worker = AsyncWorkerUnderTest(self._thread, watch)
         running = _creating_topics(app, async_worker).running(
             cluster.address, **{"connect_wait_s": self._timeout_s, **options}

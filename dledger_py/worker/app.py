@@ -19,7 +19,7 @@ from dledger_py.client.subscriptions import check_ordered, checked_group, parse_
 from dledger_py.readers.environment import DEFAULT_NAME_SERVERS
 from dledger_py.values.cluster_urls import ClusterUrl
 from dledger_py.worker.handlers import Handler, check_compatible, subscriptions
-from dledger_py.worker.hooks import Hook, HookKind, check_surrounds, isolate, surround
+from dledger_py.worker.hooks import Hook, HookKind
 from dledger_py.worker.host import Host
 from dledger_py.worker.job_owners import with_owners
 from dledger_py.worker.options import (
@@ -30,7 +30,9 @@ from dledger_py.worker.outcomes import RETRY_DELAY_S_MAX
 from dledger_py.worker.periodic import Scheduler, timers_hook, topic_of
 from dledger_py.worker.periodic_schedules import parse_schedule
 from dledger_py.worker.running import RunningWorker, open_worker
+from dledger_py.worker.selection import select_handlers
 from dledger_py.worker.signatures import Function, UnresolvedAnnotation, name_of
+from dledger_py.worker.wrappers import Around, Wrappers
 
 BATCH_WAIT_S: Final = 0.1
 
@@ -54,7 +56,7 @@ class Worker:
         self._handlers: list[Handler] = []
         self._hooks: list[Hook] = []
         self._schedulers: list[Scheduler] = []
-        self._around: list[Function] = []
+        self._around: list[Around] = []
         self._create_context: Callable[[], Context] | None = None
         """Set for a Django project. It returns the context for one call of a handler."""
         self._host: Host | None = None
@@ -208,10 +210,17 @@ class Worker:
         A plain generator surrounds the plain handlers, in their threads, and an async generator
         surrounds the async handlers. This includes the `on_startup` and `on_shutdown` hooks. An
         exception of the call is raised at the `yield`. Registering a generator again has no effect.
+
+        The generator may have parameters for the `Message` and the `Client`, as a handler does. If
+        it takes the message, it does not surround the hooks. With `list[Message]`, it receives a
+        batch, or a list of one message. `running` refuses a generator that takes a single `Message`
+        if it would surround a handler with *batch*.
         """
-        check_surrounds(function)
-        if function not in self._around:
-            self._around.append(function)
+        around = Around(function, _local_names(2))
+        with suppress(UnresolvedAnnotation):
+            _ = around.signature
+        if all(function != other.function for other in self._around):
+            self._around.append(around)
         return function
 
     def running(
@@ -219,6 +228,7 @@ class Worker:
         name_servers: str | Sequence[str] | ClusterUrl = DEFAULT_NAME_SERVERS,
         *,
         connect_wait_s: float | str | None = None,
+        handlers: str | Sequence[str] | None = None,
         **options: Any,
     ) -> AbstractAsyncContextManager[RunningWorker]:
         """Return a context manager that runs the worker in the background.
@@ -230,10 +240,13 @@ class Worker:
         - *name_servers*, *options*: the arguments of `dledger_py.client.connect`.
         - *connect_wait_s*: how long to keep trying if no name server responds. By default, there
           is no limit.
+        - *handlers*: the names of the handlers to run, by default all. `NAME` also selects
+          `NAME.something` and `NAME#2`. All hooks run in any case.
 
-        **Raises** ValueError if the worker has no handlers. On entry, raises the errors of
-        `connect` and of the start-up hooks. On exit, raises the errors of the shutdown hooks, and
-        ConsumerFailed if a broker refused a consumer.
+        **Raises** ValueError if the worker has no handlers, if a name is unknown, or if *handlers*
+        selects only a part of a consumer group. On entry, raises the errors of `connect` and of the
+        start-up hooks. On exit, raises the errors of the shutdown hooks, and ConsumerFailed if a
+        broker refused a consumer.
         """
         if not self._handlers:
             raise ValueError(
@@ -242,14 +255,20 @@ class Worker:
             )
         if connect_wait_s is not None:
             connect_wait_s = checked_seconds("connect_wait_s", connect_wait_s)
-        registered: list[Handler | Hook] = [*self._handlers, *self._hooks]
-        for item in registered:
+        # The owners of periodic jobs depend on all handlers, whichever of them this process runs.
+        selected = [*map(self._surrounded, select_handlers(with_owners(self._handlers), handlers))]
+        groups = {handler.group for handler in selected}
+        hooks = [
+            hook if hook.kind == "lifespan" else self._surrounded(hook) for hook in self._hooks
+        ]
+        hooks.append(timers_hook([job for job in self._schedulers if job.topic in groups]))
+        used: list[Handler | Hook] = [*selected, *hooks]
+        for item in used:
             _ = item.signature  # Report the annotations that are still unresolved.
-        hooks = [*self._hooks, timers_hook(self._schedulers)]
         create_worker = partial(
             RunningWorker,
-            [self._surrounded(handler) for handler in with_owners(self._handlers)],
-            [hook if hook.kind == "lifespan" else self._surrounded(hook) for hook in hooks],
+            selected,
+            hooks,
             invisible_s=self.invisible_s,
             drain_timeout_s=self.drain_timeout_s,
             host=self._host,
@@ -260,10 +279,8 @@ class Worker:
     def _surrounded[R: (Handler, Hook)](self, item: R) -> R:
         if not self._around:
             return item
-        function = surround(item.function, self._around)
-        if self._create_context is not None and isinstance(item, Handler):
-            function = isolate(function, self._create_context)
-        return evolve(item, function=function)
+        create_context = self._create_context if isinstance(item, Handler) else None
+        return evolve(item, wrappers=Wrappers(tuple(self._around), create_context))
 
     def _add(self, handler: Handler) -> None:
         with suppress(UnresolvedAnnotation):  # The module may define the name further down.

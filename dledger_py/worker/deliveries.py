@@ -14,7 +14,6 @@ Invariants:
 import inspect
 import logging
 import math
-import sys
 from collections.abc import Callable, Iterable, Sequence
 from contextlib import AsyncExitStack
 from functools import partial
@@ -26,7 +25,7 @@ import anyio
 from dledger_py.client import Message
 from dledger_py.client.failures import Failure, FailureReport, drop_tracebacks
 from dledger_py.client.left_messages import PoppedMessage, fail_left_message, leave_message
-from dledger_py.client.logs import escaping_logger, short_traceback, shorten
+from dledger_py.client.logs import escaping_logger
 from dledger_py.client.messages import as_reason
 from dledger_py.client.worker_consumer import (
     WorkerConsumer,
@@ -49,8 +48,10 @@ from dledger_py.worker.outcomes import (
     TimeLimitExceeded,
     UnknownTask,
     describe,
+    is_requested_retry,
 )
 from dledger_py.worker.statistics import Counters
+from dledger_py.worker.tracking import CallScope, new_scope, record_in_span
 
 logger = escaping_logger(__name__)
 
@@ -77,8 +78,8 @@ class HandlerRunner:
         self._watchdog = host.watchdog if host else None
         self._signature = handler.signature
         self._decode = handler.signature.decode
-        self._undecided: set[int] = set()
-        """The `id` of each message that a running call has, until its outcome is reported."""
+        self._undecided: dict[int, CallScope] = {}
+        """The scope of each running call's messages, by `id`, until their outcome is reported."""
 
     async def handle(self, message: Message) -> None:
         """Deliver one message."""
@@ -110,25 +111,28 @@ class HandlerRunner:
 
     def amend(self, message: Message, report: FailureReport) -> FailureReport:
         """Treat the handler's own `nack` or `reject` like the exception `Retry` or `Reject`."""
-        if not self._take_undecided((message,)):
+        if (scope := self._undecided.pop(id(message), None)) is None:
             return report
         error_type = Reject if report.attempts_max == 0 else Retry
         error = error_type() if report.reason is None else error_type(report.reason)
         if isinstance(error, Retry):
             error.after_s = report.delay_s
-        return self._failure_report(message, error, report.reason, None)
+        else:
+            scope.capture(error, (message,))
+        return self._failure_report(message, error, report.reason, scope)
 
     def fail_left_call(self, call: LeftCall, consumer: WorkerConsumer) -> None:
         """Report the time-out of a call whose process has ended."""
         self.counters.timed_out += 1
         error = self._time_limit_error()
         for popped in call.messages:
-            report = self._failure_report(popped.message, error, describe(error), None)
+            scope = new_scope(self.handler, (popped.message,))  # That process has sent the event.
+            report = self._failure_report(popped.message, error, describe(error), scope)
             fail_left_message(consumer, popped, report)
 
     def record_release(self, message: Message) -> None:
         """Count a message that the handler or the worker returns without counting an attempt."""
-        self._undecided.discard(id(message))
+        self._undecided.pop(id(message), None)
         self.counters.released += 1
 
     def _count_acknowledged(self, messages: Sequence[Message]) -> list[Message]:
@@ -147,28 +151,34 @@ class HandlerRunner:
         reason = f"its consumer died {deaths} times in a row while it held this message"
         message.reject(reason=reason)
         self.counters.dead_lettered += 1
-        logger.error(
-            "message %s of handler %s becomes a dead letter: %s",
-            message.message_id,
-            self.handler.name,
-            reason,
-        )
+        scope = new_scope(self.handler, (message,))
+        scope.capture(Reject(reason))
+        with scope.muted():
+            logger.error(
+                "message %s of handler %s becomes a dead letter: %s",
+                message.message_id,
+                self.handler.name,
+                reason,
+            )
         return True
 
     async def _run(self, body: object, argument: Any, messages: Sequence[Message]) -> None:
         """Call the handler, and report a failure. The caller acknowledges the messages."""
         counters, started_at = self.counters, perf_counter()
         counters.in_progress += 1
-        self._undecided.update(map(id, messages))
+        scope = new_scope(self.handler, messages)
+        for message in messages:
+            self._undecided[id(message)] = scope
         if self._watchdog is not None and counters.in_progress == 1:
             self._watchdog.add(self.handler)
         try:
-            if self._signature.is_async:
-                function = partial(self._signature.call, body, argument, self._caller.client)
-                call = AsyncCall(function, self.handler.timeout_s)
-                error = await self._call_async(call, messages, started_at)
-            else:
-                error = await self._call_plain(body, argument, messages, started_at)
+            with scope.active():
+                if self._signature.is_async:
+                    function = partial(self._signature.call, body, argument, self._caller.client)
+                    call = AsyncCall(function, self.handler.timeout_s)
+                    error = await self._call_async(call, messages, started_at)
+                else:
+                    error = await self._call_plain(body, argument, messages, started_at)
         except anyio.get_cancelled_exc_class():
             self._count_acknowledged(self._take_undecided(messages))
             raise
@@ -182,7 +192,7 @@ class HandlerRunner:
             counters.succeeded += len(undecided)
         elif isinstance(error, Postpone):
             self._postpone(undecided, error)
-        elif (logged := self._report(undecided, error)) is not None:
+        elif (logged := self._report(undecided, error, scope)) is not None:
             with anyio.move_on_after(LOG_WAIT_S):
                 await logged.wait()
 
@@ -256,6 +266,8 @@ class HandlerRunner:
                     await anyio.sleep(THREAD_CHECK_INTERVAL_S)
         except anyio.get_cancelled_exc_class():
             if host is not None:
+                if is_overdue:
+                    self._capture_time_out(messages)
                 # The replacement reports a time-out, and may still have to start.
                 lease_s = EXIT_WAIT_S + (2 * host.startup_s if is_overdue else 0)
                 left = await _leave_messages(messages, lease_s)
@@ -267,6 +279,11 @@ class HandlerRunner:
             self.counters.overdue -= 1
             if host is not None and is_overdue:
                 host.overdue_calls -= 1
+
+    def _capture_time_out(self, messages: Sequence[Message]) -> None:
+        """Send the event of a call that this process leaves, because its scope ends with it."""
+        if undecided := [message for message in messages if id(message) in self._undecided]:
+            self._undecided[id(undecided[0])].capture(self._time_limit_error(), undecided)
 
     def _announce_overdue(self, message: Message) -> None:
         logger.warning(
@@ -284,9 +301,7 @@ class HandlerRunner:
 
     def _take_undecided(self, messages: Sequence[Message]) -> list[Message]:
         """Return the *messages* whose outcome is still to be reported, which the caller must do."""
-        undecided = [message for message in messages if id(message) in self._undecided]
-        self._undecided.difference_update(map(id, undecided))
-        return undecided
+        return [message for message in messages if self._undecided.pop(id(message), None)]
 
     def _time_limit_error(self) -> TimeLimitExceeded:
         return TimeLimitExceeded(f"the time limit of {self.handler.timeout_s:g} s was exceeded")
@@ -296,7 +311,8 @@ class HandlerRunner:
         # A later release may be able to decode it, so its key must not continue without it.
         is_retried = is_ordered(message) and self.handler.kind == "message"
         error_type = ValueError if is_retried else Reject
-        self._report((message,), error_type(f"cannot decode the body: {cause}"))
+        scope = new_scope(self.handler, (message,))
+        self._report((message,), error_type(f"cannot decode the body: {cause}"), scope)
 
     def _postpone(self, messages: Sequence[Message], request: Postpone) -> None:
         for message in self._count_acknowledged(messages):
@@ -311,27 +327,36 @@ class HandlerRunner:
             )
         drop_tracebacks(request)
 
-    def _report(self, messages: Sequence[Message], error: BaseException) -> anyio.Event | None:
+    def _report(
+        self, messages: Sequence[Message], error: BaseException, scope: CallScope
+    ) -> anyio.Event | None:
         """Report a failure. If its traceback is still to be logged, return an event for that."""
-        _record_in_span(error)
+        record_in_span(error)
         reason = describe(error)
         traceback = None if isinstance(error, Reject | Retry) else error
         if traceback is not None or error.__cause__ is not None:
             reason = Failure.of(reason, error)
-        if not (messages := self._count_acknowledged(messages)):
-            logger.warning(
-                "handler %s failed after it had settled its message: %s",
-                self.handler.name,
-                reason,
-                exc_info=traceback,
-            )
+        messages = self._count_acknowledged(messages)
+        if not is_requested_retry(error):
+            scope.capture(error, messages)
+        if not messages:
+            with scope.muted():
+                logger.warning(
+                    "handler %s failed after it had settled its message: %s",
+                    self.handler.name,
+                    reason,
+                    exc_info=traceback,
+                )
         logged = anyio.Event() if messages and traceback is not None else None
         for index, message in enumerate(messages):
             if isinstance(error, UnknownTask) and postpone(message, reason):
                 outcome = "is left for another worker without counting the attempt"
-                self._log_failure(logging.INFO, message, outcome, error, None)
+                with scope.muted():
+                    self._log_failure(logging.INFO, message, outcome, error, None)
             else:  # One traceback is enough for a batch.
-                report = self._failure_report(message, error, reason, None if index else logged)
+                report = self._failure_report(
+                    message, error, reason, scope, None if index else logged
+                )
                 report_failure(message, report)
         if logged is None:
             drop_tracebacks(error)
@@ -342,7 +367,8 @@ class HandlerRunner:
         message: Message,
         error: BaseException,
         reason: str | None,
-        logged: anyio.Event | None,
+        scope: CallScope,
+        logged: anyio.Event | None = None,
     ) -> FailureReport:
         """Return a report with the handler's limit and delay, which logs the broker's decision.
 
@@ -355,12 +381,12 @@ class HandlerRunner:
                 level, outcome = logging.ERROR, "becomes a dead letter"
             else:
                 self.counters.retried += 1
-                is_requested = isinstance(error, Retry) and not isinstance(error, TimeLimitExceeded)
-                level, outcome = (
-                    logging.INFO if is_requested else logging.WARNING,
-                    "will be retried",
-                )
-            self._log_failure(level, message, outcome, error, None if logged is None else error)
+                level = logging.INFO if is_requested_retry(error) else logging.WARNING
+                outcome = "will be retried"
+            if is_dead_letter and is_requested_retry(error):  # Other failures have their event.
+                scope.capture(error, (message,))
+            with scope.muted():
+                self._log_failure(level, message, outcome, error, None if logged is None else error)
             if logged is not None:
                 drop_tracebacks(error)
                 logged.set()
@@ -416,16 +442,3 @@ async def _leave_messages(messages: Sequence[Message], lease_s: float) -> list[P
             for message in messages:
                 tasks.start_soon(leave, message)
     return left
-
-
-def _record_in_span(error: BaseException) -> None:
-    """Mark the current span as failed, if the application uses OpenTelemetry."""
-    if "opentelemetry.trace" not in sys.modules:
-        return
-    from opentelemetry import trace  # This waits if another thread is still importing it.
-
-    if (span := trace.get_current_span()).is_recording():
-        text, traceback = shorten(str(error)), short_traceback(error)
-        span.record_exception(error, {"exception.message": text, "exception.stacktrace": traceback})
-        span.set_attribute("error.type", type(error).__qualname__)
-        span.set_status(trace.StatusCode.ERROR, shorten(describe(error)))

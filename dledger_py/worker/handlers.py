@@ -26,6 +26,7 @@ from dledger_py.worker.signatures import (
     check_takes_tick,
     read_signature,
 )
+from dledger_py.worker.wrappers import Wrappers
 
 
 @frozen(eq=False, kw_only=True)
@@ -51,6 +52,7 @@ class Handler:
     kind: Literal["message", "tick", "timer"] = "message"
     """What the handler receives. Each periodic job has a handler for ticks and one for timers."""
     job_owner: JobOwner | None = None
+    wrappers: Wrappers | None = None
 
     @cached_property
     def signature(self) -> Signature:
@@ -63,7 +65,11 @@ class Handler:
             )
         if self.kind == "tick":
             check_takes_tick(signature)
-        return signature
+        if self.wrappers is None:
+            return signature
+        if self.kind == "timer":
+            return self.wrappers.wrap(signature, "nothing")
+        return self.wrappers.wrap(signature, "batch" if self.batch else "message")
 
     def retry_delay_s(self, attempt: int) -> float | None:
         """Return the delay after the given failed attempt, or None for the group's policy."""

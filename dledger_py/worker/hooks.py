@@ -1,11 +1,9 @@
-"""Runs a worker's start-up and shutdown hooks, and wraps each call in its hooks and context."""
+"""Runs a worker's start-up and shutdown hooks."""
 
 import inspect
-from collections.abc import Callable, Coroutine, Generator, Mapping, Sequence
-from contextlib import AsyncExitStack, asynccontextmanager, contextmanager, suppress
-from contextvars import Context
-from functools import cached_property, wraps
-from types import coroutine
+from collections.abc import Mapping
+from contextlib import AsyncExitStack, asynccontextmanager
+from functools import cached_property
 from typing import Any, Literal
 
 from attrs import evolve, frozen
@@ -15,11 +13,10 @@ from dledger_py.worker.signatures import (
     Argument,
     Function,
     Signature,
-    is_async,
     name_of,
     read_signature,
-    signature_of,
 )
+from dledger_py.worker.wrappers import Wrappers
 
 HookKind = Literal["on_startup", "on_shutdown", "lifespan"]
 
@@ -31,6 +28,7 @@ class Hook:
     kind: HookKind
     function: Function
     local_names: Mapping[str, Any]
+    wrappers: Wrappers | None = None
 
     @cached_property
     def signature(self) -> Signature:
@@ -46,7 +44,7 @@ class Hook:
             raise TypeError(f"hook {name}() can only have a parameter that is annotated as Client")
         if self.kind == "lifespan":
             return evolve(signature, function=asynccontextmanager(self.function))
-        return signature
+        return self.wrappers.wrap(signature, "nothing") if self.wrappers else signature
 
 
 async def start_hooks(hooks: list[Hook], caller: Caller, stack: AsyncExitStack) -> None:
@@ -65,52 +63,3 @@ async def start_hooks(hooks: list[Hook], caller: Caller, stack: AsyncExitStack) 
     for hook in reversed(hooks):
         if hook.kind == "on_shutdown":
             stack.push_async_callback(caller.call_hook, hook.signature)
-
-
-def check_surrounds(function: Function) -> None:
-    """Raise TypeError unless `surround` can use *function*."""
-    is_generator = inspect.isgeneratorfunction(function) or inspect.isasyncgenfunction(function)
-    if is_generator:
-        with suppress(TypeError):
-            signature_of(function).bind()
-            return
-    raise TypeError(
-        f"{name_of(function)}() must yield once and need no arguments, without @contextmanager"
-    )
-
-
-def surround(function: Function, generators: Sequence[Function]) -> Function:
-    """Wrap *function* in the *generators* of its own kind, of which the first is the outermost."""
-    for generator in reversed(generators):
-        if is_async(generator) == is_async(function):
-            as_context = asynccontextmanager if is_async(function) else contextmanager
-            function = as_context(generator)()(function)
-    return function
-
-
-def isolate(function: Function, create_context: Callable[[], Context]) -> Function:
-    """Wrap *function* so that each call runs in a new context."""
-
-    def call(*arguments: object, **keywords: object) -> Any:
-        return create_context().run(function, *arguments, **keywords)
-
-    async def call_async(*arguments: object, **keywords: object) -> Any:
-        return await _await_in(create_context(), function(*arguments, **keywords))
-
-    return wraps(function)(call_async if is_async(function) else call)
-
-
-@coroutine
-def _await_in(context: Context, call: Coroutine[Any, Any, Any]) -> Generator[Any, Any, Any]:
-    """Run each step of *call* in *context*. AnyIO cannot start a task in a given context."""
-    resume: Callable[[Any], Any] = call.send
-    value = None
-    while True:
-        try:
-            request = context.run(resume, value)
-        except StopIteration as stop:
-            return stop.value
-        try:
-            resume, value = call.send, (yield request)
-        except BaseException as error:
-            resume, value = call.throw, error

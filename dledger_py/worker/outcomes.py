@@ -65,6 +65,11 @@ class UnknownTask(Retry):
     """This worker lacks the code for a message. For a while, that does not count as an attempt."""
 
 
+def is_requested_retry(error: BaseException) -> bool:
+    """Check whether the handler has asked for another attempt, which is not an error by itself."""
+    return isinstance(error, Retry) and not isinstance(error, TimeLimitExceeded)
+
+
 def _checked_reason(reason: object) -> str:
     if not isinstance(reason, str):
         raise TypeError(f"reason must be a str, not {reason!r}; pass a delay as after=")

@@ -3,6 +3,7 @@
 import inspect
 from annotationlib import Format
 from collections.abc import Callable, Iterator, Mapping, Sequence
+from contextlib import nullcontext, suppress
 from enum import IntEnum
 from functools import partial
 from importlib import import_module
@@ -45,6 +46,8 @@ class Signature:
     """The decoder for one body, or None if the function has no parameter for it."""
     body_type: Any = None
     """The annotation of that parameter."""
+    takes_list: bool = False
+    """Whether an `around_calls` generator takes its messages as a list."""
 
     def takes(self, argument: Argument) -> bool:
         return argument in self.positional or argument in self.keywords.values()
@@ -122,6 +125,43 @@ def read_signature(
         keywords=keywords,
         decode=decode,
         body_type=body_type,
+    )
+
+
+def read_generator_signature(function: Function, local_names: Mapping[str, Any]) -> Signature:
+    """Like `read_signature`, for an `around_calls` generator, which cannot receive the body."""
+    positional: list[Argument] = []
+    keywords: dict[str, Argument] = {}
+    are_lists: set[bool] = set()
+    for index, parameter in enumerate(signature_of(function).parameters.values()):
+        if parameter.kind in _VARIADIC:
+            continue
+        where = f"parameter {parameter.name!r} of {name_of(function)}()"
+        is_optional, annotation = parameter.default is not parameter.empty, None
+        if parameter.annotation is not parameter.empty:
+            with suppress(TypeError) if is_optional else nullcontext():
+                annotation = _annotation(function, parameter, local_names, where)
+        is_list = _item_type(annotation) is not None
+        argument = _classify(annotation, where, is_async(function), batch=is_list)
+        if argument is Argument.BODY:
+            if is_optional:
+                continue
+            raise TypeError(f"{where} must be annotated as Message, list[Message] or Client")
+        if argument is Argument.MESSAGE:
+            are_lists.add(is_list)
+        if index == len(positional) and parameter.kind is not parameter.KEYWORD_ONLY:
+            positional.append(argument)
+        else:
+            keywords[parameter.name] = argument
+    if len(are_lists) > 1:
+        raise TypeError(f"{name_of(function)}() must take either Message or list[Message]")
+    return Signature(
+        function=function,
+        is_async=is_async(function),
+        positional=tuple(positional),
+        keywords=keywords,
+        decode=None,
+        takes_list=True in are_lists,
     )
 
 

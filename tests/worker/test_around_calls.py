@@ -5,7 +5,8 @@ from contextlib import contextmanager
 
 import pytest
 
-from dledger_py.client.sync import Message
+from dledger_py.client import Message as AsyncMessage
+from dledger_py.client.sync import Client, Message
 from dledger_py.worker import Worker
 
 
@@ -76,7 +77,68 @@ def needs_an_argument(client):
     yield
 
 
-@pytest.mark.parametrize("function", [print, needs_an_argument, contextmanager(lambda: (yield))])
-def test_an_unsuitable_function_is_refused(function):
-    with pytest.raises(TypeError, match="must yield once and need no arguments"):
+def needs_the_body(order: str):
+    yield
+
+
+def needs_an_async_message(message: AsyncMessage):
+    yield
+
+
+@pytest.mark.parametrize(
+    ("function", "error"),
+    [
+        (print, "must yield once"),
+        (contextmanager(lambda: (yield)), "must yield once"),
+        (needs_an_argument, "must be annotated as Message"),
+        (needs_the_body, "must be annotated as Message"),
+        (needs_an_async_message, "wrong Message class"),
+    ],
+)
+def test_an_unsuitable_function_is_refused(function, error):
+    with pytest.raises(TypeError, match=error):
         Worker().around_calls(function)
+
+
+def test_a_generator_receives_the_message_and_skips_hooks_and_timers(rocketmq, rocketmq_worker):
+    app, seen = Worker(), []
+    app.on_startup(lambda: None)
+
+    @app.around_calls
+    def plain(label: str = "plain", *, message: Message, mq: Client):
+        seen.append((label, type(message), type(mq), message.tag))
+        yield
+
+    @app.around_calls
+    async def in_loop(messages: list[AsyncMessage]):
+        seen.append([message.tag for message in messages])
+        yield
+
+    @app.handler("Orders", group="billing")
+    def bill(order: str): ...
+
+    @app.handler("Orders", group="archive", batch=2, batch_wait_s=0.001, tags="old")
+    async def archive(orders: list[str]): ...
+
+    @app.periodic("report", every="1h")
+    async def report(): ...
+
+    with rocketmq_worker(app) as worker:
+        worker.client.send("Orders", "o-1", tag="old")
+        rocketmq.clock.advance(hours=1)
+
+    assert [("plain", Message, Client, "old"), ["old"], ["tick"]] == sorted(seen, key=repr)
+
+
+def test_a_generator_for_one_message_cannot_surround_a_batch():
+    app = Worker()
+
+    @app.around_calls
+    def set_tenant(message: Message):
+        yield
+
+    @app.handler("Orders", group="archive", batch=2)
+    def archive(orders: list[str]): ...
+
+    with pytest.raises(TypeError, match=r"set_tenant.* cannot surround handler archive.*list\["):
+        app.running()

@@ -7,7 +7,7 @@ from unittest.mock import Mock
 
 import pytest
 
-from dledger_py.worker import deliveries
+from dledger_py.worker import deliveries, tracking
 from dledger_py.worker.process.logs import _EscapingFormatter
 
 HUGE = "start " + "x" * 100_000 + " end"
@@ -60,7 +60,7 @@ def test_the_default_configuration_shortens_the_tracebacks_of_other_loggers(erro
 def test_a_span_receives_shortened_texts(error, monkeypatch):
     span = Mock()
     monkeypatch.setattr("opentelemetry.trace.get_current_span", lambda: span)
-    deliveries._record_in_span(error)
+    tracking.record_in_span(error)
 
     assert len(span.set_status.call_args.args[1]) < 2_100
     attributes = span.record_exception.call_args.args[1]
@@ -72,6 +72,6 @@ def test_a_span_is_not_looked_up_in_a_module_that_is_still_being_imported(error,
     span = Mock()
     monkeypatch.setattr("opentelemetry.trace.get_current_span", lambda: span)
     monkeypatch.setitem(sys.modules, "opentelemetry.trace", ModuleType("opentelemetry.trace"))
-    deliveries._record_in_span(error)
+    tracking.record_in_span(error)
 
     span.record_exception.assert_called_once()

@@ -23,9 +23,10 @@ def test_a_message_outlasts_the_limits_of_its_handler_and_its_group(
 ):
     app, deliveries, done = Worker(), [], Event()
     caplog.set_level(logging.DEBUG, "dledger_py.worker.deliveries")
+    given_type = list[Message] if "batch" in options else Message
 
     @app.handler("Orders", group="billing", attempts=1, **options)
-    async def bill(given: list[Message] if "batch" in options else Message):
+    async def bill(given: given_type):
         message = given[0] if "batch" in options else given
         deaths = message.properties.get("CONSUMER_DEATHS")
         deliveries.append((message.delivery_attempt, message.group, deaths))

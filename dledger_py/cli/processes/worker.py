@@ -30,6 +30,13 @@ def _parse_listen(text: str) -> tuple[str, int]:
 @name_servers_option
 @click.argument("application", metavar="MODULE:NAME")
 @click.option(
+    "--handler",
+    "handlers",
+    multiple=True,
+    metavar="NAME",
+    help="Run only this handler, and those named NAME.* or NAME#*. Can be repeated.",
+)
+@click.option(
     "--processes",
     type=Integer(1, PROCESSES_MAX),
     default=1,
@@ -68,6 +75,7 @@ def worker(**options: Any) -> None:
     \b
     dledger worker shop:app                  the Worker named `app` in shop.py
     dledger worker shop:app --reload         for development
+    dledger worker shop:app --handler bill   only the handler bill()
     dledger worker shop:app --processes 4 --listen 0.0.0.0:9100
 
     On SIGTERM or Ctrl-C, the worker finishes the messages in progress and exits. A second signal

@@ -19,13 +19,16 @@ from attrs import define, field
 from dledger_py.client import ClientError, InvalidAddress, Unreachable
 from dledger_py.client.bridge import running_backend
 from dledger_py.worker import RunningWorker, Worker
+from dledger_py.worker.handlers import Handler
 from dledger_py.worker.host import LeftCall
 from dledger_py.worker.process.logs import configure_logging, format_traceback, logger
 from dledger_py.worker.process.options import FAILED, UNREACHABLE, USAGE, Options, ProgramFailed
 from dledger_py.worker.process.reports import Report
 from dledger_py.worker.process.stopping import StopRequest, exit_immediately
 from dledger_py.worker.running import SHUTDOWN_TIMEOUT_S
+from dledger_py.worker.selection import select_handlers
 from dledger_py.worker.threads import wait_threads_returned
+from dledger_py.worker.tracking import flush_events
 from dledger_py.worker.watchdog import Watchdog
 
 HEARTBEAT_INTERVAL_S: Final = 1.0
@@ -60,6 +63,7 @@ class Application:
     _replacement: anyio.Event = field(init=False)
     _call_in_loop: Callable[[Callable[[], None]], object] = field(init=False)
     _worker: Worker | None = field(default=None, init=False)
+    _selected: list[Handler] = field(factory=list, init=False)
     _connection: dict[str, Any] = field(factory=dict, init=False)
     _running: RunningWorker | None = field(default=None, init=False)
     _timer: Watchdog = field(factory=Watchdog, init=False)
@@ -72,12 +76,16 @@ class Application:
     @property
     def has_time_limit(self) -> bool:
         assert self._worker is not None, "`load` comes first"
-        return any(handler.timeout_s for handler in self._worker.handlers)
+        return any(handler.timeout_s for handler in self._selected)
 
     def load(self) -> None:
         """Import the application and configure logging. **Raises** ProgramFailed."""
         threading.Thread(target=self._limit_stop, name="stop limit", daemon=True).start()
         self._worker, self._connection = self._options.load(self._options)
+        try:
+            self._selected = select_handlers(self._worker.handlers, self._options.handlers or None)
+        except ValueError as error:
+            raise ProgramFailed(f"{self._options.application}: {error}", USAGE) from None
         configure_logging(self._options.log_level, self._process_name)
 
     def run(self, on_started: Callable[[], None] = lambda: None) -> None:
@@ -137,7 +145,7 @@ class Application:
         self.watchdog = self._timer if self.has_time_limit else None
         self._worker._host = self
         try:
-            context = self._worker.running(**self._connection)
+            context = self._worker.running(handlers=options.handlers or None, **self._connection)
         except (TypeError, ValueError) as error:
             raise ProgramFailed(f"{options.application}: {error}") from None
         async with anyio.create_task_group() as tasks:
@@ -149,6 +157,7 @@ class Application:
                 on_started()
                 await running.wait()
             if self._has_left_overdue_call:  # The retry waits for the end of this process.
+                flush_events()
                 with suppress(OSError, ValueError):
                     sys.stdout.flush()
                 exit_immediately("a handler has exceeded its time limit", FAILED)

@@ -23,6 +23,8 @@ class Options:
     name_servers: str | ClusterUrl
     credentials_file: str | None
     tls: str | None
+    handlers: tuple[str, ...] = ()
+    """The names of the handlers to run. Without any, all handlers run."""
     backend: Literal["asyncio", "trio"]
     processes: int
     reload: bool
