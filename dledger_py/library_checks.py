@@ -39,6 +39,7 @@ SUPPORTED: Final = {
     "kombu": Supported("celery", "5.5.2", below="5.8"),
     "obstore": Supported("s3", "0.11.1"),
     "pytest": Supported("test", "8.4"),
+    "sqlalchemy": Supported("sqlalchemy", "2.0.41", below="3"),
 }
 """An installer enforces these only if it is given the extra. A test compares them with its list."""
 

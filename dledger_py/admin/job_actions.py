@@ -94,14 +94,14 @@ async def cancel(
 ) -> EndedWait:
     """Drop a retrying or scheduled job. The arguments and errors are those of `run_now`.
 
-    It also **raises** Refused if it finds that the job is a task in Django's table.
+    It also **raises** Refused if it finds that the job has a row in the table of tasks.
     """
     with suppress(ResponseError, UnknownName):  # The request below explains these better.
-        reader = group or JobId.parse(str(job)).topic  # Django's group is named like its topic.
+        reader = group or JobId.parse(str(job)).topic  # A task's group is named like its topic.
         if has_row((await jobs.get_job(admin, reader, str(job))).message):
             raise Refused(
-                "the task has a row in Django's table, so a worker would send it again; cancel it "
-                "in Django's admin"
+                "the job has a row in the table of tasks, so a worker would send it again; cancel "
+                "it in Django's admin, or with the job's cancel() in the application"
             )
     return await _end_wait(admin, group, job, cancel=True, dry_run=dry_run)
 

@@ -284,6 +284,15 @@ def broker_time_s(message: Message) -> float:
     return popped.since_ms / 1000 + anyio.current_time() - popped.since
 
 
+def age_s(message: Message) -> float:
+    """Return for how long, at least, the brokers have had *message* since it became due."""
+    first_pop = message.properties.get(FIRST_POP_TIME, "")
+    since_s = message.stored_at.timestamp()  # A retry has been stored again.
+    if first_pop.isascii() and first_pop.isdecimal() and len(first_pop) < 20:
+        since_s = min(since_s, int(first_pop) / 1000)
+    return broker_time_s(message) - since_s
+
+
 async def refresh_route(client: Client, topic: str) -> None:
     """Look up the route of *topic* again. The old one stays in use if no name server responds."""
     routes = client._services.routes

@@ -24,6 +24,7 @@ from dledger_py.embedded.progress import ConsumerProgress
 from dledger_py.remoting.commands.attribute_names import LITE_PARENT, MESSAGE_TYPE
 from dledger_py.remoting.wire import properties as props
 from dledger_py.remoting.wire.message import parse_offset_message_id
+from dledger_py.tasks.table.tables import is_sending
 from dledger_py.values.cluster_urls import ClusterUrl
 
 
@@ -144,6 +145,7 @@ class EmbeddedBackend(Backend):
     cluster: Cluster
 
     async def read(self, topic: str | None, group: str | None) -> ClusterSnapshot:
+        await wait_jobs_sent()
         clock = self.cluster.clock
         broker = (await clock.wait_arrived()).context
         copies = list(clock.journal.copies)
@@ -254,10 +256,17 @@ class ExternalBackend(Backend):
         return messages
 
 
+async def wait_jobs_sent() -> None:
+    """Wait until the jobs that this process has committed to a table of tasks have been sent."""
+    while is_sending():  # noqa: ASYNC110
+        await trio.sleep(0.001)
+
+
 @asynccontextmanager
 async def open_embedded(options: Options) -> AsyncIterator[Backend]:
     with diverted_logs():  # Redirect logs even if the program under test configures structlog.
         async with open_cluster(options) as cluster:
+            cluster.clock.holds.append(wait_jobs_sent)
             yield EmbeddedBackend(cluster.address, cluster.grpc_address, cluster)
 
 

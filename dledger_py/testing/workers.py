@@ -31,6 +31,7 @@ from dledger_py.embedded.cluster_thread import ClusterThread, Handle, awaitable,
 from dledger_py.embedded.progress import ConsumerProgress
 from dledger_py.embedded.reactions import Reaction, Reactions
 from dledger_py.embedded.virtual_time import time_controls
+from dledger_py.tasks.table.tables import is_sending
 from dledger_py.testing.backends import Backend
 from dledger_py.worker import RunningWorker, Worker, WorkerStatistics
 from dledger_py.worker.handlers import Handler
@@ -113,6 +114,8 @@ class _WorkerWatch:
                     if reaction.certain or reaction not in clock.missed:
                         yield reaction
         yield from reactions.pending_requests()
+        if is_sending():
+            yield Reaction("the table of tasks to send its jobs", certain=True)
         now_ms = context.now_ms()
         if any(scheduler.has_work(now_ms) for scheduler in time_controls(broker).schedulers):
             yield Reaction("the broker to deliver the messages that are due", certain=True)

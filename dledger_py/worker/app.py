@@ -1,8 +1,6 @@
 """The `Worker`, whose decorators register handlers and hooks."""
 
-import inspect
-import sys
-from collections.abc import AsyncIterator, Callable, Mapping, Sequence
+from collections.abc import AsyncIterator, Callable, Sequence
 from contextlib import AbstractAsyncContextManager, suppress
 from contextvars import Context
 from datetime import timedelta, tzinfo
@@ -12,7 +10,7 @@ from typing import Any, Final, Literal
 from attrs import evolve
 
 from dledger_py.client import Sql, connect
-from dledger_py.client.arguments import checked_integer
+from dledger_py.client.arguments import checked_flag, checked_integer
 from dledger_py.client.failures import UNLIMITED_ATTEMPTS
 from dledger_py.client.messages import checked_topic
 from dledger_py.client.subscriptions import check_ordered, checked_group, parse_subscriptions
@@ -21,6 +19,7 @@ from dledger_py.values.cluster_urls import ClusterUrl
 from dledger_py.worker.handlers import Handler, check_compatible, subscriptions
 from dledger_py.worker.hooks import Hook, HookKind
 from dledger_py.worker.host import Host
+from dledger_py.worker.interceptors import Interceptor
 from dledger_py.worker.job_owners import with_owners
 from dledger_py.worker.options import (
     checked_seconds,
@@ -31,7 +30,13 @@ from dledger_py.worker.periodic import Scheduler, timers_hook, topic_of
 from dledger_py.worker.periodic_schedules import parse_schedule
 from dledger_py.worker.running import RunningWorker, open_worker
 from dledger_py.worker.selection import select_handlers
-from dledger_py.worker.signatures import Function, UnresolvedAnnotation, name_of
+from dledger_py.worker.signatures import (
+    Function,
+    UnresolvedAnnotation,
+    check_runs_when_called,
+    name_of,
+    names_in_caller,
+)
 from dledger_py.worker.wrappers import Around, Wrappers
 
 BATCH_WAIT_S: Final = 0.1
@@ -78,6 +83,7 @@ class Worker:
         backoff: float | str | timedelta | Sequence[float | str | timedelta] = (),
         timeout_s: float | str | None = None,
         ordered: bool | None = None,
+        fair: bool = False,
         batch: int | None = None,
         batch_wait_s: float | str | None = None,
         from_: Literal["first", "last"] = "first",
@@ -101,6 +107,8 @@ class Worker:
           a plain one, `dledger worker` replaces its process. `running` lets it finish.
         - *ordered*: handle the messages that were sent with the same `group=` one at a time. By
           default, this applies if the topic has the type FIFO. False ignores a FIFO topic's order.
+        - *fair*: serve the message groups in turn, although their messages are not ordered. An
+          ordered handler always does that.
         - *batch*: pass a list of at most this many messages to each call.
         - *batch_wait_s*: how long the first message of a batch waits for more, by default 0.1 s.
         - *from_*: where a new consumer group starts.
@@ -128,6 +136,7 @@ class Worker:
             sql=tags if isinstance(tags, Sql) else None,
             concurrency=checked_integer("concurrency", concurrency, 1),
             ordered=ordered,
+            fair=checked_flag("fair", fair),
             batch=None if batch is None else checked_integer("batch", batch, 1),
             batch_wait_s=checked_seconds("batch_wait_s", batch_wait_s, least=WAIT_S_MIN),
             from_=from_,
@@ -135,9 +144,9 @@ class Worker:
         )
 
         def register(function: F) -> F:
-            _check_runs_when_called(function)
+            check_runs_when_called(function)
             name = self._unique_name(name_of(function))
-            self._add(create_handler(function=function, name=name, local_names=_local_names(2)))
+            self._add(create_handler(function=function, name=name, local_names=names_in_caller(2)))
             return function
 
         return register
@@ -176,10 +185,10 @@ class Worker:
         options = _failure_options(attempts, backoff, timeout_s)
 
         def register(function: F) -> F:
-            _check_runs_when_called(function)
+            check_runs_when_called(function)
             if any(handler.group == scheduler.topic for handler in self._handlers):
                 raise ValueError(f"the worker already has a periodic job named {name!r}")
-            for handler in scheduler.handlers(function, _local_names(2), **options):
+            for handler in scheduler.handlers(function, names_in_caller(2), **options):
                 self._add(handler)
             self._schedulers.append(scheduler)
             return function
@@ -216,7 +225,7 @@ class Worker:
         batch, or a list of one message. `running` refuses a generator that takes a single `Message`
         if it would surround a handler with *batch*.
         """
-        around = Around(function, _local_names(2))
+        around = Around(function, names_in_caller(2))
         with suppress(UnresolvedAnnotation):
             _ = around.signature
         if all(function != other.function for other in self._around):
@@ -291,10 +300,20 @@ class Worker:
         parse_subscriptions(subscriptions([*sharing, handler]))  # This checks the combined filters.
         self._handlers.append(handler)
 
+    def _add_intercepted(
+        self, function: Function, interceptor: Interceptor, *, name: str, **options: Any
+    ) -> None:
+        """Register a handler for `dledger_py.tasks`. *options* are those of `handler`."""
+        self.handler(**options)(function)
+        handler = self._handlers.pop()
+        self._handlers.append(
+            evolve(handler, name=self._unique_name(name), interceptor=interceptor)
+        )
+
     def _add_hook(self, kind: HookKind, function: Function) -> None:
         if kind != "lifespan":
-            _check_runs_when_called(function)
-        hook = Hook(kind, function, _local_names(3))
+            check_runs_when_called(function)
+        hook = Hook(kind, function, names_in_caller(3))
         with suppress(UnresolvedAnnotation):
             _ = hook.signature
         self._hooks.append(hook)
@@ -327,17 +346,3 @@ def _failure_options(
         ),
         "timeout_s": timeout_s,
     }
-
-
-def _check_runs_when_called(function: object) -> None:
-    if not callable(function):
-        raise TypeError(f"the decorator expects a function, not {function!r}")
-    inner = inspect.unwrap(function)
-    if inspect.isgeneratorfunction(inner) or inspect.isasyncgenfunction(inner):
-        raise TypeError(f"{name_of(function)}() must not contain `yield`, or it would never run")
-
-
-def _local_names(depth: int) -> Mapping[str, Any]:
-    """Return the local names of the code that applies a decorator, for string annotations."""
-    frame = sys._getframe(depth)
-    return {} if frame.f_locals is frame.f_globals else dict(frame.f_locals)

@@ -14,7 +14,7 @@ Invariants:
 import inspect
 import logging
 import math
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Awaitable, Callable, Iterable, Sequence
 from contextlib import AsyncExitStack
 from functools import partial
 from time import perf_counter
@@ -33,7 +33,6 @@ from dledger_py.client.worker_consumer import (
     is_ordered,
     postpone,
     postpone_on_request,
-    proven_deaths,
     report_failure,
     was_acknowledged,
 )
@@ -41,6 +40,7 @@ from dledger_py.worker.calls import Caller
 from dledger_py.worker.cancellation import CLEAN_UP_S, AsyncCall
 from dledger_py.worker.handlers import Handler
 from dledger_py.worker.host import EXIT_WAIT_S, Host, LeftCall
+from dledger_py.worker.interceptors import fatal_reason
 from dledger_py.worker.outcomes import (
     Postpone,
     Reject,
@@ -84,7 +84,8 @@ class HandlerRunner:
     async def handle(self, message: Message) -> None:
         """Deliver one message."""
         async with message.ack_on_success():  # Only the first outcome of a delivery takes effect.
-            if message.reconsume_times and self._reject_if_fatal(message):
+            may_be_fatal = message.reconsume_times and self.handler.interceptor is None
+            if may_be_fatal and self._reject_if_fatal(message):
                 return
             try:
                 body = self._decode(message) if self._decode else None
@@ -143,12 +144,8 @@ class HandlerRunner:
 
     def _reject_if_fatal(self, message: Message) -> bool:
         """Reject *message* if its consumer died on its last attempt, and return whether it did."""
-        attempts = self.handler.attempts
-        if attempts is None or message.delivery_attempt <= attempts:
+        if (reason := fatal_reason(self.handler, message)) is None:
             return False
-        if not (deaths := proven_deaths(message)):
-            return False
-        reason = f"its consumer died {deaths} times in a row while it held this message"
         message.reject(reason=reason)
         self.counters.dead_lettered += 1
         scope = new_scope(self.handler, (message,))
@@ -173,12 +170,11 @@ class HandlerRunner:
             self._watchdog.add(self.handler)
         try:
             with scope.active():
-                if self._signature.is_async:
-                    function = partial(self._signature.call, body, argument, self._caller.client)
-                    call = AsyncCall(function, self.handler.timeout_s)
-                    error = await self._call_async(call, messages, started_at)
+                if (interceptor := self.handler.interceptor) is None:
+                    error = await self._call(argument, messages, body)
                 else:
-                    error = await self._call_plain(body, argument, messages, started_at)
+                    call = partial(self._call, argument, messages)
+                    error = await interceptor.intercept(self.handler, body, argument, call)
         except anyio.get_cancelled_exc_class():
             self._count_acknowledged(self._take_undecided(messages))
             raise
@@ -195,6 +191,16 @@ class HandlerRunner:
         elif (logged := self._report(undecided, error, scope)) is not None:
             with anyio.move_on_after(LOG_WAIT_S):
                 await logged.wait()
+
+    def _call(
+        self, argument: Any, messages: Sequence[Message], body: object
+    ) -> Awaitable[BaseException | None]:
+        """Call the handler. Its time limit starts now."""
+        if not self._signature.is_async:
+            return self._call_plain(body, argument, messages, perf_counter())
+        function = partial(self._signature.call, body, argument, self._caller.client)
+        call = AsyncCall(function, self.handler.timeout_s)
+        return self._call_async(call, messages, perf_counter())
 
     async def _call_async(
         self, call: AsyncCall, messages: Sequence[Message], started_at: float

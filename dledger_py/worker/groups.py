@@ -49,6 +49,7 @@ def open_consumer(
         from_=first.from_,
         invisible_s=invisible_s,
         ordered=first.ordered,
+        fair=first.fair,
         hold_s=hold_s,
         own_retries=own_retries(handlers),
         job_owner=first.job_owner,

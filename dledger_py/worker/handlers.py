@@ -19,6 +19,7 @@ from dledger_py.client.failures import UNLIMITED_ATTEMPTS
 from dledger_py.client.worker_consumer import JobOwner
 from dledger_py.values.durations import format_duration
 from dledger_py.values.tag_filters import literal_filter
+from dledger_py.worker.interceptors import Interceptor
 from dledger_py.worker.signatures import (
     Argument,
     Function,
@@ -46,12 +47,14 @@ class Handler:
     backoff_s: tuple[float, ...]
     timeout_s: float | None
     ordered: bool | None
+    fair: bool = False
     batch: int | None
     batch_wait_s: float
     from_: Literal["first", "last"]
     kind: Literal["message", "tick", "timer"] = "message"
     """What the handler receives. Each periodic job has a handler for ticks and one for timers."""
     job_owner: JobOwner | None = None
+    interceptor: Interceptor | None = None
     wrappers: Wrappers | None = None
 
     @cached_property
@@ -97,6 +100,8 @@ def _conflict(first: Handler, second: Handler) -> str | None:
         return "a batch handler needs all the messages of its group"
     if first.ordered != second.ordered:
         return "they differ in ordered="
+    if first.fair != second.fair:
+        return "they differ in fair="
     if first.from_ != second.from_:
         return "they differ in from_="
     return None

@@ -1,13 +1,14 @@
 """Determines from a function's annotations which arguments the worker passes to it."""
 
 import inspect
+import sys
 from annotationlib import Format
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import nullcontext, suppress
 from enum import IntEnum
 from functools import partial
 from importlib import import_module
-from operator import attrgetter, methodcaller
+from operator import attrgetter
 from types import SimpleNamespace
 from typing import Any, Final, TypeAliasType, get_args, get_origin, get_type_hints
 
@@ -15,9 +16,11 @@ import msgspec.inspect
 from attrs import frozen
 
 from dledger_py.client import Client, Message, sync
+from dledger_py.client.bodies import decode_json
 
 Function = Callable[..., Any]
 Decoder = Callable[[Message], Any]
+JsonDecoder = Callable[[bytes], Any]
 
 
 class Argument(IntEnum):
@@ -81,6 +84,21 @@ def is_async(function: Function) -> bool:
 def signature_of(function: Function) -> inspect.Signature:
     """Like `inspect.signature`, but an annotation that cannot be evaluated is not an error."""
     return inspect.signature(function, annotation_format=Format.FORWARDREF)
+
+
+def check_runs_when_called(function: object) -> None:
+    """Raise TypeError unless calling *function* runs its code."""
+    if not callable(function):
+        raise TypeError(f"the decorator expects a function, not {function!r}")
+    inner = inspect.unwrap(function)
+    if inspect.isgeneratorfunction(inner) or inspect.isasyncgenfunction(inner):
+        raise TypeError(f"{name_of(function)}() must not contain `yield`, or it would never run")
+
+
+def names_in_caller(depth: int) -> Mapping[str, Any]:
+    """Return the local names of the code that applies a decorator, for string annotations."""
+    frame = sys._getframe(depth)
+    return {} if frame.f_locals is frame.f_globals else dict(frame.f_locals)
 
 
 def read_signature(
@@ -192,9 +210,16 @@ def _annotation(
             f"{where} has no annotation; annotate it with the type of the body (such as bytes, "
             "str, dict or a dataclass), or as Message or Client"
         )
+    return evaluate_annotation(function, parameter.annotation, local_names, where)
+
+
+def evaluate_annotation(
+    function: Function, annotation: object, local_names: Mapping[str, Any], where: str
+) -> Any:
+    """Return the type that an annotation of *function* names. **Raises** UnresolvedAnnotation."""
     inner = innermost(function)
     global_names = getattr(inner, "__globals__", getattr(type(inner).__call__, "__globals__", {}))
-    holder = SimpleNamespace(__annotations__={"value": parameter.annotation})
+    holder = SimpleNamespace(__annotations__={"value": annotation})
     try:
         hints = get_type_hints(holder, global_names, local_names, include_extras=True)
         return _without_alias(hints["value"])
@@ -260,26 +285,35 @@ def _decoder(annotation: Any, where: str, *, batch: bool) -> Decoder:
 def decoder_for(annotation: Any) -> Decoder:
     """Return a function that converts a message's body to *annotation*, or raises an error.
 
-    Invariant: pydantic is imported only if the annotation contains one of its classes.
-
     **Raises** TypeError if no body could be converted to that type.
     """
     if annotation is bytes:
         return attrgetter("body")
     if annotation is str:
         return attrgetter("text")
+    decode = json_decoder_for(annotation)
+    return lambda message: decode(message.body)
+
+
+def json_decoder_for(annotation: Any) -> JsonDecoder:
+    """Return a function that converts JSON to *annotation*, or raises ValueError.
+
+    Invariant: pydantic is imported only if the annotation contains one of its classes.
+
+    **Raises** TypeError if JSON cannot represent that type.
+    """
     if any(_is_pydantic(part) for part in _parts(annotation)):
-        # Unlike `Message.json`, pydantic also supports unions of models and its own dataclasses.
-        validate = import_module("pydantic").TypeAdapter(annotation).validate_json
-        return lambda message: validate(message.body)
+        # Unlike `decode_json`, pydantic also supports unions of models and its own dataclasses.
+        validate: JsonDecoder = import_module("pydantic").TypeAdapter(annotation).validate_json
+        return validate
     for cls in _unknown_classes(msgspec.inspect.type_info(annotation), set()):
         if not _is_pydantic(cls):
             raise TypeError(
                 f"{cls.__name__} is not a JSON type, a dataclass, an attrs class, a "
                 "msgspec.Struct or a pydantic model"
             )
-    hash(annotation)  # `Message.json` caches its decoders, and would fail for every message.
-    return methodcaller("json", annotation)
+    hash(annotation)  # `decode_json` caches its decoders, and would fail for every message.
+    return partial(decode_json, kind=annotation)
 
 
 def _is_pydantic(annotation: object) -> bool:

@@ -67,8 +67,12 @@ BROAD_EXCEPT_ALLOWED = {
     "dledger_py/ledger/persistence/log_writer.py",
     "dledger_py/runtime/process.py",
     "dledger_py/integrations/django/connections.py",  # A user's cache may raise anything.
-    "dledger_py/integrations/django/table/backend.py",  # No failure of a send may fail the view.
-    "dledger_py/integrations/django/table/runner.py",  # The sweeps must outlive any failure.
+    "dledger_py/tasks/definitions.py",  # A user's value may raise anything.
+    # The table knows no ORM, and therefore no class of errors. Its threads outlive any failure.
+    "dledger_py/tasks/table/connections.py",
+    "dledger_py/tasks/table/sender.py",
+    "dledger_py/tasks/table/sweeper.py",
+    "dledger_py/tasks/table/writer.py",
     "dledger_py/integrations/django/task_handlers.py",  # A user's value may raise anything.
     "dledger_py/worker/cancellation.py",  # A user's handler may raise anything.
     "dledger_py/worker/deliveries.py",  # A user's handler may raise anything.

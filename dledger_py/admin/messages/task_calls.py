@@ -1,6 +1,6 @@
-"""Reads the message of a Django or Celery task as a call, such as `remind(4711)`.
+"""Reads the message of a task, including Django's and Celery's, as a call, such as `remind(4711)`.
 
-See also: `TaskMessage` in `integrations.django.tasks`, and `integrations.kombu.formats`.
+See also: `tasks.messages`, and `integrations.kombu.formats`.
 """
 
 import re
@@ -43,8 +43,8 @@ def task_call(message: Message) -> str | None:
 
 
 def has_row(message: Message) -> bool:
-    """Check whether *message* starts a task in Django's table, whose workers would replace it."""
-    has_token = re.search(rb'"token": "\w+"}$', message.stored_body[-64:])
+    """Check whether *message* has a row in the table of tasks, so workers would replace it."""
+    has_token = re.search(rb'"token": ?"\w+"}$', message.stored_body[-64:])
     return bool(has_token and task_call(message))
 
 

@@ -56,6 +56,7 @@ def manage_connections(app: Worker) -> None:
     app.around_calls(_around_plain_call)
     app.around_calls(_around_async_call)
     connection_created.connect(_remember)
+    connection_created.connect(_replace_if_broken)
 
 
 def _probe_locals() -> None:
@@ -148,3 +149,12 @@ def _remember(*, connection: Any, **_arguments: object) -> None:
         _thread.opened = _ThreadConnections()
     if not connection.allow_thread_sharing:
         _thread.opened.connections.add(connection)
+
+
+def _replace_if_broken(*, connection: Any, **_arguments: object) -> None:
+    """Check a connection from psycopg's pool, which keeps those that a restart has closed."""
+    pool = getattr(connection, "pool", None) if connection.vendor == "postgresql" else None
+    if pool is not None and not connection.is_usable():
+        connection.close()
+        pool.check()  # The others are probably broken too.
+        connection.connect()

@@ -7,34 +7,32 @@ Invariants:
 """
 
 import json
-import os
-import socket
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import AsyncIterator, Mapping, Sequence
 from contextlib import suppress
 from typing import Any, Final
 
+from attrs import frozen
 from django.core.exceptions import ImproperlyConfigured
-from django.tasks import Task, TaskContext, TaskResult, TaskResultStatus, task_backends
+from django.tasks import TaskContext, TaskResult, TaskResultStatus, task_backends
+from django.tasks.base import TaskError
 from django.tasks.exceptions import InvalidTask
 from django.tasks.signals import task_finished, task_started
 from django.utils import timezone
 from django.utils.json import normalize_json
 from django.utils.module_loading import import_string
 
-from dledger_py.client import ClientError
-from dledger_py.client.deadlines import one_timeout
-from dledger_py.client.declared_topics import ensure_priority_topic
 from dledger_py.client.logs import escaping_logger
-from dledger_py.client.sync import Client, Message
-from dledger_py.integrations.django.task_types import as_task_error, update
-from dledger_py.integrations.django.tasks import (
-    PRIORITIES,
-    DledgerBackend,
-    TaskMessage,
-    declare_topic,
-    find_task,
-)
-from dledger_py.worker import Reject, Worker
+from dledger_py.integrations.django.results import as_enqueued, as_result, update
+from dledger_py.integrations.django.tasks import DledgerBackend, find_task, task_topics
+from dledger_py.tasks.attempts import Attempt, as_attempt
+from dledger_py.tasks.messages import TaskMessage
+from dledger_py.tasks.runners import JobRunner
+from dledger_py.tasks.table.claims import worker_id
+from dledger_py.tasks.table.rows import Row, describe_error
+from dledger_py.tasks.table.sweeper import Sweeper, sweeping
+from dledger_py.tasks.table.tables import Table
+from dledger_py.tasks.topics import TaskTopics
+from dledger_py.worker import Postpone, Reject, Worker
 from dledger_py.worker.outcomes import UnknownTask
 
 logger = escaping_logger(__name__)
@@ -45,8 +43,8 @@ OPTIONS: Final = ("concurrency", "backoff", "timeout_s")
 ATTEMPTS_MAX: Final = 10_000
 """Django counts attempts by the length of a list, which a message must not make enormous."""
 
-DECLARATION_TIMEOUT_FRACTION: Final = 0.3
-"""Limits how long each queue delays the worker's start while a broker group is down."""
+SAVE_WAIT_S: Final = 5.0
+"""How long `task_finished` waits for the row to show the outcome, if the time limit allows."""
 
 
 def add_handlers(
@@ -68,94 +66,127 @@ def add_handlers(
             f"TASKS[{alias!r}] allows any queue, so name the queues to handle, as in "
             'handle_tasks(app, "default")'
         )
-    for queue in queues or sorted(backend.queues):
+    for queue in queues:
         if backend.queues and queue not in backend.queues:
             raise ImproperlyConfigured(
                 f"TASKS[{alias!r}] has no queue {queue!r} (it has {sorted(backend.queues)})"
             )
-        import_string(backend.runner_path)(app, backend, queue, attempts, **options)
+    runner = import_string(backend.runner_path)(backend, queues or sorted(backend.queues))
+    for queue in runner.queues:
+        topic, queue_runner = backend.topic_of(queue), QueueRunner(runner, queue)
+        app._add_intercepted(
+            queue_runner.run,
+            queue_runner,
+            name=topic,
+            topic=topic,
+            group=topic,
+            fair=True,
+            attempts=attempts,
+            **options,
+        )
+    app.lifespan(runner.serving)
 
 
-class QueueRunner:
-    """Runs the tasks of one queue. Creating it adds its handler and its hooks to *app*."""
+@frozen
+class BackendRunner:
+    """What the queues of a backend share in a worker. This one has no table."""
 
-    def __init__(
-        self, app: Worker, backend: DledgerBackend, queue: str, attempts: int, **options: Any
-    ) -> None:
-        self.backend, self.queue, self.attempts = backend, queue, attempts
-        self.topic = backend.topic_of(queue)
+    backend: DledgerBackend
+    queues: Sequence[str]
 
-        def handle(body: TaskMessage, message: Message) -> None:
-            self.handle(body, message)
+    def table_named(self, database: str | None) -> Table:
+        """Return the table in a database. **Raises** UnknownTask if the worker cannot use it."""
+        raise UnknownTask("the task has a row, but this worker does not use the TableBackend")
 
-        handle.__name__ = self.topic  # Logs and metrics show this name.
-        app.handler(self.topic, group=self.topic, attempts=attempts, **options)(handle)
-        app.on_startup(self._declare)
+    def sweepers(self) -> list[Sweeper]:
+        """Return a sweeper for each database."""
+        return []
 
-    def _declare(self, client: Client) -> None:
-        """Create the topic early. During an outage, this is left to the first `enqueue`."""
-        with one_timeout(client, DECLARATION_TIMEOUT_FRACTION):
-            try:
-                declare_topic(client, self.topic)
-            except ClientError as error:
-                if not error.retryable:
-                    raise
-            with suppress(ClientError):  # This only sets the numbers that the tools show.
-                ensure_priority_topic(client, self.topic, PRIORITIES)
+    async def serving(self) -> AsyncIterator[None]:
+        """Create the queues' topics, and sweep their rows while the worker runs."""
+        await task_topics().declare_early(map(self.backend.topic_of, self.queues))
+        async with sweeping(self.sweepers()):
+            yield
 
-    def handle(self, body: TaskMessage, message: Message) -> None:
-        """Make one attempt, and raise the task's exception for the worker to report."""
-        if body.token is not None:
-            raise UnknownTask("the task has a row, but this worker does not use the TableBackend")
-        result = body.as_result(self.task_of(body))
-        result.worker_ids.extend(["unknown"] * (min(message.delivery_attempt, ATTEMPTS_MAX) - 1))
-        mark_started(result)
-        self.run(result, message)
 
-    def task_of(self, body: TaskMessage) -> Task:
-        """Return the task with the options of *body*. **Raises** UnknownTask or Reject."""
-        if (task := find_task(body.task)) is None:
+@frozen
+class QueueRunner(JobRunner):
+    """Runs the tasks of one queue."""
+
+    runner: BackendRunner
+    queue: str
+
+    def topics(self) -> TaskTopics:
+        return task_topics()
+
+    def table_of(self, body: TaskMessage) -> Table:
+        return self.runner.table_named(body.database)
+
+    def new_row(self, body: TaskMessage) -> Row:
+        backend, queue = self.runner.backend, self.queue
+        return Row.from_message(
+            body, backend=backend.alias, queue=queue, topic=backend.topic_of(queue)
+        )
+
+    def check(self, body: TaskMessage) -> None:
+        if find_task(body.task) is None:
             raise UnknownTask(
                 f"{body.task[:200]!r} is not a task in a module that the worker has imported"
             )
+
+    def run(self, body: TaskMessage) -> None:
+        """Make one attempt in this thread, and raise the task's exception for the worker."""
+        with (attempt := as_attempt(body)).running():
+            result = self._started_result(attempt)
+            task, sender = result.task, type(self.runner.backend)
+            task_started.send_robust(sender, task_result=result)
+            context = [TaskContext(task_result=result)] if task.takes_context else []
+            try:
+                value = task.call(*context, *result.args, **result.kwargs)
+            except BaseException as error:
+                _record_failure(attempt, result, error)
+                task_finished.send_robust(sender, task_result=result)  # They may use `exc_info`.
+                raise
+            _record_success(attempt, result, value)
+            task_finished.send_robust(sender, task_result=result)
+
+    def _started_result(self, attempt: Attempt) -> TaskResult:
+        message, alias = attempt.message, self.runner.backend.alias
         try:
-            return body.configure(task, self.backend.alias, self.queue)
+            task = as_enqueued(find_task(message.task), message, backend=alias, queue=self.queue)
         except InvalidTask as error:
             raise Reject(f"invalid task: {error}") from None
-
-    def run(
-        self,
-        result: TaskResult,
-        message: Message,
-        save: Callable[[BaseException | None], None] = lambda _error: None,
-    ) -> None:
-        """Call a started task, update *result*, and *save* it before the receivers are notified."""
-        task, sender = result.task, type(self.backend)
-        task_started.send_robust(sender, task_result=result)
-        context = [TaskContext(task_result=result)] if task.takes_context else []
-        try:
-            value = task.call(*context, *result.args, **result.kwargs)
-        except BaseException as error:
-            result.errors.append(as_task_error(error))
-            if message.delivery_attempt >= self.attempts or isinstance(error, Reject):
-                update(result, status=TaskResultStatus.FAILED, finished_at=timezone.now())
-            else:
-                update(result, status=TaskResultStatus.READY)
-            save(error)
-            task_finished.send_robust(sender, task_result=result)  # They may use `sys.exc_info`.
-            raise
-        update(result, status=TaskResultStatus.SUCCESSFUL, finished_at=timezone.now())
-        try:
-            update(result, _return_value=json.loads(json.dumps(normalize_json(value))))
-        except Exception as error:
-            logger.warning("task %s succeeded, but its result is not JSON: %s", task.name, error)
-        save(None)
-        task_finished.send_robust(sender, task_result=result)
+        result = as_result(message, task, attempt.row)
+        if attempt.row is None:
+            now, earlier = timezone.now(), ["unknown"] * (min(attempt.number, ATTEMPTS_MAX) - 1)
+            update(result, status=TaskResultStatus.RUNNING, started_at=now, last_attempted_at=now)
+            result.worker_ids.extend([*earlier, worker_id()])
+        return result
 
 
-def mark_started(result: TaskResult) -> None:
-    """Record in *result* that this process starts an attempt."""
-    now = timezone.now()
-    result.worker_ids.append(f"{socket.gethostname()}:{os.getpid()}")
-    update(result, status=TaskResultStatus.RUNNING, last_attempted_at=now)
-    update(result, started_at=result.started_at or now)
+def _record_failure(attempt: Attempt, result: TaskResult, error: BaseException) -> None:
+    if not isinstance(error, Postpone):
+        result.errors.append(TaskError(**describe_error(error)))
+    if attempt.is_final(error):
+        update(result, status=TaskResultStatus.FAILED, finished_at=timezone.now())
+    else:
+        update(result, status=TaskResultStatus.READY)
+    _save(attempt, error)
+
+
+def _record_success(attempt: Attempt, result: TaskResult, value: object) -> None:
+    update(result, status=TaskResultStatus.SUCCESSFUL, finished_at=timezone.now())
+    try:
+        attempt.value = json.dumps(normalize_json(value))
+        update(result, _return_value=json.loads(attempt.value))
+    except Exception as error:
+        logger.warning("task %s succeeded, but its result is not JSON: %s", result.task.name, error)
+    _save(attempt, None)
+
+
+def _save(attempt: Attempt, error: BaseException | None) -> None:
+    """Save the outcome before the receivers look at it, unless the database is down."""
+    attempt.save(error)
+    if attempt.saved is not None:
+        with suppress(TimeoutError):
+            attempt.saved.exception(max(0, min(SAVE_WAIT_S, attempt.remaining_s / 2)))

@@ -1,14 +1,11 @@
-"""Extends Django's task and its result with keys against duplicates and a recall handle."""
+"""Extends Django's task and its result with keys and a recall handle."""
 
-import hashlib
 from dataclasses import dataclass, replace
 from typing import Any
 
 from django.tasks import Task, TaskResult
-from django.tasks.base import TaskError
-from django.utils.crypto import get_random_string
 
-from dledger_py.client.logs import short_traceback
+from dledger_py.tasks.messages import check_key, create_id
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -18,17 +15,26 @@ class DledgerTask(Task):
     idempotency_key: str | None = None
     """The task is enqueued once for this key, within an hour or for as long as its row is kept."""
     unique_key: str | None = None
-    """The task is not enqueued while one with this key is unfinished. This needs the table."""
+    """The task is not enqueued while one with this key has not started. This needs the table."""
+    fair_key: str | None = None
+    """Names a tenant. The keys of one queue and priority are served in turn."""
 
     def using(
-        self, *, idempotency_key: str | None = None, unique_key: str | None = None, **options: Any
+        self,
+        *,
+        idempotency_key: str | None = None,
+        unique_key: str | None = None,
+        fair_key: str | None = None,
+        **options: Any,
     ) -> DledgerTask:
         """Return a copy with other options."""
-        keys = {"idempotency_key": idempotency_key, "unique_key": unique_key}
+        keys = {"idempotency_key": idempotency_key, "unique_key": unique_key, "fair_key": fair_key}
         given: dict[str, Any] = {name: key for name, key in keys.items() if key is not None}
         for name, key in given.items():
             if not isinstance(key, str) or not key:
                 raise ValueError(f"{name} must be a non-empty str, not {key!r}")
+        if fair_key is not None:
+            check_key("fair_key", fair_key)
         task: DledgerTask = super().using(**options)
         return replace(task, **given) if given else task
 
@@ -50,19 +56,6 @@ def identify(task: Task) -> tuple[str, str | None]:
     Different tasks may use the same key, and every repetition of a key has the same id.
     """
     if (key := getattr(task, "idempotency_key", None)) is None:
-        return get_random_string(32), None
+        return create_id(), None
     key = f"{task.module_path}:{key}"
-    return hashlib.sha256(f"{task.queue_name}:{key}".encode()).hexdigest()[:32], key
-
-
-def as_task_error(error: BaseException) -> TaskError:
-    """Describe *error* as Django does, but with its texts shortened."""
-    path = f"{type(error).__module__}.{type(error).__qualname__}"
-    traceback = short_traceback(error).encode(errors="backslashreplace").decode()
-    return TaskError(exception_class_path=path, traceback=traceback)
-
-
-def update(result: TaskResult, **fields: object) -> None:
-    """Change a frozen result in place, as Django's own backends do."""
-    for name, value in fields.items():
-        object.__setattr__(result, name, value)
+    return create_id(f"{task.queue_name}:{key}"), key

@@ -339,7 +339,7 @@ def test_the_tools_show_django_s_priorities(jobs, work, rocketmq):
 def test_the_steps_of_enqueue_share_one_timeout(jobs, monkeypatch):
     limits = []
     monkeypatch.setattr(
-        "dledger_py.integrations.django.tasks.keep_priority_topic",
+        "dledger_py.tasks.topics.keep_priority_topic",
         lambda client, *_: limits.append(deadlines.remaining_s() / client._timeout_s),
     )
     jobs.record.enqueue(1)

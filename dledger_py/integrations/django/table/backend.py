@@ -1,36 +1,32 @@
-"""The backend that inserts a row for each task, and sends its message after the commit."""
+"""The backend that inserts a row for each task, whose message is sent after the commit."""
 
-import hashlib
-import math
-import time
 from collections.abc import Iterator, Mapping, Sequence
+from contextlib import contextmanager, nullcontext
 from datetime import timedelta
-from functools import partial
-from typing import Any, Final
+from typing import Any
 
 from django.core import checks
-from django.db import transaction
-from django.db.models import Q
+from django.db import connections, transaction
 from django.tasks import Task, TaskResult
 from django.tasks.exceptions import TaskResultDoesNotExist
 from django.tasks.signals import task_enqueued
 from django.utils.module_loading import import_string
 
-from dledger_py.client.deadlines import time_limit
-from dledger_py.client.logs import escaping_logger
-from dledger_py.integrations.django.table.models import Status, TaskCancelled, TaskRecord
+from dledger_py.integrations.django.results import as_enqueued, as_result
+from dledger_py.integrations.django.table.databases import (
+    DjangoDatabase,
+    current_alias,
+    find_problems,
+    possible_aliases,
+)
+from dledger_py.integrations.django.table.statements import DjangoStatements
 from dledger_py.integrations.django.task_types import identify
-from dledger_py.integrations.django.tasks import DledgerBackend
-
-logger = escaping_logger(__name__)
-
-SEND_TIMEOUT_S: Final = 1.0
-"""How long a view waits for the brokers. This is enough for a leader change."""
-
-PAUSE_S: Final = 10.0
-"""How long a process leaves its tasks to the workers after a send has failed."""
-
-_paused_until = -math.inf  # Django creates a backend for each thread or request.
+from dledger_py.integrations.django.tasks import DledgerBackend, task_topics
+from dledger_py.tasks.messages import check_run_after
+from dledger_py.tasks.table import requests
+from dledger_py.tasks.table.rows import Row, create_token
+from dledger_py.tasks.table.sweeper import KEEP_FINISHED, check_keep_finished
+from dledger_py.tasks.table.tables import table_in
 
 
 class TableBackend(DledgerBackend):
@@ -43,89 +39,88 @@ class TableBackend(DledgerBackend):
     @property
     def keep_finished(self) -> timedelta:
         """How long the row of a finished task is kept."""
-        kept: timedelta = self.options.get("KEEP_FINISHED", timedelta(days=7))
+        kept: timedelta = self.options.get("KEEP_FINISHED", KEEP_FINISHED)
         return kept
 
     def enqueue(self, task: Task, args: Sequence[Any], kwargs: Mapping[str, Any]) -> TaskResult:
         """Add the task to the current transaction, or return the earlier one with the same key."""
-        row = TaskRecord.from_message(
-            self.create_message(task, identify(task)[0], args, kwargs),
+        task_id, idempotency_key = identify(task)
+        message = self.create_message(task, task_id, args, kwargs)
+        if message.run_after is not None:
+            check_run_after(message.run_after)
+        key = getattr(task, "unique_key", None)
+        row = Row.from_message(
+            message,
             backend=self.alias,
             queue=task.queue_name,
+            topic=self.topic_of(task.queue_name),
+            unique_key=key and f"{self.topic_prefix}{task.module_path}:{key}",
         )
-        if (key := getattr(task, "unique_key", None)) is not None:
-            row.unique_hash = hashlib.sha256(f"{task.module_path}:{key}".encode()).hexdigest()
-        if key is None and getattr(task, "idempotency_key", None) is None:
-            TaskRecord.rows().bulk_create([row])
-        elif (stored := _insert_or_get(row)).token != row.token:
-            return stored.as_result(task)
-        result = row.as_result(task)
+        database, has_key = current_alias(), bool(key or idempotency_key)
+        with transaction.atomic(database, savepoint=False) if has_key else nullcontext():
+            [stored] = requests.enqueue(DjangoStatements(database), [row], [has_key])
+        if stored.token != row.token:
+            return as_result(stored.as_message(database), task, stored)
+        result = as_result(message, task)
         task_enqueued.send_robust(type(self), task_result=result)
-        self._send_on_commit(row)
+        _send_on_commit(database, row.id, row.token)
         return result
 
     def get_result(self, result_id: str) -> TaskResult:
         """Return the current result. **Raises** TaskResultDoesNotExist."""
-        if (row := self._find(result_id, *Status)) is None:
+        database, is_valid = current_alias(), requests.is_valid_id(result_id)
+        rows = DjangoStatements(database).read([result_id]) if is_valid else []
+        if not rows or (row := rows[0]).backend != self.alias:
             raise TaskResultDoesNotExist(result_id)
-        task = row.as_message().configure(import_string(row.task), self.alias, row.queue)
-        return row.as_result(task)
+        message = row.as_message(database)
+        task = as_enqueued(import_string(row.task), message, backend=self.alias, queue=row.queue)
+        return as_result(message, task, row)
 
     def cancel(self, result_id: str) -> bool:
         """Cancel a waiting task in the current transaction, and return whether there was one."""
-        while row := self._find(result_id, Status.READY):
-            if row.give_up(TaskCancelled("the task was cancelled")):
-                return True
-        return False
+        with self._locked(current_alias(), result_id) as (statements, row):
+            return row is not None and requests.cancel(statements, row)
 
     def retry(self, result_id: str) -> bool:
         """Enqueue a failed or cancelled task again, and return whether there was one."""
-        row = self._find(result_id, Status.FAILED, Status.CANCELLED)
-        if row is None or not row.replace_message():
-            return False
-        self._send_on_commit(row)
-        return True
-
-    def send_row(self, row: TaskRecord) -> None:
-        """Send the message of a committed row. **Raises** ClientError and Django's errors."""
-        self.send(row.queue, row.as_message())
-        row.mark_sent()
+        database, token = current_alias(), create_token()
+        with self._locked(database, result_id) as (statements, row):
+            if row is None:
+                return False
+            is_retried = requests.retry(
+                statements, row, topic=self.topic_of(row.queue), token=token
+            )
+        if is_retried:
+            _send_on_commit(database, row.id, token)
+        return is_retried
 
     def check(self, **arguments: object) -> Iterator[checks.Error]:
         """Report the mistakes in the settings, without connecting."""
         yield from super().check(**arguments)
-        kept: object = self.keep_finished
-        if not isinstance(kept, timedelta) or not timedelta(hours=1) <= kept <= timedelta(36_500):
-            text = f"KEEP_FINISHED must be a timedelta from an hour to 100 years, not {kept!r}"
-            yield checks.Error(text, obj=f"TASKS[{self.alias!r}]", id="dledger.E004")
-
-    def _find(self, result_id: str, *statuses: object) -> TaskRecord | None:
-        if not str(result_id).isalnum():  # PostgreSQL refuses some other texts.
-            return None
-        rows = TaskRecord.rows().filter(id=result_id, backend=self.alias, status__in=statuses)
-        row: TaskRecord | None = rows.first()
-        return row
-
-    def _send_on_commit(self, row: TaskRecord) -> None:
-        transaction.on_commit(partial(self._send_if_possible, row), using=TaskRecord.rows().db)
-
-    def _send_if_possible(self, row: TaskRecord) -> None:
-        global _paused_until
-        if time.monotonic() < _paused_until:
-            return
         try:
-            with time_limit(SEND_TIMEOUT_S):
-                self.send_row(row)
-        except Exception as error:
-            _paused_until = time.monotonic() + PAUSE_S
-            logger.warning("cannot send task %s, so a worker will send it: %s", row, error)
+            check_keep_finished("KEEP_FINISHED", self.keep_finished)
+        except ValueError as error:
+            yield checks.Error(str(error), obj=f"TASKS[{self.alias!r}]", id="dledger.E004")
+        for alias in possible_aliases():
+            for problem in find_problems(alias):
+                yield checks.Error(problem, obj=f"DATABASES[{alias!r}]", id="dledger.E005")
+
+    @contextmanager
+    def _locked(
+        self, database: str, result_id: str
+    ) -> Iterator[tuple[DjangoStatements, Row | None]]:
+        statements = DjangoStatements(database)
+        with transaction.atomic(database, savepoint=False):
+            row = requests.lock(statements, result_id) if requests.is_valid_id(result_id) else None
+            yield statements, row if row is not None and row.backend == self.alias else None
 
 
-def _insert_or_get(row: TaskRecord) -> TaskRecord:
-    """Insert *row* unless another has its id or its unique key, and return the one that remains."""
-    same = Q(id=row.id) | Q(unique_hash=row.unique_hash) if row.unique_hash else Q(id=row.id)
-    stored: TaskRecord | None = None
-    while stored is None:  # The other task can finish between the two statements.
-        TaskRecord.rows().bulk_create([row], ignore_conflicts=True)
-        stored = TaskRecord.rows().filter(same).first()
-    return stored
+def _send_on_commit(database: str, result_id: str, token: str) -> None:
+    def send() -> None:
+        table = table_in(DjangoDatabase(database))
+        table.sender.send(task_topics(), [(result_id, token)])
+        connection = connections[database]
+        if connection.vendor == "sqlite" and connection.is_in_memory_db():
+            table.flush()  # In such a test database, a query fails while another thread writes.
+
+    transaction.on_commit(send, using=database, robust=True)

@@ -1,0 +1,74 @@
+"""Opens the table's own connections, with the settings of the application's engine."""
+
+import asyncio
+from collections.abc import Callable
+from typing import Any
+
+from attrs import frozen
+from sqlalchemy import Connection, Engine, Table
+
+from dledger_py.integrations.sqlalchemy.statements import INSERTS, SqlAlchemyStatements
+from dledger_py.tasks.table import statements
+
+
+@frozen
+class SqlAlchemyDatabase:
+    """A `tasks.table.statements.Database`."""
+
+    engine: Engine
+    """For an `AsyncEngine`, this is its `sync_engine`."""
+    table: Table
+    name: None = None
+
+    def check(self) -> None:
+        """Raise ValueError if the table cannot work in this database."""
+        dialect, url = self.engine.dialect.name, self.engine.url
+        if dialect not in INSERTS:
+            raise ValueError(f"the table of tasks needs PostgreSQL or SQLite, not {dialect}")
+        is_in_memory = (
+            ":memory:" in (url.database or ":memory:") or url.query.get("mode") == "memory"
+        )
+        if dialect == "sqlite" and is_in_memory:
+            raise ValueError(
+                "the table of tasks cannot be in an in-memory database, because it needs several "
+                "connections; give SQLite a file"
+            )
+
+    def has(self, connection: Connection) -> bool:
+        """Check whether *connection* reaches the same table, with whichever user and driver."""
+        return _place(self.engine, self.table) == _place(connection, self.table)
+
+    def connect(self, use: Callable[[statements.Connection], None]) -> None:
+        # The new pool connects like the old one. An async pool belongs to one event loop.
+        engine = Engine(
+            self.engine.pool.recreate(),
+            self.engine.dialect,
+            self.engine.url,
+            hide_parameters=True,  # Errors are logged, and the parameters are users' data.
+            execution_options=self.engine.get_execution_options(),
+        )
+
+        def serve(_async_connection: object = None) -> None:
+            try:
+                with engine.connect() as connection:
+                    connection.execution_options(isolation_level="AUTOCOMMIT")
+                    try:
+                        use(SqlAlchemyStatements(connection, self.table))
+                    finally:
+                        connection.invalidate()  # This closes it without a further statement.
+            finally:
+                engine.dispose()
+
+        if self.engine.dialect.is_async:
+            from sqlalchemy.ext.asyncio import AsyncSession  # This needs greenlet.
+
+            # `run_sync` lets blocking code use an async driver.
+            asyncio.run(AsyncSession().run_sync(serve))
+        else:
+            serve()
+
+
+def _place(bind: Engine | Connection, table: Table) -> tuple[Any, ...]:
+    url, schemas = bind.engine.url, bind.get_execution_options().get("schema_translate_map") or {}
+    server = url.host, url.port or 5432, url.query.get("host"), url.query.get("port")
+    return url.get_backend_name(), server, url.database, schemas.get(table.schema, table.schema)

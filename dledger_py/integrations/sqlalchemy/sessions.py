@@ -1,0 +1,118 @@
+"""The `TaskTable`, which runs statements in the transactions of an application's sessions."""
+
+from collections.abc import Callable
+from typing import TYPE_CHECKING, Any, Final
+
+from sqlalchemy import Connection, Engine, MetaData, event
+from sqlalchemy.exc import UnboundExecutionError
+from sqlalchemy.orm import Session, SessionTransaction, scoped_session
+
+from dledger_py.integrations.sqlalchemy.databases import SqlAlchemyDatabase
+from dledger_py.integrations.sqlalchemy.schema import define_table
+from dledger_py.integrations.sqlalchemy.statements import SqlAlchemyStatements
+from dledger_py.tasks.table.statements import Statements
+
+if TYPE_CHECKING:
+    from sqlalchemy.ext.asyncio import AsyncEngine
+
+_CALLBACKS: Final = "dledger_py.after_transaction"
+"""The key in `Session.info` of the functions to call when the session's transaction has ended."""
+
+
+class TaskTable:
+    """The table of tasks in a PostgreSQL or SQLite database. Pass it to `TaskApp`.
+
+    - *metadata*: receives the table, so that `create_all` and Alembic create it.
+    - *engine*: a blocking or async engine, or a function that returns the current one. Sessions
+      that enqueue jobs must use the same database.
+    - *name*: the name of the table. Several applications can share one `TaskTable`.
+
+    **Raises** TypeError or ValueError if the engine is unsuitable.
+    """
+
+    def __init__(
+        self,
+        metadata: MetaData,
+        engine: Engine | AsyncEngine | Callable[[], Engine | AsyncEngine],
+        *,
+        name: str = "dledger_tasks",
+    ) -> None:
+        if not isinstance(metadata, MetaData):
+            raise TypeError(f"expected a MetaData such as Base.metadata, not {metadata!r:.80}")
+        self.table = define_table(metadata, name)
+        """SQLAlchemy's `Table`, for your own queries. Do not change its rows."""
+        self._engine = engine
+        self._database: SqlAlchemyDatabase | None = None
+        if not callable(engine):
+            self.database()
+
+    def database(self) -> SqlAlchemyDatabase:
+        """Return the database of the current engine.
+
+        :meta private:
+        """
+        given = self._engine() if callable(self._engine) else self._engine
+        if not isinstance(engine := getattr(given, "sync_engine", given), Engine):
+            raise TypeError(f"expected an Engine or an AsyncEngine, not a {type(given).__name__}")
+        if (database := self._database) is None or database.engine is not engine:
+            database = SqlAlchemyDatabase(engine, self.table)
+            database.check()
+            self._database = database
+        return database
+
+    def run[T](self, session: Any, work: Callable[[Statements], T], then: Callable[[], None]) -> T:
+        """See `SessionTable`.
+
+        :meta private:
+        """
+        if isinstance(session, scoped_session):
+            session = session()
+        if not isinstance(session, Session):
+            advice = "; await the method that starts with `a`, such as aenqueue()"
+            is_async = hasattr(session, "run_sync")
+            raise TypeError(f"session must be a Session, not {session!r:.80}{advice * is_async}")
+        connection = self._connection_of(session)
+        session.info.setdefault(_CALLBACKS, []).append(then)
+        return work(SqlAlchemyStatements(connection, self.table))
+
+    async def run_async[T](
+        self, session: Any, work: Callable[[Statements], T], then: Callable[[], None]
+    ) -> T:
+        """See `SessionTable`.
+
+        :meta private:
+        """
+        if hasattr(session, "registry"):  # It is a scoped session.
+            session = session()
+        if not hasattr(session, "sync_session"):
+            advice = "; call the method without the `a`, such as enqueue()"
+            is_blocking = isinstance(session, Session)
+            raise TypeError(
+                f"session must be an AsyncSession, not {session!r:.80}{advice * is_blocking}"
+            )
+        result: T = await session.run_sync(self.run, work, then)
+        return result
+
+    def _connection_of(self, session: Session) -> Connection:
+        database = self.database()
+        try:
+            connection = session.connection(bind_arguments={"clause": self.table})
+        except UnboundExecutionError:  # The session has an engine for each of its own models.
+            raise ValueError(
+                "the session has no engine for the table of tasks; add the TaskTable's `table` to "
+                "its binds="
+            ) from None
+        if not database.has(connection):
+            raise ValueError(
+                f"the session uses {connection.engine.url}, but the workers would look for its "
+                f"jobs in {database.engine.url}; both must have the same database and schema"
+            )
+        return connection
+
+
+@event.listens_for(Session, "after_transaction_end")
+def _call_back(session: Session, transaction: SessionTransaction) -> None:
+    """This also follows a rollback or a failed commit. The sender looks which rows exist."""
+    if transaction.parent is None:
+        for callback in session.info.pop(_CALLBACKS, ()):
+            callback()

@@ -1,0 +1,121 @@
+"""The statements of `tasks.table.statements`, for PostgreSQL and SQLite."""
+
+import time
+from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
+from contextlib import contextmanager
+from datetime import UTC, datetime
+from functools import cache
+from typing import Any, Final
+
+from sqlalchemy import Connection, Executable, Table, bindparam, false, or_, select
+from sqlalchemy.dialects import postgresql, sqlite
+
+from dledger_py.tasks.table.rows import CHANGING_COLUMNS, TIME_COLUMNS, Row
+from dledger_py.tasks.table.statements import POSTGRESQL_TIME_AND_LIMITS
+
+INSERTS: Final[dict[str, Callable[[Table], postgresql.Insert | sqlite.Insert]]] = {
+    "postgresql": postgresql.insert,
+    "sqlite": sqlite.insert,
+}
+"""The supported dialects."""
+
+
+class _Queries:
+    """The frequent statements. Building one takes longer than running it."""
+
+    def __init__(self, table: Table, dialect: str) -> None:
+        has_id = table.c.id.in_(bindparam("ids", expanding=True))
+        without_arguments = select(*(column for column in table.c if column.name != "arguments"))
+        self.insert = INSERTS[dialect](table).on_conflict_do_nothing()
+        self.read = select(table).where(has_id)
+        self.lock = without_arguments.where(has_id).with_for_update()
+        self.lock_available = self.lock.with_for_update(skip_locked=True)
+        self.save = table.update().where(table.c.id == bindparam("row_id"))
+
+
+_queries = cache(_Queries)
+
+
+class SqlAlchemyStatements:
+    """The statements on one connection."""
+
+    def __init__(self, connection: Connection, table: Table) -> None:
+        self._connection, self._table = connection, table
+        self._is_sqlite = connection.dialect.name == "sqlite"
+        self._queries = _queries(table, connection.dialect.name)
+
+    def insert(self, rows: Sequence[Row]) -> None:
+        names = self._table.c.keys()
+        self._connection.execute(self._queries.insert, [_values(row, names) for row in rows])
+
+    def lock_duplicate(self, row: Row) -> Row | None:
+        columns = self._table.c
+        is_same = columns.id == row.id
+        if row.unique_hash is not None:
+            is_same |= columns.unique_hash == row.unique_hash
+        rows = self._rows(select(self._table).where(is_same).limit(1).with_for_update(), {})
+        return rows[0] if rows else None
+
+    def read(self, ids: Collection[str]) -> list[Row]:
+        return self._rows(self._queries.read, {"ids": list(ids)})
+
+    def lock(self, ids: Collection[str], *, skip_locked: bool) -> list[Row]:
+        if self._is_sqlite:  # It can lock only the whole database, which any write does.
+            self._connection.execute(self._table.delete().where(false()))
+        query = self._queries.lock_available if skip_locked else self._queries.lock
+        return self._rows(query, {"ids": list(ids)})
+
+    def save(self, rows: Sequence[Row]) -> None:
+        values = [{"row_id": row.id, **_values(row, CHANGING_COLUMNS)} for row in rows]
+        self._connection.execute(self._queries.save, values)
+
+    def existing(self, column: str, values: Collection[str]) -> set[str]:
+        query = select(self._table.c[column]).where(self._table.c[column].in_(values))
+        return set(self._connection.scalars(query))
+
+    def overdue(
+        self, topics: Collection[str], *, is_sent: bool, by_s: float, limit: int
+    ) -> list[str]:
+        columns = self._table.c
+        query = select(columns.id).where(
+            columns.topic.in_(topics), columns.is_sent == is_sent, columns.check_at <= by_s
+        )
+        return list(self._connection.scalars(query.order_by(columns.check_at).limit(limit)))
+
+    def prune(self, backend: str, *, before: datetime, limit: int) -> int:
+        columns = self._table.c
+        old = select(columns.id).where(
+            columns.backend == backend,
+            columns.finished_at < before,
+            or_(columns.run_after.is_(None), columns.run_after < before),
+        )
+        ids = list(self._connection.scalars(old.limit(limit).with_for_update(skip_locked=True)))
+        if ids:
+            self._connection.execute(self._table.delete().where(columns.id.in_(ids)))
+        return len(ids)
+
+    @contextmanager
+    def transaction(self) -> Iterator[float]:
+        """The connection is in autocommit mode. After a failure, closing it is the rollback."""
+        execute = self._connection.exec_driver_sql
+        if self._is_sqlite:
+            execute("BEGIN IMMEDIATE")
+            yield time.time()
+        else:
+            execute("BEGIN ISOLATION LEVEL READ COMMITTED")
+            yield float(execute(POSTGRESQL_TIME_AND_LIMITS).one()[0])
+        execute("COMMIT")
+
+    def _rows(self, query: Executable, parameters: Mapping[str, Any]) -> list[Row]:
+        rows = []
+        for mapping in self._connection.execute(query, parameters).mappings():
+            values = dict(mapping)
+            if self._is_sqlite:  # It stores a time without its zone.
+                for name in TIME_COLUMNS:
+                    values[name] = values[name] and values[name].replace(tzinfo=UTC)
+            rows.append(Row(**values))
+        return rows
+
+
+def _values(row: Row, names: Sequence[str]) -> dict[str, Any]:
+    return {name: getattr(row, name) for name in names}

@@ -1,0 +1,86 @@
+"""The changes that one delivery of a message makes to its job's row.
+
+Invariant: a row is renewed from its start until its outcome has been saved, by a thread that never
+waits for the brokers or for a task.
+"""
+
+import os
+import socket
+from concurrent.futures import Future
+from functools import partial
+from typing import Final
+
+from dledger_py.tasks.table import rules
+from dledger_py.tasks.table.rows import Row, create_token, describe_error
+from dledger_py.tasks.table.rules import Rule, Situation, Verdict
+from dledger_py.tasks.table.tables import Table
+
+RENEWAL_INTERVAL_S: Final = 3.0
+
+LOCK_PATIENCE_S: Final = 1.0
+"""How long a delivery keeps its slot while an application's transaction has locked its row."""
+
+type Decision = tuple[Row | None, Verdict]
+
+
+class Claim:
+    """One delivery's claim on a job. Each result is set when the change has been committed.
+
+    The result of a decision is `RowLocked` if the decision has to wait.
+    """
+
+    def __init__(self, table: Table, job_id: str, token: str) -> None:
+        self._writer, self._job_id, self._token = table.writer, job_id, token
+        self._id = create_token()
+        self._renewals: Future[None] | None = None
+
+    def ask(self) -> Future[Decision]:
+        """Decide whether the job could start, without starting it."""
+        return self._decide(partial(rules.admit, token=self._token))
+
+    def refuse(self, error: BaseException) -> Future[Decision]:
+        """Fail the job with *error* instead of starting it."""
+        return self._decide(partial(rules.refuse, token=self._token, error=describe_error(error)))
+
+    def start(self) -> Future[Decision]:
+        """Start the job if its row allows that. The caller must then call `keep`."""
+        rule = partial(rules.start, token=self._token, claim=self._id, worker_id=worker_id())
+        return self._decide(rule)
+
+    def keep(self) -> None:
+        """Renew the row until an outcome has been saved."""
+        rule = partial(rules.renew, claim=self._id)
+        self._renewals = self._writer.repeat(self._job_id, rule, every_s=RENEWAL_INTERVAL_S)
+
+    def succeed(self, value: str) -> Future[None]:
+        """Save the task's return value, which is JSON."""
+        return self._end(partial(rules.succeed, value=value))
+
+    def fail(self, error: BaseException, retry_in_s: float | None) -> Future[None]:
+        """Save a failure, which is final if *retry_in_s* is None."""
+        described = describe_error(error)
+        return self._end(
+            partial(rules.fail, claim=self._id, error=described, retry_in_s=retry_in_s)
+        )
+
+    def postpone(self, delay_s: float) -> Future[None]:
+        """Undo the start, if there was one."""
+        return self._end(partial(rules.postpone, claim=self._id, delay_s=delay_s))
+
+    def _decide(self, rule: Rule[Verdict]) -> Future[Decision]:
+        def with_row(row: Row | None, situation: Situation) -> tuple[Row | None, Decision]:
+            decision = rule(row, situation)
+            return decision[0], decision
+
+        return self._writer.change(self._job_id, with_row, patience_s=LOCK_PATIENCE_S)
+
+    def _end(self, rule: Rule[None]) -> Future[None]:
+        saved = self._writer.change(self._job_id, rule)
+        if (renewals := self._renewals) is not None:
+            saved.add_done_callback(lambda _: renewals.cancel())
+        return saved
+
+
+def worker_id() -> str:
+    """Return the name of this process in `Row.worker_ids`."""
+    return f"{socket.gethostname()}:{os.getpid()}"

@@ -1,0 +1,67 @@
+"""What an application does to the table, usually as a part of its own transaction.
+
+Invariant: a job without a key costs one `INSERT`.
+"""
+
+import time
+from collections.abc import Sequence
+from functools import partial
+from typing import Final
+
+from dledger_py.tasks.errors import TaskCancelled
+from dledger_py.tasks.table import rules
+from dledger_py.tasks.table.rows import Row, describe_error
+from dledger_py.tasks.table.rules import Rule
+from dledger_py.tasks.table.statements import Statements
+
+INSERTS_MAX: Final = 10
+"""An insert is repeated only if a worker starts the job that was in its way at that very moment."""
+
+
+def enqueue(statements: Statements, rows: Sequence[Row], keyed: Sequence[bool]) -> list[Row]:
+    """Insert *rows*, and return for each one either itself or the earlier row that has its key.
+
+    *keyed* says which rows have a unique key or an idempotency key. An earlier row stays locked
+    until the transaction ends, so its job cannot start before it can see the caller's changes.
+    """
+    statements.insert(rows)
+    return [
+        _row_of_key(statements, row) if has_key else row
+        for row, has_key in zip(rows, keyed, strict=True)
+    ]
+
+
+def _row_of_key(statements: Statements, row: Row) -> Row:
+    for _ in range(INSERTS_MAX):
+        if (stored := statements.lock_duplicate(row)) is not None:
+            return stored
+        statements.insert([row])
+    raise RuntimeError(f"the table of tasks neither accepts job {row.id} nor has one with its key")
+
+
+def lock(statements: Statements, job_id: str) -> Row | None:
+    """Lock and return a row for `cancel` or `retry`."""
+    return next(iter(statements.lock([job_id], skip_locked=False)), None)
+
+
+def cancel(statements: Statements, row: Row) -> bool:
+    """Cancel the job of a locked row if it is waiting, and return whether it was."""
+    error = describe_error(TaskCancelled("the task was cancelled"))
+    return _apply(statements, row, partial(rules.cancel, error=error))
+
+
+def retry(statements: Statements, row: Row, *, topic: str, token: str) -> bool:
+    """Let a failed or cancelled job wait for the message with *token*, and say if it does."""
+    return _apply(statements, row, partial(rules.retry, token=token, topic=topic))
+
+
+def is_valid_id(job_id: object) -> bool:
+    """Check whether a row could have this id. PostgreSQL refuses some other texts."""
+    return isinstance(job_id, str) and job_id.isascii() and job_id.isalnum()
+
+
+def _apply(statements: Statements, row: Row, rule: Rule[bool]) -> bool:
+    changed, result = rule(row, rules.Situation(now_s=time.time()))
+    if changed is not None and changed is not row:
+        statements.save([changed])
+    return result

@@ -1,0 +1,78 @@
+"""The statements that an ORM supplies. They contain no rules.
+
+Any of them may raise any exception, hang, or take effect without a reply.
+"""
+
+from collections.abc import Callable, Collection, Sequence
+from contextlib import AbstractContextManager
+from datetime import datetime
+from typing import Final, Protocol
+
+from dledger_py.tasks.table.rows import Row
+
+SERVER_TIMEOUT_MS: Final = 8_000
+"""When the server ends a statement or a silent transaction of ours, which frees its locks."""
+
+POSTGRESQL_TIME_AND_LIMITS: Final = (
+    "SELECT extract(epoch FROM clock_timestamp()), "
+    f"set_config('statement_timeout', '{SERVER_TIMEOUT_MS}', true), "
+    f"set_config('idle_in_transaction_session_timeout', '{SERVER_TIMEOUT_MS}', true)"
+)
+"""The first query of a transaction. Its settings end with that, so they suit a pooling proxy."""
+
+
+class Statements(Protocol):
+    """The statements on one connection, in whichever transaction that has."""
+
+    def insert(self, rows: Sequence[Row]) -> None:
+        """Insert the rows, except those whose `id` or `unique_hash` another row has."""
+
+    def lock_duplicate(self, row: Row) -> Row | None:
+        """Lock and return the whole row that has the `id` or the `unique_hash` of *row*."""
+
+    def read(self, ids: Collection[str]) -> list[Row]:
+        """Return the whole rows that exist."""
+
+    def lock(self, ids: Collection[str], *, skip_locked: bool) -> list[Row]:
+        """Lock and return the rows that exist, without their arguments."""
+
+    def save(self, rows: Sequence[Row]) -> None:
+        """Store the `CHANGING_COLUMNS` of locked rows."""
+
+    def existing(self, column: str, values: Collection[str]) -> set[str]:
+        """Return those *values* that a row has in *column*, which is `id` or `unique_hash`."""
+
+    def overdue(
+        self, topics: Collection[str], *, is_sent: bool, by_s: float, limit: int
+    ) -> list[str]:
+        """Return the ids of the rows with the earliest `check_at`, up to *by_s*."""
+
+    def prune(self, backend: str, *, before: datetime, limit: int) -> int:
+        """Delete and count rows that had both finished and become due *before* that time.
+
+        It runs in a transaction, and skips the rows that are locked.
+        """
+
+
+class Connection(Statements, Protocol):
+    """A connection that belongs to the table. Outside a transaction, each statement commits."""
+
+    def transaction(self) -> AbstractContextManager[float]:
+        """Run the block in a transaction, and yield the database's time in Unix seconds.
+
+        Each statement in the block sees all that has been committed before that statement.
+        """
+
+
+class Database(Protocol):
+    """A database that has the table. Objects for the same database are equal."""
+
+    @property
+    def name(self) -> str | None:
+        """The name by which a worker finds the database, if the application may have several."""
+
+    def connect(self, use: Callable[[Connection], None]) -> None:
+        """Open a connection in this thread, which is new, call *use*, and close the connection.
+
+        It does not come from the application's pool, which busy tasks may have used up.
+        """

@@ -1,0 +1,61 @@
+"""What a process keeps for each database that has the table."""
+
+import atexit
+import os
+import time
+from typing import Final
+
+from dledger_py.tasks.table.connections import LimitedConnection
+from dledger_py.tasks.table.sender import Sender
+from dledger_py.tasks.table.statements import Database
+from dledger_py.tasks.table.writer import Writer
+
+FLUSH_TIMEOUT_S: Final = 3.0
+"""How long a process that stops waits for its unsent jobs and its unsaved outcomes."""
+
+
+class Table:
+    """The table in one database. It has threads and connections only while it is used."""
+
+    def __init__(self, database: Database) -> None:
+        self.database = database
+        self.connection = LimitedConnection(database)
+        self.callers_connection = LimitedConnection(database)
+        """For an application's calls, which may wait for a lock and must not delay the rest."""
+        self.writer = Writer(self.connection)
+        self.sender = Sender(database.name, self.connection, self.writer)
+
+    def flush(self, timeout_s: float = FLUSH_TIMEOUT_S) -> None:
+        """Block until the background work that is waiting has been done, or time is up."""
+        deadline = time.monotonic() + timeout_s
+        self.sender.wait_idle(timeout_s)
+        self.writer.wait_written(deadline - time.monotonic())
+
+
+_tables: dict[int, dict[Database, Table]] = {}
+"""By process id, because a forked process has no threads, and uWSGI runs no fork hooks."""
+
+
+def table_in(database: Database) -> Table:
+    """Return this process's `Table` for *database*."""
+    tables = _tables.setdefault(os.getpid(), {})
+    return tables.get(database) or tables.setdefault(database, Table(database))
+
+
+def is_sending() -> bool:
+    """Check whether this process has committed a job whose message it is about to send."""
+    return not all(table.sender.is_idle for table in _own_tables())
+
+
+def flush_tables() -> None:
+    """Like `Table.flush`, for all tables of this process."""
+    deadline = time.monotonic() + FLUSH_TIMEOUT_S
+    for table in _own_tables():
+        table.flush(deadline - time.monotonic())
+
+
+def _own_tables() -> list[Table]:
+    return list(_tables.get(os.getpid(), {}).values())
+
+
+atexit.register(flush_tables)
