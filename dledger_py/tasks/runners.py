@@ -29,7 +29,7 @@ from dledger_py.tasks.table.claims import Claim, Decision
 from dledger_py.tasks.table.rows import Row, Status
 from dledger_py.tasks.table.rules import Verdict
 from dledger_py.tasks.table.tables import Table
-from dledger_py.tasks.table.writer import RowLocked
+from dledger_py.tasks.table.writer import RowUnavailable
 from dledger_py.tasks.topics import TaskTopics
 from dledger_py.worker import Postpone, Reject
 from dledger_py.worker.handlers import Handler
@@ -126,10 +126,10 @@ class JobRunner(ABC):
 
 
 async def decision_of(change: Future[Decision]) -> Decision:
-    """Wait for a decision. A row that stays locked makes its message wait."""
+    """Wait for a decision. A row that is unavailable makes its message wait."""
     try:
         return await _result(change)
-    except RowLocked:
+    except RowUnavailable:
         return None, Verdict.WAIT
 
 
@@ -147,10 +147,9 @@ async def _decide(claim: Claim, objection: Exception | None) -> Decision:
     starting = claim.start()
     try:
         return await decision_of(starting)
-    except anyio.get_cancelled_exc_class():
-        starting.cancel()
-        claim.postpone(0)
-        raise
+    finally:
+        if starting.cancel() or starting.exception():  # The job may have been marked as running.
+            claim.postpone(0)
 
 
 async def _attempt(attempt: Attempt, claim: Claim, call: Call) -> BaseException | None:

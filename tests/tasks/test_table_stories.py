@@ -20,6 +20,7 @@ from dledger_py.tasks import runners
 from dledger_py.tasks.messages import TaskMessage
 from dledger_py.tasks.table import background, claims, requests, rows, sweeper, writer
 from dledger_py.tasks.table.rows import Row, Status
+from dledger_py.tasks.table.rules import SILENCE_S
 from dledger_py.tasks.table.sender import Sender
 from dledger_py.worker import Postpone, Reject
 from tests.tasks.simulated_table import (
@@ -116,7 +117,7 @@ class Process(runners.JobRunner):
         self.sender.send_waiting()
 
     async def call(self, attempt):
-        self.runs.append(run := self.story.start_run(attempt.message.id))
+        self.runs.append(run := self.story.start_run(attempt.message.id, attempt.message.token))
         await wait_for(lambda: self.story.clock.now_s >= run.ends_at_s)
         self.runs.remove(run)
         return run.error
@@ -139,7 +140,7 @@ class Story:
         self.database.on_commit = self.observe
         self.processes = [Process(self) for _ in range(2)]
         self.requests, self.ids, self.is_calm = [], count(), False
-        self.keys, self.committed, self.deleted = {}, set(), set()
+        self.keys, self.committed, self.deleted, self.pruned = {}, set(), set(), set()
         self.owed = set()
         """The jobs that must start again, because a transaction has relied on that."""
         self.successes, self.interrupted = Counter(), set()
@@ -152,6 +153,7 @@ class Story:
     def observe(self, old, new):
         if new is None:
             assert old.is_finished, "an unfinished row was pruned"
+            self.pruned.add(old.id)
             return
         if old is not None and old.status == Status.SUCCESSFUL:
             assert new == old, "a successful job has changed"
@@ -159,11 +161,12 @@ class Story:
         if new.status == Status.CANCELLED:
             self.owed.discard(new.id)
 
-    def start_run(self, job_id):
+    def start_run(self, job_id, token):
         row, key = self.database.rows.get(job_id), self.keys[job_id]
         assert job_id in self.committed, "a job runs although its transaction has not committed"
         assert row is not None
         assert row.status == Status.RUNNING, "a job runs although its row does not say so"
+        assert row.token == token, "a message that was replaced has started its job"
         assert row.topic == TOPIC, "the job of another environment runs"
         assert self.clock.now_s >= row.due_s, "a job runs before it is due"
         assert not self.successes[job_id] or job_id in self.interrupted, "a finished job runs again"
@@ -302,6 +305,16 @@ class Story:
             message for message in self.broker.messages if RESEND_KEYS in message.properties
         ]
 
+    def outlast_silence(self):
+        """The database is down for so long that every running row becomes overdue."""
+        self.database.is_down = True
+        self.clock.now_s += SILENCE_S
+        self.pass_time(TICK_S)
+        self.database.is_down = False
+        late = self.random.choice(self.processes)
+        late.connection.blocked_until_s, late.last_fault_s = self.clock.now_s + 5, self.clock.now_s
+        late.connection.faults.clear()
+
     def spoil_row(self):
         waiting = [row.id for row in self.database.rows.values() if not row.worker_ids]
         if waiting and not self.database.unwritable and not self.database.open:
@@ -323,6 +336,7 @@ class Story:
             self.resend: 3,
             self.purge: 0.3,
             self.spoil_row: 0.5,
+            self.outlast_silence: 0.5,
             lambda: setattr(broker, "lost_replies", 1): 2,
             lambda: setattr(broker, "is_down", self.draw(0.2)): 4,
             lambda: setattr(database, "is_down", self.draw(0.2)): 4,
@@ -348,7 +362,7 @@ class Story:
         self.database.unwritable.clear()
         self.wait_finished()
         assert set() == self.owed, "a committed job has not started after its commit"
-        assert self.committed <= self.database.rows.keys(), "a resent job has not been restored"
+        assert self.deleted - self.pruned <= self.database.rows.keys(), "a resent job has no row"
 
     def wait_finished(self):
         def unfinished():
@@ -370,7 +384,7 @@ class Story:
 
 @pytest.fixture
 def new_story(monkeypatch):
-    """Return a function that creates the story of a seed."""
+    """Provide a function that creates the story of a seed."""
     clock, tokens, stories = Clock(), count(), []
 
     def has_effect(change, _deadline, wait=sweeper._has_effect):
@@ -393,7 +407,10 @@ def new_story(monkeypatch):
     monkeypatch.setattr(runners, "age_s", lambda _: 0)
     monkeypatch.setattr(runners, "fatal_reason", lambda *_: None)
     monkeypatch.setattr(runners.anyio, "get_cancelled_exc_class", lambda: CancelledError)
-    return create
+    yield create
+    for process in stories[-1].processes:
+        for delivery, *_ in process.deliveries:
+            delivery.close()
 
 
 @pytest.mark.sampled(8)

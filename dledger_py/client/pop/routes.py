@@ -14,11 +14,13 @@ from dledger_py.client.errors import (
     ClientClosed,
     ClientError,
     ConsumerFailed,
+    NoRoute,
     consumer_not_admitted,
 )
 from dledger_py.client.queues import Queue
 from dledger_py.client.subscriptions import Subscription
 from dledger_py.client.transport.heartbeats import SUBSCRIBE_TIMEOUT_S
+from dledger_py.remoting.commands.topic_prefixes import DEAD_LETTER_PREFIX
 
 logger = logging.getLogger(__name__)
 
@@ -104,7 +106,9 @@ class PopRoutes:
             self.on_failure(consumer_not_admitted(self.group, error))
             return []
         except ClientError as error:
-            level = logging.DEBUG if topic in self._missing_topics else logging.WARNING
+            # The topic of a group's dead letters is missing until there is one.
+            is_normal = isinstance(error, NoRoute) and topic.startswith(DEAD_LETTER_PREFIX)
+            level = logging.DEBUG if is_normal or topic in self._missing_topics else logging.WARNING
             self._missing_topics.add(topic)
             logger.log(
                 level, "consumer group %s is waiting for topic %r: %s", self.group, topic, error

@@ -18,7 +18,7 @@ from dledger_py.tasks.table.tables import Table
 RENEWAL_INTERVAL_S: Final = 3.0
 
 LOCK_PATIENCE_S: Final = 1.0
-"""How long a delivery keeps its slot while an application's transaction has locked its row."""
+"""How long a delivery keeps its slot while its row is locked or cannot be written."""
 
 type Decision = tuple[Row | None, Verdict]
 
@@ -26,7 +26,7 @@ type Decision = tuple[Row | None, Verdict]
 class Claim:
     """One delivery's claim on a job. Each result is set when the change has been committed.
 
-    The result of a decision is `RowLocked` if the decision has to wait.
+    The result of a decision is `RowUnavailable` if the decision has to wait.
     """
 
     def __init__(self, table: Table, job_id: str, token: str) -> None:

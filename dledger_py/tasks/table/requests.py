@@ -1,6 +1,10 @@
 """What an application does to the table, usually as a part of its own transaction.
 
-Invariant: a job without a key costs one `INSERT`.
+Invariants:
+
+* A job without a key costs one `INSERT`.
+* The row of a running job is not locked, because its worker could then neither renew it nor save
+  the outcome, and would look dead.
 """
 
 import time
@@ -10,7 +14,7 @@ from typing import Final
 
 from dledger_py.tasks.errors import TaskCancelled
 from dledger_py.tasks.table import rules
-from dledger_py.tasks.table.rows import Row, describe_error
+from dledger_py.tasks.table.rows import Row, Status, describe_error
 from dledger_py.tasks.table.rules import Rule
 from dledger_py.tasks.table.statements import Statements
 
@@ -21,8 +25,8 @@ INSERTS_MAX: Final = 10
 def enqueue(statements: Statements, rows: Sequence[Row], keyed: Sequence[bool]) -> list[Row]:
     """Insert *rows*, and return for each one either itself or the earlier row that has its key.
 
-    *keyed* says which rows have a unique key or an idempotency key. An earlier row stays locked
-    until the transaction ends, so its job cannot start before it can see the caller's changes.
+    *keyed* says which rows have a unique key or an idempotency key. An earlier row with the unique
+    key stays locked until the transaction ends, so its job starts only after the caller's changes.
     """
     statements.insert(rows)
     return [
@@ -33,6 +37,8 @@ def enqueue(statements: Statements, rows: Sequence[Row], keyed: Sequence[bool]) 
 
 def _row_of_key(statements: Statements, row: Row) -> Row:
     for _ in range(INSERTS_MAX):
+        if same_id := statements.read([row.id]):  # That job may be running, so it is not locked.
+            return same_id[0]
         if (stored := statements.lock_duplicate(row)) is not None:
             return stored
         statements.insert([row])
@@ -40,8 +46,11 @@ def _row_of_key(statements: Statements, row: Row) -> Row:
 
 
 def lock(statements: Statements, job_id: str) -> Row | None:
-    """Lock and return a row for `cancel` or `retry`."""
-    return next(iter(statements.lock([job_id], skip_locked=False)), None)
+    """Return a row for `cancel` or `retry`, which is locked unless its job is running."""
+    rows = statements.read([job_id])
+    if rows and rows[0].status != Status.RUNNING:
+        rows = statements.lock([job_id], skip_locked=False)
+    return rows[0] if rows else None
 
 
 def cancel(statements: Statements, row: Row) -> bool:

@@ -45,8 +45,8 @@ INTERRUPTION_S: Final = ALIVE_S / 2
 """A longer gap between two transactions may have kept other workers from renewing their rows."""
 
 
-class RowLocked(Exception):
-    """A refusal: another transaction has kept the row locked for longer than a change may wait."""
+class RowUnavailable(Exception):
+    """An indefinite error: a row has been locked or unwritable for longer than its change waits."""
 
 
 @define(eq=False, kw_only=True)
@@ -79,7 +79,7 @@ class Writer:
         """Apply *rule* to a row. Cancelling the result withdraws the change if that is possible.
 
         - *within_s*: how long the change may wait for others with which it can share a transaction.
-        - *patience_s*: for how long the row may be locked, before the result is `RowLocked`.
+        - *patience_s*: for how long the row may be locked or unwritable. See `RowUnavailable`.
         """
         change = _Change(job_id=job_id, rule=rule, gives_up_at_s=time.monotonic() + patience_s)
         with self._lock:
@@ -160,17 +160,13 @@ class Writer:
 
     def _conclude(self, change: _Change, result: object, now_s: float) -> None:
         change.is_alone = False
-        if isinstance(result, RowLocked) and now_s < change.gives_up_at_s:
+        if isinstance(result, RowUnavailable) and now_s < change.gives_up_at_s:
             self._pause(change, LOCKED_PAUSE_S, LOCKED_PAUSE_S_MAX)
         elif change.every_s is not None:
             change.pauses = 0
             self._schedule(change, _next_multiple_s(change.every_s))
         else:
-            with suppress(InvalidStateError):  # It has been cancelled.
-                if isinstance(result, Exception):
-                    change.result.set_exception(result)
-                else:
-                    change.result.set_result(result)
+            _resolve(change, result)
 
     def _try_again(self, batch: Sequence[_Change], error: Exception, *, is_outage: bool) -> None:
         level, self._log_level = self._log_level, logging.DEBUG
@@ -178,6 +174,8 @@ class Writer:
         for change in batch:
             if is_outage:
                 self._schedule(change, _next_multiple_s(OUTAGE_PAUSE_S))
+            elif change.is_alone and time.monotonic() >= change.gives_up_at_s:
+                _resolve(change, RowUnavailable(change.job_id))
             elif change.is_alone:
                 # A renewal that waited for longer would make its attempt look dead.
                 self._pause(change, FAILED_PAUSE_S, change.every_s or FAILED_PAUSE_S_MAX)
@@ -189,6 +187,14 @@ class Writer:
         pause_s = min(first_s * 2 ** min(change.pauses, 20), longest_s)
         change.pauses += 1
         self._schedule(change, time.monotonic() + pause_s)
+
+
+def _resolve(change: _Change, result: object) -> None:
+    with suppress(InvalidStateError):  # It has been cancelled.
+        if isinstance(result, Exception):
+            change.result.set_exception(result)
+        else:
+            change.result.set_result(result)
 
 
 def _next_multiple_s(interval_s: float) -> float:
@@ -215,7 +221,7 @@ def _apply(
     for change in batch:
         # An abandoned connection can wake up after another one has applied the change.
         if change.job_id in locked or change.result.done():
-            results.append(RowLocked(change.job_id))
+            results.append(RowUnavailable(change.job_id))
             continue
         try:
             row, result = change.rule(rows.get(change.job_id), situation)
