@@ -8,8 +8,8 @@ from typing import Literal
 from attrs import define, field, frozen
 
 from chaos.sim.search.falsification.forgeries import KINDS, Forgery
-from chaos.sim.search.model.deliveries import deliveries_in
 from chaos.sim.search.model.history import History
+from chaos.sim.search.model.reconstruction import deliveries_in
 from chaos.sim.search.model.rules import Model
 
 SHARE_MIN = 0.9

@@ -8,7 +8,7 @@ from math import inf
 from attrs import define, evolve, field
 
 from chaos.sim.search.model.cases import Case, Rule
-from chaos.sim.search.model.deliveries import Delivery, State, by_key, deliveries_in
+from chaos.sim.search.model.deliveries import Delivery, State, by_key
 from chaos.sim.search.model.excuses import EXCUSES
 from chaos.sim.search.model.excuses.excuse import Excuse
 from chaos.sim.search.model.history import (
@@ -20,6 +20,7 @@ from chaos.sim.search.model.history import (
     Kind,
     Message,
 )
+from chaos.sim.search.model.reconstruction import deliveries_in
 from chaos.sim.search.model.reports import controlled_things, ready_sites
 
 CLOCK_ERROR_S = 0.1
