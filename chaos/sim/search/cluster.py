@@ -65,6 +65,8 @@ class Layout:
     """Whether clients refresh their routes five times as often, so that resizes are short."""
     has_rare_ticks: bool = False
     """Whether brokers forget idempotency keys between two ticks, as those of a nightly job."""
+    moves_retries: bool = False
+    """Whether even a single retry waits in the timer wheel, as those of an outage do."""
     enforces_access: bool = False
     """Whether clients sign as users, and the operator with the cluster key."""
 

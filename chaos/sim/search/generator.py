@@ -38,6 +38,7 @@ from chaos.sim.search.model.history import (
     Kind,
 )
 from chaos.sim.search.story import Step, Story
+from chaos.sim.search.variations import STEADY_PREFIX, vary_plot
 from dledger_py.broker.clients.tags_in_force import IN_FORCE_MS
 from dledger_py.terms import MAIN_SITE
 
@@ -58,7 +59,8 @@ TAG_EXPIRY_S = IN_FORCE_MS / 1000 + 20
 
 def draw_plot(seed: int, *, has_faults: bool) -> Story:
     """Return what the users and the operator do, and what happens to servers and links."""
-    return _Author(Random(f"{seed}/story"), has_faults).write(seed)
+    story = _Author(Random(f"{seed}/story"), has_faults).write(seed)
+    return vary_plot(story, Random(f"{seed}/variations"))
 
 
 @define(eq=False)
@@ -343,7 +345,9 @@ class _Author:
         start = next(i for i, step in enumerate(self.steps) if isinstance(step.action, Send))
         at_s, tags = self.steps[start].at_s, "a,b" * any(self.filters)
         for topic in self.topics:
-            send = Send(name=f"steady-{topic}", topic=topic, key=",".join(self.keys), tag=tags)
+            send = Send(
+                name=f"{STEADY_PREFIX}{topic}", topic=topic, key=",".join(self.keys), tag=tags
+            )
             send = evolve(
                 send, count=STEADY_MESSAGES, every_s=round(self.now_s / STEADY_MESSAGES, 2)
             )

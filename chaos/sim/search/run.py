@@ -34,7 +34,7 @@ from chaos.sim.search.stage import Stage
 from chaos.sim.search.story import Story
 from dledger_py.actors import crash_series
 from dledger_py.broker import ticker
-from dledger_py.broker.state import idempotency_keys
+from dledger_py.broker.state import idempotency_keys, pops
 from dledger_py.broker.store import key_index
 from dledger_py.client.consume import assignment
 from dledger_py.client.pop import routes as pop_routes
@@ -131,6 +131,7 @@ async def _run(
     patches += scale.SHORT_INTERVALS * story.layout.trims
     patches += _SHORT_ROUTE_INTERVALS * story.layout.has_short_routes
     patches += _SHORT_LIVED_KEYS * story.layout.has_rare_ticks
+    patches += ((pops, "FAILED_KEPT_MAX", 1),) * story.layout.moves_retries
     violations: list[str] = []
     traceback_lines: list[str] = []
     excused = Counter[str]()

@@ -17,7 +17,7 @@ from chaos.sim.nodes.host import Machine
 from chaos.sim.nodes.members import Member
 from chaos.sim.search.cluster import Cluster, Server
 from chaos.sim.search.model.history import OPERATOR, Command, Fault, History
-from chaos.sim.search.programs import Program, Watcher
+from chaos.sim.search.programs import Program, Request, Watcher
 from chaos.sim.search.terminal import Accident, run_command
 from chaos.sim.search.users import Users
 from dledger_py.client import Client
@@ -139,6 +139,18 @@ class Stage:
             if any(run.ended_s == inf for run in runs):
                 return
             await self.sleep(0.5)
+
+    async def wait_for_request(self, sender: str, for_s: float) -> None:
+        """Wait for a while until this client sends a request that is not a mere query."""
+
+        def watch(request: Request) -> None:
+            if request.sender == sender:
+                waiting.cancel()
+
+        with trio.CancelScope() as waiting:
+            self.watchers.append(watch)
+            await self.sleep(for_s)
+        self.watchers.remove(watch)
 
     async def sleep(self, for_s: float = inf) -> None:
         """Sleep, but not beyond the start of the ending."""

@@ -26,6 +26,10 @@ class Users:
         self._deployed[machine] = Credentials(user, self.secrets[user])
         return self._deployed[machine]
 
+    def held_by(self, machine: Machine) -> Credentials | None:
+        """Return the credentials with which a machine's program was deployed."""
+        return self._deployed.get(machine)
+
     def is_in_use(self, credentials: Credentials) -> bool:
         """Check whether a running program signs with these credentials."""
         return any(

@@ -24,12 +24,14 @@ JOB_STATES = ("RETRYING", "SCHEDULED", "DEAD")
 class Dledger(Action):
     """Runs a command. These words of its line are replaced first:
 
-    - `RETRYING`, `SCHEDULED` or `DEAD`: the id of the first job in that list, if one appears
+    - `RETRYING`, `SCHEDULED` or `DEAD`: the id of a job in that list, if one appears
     - `@7`: the time 7 s after the start of the run
     - `FILE`: a file that lasts for the run, or a JSON object: a file with that content
     """
 
     line: str
+    job_index: int = 0
+    """The place of that job in its list, modulo the list's length."""
     shell: str = ""
     """The commands of one shell run one after another. Without a shell, it starts immediately."""
     interrupts: bool = False
@@ -53,10 +55,11 @@ class Dledger(Action):
         words, job = shlex.split(self.line), ""
         for index, word in enumerate(words):
             if word in JOB_STATES and "-g" in words:
-                first = await _wait_for_job(stage, words[words.index("-g") + 1], word.lower())
-                if first is None:
+                jobs = await _wait_for_jobs(stage, words[words.index("-g") + 1], word.lower())
+                if not jobs:
                     return
-                words[index], job = first["id"], "".join(first["keys"]) or "a tick"
+                chosen = jobs[self.job_index % len(jobs)]
+                words[index], job = chosen["id"], "".join(chosen["keys"]) or "a tick"
             elif word.startswith("@"):
                 words[index] = str(round(1000 * (EPOCH_S + float(word[1:]))))
             elif word == "FILE" or word.startswith("{"):
@@ -68,7 +71,7 @@ class Dledger(Action):
                 words[index] = str(path)
         line, preview = shlex.join(words), None
         if "--all" in words and "-g" in words:
-            await _wait_for_job(stage, words[words.index("-g") + 1], "dead")
+            await _wait_for_jobs(stage, words[words.index("-g") + 1], "dead")
         if self.interrupts:
             await stage.wait_for_handler(words[words.index("-g") + 1] if "-g" in words else "")
         if words[0] == "site":
@@ -114,13 +117,13 @@ class Dledger(Action):
         )
 
 
-# Any: a job as the command prints it, or None.
-async def _wait_for_job(stage: Stage, group: str, state: str) -> Any:
+# Any: a job as the command prints it.
+async def _wait_for_jobs(stage: Stage, group: str, state: str) -> list[Any]:
     for _ in range(TRIES):
         jobs = await stage.run(f"admin jobs -g {group} {state}")
         if jobs.succeeded and jobs.result["jobs"]:
-            return jobs.result["jobs"][0]
+            return list(jobs.result["jobs"])
         await stage.sleep(RETRY_S / 2)
         if stage.ending.is_set():
             break
-    return None
+    return []

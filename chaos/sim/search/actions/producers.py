@@ -5,16 +5,21 @@ from datetime import UTC, datetime
 from typing import Any
 
 import trio
-from attrs import frozen
+from attrs import field, frozen
+from attrs.validators import in_
 
 from chaos.sim.nodes.scale import TRIMMED_SEGMENT_BYTES
 from chaos.sim.nodes.undecided import undecided
 from chaos.sim.search.actions.action import Action
-from chaos.sim.search.model.history import EPOCH_S, LITE_TOPIC, Message
+from chaos.sim.search.actions.verdicts import SecondVerdict
+from chaos.sim.search.model.history import EPOCH_S, LITE_TOPIC, OPERATOR, Message
 from chaos.sim.search.stage import Stage
 from chaos.sim.search.users import PRODUCER
 from dledger_py.client import Client, ClientError, NoNameServer, Outgoing, Receipt, Refused, connect
 from dledger_py.remoting.wire.properties import PRIORITY
+
+COMMAND_WAIT_S = 20.0
+"""How long a transaction waits for a command."""
 
 
 @frozen(kw_only=True)
@@ -42,7 +47,11 @@ class Send(Action):
     repeat_after_s: float = 0.0
     """If this is set, the message is sent twice with one idempotency key."""
     transaction_s: float = 0.0
+    waits_for_command: bool = False
+    """Whether the transaction then stays open until an operator sends a request."""
     rolls_back: bool = False
+    second_verdict: str = field(default="", validator=in_(("", "same", "opposite")))
+    second_verdict_after_s: float = 0.0
 
     async def perform(self, stage: Stage) -> None:
         client = await producer_named(stage, self.producer)
@@ -96,21 +105,32 @@ class Send(Action):
     async def _send_in_transaction(self, stage: Stage, client: Client, message: Message) -> None:
         stage.history.messages[message.name] = message
         outcome: Any = "rolled back"
-        try:
-            async with client.transaction(
-                message.topic, message.name, **_options(message)
-            ) as transaction:
-                _locate(message, transaction.receipt)
-                await trio.sleep(self.transaction_s)
-                if self.rolls_back:
-                    transaction.roll_back()
-                else:
-                    outcome = "unknown"
-            outcome = "rolled back" if self.rolls_back else "stored"
-        except ClientError as error:
-            stage.log(self.producer, f"transaction of {message.name}: {error}")
-        message.outcome, message.ended_s = outcome, trio.current_time()
-        stage.log(self.producer, f"transaction of {message.name}: {outcome}")
+        commits = self.rolls_back == (self.second_verdict == "opposite")
+        second = SecondVerdict(
+            stage=stage, message=message, commits=commits, after_s=self.second_verdict_after_s
+        )
+        async with trio.open_nursery() as nursery:
+            try:
+                async with client.transaction(
+                    message.topic, message.name, **_options(message)
+                ) as transaction:
+                    _locate(message, transaction.receipt)
+                    if self.second_verdict:
+                        nursery.start_soon(second.send, transaction.receipt)
+                    await trio.sleep(self.transaction_s)
+                    if self.waits_for_command:
+                        await stage.wait_for_request(OPERATOR, COMMAND_WAIT_S)
+                    second.first_verdict.set()
+                    if self.rolls_back:
+                        transaction.roll_back()
+                    else:
+                        outcome = "unknown"
+                outcome = "rolled back" if self.rolls_back else "stored"
+            except ClientError as error:
+                stage.log(self.producer, f"transaction of {message.name}: {error}")
+            message.outcome, message.ended_s = outcome, trio.current_time()
+        second.correct_outcome()
+        stage.log(self.producer, f"transaction of {message.name}: {message.outcome}")
 
 
 @frozen(kw_only=True)

@@ -249,6 +249,13 @@ class Delivery:
             and last.ended_s < since_s
         )
 
+    def surely_waits(self, since_s: float, until_s: float) -> bool:
+        """Check whether it was due only after a period, and no operator had ended its wait."""
+        commands = self.history.commands_between(0, until_s, "runJob")
+        return not any(command.job == self.message.name for command in commands) and any(
+            self.waits(state, since_s, until_s) for state in ("scheduled", "retrying")
+        )
+
     def ready_times(self) -> Iterator[tuple[Run, float]]:
         """Yield each run for which it is known when the message became ready."""
         if self.runs and self.message.outcome == "stored":

@@ -164,7 +164,7 @@ class Model:
                 yield Case.of(rule, delivery, text, message.began_s, run.began_s)
 
     def dropped_messages_do_not_run(self) -> Iterator[Case]:
-        """What an operator has dropped does not reach a consumer that starts afterwards."""
+        """What an operator has dropped does not run, unless a consumer may have prefetched it."""
         for delivery in self.deliveries:
             message = delivery.message
             for command in delivery.commands("purgeQueue", "deleteTopic", "cancelJob"):
@@ -172,8 +172,10 @@ class Model:
                 stored_s = message.ended_s + (0 if drops_scheduled else message.delay_s + 1)
                 is_meant = command.job in ("", message.name) and message.producer
                 if is_meant and stored_s < command.began_s:
+                    completed_s = self.history.completed_s(command)
+                    was_waiting = delivery.surely_waits(command.began_s, completed_s + 1)
                     for run in delivery.runs:
-                        if run.consumer.began_s > self.history.completed_s(command):
+                        if (run if was_waiting else run.consumer).began_s > completed_s:
                             text = f"ran after {command}"
                             yield Case.of(
                                 Rule.DROPPED, delivery, text, command.began_s, run.began_s
