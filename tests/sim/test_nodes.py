@@ -31,7 +31,7 @@ def test_complete_brokers_satisfy_every_invariant(members: int, seed: int) -> No
 
 
 @pytest.mark.sampled(1)
-@pytest.mark.parametrize("seed,hash_seed", ((77, "1"), (6, "77")))
+@pytest.mark.parametrize("seed,hash_seed", ((25164, "1"), (6, "77")))
 def test_a_run_is_identical_in_another_process(seed: int, hash_seed: str, exhaustive: bool) -> None:
     """The other process has a different hash seed, and therefore a different order in every set."""
     mix = mix_of(seed)

@@ -20,7 +20,7 @@ KEYED_MESSAGES_MAX = 40
 def limits_of(mix: Mix, random: Random) -> list[Patch]:
     """Return the run's lower limits."""
     patches: list[Patch] = []
-    if mix.features & {Feature.OUTAGE, Feature.JOB_ACTIONS} or Workload.ATTEMPTS in mix:
+    if Feature.OUTAGE in mix or Workload.ATTEMPTS in mix:
         patches.append((pops, "FAILED_KEPT_MAX", random.choice((1, 2, 4))))
     if Feature.HOT_KEY in mix or (Workload.SEQUENCES in mix and random.random() < 0.5):
         patches += [

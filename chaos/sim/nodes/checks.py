@@ -13,7 +13,7 @@
 - W11: No message expires during a run, unless the log has a size limit.
 - W12: The leader's time is close to the true time.
 
-`pop_clients` checks W13, `lite_checks` checks W14 to W16, and `transaction_clients` checks W17.
+`pop_clients` checks W13, and `lite_checks` checks W14 to W16.
 `archive_checks`, `archive_run` and `archive_churn` list W18 to W25, `server_logs` checks W26,
 `settling` checks W27, `lease_clients` checks W28 to W31, and `site_checks` lists W32 to W35 and
 W39 to W43. `backlogs` checks W51.

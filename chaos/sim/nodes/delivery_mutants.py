@@ -30,7 +30,7 @@ from dledger_py.broker.state.rule_changes import RuleChanges
 
 SEEDS = 100
 SCHEDULES = 10
-LATER_FEATURES = (Feature.UNFINISHED, Feature.JOB_ACTIONS)
+LATER_FEATURES = (Feature.UNFINISHED,)
 """The known seeds find their faults without these features."""
 
 original_plan, original_stretches = Archiver._plan, Deliveries._stretches

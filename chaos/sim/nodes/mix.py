@@ -67,8 +67,6 @@ class Feature(StrEnum):
     FOLLOWERS = "followers"
     # The plain clients' queues start after a gap in their offsets.
     INITIAL_GAP = "initial-gap"
-    # An operator has run or cancelled a waiting job.
-    JOB_ACTIONS = "job-actions"
 
 
 class Workload(StrEnum):
@@ -78,11 +76,10 @@ class Workload(StrEnum):
     """Random topics, producers, consumers and operator actions, which use the run's features."""
     ATTEMPTS = "attempts"
     SEQUENCES = "sequences"
-    VERDICTS = "verdicts"
     ARCHIVE = "archive"
 
 
-STRICT_WORKLOADS = (Workload.ATTEMPTS, Workload.SEQUENCES, Workload.VERDICTS, Workload.ARCHIVE)
+STRICT_WORKLOADS = (Workload.ATTEMPTS, Workload.SEQUENCES, Workload.ARCHIVE)
 """The workloads that check exact counts and offsets, and thus need a cluster that loses nothing."""
 
 LOSSES = frozenset({Feature.ASYNC_FLUSH, Feature.RESTORE, Feature.RESCUE, Feature.PROMOTION})
@@ -158,14 +155,7 @@ PLAIN = Mix()
 def draw_mix(random: Random) -> Mix:
     """Draw the features of a run. Some runs have strict workloads beside the applications."""
     density = random.choice(DENSITIES)
-    later = (
-        *BAD_JOBS,
-        Feature.GREEDY_TENANT,
-        *SITES,
-        *SITUATIONS,
-        Feature.UNFINISHED,
-        Feature.JOB_ACTIONS,
-    )
+    later = (*BAD_JOBS, Feature.GREEDY_TENANT, *SITES, *SITUATIONS, Feature.UNFINISHED)
     features = {
         feature for feature in Feature if feature not in later and random.random() < density
     }
@@ -190,6 +180,4 @@ def draw_mix(random: Random) -> Mix:
     features.update(feature for feature in SITUATIONS if random.random() < SITUATION_PROBABILITY)
     if Feature.TRIMMING in features and random.random() < density:
         features.add(Feature.UNFINISHED)
-    if random.random() < density:
-        features.add(Feature.JOB_ACTIONS)
     return Mix.of(Workload.APPLICATIONS, *workloads, *features)

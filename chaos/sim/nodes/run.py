@@ -58,8 +58,6 @@ class Result:
     suspended: int
     lease_checks: dict[str, int]
     """How often the conditions of each invariant in `lease_clients` were met."""
-    transactions: int
-    """The number of transactions whose verdict was acknowledged."""
     leases: int
     """The number of times that a consumer received a message group or a lite topic."""
     expirations: int
@@ -220,7 +218,6 @@ async def _run(
         losses=len(world.checks.losses),
         suspended=sum(client.suspended for client in world.pop_clients),
         lease_checks=dict(world.lease_clients.checked) if world.lease_clients else {},
-        transactions=len(world.transaction_client.succeeded) if world.transaction_client else 0,
         leases=sum(1 for _ in history.of(Leased)),
         expirations=sum(
             event.key not in (None, *MESSAGE_GROUPS) for event in history.of(Discarded)

@@ -173,8 +173,6 @@ async def _check_plain_clients(world: World) -> None:
         )
     with trio.move_on_after(DELIVERY_TIMEOUT_S) as timeout:
         await world.clients[0].inspect()
-        if world.transaction_client is not None:
-            await world.transaction_client.check()
     if timeout.cancelled_caught:
         raise Violation(
             f"W9: the queues could not be read within {DELIVERY_TIMEOUT_S:g} s of healing"

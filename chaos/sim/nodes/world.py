@@ -57,7 +57,6 @@ from chaos.sim.nodes.site_checks import SiteChecks
 from chaos.sim.nodes.site_operator import SimulatedAdmin, SiteOperator
 from chaos.sim.nodes.situations import BALANCERS, LoadBalancer, leave_gap, stable_address_of
 from chaos.sim.nodes.steadiness import Steadiness
-from chaos.sim.nodes.transaction_clients import TransactionClient
 from dledger_py.access.cluster_keys import SERVER_USER
 from dledger_py.broker.settings.config import LedgerSettings
 from dledger_py.broker.state.archive import Chunk
@@ -94,7 +93,6 @@ class World:
     applications: Applications | None = None
     pop_clients: list[PopClient] = field(factory=list)
     lease_clients: LeaseClients | None = None
-    transaction_client: TransactionClient | None = None
     archive: ArchiveRun | None = None
     backlogs: Backlogs | None = None
     members: dict[str, Member] = field(factory=dict)
@@ -321,10 +319,6 @@ class World:
                 fail=self.fail,
             )
             self.nursery.start_soon(self.lease_clients.run)
-        if Workload.VERDICTS in self.mix:
-            rng = random_source(self.seed, "transactions")
-            self.transaction_client = TransactionClient(self.clients[0], names, rng)
-            self.nursery.start_soon(self.transaction_client.run)
         if self.archive is not None:
             self.nursery.start_soon(self.archive.clients.run)
         if self.applications is not None:

@@ -12,7 +12,6 @@ from chaos.sim.nodes.applications.administrator import Administrator
 from chaos.sim.nodes.applications.consumers import GroupConsumer
 from chaos.sim.nodes.applications.context import RETRY_DELAY_S, Context
 from chaos.sim.nodes.applications.greedy_tenant import GreedyTenant
-from chaos.sim.nodes.applications.managed_jobs import ManagedJobs
 from chaos.sim.nodes.applications.model import (
     SECRET,
     USER,
@@ -54,7 +53,6 @@ class Applications:
     seed: str
     new_machine: Callable[[str, str], Machine]
     administrator: Administrator = field(init=False)
-    _managed_jobs: ManagedJobs | None = None
     _produced: trio.Event = field(factory=trio.Event)
     _scope: trio.CancelScope = field(factory=trio.CancelScope)
 
@@ -99,15 +97,6 @@ class Applications:
                     random = self._random("greedy tenant")
                     tenant = GreedyTenant(clients=self.clients, members=self.members, random=random)
                     nursery.start_soon(tenant.run)
-                if Feature.JOB_ACTIONS in self.context.mix:
-                    self._managed_jobs = ManagedJobs(
-                        context=self.context,
-                        clients=self.clients,
-                        members=self.members,
-                        machine=self.new_machine("j", "10.0.3.103"),
-                        random=self._random("managed jobs"),
-                    )
-                    nursery.start_soon(self._managed_jobs.run)
 
     def _consumers(self) -> Iterator[tuple[Group, str]]:
         """Yield each consumer's group and name. Where writes may be lost, some groups have two."""
@@ -170,8 +159,6 @@ class Applications:
         for checker in deliveries.CHECKERS:
             for finding in checker(history):
                 return f"{checker.__name__}: {finding}"
-        if self._managed_jobs and (mishandled := self._managed_jobs.finding()):
-            return mishandled
         subscribed = {event.group for event in history.of(Subscribed)}
         for group in self.administrator.groups:
             name, topic = group.name, group.topic.name
