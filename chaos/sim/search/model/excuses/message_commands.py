@@ -139,7 +139,7 @@ def discarded(case: Case) -> object:
     groups = (delivery.group, message.topic.removeprefix(DEAD_LETTERS))
     return any(
         command.option("-g") in groups
-        and command.job in ("", message.name)
+        and command.job in ("", "a tick" if message.name.startswith("tick-") else message.name)
         and (delivery.letters or delivery.was_given_up(command.ended_s + 30))
         for command in case.history.commands_between(message.began_s, inf, "discardDeadLetters")
     )

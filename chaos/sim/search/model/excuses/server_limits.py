@@ -24,6 +24,9 @@ def sent_during_an_outage(case: Case) -> object:
     """The send could not go to another broker group."""
     message, faults = case.message, case.faults(case.ended_s - 5)
     may_move = not (message.key or message.is_idempotent or message.is_transaction)
+    updates = case.history.commands_between(0, case.ended_s, "updateTopic")
+    if any(u.option("-t") == message.topic and "=FIFO" in u.option("-a") for u in updates):
+        may_move = False  # The messages without a key share one queue.
     if may_move and case.ended_s - case.began_s > 9 and all(fault.brokers for fault in faults):
         sends = (m for m in case.history.messages.values() if m.topic == message.topic)
         hosts = {m.broker for m in sends if m.broker and m.ended_s < case.began_s}
